@@ -18,7 +18,7 @@ mod features;
 mod full_disk;
 mod host_resources;
 mod http;
-mod joining;
+mod node_join;
 mod kubectl;
 mod layers;
 mod linux;

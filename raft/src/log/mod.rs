@@ -46,12 +46,12 @@ use crate::{
 /// This member's Raft log. openraft owns it, and readers share its state.
 pub(crate) struct LogStore {
     writer: Writer,
-    shared: Arc<Shared>,
+    shared: Arc<LogInner>,
 }
 
 /// State shared by the log store, its readers and the writer.
 #[derive(Debug)]
-struct Shared {
+struct LogInner {
     database: Database,
     disk: Disk,
     failure: Failure,
@@ -115,7 +115,7 @@ impl LogStore {
         );
 
         let (state, written) = (Mutex::new(state), watch::Sender::new(0));
-        let shared = Arc::new(Shared { database, disk, failure, state, written, _open: open });
+        let shared = Arc::new(LogInner { database, disk, failure, state, written, _open: open });
         let writer = Writer::start(shared.clone())?;
         Ok(Self { writer, shared })
     }

@@ -11,7 +11,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::{OptionalSend, RaftLogReader};
 use storage::StoreError;
 
-use super::{Shared, disk};
+use super::{LogInner, disk};
 use crate::{
     TypeConfig, entry,
     types::{Entry, Vote},
@@ -25,7 +25,7 @@ const ENTRIES_PER_CHUNK: u64 = 16;
 /// A cloneable reader of the log.
 #[derive(Debug, Clone)]
 pub(crate) struct LogReader {
-    shared: Arc<Shared>,
+    shared: Arc<LogInner>,
 }
 
 /// The result of looking up a range in the cache.
@@ -36,7 +36,7 @@ struct CacheLookup {
 }
 
 impl LogReader {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<LogInner>) -> Self {
         Self { shared }
     }
 

@@ -11,7 +11,7 @@ use rocksdb::WriteBatch;
 use storage::StoreError;
 use tokio::sync::oneshot;
 
-use super::{Shared, disk};
+use super::{LogInner, disk};
 use crate::{
     TypeConfig,
     records::{self, PURGED, VOTE},
@@ -33,7 +33,7 @@ pub(super) enum Write {
 pub(super) struct Writer {
     sender: Option<Sender>,
     thread: Option<JoinHandle<()>>,
-    shared: Arc<Shared>,
+    shared: Arc<LogInner>,
 }
 
 /// The channel to the writer: a thread, or a task in a simulation.
@@ -44,7 +44,7 @@ enum Sender {
 }
 
 impl Writer {
-    pub(super) fn start(shared: Arc<Shared>) -> Result<Self, StoreError> {
+    pub(super) fn start(shared: Arc<LogInner>) -> Result<Self, StoreError> {
         #[cfg(test)]
         if let crate::disk::Disk::Simulated(disk) = &shared.disk {
             let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
@@ -92,7 +92,7 @@ impl Drop for Writer {
 }
 
 /// Writes all queued changes in one batch, syncs once and notifies the callers. Repeats until the channel closes.
-fn run(shared: &Shared, receiver: &mpsc::Receiver<Write>) {
+fn run(shared: &LogInner, receiver: &mpsc::Receiver<Write>) {
     while let Ok(first) = receiver.recv() {
         let mut group = WriteGroup::default();
         group.add(shared, first);
@@ -109,7 +109,7 @@ fn run(shared: &Shared, receiver: &mpsc::Receiver<Write>) {
 /// Like [`run`], but as a task with simulated disk latency, so that faults can occur between a write and its sync.
 #[cfg(test)]
 async fn run_simulated(
-    shared: Arc<Shared>,
+    shared: Arc<LogInner>,
     mut receiver: tokio::sync::mpsc::UnboundedReceiver<Write>,
     disk: Arc<crate::simulation::SlowDisk>,
 ) {
@@ -137,7 +137,7 @@ struct WriteGroup {
 }
 
 impl WriteGroup {
-    fn add(&mut self, shared: &Shared, write: Write) {
+    fn add(&mut self, shared: &LogInner, write: Write) {
         let database = &shared.database;
         let log = database.family(disk::LOG);
         match write {
@@ -161,7 +161,7 @@ impl WriteGroup {
     }
 
     /// Writes the batch without syncing it.
-    fn write(&mut self, shared: &Shared) -> Result<(), StoreError> {
+    fn write(&mut self, shared: &LogInner) -> Result<(), StoreError> {
         unless_failed(shared, || shared.database.write(std::mem::take(&mut self.batch)))?;
         if let Some(sequence) = self.sequence {
             shared.state.lock().cache.evict(sequence);
@@ -171,7 +171,7 @@ impl WriteGroup {
     }
 
     /// Syncs if any caller is waiting for durability, then notifies the callers.
-    fn finish(self, shared: &Shared, written: Result<(), StoreError>) {
+    fn finish(self, shared: &LogInner, written: Result<(), StoreError>) {
         let awaited = !self.flushed.is_empty() || !self.saved.is_empty();
         // The sync is separate from the write, because a synced write would also block the state machine's concurrent
         // writes.
@@ -193,7 +193,7 @@ impl WriteGroup {
 }
 
 /// Skips `work` after a failure, because further writes would leave a gap in the log.
-fn unless_failed(shared: &Shared, work: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
+fn unless_failed(shared: &LogInner, work: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
     if let Some(error) = shared.failure.get() {
         return Err(error);
     }

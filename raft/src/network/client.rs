@@ -22,11 +22,11 @@ use super::{
 };
 use crate::{
     Server, SnapshotData, TypeConfig,
-    types::{Append, Appended, Snapshot, Vote},
+    types::{Append, AppendResult, Snapshot, Vote},
 };
 
 type Error = RPCError<TypeConfig>;
-type Replies<'s> = Pin<Box<dyn Stream<Item = Result<Appended, Error>> + Send + 's>>;
+type Replies<'s> = Pin<Box<dyn Stream<Item = Result<AppendResult, Error>> + Send + 's>>;
 
 /// openraft's factory for per-peer clients.
 #[derive(Clone)]

@@ -46,7 +46,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Clone)]
 pub(crate) struct Connection {
     queue: mpsc::Sender<Frame>,
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionInner>,
     _running: Arc<DropGuard>,
 }
 
@@ -61,7 +61,7 @@ pub(crate) enum CallError {
     Broken(String),
 }
 
-struct Shared {
+struct ConnectionInner {
     start: Instant,
     /// The time of the last activity, in milliseconds since `start`.
     last_activity: AtomicU64,
@@ -90,7 +90,7 @@ enum Waiter {
     Many(usize, mpsc::UnboundedSender<Frame>),
 }
 
-impl Shared {
+impl ConnectionInner {
     fn touch(&self) {
         let passed = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_activity.fetch_max(passed, Ordering::Relaxed);
@@ -185,7 +185,7 @@ impl Connection {
     fn new(stream: Box<dyn PeerStream>, closing: &CancellationToken) -> Self {
         let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
         let state = State { waiting: HashMap::new(), pending: 0, close_reason: None, got_goodbye: false };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ConnectionInner {
             start: Instant::now(),
             last_activity: AtomicU64::new(0),
             awaiting_peer: AtomicBool::new(false),
@@ -273,7 +273,7 @@ impl Connection {
 
 /// Unregisters a request when its caller returns or is cancelled.
 struct UnregisterGuard<'a> {
-    shared: &'a Shared,
+    shared: &'a ConnectionInner,
     request_id: u64,
 }
 
@@ -324,7 +324,7 @@ async fn run(
     stream: Box<dyn PeerStream>,
     queued: mpsc::Receiver<Frame>,
     queue: mpsc::WeakSender<Frame>,
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionInner>,
     stop: CancellationToken,
 ) {
     let (from, to) = split(stream);
@@ -337,7 +337,7 @@ async fn run(
     shared.close(reason);
 }
 
-async fn receive(from: ReadHalf<Box<dyn PeerStream>>, shared: &Shared) -> String {
+async fn receive(from: ReadHalf<Box<dyn PeerStream>>, shared: &ConnectionInner) -> String {
     let mut from = BufReader::new(ActivityReader { from, shared });
     loop {
         match frame::read(&mut from, MAX_FRAME_BYTES).await {
@@ -355,7 +355,7 @@ async fn receive(from: ReadHalf<Box<dyn PeerStream>>, shared: &Shared) -> String
 /// A reader that records activity whenever bytes arrive.
 struct ActivityReader<'a, T> {
     from: T,
-    shared: &'a Shared,
+    shared: &'a ConnectionInner,
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for ActivityReader<'_, T> {
@@ -371,7 +371,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ActivityReader<'_, T> {
     }
 }
 
-async fn transmit(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Frame>, shared: &Shared) -> String {
+async fn transmit(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Frame>, shared: &ConnectionInner) -> String {
     let mut to = BufWriter::with_capacity(CHUNK_BYTES, to);
     let mut send = async || {
         while let Some(frame) = queued.recv().await {
@@ -399,7 +399,7 @@ async fn transmit(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver
 async fn write_chunked(
     to: &mut BufWriter<WriteHalf<Box<dyn PeerStream>>>,
     frame: &Frame,
-    shared: &Shared,
+    shared: &ConnectionInner,
 ) -> io::Result<()> {
     let mut bytes = Vec::with_capacity(frame.body.len() + 16);
     frame::write(&mut bytes, frame).await?;
@@ -412,7 +412,7 @@ async fn write_chunked(
 }
 
 /// Pings the peer as needed, and returns once it has been unresponsive for too long.
-async fn watchdog(queue: mpsc::WeakSender<Frame>, shared: &Shared) -> String {
+async fn watchdog(queue: mpsc::WeakSender<Frame>, shared: &ConnectionInner) -> String {
     // If the queue is full, the next iteration retries.
     let ping = || queue.upgrade().is_some_and(|queue| queue.try_send(Frame::new(kind::PING, 0, Bytes::new())).is_ok());
     loop {

@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{PeerError, frame::FrameError};
 use crate::{
     entry::{self, EntryError},
-    types::{Append, Appended, LeaderId, LogId, Vote},
+    types::{Append, AppendResult, LeaderId, LogId, Vote},
 };
 
 /// The frame kinds that follow the handshake.
@@ -190,7 +190,7 @@ pub(super) fn decode_append(mut bytes: &[u8]) -> Result<Append, MessageError> {
     Ok(Append { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(super) fn encode_appended(appended: &Appended) -> Vec<u8> {
+pub(super) fn encode_appended(appended: &AppendResult) -> Vec<u8> {
     let mut bytes = Vec::new();
     match appended {
         Ok(matching) => {
@@ -210,7 +210,7 @@ pub(super) fn encode_appended(appended: &Appended) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn decode_appended(mut bytes: &[u8]) -> Result<Appended, MessageError> {
+pub(super) fn decode_appended(mut bytes: &[u8]) -> Result<AppendResult, MessageError> {
     let appended = match bytes.try_get_u8()? {
         0 => Ok(take_log_id(&mut bytes)?),
         1 => Err(StreamAppendError::Conflict(take_log_id(&mut bytes)?.ok_or(MessageError::Tag(0))?)),

@@ -22,13 +22,13 @@ use super::{
 use crate::simulation::{Flaw, flawed};
 use crate::{
     TypeConfig,
-    types::{Append, Appended, LogId},
+    types::{Append, AppendResult, LogId},
 };
 
 /// Maximum number of in-flight batches per peer.
 const WINDOW: usize = 32;
 
-type Reply = Result<Appended, NetworkError<TypeConfig>>;
+type Reply = Result<AppendResult, NetworkError<TypeConfig>>;
 
 /// Returns the response stream, which sends `batches` as it is polled. It ends after the last batch or the first error.
 pub(super) fn open<S>(connection: &Connection, batches: S) -> Result<impl Stream<Item = Reply> + use<S>, CallError>

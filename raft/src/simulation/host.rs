@@ -32,12 +32,12 @@ pub(super) struct Host {
     /// The number of process starts.
     pub(super) incarnation: u64,
     dir: PathBuf,
-    running: Option<Running>,
+    running: Option<RunningProcess>,
     /// While the process is paused, the elapsed time in milliseconds.
     paused: Option<u64>,
 }
 
-struct Running {
+struct RunningProcess {
     runtime: Runtime,
     process: Arc<Mutex<Process>>,
 }
@@ -124,7 +124,7 @@ impl Host {
             slot.lock().ended = Some(failed.to_string());
         });
 
-        self.running = Some(Running { runtime, process });
+        self.running = Some(RunningProcess { runtime, process });
     }
 
     /// Returns the store once it is open.

@@ -27,7 +27,7 @@ pub(crate) struct Observer {
     pub(super) now: u64,
     pub(super) servers: BTreeMap<String, Log>,
     /// Every entry that any server has applied, by index.
-    pub(super) applied: BTreeMap<u64, Applied>,
+    pub(super) applied: BTreeMap<u64, AppliedEntry>,
     /// The predecessor and payload hash of every entry that any server has appended.
     pub(super) entries: BTreeMap<LogId, (Option<LogId>, u64)>,
     /// The first invariant violation.
@@ -53,7 +53,7 @@ impl Log {
 }
 
 /// An applied log entry.
-pub(super) struct Applied {
+pub(super) struct AppliedEntry {
     pub(super) id: LogId,
     pub(super) hash: u64,
     pub(super) command: Option<Command>,
@@ -186,7 +186,7 @@ pub(crate) fn applied(database: &Path, entry: &Entry, outcome: &Outcome) {
         observer.digest(&(server, id.index, hash));
 
         let at = observer.now;
-        observer.applied.entry(id.index).or_insert_with(|| Applied {
+        observer.applied.entry(id.index).or_insert_with(|| AppliedEntry {
             id,
             hash,
             command: match &entry.payload {

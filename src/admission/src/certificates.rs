@@ -1,7 +1,7 @@
 //! The `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction` plugins: approving or signing a CSR
 //! requires a permission on its signer, and a client CSR may not request `system:masters`.
 
-use apimachinery::{status::Status, typed};
+use apimachinery::{status::Status, typed_view};
 use auth::Attributes;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequestSpec, CertificateSigningRequestStatus};
 use serde_json::Value;
@@ -34,14 +34,14 @@ pub fn validate(request: &Request<'_>, authorizer: &dyn Authorizer) -> Result<()
 }
 
 /// Skips `extra`, whose values the API allows to be `null` but k8s-openapi does not.
-pub fn decode_csr_spec(csr: &Value) -> Result<CertificateSigningRequestSpec, typed::DecodeError> {
-    typed::decode_spec_except(csr, &["extra"])
+pub fn decode_csr_spec(csr: &Value) -> Result<CertificateSigningRequestSpec, typed_view::DecodeError> {
+    typed_view::decode_spec_except(csr, &["extra"])
 }
 
 /// Returns whether a status update changes the certificate or the number of `Failed` conditions.
 fn is_signer_update(request: &Request<'_>, object: &Value) -> Result<bool, Status> {
     let signer_fields = |csr: &Value| -> Result<_, Status> {
-        let status: CertificateSigningRequestStatus = request.decode(csr, typed::decode_status)?;
+        let status: CertificateSigningRequestStatus = request.decode(csr, typed_view::decode_status)?;
         let failures = status.conditions.iter().flatten().filter(|condition| condition.type_ == "Failed").count();
         Ok((status.certificate, failures))
     };

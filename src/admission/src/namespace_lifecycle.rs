@@ -3,7 +3,7 @@
 
 use apimachinery::{
     status::{GroupResource, Status, StatusCause},
-    typed,
+    typed_view,
 };
 use auth::ObjectReader;
 
@@ -27,7 +27,7 @@ pub fn admit(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), Sta
     let Some(namespace) = reader.get("", "namespaces", "", request.namespace) else {
         return Err(Status::not_found(&GroupResource::new("", "namespaces"), request.namespace));
     };
-    if request.decode(&namespace, typed::decode_metadata)?.deletion_timestamp.is_none() {
+    if request.decode(&namespace, typed_view::decode_metadata)?.deletion_timestamp.is_none() {
         return Ok(());
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::{
     status::{GroupResource, Status},
-    typed,
+    typed_view,
 };
 use auth::{ObjectReader, node::node_name};
 use k8s_openapi::{
@@ -69,7 +69,7 @@ pub fn validate(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReade
         ("resource.k8s.io", "resourceslices", _) => {
             let slice = if request.operation == Operation::Delete { request.old } else { request.object.as_deref() };
             let slice: Option<ResourceSlice> =
-                slice.map(|slice| request.decode(slice, typed::decode_without_metadata)).transpose()?;
+                slice.map(|slice| request.decode(slice, typed_view::decode_without_metadata)).transpose()?;
             if slice.is_none_or(|slice| slice.spec.node_name.unwrap_or_default() == node) {
                 return Ok(());
             }
@@ -84,7 +84,7 @@ pub fn validate(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReade
 fn object_name(request: &Request<'_>) -> Result<String, Status> {
     match request.object.as_deref() {
         Some(object) if request.operation == Operation::Create => {
-            Ok(request.decode(object, typed::decode_metadata)?.name.unwrap_or_default())
+            Ok(request.decode(object, typed_view::decode_metadata)?.name.unwrap_or_default())
         }
         _ => Ok(request.name.to_owned()),
     }
@@ -111,7 +111,7 @@ fn validate_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Result<()
                 ));
             };
             // Status updates are frequent, and no plugin reads their spec, so decode only the metadata.
-            let new = request.object.as_deref().map(|pod| request.decode(pod, typed::decode_metadata)).transpose()?;
+            let new = request.object.as_deref().map(|pod| request.decode(pod, typed_view::decode_metadata)).transpose()?;
             if !changed_labels(&new.unwrap_or_default(), &old.metadata).is_empty() {
                 return reject(format!("node {node:?} cannot update labels through pod status"));
             }
@@ -168,7 +168,7 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
     match request.operation {
         Operation::Create => {
             let Some(object) = object else { return Ok(()) };
-            let Node { metadata, spec, .. } = request.decode(object, typed::decode)?;
+            let Node { metadata, spec, .. } = request.decode(object, typed_view::decode)?;
             let name = metadata.name.as_deref().unwrap_or_default();
             if name != node {
                 return reject(format!("node {node:?} is not allowed to create node {name:?}"));
@@ -191,7 +191,7 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
                 return reject(format!("node {node:?} is not allowed to modify node {:?}", request.name));
             }
             let (Some(new), Some(old)) = (object, request.old) else { return Ok(()) };
-            let (new, old): (Node, Node) = (request.decode(new, typed::decode)?, request.decode(old, typed::decode)?);
+            let (new, old): (Node, Node) = (request.decode(new, typed_view::decode)?, request.decode(old, typed_view::decode)?);
             let (new_spec, old_spec) = (new.spec.unwrap_or_default(), old.spec.unwrap_or_default());
 
             if new_spec.config_source.is_some() && new_spec.config_source != old_spec.config_source {
@@ -249,7 +249,7 @@ fn forbidden_labels(labels: impl IntoIterator<Item = String>) -> Vec<String> {
 fn validate_token_request(request: &Request<'_>, node: &str, reader: &dyn ObjectReader) -> Result<(), Status> {
     let reject = |reason: &str| Err(request.forbidden(reason));
     let Some(object) = request.object.as_deref() else { return Ok(()) };
-    let TokenRequest { spec, .. } = request.decode(object, typed::decode_without_metadata)?;
+    let TokenRequest { spec, .. } = request.decode(object, typed_view::decode_without_metadata)?;
     let Some(bound) = spec.and_then(|spec| spec.bound_object_ref) else {
         return reject(&format!("node requested token not bound to a pod: {node:?}"));
     };

@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 
-use apimachinery::{status::Status, typed};
+use apimachinery::{status::Status, typed_view};
 use k8s_openapi::{
     api::core::v1::{Pod, PodSpec, PodTemplateSpec},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -22,8 +22,8 @@ pub struct PodView {
 }
 
 impl PodView {
-    pub fn decode(pod: &Value) -> Result<Self, typed::DecodeError> {
-        let Pod { metadata, spec, .. } = typed::decode(pod)?;
+    pub fn decode(pod: &Value) -> Result<Self, typed_view::DecodeError> {
+        let Pod { metadata, spec, .. } = typed_view::decode(pod)?;
         Ok(Self { metadata, spec: spec.unwrap_or_default() })
     }
 

@@ -1,7 +1,7 @@
 //! The `Priority` plugin: resolves a Pod's PriorityClass to its integer priority, and allows at most one global
 //! default.
 
-use apimachinery::{status::Status, typed};
+use apimachinery::{status::Status, typed_view};
 use auth::ObjectReader;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
@@ -13,7 +13,7 @@ const GROUP: &str = "scheduling.k8s.io";
 fn default_class(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Option<PriorityClass>, Status> {
     let classes = reader.list(GROUP, "priorityclasses", None);
     let classes: Vec<PriorityClass> =
-        classes.iter().map(|class| request.decode(class, typed::decode)).collect::<Result<_, _>>()?;
+        classes.iter().map(|class| request.decode(class, typed_view::decode)).collect::<Result<_, _>>()?;
     Ok(classes.into_iter().filter(|class| class.global_default == Some(true)).min_by_key(|class| class.value))
 }
 
@@ -25,7 +25,7 @@ pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), 
     }
 
     let Some(object) = request.object.as_deref() else { return Ok(()) };
-    let class: PriorityClass = request.decode(object, typed::decode)?;
+    let class: PriorityClass = request.decode(object, typed_view::decode)?;
     if class.global_default != Some(true) {
         return Ok(());
     }
@@ -63,7 +63,7 @@ pub fn admit(request: &mut Request<'_>, pods: &PodCache, reader: &dyn ObjectRead
     let class = match spec.priority_class_name.as_deref().unwrap_or_default() {
         "" => default_class(request, reader)?.unwrap_or_default(),
         name => match reader.get(GROUP, "priorityclasses", "", name) {
-            Some(class) => request.decode(&class, typed::decode)?,
+            Some(class) => request.decode(&class, typed_view::decode)?,
             None => return Err(request.forbidden(&format!("no PriorityClass with name {name} was found"))),
         },
     };

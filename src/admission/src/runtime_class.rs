@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use apimachinery::{quantity::Quantity, status::Status, typed};
+use apimachinery::{quantity::Quantity, status::Status, typed_view};
 use auth::ObjectReader;
 use k8s_openapi::{
     api::{
@@ -25,7 +25,7 @@ fn runtime_class(
     let Some(class) = reader.get("node.k8s.io", "runtimeclasses", "", name) else {
         return Err(request.forbidden(&format!("pod rejected: RuntimeClass {name:?} not found")));
     };
-    request.decode(&class, typed::decode_without_metadata).map(Some)
+    request.decode(&class, typed_view::decode_without_metadata).map(Some)
 }
 
 /// Parses the quantities so that they compare by value (`1024` equals `1Ki`).

@@ -5,7 +5,7 @@ use apimachinery::{
     json::str_field,
     pod_spec::{self, ContainerView},
     status::Status,
-    typed,
+    typed_view,
 };
 use auth::ObjectReader;
 use component_base::SharedEntropy;
@@ -40,7 +40,7 @@ pub fn admit(
         let reason = format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
         return Err(request.forbidden(&reason));
     };
-    let account: ServiceAccount = request.decode(&account_json, typed::decode_without_metadata)?;
+    let account: ServiceAccount = request.decode(&account_json, typed_view::decode_without_metadata)?;
     let automount =
         pod.spec.automount_service_account_token.or(account.automount_service_account_token).unwrap_or(true);
     let inherits_pull_secrets = pod.spec.image_pull_secrets.as_ref().is_none_or(Vec::is_empty)
@@ -73,7 +73,7 @@ pub fn validate(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReade
 
     let name = pod.spec.service_account_name.as_deref().unwrap_or_default();
     let Some(account) = reader.get("", "serviceaccounts", request.namespace, name) else { return Ok(()) };
-    let account: ServiceAccount = request.decode(&account, typed::decode)?;
+    let account: ServiceAccount = request.decode(&account, typed_view::decode)?;
     let enforce =
         account.metadata.annotations.as_ref().and_then(|all| all.get("kubernetes.io/enforce-mountable-secrets"));
     // These are the spellings that Go's `strconv.ParseBool` reads as true.
@@ -209,7 +209,7 @@ mod tests {
     fn enforces_mountable_secrets() {
         let account =
             json!({"metadata": {"name": "sa"}, "secrets": [{"name": "own"}], "imagePullSecrets": [{"name": "pull"}]});
-        let account = typed::decode(&account).unwrap();
+        let account = typed_view::decode(&account).unwrap();
         let check = |spec: Value| check_pod_secrets(&pod_spec(spec), &account);
         let variable = |secret: &str| json!({"containers": [{"name": "c", "env": [{"name": "V", "valueFrom": {"secretKeyRef": {"name": secret}}}]}]});
         assert_eq!(check(variable("own")), Ok(()));

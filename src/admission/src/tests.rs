@@ -3,7 +3,7 @@
 use apimachinery::{
     meta,
     schema::{Kind, Schema, builtin, decode},
-    typed,
+    typed_view,
 };
 use component_base::entropy::SeededEntropy;
 use k8s_openapi::api::{certificates, core, node, rbac, resource, scheduling};
@@ -134,7 +134,7 @@ fn populate(schema: &Schema, with_scalars: bool) -> Value {
 fn every_object_that_matches_its_schema_decodes() {
     macro_rules! assert_decodes {
         ($($kind:ty),*) => {$(
-            check_canonical_objects::<$kind>(|object| typed::decode::<$kind>(object).map(drop));
+            check_canonical_objects::<$kind>(|object| typed_view::decode::<$kind>(object).map(drop));
         )*};
     }
 
@@ -150,6 +150,6 @@ fn every_object_that_matches_its_schema_decodes() {
     assert_decodes!(node::v1::RuntimeClass, scheduling::v1::PriorityClass, resource::v1::ResourceSlice);
     check_canonical_objects::<certificates::v1::CertificateSigningRequest>(|object| {
         crate::certificates::decode_csr_spec(object)?;
-        typed::decode_status::<certificates::v1::CertificateSigningRequestStatus>(object).map(drop)
+        typed_view::decode_status::<certificates::v1::CertificateSigningRequestStatus>(object).map(drop)
     });
 }

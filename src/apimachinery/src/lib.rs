@@ -2,7 +2,7 @@
 //! apply, table printing and `Status` errors.
 //!
 //! Nothing here does I/O. Objects are unstructured JSON ([`serde_json::Value`]), read with the accessors in [`json`]
-//! and [`meta`]. [`typed`] decodes them into k8s-openapi types.
+//! and [`meta`]. [`typed_view`] decodes them into k8s-openapi types.
 
 pub mod addresses;
 pub mod cidr;
@@ -27,7 +27,7 @@ pub mod selectors;
 pub mod status;
 pub mod structured;
 pub mod tables;
-pub mod typed;
+pub mod typed_view;
 
 /// The server's `gitVersion`: the Kubernetes version whose API it serves, plus Coracle's own build metadata.
 pub const VERSION: &str = "v1.36.0+coracle.1";

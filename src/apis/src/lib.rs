@@ -51,7 +51,7 @@ use serde_json::Value;
 
 pub use admissionregistration::expressions::{environment, with_variables};
 pub use apiextensions::{
-    approval::approval_condition, embedded::validate as validate_embedded, expressions::rule_environment,
+    approval::approval_condition, embedded_resource::validate as validate_embedded, expressions::rule_environment,
     paths::field_path,
 };
 

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use apimachinery::{json::array_field, typed::decode_without_metadata};
+use apimachinery::{json::array_field, typed_view::decode_without_metadata};
 use futures::future::select_all;
 use k8s_openapi::api::rbac::v1::Role;
 use serde_json::{Value, json};

@@ -12,14 +12,14 @@ const METADATA: &[u8] = b"\"metadata\":{";
 
 /// An object's stored bytes and the offset of their tail.
 #[derive(Debug, Clone)]
-pub struct Encoded {
+pub struct EncodedObject {
     /// The complete stored value.
     value: Bytes,
     /// Offset of the first field of `metadata`.
     tail: usize,
 }
 
-impl Encoded {
+impl EncodedObject {
     /// Wraps a stored value, re-encoding it if it does not have the layout of [`encode`].
     ///
     /// # Errors
@@ -89,7 +89,7 @@ impl Encoded {
 }
 
 /// Encodes an object for the store, omitting `resourceVersion`.
-pub fn encode(object: &Value) -> Encoded {
+pub fn encode(object: &Value) -> EncodedObject {
     let empty = Map::new();
     let fields = object.as_object().unwrap_or(&empty);
     let mut out = Vec::with_capacity(512);
@@ -116,7 +116,7 @@ pub fn encode(object: &Value) -> Encoded {
     }
 
     out.push(b'}');
-    Encoded { value: Bytes::from(out), tail }
+    EncodedObject { value: Bytes::from(out), tail }
 }
 
 /// Sets `metadata.resourceVersion`.
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn stored_bytes_are_split_without_decoding() {
         let encoded = encode(&pod());
-        let again = Encoded::from_stored(encoded.stored().clone()).unwrap();
+        let again = EncodedObject::from_stored(encoded.stored().clone()).unwrap();
         assert_eq!(again.tail, encoded.tail);
         assert_eq!(again.object("v1", "Pod", 1), encoded.object("v1", "Pod", 1));
     }
@@ -184,9 +184,9 @@ mod tests {
     #[test]
     fn other_layouts_are_reencoded() {
         let foreign = Bytes::from_static(br#"{"metadata":{"name":"x"},"kind":"Pod","apiVersion":"v1"}"#);
-        let encoded = Encoded::from_stored(foreign).unwrap();
+        let encoded = EncodedObject::from_stored(foreign).unwrap();
         assert_eq!(encoded.decode(2).unwrap()["metadata"]["resourceVersion"], "2");
-        assert!(Encoded::from_stored(Bytes::from_static(b"nonsense")).is_err());
+        assert!(EncodedObject::from_stored(Bytes::from_static(b"nonsense")).is_err());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::typed;
+use apimachinery::typed_view;
 use bootstrap_token::{JoinToken, ParseTokenError, RecordError, TokenRecord, VerifyError, constant_time_eq};
 use component_base::SharedClock;
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
@@ -180,12 +180,12 @@ impl Authenticator {
 
     /// Returns the metadata of a core object, or `None` if it does not exist or cannot be decoded.
     fn metadata(&self, resource: &str, namespace: &str, name: &str) -> Option<ObjectMeta> {
-        typed::decode_metadata(&*self.reader.get("", resource, namespace, name)?).ok()
+        typed_view::decode_metadata(&*self.reader.get("", resource, namespace, name)?).ok()
     }
 
     /// Returns a Secret, or `None` if it does not exist, cannot be decoded or is not of `secret_type`.
     fn secret(&self, namespace: &str, name: &str, secret_type: &str) -> Option<Secret> {
-        let secret: Secret = typed::decode_without_metadata(&*self.reader.get("", "secrets", namespace, name)?).ok()?;
+        let secret: Secret = typed_view::decode_without_metadata(&*self.reader.get("", "secrets", namespace, name)?).ok()?;
         (secret.type_.as_deref() == Some(secret_type)).then_some(secret)
     }
 

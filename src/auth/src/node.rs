@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::{meta, pod_spec, typed};
+use apimachinery::{meta, pod_spec, typed_view};
 use k8s_openapi::api::{
     core::v1::{Pod, PodSpec},
     rbac::v1::{ClusterRole, PolicyRule},
@@ -29,7 +29,7 @@ impl NodeAuthorizer {
         let roles = crate::bootstrap::objects();
         let role = roles.iter().find(|role| role["kind"] == "ClusterRole" && meta::name(role) == "system:node");
         let role: ClusterRole =
-            typed::decode(role.expect("bootstrap policy has system:node")).expect("valid ClusterRole");
+            typed_view::decode(role.expect("bootstrap policy has system:node")).expect("valid ClusterRole");
         let rules = role.rules.unwrap_or_default();
         Self { reader, rules }
     }
@@ -120,7 +120,7 @@ impl NodeAuthorizer {
     /// Returns whether a Pod on the node references the requested object. A Pod that fails to decode references nothing.
     fn is_referenced(&self, node: &str, attributes: &Attributes) -> bool {
         let pods = self.reader.pods_on_node(node, &attributes.namespace);
-        let mut pods = pods.iter().filter_map(|pod| typed::decode::<Pod>(pod).ok());
+        let mut pods = pods.iter().filter_map(|pod| typed_view::decode::<Pod>(pod).ok());
         pods.any(|pod| references(&pod, &attributes.resource, &attributes.name))
     }
 }
@@ -160,7 +160,7 @@ mod tests {
             "imagePullSecrets": [{"name": "pull"}],
             "volumes": [{"name": "own", "ephemeral": {}}, {"secret": {"secretName": "keys"}}, {"projected": {"sources": [{"configMap": {"name": "settings"}}]}}],
             "containers": [{"env": [{"valueFrom": {"secretKeyRef": {"name": "word", "key": "k"}}}]}]}});
-        let pod: Pod = typed::decode(&pod).unwrap();
+        let pod: Pod = typed_view::decode(&pod).unwrap();
         for (resource, name) in [
             ("secrets", "pull"),
             ("secrets", "keys"),

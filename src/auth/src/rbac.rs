@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use apimachinery::{
     meta,
-    typed::{DecodeError, decode_without_metadata},
+    typed_view::{DecodeError, decode_without_metadata},
 };
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject};
 use serde_json::Value;

@@ -18,7 +18,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 
 use crate::{
     headers::Headers,
-    mux::{ConnectionTask, Incoming, Outgoing},
+    mux::{ConnectionTask, ReadHalf, WriteHalf},
     spdy::Session,
     upgrade::{self, SPDY, STREAM_PROTOCOL, error_response},
     websocket::{self, Channels},
@@ -80,7 +80,7 @@ pub struct Streams {
 pub(crate) struct Client {
     pub streams: Streams,
     /// The error stream, which carries the exit status.
-    pub error_stream: Outgoing,
+    pub error_stream: WriteHalf,
     pub protocol: &'static str,
     pub connection_task: ConnectionTask,
 }
@@ -183,7 +183,7 @@ where
 }
 
 /// Waits until the client has opened every requested stream and the error stream.
-async fn accept_spdy_streams(mut session: Session, options: StreamOptions) -> Option<(Streams, Outgoing)> {
+async fn accept_spdy_streams(mut session: Session, options: StreamOptions) -> Option<(Streams, WriteHalf)> {
     let (mut stdin, mut stdout, mut stderr, mut sizes, mut error_stream) = (None, None, None, None, None);
     while error_stream.is_none()
         || (options.stdin && stdin.is_none())
@@ -226,11 +226,11 @@ pub(crate) async fn open(mut session: Session, options: StreamOptions) -> Option
 /// The client's ends of the streams of a remote command.
 #[derive(Debug)]
 pub(crate) struct RemoteStreams {
-    pub stdin: Option<Outgoing>,
-    pub stdout: Option<Incoming>,
-    pub stderr: Option<Incoming>,
-    pub sizes: Option<Outgoing>,
-    pub error_stream: Incoming,
+    pub stdin: Option<WriteHalf>,
+    pub stdout: Option<ReadHalf>,
+    pub stderr: Option<ReadHalf>,
+    pub sizes: Option<WriteHalf>,
+    pub error_stream: ReadHalf,
     /// Must be held until the end. Otherwise the connection could close once stdin ends, which looks like a disconnect.
     pub session: Session,
 }

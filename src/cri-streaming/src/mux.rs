@@ -34,12 +34,12 @@ pub(crate) const CHUNK_BYTES_MAX: usize = 32 * 1024;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The read half of a stream.
-pub(crate) type Incoming = StreamReader<ReceiverStream<io::Result<Bytes>>, Bytes>;
-/// The sender through which the connection delivers data to an [`Incoming`].
+pub(crate) type ReadHalf = StreamReader<ReceiverStream<io::Result<Bytes>>, Bytes>;
+/// The sender through which the connection delivers data to a [`ReadHalf`].
 pub(crate) type StreamSender = mpsc::Sender<io::Result<Bytes>>;
 
 /// Creates the read half of a stream and the sender that feeds it.
-pub(crate) fn incoming() -> (StreamSender, Incoming) {
+pub(crate) fn incoming() -> (StreamSender, ReadHalf) {
     let (sender, chunks) = mpsc::channel(QUEUE_CAPACITY);
     (sender, StreamReader::new(ReceiverStream::new(chunks)))
 }
@@ -63,12 +63,12 @@ pub(crate) fn outgoing() -> (mpsc::Sender<Chunk>, mpsc::Receiver<Chunk>) {
 /// The write half of a stream. Only `shutdown` signals EOF; if it is merely dropped, the stream ends with the
 /// connection.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct WriteHalf {
     stream: u32,
     queue: PollSender<Chunk>,
 }
 
-impl Outgoing {
+impl WriteHalf {
     pub(crate) fn new(stream: u32, queue: mpsc::Sender<Chunk>) -> Self {
         Self { stream, queue: PollSender::new(queue) }
     }
@@ -81,7 +81,7 @@ impl Outgoing {
     }
 }
 
-impl AsyncWrite for Outgoing {
+impl AsyncWrite for WriteHalf {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
         self.poll_send(context, chunk, false).map_ok(|()| chunk.len())

@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{
     command::{V4, V4_BASE64, unsupported_protocol},
-    mux::{Incoming, Outgoing},
+    mux::{ReadHalf, WriteHalf},
     spdy::{Session, Stream},
     upgrade::{self, SPDY, STREAM_PROTOCOL, error_response},
     websocket::{self, Channels},
@@ -162,7 +162,7 @@ where
 
 /// Forwards one connection until the Pod closes it. Only a failure to connect is reported on the error stream, because
 /// `kubectl` aborts all its connections when one reports an error.
-async fn forward(port: &str, dial: &Dial, mut incoming: Incoming, mut outgoing: Outgoing, mut error: Outgoing) {
+async fn forward(port: &str, dial: &Dial, mut incoming: ReadHalf, mut outgoing: WriteHalf, mut error: WriteHalf) {
     let number = port.parse().map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port number"));
     let connected = match number {
         Ok(number) => dial(number).await,

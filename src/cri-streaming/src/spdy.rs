@@ -16,7 +16,7 @@ use tokio_util::{
 use crate::{
     frames::{Frame, FrameCodec, FrameError},
     headers::Headers,
-    mux::{self, Chunk, ConnectionTask, Incoming, Outgoing, StreamSender},
+    mux::{self, Chunk, ConnectionTask, ReadHalf, WriteHalf, StreamSender},
 };
 
 /// Capacity of the queue for outgoing control frames.
@@ -28,9 +28,9 @@ pub struct Stream {
     /// The headers that it was opened with.
     pub headers: Headers,
     /// The read half.
-    pub incoming: Incoming,
+    pub incoming: ReadHalf,
     /// The write half.
-    pub outgoing: Outgoing,
+    pub outgoing: WriteHalf,
     /// Signals that the peer aborted the stream.
     pub reset: Reset,
 }
@@ -119,7 +119,7 @@ impl Routes {
         let mut routes = self.0.lock();
         routes.retain(|_, route| route.is_in_use());
         routes.insert(id, Route { sender: Some(sender), open });
-        Stream { headers, incoming, outgoing: Outgoing::new(id, queue.clone()), reset: Reset(reset) }
+        Stream { headers, incoming, outgoing: WriteHalf::new(id, queue.clone()), reset: Reset(reset) }
     }
 
     fn sender(&self, id: u32) -> Option<StreamSender> {

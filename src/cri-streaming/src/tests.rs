@@ -40,9 +40,9 @@ struct Echo {
     bytes_read: watch::Sender<usize>,
 }
 
-struct Running<'e>(&'e watch::Sender<u32>);
+struct RunningGuard<'e>(&'e watch::Sender<u32>);
 
-impl Drop for Running<'_> {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
@@ -53,7 +53,7 @@ impl StreamingRuntime for Echo {
         let running = self.running.clone();
         async move {
             running.send_modify(|count| *count += 1);
-            let _running = Running(&running);
+            let _running = RunningGuard(&running);
             let Streams { stdin, stdout, stderr, sizes } = streams;
             if request.cmd[0] == "listen" {
                 // Start reading late.

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     command::V5,
-    mux::{self, CHUNK_BYTES_MAX, Chunk, ConnectionTask, Incoming, Outgoing, StreamSender},
+    mux::{self, CHUNK_BYTES_MAX, Chunk, ConnectionTask, ReadHalf, WriteHalf, StreamSender},
     upgrade::{error_response, switching_protocols},
 };
 
@@ -91,7 +91,7 @@ impl Framing {
 #[derive(Debug)]
 pub struct Channels {
     queue: mpsc::Sender<Chunk>,
-    readable: HashMap<u8, Incoming>,
+    readable: HashMap<u8, ReadHalf>,
 }
 
 impl Channels {
@@ -119,13 +119,13 @@ impl Channels {
     }
 
     /// Takes the read half of a channel. Returns `None` if the channel is not readable or was already taken.
-    pub fn take(&mut self, channel: u8) -> Option<Incoming> {
+    pub fn take(&mut self, channel: u8) -> Option<ReadHalf> {
         self.readable.remove(&channel)
     }
 
     /// Returns a write half for a channel.
-    pub fn outgoing(&self, channel: u8) -> Outgoing {
-        Outgoing::new(channel.into(), self.queue.clone())
+    pub fn outgoing(&self, channel: u8) -> WriteHalf {
+        WriteHalf::new(channel.into(), self.queue.clone())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Filesystem helpers: atomic private files, path resolution confined to a directory, PID files and disk usage.
 
-pub mod confined;
+pub mod confined_dir;
 mod disk_usage;
 pub mod files;
 pub mod pid_file;

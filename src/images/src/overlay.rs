@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use mount_utils::detached::DetachedMount;
+use mount_utils::detached_mount::DetachedMount;
 use nix::{
     errno::Errno,
     mount::{MsFlags, mount},

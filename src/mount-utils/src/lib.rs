@@ -1,5 +1,5 @@
 //! Linux mount helpers shared by the kubelet, the image store and the runtimes.
 
-pub mod detached;
+pub mod detached_mount;
 pub mod mounts;
 pub mod subpath;

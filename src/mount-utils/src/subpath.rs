@@ -13,7 +13,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use fs_utils::confined::{ConfinedDir, Symlinks, proc_fd_path};
+use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
 use rustix::{
     fs::{FileType, OFlags, fstat},
     io::Errno,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use cri::v1::{self, MountPropagation};
-use mount_utils::detached::DetachedMount;
+use mount_utils::detached_mount::DetachedMount;
 use nix::sched::{CloneFlags, setns};
 use rustix::mount::MountPropagationFlags;
 use serde::{Deserialize, Serialize};

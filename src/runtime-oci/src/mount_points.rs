@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use fs_utils::confined::{ConfinedDir, Symlinks};
+use fs_utils::confined_dir::{ConfinedDir, Symlinks};
 use rustix::{
     fs::{AtFlags, Gid, OFlags, Uid, chownat, fstat},
     io::Errno,

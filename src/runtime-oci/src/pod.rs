@@ -26,7 +26,7 @@ use crate::{
     message::{ExitStatus, PID_NAMESPACE_LINK, SOCKET, Settings, ShimMessage, StdioConfig, decode},
     mount_fixups::{self, MountFixups},
     mount_points, mounts, pod_files, seqpacket,
-    service::{LinuxError, SHIM_CGROUP, Shared, syscall_error},
+    service::{LinuxError, SHIM_CGROUP, RuntimeInner, syscall_error},
     spec::{self, Image, process::stop_signal},
     staged_mounts::StagedMounts,
     validation,
@@ -63,7 +63,7 @@ pub struct ContainerSpec<'a> {
 /// A Pod sandbox's Linux containers and what they share.
 #[derive(Debug)]
 pub struct Pod {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<RuntimeInner>,
     id: String,
     dir: PathBuf,
     config: v1::PodSandboxConfig,
@@ -77,7 +77,7 @@ pub struct Pod {
 }
 
 impl Pod {
-    pub(crate) fn new(shared: Arc<Shared>, id: &str, dir: PathBuf, config: &v1::PodSandboxConfig) -> Self {
+    pub(crate) fn new(shared: Arc<RuntimeInner>, id: &str, dir: PathBuf, config: &v1::PodSandboxConfig) -> Self {
         let resources = config.linux.as_ref().and_then(|linux| linux.resources.clone());
         let config = v1::PodSandboxConfig {
             linux: config.linux.clone(),
@@ -280,7 +280,7 @@ impl Pod {
         self.shared_dir()?;
         let listener = seqpacket::listen(&self.dir, SOCKET).map_err(syscall_error("open the shim socket"))?;
         let network = self.network.lock().as_ref().map(|(network, _)| network.clone());
-        let Shared { config, shims, .. } = &*self.shared;
+        let RuntimeInner { config, shims, .. } = &*self.shared;
         let network = network.as_ref().map(|network| network.as_fd());
         let spawned = shims.spawn((config, self.shared.host()?), &settings, listener, network);
         spawned.map_err(syscall_error("start the Pod's shim"))?;

@@ -84,10 +84,10 @@ pub(crate) fn syscall_error<E: Into<io::Error>>(action: impl Into<String>) -> im
 
 /// The Linux container runtime. It allocates no host resources until the first container is created.
 #[derive(Debug, Clone)]
-pub struct LinuxRuntime(Arc<Shared>);
+pub struct LinuxRuntime(Arc<RuntimeInner>);
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct RuntimeInner {
     pub config: Config,
     pub shims: ShimSpawner,
     host: OnceLock<Result<Host, String>>,
@@ -111,7 +111,7 @@ pub(crate) struct Host {
 impl LinuxRuntime {
     /// Creates the runtime without touching the host.
     pub fn new(config: Config) -> Self {
-        Self(Arc::new(Shared { config, shims: ShimSpawner::default(), host: OnceLock::new() }))
+        Self(Arc::new(RuntimeInner { config, shims: ShimSpawner::default(), host: OnceLock::new() }))
     }
 
     /// Returns a handle to the Pod of sandbox `id`, whose directory is `dir`. Starts nothing.
@@ -131,7 +131,7 @@ impl LinuxRuntime {
     }
 }
 
-impl Shared {
+impl RuntimeInner {
     /// Returns the host properties, detecting them on first use.
     pub fn host(&self) -> Result<&Host, LinuxError> {
         let host = self.host.get_or_init(|| Host::detect(&self.config));

@@ -19,8 +19,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::confined::proc_fd_path;
-use mount_utils::{detached::DetachedMount, subpath::open_subpath};
+use fs_utils::confined_dir::proc_fd_path;
+use mount_utils::{detached_mount::DetachedMount, subpath::open_subpath};
 use nix::sched::{CloneFlags, unshare};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@ use std::{
 };
 
 use cri::log::{CriLog, Stream};
-use fs_utils::confined::{ConfinedDir, Symlinks, proc_fd_path};
+use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
 use mount_utils::subpath::open_subpath;
 use wasmtime::{Engine, Store, component::ResourceTable};
 use wasmtime_wasi::{FsPerms, WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx, sockets::SocketAddrUse};

@@ -10,7 +10,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use fs_utils::confined::proc_fd_path;
+use fs_utils::confined_dir::proc_fd_path;
 use mount_utils::subpath::open_subpath;
 use rustix::fs::{AtFlags, CWD};
 

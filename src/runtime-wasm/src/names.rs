@@ -12,7 +12,7 @@ use std::{
 };
 
 use component_base::SharedEntropy;
-use fs_utils::confined;
+use fs_utils::confined_dir;
 use hickory_proto::{
     op::{Message, MessageType, OpCode, Query, ResponseCode},
     rr::{Name, RData, RecordType},
@@ -108,7 +108,7 @@ pub struct Resolver {
 impl Resolver {
     /// A resolver by `config`, and by the hosts file `hosts` if there is one.
     pub fn new(config: DnsConfig, hosts: Option<&Path>, entropy: SharedEntropy) -> Self {
-        let hosts = hosts.and_then(|path| confined::read_regular_file(path, HOSTS_BYTES_MAX).ok());
+        let hosts = hosts.and_then(|path| confined_dir::read_regular_file(path, HOSTS_BYTES_MAX).ok());
         let hosts = hosts.map(|text| parse_hosts(&String::from_utf8_lossy(&text)));
         Self { config, hosts: hosts.unwrap_or_default(), entropy }
     }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fs_utils::confined;
+use fs_utils::confined_dir;
 use http::{Request, Response, Uri, uri::Scheme};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -159,7 +159,7 @@ impl Outbound {
         let mut roots = RootCertStore::empty();
         let files = HOST_AUTHORITIES.iter().map(PathBuf::from).find(|path| path.is_file());
         for file in files.iter().chain(&self.cluster_authority) {
-            let Ok(text) = confined::read_regular_file(file, AUTHORITIES_BYTES_MAX) else { continue };
+            let Ok(text) = confined_dir::read_regular_file(file, AUTHORITIES_BYTES_MAX) else { continue };
             roots.add_parsable_certificates(rustls_pemfile::certs(&mut text.as_slice()).flatten());
         }
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))

@@ -8,7 +8,7 @@ use apimachinery::{
     field::{ErrorList, FieldError, Path},
     meta,
     status::{GroupKind, Status},
-    typed::{self, DecodeError, decode_without_metadata},
+    typed_view::{self, DecodeError, decode_without_metadata},
 };
 use auth::ObjectReader;
 use k8s_openapi::{
@@ -124,7 +124,7 @@ pub fn validate(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReade
 
 fn namespace_metadata(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Option<ObjectMeta>, Status> {
     let namespace = reader.get("", "namespaces", "", request.namespace);
-    namespace.map(|namespace| request.decode(&namespace, typed::decode_metadata)).transpose()
+    namespace.map(|namespace| request.decode(&namespace, typed_view::decode_metadata)).transpose()
 }
 
 fn validate_pod(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
@@ -242,8 +242,8 @@ fn label_errors(namespace: &ObjectMeta) -> Vec<FieldError> {
 
 /// Rejects invalid labels, and warns about existing Pods that a stricter `enforce` policy would reject.
 fn validate_namespace(request: &Request<'_>, object: &Value, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
-    let new = request.decode(object, typed::decode_metadata)?;
-    let old = request.old.map(|old| request.decode(old, typed::decode_metadata)).transpose()?;
+    let new = request.decode(object, typed_view::decode_metadata)?;
+    let old = request.old.map(|old| request.decode(old, typed_view::decode_metadata)).transpose()?;
 
     // Errors that the stored object already has are tolerated, or they would block every other change to the namespace.
     let errors = label_errors(&new);
@@ -364,7 +364,7 @@ mod tests {
     fn invalid_labels_are_reported() {
         let namespace = json!({"metadata": {"labels": {
             "pod-security.kubernetes.io/enforce": "nonsense", "pod-security.kubernetes.io/warn-version": "v2"}}});
-        let namespace = typed::decode_metadata(&namespace).unwrap();
+        let namespace = typed_view::decode_metadata(&namespace).unwrap();
         let errors: Vec<String> = label_errors(&namespace).iter().map(ToString::to_string).collect();
         assert_eq!(
             errors,

@@ -24,7 +24,7 @@ use tower::BoxError;
 
 use super::{
     Address, Servers, Unreachable,
-    dial::{self, Connected},
+    dial::{self, ServerConnection},
     health::{FailureDetector, Health},
 };
 
@@ -80,7 +80,7 @@ impl Dialer {
 
     /// Connects to any server, trying `lost` last, and retries indefinitely. Also returns whether there are several
     /// servers.
-    async fn connect(&self, lost: Option<&Address>, state: &watch::Sender<State>) -> (Connected, bool) {
+    async fn connect(&self, lost: Option<&Address>, state: &watch::Sender<State>) -> (ServerConnection, bool) {
         let mut list = self.servers.watch();
         let mut backoff = INITIAL_BACKOFF;
         let mut was_unreachable = false;

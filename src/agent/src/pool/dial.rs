@@ -129,7 +129,7 @@ pub fn tls(
 }
 
 /// An established connection.
-pub struct Connected {
+pub struct ServerConnection {
     /// The server.
     pub address: Address,
     /// Sends requests.
@@ -144,7 +144,7 @@ pub struct Connected {
 ///
 /// # Errors
 /// If the server cannot be reached.
-pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, can_fail_over: bool) -> Result<Connected, DialError> {
+pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, can_fail_over: bool) -> Result<ServerConnection, DialError> {
     let limit = if can_fail_over { DIAL_TIMEOUT } else { SINGLE_SERVER_DIAL_TIMEOUT };
     let stream = connect_tls(address, tls.clone(), can_fail_over);
     let timed_out = |_| DialError::Timeout { address: address.clone(), after: limit };
@@ -177,7 +177,7 @@ pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, can_fail_over: boo
         let _ = sender.send(ended);
     });
 
-    Ok(Connected { address: address.clone(), requests, ended, abort })
+    Ok(ServerConnection { address: address.clone(), requests, ended, abort })
 }
 
 /// Connects and performs the TLS handshake.

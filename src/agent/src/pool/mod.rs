@@ -77,9 +77,9 @@ pub struct PoolConfig {
 
 /// A handle to the pool. The connections close when the last clone is dropped.
 #[derive(Clone)]
-pub struct Pool(Arc<Shared>);
+pub struct Pool(Arc<PoolInner>);
 
-struct Shared {
+struct PoolInner {
     dialer: Arc<connection::Dialer>,
     bearer: Option<HeaderValue>,
     user_agent: &'static str,
@@ -103,7 +103,7 @@ impl Pool {
         let dialer = Arc::new(connection::Dialer::new(config.servers, tls, config.first, config.entropy));
         let connections = Mutex::new(vec![Connection::open(dialer.clone())]);
         let (user_agent, connect_timeout) = (config.user_agent, config.connect_timeout);
-        Ok(Self(Arc::new(Shared { dialer, bearer, user_agent, connect_timeout, connections })))
+        Ok(Self(Arc::new(PoolInner { dialer, bearer, user_agent, connect_timeout, connections })))
     }
 
     /// An API client that uses this pool.

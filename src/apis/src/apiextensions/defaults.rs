@@ -6,7 +6,7 @@ use apimachinery::{
 };
 use serde_json::Value;
 
-use super::embedded;
+use super::embedded_resource;
 use crate::json::{entries, flag, non_null};
 
 /// Validates every default in a root schema.
@@ -41,7 +41,7 @@ fn check_default(schema: &Value, default: &Value, is_embedded: bool, path: &Path
         errors.push(FieldError::invalid(path, default.clone(), "must not have unknown fields"));
     }
     let before = errors.len();
-    embedded::validate(&compiled, default, path, errors);
+    embedded_resource::validate(&compiled, default, path, errors);
     if errors.len() == before {
         errors.extend(custom::validate_subschema(&compiled, default, path));
     }

@@ -3,7 +3,7 @@
 pub(crate) mod approval;
 mod crd;
 mod defaults;
-pub(crate) mod embedded;
+pub(crate) mod embedded_resource;
 pub(crate) mod expressions;
 pub(crate) mod paths;
 mod schema;

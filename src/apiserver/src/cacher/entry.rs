@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::fields;
-use crate::encoding::{self, Encoded};
+use crate::encoding::{self, EncodedObject};
 
 /// The entry converted to another API version, or the conversion error.
 type ConversionResult = Result<Arc<Entry>, String>;
@@ -44,7 +44,7 @@ pub struct Entry {
     /// Selectable fields other than name and namespace.
     pub fields: Vec<(&'static str, String)>,
     /// The stored JSON.
-    pub encoded: Encoded,
+    pub encoded: EncodedObject,
     /// Whether this is the output of a conversion webhook rather than the stored version.
     pub is_converted: bool,
     decoded: OnceLock<Arc<Value>>,
@@ -67,7 +67,7 @@ impl Entry {
         Ok(Self {
             labels: labels_of(&object),
             fields: fields::selectable(group, resource, &object),
-            encoded: Encoded::from_stored(value)?,
+            encoded: EncodedObject::from_stored(value)?,
             key,
             revision,
             is_converted: false,

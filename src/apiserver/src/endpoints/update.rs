@@ -349,7 +349,7 @@ fn check_version(resource: &Resource, new: &Value, old: &Value, revision: u64, p
 }
 
 /// Returns whether the object equals the stored one, ignoring `managedFields` timestamps.
-fn is_noop(encoded: &encoding::Encoded, entry: &Entry) -> bool {
+fn is_noop(encoded: &encoding::EncodedObject, entry: &Entry) -> bool {
     if encoded.stored() == entry.encoded.stored() {
         return true;
     }

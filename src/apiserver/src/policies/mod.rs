@@ -6,8 +6,8 @@
 
 mod cache;
 mod context;
-mod mutating;
-mod validating;
+mod mutating_policy;
+mod validating_policy;
 
 use std::sync::Arc;
 
@@ -17,12 +17,12 @@ use serde_json::Value;
 pub use self::{
     cache::ExpressionCache,
     context::{EvalContext, MatchResult, evaluate_conditions},
-    mutating::mutate,
-    validating::validate,
+    mutating_policy::mutate,
+    validating_policy::validate,
 };
 use crate::{
     cacher::{Entry, Scope},
-    webhooks::{AdmissionAttributes, matching},
+    webhooks::{AdmissionAttributes, matcher},
 };
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -64,15 +64,15 @@ fn matches(
 ) -> bool {
     let Some(constraints) = constraints.filter(|constraints| constraints.is_object()) else { return true };
     let subject = attrs.subject();
-    let any = |field: &str| matching::matches_any_rule(&constraints[field], &subject, attrs.name);
+    let any = |field: &str| matcher::matches_any_rule(&constraints[field], &subject, attrs.name);
     let listed = constraints["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty());
     if listed && !any("resourceRules") || any("excludeResourceRules") {
         return false;
     }
     let objects: Vec<&Value> = object.into_iter().chain(old).collect();
     let namespace_object = namespace(attrs, object, old);
-    namespace_object.is_none_or(|namespace| matching::matches_selector(constraints, "namespaceSelector", &[&namespace]))
-        && matching::matches_selector(constraints, "objectSelector", &objects)
+    namespace_object.is_none_or(|namespace| matcher::matches_selector(constraints, "namespaceSelector", &[&namespace]))
+        && matcher::matches_selector(constraints, "objectSelector", &objects)
 }
 
 /// Returns the request's Namespace, which is the object itself in a request for a Namespace.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use apimachinery::typed::{DecodeError, decode_without_metadata};
+use apimachinery::typed_view::{DecodeError, decode_without_metadata};
 use auth::{
     Attributes,
     rbac::{RoleError, all_permissions},

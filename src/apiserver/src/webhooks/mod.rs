@@ -1,7 +1,7 @@
 //! Mutating and validating admission webhooks.
 
 mod call;
-pub mod matching;
+pub mod matcher;
 
 pub use call::{call, roots};
 
@@ -12,7 +12,7 @@ use apimachinery::{json::str_field, status::Status};
 use base64::Engine;
 use serde_json::{Value, json};
 
-use self::matching::Subject;
+use self::matcher::Subject;
 use crate::{
     cacher::Scope,
     convert,
@@ -159,7 +159,7 @@ fn equivalent_resource(attrs: &AdmissionAttributes<'_>, webhook: &Value) -> Opti
     let rules = webhook["rules"].as_array()?;
     let found = rules.iter().find_map(|rule| {
         others.iter().find(|other| {
-            matching::matches_rule(rule, &AdmissionAttributes { resource: other, ..*attrs }.subject(), "")
+            matcher::matches_rule(rule, &AdmissionAttributes { resource: other, ..*attrs }.subject(), "")
         })
     });
     found.map(|other| Arc::clone(other))
@@ -173,7 +173,7 @@ async fn dispatch(
     object: Option<&mut Value>,
     old: Option<&Value>,
 ) -> Result<bool, Failure> {
-    let is_exact = matching::matches_rules(webhook, &attrs.subject());
+    let is_exact = matcher::matches_rules(webhook, &attrs.subject());
     let other = if is_exact { None } else { equivalent_resource(attrs, webhook) };
     if !is_exact && other.is_none() {
         return Ok(false);
@@ -189,13 +189,13 @@ async fn dispatch(
     };
 
     if let Some(namespace) = &namespace_object
-        && !matching::matches_selector(webhook, "namespaceSelector", &[&**namespace])
+        && !matcher::matches_selector(webhook, "namespaceSelector", &[&**namespace])
     {
         return Ok(false);
     }
 
     let objects: Vec<&Value> = object.as_deref().into_iter().chain(old).collect();
-    if !matching::matches_selector(webhook, "objectSelector", &objects) {
+    if !matcher::matches_selector(webhook, "objectSelector", &objects) {
         return Ok(false);
     }
 

@@ -3,7 +3,7 @@
 pub(crate) mod authorizer;
 pub(crate) mod conversions;
 pub(crate) mod format;
-mod formatting;
+mod string_format;
 pub(crate) mod ip;
 mod lists;
 pub(crate) mod operators;
@@ -28,7 +28,7 @@ pub(crate) fn declarations() -> impl Iterator<Item = &'static Declaration> {
         conversions::FUNCTIONS,
         time::FUNCTIONS,
         strings::FUNCTIONS,
-        formatting::FUNCTIONS,
+        string_format::FUNCTIONS,
         lists::FUNCTIONS,
         optional::FUNCTIONS,
         regex::FUNCTIONS,

@@ -2,7 +2,7 @@
 //! ones.
 
 pub mod plan;
-mod serving;
+mod serving_approver;
 
 use std::{error::Error, net::IpAddr, sync::Arc, time::Duration};
 
@@ -67,11 +67,11 @@ pub fn start(context: &Context, signer: Arc<dyn CertificateSigner>) {
     let (csrs, node_queue) = (requests.clone(), queue.clone());
     nodes.on_change(move |change| {
         let hosts_changed = match (&change.old, &change.new) {
-            (Some(old), Some(new)) => serving::hosts(old) != serving::hosts(new),
+            (Some(old), Some(new)) => serving_approver::hosts(old) != serving_approver::hosts(new),
             (old, _) => old.is_none(),
         };
         if hosts_changed {
-            let pending = csrs.list().into_iter().filter(|csr| serving::is_pending(csr));
+            let pending = csrs.list().into_iter().filter(|csr| serving_approver::is_pending(csr));
             pending.for_each(|csr| node_queue.add(Key::of(&*csr)));
         }
     });
@@ -125,7 +125,7 @@ impl Controller {
         let Ok(subject) = plan::subject(&csr.spec.request.0) else { return Ok(()) };
         let node = plan::node_name(&subject).and_then(|name| self.nodes.get(&Key::new("", name)));
         let permissions = plan::permissions(csr, &subject).into_iter();
-        let serving_permission = serving::permission(csr, &subject, node.as_deref(), &self.api_addresses());
+        let serving_permission = serving_approver::permission(csr, &subject, node.as_deref(), &self.api_addresses());
         for (permission, message) in permissions.chain(serving_permission) {
             if self.is_authorized(csr, permission).await? {
                 return self

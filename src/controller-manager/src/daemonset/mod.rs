@@ -17,7 +17,7 @@ use k8s_openapi::{
 };
 use parking_lot::Mutex;
 
-use self::plan::{Observed, Plan};
+use self::plan::{ObservedState, Plan};
 use crate::{
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_ref,
@@ -126,7 +126,7 @@ impl Controller {
         let template = template::build(&set, &hash);
         let nodes = self.nodes.list();
         let observed =
-            |pods| Observed { set: &set, template: &template, hash: &hash, nodes: &nodes, pods, now: self.clock.now() };
+            |pods| ObservedState { set: &set, template: &template, hash: &hash, nodes: &nodes, pods, now: self.clock.now() };
         let result = self.apply_plan(&key, &set, &observed(&pods)).await;
 
         // Re-read the Pods: the cache already includes the writes above.
@@ -142,7 +142,7 @@ impl Controller {
         Ok(pods::next_availability(&pods, plan::min_ready_seconds(&set), now(&self.clock).0).into())
     }
 
-    async fn apply_plan(&self, key: &Key, set: &DaemonSet, observed: &Observed<'_>) -> Result<(), SyncError> {
+    async fn apply_plan(&self, key: &Key, set: &DaemonSet, observed: &ObservedState<'_>) -> Result<(), SyncError> {
         let Plan { mut create, mut delete, finished } = plan::plan(observed);
         for (node, pod) in finished {
             if self.should_delete_finished(key, set, &node, &pod) {

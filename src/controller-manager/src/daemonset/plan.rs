@@ -19,7 +19,7 @@ use crate::{nodes, pods};
 
 /// The cluster state that a reconcile is based on.
 #[derive(Debug)]
-pub struct Observed<'a> {
+pub struct ObservedState<'a> {
     /// The DaemonSet being reconciled.
     pub set: &'a DaemonSet,
     /// The Pod template, as built by [`template::build`].
@@ -46,7 +46,7 @@ pub struct Plan {
 }
 
 /// Plans one reconcile. The rolling update advances only when every node already has the right number of Pods.
-pub fn plan(observed: &Observed<'_>) -> Plan {
+pub fn plan(observed: &ObservedState<'_>) -> Plan {
     let by_node = ByNode::new(observed);
     let mut plan = Plan::default();
     for (node, eligibility) in &by_node.nodes {
@@ -74,7 +74,7 @@ struct ByNode<'a> {
 }
 
 impl<'a> ByNode<'a> {
-    fn new(observed: &Observed<'a>) -> Self {
+    fn new(observed: &ObservedState<'a>) -> Self {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for pod in observed.pods.iter().filter(|pod| !(pods::is_deleting(pod) && pods::is_finished(pod))) {
             if let Some(node) = template::target_node(pod) {
@@ -101,7 +101,7 @@ impl<'a> ByNode<'a> {
     }
 }
 
-fn plan_node(observed: &Observed<'_>, node: &str, eligibility: Eligibility, node_pods: &[&Arc<Pod>], plan: &mut Plan) {
+fn plan_node(observed: &ObservedState<'_>, node: &str, eligibility: Eligibility, node_pods: &[&Arc<Pod>], plan: &mut Plan) {
     if !eligibility.should_continue_running {
         plan.delete.extend(node_pods.iter().filter(|pod| !pods::is_deleting(pod)).map(|pod| Arc::clone(pod)));
         return;
@@ -133,7 +133,7 @@ fn plan_node(observed: &Observed<'_>, node: &str, eligibility: Eligibility, node
 
 /// Returns the excess Pods on a node when surge is enabled. The oldest updated Pod stays. So does the oldest outdated
 /// Pod, while it is ready and the updated one is not yet available.
-fn surplus(observed: &Observed<'_>, running: &[&Arc<Pod>]) -> Vec<Arc<Pod>> {
+fn surplus(observed: &ObservedState<'_>, running: &[&Arc<Pod>]) -> Vec<Arc<Pod>> {
     let (mut new, mut old, mut surplus) = (None, None, Vec::new());
     let generation = template::generation(observed.set);
     for pod in running {
@@ -166,7 +166,7 @@ enum NodePods<'a> {
     },
 }
 
-fn classify<'a>(observed: &Observed<'_>, node_pods: &[&'a Arc<Pod>]) -> NodePods<'a> {
+fn classify<'a>(observed: &ObservedState<'_>, node_pods: &[&'a Arc<Pod>]) -> NodePods<'a> {
     let generation = template::generation(observed.set);
     let live = node_pods.iter().copied().filter(|pod| !pods::is_deleting(pod));
     let (new, old): (Vec<_>, Vec<_>) = live.partition(|pod| template::is_updated(pod, observed.hash, generation));
@@ -179,7 +179,7 @@ fn classify<'a>(observed: &Observed<'_>, node_pods: &[&'a Arc<Pod>]) -> NodePods
     }
 }
 
-fn plan_rolling_update(observed: &Observed<'_>, by_node: &ByNode<'_>, plan: &mut Plan) {
+fn plan_rolling_update(observed: &ObservedState<'_>, by_node: &ByNode<'_>, plan: &mut Plan) {
     let (surge, unavailable) = rollout_limits(observed.set, by_node.desired());
     let nodes: Vec<&str> = by_node
         .nodes
@@ -197,7 +197,7 @@ fn plan_rolling_update(observed: &Observed<'_>, by_node: &ByNode<'_>, plan: &mut
 
 /// Deletes old Pods within the `maxUnavailable` budget. Old Pods that are already unavailable are always deleted.
 fn roll_by_deleting(
-    observed: &Observed<'_>,
+    observed: &ObservedState<'_>,
     by_node: &ByNode<'_>,
     nodes: &[&str],
     max_unavailable: usize,
@@ -221,7 +221,7 @@ fn roll_by_deleting(
 
 /// Creates new Pods next to old ones within the `maxSurge` budget. An old Pod is deleted once its replacement is
 /// available.
-fn roll_by_surge(observed: &Observed<'_>, by_node: &ByNode<'_>, nodes: &[&str], max_surge: usize, plan: &mut Plan) {
+fn roll_by_surge(observed: &ObservedState<'_>, by_node: &ByNode<'_>, nodes: &[&str], max_surge: usize, plan: &mut Plan) {
     let (mut surging, mut candidates) = (0, Vec::new());
     for node in nodes {
         match classify(observed, by_node.pods_on(node)) {
@@ -236,7 +236,7 @@ fn roll_by_surge(observed: &Observed<'_>, by_node: &ByNode<'_>, nodes: &[&str], 
     plan.create.extend(candidates.into_iter().take(max_surge.saturating_sub(surging)));
 }
 
-fn is_available(observed: &Observed<'_>, pod: &Pod) -> bool {
+fn is_available(observed: &ObservedState<'_>, pod: &Pod) -> bool {
     pods::is_available(pod, min_ready_seconds(observed.set), observed.now)
 }
 
@@ -254,7 +254,7 @@ fn rolling(set: &DaemonSet) -> Option<&RollingUpdateDaemonSet> {
     set.spec.as_ref()?.update_strategy.as_ref()?.rolling_update.as_ref()
 }
 
-fn allows_surge(observed: &Observed<'_>) -> bool {
+fn allows_surge(observed: &ObservedState<'_>) -> bool {
     let surge = rolling(observed.set).and_then(|rolling| rolling.max_surge.as_ref());
     is_rolling_update(observed.set) && scaled(surge, 0, 100) > 0
 }
@@ -278,7 +278,7 @@ fn scaled(value: Option<&IntOrString>, default: i32, total: i32) -> usize {
 }
 
 /// Computes the DaemonSet's status.
-pub fn status(observed: &Observed<'_>) -> DaemonSetStatus {
+pub fn status(observed: &ObservedState<'_>) -> DaemonSetStatus {
     let by_node = ByNode::new(observed);
     let previous = observed.set.status.clone().unwrap_or_default();
     let generation = template::generation(observed.set);

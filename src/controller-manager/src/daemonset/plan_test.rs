@@ -43,10 +43,10 @@ fn pod(name: &str, node: &str, hash: &str, state: &str) -> Arc<Pod> {
     Arc::new(pod)
 }
 
-fn observe<T>(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>], f: impl FnOnce(&Observed<'_>) -> T) -> T {
+fn observe<T>(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>], f: impl FnOnce(&ObservedState<'_>) -> T) -> T {
     let template = template::build(set, "new");
     let now = "2024-01-01T00:00:00Z".parse().expect("a time");
-    f(&Observed { set, template: &template, hash: "new", nodes, pods, now })
+    f(&ObservedState { set, template: &template, hash: "new", nodes, pods, now })
 }
 
 fn planned(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Vec<String> {

@@ -16,7 +16,7 @@ use k8s_openapi::api::{
 };
 use serde_json::json;
 
-use self::plan::{Observed, Plan, Step};
+use self::plan::{ObservedState, Plan, Step};
 use crate::{
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of,
@@ -107,7 +107,7 @@ impl Controller {
         let running = if sets::is_rolling_update(&deployment) { HashSet::new() } else { self.running(&sets) };
         let now = now(&self.clock);
         let Plan { steps, mut status, revision, requeue_at } =
-            plan::plan(Observed { deployment: &deployment, sets, running, now: now.clone() });
+            plan::plan(ObservedState { deployment: &deployment, sets, running, now: now.clone() });
 
         // A plan can update a ReplicaSet twice, so track the resource version between steps.
         let mut versions = HashMap::new();

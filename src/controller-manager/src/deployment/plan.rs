@@ -17,7 +17,7 @@ use crate::{framework::controller_ref, hash};
 
 /// The cluster state that a reconcile is based on.
 #[derive(Debug)]
-pub struct Observed<'a> {
+pub struct ObservedState<'a> {
     /// The Deployment being reconciled.
     pub deployment: &'a Deployment,
     /// The ReplicaSets that it controls.
@@ -58,7 +58,7 @@ pub struct Plan {
 }
 
 /// Plans one reconcile.
-pub fn plan(observed: Observed<'_>) -> Plan {
+pub fn plan(observed: ObservedState<'_>) -> Plan {
     let mut rollout = Rollout::new(observed);
     let deployment = rollout.deployment;
     if deployment.metadata.deletion_timestamp.is_some() {
@@ -100,8 +100,8 @@ struct Rollout<'a> {
 }
 
 impl<'a> Rollout<'a> {
-    fn new(observed: Observed<'a>) -> Self {
-        let Observed { deployment, mut sets, running, now } = observed;
+    fn new(observed: ObservedState<'a>) -> Self {
+        let ObservedState { deployment, mut sets, running, now } = observed;
         sets.sort_by(|a, b| sets::by_age(a, b));
 
         let template = deployment.spec.as_ref().map(|spec| &spec.template);

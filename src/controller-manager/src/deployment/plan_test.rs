@@ -49,7 +49,7 @@ impl Cluster {
         let running = self.sets.iter().filter(|set| set.status.as_ref().is_some_and(|status| status.replicas > 0));
         let running = running.filter_map(|set| set.metadata.uid.clone()).collect();
         let Plan { steps, mut status, revision, .. } =
-            plan(Observed { deployment: &self.deployment, sets, running, now: self.now.clone() });
+            plan(ObservedState { deployment: &self.deployment, sets, running, now: self.now.clone() });
         let mut changed = !steps.is_empty();
         for step in steps {
             self.apply(step);

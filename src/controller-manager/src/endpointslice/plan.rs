@@ -105,7 +105,7 @@ fn identity(endpoint: &Endpoint) -> Identity {
 
 /// The desired endpoints for one set of ports.
 #[derive(Default)]
-struct Desired {
+struct DesiredEndpoints {
     ports: Vec<EndpointPort>,
     endpoints: BTreeMap<Identity, Endpoint>,
 }
@@ -119,10 +119,10 @@ fn plan_address_type(
     zone: &impl Fn(&str) -> Option<Option<String>>,
 ) {
     let publish = service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or_default();
-    let mut desired: BTreeMap<Ports, Desired> = BTreeMap::new();
+    let mut desired: BTreeMap<Ports, DesiredEndpoints> = BTreeMap::new();
     for pod in pods.iter().filter(|pod| endpoints::has_endpoint(pod, true)) {
         let ports = ports(service, pod);
-        let for_ports = desired.entry(ports_key(&ports)).or_insert_with(|| Desired { ports, ..Desired::default() });
+        let for_ports = desired.entry(ports_key(&ports)).or_insert_with(|| DesiredEndpoints { ports, ..DesiredEndpoints::default() });
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default();
         let zone = match zone(node) {
             // The node is not cached yet or was deleted. The Service is requeued when a node appears.
@@ -182,7 +182,7 @@ fn distribute(
     service: &Service,
     address_type: &str,
     slices: &[Arc<EndpointSlice>],
-    mut desired: Desired,
+    mut desired: DesiredEndpoints,
     create: &mut Vec<EndpointSlice>,
     update: &mut Vec<EndpointSlice>,
     delete: &mut Vec<Arc<EndpointSlice>>,
@@ -322,7 +322,7 @@ fn endpoint(service: &Service, pod: &Pod, address_type: &str, zone: Option<Strin
 }
 
 /// Adds topology hints to ready endpoints according to the Service's `trafficDistribution`.
-fn add_hints(service: &Service, desired: &mut BTreeMap<Ports, Desired>) {
+fn add_hints(service: &Service, desired: &mut BTreeMap<Ports, DesiredEndpoints>) {
     let distribution = service.spec.as_ref().and_then(|spec| spec.traffic_distribution.as_deref());
     let same_node = match distribution {
         Some("PreferSameNode") => true,

@@ -69,7 +69,7 @@ impl Informers {
 
 type Handler<K> = Arc<dyn Fn(&Change<K>) + Send + Sync>;
 
-struct Shared<K> {
+struct InformerInner<K> {
     store: RwLock<Store<K>>,
     handlers: RwLock<Vec<Handler<K>>>,
     synced: watch::Sender<bool>,
@@ -78,7 +78,7 @@ struct Shared<K> {
 /// The cache and event handlers for one kind.
 ///
 /// Cached objects are trimmed (see `trim`), so never use one in a full update. Patch instead.
-pub struct Informer<K>(Arc<Shared<K>>);
+pub struct Informer<K>(Arc<InformerInner<K>>);
 
 impl<K> Clone for Informer<K> {
     fn clone(&self) -> Self {
@@ -90,7 +90,7 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
     /// Creates an empty informer with no watch. Used by [`Informers`] and by tests that fill it directly.
     pub fn new() -> Self {
         let (store, handlers) = (RwLock::new(Store::new()), RwLock::default());
-        Self(Arc::new(Shared { store, handlers, synced: watch::channel(false).0 }))
+        Self(Arc::new(InformerInner { store, handlers, synced: watch::channel(false).0 }))
     }
 
     /// Registers an event handler and replays the existing objects to it as additions.

@@ -22,9 +22,9 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
 
 /// A work queue shared by event handlers and workers. Cheap to clone.
-pub struct Queue<T>(Arc<Shared<T>>);
+pub struct Queue<T>(Arc<QueueInner<T>>);
 
-struct Shared<T> {
+struct QueueInner<T> {
     state: Mutex<State<T>>,
     changed: Notify,
     clock: SharedClock,
@@ -39,7 +39,7 @@ impl<T> Clone for Queue<T> {
 impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
     /// Creates an empty queue. `clock` is used by [`Queue::add_at`].
     pub fn new(clock: SharedClock) -> Self {
-        Self(Arc::new(Shared { state: Mutex::new(State::default()), changed: Notify::new(), clock }))
+        Self(Arc::new(QueueInner { state: Mutex::new(State::default()), changed: Notify::new(), clock }))
     }
 
     /// Enqueues `key` unless it is already queued. A key that is being processed is requeued when it is done.

@@ -138,9 +138,9 @@ type Watch = (Arc<Resource>, CancellationToken);
 
 /// A handle to the discovery cache and the metadata watches. Cheap to clone.
 #[derive(Clone)]
-pub struct Inventory(Arc<Shared>);
+pub struct Inventory(Arc<InventoryInner>);
 
-struct Shared {
+struct InventoryInner {
     client: Client,
     handlers: RwLock<Vec<Handler>>,
     last_discovery: RwLock<DiscoveryResult>,
@@ -169,7 +169,7 @@ impl Inventory {
     }
 
     fn with_client(client: Client, tasks: &Tasks) -> Self {
-        let inventory = Self(Arc::new(Shared {
+        let inventory = Self(Arc::new(InventoryInner {
             client,
             handlers: RwLock::default(),
             last_discovery: RwLock::default(),

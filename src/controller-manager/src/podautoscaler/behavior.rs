@@ -71,7 +71,7 @@ pub struct ReplicaRange {
 
 /// A recommendation after stabilization and limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Normalized {
+pub struct ScaleDecision {
     /// The replica count to scale to.
     pub replicas: i32,
     /// The explanation for the `AbleToScale` condition.
@@ -97,7 +97,7 @@ impl History {
         range: ReplicaRange,
         desired: i32,
         now: Timestamp,
-    ) -> Normalized {
+    ) -> ScaleDecision {
         let rules = behavior.map(Rules::of);
         let (up, down) = rules.as_ref().map_or((0, STABILIZATION_DOWN), |rules| (rules.up_window, rules.down_window));
         let recent = self.stabilize(range.current, desired, up, down, rules.is_some(), now);
@@ -111,7 +111,7 @@ impl History {
             Some(rules) => self.apply_rate_limits(rules, range, recent, now),
             None => apply_default_limits(range, recent),
         };
-        Normalized { replicas, stabilized, limited: replicas != recent, limit }
+        ScaleDecision { replicas, stabilized, limited: replicas != recent, limit }
     }
 
     fn stabilize(&mut self, current: i32, desired: i32, up: i32, down: i32, has_behavior: bool, now: Timestamp) -> i32 {

@@ -33,7 +33,7 @@ use self::{
     behavior::{History, ReplicaRange},
     metrics::MetricsClient,
     plan::{BoundsCheck, Recommendation, StatusBuilder},
-    replicas::Observed,
+    replicas::TargetState,
     target::Target,
 };
 use crate::{
@@ -207,7 +207,7 @@ impl Controller {
 
         let specs = hpa.spec.metrics.as_deref().unwrap_or_default();
         let measured = specs.iter().map(|spec| self.metrics.measure(spec, &key.namespace, target.selector()));
-        let observed = Observed {
+        let observed = TargetState {
             spec_replicas: range.current,
             status_replicas: target.status_replicas(),
             pods: &pods,

@@ -14,7 +14,7 @@ use k8s_openapi::{
 use super::{
     behavior::{History, ReplicaRange},
     metrics::Measurement,
-    replicas::{self, Observed, Proposal, Tolerance},
+    replicas::{self, TargetState, Proposal, Tolerance},
 };
 use crate::framework::format_selector;
 
@@ -89,7 +89,7 @@ pub struct MetricError {
 pub fn propose(
     spec: &MetricSpec,
     measured: Result<Measurement, String>,
-    observed: Observed<'_>,
+    observed: TargetState<'_>,
 ) -> Result<MetricProposal, MetricError> {
     if let Some(source) = &spec.resource {
         let failed = |message: String| MetricError {
@@ -209,7 +209,7 @@ fn propose_for_resource(
     resource: &str,
     container: Option<&str>,
     measured: Result<Measurement, String>,
-    observed: Observed<'_>,
+    observed: TargetState<'_>,
 ) -> Result<(i32, String, MetricValueStatus), String> {
     let failed = |error: String| format!("failed to get {resource} utilization: {error}");
     if let Some(target) = milli(target.average_value.as_ref()) {
@@ -233,7 +233,7 @@ fn propose_for_resource(
 fn propose_for_value(
     target: &MetricTarget,
     value: Result<i64, String>,
-    observed: Observed<'_>,
+    observed: TargetState<'_>,
     source_type: &str,
 ) -> Result<(Proposal, MetricValueStatus), String> {
     if let Some(target) = milli(target.average_value.as_ref()) {

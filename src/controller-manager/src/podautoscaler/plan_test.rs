@@ -52,7 +52,7 @@ fn measured(millis: i64) -> Result<Measurement, String> {
 
 fn evaluate(spec: &MetricSpec, measured: Result<Measurement, String>) -> Result<MetricProposal, MetricError> {
     let tolerance = Tolerance { down: 0.1, up: 0.1 };
-    propose(spec, measured, Observed { spec_replicas: 2, status_replicas: 2, pods: &pods(), tolerance, now: now() })
+    propose(spec, measured, TargetState { spec_replicas: 2, status_replicas: 2, pods: &pods(), tolerance, now: now() })
 }
 
 fn range() -> ReplicaRange {

@@ -51,7 +51,7 @@ impl Tolerance {
 
 /// The current state of the scale target.
 #[derive(Debug, Clone, Copy)]
-pub struct Observed<'a> {
+pub struct TargetState<'a> {
     /// The scale's `spec.replicas`.
     pub spec_replicas: i32,
     /// The scale's `status.replicas`.
@@ -81,7 +81,7 @@ pub struct Proposal {
 /// # Errors
 /// Fails if there are no Pods or usable samples, or if a resource request is missing.
 pub fn by_utilization(
-    observed: Observed<'_>,
+    observed: TargetState<'_>,
     samples: Samples,
     resource: &str,
     container: Option<&str>,
@@ -104,7 +104,7 @@ pub fn by_utilization(
 /// # Errors
 /// Fails if there are no Pods or usable samples.
 pub fn by_average(
-    observed: Observed<'_>,
+    observed: TargetState<'_>,
     samples: Samples,
     resource: Option<&str>,
     target: i64,
@@ -127,7 +127,7 @@ pub fn by_average(
 ///
 /// # Errors
 /// Fails if scaling is needed and the selector matches no Pods.
-pub fn by_value(observed: Observed<'_>, value: i64, target: i64) -> Result<Proposal, String> {
+pub fn by_value(observed: TargetState<'_>, value: i64, target: i64) -> Result<Proposal, String> {
     let ratio = to_f64(value) / to_f64(target);
     let replicas = if observed.spec_replicas == 0 {
         ceil(ratio)
@@ -145,7 +145,7 @@ pub fn by_value(observed: Observed<'_>, value: i64, target: i64) -> Result<Propo
 }
 
 /// Computes replicas so that each Pod's share of a single value is `target`, in milli-units.
-pub fn by_share(observed: Observed<'_>, value: i64, target: i64) -> Proposal {
+pub fn by_share(observed: TargetState<'_>, value: i64, target: i64) -> Proposal {
     let status_replicas = f64::from(observed.status_replicas);
     let within_tolerance = observed.tolerance.covers(to_f64(value) / (to_f64(target) * status_replicas));
     let replicas = if within_tolerance { observed.status_replicas } else { ceil(to_f64(value) / to_f64(target)) };
@@ -163,7 +163,7 @@ struct PodGroups {
 }
 
 impl PodGroups {
-    fn of(observed: Observed<'_>, samples: &Samples, resource: Option<&str>) -> Result<Self, String> {
+    fn of(observed: TargetState<'_>, samples: &Samples, resource: Option<&str>) -> Result<Self, String> {
         if observed.pods.is_empty() {
             return Err("no pods returned by selector while calculating replica count".into());
         }
@@ -206,7 +206,7 @@ impl PodGroups {
     /// scaling down.
     fn replicas_for_ratio(
         &self,
-        observed: Observed<'_>,
+        observed: TargetState<'_>,
         ratio: f64,
         mut values: BTreeMap<String, i64>,
         missing: impl Fn(&str) -> i64,

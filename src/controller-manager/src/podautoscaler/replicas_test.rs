@@ -23,9 +23,9 @@ fn samples(values: &[(&str, i64)]) -> Samples {
     values.iter().map(|(name, value)| ((*name).to_owned(), sample(*value))).collect()
 }
 
-fn observed(pods: &[Arc<Pod>], spec_replicas: i32) -> Observed<'_> {
+fn observed(pods: &[Arc<Pod>], spec_replicas: i32) -> TargetState<'_> {
     let tolerance = Tolerance { down: 0.1, up: 0.1 };
-    Observed { spec_replicas, status_replicas: spec_replicas, pods, tolerance, now: at(0) }
+    TargetState { spec_replicas, status_replicas: spec_replicas, pods, tolerance, now: at(0) }
 }
 
 fn as_is(_: &mut Value) {}
@@ -143,7 +143,7 @@ fn single_value_scales_ready_pods_or_is_averaged() {
     assert!(by_value(observed(&[], 3), 20_000, 10_000).is_err());
 
     let share = |status_replicas, value| {
-        let actual = by_share(Observed { status_replicas, ..observed(&pods, status_replicas) }, value, 10_000);
+        let actual = by_share(TargetState { status_replicas, ..observed(&pods, status_replicas) }, value, 10_000);
         (actual.replicas, actual.value)
     };
     assert_eq!(share(3, 45_000), (5, 15_000));
@@ -158,7 +158,7 @@ fn tolerance_applies_per_direction() {
     let pods = [pod("a", 1000, as_is), pod("b", 1000, as_is)];
     let tolerance = Tolerance { down: 0.5, up: 0.0 };
     let of = |value| {
-        by_average(Observed { tolerance, ..observed(&pods, 2) }, samples(&[("a", value), ("b", value)]), None, 100)
+        by_average(TargetState { tolerance, ..observed(&pods, 2) }, samples(&[("a", value), ("b", value)]), None, 100)
     };
     assert_eq!(of(101).map(|actual| actual.replicas), Ok(3));
     assert_eq!(of(55).map(|actual| actual.replicas), Ok(2));

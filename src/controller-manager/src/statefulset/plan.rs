@@ -47,7 +47,7 @@ pub struct Revision {
 
 /// The cluster state that a reconcile is based on.
 #[derive(Debug)]
-pub struct Observed<'a> {
+pub struct ObservedState<'a> {
     /// The StatefulSet being reconciled.
     pub set: &'a StatefulSet,
     /// The Pods that it controls.
@@ -73,14 +73,14 @@ pub enum Step {
 
 /// Returns the steps of one reconcile, in order. Unless `podManagementPolicy` is `Parallel`, at most one Pod is created
 /// or scaled down at a time.
-pub fn steps(observed: &Observed<'_>) -> Vec<Step> {
+pub fn steps(observed: &ObservedState<'_>) -> Vec<Step> {
     let mut plan = Planner { observed, steps: Vec::new() };
     plan.plan_all();
     plan.steps
 }
 
 struct Planner<'a> {
-    observed: &'a Observed<'a>,
+    observed: &'a ObservedState<'a>,
     steps: Vec<Step>,
 }
 
@@ -168,7 +168,7 @@ impl Planner<'_> {
     }
 
     fn create(&mut self, ordinal: i32) {
-        let Observed { set, current, update, .. } = self.observed;
+        let ObservedState { set, current, update, .. } = self.observed;
         let revision = if self.uses_current_revision(ordinal) { current } else { update };
         let pod = identity::pod(set, &revision.template, &revision.name, ordinal);
         self.steps.push(Step::Create(ordinal, Box::new(pod)));
@@ -261,8 +261,8 @@ pub fn min_ready_seconds(set: &StatefulSet) -> i32 {
 }
 
 /// Computes the StatefulSet's status.
-pub fn status(observed: &Observed<'_>, collision_count: i32) -> StatefulSetStatus {
-    let Observed { set, pods: all, current, update, now } = observed;
+pub fn status(observed: &ObservedState<'_>, collision_count: i32) -> StatefulSetStatus {
+    let ObservedState { set, pods: all, current, update, now } = observed;
     let count =
         |counts: &dyn Fn(&Pod) -> bool| i32::try_from(all.iter().filter(|pod| counts(pod)).count()).unwrap_or(i32::MAX);
     let non_zero = |count: i32| Some(count).filter(|count| *count != 0);

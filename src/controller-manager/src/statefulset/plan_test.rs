@@ -42,7 +42,7 @@ fn pod(ordinal: i32, revision_name: &str, state: &str) -> Arc<Pod> {
 fn planned(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
     let (current, update) = (revision("old"), revision("new"));
     let now = "2024-01-01T00:00:00Z".parse().expect("a time");
-    let observed = Observed { set, pods, current: &current, update: &update, now };
+    let observed = ObservedState { set, pods, current: &current, update: &update, now };
     let text = |step: &Step| match step {
         Step::Create(ordinal, pod) => format!("create {ordinal} {}", identity::revision(pod)),
         Step::Delete(pod) => format!("delete {}", identity::ordinal(set, pod).expect("numbered")),
@@ -187,7 +187,7 @@ fn rollout_completes_when_all_replicas_are_updated_and_ready() {
     let status_of = |pods: &[Arc<Pod>]| {
         let (current, update) = (revision("old"), revision("new"));
         let now = "2024-01-01T00:00:00Z".parse().expect("a time");
-        let status = status(&Observed { set: &set(json!({})), pods, current: &current, update: &update, now }, 0);
+        let status = status(&ObservedState { set: &set(json!({})), pods, current: &current, update: &update, now }, 0);
         serde_json::to_value(status).expect("encodes")
     };
     let half = status_of(&[pod(0, "old", "ready"), pod(1, "new", "ready"), pod(2, "new", "pending")]);

@@ -13,7 +13,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use fs_utils::confined::{ConfinedDir, Symlinks};
+use fs_utils::confined_dir::{ConfinedDir, Symlinks};
 use rustix::{
     fs::{AtFlags, FileType, Mode, OFlags},
     io::Errno,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use cri::v1;
-use fs_utils::confined::{ConfinedDir, Symlinks};
+use fs_utils::confined_dir::{ConfinedDir, Symlinks};
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
 use mount_utils::subpath::{escape_error, subpath_host_path, volume_host_path};
 use rustix::{fs::OFlags, io::Errno};

@@ -9,7 +9,7 @@ use std::{
 };
 
 use cri::v1::{LinuxContainerSecurityContext, SupplementalGroupsPolicy};
-use fs_utils::confined::{ConfinedDir, Symlinks};
+use fs_utils::confined_dir::{ConfinedDir, Symlinks};
 use rustix::fs::OFlags;
 
 /// Maximum bytes read from each file. The rest is ignored.

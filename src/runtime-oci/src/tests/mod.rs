@@ -4,8 +4,8 @@ mod confinement;
 mod crashes;
 mod escapes;
 mod networks;
-mod running;
-mod shared;
+mod lifecycle;
+mod shared_resources;
 mod streams;
 mod user_namespaces;
 

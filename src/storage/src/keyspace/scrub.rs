@@ -42,7 +42,7 @@ struct Progress<P> {
 }
 
 /// The `pace` callback cancelled the scrub.
-struct Cancelled;
+struct Cancellation;
 
 /// Why a scrub ended early.
 enum ScrubAbort {
@@ -50,8 +50,8 @@ enum ScrubAbort {
     Failed(StoreError),
 }
 
-impl From<Cancelled> for ScrubAbort {
-    fn from(_: Cancelled) -> Self {
+impl From<Cancellation> for ScrubAbort {
+    fn from(_: Cancellation) -> Self {
         Self::Cancelled
     }
 }
@@ -70,14 +70,14 @@ impl From<CodecError> for ScrubAbort {
 
 impl<P: FnMut(ScrubStats) -> bool> Progress<P> {
     /// Counts a record, and periodically calls `pace`.
-    fn record(&mut self, key: &[u8], value: &[u8]) -> Result<(), Cancelled> {
+    fn record(&mut self, key: &[u8], value: &[u8]) -> Result<(), Cancellation> {
         /// Bytes between calls of `pace`.
         const STEP: u64 = 64 << 10;
         let before = self.stats.bytes / STEP;
         self.stats.records += 1;
         self.stats.bytes += (key.len() + value.len()) as u64;
         if self.stats.bytes / STEP > before && !(self.pace)(self.stats) {
-            return Err(Cancelled);
+            return Err(Cancellation);
         }
         Ok(())
     }
