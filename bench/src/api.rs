@@ -30,7 +30,7 @@ pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Rep
     let started = Instant::now();
     let times: Vec<Duration> = stream::iter(0..OBJECTS).map(create).buffer_unordered(CONCURRENCY).try_collect().await?;
     report.record("API creates", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
-    report.times("an API create, 64 at once", &times);
+    report.record_latencies("an API create, 64 at once", &times);
     let get = |number: usize| {
         let api = api.clone();
         async move { api.get(&name(number)).await.map(|_| ()) }
@@ -46,6 +46,6 @@ pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Rep
 
     report.record(format!("API lists of {OBJECTS} objects"), "1/s", LISTS as f64 / started.elapsed().as_secs_f64());
     let single: Vec<Duration> = stream::iter(OBJECTS..OBJECTS + 200).then(create).try_collect().await?;
-    report.times("an API create, one at a time", &single);
+    report.record_latencies("an API create, one at a time", &single);
     Ok(())
 }

@@ -29,7 +29,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
             times.push(started.elapsed());
         }
 
-        report.times(title, &times);
+        report.record_latencies(title, &times);
     }
 
     Ok(())

@@ -44,7 +44,7 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
     let list = configmaps(servers.client(0).await?).list(&ListParams::default()).await?;
     let stored: BTreeSet<String> = list.items.into_iter().filter_map(|map| map.metadata.name).collect();
     let missing = acknowledged.iter().filter(|name| !stored.contains(*name)).count();
-    report.times("loss of the leader to the next acknowledged write", &times);
+    report.record_latencies("loss of the leader to the next acknowledged write", &times);
     report.record("acknowledged writes", "", acknowledged.len() as f64);
     report.record("acknowledged writes that were lost", "", missing as f64);
     Ok(())

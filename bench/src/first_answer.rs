@@ -19,6 +19,6 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
         }
     }
 
-    report.times("apply to first 200 through the Service", &times);
+    report.record_latencies("apply to first 200 through the Service", &times);
     Ok(())
 }

@@ -46,7 +46,7 @@ impl Report {
     }
 
     /// Records the median and p99 of latency samples, in milliseconds.
-    pub fn times(&mut self, what: impl Into<String>, times: &[Duration]) {
+    pub fn record_latencies(&mut self, what: impl Into<String>, times: &[Duration]) {
         let mut sorted: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
         sorted.sort_by(f64::total_cmp);
         let figure = Measurement {
@@ -96,10 +96,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_reports_median_and_p99() {
+    fn latencies_report_median_and_p99() {
         let times: Vec<Duration> = (1..=101).map(Duration::from_millis).collect();
         let mut report = Report::new(Value::Null);
-        report.times("t", &times);
+        report.record_latencies("t", &times);
         assert!((report.figures[0].value - 51.0).abs() < 1e-6);
         assert!((report.figures[0].p99.expect("latencies have a p99") - 100.0).abs() < 1e-6);
     }

@@ -56,6 +56,6 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     report.record("requests through a Service", "1/s", service_rates[ROUNDS / 2]);
     report.record("the same guest in wasmtime serve", "1/s", wasmtime_rates[ROUNDS / 2]);
     report.record("ratio", "", service_rates[ROUNDS / 2] / wasmtime_rates[ROUNDS / 2]);
-    report.times("a request through a Service under load", &times);
+    report.record_latencies("a request through a Service under load", &times);
     Ok(())
 }

@@ -28,7 +28,7 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
     for _ in 0..ROUNDS {
         times.push(with_deadline("the cluster to start", start_once(arguments)).await?);
     }
-    report.times("start on an empty folder to a Ready node", &times);
+    report.record_latencies("start on an empty folder to a Ready node", &times);
     Ok(())
 }
 

@@ -33,7 +33,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(3);
 pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(7);
 /// Timeout of a read index request, for which the leader contacts a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a deposed leader has to answer a ping, which shows that its pending responses are still coming.
+/// How long a deposed leader has to respond to a ping, which shows that its pending responses are still coming.
 const DEPOSED_PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -229,7 +229,7 @@ impl RaftStore {
         request: Request<impl Fn() -> Bytes, impl Fn(Bytes) -> Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
         self.local.service.check()?;
-        let own = self.local.identity.id;
+        let own_id = self.local.identity.id;
         let deadline = Instant::now() + LEADER_WAIT;
         let mut leader = self.leadership.leader.subscribe();
         let mut last_error = "there is currently no leader".to_owned();
@@ -237,10 +237,10 @@ impl RaftStore {
         loop {
             let known = leader.borrow_and_update().as_ref().map(|leader| leader.id);
             // Raft's own state shows that this member is the leader before the watch channel does.
-            let to = hint.take().or_else(|| self.is_leader().then_some(own)).or(known);
+            let to = hint.take().or_else(|| self.is_leader().then_some(own_id)).or(known);
             let done = match to {
                 None => Err(Response::NotLeader(None)),
-                Some(id) if id == own => here().await,
+                Some(id) if id == own_id => here().await,
                 Some(id) => match self.send_request(id, &request, &mut leader).await {
                     Ok(Response::Done(body)) => return (request.decode)(body),
                     Ok(other) => Err(other),

@@ -568,7 +568,7 @@ impl Store for RaftStore {
 
     async fn set_alarm(&self, alarm: Alarm, raised: bool) -> Result<(), StoreError> {
         self.propose(Command::Alarm { alarm, raised }).await?;
-        // Whoever asks here next has to see it.
+        // Wait until it is applied locally, so that the next read on this member sees it.
         self.read_barrier().await
     }
 }

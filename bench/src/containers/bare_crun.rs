@@ -36,9 +36,9 @@ pub async fn measure(rounds: usize, dir: &Path, registry: &Registry, report: &mu
         deletes.push(timed(crun(&dir, &["delete", "--force", &id])).await?.1);
     }
 
-    report.times("crun alone: creation to running", &starts);
-    report.times("crun alone: exec", &execs);
-    report.times("crun alone: deletion", &deletes);
+    report.record_latencies("crun alone: creation to running", &starts);
+    report.record_latencies("crun alone: exec", &execs);
+    report.record_latencies("crun alone: deletion", &deletes);
     Ok(())
 }
 

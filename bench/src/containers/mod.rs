@@ -88,9 +88,9 @@ async fn measure_runtime(
         deletes.push(timed(pod.delete(runtime)).await?.1);
     }
 
-    report.times(format!("{name}: creation to running"), &starts);
-    report.times(format!("{name}: exec"), &execs);
-    report.times(format!("{name}: deletion"), &deletes);
+    report.record_latencies(format!("{name}: creation to running"), &starts);
+    report.record_latencies(format!("{name}: exec"), &execs);
+    report.record_latencies(format!("{name}: deletion"), &deletes);
 
     let count = arguments.containers;
     progress(&format!("{name}: {count} pods"));

@@ -78,7 +78,8 @@ async fn measure_store(
     }
 
     progress(&format!("{name}: watchers"));
-    report.times(format!("{name}: put to the last of {WATCHERS} watchers"), &store.watch(WATCHERS, 50).await?);
+    report
+        .record_latencies(format!("{name}: put to the last of {WATCHERS} watchers"), &store.watch(WATCHERS, 50).await?);
     report.record(format!("{name}: memory after all"), "MiB", mebibytes(members.usage().memory));
     Ok(())
 }
@@ -86,7 +87,7 @@ async fn measure_store(
 fn record_result(report: &mut Report, name: &str, what: &str, clients: usize, result: &WorkloadResult) {
     let rate = result.times.len() as f64 / result.elapsed.as_secs_f64();
     report.record(format!("{name}: {what}, {clients} clients"), "1/s", rate);
-    report.times(format!("{name}: a {what}, {clients} clients"), &result.times);
+    report.record_latencies(format!("{name}: a {what}, {clients} clients"), &result.times);
 }
 
 fn mebibytes(bytes: u64) -> f64 {

@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::GuardOptions;
 use crate::{RaftStore, log::LOG};
 
-/// The alarm is disarmed once the quota divided by this is free.
+/// The alarm is disarmed once `quota / HEADROOM_DIVISOR` bytes are free.
 const HEADROOM_DIVISOR: u64 = 8;
 /// Poll interval while the disk is full, since there is no notification of free space.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between attempts to free space during an alarm.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
-/// Defragment again only after the keyspace has shrunk by its size divided by this. Otherwise a store that stays over
+/// Defragment again only after the keyspace has shrunk by `size / DEFRAG_DIVISOR`. Otherwise a store that stays over
 /// its quota would wear out the disk.
 const DEFRAG_DIVISOR: u64 = 16;
 /// Log entries retained for briefly disconnected peers, which may have no space for a full snapshot either.
@@ -32,7 +32,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let ballast = keyspace.database().ballast().clone();
     let (mut bytes, mut full, mut alarms) = (keyspace.size_changes(), ballast.released(), keyspace.alarm_changes());
     let mut term = store.leadership();
-    let own = Alarm { member: store.id(), kind: AlarmKind::NoSpace };
+    let own_alarm = Alarm { member: store.id(), kind: AlarmKind::NoSpace };
     let mut cleanup = Cleanup::default();
 
     // The next times to poll the disk and to free space.
@@ -41,7 +41,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
         let (size, full_now) = (*bytes.borrow_and_update(), *full.borrow_and_update());
         let (raised, any_raised) = {
             let alarms = alarms.borrow_and_update();
-            (alarms.contains(&own), alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace))
+            (alarms.contains(&own_alarm), alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace))
         };
         term.mark_unchanged();
         if !any_raised {
@@ -52,7 +52,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
         let has_headroom = guard.quota_bytes == 0 || size <= guard.quota_bytes - guard.quota_bytes / HEADROOM_DIVISOR;
         let should_raise = over_quota || full_now || (raised && !has_headroom);
         if should_raise != raised {
-            match store.set_alarm(own, should_raise).await {
+            match store.set_alarm(own_alarm, should_raise).await {
                 Ok(()) if should_raise => tracing::error!(
                     bytes = size,
                     quota = guard.quota_bytes,

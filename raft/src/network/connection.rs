@@ -124,11 +124,11 @@ impl ConnectionInner {
         let mut state = self.state.lock();
         match state.waiting.get_mut(&frame.request_id) {
             Some(Waiter::Many(pending, to)) => {
-                let answered = (*pending).min(1);
-                *pending -= answered;
+                let completed = (*pending).min(1);
+                *pending -= completed;
                 // The receiver may have been dropped.
                 let _ = to.send(frame);
-                state.pending -= answered;
+                state.pending -= completed;
             }
             Some(Waiter::Once(_)) => {
                 if let Some(Waiter::Once(to)) = state.waiting.remove(&frame.request_id) {
@@ -371,7 +371,11 @@ impl<T: AsyncRead + Unpin> AsyncRead for ActivityReader<'_, T> {
     }
 }
 
-async fn transmit(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Frame>, shared: &ConnectionInner) -> String {
+async fn transmit(
+    to: WriteHalf<Box<dyn PeerStream>>,
+    mut queued: mpsc::Receiver<Frame>,
+    shared: &ConnectionInner,
+) -> String {
     let mut to = BufWriter::with_capacity(CHUNK_BYTES, to);
     let mut send = async || {
         while let Some(frame) = queued.recv().await {

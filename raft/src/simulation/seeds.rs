@@ -18,7 +18,7 @@ use super::{
 const SEED: &str = "CORACLE_SIMULATION_SEED";
 const SEEDS: &str = "CORACLE_SIMULATION_SEEDS";
 const FLAW: &str = "CORACLE_SIMULATION_FLAW";
-const ONE: &str = "simulation::seeds::one";
+const SINGLE_SEED_TEST: &str = "simulation::seeds::one";
 /// The number of seeds in the regular test run.
 const DEFAULT_SEEDS: u64 = 60;
 /// The number of seeds within which each flaw must be detected.
@@ -50,7 +50,9 @@ fn run(seed: u64, flaw: Option<Flaw>) -> Output {
     // Deadlines in simulated time cannot catch a hang that stops the clock.
     let mut command = Command::new("timeout");
     command.args(["--foreground", "--verbose", "600"]).arg(env::current_exe().expect("this binary"));
-    command.args(["--exact", ONE, "--ignored", "--nocapture", "--test-threads=1"]).env(SEED, seed.to_string());
+    command
+        .args(["--exact", SINGLE_SEED_TEST, "--ignored", "--nocapture", "--test-threads=1"])
+        .env(SEED, seed.to_string());
     if let Some(flaw) = flaw {
         command.env(FLAW, format!("{flaw:?}"));
     }
@@ -85,7 +87,7 @@ fn first_failure(seeds: std::ops::Range<u64>, flaw: Option<Flaw>) -> Option<(u64
 fn assert_seeds_pass(seeds: std::ops::Range<u64>) {
     if let Some((seed, stderr)) = first_failure(seeds, None) {
         panic!(
-            "{stderr}\nrepeat with: {SEED}={seed} cargo test --workspace --lib {ONE} -- --exact --ignored --nocapture"
+            "{stderr}\nrepeat with: {SEED}={seed} cargo test --workspace --lib {SINGLE_SEED_TEST} -- --exact --ignored --nocapture"
         );
     }
 }

@@ -111,7 +111,8 @@ fn validate_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Result<()
                 ));
             };
             // Status updates are frequent, and no plugin reads their spec, so decode only the metadata.
-            let new = request.object.as_deref().map(|pod| request.decode(pod, typed_view::decode_metadata)).transpose()?;
+            let new =
+                request.object.as_deref().map(|pod| request.decode(pod, typed_view::decode_metadata)).transpose()?;
             if !changed_labels(&new.unwrap_or_default(), &old.metadata).is_empty() {
                 return reject(format!("node {node:?} cannot update labels through pod status"));
             }
@@ -191,7 +192,8 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
                 return reject(format!("node {node:?} is not allowed to modify node {:?}", request.name));
             }
             let (Some(new), Some(old)) = (object, request.old) else { return Ok(()) };
-            let (new, old): (Node, Node) = (request.decode(new, typed_view::decode)?, request.decode(old, typed_view::decode)?);
+            let (new, old): (Node, Node) =
+                (request.decode(new, typed_view::decode)?, request.decode(old, typed_view::decode)?);
             let (new_spec, old_spec) = (new.spec.unwrap_or_default(), old.spec.unwrap_or_default());
 
             if new_spec.config_source.is_some() && new_spec.config_source != old_spec.config_source {

@@ -1,6 +1,5 @@
 //! The `DefaultTolerationSeconds` and `TaintNodesByCondition` plugins: Pods tolerate a not-ready or unreachable node
 //! for five minutes, and new Nodes are tainted as not ready.
-//! node repels until it is ready.
 
 use apimachinery::json::str_field;
 use serde_json::{Value, json};

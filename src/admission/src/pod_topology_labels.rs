@@ -1,6 +1,5 @@
 //! The `PodTopologyLabels` plugin: a Pod that is created with `spec.nodeName` gets its node's zone and region labels. A
 //! Pod that the scheduler binds gets them at binding time instead.
-//! them then.)
 
 use apimachinery::json::str_at;
 use auth::ObjectReader;

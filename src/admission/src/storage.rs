@@ -1,6 +1,5 @@
 //! The `DefaultStorageClass`, `StorageObjectInUseProtection` and `PersistentVolumeClaimResize` plugins: default the
 //! class of a PVC, add the protection finalizers, and restrict PVC expansion.
-//! how far a claim may grow.
 
 use std::sync::Arc;
 

@@ -255,11 +255,11 @@ mod tests {
     fn large_log_is_rotated_once() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let [log, old] = ["runtime.log", "runtime.log.old"].map(|name| dir.path().join(name));
-        fs::write(&log, "kept").expect("written");
-        assert_eq!(open_log(&log).and_then(|log| log.metadata()).expect("opened").len(), 4);
+        fs::write(&log, "kept").expect("write succeeds");
+        assert_eq!(open_log(&log).and_then(|log| log.metadata()).expect("open succeeds").len(), 4);
         for _ in 0..2 {
             open_log(&log).and_then(|log| log.set_len(LOG_BYTES_MAX + 1)).expect("longer");
-            assert_eq!(open_log(&log).and_then(|log| log.metadata()).expect("opened").len(), 0);
+            assert_eq!(open_log(&log).and_then(|log| log.metadata()).expect("open succeeds").len(), 0);
             assert_eq!(fs::metadata(&old).expect("the rotated log").len(), LOG_BYTES_MAX + 1);
         }
     }

@@ -185,7 +185,8 @@ impl Authenticator {
 
     /// Returns a Secret, or `None` if it does not exist, cannot be decoded or is not of `secret_type`.
     fn secret(&self, namespace: &str, name: &str, secret_type: &str) -> Option<Secret> {
-        let secret: Secret = typed_view::decode_without_metadata(&*self.reader.get("", "secrets", namespace, name)?).ok()?;
+        let secret: Secret =
+            typed_view::decode_without_metadata(&*self.reader.get("", "secrets", namespace, name)?).ok()?;
         (secret.type_.as_deref() == Some(secret_type)).then_some(secret)
     }
 

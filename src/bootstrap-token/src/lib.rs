@@ -267,11 +267,11 @@ mod tests {
 
     #[test]
     fn token_round_trips_and_matches_its_ca() {
-        let token = JoinToken::generate(&SeededEntropy::new(1), b"authority");
+        let token = JoinToken::generate(&SeededEntropy::new(1), b"cluster-ca");
         let text = token.to_string();
         assert_eq!(text.parse::<JoinToken>().as_ref(), Ok(&token));
         assert_eq!(format!("\n{text}\n").parse::<JoinToken>(), Ok(token.clone()), "surrounding whitespace is ignored");
-        assert!(token.matches_ca(b"authority") && !token.matches_ca(b"another"));
+        assert!(token.matches_ca(b"cluster-ca") && !token.matches_ca(b"another"));
         assert!(!format!("{token:?}").contains(&token.secret), "Debug omits the secret");
     }
 

@@ -235,7 +235,7 @@ impl<'a> Parser<'a> {
         expr
     }
 
-    /// Runs `parse_inner` that many levels deeper, unless this exceeds the recursion limit.
+    /// Runs `parse_inner` with the depth increased by `levels`, unless this exceeds the recursion limit.
     fn nested(&mut self, levels: usize, parse_inner: impl FnOnce(&mut Self) -> Expr) -> Expr {
         if self.depth + levels > DEPTH_MAX {
             if !self.stopped {

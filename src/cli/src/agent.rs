@@ -222,7 +222,7 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
     let data_dir = Arc::new(DataDir::open(data_dir).map_err(AgentError::from)?);
     let identity = Arc::new(Identity::open(&data_dir, join).await.map_err(AgentError::from)?);
     let node_ip = options.node_ip.unwrap_or_else(|| local_ip_towards(&identity.servers()));
-    let facts = identity.cluster_info().clone();
+    let cluster_info = identity.cluster_info().clone();
     let mut runtime_arguments = Vec::new();
     for registry in &options.insecure_registry {
         runtime_arguments.extend(["--insecure-registry".to_owned(), registry.clone()]);
@@ -248,9 +248,9 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
         executable: current_executable()?,
         pod_cidr: None,
         node_ip,
-        service_cidr: facts.service_cidr,
-        dns_address: facts.dns,
-        cluster_domain: facts.domain,
+        service_cidr: cluster_info.service_cidr,
+        dns_address: cluster_info.dns,
+        cluster_domain: cluster_info.domain,
         upstream_dns: resolvers(),
         runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),
         runtime_arguments,

@@ -163,7 +163,7 @@ pub struct ConnectionSettings {
     /// The servers' addresses.
     pub servers: Vec<Address>,
     /// The cluster CA certificate, PEM.
-    pub authority: String,
+    pub ca_pem: String,
     /// The client certificate, PEM.
     pub certificate: String,
     /// The client key, PEM.
@@ -192,21 +192,21 @@ impl ConnectionSettings {
         let field = |name: &str| decode_base64(user.get(name)?.as_str()?);
         Some(Self {
             servers,
-            authority: decode_base64(cluster.certificate_authority_data.as_deref()?)?,
+            ca_pem: decode_base64(cluster.certificate_authority_data.as_deref()?)?,
             certificate: field("client-certificate-data")?,
             key: field("client-key-data")?,
         })
     }
 
     fn client(self) -> Result<Client, String> {
-        let authority = CertificateDer::from_pem_slice(self.authority.as_bytes());
+        let ca = CertificateDer::from_pem_slice(self.ca_pem.as_bytes());
         let certificate = Arc::new(ClientCertificate::default());
         certificate.set(&self.certificate, &self.key).map_err(|error| error.to_string())?;
 
         let pool = Pool::new(PoolConfig {
             first: self.servers.first().cloned(),
             servers: Arc::new(Servers::fixed(self.servers)),
-            ca: authority.map_err(|error| format!("certificate-authority-data: {error}"))?,
+            ca: ca.map_err(|error| format!("certificate-authority-data: {error}"))?,
             certificate,
             token: None,
             user_agent: USER_AGENT,
@@ -248,7 +248,7 @@ mod tests {
         let settings = parse(&cluster, user).expect("Coracle kubeconfig");
         let servers: Vec<String> = settings.servers.iter().map(ToString::to_string).collect();
         assert_eq!(servers, ["https://a:1", "https://b:2"]);
-        assert_eq!([settings.authority, settings.certificate, settings.key], ["x", "y", "z"]);
+        assert_eq!([settings.ca_pem, settings.certificate, settings.key], ["x", "y", "z"]);
 
         let single =
             parse("server: 'https://a:1', certificate-authority-data: eA==", user).expect("single-server kubeconfig");

@@ -199,7 +199,7 @@ mod tests {
         }
 
         std::fs::create_dir(dir.path().join("server")).expect("create dir");
-        std::fs::write(dir.path().join("server/identity.json"), "{}").expect("written");
+        std::fs::write(dir.path().join("server/identity.json"), "{}").expect("write succeeds");
         for flags in incomplete {
             assert!(config(&[&flags[..], &["--data-dir", data]].concat()).expect("server has state").join.is_none());
         }

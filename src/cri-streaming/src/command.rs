@@ -273,7 +273,7 @@ mod tests {
         let (sender, incoming) = mux::incoming();
         let mut sizes = TerminalSizes::new(incoming);
         for text in ["{\"Width\":80,\"Hei", "ght\":24}\n{\"Width\":1,\"Height\":2}", "\n", "nonsense"] {
-            sender.send(Ok(text.into())).await.expect("sent");
+            sender.send(Ok(text.into())).await.expect("send succeeds");
         }
         drop(sender);
         assert_eq!(sizes.next().await, Some(TerminalSize { width: 80, height: 24 }));

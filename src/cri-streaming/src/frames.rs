@@ -285,7 +285,7 @@ mod tests {
         ) {
             let (mut writer, mut wire) = (FrameCodec::default(), BytesMut::new());
             for frame in &sent {
-                writer.encode(frame.clone(), &mut wire).expect("encoded");
+                writer.encode(frame.clone(), &mut wire).expect("encoding succeeds");
             }
 
             let (mut reader, mut arrived, mut frames) = (FrameCodec::default(), BytesMut::new(), Vec::new());

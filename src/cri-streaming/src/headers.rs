@@ -234,7 +234,7 @@ mod tests {
         let mut bomb = vec![0x78, 0x01];
         let mut deflate = Compress::new(Compression::best(), false);
         let mut packed = Vec::with_capacity(64 * 1024);
-        deflate.compress_vec(&vec![0; 8 << 20], &mut packed, FlushCompress::Sync).expect("compressed");
+        deflate.compress_vec(&vec![0; 8 << 20], &mut packed, FlushCompress::Sync).expect("compression succeeds");
         bomb.extend(packed);
         assert!(error(&bomb).contains("too long"));
 

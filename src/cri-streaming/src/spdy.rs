@@ -16,7 +16,7 @@ use tokio_util::{
 use crate::{
     frames::{Frame, FrameCodec, FrameError},
     headers::Headers,
-    mux::{self, Chunk, ConnectionTask, ReadHalf, WriteHalf, StreamSender},
+    mux::{self, Chunk, ConnectionTask, ReadHalf, StreamSender, WriteHalf},
 };
 
 /// Capacity of the queue for outgoing control frames.
@@ -246,17 +246,17 @@ mod tests {
             },
             accepted[0].incoming.read_to_end(&mut received),
         );
-        written.expect("written");
-        assert_eq!(read.expect("read"), long.len());
+        written.expect("write succeeds");
+        assert_eq!(read.expect("read succeeds"), long.len());
 
         // The first stream is half-closed and can still respond.
-        accepted[0].outgoing.write_all(b"thanks").await.expect("written");
+        accepted[0].outgoing.write_all(b"thanks").await.expect("write succeeds");
         accepted[0].outgoing.shutdown().await.expect("ended");
         let mut response = String::new();
-        one.incoming.read_to_string(&mut response).await.expect("read");
+        one.incoming.read_to_string(&mut response).await.expect("read succeeds");
         assert_eq!(response, "thanks");
 
-        two.outgoing.write_all(b"x").await.expect("written");
+        two.outgoing.write_all(b"x").await.expect("write succeeds");
         assert_eq!(accepted[1].incoming.read_u8().await.expect("a byte"), b'x');
 
         drop((client, one, two));
@@ -273,10 +273,10 @@ mod tests {
         let (mut near, far) = tokio::io::duplex(1000);
         let (mut server, _task) = Session::new(far);
         let mut client = FramedWrite::new(&mut near, FrameCodec::default());
-        client.send(Frame::Open { stream: 1, headers: named("one"), last: false }).await.expect("sent");
+        client.send(Frame::Open { stream: 1, headers: named("one"), last: false }).await.expect("send succeeds");
         let mut stream = server.accept().await.expect("a stream");
-        client.send(Frame::Reset { stream: 1 }).await.expect("sent");
-        client.send(Frame::Ping(9)).await.expect("sent");
+        client.send(Frame::Reset { stream: 1 }).await.expect("send succeeds");
+        client.send(Frame::Ping(9)).await.expect("send succeeds");
         stream.reset.wait().await;
         assert_eq!(stream.incoming.read(&mut [0]).await.expect("EOF"), 0);
 

@@ -182,8 +182,8 @@ async fn v5_exec_closes_stdin_and_reports_exit_code() {
     let node = Node::start().await;
     let mut client = websocket(&node.exec("3", ALL), V5).await.expect("agreed");
     let long = Bytes::from([&[0], vec![7; 300_000].as_slice()].concat());
-    client.send(Message::Binary(long.clone())).await.expect("sent");
-    client.send(Message::Binary(Bytes::from_static(&[255, 0]))).await.expect("sent");
+    client.send(Message::Binary(long.clone())).await.expect("send succeeds");
+    client.send(Message::Binary(Bytes::from_static(&[255, 0]))).await.expect("send succeeds");
     let [_, stdout, stderr, error_stream] = read_channels(&mut client).await;
     assert_eq!((stdout.len(), stderr.as_slice()), (300_000, b"done".as_slice()));
     assert_eq!(status(&error_stream)["details"]["causes"], json!([{"reason": "ExitCode", "message": "3"}]));
@@ -203,11 +203,11 @@ async fn v4_websocket_and_spdy_are_passed_through() {
 
     let mut remote = command::open(Session::new(connection).0, ALL).await.expect("streams");
     let mut stdin = remote.stdin.take().expect("stream was requested");
-    stdin.write_all(b"hello").await.expect("written");
+    stdin.write_all(b"hello").await.expect("write succeeds");
     stdin.shutdown().await.expect("ended");
     let (mut stdout, mut error_stream) = (String::new(), Vec::new());
-    remote.stdout.take().expect("stream was requested").read_to_string(&mut stdout).await.expect("read");
-    remote.error_stream.read_to_end(&mut error_stream).await.expect("read");
+    remote.stdout.take().expect("stream was requested").read_to_string(&mut stdout).await.expect("read succeeds");
+    remote.error_stream.read_to_end(&mut error_stream).await.expect("read succeeds");
     assert_eq!((stdout.as_str(), &status(&error_stream)["details"]["causes"][0]["message"]), ("hello", &json!("4")));
 }
 
@@ -227,7 +227,7 @@ async fn tty_receives_resize_events() {
     let node = Node::start().await;
     let url = node.exec("0", StreamOptions { tty: true, stderr: false, ..ALL });
     let mut client = websocket(&format!("{url}?tty"), V5).await.expect("agreed");
-    client.send(Message::Text("\u{4}{\"Width\":80,\"Height\":24}\n".into())).await.expect("sent");
+    client.send(Message::Text("\u{4}{\"Width\":80,\"Height\":24}\n".into())).await.expect("send succeeds");
     let [_, stdout, ..] = read_channels(&mut client).await;
     assert_eq!(String::from_utf8_lossy(&stdout), "TerminalSize { width: 80, height: 24 }");
 }
@@ -281,7 +281,7 @@ async fn client_disconnect_cancels_exec() {
         running.wait_for(|count| *count == 1).await.expect("command started");
         drop(client);
         let finished = tokio::time::timeout(Duration::from_secs(20), running.wait_for(|count| *count == 0)).await;
-        finished.expect("in time").expect("command was cancelled");
+        finished.expect("no timeout").expect("command was cancelled");
     }
 }
 
@@ -290,13 +290,13 @@ async fn stdin_is_delivered_when_client_disconnects_immediately() {
     let node = Node::start().await;
     for (protocol, length) in [(V5, 10_000), (V4, 20_000)] {
         let mut client = websocket(&node.exec("listen", ALL), protocol).await.expect("agreed");
-        client.send(Message::Binary(vec![0; 1 + length].into())).await.expect("sent");
+        client.send(Message::Binary(vec![0; 1 + length].into())).await.expect("send succeeds");
         drop(client);
         let mut bytes_read = node.echo.bytes_read.subscribe();
         let all =
             tokio::time::timeout(Duration::from_secs(20), bytes_read.wait_for(|bytes_read| *bytes_read == length))
                 .await;
-        all.expect("in time").expect("command read its input");
+        all.expect("no timeout").expect("command read its input");
     }
 }
 
@@ -323,11 +323,11 @@ async fn forward_once(session: &mut Session, request: &str, port: u16, bytes: &[
     error.outgoing.shutdown().await.expect("ended");
 
     let mut data = session.open(headers("data")).await.expect("a stream");
-    data.outgoing.write_all(bytes).await.expect("written");
+    data.outgoing.write_all(bytes).await.expect("write succeeds");
     data.outgoing.shutdown().await.expect("ended");
     let (mut response, mut error_text) = (String::new(), String::new());
-    data.incoming.read_to_string(&mut response).await.expect("read");
-    error.incoming.read_to_string(&mut error_text).await.expect("read");
+    data.incoming.read_to_string(&mut response).await.expect("read succeeds");
+    error.incoming.read_to_string(&mut error_text).await.expect("read succeeds");
     (response, error_text)
 }
 
@@ -350,13 +350,13 @@ async fn port_forward_multiplexes_connections() {
     tokio::spawn(async move {
         let mut buffer = [0; 1000];
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
-            output.send(Message::Binary(Bytes::copy_from_slice(&buffer[..length]))).await.expect("sent");
+            output.send(Message::Binary(Bytes::copy_from_slice(&buffer[..length]))).await.expect("send succeeds");
         }
     });
 
     tokio::spawn(async move {
         while let Some(Ok(Message::Binary(bytes))) = input.next().await {
-            to.write_all(&bytes).await.expect("written");
+            to.write_all(&bytes).await.expect("write succeeds");
         }
     });
     let (mut tunnelled, _) = Session::new(near);
@@ -400,11 +400,11 @@ async fn port_forward_limits_concurrent_connections() {
 
     // Existing connections keep working, and closing one frees a slot.
     let (streams, (mut connection, _)) = open_connections.pop().expect("a connection");
-    connection.write_all(b"x").await.expect("written");
+    connection.write_all(b"x").await.expect("write succeeds");
     drop(connection);
     let mut bytes = String::new();
     let [_, mut data] = <[_; 2]>::try_from(streams).expect("two streams");
-    data.incoming.read_to_string(&mut bytes).await.expect("read");
+    data.incoming.read_to_string(&mut bytes).await.expect("read succeeds");
     assert_eq!(bytes, "x");
 
     open(1001).await;
@@ -424,11 +424,11 @@ async fn websocket_port_forward_requires_ports_up_front() {
     assert!(rejection.status() == 400 && rejection.body().contains("\"port\" is required"), "{}", rejection.body());
 
     let mut client = websocket(&url(vec![port.into()]), V4).await.expect("agreed");
-    client.send(Message::Binary(Bytes::from_static(b"\0hello"))).await.expect("sent");
+    client.send(Message::Binary(Bytes::from_static(b"\0hello"))).await.expect("send succeeds");
     let (mut server, _) = listener.accept().await.expect("a connection");
     let mut bytes = [0; 5];
-    server.read_exact(&mut bytes).await.expect("read");
-    server.write_all(&bytes).await.expect("written");
+    server.read_exact(&mut bytes).await.expect("read succeeds");
+    server.write_all(&bytes).await.expect("write succeeds");
     drop(server);
     let [data, error, ..] = read_channels(&mut client).await;
     assert_eq!(data, [port.to_le_bytes().as_slice(), b"hello"].concat());

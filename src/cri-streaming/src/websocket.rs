@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     command::V5,
-    mux::{self, CHUNK_BYTES_MAX, Chunk, ConnectionTask, ReadHalf, WriteHalf, StreamSender},
+    mux::{self, CHUNK_BYTES_MAX, Chunk, ConnectionTask, ReadHalf, StreamSender, WriteHalf},
     upgrade::{error_response, switching_protocols},
 };
 
@@ -262,19 +262,19 @@ mod tests {
 
         for message in [b"\0one".as_slice(), b"\x09nobody's", b"", b"\0", b"\x04size", b"\0 two", b"\xff\0", b"\0late"]
         {
-            client.send(binary(message)).await.expect("sent");
+            client.send(binary(message)).await.expect("send succeeds");
         }
 
         let mut payload = String::new();
-        stdin.read_to_string(&mut payload).await.expect("read");
+        stdin.read_to_string(&mut payload).await.expect("read succeeds");
         assert_eq!(payload, "one two");
         let mut size = [0; 4];
-        channels.take(4).expect("readable channel").read_exact(&mut size).await.expect("read");
+        channels.take(4).expect("readable channel").read_exact(&mut size).await.expect("read succeeds");
         assert_eq!(&size, b"size");
 
         let mut stdout = channels.outgoing(1);
         drop(channels);
-        stdout.write_all(b"reply").await.expect("written");
+        stdout.write_all(b"reply").await.expect("write succeeds");
         stdout.shutdown().await.expect("ended");
         drop(stdout);
         assert_eq!(client.next().await.expect("a message").expect("valid message"), binary(b"\x01reply"));
@@ -291,10 +291,10 @@ mod tests {
         let (_channels, _task) = Channels::new(far, &[0], V5).await;
         let mut client = client(near).await;
         for _ in 0..20 {
-            client.send(binary(b"\0x")).await.expect("sent");
+            client.send(binary(b"\0x")).await.expect("send succeeds");
         }
         for _ in 0..3 {
-            let message = tokio::time::timeout(2 * KEEPALIVE_INTERVAL, client.next()).await.expect("in time");
+            let message = tokio::time::timeout(2 * KEEPALIVE_INTERVAL, client.next()).await.expect("no timeout");
             assert!(matches!(message, Some(Ok(Message::Pong(_)))), "{message:?}");
         }
     }
@@ -305,12 +305,12 @@ mod tests {
         let (mut channels, _task) = Channels::new(far, &[0], "base64.channel.k8s.io").await;
         let mut client = client(near).await;
         for message in ["0not base64", "0aGVsbG8="] {
-            client.send(Message::text(message)).await.expect("sent");
+            client.send(Message::text(message)).await.expect("send succeeds");
         }
         let mut payload = [0; 5];
-        channels.take(0).expect("readable channel").read_exact(&mut payload).await.expect("read");
+        channels.take(0).expect("readable channel").read_exact(&mut payload).await.expect("read succeeds");
         assert_eq!(&payload, b"hello");
-        channels.outgoing(1).write_all(b"hello").await.expect("written");
+        channels.outgoing(1).write_all(b"hello").await.expect("write succeeds");
         assert_eq!(client.next().await.expect("a message").expect("valid message"), Message::text("1aGVsbG8="));
     }
 
@@ -319,12 +319,12 @@ mod tests {
         let ((near, far), (mut inner, end)) = (tokio::io::duplex(1000), tokio::io::duplex(1000));
         let connection_task = tunnel(far, end).await;
         let mut client = client(near).await;
-        client.send(binary(b"incoming")).await.expect("sent");
+        client.send(binary(b"incoming")).await.expect("send succeeds");
         let mut received = [0; 8];
-        inner.read_exact(&mut received).await.expect("read");
+        inner.read_exact(&mut received).await.expect("read succeeds");
         assert_eq!(&received, b"incoming");
 
-        inner.write_all(b"reply").await.expect("written");
+        inner.write_all(b"reply").await.expect("write succeeds");
         assert_eq!(client.next().await.expect("a message").expect("valid message"), binary(b"reply"));
         drop(inner);
         assert!(matches!(client.next().await, Some(Ok(Message::Close(_)))));

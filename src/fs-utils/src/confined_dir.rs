@@ -212,7 +212,7 @@ mod tests {
         let [file, pipe] = ["file", "pipe"].map(|name| root.join(name));
         fs::write(&file, "hello").expect("write file");
         rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, Mode::from_raw_mode(0o600)).expect("create FIFO");
-        assert_eq!(read_regular_file(&file, 4).expect("read"), b"hell");
+        assert_eq!(read_regular_file(&file, 4).expect("read succeeds"), b"hell");
         for special in [pipe.as_path(), Path::new("/dev/zero"), &root] {
             assert!(read_regular_file(special, 4).is_err(), "{}", special.display());
         }

@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn open_removes_leftover_temporary_files() {
         let (dir, blobs) = blobs();
-        fs::write(blobs.temporary_path(), b"half").expect("written");
+        fs::write(blobs.temporary_path(), b"half").expect("write succeeds");
         drop(blobs);
         Blobs::open(dir.path()).expect("blobs");
         assert_eq!(fs::read_dir(dir.path().join("tmp")).expect("a directory").count(), 0);

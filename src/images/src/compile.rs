@@ -169,10 +169,10 @@ mod tests {
     fn valid_module_compiles_and_invalid_one_fails() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (input, output) = (dir.path().join("in"), dir.path().join("out"));
-        fs::write(&input, b"\0asm\x01\0\0\0").expect("written");
+        fs::write(&input, b"\0asm\x01\0\0\0").expect("write succeeds");
         assert_eq!(compile_main(&[input.clone().into(), output.clone().into()]), 0);
         assert!(Engine::detect_precompiled_file(&output).expect("readable").is_some());
-        fs::write(&input, b"\0asm\x01\0\0\0\xff\xff").expect("written");
+        fs::write(&input, b"\0asm\x01\0\0\0\xff\xff").expect("write succeeds");
         assert_eq!(compile_main(&[input.clone().into(), output.clone().into()]), EXIT_INVALID);
         let error = compile_file(&input, &output).expect_err("broken");
         assert!(matches!(&error, CompileError::Invalid(_)), "{error}");

@@ -192,8 +192,8 @@ mod tests {
         fs::create_dir(&root).expect("a directory");
         let first = layer(dir.path(), "1", &[("app.wasm", "old"), ("etc/a", "a"), ("etc/b", "b"), ("x/y", "y")]);
         let second = layer(dir.path(), "2", &[("app.wasm", "new"), ("etc/.wh.a", ""), ("x/.wh..wh..opq", "")]);
-        unpack_layer(&first, &root).expect("unpacked");
-        unpack_layer(&second, &root).expect("unpacked");
+        unpack_layer(&first, &root).expect("unpacking succeeds");
+        unpack_layer(&second, &root).expect("unpacking succeeds");
         assert_eq!(fs::read_to_string(root.join("app.wasm")).expect("a file"), "new");
         assert!(!root.join("etc/a").exists() && root.join("etc/b").exists() && !root.join("x/y").exists());
         assert_eq!(find_program(&root, None), Some(root.join("app.wasm")));
@@ -206,7 +206,7 @@ mod tests {
         let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
         fs::create_dir(&root).expect("a directory");
         fs::create_dir(&outside).expect("a directory");
-        fs::write(outside.join("kept"), "kept").expect("written");
+        fs::write(outside.join("kept"), "kept").expect("write succeeds");
         std::os::unix::fs::symlink(&outside, root.join("link")).expect("a link");
 
         let bad = layer(dir.path(), "bad", &[("link/new", "new")]);

@@ -93,9 +93,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("ca.pem");
         let one = |body: &str| format!("-----BEGIN CERTIFICATE-----\n{body}\n{CERTIFICATE_END}\n");
-        fs::write(&path, format!("{}{}", one("YQ=="), one("Yg=="))).expect("written");
+        fs::write(&path, format!("{}{}", one("YQ=="), one("Yg=="))).expect("write succeeds");
         let all = Registries { ca_files: vec![path], ..Registries::default() };
-        assert_eq!(all.ca_certificates(&Registry::default()).expect("read").len(), 2);
+        assert_eq!(all.ca_certificates(&Registry::default()).expect("read succeeds").len(), 2);
         let missing = Registry { ca_file: Some(dir.path().join("none.pem")), ..Registry::default() };
         assert!(all.ca_certificates(&missing).expect_err("missing").to_string().contains("none.pem"));
     }

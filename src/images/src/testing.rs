@@ -111,11 +111,11 @@ impl Image {
     pub fn write_to(&self, dir: &Path) {
         fs::create_dir_all(dir.join("blobs/sha256")).expect("a directory");
         for blob in self.blobs() {
-            fs::write(dir.join("blobs/sha256").join(Digest::of(blob).hex()), blob).expect("written");
+            fs::write(dir.join("blobs/sha256").join(Digest::of(blob).hex()), blob).expect("write succeeds");
         }
         let entry = descriptor(OCI_MANIFEST, &self.manifest);
         let index = serde_json::json!({"schemaVersion": 2, "manifests": [entry]});
-        fs::write(dir.join("index.json"), index.to_string()).expect("written");
+        fs::write(dir.join("index.json"), index.to_string()).expect("write succeeds");
     }
 }
 

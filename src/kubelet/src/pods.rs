@@ -351,7 +351,7 @@ impl Pods {
 
             match tokio::fs::remove_dir_all(entry.path()).await {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-                _gone => {}
+                _removed => {}
             }
         }
 
@@ -368,7 +368,7 @@ impl Pods {
 
     /// Removes the local data of terminated Pods, leaving their API objects.
     pub async fn reclaim_terminated(&self) {
-        let ended = {
+        let terminated = {
             let state = self.state.lock();
             let has_local_data = |worker: &&Handle| {
                 let snapshot = worker.snapshot.borrow();
@@ -382,7 +382,7 @@ impl Pods {
             };
             state.workers.values().filter(has_local_data).map(clear).collect::<Vec<_>>()
         };
-        let cleared = ended.into_iter().map(|mut pod| async move {
+        let cleared = terminated.into_iter().map(|mut pod| async move {
             // A closed channel means that the worker has already cleaned up.
             let _ = pod.wait_for(|snapshot| snapshot.observed.is_empty()).await;
         });

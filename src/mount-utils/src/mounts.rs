@@ -116,7 +116,7 @@ mod tests {
         for mount_point in [&outer, &inner] {
             fs::create_dir(mount_point).expect("create dir");
             rustix::mount::mount("tmpfs", mount_point, "tmpfs", rustix::mount::MountFlags::empty(), c"")
-                .expect("mounted");
+                .expect("mount succeeds");
         }
 
         let count = || {

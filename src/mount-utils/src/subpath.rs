@@ -104,8 +104,9 @@ mod tests {
         // The host path also works as an ordinary path.
         assert!(subpath_host_path(&volume, Path::new("a/b")).is_dir());
         assert!(open_subpath(&volume_host_path(&volume.join("./a"))).is_none());
-        let root =
-            open_subpath(&subpath_host_path(Path::new("/"), Path::new("etc"))).expect("is a subPath").expect("opened");
+        let root = open_subpath(&subpath_host_path(Path::new("/"), Path::new("etc")))
+            .expect("is a subPath")
+            .expect("open succeeds");
         assert_eq!(fs::read_link(proc_fd_path(&root)).expect("read link"), Path::new("/etc"));
     }
 }

@@ -55,16 +55,16 @@ mod tests {
     async fn half_closed_client_still_receives_response() {
         let ((mut client, near), (mut server, far)) = (duplex(100), duplex(100));
         let relayed = tokio::spawn(relay(near, far));
-        client.write_all(b"request").await.expect("written");
+        client.write_all(b"request").await.expect("write succeeds");
         client.shutdown().await.expect("half-close");
         let mut request = String::new();
-        server.read_to_string(&mut request).await.expect("read");
+        server.read_to_string(&mut request).await.expect("read succeeds");
         assert_eq!(request, "request");
 
-        server.write_all(b"response").await.expect("written");
+        server.write_all(b"response").await.expect("write succeeds");
         drop(server);
         let mut response = String::new();
-        client.read_to_string(&mut response).await.expect("read");
+        client.read_to_string(&mut response).await.expect("read succeeds");
         assert_eq!(response, "response");
         relayed.await.expect("no panic").expect("no error");
     }
@@ -73,7 +73,7 @@ mod tests {
     async fn relay_times_out_client_that_never_closes() {
         let ((mut client, near), (server, far)) = (duplex(100), duplex(100));
         let relayed = tokio::spawn(relay(near, far));
-        client.write_all(b"nobody reads this").await.expect("written");
+        client.write_all(b"nobody reads this").await.expect("write succeeds");
         drop(server);
         relayed.await.expect("no panic").expect("no error");
         assert_eq!(client.read(&mut [0]).await.expect("EOF"), 0);
@@ -84,12 +84,12 @@ mod tests {
         // `select!` polls the two directions in random order.
         for _ in 0..32 {
             let ((mut client, near), (mut server, far)) = (duplex(100), duplex(100));
-            client.write_all(b"the half of it").await.expect("written");
-            server.write_all(b"too long").await.expect("written");
+            client.write_all(b"the half of it").await.expect("write succeeds");
+            server.write_all(b"too long").await.expect("write succeeds");
             drop(server);
             let relayed = tokio::spawn(relay(near, far));
             let mut response = String::new();
-            client.read_to_string(&mut response).await.expect("read");
+            client.read_to_string(&mut response).await.expect("read succeeds");
             assert_eq!(response, "too long");
             relayed.await.expect("no panic").expect("no error");
         }

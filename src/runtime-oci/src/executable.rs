@@ -97,7 +97,7 @@ mod tests {
             let written = File::options().write(true).open(handle.path()).and_then(|mut file| file.write_all(b"x"));
             assert!(written.is_err(), "it cannot be written");
         }
-        std::fs::remove_file(&program).expect("removed");
+        std::fs::remove_file(&program).expect("removal succeeds");
         assert!(open_via_overlay(&program, empty.path()).is_err());
     }
 }

@@ -26,7 +26,7 @@ use crate::{
     message::{ExitStatus, PID_NAMESPACE_LINK, SOCKET, Settings, ShimMessage, StdioConfig, decode},
     mount_fixups::{self, MountFixups},
     mount_points, mounts, pod_files, seqpacket,
-    service::{LinuxError, SHIM_CGROUP, RuntimeInner, syscall_error},
+    service::{LinuxError, RuntimeInner, SHIM_CGROUP, syscall_error},
     spec::{self, Image, process::stop_signal},
     staged_mounts::StagedMounts,
     validation,
@@ -110,10 +110,10 @@ impl Pod {
     pub fn update(&self, update: &v1::LinuxContainerResources) -> Result<(), LinuxError> {
         let mut resources = self.resources.lock();
         // Until a shim exists there is no cgroup to update.
-        if let Ok(group) = self.group()
-            && group.child(SHIM_CGROUP).exists()
+        if let Ok(cgroup) = self.cgroup()
+            && cgroup.child(SHIM_CGROUP).exists()
         {
-            limit(&group, update).map_err(|error| LinuxError::Invalid(error.to_string()))?;
+            apply_pod_limits(&cgroup, update).map_err(|error| LinuxError::Invalid(error.to_string()))?;
         }
 
         let all = resources.get_or_insert_default();
@@ -152,7 +152,7 @@ impl Pod {
         let users = validation::user_range(&self.config)?;
         let mut pod_files = pod_files::prepare(&self.shared_dir()?, &dns, host_name, address, self.host_ipc())
             .map_err(syscall_error("prepare the Pod's files"))?;
-        let cgroup = self.group()?.child(container.id);
+        let cgroup = self.cgroup()?.child(container.id);
         let dir = self.dir.join(container.id);
         let mut config = container.config.clone();
         let mut staged = StagedMounts::default();
@@ -231,18 +231,18 @@ impl Pod {
     /// Returns the container's exit status if it has exited, or `None` if the exit was not observed. Leftover processes
     /// are killed in both cases.
     pub fn adopt(self: &Arc<Self>, id: &str) -> Result<Container, Option<crate::Exit>> {
-        let group = self.group().map(|group| group.child(id)).map_err(|_| None)?;
+        let cgroup = self.cgroup().map(|cgroup| cgroup.child(id)).map_err(|_| None)?;
         if let Ok(shim) = self.shim.try_lock()
             && let Some(shim) = shim.as_ref()
             && self.adoptable.lock().iter().any(|adoptable| adoptable == id)
         {
-            let container = Container::new(self.clone(), id, group, None, 0, StdioConfig::default());
+            let container = Container::new(self.clone(), id, cgroup, None, 0, StdioConfig::default());
             container.adopt(shim.clone());
             return Ok(container);
         }
 
         let last_status = exit_status(&self.dir.join(id));
-        if let Err(error) = group.remove() {
+        if let Err(error) = cgroup.remove() {
             tracing::warn!(%error, container = id, "failed to remove container cgroup");
         }
         Err(last_status.map(crate::Exit::from))
@@ -260,16 +260,16 @@ impl Pod {
             return Ok(connection.clone());
         }
 
-        let group = self.group()?;
+        let cgroup = self.cgroup()?;
         // If the Pod had a shim before, its limits are already set and may have been updated since.
-        if let Some(resources) = self.resources.lock().as_ref().filter(|_| !group.child(SHIM_CGROUP).exists()) {
-            let limited = group.create_with_controllers().and_then(|()| limit(&group, resources));
+        if let Some(resources) = self.resources.lock().as_ref().filter(|_| !cgroup.child(SHIM_CGROUP).exists()) {
+            let limited = cgroup.create_with_controllers().and_then(|()| apply_pod_limits(&cgroup, resources));
             limited.map_err(|error| LinuxError::Unavailable(error.to_string()))?;
         }
 
         let settings = Settings {
             dir: self.dir.clone(),
-            cgroup: group,
+            cgroup,
             shared_processes: self.namespaces().is_some_and(|options| options.pid() == NamespaceMode::Pod),
             users: validation::user_range(&self.config)?,
             host_ipc: self.host_ipc(),
@@ -303,9 +303,9 @@ impl Pod {
     pub(crate) async fn clean_up_dead_shim(&self, dead: &Arc<Connection>) {
         let mut shim = self.shim.lock().await;
         if let Some(_last) = shim.take_if(|shim| Arc::ptr_eq(shim, dead))
-            && let Ok(group) = self.group()
+            && let Ok(cgroup) = self.cgroup()
         {
-            group.child(SHIM_CGROUP).kill();
+            cgroup.child(SHIM_CGROUP).kill();
         }
     }
 
@@ -327,9 +327,9 @@ impl Pod {
             return Ok(());
         }
 
-        let group = self.group()?;
+        let cgroup = self.cgroup()?;
         let cleanup = tokio::task::spawn_blocking(move || {
-            group
+            cgroup
                 .remove()
                 .map_err(|error| syscall_error("kill the Pod's remaining processes")(io::Error::other(error)))?;
             mounts::unmount_under(&dir).map_err(syscall_error("unmount the Pod's /dev/shm"))
@@ -343,9 +343,9 @@ impl Pod {
         Ok(dir)
     }
 
-    fn group(&self) -> Result<Cgroup, LinuxError> {
+    fn cgroup(&self) -> Result<Cgroup, LinuxError> {
         let parent = self.config.linux.as_ref().map(|linux| linux.cgroup_parent.as_str()).unwrap_or_default();
-        self.shared.group(parent, &self.id)
+        self.shared.cgroup(parent, &self.id)
     }
 
     fn host_ipc(&self) -> bool {
@@ -372,12 +372,12 @@ impl Pod {
 }
 
 /// Applies limits to a Pod's cgroup, adding headroom for the shim, which is in it too.
-fn limit(group: &Cgroup, resources: &v1::LinuxContainerResources) -> Result<(), CgroupError> {
+fn apply_pod_limits(cgroup: &Cgroup, resources: &v1::LinuxContainerResources) -> Result<(), CgroupError> {
     let mut resources = resources.clone();
     if resources.memory_limit_in_bytes > 0 {
         resources.memory_limit_in_bytes = resources.memory_limit_in_bytes.saturating_add(SHIM_MEMORY_BYTES);
     }
-    group.limit(&resources)
+    cgroup.limit(&resources)
 }
 
 fn exit_status(dir: &Path) -> Option<ExitStatus> {

@@ -122,22 +122,22 @@ mod tests {
         drop(listen(&deep, "socket").expect("a first listener"));
         let listener = listen(&deep, "socket").expect("a second listener replaces the first");
         let client = connect(&deep, "socket").expect("a connection");
-        let server = rustix::net::accept(&listener).expect("accepted");
+        let server = rustix::net::accept(&listener).expect("accept succeeds");
 
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
-        send(client.as_fd(), b"one", &[writer.as_fd()]).expect("sent");
-        send(client.as_fd(), &vec![7; PACKET_BYTES_MAX], &[]).expect("sent");
+        send(client.as_fd(), b"one", &[writer.as_fd()]).expect("send succeeds");
+        send(client.as_fd(), &vec![7; PACKET_BYTES_MAX], &[]).expect("send succeeds");
         drop(writer);
         let mut buffer = vec![0; PACKET_BYTES_MAX];
-        let (length, fds) = receive(server.as_fd(), &mut buffer).expect("received");
+        let (length, fds) = receive(server.as_fd(), &mut buffer).expect("receive succeeds");
         assert_eq!((&buffer[..length], fds.len()), (&b"one"[..], 1));
 
         let received = fds.into_iter().next().expect("a descriptor");
-        std::fs::File::from(received).write_all(b"through it").expect("written");
+        std::fs::File::from(received).write_all(b"through it").expect("write succeeds");
         let mut text = String::new();
         reader.read_to_string(&mut text).expect("all writers are closed");
         assert_eq!(text, "through it");
-        assert_eq!(receive(server.as_fd(), &mut buffer).expect("received").0, PACKET_BYTES_MAX);
+        assert_eq!(receive(server.as_fd(), &mut buffer).expect("receive succeeds").0, PACKET_BYTES_MAX);
 
         drop(client);
         assert_eq!(receive(server.as_fd(), &mut buffer).expect("the end").0, 0);

@@ -121,10 +121,10 @@ impl LinuxRuntime {
 
     /// Kills the processes and removes the cgroups of Pods that an earlier runtime left and that are not `known`.
     pub fn remove_orphans(&self, known: &dyn Fn(&str) -> bool) {
-        let Ok(group) = runtime_cgroup(&self.0.config.root) else { return };
-        for id in group.children().iter().filter(|id| !known(id)) {
+        let Ok(cgroup) = runtime_cgroup(&self.0.config.root) else { return };
+        for id in cgroup.children().iter().filter(|id| !known(id)) {
             tracing::warn!(pod = id, "killing the processes of an unknown Pod");
-            if let Err(error) = group.child(id).remove() {
+            if let Err(error) = cgroup.child(id).remove() {
                 tracing::warn!(%error, "failed to remove cgroup");
             }
         }
@@ -139,10 +139,10 @@ impl RuntimeInner {
     }
 
     /// Returns a Pod's cgroup: under the kubelet's cgroup `parent`, or under this runtime's cgroup if that is empty.
-    pub fn group(&self, parent: &str, id: &str) -> Result<Cgroup, LinuxError> {
-        let own = || runtime_cgroup(&self.config.root).map(|group| group.child(id));
-        let group = if parent.is_empty() { own() } else { Cgroup::root().map(|root| root.child(parent).child(id)) };
-        group.map_err(|error| LinuxError::Unavailable(error.to_string()))
+    pub fn cgroup(&self, parent: &str, id: &str) -> Result<Cgroup, LinuxError> {
+        let own = || runtime_cgroup(&self.config.root).map(|cgroup| cgroup.child(id));
+        let cgroup = if parent.is_empty() { own() } else { Cgroup::root().map(|root| root.child(parent).child(id)) };
+        cgroup.map_err(|error| LinuxError::Unavailable(error.to_string()))
     }
 }
 

@@ -62,7 +62,7 @@ mod tests {
         let mut slow = events.subscribe(stop.clone());
         for number in 0..=EVENTS_MAX {
             events.publish(|| event(number));
-            let seen = quick.next().await.expect("a stream").expect("in time");
+            let seen = quick.next().await.expect("a stream").expect("no timeout");
             assert_eq!(seen.container_id, number.to_string());
         }
 

@@ -334,20 +334,20 @@ mod tests {
     fn started_containers_are_recovered_and_unstarted_removed() {
         let root = tempfile::tempdir().expect("a temporary directory");
         let records = Records::open(root.path()).expect("records");
-        records.create_sandbox(&sandbox("s")).expect("recorded");
+        records.create_sandbox(&sandbox("s")).expect("recording succeeds");
         for id in ["ran", "ended", "waits"] {
-            records.create_container("s", &container(id)).expect("recorded");
+            records.create_container("s", &container(id)).expect("recording succeeds");
             fs::create_dir_all(records.container_dir("s", id).join("root")).expect("a directory");
         }
 
         let exit = ExitRecord { code: 3, reason: "Error".to_owned(), message: String::new(), at: 9 };
         let shared = records.dir().join("s").join(runtime_oci::SHARED_DIR);
         fs::create_dir_all(&shared).expect("a directory");
-        records.mark_started("s", "ran", 5).expect("recorded");
-        records.mark_started("s", "ended", 6).expect("recorded");
-        records.mark_exited("s", "ended", &exit).expect("recorded");
+        records.mark_started("s", "ran", 5).expect("recording succeeds");
+        records.mark_started("s", "ended", 6).expect("recording succeeds");
+        records.mark_exited("s", "ended", &exit).expect("recording succeeds");
         fs::create_dir_all(records.container_dir("s", "unknown")).expect("a directory");
-        let recovered = Records::open(root.path()).and_then(|records| records.read()).expect("read");
+        let recovered = Records::open(root.path()).and_then(|records| records.read()).expect("read succeeds");
         let [recovered] = recovered.as_slice() else { panic!("{recovered:?}") };
         assert_eq!((&recovered.sandbox, recovered.stopped), (&sandbox("s"), false));
 
@@ -358,24 +358,24 @@ mod tests {
         assert!(!records.container_dir("s", "unknown").exists());
         assert!(shared.exists(), "running containers still use it");
 
-        records.remove_container("s", "ran").expect("removed");
-        records.mark_stopped("s").expect("recorded");
-        let recovered = records.read().expect("read");
+        records.remove_container("s", "ran").expect("removal succeeds");
+        records.mark_stopped("s").expect("recording succeeds");
+        let recovered = records.read().expect("read succeeds");
         assert!(recovered[0].stopped && recovered[0].containers.len() == 1);
-        records.remove_sandbox("s").expect("removed");
+        records.remove_sandbox("s").expect("removal succeeds");
         records.remove_sandbox("s").expect("removed already");
-        assert!(records.read().expect("read").is_empty());
+        assert!(records.read().expect("read succeeds").is_empty());
     }
 
     #[test]
     fn torn_records_are_removed() {
         let root = tempfile::tempdir().expect("a temporary directory");
         let records = Records::open(root.path()).expect("records");
-        records.create_sandbox(&sandbox("torn")).expect("recorded");
-        fs::write(records.dir().join("torn/sandbox.json"), "{\"id\":").expect("written");
-        records.create_sandbox(&sandbox("kept")).expect("recorded");
-        fs::write(records.dir().join("kept/c.json"), "").expect("written");
-        let recovered = records.read().expect("read");
+        records.create_sandbox(&sandbox("torn")).expect("recording succeeds");
+        fs::write(records.dir().join("torn/sandbox.json"), "{\"id\":").expect("write succeeds");
+        records.create_sandbox(&sandbox("kept")).expect("recording succeeds");
+        fs::write(records.dir().join("kept/c.json"), "").expect("write succeeds");
+        let recovered = records.read().expect("read succeeds");
         assert!(recovered.len() == 1 && recovered[0].sandbox.id == "kept" && recovered[0].containers.is_empty());
         assert!(!records.dir().join("torn").exists() && !records.dir().join("kept/c.json").exists());
     }

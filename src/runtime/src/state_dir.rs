@@ -99,7 +99,7 @@ mod tests {
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
         drop(lock);
         drop(lock_root(dir.path()).expect("free again"));
-        fs::write(dir.path().join("format"), "2\n").expect("written");
+        fs::write(dir.path().join("format"), "2\n").expect("write succeeds");
         assert!(matches!(lock_root(dir.path()), Err(StateDirError::Newer { found, .. }) if found == "2"));
     }
 }

@@ -52,7 +52,9 @@ pub struct Members {
 #[derive(Clone)]
 pub struct Cluster {
     pub store: RaftStore,
+    /// The cluster ID.
     pub cluster: String,
+    /// The PKI directory, whose keys a joining server receives.
     pub keys: PathBuf,
     pub network: Network,
     /// The API server that serves these routes, once it is ready.

@@ -50,7 +50,7 @@ pub async fn serve(
 
     let members =
         Arc::new(EtcdMembers { store: store.clone(), cluster: etcd_cluster_id(cluster), port: address.port() });
-    let door = EtcdServer::new(
+    let etcd_server = EtcdServer::new(
         Arc::new(store.clone()),
         store.keyspace().clone(),
         members,
@@ -58,7 +58,7 @@ pub async fn serve(
         Some(apiserver::keys::ROOT),
         tasks.clone(),
     );
-    tasks.spawn_graceful("etcd", etcd::serve(listener, Arc::new(tls), door, tasks.clone()));
+    tasks.spawn_graceful("etcd", etcd::serve(listener, Arc::new(tls), etcd_server, tasks.clone()));
     Ok(())
 }
 

@@ -79,7 +79,7 @@ mod tests {
         let mut params = rcgen::CertificateParams::new(vec!["n".to_owned()]).expect("a name");
         params.not_before = rcgen::date_time_ymd(2026, 1, 1);
         params.not_after = rcgen::date_time_ymd(until, 1, 1);
-        (params.self_signed(&key).expect("signed").pem(), key.serialize_pem())
+        (params.self_signed(&key).expect("signing succeeds").pem(), key.serialize_pem())
     }
 
     fn credentials(name: &str, until: i32) -> Credentials {

@@ -104,7 +104,7 @@ mod tests {
         let mut params = rcgen::CertificateParams::new(vec!["n".to_owned(), "10.0.0.1".to_owned()]).expect("names");
         params.not_before = rcgen::date_time_ymd(2026, 1, 1);
         params.not_after = rcgen::date_time_ymd(2026, 1, 31);
-        let certificate = params.self_signed(&key).expect("signed");
+        let certificate = params.self_signed(&key).expect("signing succeeds");
         let key_pair = CertifiedKeyPair::new(&certificate.pem(), &key.serialize_pem()).expect("a pair");
         assert_eq!(key_pair.hosts().iter().map(String::as_str).collect::<Vec<_>>(), ["10.0.0.1", "n"]);
 
@@ -118,9 +118,9 @@ mod tests {
 
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("x.pem");
-        key_pair.write(&path).expect("written");
-        assert!(CertifiedKeyPair::read(&path).expect("read") == Some(key_pair));
-        std::fs::write(&path, "nonsense").expect("written");
-        assert!(CertifiedKeyPair::read(&path).err().expect("refused").to_string().contains("x.pem"));
+        key_pair.write(&path).expect("write succeeds");
+        assert!(CertifiedKeyPair::read(&path).expect("read succeeds") == Some(key_pair));
+        std::fs::write(&path, "nonsense").expect("write succeeds");
+        assert!(CertifiedKeyPair::read(&path).err().expect("must be rejected").to_string().contains("x.pem"));
     }
 }

@@ -132,7 +132,7 @@ pub enum JoinError {
     Identity(#[from] IdentityError),
     /// The persisted CA certificate is invalid.
     #[error("failed to parse the stored CA certificate: {0}")]
-    Authority(#[from] rustls::pki_types::pem::Error),
+    InvalidCa(#[from] rustls::pki_types::pem::Error),
 }
 
 /// Options for [`Identity::open`].
@@ -368,7 +368,7 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
                 Ok(Err(error)) => error,
                 Err(_) => DialError::Timeout { address: address.clone(), after: HANDSHAKE_TIMEOUT },
             };
-            match wrong_authority(&error) {
+            match ca_mismatch(&error) {
                 Some(source) => mismatch = Some(JoinError::OtherCluster { address: address.clone(), source }),
                 None => reasons.push(error.to_string()),
             }
@@ -387,7 +387,7 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
     }
 }
 
-fn wrong_authority(error: &DialError) -> Option<CaMismatch> {
+fn ca_mismatch(error: &DialError) -> Option<CaMismatch> {
     let DialError::Network { source, .. } = error else { return None };
     CaMismatch::from_io_error(source).cloned()
 }

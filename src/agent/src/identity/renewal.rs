@@ -250,14 +250,14 @@ mod tests {
             };
             request.params.not_before = at(self.clock.now());
             request.params.not_after = at(self.clock.now().checked_add(LIFETIME).expect("a valid time"));
-            request.signed_by(&self.issuer).expect("signed").pem()
+            request.signed_by(&self.issuer).expect("signing succeeds").pem()
         }
     }
 
     fn identity(failures: usize, failure_status: StatusCode) -> (Arc<Identity>, Arc<Api>, TempDir) {
         let clock: SharedClock = Arc::new(SystemClock);
         let key = KeyPair::generate().expect("a key");
-        let ca = CertificateParams::default().self_signed(&key).expect("signed");
+        let ca = CertificateParams::default().self_signed(&key).expect("signing succeeds");
         let issuer = Issuer::new(CertificateParams::default(), key);
         let (failures, signed) = (failures.into(), Mutex::default());
         let api = Arc::new(Api { clock: clock.clone(), issuer, failures, failure_status, signed });
@@ -362,7 +362,7 @@ mod tests {
 
     #[tokio::test]
     async fn deleted_node_gets_an_error_that_suggests_a_token() {
-        let (identity, _, _folder) = identity(1, StatusCode::UNAUTHORIZED);
+        let (identity, _, _dir) = identity(1, StatusCode::UNAUTHORIZED);
         let error = identity.certificate().await.err().expect("an error").to_string();
         assert!(error.contains("no node \"n\"") && error.contains("--token-file"), "{error}");
         identity.certificate().await.expect("the second attempt succeeds");

@@ -206,6 +206,6 @@ mod tests {
             let error = of(condition(kind)).expect("decided").expect_err("a rejection");
             assert!(error.is_final() && error.to_string().contains("because"), "{error}");
         }
-        assert_eq!(of(json!({"certificate": "eA=="})).expect("decided").expect("signed"), "x");
+        assert_eq!(of(json!({"certificate": "eA=="})).expect("decided").expect("signing succeeds"), "x");
     }
 }

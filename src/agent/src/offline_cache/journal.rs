@@ -294,7 +294,7 @@ mod tests {
         let (mut journal, found, _) = disk.open();
         assert!(found.is_empty());
         assert!(journal.set("services//", "n/a", &json!(1)) && journal.set("services//", "n/b", &json!(2)));
-        journal.write().expect("written");
+        journal.write().expect("write succeeds");
         let before = disk.text();
         assert!(!journal.set("services//", "n/a", &json!(1)), "it is known");
 
@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(disk.text(), before);
         assert!(journal.set("services//", "n/a", &json!(3)) && journal.remove("services//", "n/b"));
         assert!(!journal.remove("services//", "n/c"));
-        journal.write().expect("written");
+        journal.write().expect("write succeeds");
         assert!(disk.text().starts_with(&before), "changes are appended");
 
         let (mut journal, found, unreadable) = disk.open();
@@ -320,14 +320,15 @@ mod tests {
             journal.set("services//", name, &json!(name));
         }
 
-        journal.write().expect("written");
+        journal.write().expect("write succeeds");
         let newer = format!("2{}", &disk.text().lines().next().expect("a line")[1..]);
-        fs::write(disk.path(), format!("{}{newer}\n1 00", disk.text().replace("\"b\"]", "\"x\"]"))).expect("written");
+        fs::write(disk.path(), format!("{}{newer}\n1 00", disk.text().replace("\"b\"]", "\"x\"]")))
+            .expect("write succeeds");
         let (mut journal, found, unreadable) = disk.open();
         assert_eq!((found.len(), unreadable), (2, 3));
 
         journal.set("services//", "d", &json!("d"));
-        journal.write().expect("written");
+        journal.write().expect("write succeeds");
         let (_, found, unreadable) = disk.open();
         assert_eq!((found.len(), unreadable), (3, 0), "the next write removes them");
     }
@@ -344,15 +345,15 @@ mod tests {
         journal.set("pods//here", "n/two", &pod("key"));
         journal.set("secrets/n/old", "n/old", &json!("hidden"));
         journal.set("secrets/n/key", "n/key", &json!("first"));
-        journal.write().expect("written");
+        journal.write().expect("write succeeds");
         journal.set("secrets/n/key", "n/key", &json!("second"));
         journal.remove("pods//here", "n/one");
         journal.evict_orphans(|key| key == "secrets/n/old");
-        journal.write().expect("written");
+        journal.write().expect("write succeeds");
         assert!(disk.text().contains("hidden") && !disk.text().contains("first"), "it is still watched");
 
         journal.evict_orphans(|_| false);
-        journal.write().expect("written");
+        journal.write().expect("write succeeds");
         assert!(!disk.text().contains("hidden") && disk.text().contains("second"));
         assert_eq!(disk.open().1.len(), 2);
     }
@@ -364,7 +365,7 @@ mod tests {
         let padding = "x".repeat(1 << 14);
         for number in 0..200 {
             journal.set("services//", "n/a", &json!([number, padding]));
-            journal.write().expect("written");
+            journal.write().expect("write succeeds");
         }
         assert!(disk.text().len() < 2 * usize::try_from(COMPACTION_MIN_BYTES).expect("small"), "{}", disk.text().len());
         assert_eq!(disk.open().1.len(), 1);

@@ -144,7 +144,11 @@ pub struct ServerConnection {
 ///
 /// # Errors
 /// If the server cannot be reached.
-pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, can_fail_over: bool) -> Result<ServerConnection, DialError> {
+pub async fn dial(
+    address: &Address,
+    tls: &Arc<ClientConfig>,
+    can_fail_over: bool,
+) -> Result<ServerConnection, DialError> {
     let limit = if can_fail_over { DIAL_TIMEOUT } else { SINGLE_SERVER_DIAL_TIMEOUT };
     let stream = connect_tls(address, tls.clone(), can_fail_over);
     let timed_out = |_| DialError::Timeout { address: address.clone(), after: limit };

@@ -252,15 +252,15 @@ mod tests {
         let servers = Servers::open(&path, &[address("https://a:1")]).expect("made");
         servers.set_endpoints(vec![address("https://10.0.0.2:1"), address("https://a:1")]);
         servers.set_endpoints(Vec::new());
-        let all = |given: &[Address]| Servers::open(&path, given).expect("read").all().to_vec();
+        let all = |given: &[Address]| Servers::open(&path, given).expect("read succeeds").all().to_vec();
         assert_eq!(all(&[]), [address("https://10.0.0.2:1"), address("https://a:1")]);
         assert_eq!(all(&[address("https://b:1")]).len(), 3);
 
-        let servers = Servers::open(&path, &[]).expect("read");
+        let servers = Servers::open(&path, &[]).expect("read succeeds");
         servers.set_advertised(listed("https://s1.example:1,https://10.0.0.2:1,https://0.0.0.0:1,nonsense"));
         let known = ["https://10.0.0.2:1", "https://a:1", "https://s1.example:1", "https://b:1"].map(address);
         assert_eq!(all(&[]), known, "endpoints do not hold names");
-        std::fs::write(&path, "{").expect("written");
+        std::fs::write(&path, "{").expect("write succeeds");
         let error = Servers::open(&path, &[]).expect_err("an error").to_string();
         assert!(error.contains("servers.json"), "{error}");
     }

@@ -54,7 +54,7 @@ impl Cluster {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let certificate = params.self_signed(&key).expect("signed");
+        let certificate = params.self_signed(&key).expect("signing succeeds");
         Self { ca: certificate.der().clone(), issuer: Issuer::new(params, key) }
     }
 
@@ -65,7 +65,7 @@ impl Cluster {
     async fn server_at(&self, address: &str) -> Server {
         let key = KeyPair::generate().expect("a key");
         let params = CertificateParams::new(vec!["kubernetes".to_owned()]).expect("a name");
-        let certificate = params.signed_by(&key, &self.issuer).expect("signed").der().clone();
+        let certificate = params.signed_by(&key, &self.issuer).expect("signing succeeds").der().clone();
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
         let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
@@ -76,7 +76,7 @@ impl Cluster {
         config.alpn_protocols = vec![b"h2".to_vec()];
 
         let listener = TcpListener::bind(address).await.expect("a port");
-        let port = listener.local_addr().expect("bound").port();
+        let port = listener.local_addr().expect("bind succeeds").port();
         let (requests, stop) = (Arc::new(AtomicUsize::new(0)), CancellationToken::new());
         let status_code = Arc::new(AtomicU16::new(200));
         let acceptor = TlsAcceptor::from(Arc::new(config));
@@ -106,11 +106,11 @@ async fn serve(
     status_code: Arc<AtomicU16>,
     stop: CancellationToken,
 ) {
-    let port = listener.local_addr().expect("bound").port();
+    let port = listener.local_addr().expect("bind succeeds").port();
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let stream = tokio::select! {
-            accepted = listener.accept() => accepted.expect("accepted").0,
+            accepted = listener.accept() => accepted.expect("accept succeeds").0,
             // Drops all connections, as a killed process would.
             () = stop.cancelled() => return,
         };
@@ -202,13 +202,13 @@ async fn fails_over_from_an_unresponsive_server_within_about_two_seconds() {
 
     // A relay to the first server that can stop forwarding without closing the connection.
     let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let through = Address { host: "127.0.0.1".to_owned(), port: relay.local_addr().expect("bound").port() };
+    let through = Address { host: "127.0.0.1".to_owned(), port: relay.local_addr().expect("bind succeeds").port() };
     let frozen = CancellationToken::new();
     let (target, freeze) = (one.address.port, frozen.clone());
     tokio::spawn(async move {
         loop {
-            let (mut near, _) = relay.accept().await.expect("accepted");
-            let mut far = tokio::net::TcpStream::connect(("127.0.0.1", target)).await.expect("connected");
+            let (mut near, _) = relay.accept().await.expect("accept succeeds");
+            let mut far = tokio::net::TcpStream::connect(("127.0.0.1", target)).await.expect("connect succeeds");
             let freeze = freeze.clone();
             tokio::spawn(async move {
                 tokio::select! {
@@ -295,7 +295,7 @@ async fn second_connection_opens_at_the_stream_limit() {
 }
 
 /// Sends requests until a server other than `port` responds.
-async fn until_another(pool: &Pool, port: u16, limit: Duration) -> (StatusCode, u16) {
+async fn wait_for_other_server(pool: &Pool, port: u16, limit: Duration) -> (StatusCode, u16) {
     let started = Instant::now();
     loop {
         if let Ok(reply) = post(pool, "/").await
@@ -330,7 +330,7 @@ async fn fails_over_from_a_server_without_quorum_and_does_not_retry() {
         assert_eq!(post(&pool, "/").await.expect("a response").0.as_u16(), code, "its caller decides what to do");
         assert_eq!((bad.count(), good.count()), (3, 0), "it went out once");
 
-        let (status, port) = until_another(&pool, first, Duration::from_secs(1)).await;
+        let (status, port) = wait_for_other_server(&pool, first, Duration::from_secs(1)).await;
         assert_eq!((status, port), (StatusCode::OK, good.address.port));
         assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
         let cut = tokio::time::timeout(Duration::from_secs(5), watch).await.expect("it ends").expect("no panic");
@@ -357,18 +357,18 @@ async fn recently_failed_server_is_tried_last() {
     let failed = take(post(&pool, "/").await.expect("a response").1);
     failed.respond_with(503);
     post(&pool, "/").await.expect("a response");
-    let second = take(until_another(&pool, failed.address.port, Duration::from_secs(1)).await.1);
+    let second = take(wait_for_other_server(&pool, failed.address.port, Duration::from_secs(1)).await.1);
 
     // It has recovered, and yet the third is preferred.
     failed.respond_with(200);
     let (stopped, before) = (second.address.port, failed.count());
     second.stop().await;
-    let third = take(until_another(&pool, stopped, Duration::from_secs(2)).await.1);
+    let third = take(wait_for_other_server(&pool, stopped, Duration::from_secs(2)).await.1);
     assert_eq!(failed.count(), before);
 
     let stopped = third.address.port;
     third.stop().await;
-    assert_eq!(until_another(&pool, stopped, Duration::from_secs(5)).await.1, failed.address.port);
+    assert_eq!(wait_for_other_server(&pool, stopped, Duration::from_secs(5)).await.1, failed.address.port);
 }
 
 #[tokio::test]
@@ -421,5 +421,5 @@ async fn read_errors_cause_a_failover_and_write_errors_do_not() {
     for _ in 0..2 {
         assert_eq!(read(&pool).await.expect("a response"), from_it(500));
     }
-    until_another(&pool, first, Duration::from_secs(1)).await;
+    wait_for_other_server(&pool, first, Duration::from_secs(1)).await;
 }

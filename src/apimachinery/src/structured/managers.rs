@@ -1,7 +1,6 @@
 //! Field ownership in `metadata.managedFields`. A create or update takes ownership of the fields that it changes. An
 //! apply owns exactly the fields in its configuration, releases those that it omits, and conflicts if it would change a
 //! field that another manager owns.
-//! gives up those that it no longer names, and is refused where it would change what somebody else owns.
 //!
 //! Server-managed metadata (name, timestamps, resource version) has no owner. Neither do the fields that the endpoint
 //! cannot change: `status` for most requests, and `spec` for the status subresource.

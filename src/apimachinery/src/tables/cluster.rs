@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::cell::RowSource;
 use crate::quantity::Quantity;
 
-pub(super) fn core(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
+pub(super) fn core_cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
     let count = |pointer: &str| row.map(pointer).map_or(0, serde_json::Map::len);
     Some(match resource {
         "configmaps" => vec![row.name(), (count("/data") + count("/binaryData")).into(), row.age()],

@@ -44,14 +44,14 @@ pub fn row(group: &str, resource: &str, object: &Value, now: Timestamp) -> Value
     let source = RowSource { object, now };
     let cells = match (group, resource) {
         ("", _) => pods::cells(resource, &source)
-            .or_else(|| workloads::core(resource, &source))
-            .or_else(|| network::core(resource, &source))
-            .or_else(|| storage::core(resource, &source))
-            .or_else(|| cluster::core(resource, &source)),
+            .or_else(|| workloads::core_cells(resource, &source))
+            .or_else(|| network::core_cells(resource, &source))
+            .or_else(|| storage::core_cells(resource, &source))
+            .or_else(|| cluster::core_cells(resource, &source)),
         ("apps" | "batch" | "autoscaling" | "policy", _) => workloads::cells(resource, &source),
         ("networking.k8s.io" | "discovery.k8s.io", _) => network::cells(resource, &source),
         ("storage.k8s.io" | "resource.k8s.io", _) => storage::cells(resource, &source),
-        ("events.k8s.io", "events") => cluster::core(resource, &source),
+        ("events.k8s.io", "events") => cluster::core_cells(resource, &source),
         _ => cluster::cells(group, resource, &source),
     };
 

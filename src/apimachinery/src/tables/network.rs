@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::cell::{RowSource, collect_field, join_truncated};
 
-pub(super) fn core(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
+pub(super) fn core_cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
     Some(match resource {
         "services" => vec![
             row.name(),

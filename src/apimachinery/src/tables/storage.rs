@@ -6,7 +6,7 @@ use super::cell::RowSource;
 
 const CLASS_ANNOTATION: &str = "/metadata/annotations/volume.beta.kubernetes.io~1storage-class";
 
-pub(super) fn core(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
+pub(super) fn core_cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
     let phase = || if row.is_deleting() { "Terminating" } else { row.string("/status/phase") }.into();
     let class = || match row.string(CLASS_ANNOTATION) {
         "" => row.string("/spec/storageClassName").into(),

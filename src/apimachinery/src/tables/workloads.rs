@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::cell::RowSource;
 use crate::duration;
 
-pub(super) fn core(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
+pub(super) fn core_cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
     let [names, images] = row.containers(if resource == "podtemplates" { "/template" } else { "/spec/template" });
     Some(match resource {
         "replicationcontrollers" => vec![

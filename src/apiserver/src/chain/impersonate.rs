@@ -160,8 +160,8 @@ impl Impersonator<'_> {
             (self.require)(&self.attributes(AUTHENTICATION, "uids", &target.uid))?;
         }
 
-        self.groups(group, &target.groups)?;
-        self.extra(target)?;
+        self.authorize_groups(group, &target.groups)?;
+        self.authorize_extra(target)?;
         let implied = if user.name == "system:anonymous" { "system:unauthenticated" } else { "system:authenticated" };
         if !user.groups.iter().any(|group| group == implied || group == "system:unauthenticated") {
             user.groups.push(implied.into());
@@ -182,7 +182,7 @@ impl Impersonator<'_> {
         }
     }
 
-    fn groups(&self, api_group: &str, groups: &[String]) -> Result<(), Box<Status>> {
+    fn authorize_groups(&self, api_group: &str, groups: &[String]) -> Result<(), Box<Status>> {
         let attributes = |name: &str| self.attributes(api_group, "groups", name);
         if self.constrained {
             if groups.iter().any(String::is_empty) {
@@ -203,7 +203,7 @@ impl Impersonator<'_> {
         groups.iter().try_for_each(|group| (self.require)(&attributes(group)))
     }
 
-    fn extra(&self, target: &UserInfo) -> Result<(), Box<Status>> {
+    fn authorize_extra(&self, target: &UserInfo) -> Result<(), Box<Status>> {
         let attributes = |key: &str, value: &str| Attributes {
             subresource: key.into(),
             ..self.attributes(AUTHENTICATION, "userextras", value)

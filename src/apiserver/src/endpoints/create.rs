@@ -121,7 +121,7 @@ async fn try_create(
         }
     }
 
-    requester::stamp(resource, &mut object, &context.user);
+    requester::set_identity(resource, &mut object, &context.user);
     times::on_create(resource, &mut object, now);
     let name = meta::str_field(&object, "name").to_owned();
     let mut errors = ErrorList::from_iter(admin_access::check(core, resource, None, &object));

@@ -92,9 +92,9 @@ async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -
 
     let timeout = options.timeout_seconds.filter(|seconds| *seconds > 0).map_or_else(
         || {
-            let mut byte = [0; 2];
-            core.entropy.fill(&mut byte);
-            MIN_TIMEOUT + MIN_TIMEOUT.mul_f64(f64::from(u16::from_be_bytes(byte)) / f64::from(u16::MAX))
+            let mut random = [0; 2];
+            core.entropy.fill(&mut random);
+            MIN_TIMEOUT + MIN_TIMEOUT.mul_f64(f64::from(u16::from_be_bytes(random)) / f64::from(u16::MAX))
         },
         Duration::from_secs,
     );

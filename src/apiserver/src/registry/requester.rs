@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::resources::Resource;
 
 /// Overwrites the identity fields of a new CSR with the authenticated user. Does nothing for other kinds.
-pub fn stamp(resource: &Resource, object: &mut Value, user: &UserInfo) {
+pub fn set_identity(resource: &Resource, object: &mut Value, user: &UserInfo) {
     if (resource.group.as_str(), resource.kind.as_str()) != ("certificates.k8s.io", "CertificateSigningRequest") {
         return;
     }

@@ -20,7 +20,7 @@ impl Cluster {
     }
 
     /// Waits until the CRD's `Established` condition has the given status.
-    async fn until_established(&self, plural: &str, status: &str) {
+    async fn wait_for_established(&self, plural: &str, status: &str) {
         let path = format!("{CRDS}/{plural}.example.test");
         let has_status = |crd: Value| {
             let mut conditions = crd["status"]["conditions"].as_array().into_iter().flatten();
@@ -41,7 +41,7 @@ async fn established_crd_is_immediately_discoverable() {
     for number in 0..20 {
         let plural = format!("things{number}");
         cluster.create_crd(&plural, &format!("Thing{number}")).await;
-        cluster.until_established(&plural, "True").await;
+        cluster.wait_for_established(&plural, "True").await;
         let (_, discovery) = cluster.call("GET", "/apis/example.test/v1", None).await;
         assert_eq!(discovery["resources"].as_array().map(Vec::len), Some(number + 1), "{discovery}");
     }
@@ -53,7 +53,7 @@ async fn failed_crd_status_update_is_retried() {
     let cluster = Cluster::start().await;
     for (plural, established) in [("firsts", "True"), ("seconds", "False")] {
         cluster.create_crd(plural, "Same").await;
-        cluster.until_established(plural, established).await;
+        cluster.wait_for_established(plural, established).await;
     }
 
     let full = Alarm { member: Alarm::CLUSTER, kind: AlarmKind::NoSpace };
@@ -65,6 +65,6 @@ async fn failed_crd_status_update_is_retried() {
     // The kind is now free. The controller's failed status write is not observable, so give it time.
     tokio::time::sleep(Duration::from_millis(200)).await;
     cluster.store.set_alarm(full, false).await.unwrap();
-    cluster.until_established("seconds", "True").await;
+    cluster.wait_for_established("seconds", "True").await;
     cluster.stop().await;
 }

@@ -158,9 +158,9 @@ fn equivalent_resource(attrs: &AdmissionAttributes<'_>, webhook: &Value) -> Opti
     let others: Vec<&Arc<Resource>> = others.filter(|other| ***other != *resource).collect();
     let rules = webhook["rules"].as_array()?;
     let found = rules.iter().find_map(|rule| {
-        others.iter().find(|other| {
-            matcher::matches_rule(rule, &AdmissionAttributes { resource: other, ..*attrs }.subject(), "")
-        })
+        others
+            .iter()
+            .find(|other| matcher::matches_rule(rule, &AdmissionAttributes { resource: other, ..*attrs }.subject(), ""))
     });
     found.map(|other| Arc::clone(other))
 }

@@ -3,7 +3,6 @@
 pub(crate) mod authorizer;
 pub(crate) mod conversions;
 pub(crate) mod format;
-mod string_format;
 pub(crate) mod ip;
 mod lists;
 pub(crate) mod operators;
@@ -11,6 +10,7 @@ mod optional;
 mod quantity;
 mod regex;
 mod semver;
+mod string_format;
 mod strings;
 mod time;
 pub(crate) mod url;

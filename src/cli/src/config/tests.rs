@@ -12,7 +12,7 @@ use super::*;
 fn config_file(text: &str) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("create temp dir");
     let path = dir.path().join("c.yaml");
-    fs::write(&path, text).expect("written");
+    fs::write(&path, text).expect("write succeeds");
     (dir, path)
 }
 
@@ -184,7 +184,7 @@ fn documentation_matches_options() {
     let (written, after) = rest.split_once(end).expect("end marker");
     let expected = format!("\n{}\n", table());
     if std::env::var_os("CORACLE_WRITE_DOCS").is_some() {
-        fs::write(&path, format!("{before}{begin}{expected}{end}{after}")).expect("written");
+        fs::write(&path, format!("{before}{begin}{expected}{end}{after}")).expect("write succeeds");
     } else {
         assert_eq!(
             written, expected,

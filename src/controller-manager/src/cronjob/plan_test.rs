@@ -39,7 +39,7 @@ fn starts_due_job_and_requeues_for_next_time() {
     assert_eq!(due.requeue_at, Some(at("2024-01-01T00:20:00Z")));
 
     let (job, scheduled) = due.start.take().expect("due");
-    let metadata = serde_json::to_value(&job.metadata).expect("encodes");
+    let metadata = serde_json::to_value(&job.metadata).expect("encoding succeeds");
     assert_eq!(metadata["name"], format!("cron-{}", scheduled.as_second() / 60));
     assert_eq!(metadata["annotations"], json!({SCHEDULED_TIMESTAMP: "2024-01-01T09:10:00+09:00"}));
     assert_eq!(metadata["labels"], json!({"a": "b"}));
@@ -107,7 +107,7 @@ fn finished_jobs_update_status_and_oldest_are_pruned() {
     assert_eq!(plan.events[0].message, "Saw completed job: new, condition: Complete");
     assert_eq!(plan.prune.iter().map(|job| name(job)).collect::<Vec<_>>(), ["old"]);
 
-    let status = serde_json::to_value(&plan.status).expect("encodes");
+    let status = serde_json::to_value(&plan.status).expect("encoding succeeds");
     assert_eq!(status, json!({"lastSuccessfulTime": "2024-01-01T00:08:00Z"}));
 }
 

@@ -125,8 +125,14 @@ impl Controller {
         let pods = self.pods.claim(&self.sets, &*set, &selector, candidates).await?;
         let template = template::build(&set, &hash);
         let nodes = self.nodes.list();
-        let observed =
-            |pods| ObservedState { set: &set, template: &template, hash: &hash, nodes: &nodes, pods, now: self.clock.now() };
+        let observed = |pods| ObservedState {
+            set: &set,
+            template: &template,
+            hash: &hash,
+            nodes: &nodes,
+            pods,
+            now: self.clock.now(),
+        };
         let result = self.apply_plan(&key, &set, &observed(&pods)).await;
 
         // Re-read the Pods: the cache already includes the writes above.

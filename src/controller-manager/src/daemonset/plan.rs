@@ -101,7 +101,13 @@ impl<'a> ByNode<'a> {
     }
 }
 
-fn plan_node(observed: &ObservedState<'_>, node: &str, eligibility: Eligibility, node_pods: &[&Arc<Pod>], plan: &mut Plan) {
+fn plan_node(
+    observed: &ObservedState<'_>,
+    node: &str,
+    eligibility: Eligibility,
+    node_pods: &[&Arc<Pod>],
+    plan: &mut Plan,
+) {
     if !eligibility.should_continue_running {
         plan.delete.extend(node_pods.iter().filter(|pod| !pods::is_deleting(pod)).map(|pod| Arc::clone(pod)));
         return;
@@ -221,7 +227,13 @@ fn roll_by_deleting(
 
 /// Creates new Pods next to old ones within the `maxSurge` budget. An old Pod is deleted once its replacement is
 /// available.
-fn roll_by_surge(observed: &ObservedState<'_>, by_node: &ByNode<'_>, nodes: &[&str], max_surge: usize, plan: &mut Plan) {
+fn roll_by_surge(
+    observed: &ObservedState<'_>,
+    by_node: &ByNode<'_>,
+    nodes: &[&str],
+    max_surge: usize,
+    plan: &mut Plan,
+) {
     let (mut surging, mut candidates) = (0, Vec::new());
     for node in nodes {
         match classify(observed, by_node.pods_on(node)) {

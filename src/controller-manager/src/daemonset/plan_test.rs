@@ -186,7 +186,7 @@ fn status_counts_nodes() {
         "currentNumberScheduled": 2, "desiredNumberScheduled": 2, "numberAvailable": 1, "numberMisscheduled": 1,
         "numberReady": 1, "numberUnavailable": 1, "observedGeneration": 1, "updatedNumberScheduled": 1,
     });
-    assert_eq!(serde_json::to_value(status).expect("encodes"), expected);
+    assert_eq!(serde_json::to_value(status).expect("encoding succeeds"), expected);
 }
 
 proptest! {

@@ -93,10 +93,10 @@ fn add_tolerations(spec: &mut PodSpec) {
         ("unschedulable", "NoSchedule"),
     ];
 
-    let on_host = spec.host_network == Some(true);
-    let on_host = on_host.then_some(("network-unavailable", "NoSchedule"));
+    let host_network = spec.host_network == Some(true);
+    let host_network = host_network.then_some(("network-unavailable", "NoSchedule"));
     let tolerations = spec.tolerations.get_or_insert_default();
-    for (condition, effect) in always.into_iter().chain(on_host) {
+    for (condition, effect) in always.into_iter().chain(host_network) {
         let toleration = Toleration {
             key: Some(format!("node.kubernetes.io/{condition}")),
             operator: Some("Exists".to_owned()),

@@ -121,7 +121,7 @@ impl Cluster {
     }
 
     fn change(&mut self, overrides: Value) {
-        let mut deployment = serde_json::to_value(&self.deployment).expect("encodes");
+        let mut deployment = serde_json::to_value(&self.deployment).expect("encoding succeeds");
         json_patch::merge(&mut deployment, &overrides);
         self.deployment = from_value(deployment).expect("a Deployment");
         self.deployment.metadata.generation = self.deployment.metadata.generation.map(|generation| generation + 1);
@@ -153,7 +153,7 @@ fn new_deployment_creates_replica_set_and_reports_progress() {
     assert_eq!(set.metadata.name, Some(format!("web-{hash}")));
 
     let annotations = json!({"team": "a", REVISION: "1", DESIRED_REPLICAS: "4", MAX_REPLICAS: "5"});
-    assert_eq!(serde_json::to_value(&set.metadata.annotations).expect("encodes"), annotations);
+    assert_eq!(serde_json::to_value(&set.metadata.annotations).expect("encoding succeeds"), annotations);
     assert_eq!(cluster.condition("Progressing").1, "NewReplicaSetCreated");
     assert_eq!(cluster.condition("Available").1, "MinimumReplicasUnavailable");
 

@@ -122,7 +122,9 @@ fn plan_address_type(
     let mut desired: BTreeMap<Ports, DesiredEndpoints> = BTreeMap::new();
     for pod in pods.iter().filter(|pod| endpoints::has_endpoint(pod, true)) {
         let ports = ports(service, pod);
-        let for_ports = desired.entry(ports_key(&ports)).or_insert_with(|| DesiredEndpoints { ports, ..DesiredEndpoints::default() });
+        let for_ports = desired
+            .entry(ports_key(&ports))
+            .or_insert_with(|| DesiredEndpoints { ports, ..DesiredEndpoints::default() });
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default();
         let zone = match zone(node) {
             // The node is not cached yet or was deleted. The Service is requeued when a node appears.

@@ -134,7 +134,7 @@ impl Cluster {
     }
 
     fn status(&self) -> Value {
-        let mut status = serde_json::to_value(&self.job.status).expect("encodes");
+        let mut status = serde_json::to_value(&self.job.status).expect("encoding succeeds");
         let fields = status.as_object_mut().expect("a status");
         for time in ["startTime", "completionTime", "uncountedTerminatedPods"] {
             fields.remove(time);
@@ -261,7 +261,7 @@ fn indexed_job_labels_pods_and_tracks_failures_per_index() {
         "successPolicy": {"rules": [{"succeededIndexes": "0,3", "succeededCount": 2}]}});
     let mut cluster = Cluster::new(json!({"spec": spec}));
     cluster.settle();
-    let pod = serde_json::to_value(&cluster.pods[1]).expect("encodes");
+    let pod = serde_json::to_value(&cluster.pods[1]).expect("encoding succeeds");
     assert_eq!(pod["metadata"]["generateName"], "work-1-");
     assert_eq!(pod["metadata"]["labels"], json!({"job": "work", pod::INDEX: "1"}));
     assert_eq!(pod["spec"]["hostname"], "work-1");

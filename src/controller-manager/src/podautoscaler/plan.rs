@@ -14,7 +14,7 @@ use k8s_openapi::{
 use super::{
     behavior::{History, ReplicaRange},
     metrics::Measurement,
-    replicas::{self, TargetState, Proposal, Tolerance},
+    replicas::{self, Proposal, TargetState, Tolerance},
 };
 use crate::framework::format_selector;
 

@@ -81,13 +81,13 @@ fn status_counts_pods_and_keeps_first_failure() {
         "conditions": [{"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": "quota",
                         "lastTransitionTime": NOW}],
     });
-    assert_eq!(serde_json::to_value(&first).expect("encodes"), expected);
+    assert_eq!(serde_json::to_value(&first).expect("encoding succeeds"), expected);
 
     let set = set.with_status(first.clone());
     let again = status(&set, &ScaleResult { failure: failure("another name"), ..result }, &now());
     assert_eq!(again, first, "a new failure message does not update the condition");
     let none = ScaleResult { active: &[], terminating: 0, failure: None };
-    let recovered = serde_json::to_value(status(&set, &none, &now())).expect("encodes");
+    let recovered = serde_json::to_value(status(&set, &none, &now())).expect("encoding succeeds");
     assert_eq!(recovered, json!({"replicas": 0, "terminatingReplicas": 0, "observedGeneration": 3}));
 }
 

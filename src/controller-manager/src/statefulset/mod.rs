@@ -116,7 +116,8 @@ impl Controller {
         let current =
             owned_revisions.iter().find(|revision| Some(history::name(revision)) == current).unwrap_or(&update).clone();
         let (current, update) = (decode_revision(&current)?, decode_revision(&update)?);
-        let observed = |pods| ObservedState { set: &set, pods, current: &current, update: &update, now: self.clock.now() };
+        let observed =
+            |pods| ObservedState { set: &set, pods, current: &current, update: &update, now: self.clock.now() };
         let result = self.apply_plan(&set, plan::steps(&observed(&pods))).await;
 
         // Re-read the Pods: the cache already includes the writes above.

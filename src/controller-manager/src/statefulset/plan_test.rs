@@ -149,7 +149,7 @@ fn pod_has_stable_name_labels_and_claim_volumes_first() {
     let mut template = revision("new").template;
     template.spec.get_or_insert_default().volumes =
         from_value(json!([{"name": "data", "emptyDir": {}}, {"name": "tmp", "emptyDir": {}}])).expect("volumes");
-    let pod = serde_json::to_value(identity::pod(&set, &template, "new", 7)).expect("encodes");
+    let pod = serde_json::to_value(identity::pod(&set, &template, "new", 7)).expect("encoding succeeds");
     assert_eq!(pod["metadata"]["name"], "db-7");
 
     assert_eq!(
@@ -165,7 +165,10 @@ fn pod_has_stable_name_labels_and_claim_volumes_first() {
     );
 
     let claims = identity::claims(&set, 7);
-    assert_eq!(serde_json::to_value(&claims[0].1.metadata.labels).expect("encodes"), json!({"a": "b", "app": "w"}));
+    assert_eq!(
+        serde_json::to_value(&claims[0].1.metadata.labels).expect("encoding succeeds"),
+        json!({"a": "b", "app": "w"})
+    );
 }
 
 #[test]
@@ -188,7 +191,7 @@ fn rollout_completes_when_all_replicas_are_updated_and_ready() {
         let (current, update) = (revision("old"), revision("new"));
         let now = "2024-01-01T00:00:00Z".parse().expect("a time");
         let status = status(&ObservedState { set: &set(json!({})), pods, current: &current, update: &update, now }, 0);
-        serde_json::to_value(status).expect("encodes")
+        serde_json::to_value(status).expect("encoding succeeds")
     };
     let half = status_of(&[pod(0, "old", "ready"), pod(1, "new", "ready"), pod(2, "new", "pending")]);
     assert_eq!(

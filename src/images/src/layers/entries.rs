@@ -322,7 +322,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let long = format!("{}/{}", "d".repeat(120), "f".repeat(200));
         fs::create_dir(dir.path().join("d".repeat(120))).expect("a directory");
-        fs::write(dir.path().join(&long), "content").expect("written");
+        fs::write(dir.path().join(&long), "content").expect("write succeeds");
         std::os::unix::fs::symlink("t".repeat(150), dir.path().join("link")).expect("a link");
 
         for format in ["gnu", "posix"] {
@@ -340,7 +340,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let file = fs::File::create(dir.path().join("sparse")).expect("a file");
         for piece in 0..40 {
-            std::os::unix::fs::FileExt::write_all_at(&file, &[b'x'; 4096], piece * (1 << 20)).expect("written");
+            std::os::unix::fs::FileExt::write_all_at(&file, &[b'x'; 4096], piece * (1 << 20)).expect("write succeeds");
         }
 
         file.set_len(100 << 20).expect("a size");
@@ -350,7 +350,7 @@ mod tests {
             &["--sparse", "--format=posix", "--sparse-version=0.1"],
             &["--sparse", "--format=posix", "--sparse-version=1.0"],
         ] {
-            let read = all(&archive(dir.path(), options)).expect("read");
+            let read = all(&archive(dir.path(), options)).expect("read succeeds");
             let (file, content) = read.iter().find(|(entry, _)| entry.path.ends_with(b"sparse")).expect("the file");
             assert_eq!((file.size, content.len()), (100 << 20, 40 * 4096), "{options:?}");
             let extents = file.extents.as_ref().expect("a map");
@@ -361,7 +361,7 @@ mod tests {
     #[test]
     fn rejects_truncated_and_invalid_archives() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        fs::write(dir.path().join("f"), [7; 2000]).expect("written");
+        fs::write(dir.path().join("f"), [7; 2000]).expect("write succeeds");
         let complete = archive(dir.path(), &["--format=gnu"]);
         assert!(all(&complete).is_ok());
         let file = all(&complete[..3 * BLOCK]).expect_err("cut off").to_string();

@@ -130,7 +130,7 @@ mod tests {
             (b"SCHILY.xattr.security.capability", b"\x01\0\0\x02\n=\n\0"),
             (b"comment", b"ignored"),
         ]);
-        let read = read(&text).expect("read");
+        let read = read(&text).expect("read succeeds");
         assert_eq!((read.path.as_deref(), read.size), (Some(&b"a/b\nc=d"[..]), Some(12)));
         assert_eq!(read.modified, Some(Timespec { tv_sec: 1_700_000_000, tv_nsec: 250_000_000 }));
         assert_eq!(read.xattrs, [(b"security.capability".to_vec(), b"\x01\0\0\x02\n=\n\0".to_vec())]);
@@ -156,7 +156,7 @@ mod tests {
         ) {
             let key = [XATTR, name.as_bytes()].concat();
             let text = encode(&[(&key, &value), (b"uid", b"7")]);
-            let parsed = read(&text).expect("read");
+            let parsed = read(&text).expect("read succeeds");
             prop_assert_eq!((parsed.uid, &parsed.xattrs[0].1), (Some(7), &value));
             let _ = read(&text[..cut.index(text.len())]);
             let _ = read(&value);

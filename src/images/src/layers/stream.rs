@@ -157,12 +157,12 @@ mod tests {
 
     fn gzip(content: &[u8]) -> Vec<u8> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(content).expect("compressed");
-        encoder.finish().expect("compressed")
+        encoder.write_all(content).expect("compression succeeds");
+        encoder.finish().expect("compression succeeds")
     }
 
     fn zstd(content: &[u8]) -> Vec<u8> {
-        zstd::encode_all(content, 1).expect("compressed")
+        zstd::encode_all(content, 1).expect("compression succeeds")
     }
 
     fn expected(packed: &[u8], content: &[u8]) -> LayerDigests {
@@ -193,7 +193,7 @@ mod tests {
             [b"\x5f\x2a\x4d\x18\x01\0\0\0x".to_vec(), zstd(&content)].concat(),
             skipped,
         ] {
-            assert!(read(&packed, expected(&packed, &content)).expect("read") == content);
+            assert!(read(&packed, expected(&packed, &content)).expect("read succeeds") == content);
         }
     }
 
@@ -215,9 +215,9 @@ mod tests {
     #[test]
     fn aborts_decompression_bomb_early() {
         let mut encoder = zstd::Encoder::new(Vec::new(), 1).expect("an encoder");
-        io::copy(&mut io::repeat(0).take(2 * RATIO_CHECK_BYTES), &mut encoder).expect("compressed");
-        let packed = encoder.finish().expect("compressed");
-        let mut stream = Stream::open(packed.as_slice(), expected(&packed, b"")).expect("opened");
+        io::copy(&mut io::repeat(0).take(2 * RATIO_CHECK_BYTES), &mut encoder).expect("compression succeeds");
+        let packed = encoder.finish().expect("compression succeeds");
+        let mut stream = Stream::open(packed.as_slice(), expected(&packed, b"")).expect("open succeeds");
         let error = io::copy(&mut stream, &mut io::sink()).expect_err("must be rejected");
         assert!(error.to_string().contains("bomb") && stream.length < RATIO_CHECK_BYTES + (1 << 20), "{error}");
     }

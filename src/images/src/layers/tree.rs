@@ -270,7 +270,7 @@ mod tests {
         let root = dir.path().join("root");
         symlink("b", root.join("a")).expect("a link");
         symlink("a", root.join("b")).expect("a link");
-        fs::write(root.join("file"), "").expect("written");
+        fs::write(root.join("file"), "").expect("write succeeds");
         assert_eq!(
             tree.create_dir_all(Path::new("a/x")).expect_err("must be rejected").raw_os_error(),
             Some(Errno::LOOP.raw_os_error())

@@ -68,7 +68,7 @@ async fn artifact_is_pulled_by_tag_and_found_by_digest() {
     let registry = wasm_registry(MODULE);
     let host = registry.host();
     let name = format!("{host}/app:v1");
-    let record = store.pull(&name, None, &plain(host)).await.expect("pulled");
+    let record = store.pull(&name, None, &plain(host)).await.expect("pull succeeds");
     assert!(store.status(&name).is_some());
     assert!(store.status(record.digests.first().expect("one")).is_some());
     let error = store.pull(&format!("{host}/app:v2"), None, &plain(host)).await.expect_err("it does not exist");
@@ -109,7 +109,7 @@ async fn pull_requires_and_uses_credentials() {
     let error = store.pull(&name, None, &plain(host)).await.expect_err("must be rejected");
     assert!(error.to_string().contains("credentials"), "{error}");
     let credentials = Credentials::Basic { username: "user".to_owned(), password: "secret".to_owned() };
-    store.pull(&name, Some(credentials), &plain(host)).await.expect("pulled");
+    store.pull(&name, Some(credentials), &plain(host)).await.expect("pull succeeds");
 }
 
 #[tokio::test]
@@ -151,8 +151,8 @@ async fn interrupted_layer_download_is_resumed() {
         registry.truncate_blobs_after(blob_bytes_max);
         let host = registry.host();
         let name = format!("{host}/app:v1");
-        store.pull(&name, None, &plain(host)).await.expect("pulled");
-        let ResolvedImage::Linux(image) = store.resolve(&name).await.expect("resolved") else {
+        store.pull(&name, None, &plain(host)).await.expect("pull succeeds");
+        let ResolvedImage::Linux(image) = store.resolve(&name).await.expect("resolution succeeds") else {
             panic!("not for Linux")
         };
         assert_eq!((image.layers.len(), image.config.cmd.join(" ")), (6, "/large".to_owned()));
@@ -206,7 +206,7 @@ async fn retry_after_stall_reuses_downloaded_layers() {
 
         registry.stall_on(None);
         registry.take_requests();
-        store.pull(&name, None, &registries).await.expect("pulled");
+        store.pull(&name, None, &registries).await.expect("pull succeeds");
         let blobs: Vec<String> = registry.take_requests().into_iter().filter(|path| path.contains("/blobs/")).collect();
         assert_eq!(blobs, [format!("/v2/app/blobs/{last}")]);
     }
@@ -221,7 +221,7 @@ async fn concurrent_pulls_fetch_image_once() {
     let host = registry.host();
     let (name, registries) = (format!("{host}/app:v1"), plain(host));
     let (first, second) = tokio::join!(store.pull(&name, None, &registries), store.pull(&name, None, &registries));
-    assert_eq!(first.expect("pulled"), second.expect("pulled"));
+    assert_eq!(first.expect("pull succeeds"), second.expect("pull succeeds"));
     assert_eq!(std::fs::read_dir(store.root().join("layers")).expect("a directory").count(), 6);
 }
 
@@ -244,7 +244,7 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
         while store.progress(&large) != Some((base.len() as u64, bytes)) {
             tokio::task::yield_now().await;
         }
-        store.pull(&small, None, &registries).await.expect("pulled")
+        store.pull(&small, None, &registries).await.expect("pull succeeds")
     };
 
     tokio::select! {

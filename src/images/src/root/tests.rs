@@ -23,14 +23,14 @@ impl Node {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let store = open(dir.path());
         image(layers, serde_json::json!({})).write_to(&dir.path().join("layout"));
-        store.import(&dir.path().join("layout"), Some("a.b/c:v1")).await.expect("imported");
+        store.import(&dir.path().join("layout"), Some("a.b/c:v1")).await.expect("import succeeds");
         let node = Self { dir, store };
         let image = node.resolve().await;
         (node, image)
     }
 
     async fn resolve(&self) -> LinuxImage {
-        match self.store.resolve("a.b/c:v1").await.expect("resolved") {
+        match self.store.resolve("a.b/c:v1").await.expect("resolution succeeds") {
             ResolvedImage::Linux(image) => image,
             other => panic!("{other:?}"),
         }
@@ -56,31 +56,31 @@ async fn root_combines_image_layers_and_writable_layer() {
     let above = layer(&[TarEntry::File("etc/a", "new"), TarEntry::File(".wh.gone", "")]);
     let (node, image) = Node::with_image(&[below, above]).await;
     let [first, second] = ["first", "second"].map(|name| node.container(name));
-    let root = node.store.mount_root(&image, &first, None).expect("mounted");
+    let root = node.store.mount_root(&image, &first, None).expect("mount succeeds");
     assert_eq!(names(&root), ["etc", "etc/a", "etc/b"]);
     assert_eq!(fs::read_to_string(root.join("etc/a")).expect("a file"), "new");
     assert_eq!(fs::metadata(&root).expect("a root").permissions().mode() & 0o7777, 0o755);
 
-    fs::write(root.join("etc/a"), "own").expect("written");
-    fs::remove_file(root.join("etc/b")).expect("removed");
+    fs::write(root.join("etc/a"), "own").expect("write succeeds");
+    fs::remove_file(root.join("etc/b")).expect("removal succeeds");
     assert!(first.join("upper/etc/a").is_file());
 
     // Mounting again with a reopened store, as after a crash, keeps the mount.
-    let again = open(node.dir.path()).mount_root(&image, &first, None).expect("mounted");
+    let again = open(node.dir.path()).mount_root(&image, &first, None).expect("mount succeeds");
     assert_eq!((&again, names(&again)), (&root, vec!["etc".to_owned(), "etc/a".to_owned()]));
 
     // Another container has its own writable layer.
-    let other = node.store.mount_root(&image, &second, None).expect("mounted");
+    let other = node.store.mount_root(&image, &second, None).expect("mount succeeds");
     assert_eq!(names(&other).len(), 3);
     for dir in [&first, &first, &second, &node.container("never")] {
-        Store::unmount_root(dir).expect("unmounted");
+        Store::unmount_root(dir).expect("unmount succeeds");
     }
     assert!(names(&root).is_empty());
 
     // The writable layer survives the unmount.
-    let after = node.store.mount_root(&image, &first, None).expect("mounted");
+    let after = node.store.mount_root(&image, &first, None).expect("mount succeeds");
     assert_eq!(fs::read_to_string(after.join("etc/a")).expect("a file"), "own");
-    Store::unmount_root(&first).expect("unmounted");
+    Store::unmount_root(&first).expect("unmount succeeds");
 }
 
 #[tokio::test]
@@ -89,9 +89,9 @@ async fn root_mounts_with_zero_to_maximum_layers() {
     for count in [0, 1, 2, crate::linux::LAYERS_MAX] {
         let layers: Vec<_> = (0..count).map(|number| layer(&[TarEntry::File(&format!("f{number}"), "")])).collect();
         let (node, image) = Node::with_image(&layers).await;
-        let root = node.store.mount_root(&image, &node.container("c"), None).expect("mounted");
+        let root = node.store.mount_root(&image, &node.container("c"), None).expect("mount succeeds");
         assert_eq!(names(&root).len(), count);
-        Store::unmount_root(&node.container("c")).expect("unmounted");
+        Store::unmount_root(&node.container("c")).expect("unmount succeeds");
     }
 }
 
@@ -100,9 +100,9 @@ async fn opaque_root_hides_lower_layers() {
     test_support::require_root!();
     let above = layer(&[TarEntry::File("new", ""), TarEntry::File(".wh..wh..opq", "")]);
     let (node, image) = Node::with_image(&[layer(&[TarEntry::File("old", "")]), above]).await;
-    let root = node.store.mount_root(&image, &node.container("c"), None).expect("mounted");
+    let root = node.store.mount_root(&image, &node.container("c"), None).expect("mount succeeds");
     assert_eq!(names(&root), ["new"]);
-    Store::unmount_root(&node.container("c")).expect("unmounted");
+    Store::unmount_root(&node.container("c")).expect("unmount succeeds");
 }
 
 #[tokio::test]
@@ -110,8 +110,8 @@ async fn mounted_layers_outlive_their_image() {
     test_support::require_root!();
     let (mut node, image) =
         Node::with_image(&[layer(&[TarEntry::File("a", "a")]), layer(&[TarEntry::File("b", "b")])]).await;
-    let root = node.store.mount_root(&image, &node.container("c"), None).expect("mounted");
-    node.store.remove("a.b/c:v1", |_| None).expect("removed");
+    let root = node.store.mount_root(&image, &node.container("c"), None).expect("mount succeeds");
+    node.store.remove("a.b/c:v1", |_| None).expect("removal succeeds");
     assert!(node.store.list().is_empty());
     assert_eq!(node.layers(), 2);
 
@@ -120,9 +120,9 @@ async fn mounted_layers_outlive_their_image() {
     assert_eq!(node.layers(), 2);
     assert_eq!(fs::read_to_string(root.join("a")).expect("a file"), "a");
 
-    Store::unmount_root(&node.container("c")).expect("unmounted");
-    node.store.import(&node.dir.path().join("layout"), Some("x.y/z:v1")).await.expect("imported");
-    node.store.remove("x.y/z:v1", |_| None).expect("removed");
+    Store::unmount_root(&node.container("c")).expect("unmount succeeds");
+    node.store.import(&node.dir.path().join("layout"), Some("x.y/z:v1")).await.expect("import succeeds");
+    node.store.remove("x.y/z:v1", |_| None).expect("removal succeeds");
     assert_eq!(node.layers(), 0);
 
     let error = node.store.mount_root(&image, &node.container("late"), None).expect_err("must be rejected");
@@ -138,12 +138,12 @@ async fn removing_container_directory_releases_layers() {
     test_support::require_root!();
     let (node, image) = Node::with_image(&[layer(&[TarEntry::File("a", "a")])]).await;
     let dir = node.container("c");
-    node.store.mount_root(&image, &dir, None).expect("mounted");
+    node.store.mount_root(&image, &dir, None).expect("mount succeeds");
     umount2(&dir.join("rootfs"), MntFlags::MNT_DETACH).expect("unmounted by hand");
-    fs::remove_dir_all(&dir).expect("removed");
-    node.store.remove("a.b/c:v1", |_| None).expect("removed");
+    fs::remove_dir_all(&dir).expect("removal succeeds");
+    node.store.remove("a.b/c:v1", |_| None).expect("removal succeeds");
     assert_eq!(node.layers(), 0);
-    assert_eq!(node.store.roots.layers().expect("read"), BTreeSet::new());
+    assert_eq!(node.store.roots.layers().expect("read succeeds"), BTreeSet::new());
 }
 
 #[tokio::test]
@@ -152,18 +152,18 @@ async fn root_mount_is_private() {
     let (node, image) = Node::with_image(&[layer(&[TarEntry::File("a", "a")])]).await;
     let shared = node.dir.path().join("shared");
     fs::create_dir(&shared).expect("a directory");
-    nix::mount::mount(Some("tmpfs"), &shared, Some("tmpfs"), MsFlags::empty(), None::<&str>).expect("mounted");
+    nix::mount::mount(Some("tmpfs"), &shared, Some("tmpfs"), MsFlags::empty(), None::<&str>).expect("mount succeeds");
     nix::mount::mount(None::<&str>, &shared, None::<&str>, MsFlags::MS_SHARED, None::<&str>).expect("shared");
 
-    let root = node.store.mount_root(&image, &shared.join("container"), None).expect("mounted");
+    let root = node.store.mount_root(&image, &shared.join("container"), None).expect("mount succeeds");
     let table = fs::read_to_string("/proc/self/mountinfo").expect("a table");
     let line =
         |path: &Path| table.lines().find(|line| line.contains(&format!(" {} ", path.display()))).expect("a mount");
     assert!(line(&shared).contains(" shared:"));
     assert!(!line(&root).contains(" shared:"), "{}", line(&root));
 
-    Store::unmount_root(&shared.join("container")).expect("unmounted");
-    umount2(&shared, MntFlags::MNT_DETACH).expect("unmounted");
+    Store::unmount_root(&shared.join("container")).expect("unmount succeeds");
+    umount2(&shared, MntFlags::MNT_DETACH).expect("unmount succeeds");
 }
 
 #[tokio::test]
@@ -173,12 +173,12 @@ async fn image_volume_is_read_only_and_retains_layers() {
         let layers: Vec<_> = (0..count).map(|number| layer(&[TarEntry::File(&format!("f{number}"), "")])).collect();
         let (node, image) = Node::with_image(&layers).await;
         let dir = node.container("c/volumes/0");
-        let files = node.store.mount_files(image.record.id.as_str(), &dir, None).expect("mounted");
+        let files = node.store.mount_files(image.record.id.as_str(), &dir, None).expect("mount succeeds");
         assert_eq!(names(&files).len(), count);
         assert!(count == 0 || fs::write(files.join("f0"), "changed").is_err(), "the mount must be read-only");
-        node.store.remove("a.b/c:v1", |_| None).expect("removed");
+        node.store.remove("a.b/c:v1", |_| None).expect("removal succeeds");
         assert_eq!(node.layers(), count, "the mount must retain its layers");
-        Store::unmount_root(&dir).expect("unmounted");
+        Store::unmount_root(&dir).expect("unmount succeeds");
         assert!(node.store.mount_files("a.b/c:v1", &dir, None).is_err());
     }
 }

@@ -17,7 +17,7 @@ fn open(dir: &Path) -> Store {
 
 fn file(dir: &Path, content: &[u8]) -> PathBuf {
     let path = dir.join("program");
-    fs::write(&path, content).expect("written");
+    fs::write(&path, content).expect("write succeeds");
     path
 }
 
@@ -27,7 +27,7 @@ fn dir() -> tempfile::TempDir {
 
 /// Resolves a Wasm image.
 async fn program(store: &Store, name: &str) -> (ImageRecord, Program, Option<PathBuf>) {
-    match store.resolve(name).await.expect("resolved") {
+    match store.resolve(name).await.expect("resolution succeeds") {
         ResolvedImage::Wasm { record, program, files } => (record, program, files),
         other => panic!("{other:?}"),
     }
@@ -67,7 +67,7 @@ fn archive(dir: &Path, config_type: &str, config: &[u8], layers: &[(&str, Vec<u8
 async fn wasm_binary_is_imported_found_and_removed() {
     let dir = dir();
     let store = open(dir.path());
-    let records = store.import(&file(dir.path(), MODULE), Some("hello:v1")).await.expect("imported");
+    let records = store.import(&file(dir.path(), MODULE), Some("hello:v1")).await.expect("import succeeds");
     let record = &records[0];
     assert!(record.tags.contains("docker.io/library/hello:v1"));
 
@@ -78,7 +78,7 @@ async fn wasm_binary_is_imported_found_and_removed() {
     let (record, code, _) = program(&store, "hello:v1").await;
     assert!(matches!(&code, Program::Module(path) if path.is_file()));
     assert_eq!(record.program_name, "hello");
-    store.remove("hello:v1", |_| None).expect("removed");
+    store.remove("hello:v1", |_| None).expect("removal succeeds");
     assert!(store.list().is_empty());
     assert_eq!(fs::read_dir(dir.path().join("images/blobs/sha256")).expect("a directory").count(), 0);
 }
@@ -88,7 +88,7 @@ async fn removal_frees_only_unshared_content() {
     let dir = dir();
     let store = open(dir.path());
     let before = store.usage();
-    store.import(&file(dir.path(), MODULE), Some("one:v1")).await.expect("imported");
+    store.import(&file(dir.path(), MODULE), Some("one:v1")).await.expect("import succeeds");
     let (record, Program::Module(code), _) = program(&store, "one:v1").await else { panic!("a module") };
     assert!(record.is_pinned() && store.usage().bytes > before.bytes);
 
@@ -99,11 +99,11 @@ async fn removal_frees_only_unshared_content() {
     // The same binary under a different manifest.
     let layers = [(layout::WASM_LAYER, MODULE.to_vec())];
     let other = archive(dir.path(), layout::WASM_CONFIG, b"{}", &layers, false);
-    store.import(&other, Some("x.y/two:v1")).await.expect("imported");
-    store.remove(record.id.as_str(), |_| None).expect("removed");
+    store.import(&other, Some("x.y/two:v1")).await.expect("import succeeds");
+    store.remove(record.id.as_str(), |_| None).expect("removal succeeds");
     assert!(code.is_file(), "the other image needs it");
 
-    store.remove("x.y/two:v1", |_| None).expect("removed");
+    store.remove("x.y/two:v1", |_| None).expect("removal succeeds");
     assert!(!code.exists());
     assert_eq!(store.usage().inodes, before.inodes);
 }
@@ -112,8 +112,8 @@ async fn removal_frees_only_unshared_content() {
 async fn tag_moves_to_newer_image_and_persists() {
     let dir = dir();
     let store = open(dir.path());
-    store.import(&file(dir.path(), MODULE), Some("a.b/app:v1")).await.expect("imported");
-    store.import(&file(dir.path(), COMPONENT), Some("a.b/app:v1")).await.expect("imported");
+    store.import(&file(dir.path(), MODULE), Some("a.b/app:v1")).await.expect("import succeeds");
+    store.import(&file(dir.path(), COMPONENT), Some("a.b/app:v1")).await.expect("import succeeds");
     let older = store.list().into_iter().find(|image| image.tags.is_empty()).expect("the older image");
     assert!(store.status(older.digests.first().expect("one")).is_some(), "the older image is still found by digest");
     drop(store);
@@ -125,10 +125,10 @@ async fn tag_moves_to_newer_image_and_persists() {
 async fn missing_code_is_recompiled() {
     let dir = dir();
     let store = open(dir.path());
-    store.import(&file(dir.path(), MODULE), Some("app:v1")).await.expect("imported");
+    store.import(&file(dir.path(), MODULE), Some("app:v1")).await.expect("import succeeds");
     let Program::Module(code) = program(&store, "app:v1").await.1 else { panic!("a module") };
-    fs::remove_file(&code).expect("removed");
-    store.resolve("app:v1").await.expect("resolved");
+    fs::remove_file(&code).expect("removal succeeds");
+    store.resolve("app:v1").await.expect("resolution succeeds");
     assert!(code.is_file());
 }
 
@@ -151,7 +151,7 @@ async fn archive_import_verifies_digests() {
     let store = open(dir.path());
     let layers = [(layout::WASM_LAYER, COMPONENT.to_vec())];
     let good = archive(dir.path(), layout::WASM_CONFIG, b"{}", &layers, false);
-    store.import(&good, Some("x.y/app:v2")).await.expect("imported");
+    store.import(&good, Some("x.y/app:v2")).await.expect("import succeeds");
     assert!(store.status("x.y/app:v2").is_some());
     let error = store.import(&good, None).await.expect_err("must be rejected");
     assert!(error.to_string().contains("--name"), "{error}");
@@ -176,7 +176,7 @@ async fn compat_image_provides_binary_and_files() {
     let layers = [("application/vnd.oci.image.layer.v1.tar", layer.into_inner().expect("an archive"))];
     let config = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"],"Cmd":["x"]}}"#;
     let path = archive(dir.path(), crate::manifest::OCI_CONFIG, config, &layers, false);
-    store.import(&path, Some("files:v1")).await.expect("imported");
+    store.import(&path, Some("files:v1")).await.expect("import succeeds");
     let (record, _, files) = program(&store, "files:v1").await;
     assert_eq!(record.cmd, ["x"]);
 
@@ -188,6 +188,6 @@ async fn compat_image_provides_binary_and_files() {
 async fn corrupt_index_is_reported() {
     let dir = dir();
     drop(open(dir.path()));
-    fs::write(dir.path().join("images/images.json"), "{\"images\":").expect("written");
+    fs::write(dir.path().join("images/images.json"), "{\"images\":").expect("write succeeds");
     assert!(Store::open(config(dir.path())).expect_err("must be rejected").to_string().contains("images.json"));
 }

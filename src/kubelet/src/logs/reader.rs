@@ -268,7 +268,7 @@ mod tests {
         }
 
         // The runtime has not reopened the log yet.
-        std::fs::remove_file(&path).expect("removed");
+        std::fs::remove_file(&path).expect("removal succeeds");
         assert_eq!(read_at(path, Options { tail: Some(1), ..Default::default() }).await, text(4..5));
     }
 

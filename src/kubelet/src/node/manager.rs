@@ -95,8 +95,8 @@ impl NodeManager {
         self.query_runtime().await;
         let config = &self.context.config;
         let api: Api<Node> = Api::all(config.client.clone());
-        let own = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
-        let mut events = api_client::watcher(api, own).backoff(RetryBackoff::default()).boxed();
+        let own_node = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
+        let mut events = api_client::watcher(api, own_node).backoff(RetryBackoff::default()).boxed();
         self.register_with_retry(&mut events).await;
         let config = &self.context.config;
         tasks.spawn(
@@ -109,7 +109,7 @@ impl NodeManager {
         let mut load_balancer = self.context.config.load_balancer.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
         let mut images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
-        let mut is_listed = true;
+        let mut seen_in_list = true;
         loop {
             let heartbeat = report_at <= Instant::now();
             if heartbeat || images_at.is_some_and(|deadline| deadline <= Instant::now()) {
@@ -141,12 +141,12 @@ impl NodeManager {
             next_sync = images_at.map_or(next_sync, |deadline| next_sync.min(deadline));
             tokio::select! {
                 Some(event) = events.next() => match event {
-                    Ok(watcher::Event::Init) => is_listed = false,
+                    Ok(watcher::Event::Init) => seen_in_list = false,
                     Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => {
-                        is_listed = true;
+                        seen_in_list = true;
                         self.set_node(node);
                     }
-                    Ok(watcher::Event::InitDone) if is_listed => {}
+                    Ok(watcher::Event::InitDone) if seen_in_list => {}
                     Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => self.node = None,
                     Err(error) => tracing::debug!(%error, "failed to watch node"),
                 },

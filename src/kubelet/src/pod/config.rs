@@ -178,7 +178,7 @@ pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
         stdin_once: container.stdin_once.unwrap_or(false),
         tty: container.tty.unwrap_or(false),
         linux: Some(v1::LinuxContainerConfig {
-            resources: Some(resources::of_container(pod, container, parts.memory_capacity)),
+            resources: Some(resources::for_container(pod, container, parts.memory_capacity)),
             security_context: Some(security),
         }),
         ..Default::default()

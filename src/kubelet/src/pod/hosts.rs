@@ -104,7 +104,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let pod = pod(json!({"containers": []}));
         let mut mounts = Vec::new();
-        mount(dir.path(), &pod, &[], "cluster.local", &mut mounts).expect("written");
+        mount(dir.path(), &pod, &[], "cluster.local", &mut mounts).expect("write succeeds");
         let [created] = mounts.as_slice() else { panic!("{mounts:?}") };
         assert_eq!(fs::read_to_string(&created.host_path).expect("the file"), MANAGED);
         mount(dir.path(), &pod, &[], "cluster.local", &mut mounts).expect("nothing to do");

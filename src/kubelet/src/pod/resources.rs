@@ -97,7 +97,7 @@ pub fn inherited(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements 
 }
 
 /// Returns a container's CRI resources on a node with `memory_capacity` bytes of memory.
-pub fn of_container(pod: &Pod, container: &Container, memory_capacity: i64) -> v1::LinuxContainerResources {
+pub fn for_container(pod: &Pod, container: &Container, memory_capacity: i64) -> v1::LinuxContainerResources {
     let all = inherited(pod, &container.resources.clone().unwrap_or_default());
     let milli = |list: &Option<List>, name: &str| i64::try_from(milli_of(list.as_ref(), name)).unwrap_or(i64::MAX);
     let (request, limit) = (milli(&all.requests, "cpu"), milli(&all.limits, "cpu"));
@@ -146,8 +146,8 @@ fn oom_score(pod: &Pod, container: &Container, memory_capacity: i64) -> i64 {
 /// Returns each container's share of the Pod-level memory request that no container requests, in milli-bytes.
 fn unshared_memory(pod: &Pod) -> i128 {
     let pod_level = pod.pod_spec().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
-    let of_containers = of_containers(pod, |resources| resources.requests.as_ref());
-    let rest = milli_of(pod_level, "memory") - of_containers.get("memory").map_or(0, |all| all.milli_value().into());
+    let requests_sum = sum_containers(pod, |resources| resources.requests.as_ref());
+    let rest = milli_of(pod_level, "memory") - requests_sum.get("memory").map_or(0, |all| all.milli_value().into());
     let count = pod.containers().len() + pod.init_containers().len();
     rest.max(0) / i128::try_from(count.max(1)).unwrap_or(i128::MAX)
 }
@@ -158,13 +158,13 @@ fn milli_of(list: Option<&List>, name: &str) -> i128 {
 }
 
 fn total(pod: &Pod, select: Selector) -> Resources {
-    let mut sum = of_containers(pod, select);
+    let mut sum = sum_containers(pod, select);
     // Pod-level resources override the sum over containers.
     sum.extend(parsed(pod.pod_spec().and_then(|spec| spec.resources.as_ref().and_then(select))));
     sum
 }
 
-fn of_containers(pod: &Pod, select: Selector) -> Resources {
+fn sum_containers(pod: &Pod, select: Selector) -> Resources {
     let of = |container: &Container| parsed(container.resources.as_ref().and_then(select));
     let init = pod.init_containers().iter().map(|container| (of(container), is_sidecar(container)));
     peak_usage(pod.containers().iter().map(of), init, add, max_resources)
@@ -199,7 +199,7 @@ mod tests {
         let pod =
             pod(json!({"resources": limits, "containers": [container(json!({"cpu": "500m"})), {"name": "none"}]}));
         let resources = |index: usize| {
-            let resources = of_container(&pod, &pod.containers()[index], 1 << 30);
+            let resources = for_container(&pod, &pod.containers()[index], 1 << 30);
             (resources.cpu_quota, resources.memory_limit_in_bytes)
         };
         assert_eq!((resources(0), resources(1)), ((50_000, 1 << 30), (100_000, 1 << 30)));

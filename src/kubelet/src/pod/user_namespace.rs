@@ -159,17 +159,17 @@ mod tests {
             [Ok(65536..131_072), Ok(131_072..196_608), Ok(65536..131_072)]
         );
 
-        fs::remove_dir_all(pod_directory(root.path(), "a")).expect("removed");
+        fs::remove_dir_all(pod_directory(root.path(), "a")).expect("removal succeeds");
         assert_eq!([range("c"), range("a")], [Ok(65536..131_072), Ok(196_608..262_144)]);
 
         // The upstream kubelet's file format.
         let mapping = r#"[{"hostId":262144,"containerId":0,"length":65536}]"#;
         let text = format!(r#"{{"uidMappings":{mapping},"gidMappings":{mapping}}}"#);
         fs::create_dir(pod_directory(root.path(), "d")).expect("a directory");
-        fs::write(pod_directory(root.path(), "d").join(FILE), text).expect("written");
+        fs::write(pod_directory(root.path(), "d").join(FILE), text).expect("write succeeds");
         assert_eq!([range("e"), range("d")], [Ok(327_680..393_216), Ok(262_144..327_680)]);
 
-        fs::write(pod_directory(root.path(), "d").join(FILE), "{").expect("written");
+        fs::write(pod_directory(root.path(), "d").join(FILE), "{").expect("write succeeds");
         assert!(range("d").expect_err("a corrupt file blocks allocation").contains("corrupt"));
         assert!(range("f").is_err());
     }

@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn invalid_manifest_does_not_affect_others() {
         let dir = tempfile::tempdir().expect("a directory");
-        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("write succeeds");
 
         let pod = |name: &str| {
             format!(

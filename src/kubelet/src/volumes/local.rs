@@ -154,11 +154,11 @@ mod tests {
         let [before, after] = ["before", "after"].map(|name| data.path().join(name));
         let volumes = open(&before, true);
         let provisioned = provisioned(&volumes);
-        let dir = volumes.ensure_dir(&provisioned, None).await.expect("created");
+        let dir = volumes.ensure_dir(&provisioned, None).await.expect("creation succeeds");
         assert_eq!((dir.to_str(), fs::metadata(&dir).expect("exists").mode() & 0o7777), (Some(&*provisioned), 0o777));
 
-        fs::write(dir.join("file"), "kept").expect("written");
-        fs::rename(&before, &after).expect("moved");
+        fs::write(dir.join("file"), "kept").expect("write succeeds");
+        fs::rename(&before, &after).expect("move succeeds");
 
         // With provisioning disabled, existing volumes remain usable.
         let volumes = open(&after, false);
@@ -167,7 +167,7 @@ mod tests {
         let dir = volumes.ensure_dir(&provisioned, None).await.expect("found");
         assert_eq!(fs::read_to_string(dir.join("file")).expect("the file"), "kept");
         for _ in 0..2 {
-            volumes.remove("pvc-1").await.expect("removed");
+            volumes.remove("pvc-1").await.expect("removal succeeds");
             assert!(!dir.exists());
         }
     }
@@ -192,12 +192,12 @@ mod tests {
         let data = tempfile::tempdir().expect("a temporary directory");
         let [foreign, first, second] =
             ["20261225", "bbbbbbbb", "cccccccc"].map(|name| data.path().join(name).join("pvc-1"));
-        [&foreign, &first, &second].iter().for_each(|dir| fs::create_dir_all(dir).expect("created"));
+        [&foreign, &first, &second].iter().for_each(|dir| fs::create_dir_all(dir).expect("creation succeeds"));
         let volumes = open(data.path(), true);
         for dir in [&first, &second] {
             assert_eq!(volumes.ensure_dir(&dir.to_string_lossy(), None).await.as_ref(), Ok(dir));
         }
-        volumes.remove("pvc-1").await.expect("removed");
+        volumes.remove("pvc-1").await.expect("removal succeeds");
         assert!(foreign.exists() && !second.exists());
     }
 
@@ -212,10 +212,13 @@ mod tests {
         }
 
         let canary = data.path().join("canary");
-        fs::write(&canary, "sings").expect("written");
-        symlink(data.path(), volumes.ensure_dir(&provisioned(&volumes), None).await.expect("created").join("link"))
-            .expect("a link");
-        volumes.remove("pvc-1").await.expect("removed");
+        fs::write(&canary, "sings").expect("write succeeds");
+        symlink(
+            data.path(),
+            volumes.ensure_dir(&provisioned(&volumes), None).await.expect("creation succeeds").join("link"),
+        )
+        .expect("a link");
+        volumes.remove("pvc-1").await.expect("removal succeeds");
         assert!(canary.exists());
     }
 }

@@ -140,8 +140,8 @@ mod tests {
         let mode_and_gid =
             |path: &Path| fs::metadata(path).map(|data| (data.mode() & 0o7777, data.gid())).expect("exists");
         let [plain, shared] = ["plain", "shared"].map(|name| dir.path().join("volumes").join(name));
-        create_dir_atomically(&plain, None).expect("created");
-        create_dir_atomically(&shared, Some(group)).expect("created");
+        create_dir_atomically(&plain, None).expect("creation succeeds");
+        create_dir_atomically(&shared, Some(group)).expect("creation succeeds");
         assert_eq!((mode_and_gid(&plain), mode_and_gid(&shared)), ((0o777, own), (0o2777, group)));
 
         fs::create_dir(shared.join("inner")).expect("a directory");
@@ -158,8 +158,8 @@ mod tests {
         test_support::require_root!();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let volume = dir.path().join("cache");
-        mount_memory(&volume, 1 << 20, Some(1234)).expect("mounted");
-        fs::write(volume.join("file"), "kept").expect("written");
+        mount_memory(&volume, 1 << 20, Some(1234)).expect("mount succeeds");
+        fs::write(volume.join("file"), "kept").expect("write succeeds");
         mount_memory(&volume, 1 << 20, Some(1234)).expect("exists");
         assert_eq!(fs::read_to_string(volume.join("file")).expect("the file"), "kept");
 

@@ -36,7 +36,7 @@ fn symlink_race_during_removal_does_not_delete_host_files() {
     let canary_survives = |remove: &dyn Fn(), times: usize| {
         (0..times).all(|_| {
             fs::create_dir_all(&outside).expect("a directory");
-            fs::write(&canary, "sings").expect("written");
+            fs::write(&canary, "sings").expect("write succeeds");
             while pod.exists() {
                 // An entry that is being swapped can be missed, so repeat.
                 let _ = fs::remove_dir_all(&pod);
@@ -45,7 +45,7 @@ fn symlink_race_during_removal_does_not_delete_host_files() {
             fs::create_dir_all(&volume).expect("a directory");
             std::os::unix::fs::symlink(&outside, &link).expect("a link");
             fs::create_dir(&dir).expect("a directory");
-            (0..20).for_each(|number| fs::write(dir.join(number.to_string()), "").expect("written"));
+            (0..20).for_each(|number| fs::write(dir.join(number.to_string()), "").expect("write succeeds"));
             remove();
             canary.exists()
         })

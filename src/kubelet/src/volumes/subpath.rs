@@ -64,7 +64,7 @@ fn release(mount_point: &Path) -> io::Result<()> {
     // Never remove recursively. If the unmount failed, this fails too and the data survives.
     match fs::remove_dir(mount_point).or_else(|_| fs::remove_file(mount_point)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _gone => Ok(()),
+        _removed => Ok(()),
     }
 }
 
@@ -80,23 +80,23 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let [volume, pod] = ["volume", "pod"].map(|name| dir.path().join(name));
         fs::create_dir_all(volume.join("part")).expect("a directory");
-        fs::write(volume.join("part/file"), "kept").expect("written");
+        fs::write(volume.join("part/file"), "kept").expect("write succeeds");
         let mount_point = pod.join(SUBPATHS_DIR).join("c/0");
         for name in ["part", "part", "part/file"] {
-            bind_one(&subpath_host_path(&volume, Path::new(name)), &mount_point).expect("bound");
+            bind_one(&subpath_host_path(&volume, Path::new(name)), &mount_point).expect("bind succeeds");
         }
 
         assert_eq!(fs::read_to_string(&mount_point).expect("the file"), "kept");
-        bind_one(&subpath_host_path(&volume, Path::new("part")), &mount_point).expect("bound");
+        bind_one(&subpath_host_path(&volume, Path::new("part")), &mount_point).expect("bind succeeds");
 
         // Swapping the path for a symlink must not affect the existing mount.
-        fs::rename(volume.join("part"), volume.join("moved")).expect("moved");
+        fs::rename(volume.join("part"), volume.join("moved")).expect("move succeeds");
         std::os::unix::fs::symlink("/etc", volume.join("part")).expect("a link");
         assert_eq!(fs::read_to_string(mount_point.join("file")).expect("the file"), "kept");
         assert!(bind_one(&subpath_host_path(&volume, Path::new("part")), &pod.join("x")).is_err());
 
         release_all(&pod).expect("released");
-        fs::remove_dir_all(&pod).expect("removed");
+        fs::remove_dir_all(&pod).expect("removal succeeds");
         assert_eq!(fs::read_to_string(volume.join("moved/file")).expect("the file"), "kept");
     }
 }

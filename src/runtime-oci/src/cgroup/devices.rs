@@ -206,6 +206,6 @@ mod tests {
         restrict(&dir, &parsed(rules(&[], false))).expect("the kernel accepts the program");
         drop(shell.stdin.take());
         assert!(shell.wait().expect("terminated").success());
-        group.remove().expect("removed");
+        group.remove().expect("removal succeeds");
     }
 }

@@ -329,14 +329,14 @@ mod tests {
         assert_eq!(group.oom_kills(), 0);
 
         // Memory allocated before the move is not charged to the cgroup.
-        child.stdin.as_mut().expect("piped").write_all(b"go\n").expect("written");
+        child.stdin.as_mut().expect("piped").write_all(b"go\n").expect("write succeeds");
         let mut output = [0; 4];
         child.stdout.as_mut().expect("piped").read_exact(&mut output).expect("output");
         assert!(group.usage().memory_bytes > 0);
 
         group.kill();
         assert!(!child.wait().expect("terminated").success());
-        outer.remove().expect("removed");
+        outer.remove().expect("removal succeeds");
         assert!(outer.dirs().all(|dir| !dir.exists()));
         outer.remove().expect("removal is idempotent");
     }

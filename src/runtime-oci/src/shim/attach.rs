@@ -88,14 +88,14 @@ mod tests {
         let mut read = Vec::new();
         while attached.write_deadline().is_some() {
             let mut buffer = vec![0; 50_000];
-            let length = reader.read(&mut buffer).expect("read");
+            let length = reader.read(&mut buffer).expect("read succeeds");
             read.extend_from_slice(&buffer[..length]);
             attached.on_ready();
         }
         assert!(!attached.closed);
 
         let mut rest = vec![0; 5 + long.len() - read.len()];
-        reader.read_exact(&mut rest).expect("read");
+        reader.read_exact(&mut rest).expect("read succeeds");
         assert_eq!([read, rest].concat(), [b"hello".as_slice(), &long].concat());
         drop(reader);
         crate::tests::wait_for_hangup(attached.as_fd());

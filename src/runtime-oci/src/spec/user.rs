@@ -179,8 +179,9 @@ mod tests {
         let root = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(root.path().join("etc")).expect("a directory");
         let passwd = "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34::/srv:/bin/false\nbroken\nnone:x:4294967295:0::/:/\n";
-        fs::write(root.path().join("etc/passwd"), passwd).expect("written");
-        fs::write(root.path().join("etc/group"), "root:x:0:\nlogs:x:4:syslog,web\nstaff:x:50:web\n").expect("written");
+        fs::write(root.path().join("etc/passwd"), passwd).expect("write succeeds");
+        fs::write(root.path().join("etc/group"), "root:x:0:\nlogs:x:4:syslog,web\nstaff:x:50:web\n")
+            .expect("write succeeds");
         root
     }
 
@@ -239,14 +240,14 @@ mod tests {
         let far = |at: u64| {
             let file = fs::File::options().write(true).open(&path).expect("a file");
             // A sparse file takes no disk space.
-            std::os::unix::fs::FileExt::write_all_at(&file, b"\nlate:x:60:web\n", at).expect("written");
+            std::os::unix::fs::FileExt::write_all_at(&file, b"\nlate:x:60:web\n", at).expect("write succeeds");
             user(root.path(), &Default::default(), "web").expect("a user").groups
         };
         assert_eq!(far(1 << 20), [34, 4, 50, 60]);
 
-        fs::write(&path, "logs:x:4:web\n").expect("written");
+        fs::write(&path, "logs:x:4:web\n").expect("write succeeds");
         assert_eq!(far(1 << 40), [34, 4]);
-        fs::remove_file(&path).expect("removed");
+        fs::remove_file(&path).expect("removal succeeds");
 
         // A blocking open of a FIFO would wait for a writer forever.
         rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::from_raw_mode(0o644)).expect("a pipe");
@@ -256,7 +257,7 @@ mod tests {
     #[test]
     fn symlinks_cannot_escape_image() {
         let root = root();
-        fs::remove_file(root.path().join("etc/passwd")).expect("removed");
+        fs::remove_file(root.path().join("etc/passwd")).expect("removal succeeds");
         std::os::unix::fs::symlink("/../../../../etc/passwd", root.path().join("etc/passwd")).expect("a link");
         // Inside the image's root, the link points to itself.
         assert!(user(root.path(), &Default::default(), "root").is_err());

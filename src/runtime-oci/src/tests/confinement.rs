@@ -41,7 +41,7 @@ async fn container_and_exec_have_only_default_privileges() {
     );
     assert_eq!(exec("true & wait; echo it may fork").await, "it may fork\n");
 
-    container.stop(Duration::ZERO).await.expect("stopped");
+    container.stop(Duration::ZERO).await.expect("stop succeeds");
     node.shut_down().await;
 }
 

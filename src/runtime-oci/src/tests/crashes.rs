@@ -44,20 +44,20 @@ fn containers_survive_runtime_restart_and_are_adopted() {
         // The new runtime reuses request IDs. The old exec's exit must not be mistaken for this one's.
         assert_eq!(lives.exec(vec!["true".to_owned()], None).await.expect("run").code, 0);
         until("the old runtime's exec is killed", || (!is_running(&node, b"sleep\x004321")).then_some(())).await;
-        lives.stop(DEADLINE).await.expect("stopped");
+        lives.stop(DEADLINE).await.expect("stop succeeds");
         assert_eq!(wait_for_exit(&lives).await.code, 4);
         node.shut_down().await;
     });
 }
 
 fn is_running(node: &Node, command: &[u8]) -> bool {
-    let all = node.group().processes();
+    let all = node.cgroup().processes();
     all.iter().any(|pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.starts_with(command)))
 }
 
 /// Returns the shim's PID once its short-lived children have exited.
 async fn shim(node: &Node) -> i32 {
-    let all = || Some(node.group().child("pod").child("helper").processes()).filter(|all| all.len() == 1);
+    let all = || Some(node.cgroup().child("pod").child("helper").processes()).filter(|all| all.len() == 1);
     until("the shim's children have exited", all).await.pop_first().expect("there is one")
 }
 
@@ -67,7 +67,7 @@ async fn shim_death_kills_containers_and_next_start_succeeds() {
     let node = Node::new();
     let container = node.start("orphan", &shell("sleep 1000 & sleep 1000")).await;
     let shim = rustix::process::Pid::from_raw(shim(&node).await).expect("a shim");
-    rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("killed");
+    rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("kill succeeds");
     let exit = wait_for_exit(&container).await;
     assert_eq!((exit.code, exit.reason), (137, "ContainerStatusUnknown"));
     assert_eq!(node.leftovers().0, 0, "no process is left");
@@ -85,8 +85,8 @@ async fn shims_survive_zygote_death_and_zygote_restarts() {
     let status = fs::read_to_string(format!("/proc/{}/status", shim(&node).await)).expect("readable");
     let zygote =
         parse_status(&status)["PPid"].parse().ok().and_then(rustix::process::Pid::from_raw).expect("a process");
-    rustix::process::kill_process(zygote, rustix::process::Signal::KILL).expect("killed");
-    container.stop(DEADLINE).await.expect("stopped");
+    rustix::process::kill_process(zygote, rustix::process::Signal::KILL).expect("kill succeeds");
+    container.stop(DEADLINE).await.expect("stop succeeds");
     assert_eq!(wait_for_exit(&container).await.code, 4, "the shim is still alive");
 
     node.pod.shut_down().await.expect("terminated");
@@ -101,16 +101,16 @@ async fn start_is_retried_when_shim_dies() {
     node.script("first", "true").await;
     let shim = rustix::process::Pid::from_raw(shim(&node).await).expect("a shim");
     // Stop the shim so that it is killed before it handles the request.
-    rustix::process::kill_process(shim, rustix::process::Signal::STOP).expect("stopped");
-    let container = Arc::new(node.create("second", &shell("echo again")).expect("created"));
+    rustix::process::kill_process(shim, rustix::process::Signal::STOP).expect("stop succeeds");
+    let container = Arc::new(node.create("second", &shell("echo again")).expect("creation succeeds"));
     let starting = tokio::spawn({
         let container = container.clone();
         async move { container.start().await }
     });
 
     tokio::time::sleep(Duration::from_millis(50)).await;
-    rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("killed");
-    starting.await.expect("no panic").expect("started");
+    rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("kill succeeds");
+    starting.await.expect("no panic").expect("start succeeds");
     assert_eq!((wait_for_exit(&container).await.code, node.log("second").as_str()), (0, "again"));
     node.shut_down().await;
 }
@@ -139,6 +139,6 @@ async fn shim_is_small_and_inherits_nothing() {
     let open = fs::read_dir(format!("{dir}/fd")).expect("readable").count();
     // Stdio, the listener, the signalfd, the runtime connection, and the container's two pipes and log.
     assert!(open <= 9, "{open}");
-    container.stop(Duration::ZERO).await.expect("stopped");
+    container.stop(Duration::ZERO).await.expect("stop succeeds");
     node.shut_down().await;
 }

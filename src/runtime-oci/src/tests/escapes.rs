@@ -87,7 +87,7 @@ async fn leaked_fd_as_working_dir_cannot_reach_host() {
     let config = v1::ContainerConfig { working_dir: "/work".to_owned(), ..command(&["sleep", "1000"]) };
     let container = node.start("web", &with_security(config, security)).await;
     let work = node.path("pod/web/rootfs/work");
-    fs::remove_dir(&work).expect("removed");
+    fs::remove_dir(&work).expect("removal succeeds");
 
     for number in 0..64 {
         let dir = format!("/proc/self/fd/{number}");
@@ -105,10 +105,10 @@ async fn leaked_fd_as_working_dir_cannot_reach_host() {
             let output = String::from_utf8_lossy(&output.stdout).into_owned();
             assert!(!output.contains("canary"), "{number}: {output}");
         }
-        fs::remove_file(&work).expect("removed");
+        fs::remove_file(&work).expect("removal succeeds");
     }
 
-    let first = *node.group().child("pod").child("web").processes().first().expect("it runs");
+    let first = *node.cgroup().child("pod").child("web").processes().first().expect("it runs");
     let seen = ls_with_leaked_fd(first, node.dir.path());
     assert!(seen.contains("canary"), "the control must see the host directory: {seen}");
     node.shut_down().await;
@@ -176,7 +176,7 @@ async fn image_symlinks_cannot_redirect_writes_to_host() {
         assert_eq!(files_created(), 0, "{path}");
     }
 
-    let late = node.create("late", &config).expect("created");
+    let late = node.create("late", &config).expect("creation succeeds");
     link("late", "dev");
     let _ = late.start().await;
     assert!(files_created() > 0, "the control must follow a symlink added after the check");
@@ -219,7 +219,7 @@ async fn large_output_and_disconnecting_clients_leak_no_memory() {
     let flood = ["dd", "if=/dev/zero", "bs=1M", "count=1024"].map(str::to_owned).to_vec();
     let (mut received, mut peak, mut buffer) = (0, 0, vec![0; 1 << 20]);
     let read = async {
-        while let length @ 1.. = output.read(&mut buffer).await.expect("read") {
+        while let length @ 1.. = output.read(&mut buffer).await.expect("read succeeds") {
             received += length;
             peak = peak.max(rss(own));
         }
@@ -232,7 +232,7 @@ async fn large_output_and_disconnecting_clients_leak_no_memory() {
     assert!(rss(own) > before + FLOOD, "the control must detect retained memory: {}", retained[7]);
     drop(retained);
 
-    let shim = *node.group().child("pod").child("helper").processes().first().expect("a shim");
+    let shim = *node.cgroup().child("pod").child("helper").processes().first().expect("a shim");
     let open = || fs::read_dir(format!("/proc/{shim}/fd")).expect("readable").count();
     let (idle, small) = (open(), rss(shim.cast_unsigned()));
     let container = Arc::new(container);

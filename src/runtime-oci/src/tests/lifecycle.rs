@@ -17,8 +17,8 @@ async fn container_runs_with_image_config_and_logs_output() {
 
     let envs = vec![v1::KeyValue { key: "WHO".to_owned(), value: "me".to_owned() }];
     let container = node.create_with_image("configured", &v1::ContainerConfig { envs, ..Default::default() }, &image);
-    let container = container.expect("created");
-    container.start().await.expect("started");
+    let container = container.expect("creation succeeds");
+    container.start().await.expect("start succeeds");
     let exit = wait_for_exit(&container).await;
     assert_eq!((exit.code, exit.reason), (3, "Error"), "{}", exit.message);
 
@@ -85,11 +85,11 @@ async fn limits_are_applied_visible_updatable_and_measured() {
     assert_eq!(read("echo 1 2>/dev/null > /sys/fs/cgroup/memory/memory.limit_in_bytes || echo no").await, "no\n");
 
     let more = v1::LinuxContainerResources { memory_limit_in_bytes: 80 << 20, ..Default::default() };
-    container.update(&more).expect("updated");
+    container.update(&more).expect("update succeeds");
     assert!(read(all).await.contains(&(80 << 20).to_string()));
     let used = until("it has used some", || Some(container.usage()).filter(|usage| usage.cpu_ns > 50_000_000)).await;
     assert!(used.memory_bytes > 0, "{used:?}");
-    container.stop(Duration::ZERO).await.expect("stopped");
+    container.stop(Duration::ZERO).await.expect("stop succeeds");
     node.shut_down().await;
 }
 
@@ -99,15 +99,15 @@ async fn stop_sends_stop_signal_and_kills_after_grace_period() {
     let node = Node::new();
     let image = Image { stop_signal: "SIGUSR1".to_owned(), ..Image::default() };
     let script = "trap 'echo bye; exit 5' USR1; trap '' TERM; echo ready; while true; do sleep 0.05; done";
-    let handles_signal = node.create_with_image("polite", &shell(script), &image).expect("created");
-    handles_signal.start().await.expect("started");
+    let handles_signal = node.create_with_image("polite", &shell(script), &image).expect("creation succeeds");
+    handles_signal.start().await.expect("start succeeds");
     until("it is ready", || Some(node.log("polite")).filter(|output| output == "ready")).await;
-    handles_signal.stop(DEADLINE).await.expect("stopped");
+    handles_signal.stop(DEADLINE).await.expect("stop succeeds");
     assert_eq!((wait_for_exit(&handles_signal).await.code, node.log("polite").as_str()), (5, "ready\nbye"));
 
     let ignores_term = node.start("deaf", &shell("trap '' TERM; echo ready; while true; do sleep 0.05; done")).await;
     until("it is ready", || Some(node.log("deaf")).filter(|output| output == "ready")).await;
-    ignores_term.stop(Duration::from_millis(200)).await.expect("stopped");
+    ignores_term.stop(Duration::from_millis(200)).await.expect("stop succeeds");
     assert_eq!(wait_for_exit(&ignores_term).await.code, 137);
     ignores_term.stop(DEADLINE).await.expect("it has exited");
     node.shut_down().await;
@@ -153,7 +153,7 @@ async fn log_is_reopened_after_rotation() {
     until("the container has written its output", || Some(node.log("talks")).filter(|output| output == "one")).await;
     fs::rename(node.path("logs/talks"), node.path("logs/old")).expect("rotated");
     container.reopen_log().await.expect("reopened");
-    fs::write(node.path("pod/talks/rootfs/go"), "").expect("written");
+    fs::write(node.path("pod/talks/rootfs/go"), "").expect("write succeeds");
     wait_for_exit(&container).await;
     assert_eq!((node.log("old").as_str(), node.log("talks").as_str()), ("one", "two"));
     assert!(matches!(container.reopen_log().await, Err(LinuxError::NotRunning | LinuxError::Invalid(_))));
@@ -165,7 +165,7 @@ async fn failed_start_reports_cause_and_leaves_nothing() {
     test_support::require_root!();
     let node = Node::new();
     let start_error = async |name: &str, config: v1::ContainerConfig| {
-        let container = node.create(name, &config).expect("created");
+        let container = node.create(name, &config).expect("creation succeeds");
         container.start().await.expect_err("it cannot run").to_string()
     };
     assert_eq!(start_error("absent", command(&["fly"])).await, r#"exec: "fly": executable file not found in $PATH"#);
@@ -181,7 +181,7 @@ async fn failed_start_reports_cause_and_leaves_nothing() {
     assert!(error.expect_err("must be rejected").to_string().starts_with("resources.claims is not available"));
 
     until("only the shim's cgroup is left", || {
-        Some(node.group().child("pod").children()).filter(|groups| groups.len() <= 1)
+        Some(node.cgroup().child("pod").children()).filter(|groups| groups.len() <= 1)
     })
     .await;
     node.shut_down().await;
@@ -211,12 +211,12 @@ async fn exec_runs_commands_in_container() {
     assert_eq!(absent, r#"exec: "fly": executable file not found in $PATH"#);
 
     until("the timed-out command is killed", || {
-        let all = node.group().processes();
+        let all = node.cgroup().processes();
         let args = all.iter().filter_map(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
         (args.filter(|args| args.starts_with(b"sleep\x001000")).count() <= 2).then_some(())
     })
     .await;
-    container.stop(Duration::ZERO).await.expect("stopped");
+    container.stop(Duration::ZERO).await.expect("stop succeeds");
     assert!(matches!(exec(&["true"], None).await, Err(LinuxError::NotRunning)));
     node.shut_down().await;
 }

@@ -3,8 +3,8 @@
 mod confinement;
 mod crashes;
 mod escapes;
-mod networks;
 mod lifecycle;
+mod networks;
 mod shared_resources;
 mod streams;
 mod user_namespaces;
@@ -96,8 +96,8 @@ impl Node {
     }
 
     async fn start(&self, name: &str, config: &v1::ContainerConfig) -> Container {
-        let container = self.create(name, config).expect("created");
-        container.start().await.expect("started");
+        let container = self.create(name, config).expect("creation succeeds");
+        container.start().await.expect("start succeeds");
         container
     }
 
@@ -121,12 +121,12 @@ impl Node {
 
     /// Returns the Pod's remaining process count and mounts.
     fn leftovers(&self) -> (usize, Vec<PathBuf>) {
-        let group = self.group();
+        let group = self.cgroup();
         let mounts = mount_table().expect("a table").into_iter().map(|mount| mount.mount_point);
         (group.processes().len(), mounts.filter(|place| place.starts_with(self.dir.path())).collect())
     }
 
-    fn group(&self) -> Cgroup {
+    fn cgroup(&self) -> Cgroup {
         use std::os::unix::fs::MetadataExt;
         let data = fs::metadata(self.dir.path()).expect("a directory");
         let name = format!("{}-{}", data.dev(), data.ino());
@@ -136,7 +136,7 @@ impl Node {
     async fn shut_down(self) {
         self.pod.shut_down().await.expect("terminated");
         assert_eq!(self.leftovers(), (0, Vec::new()));
-        assert!(self.group().children().is_empty(), "no cgroup is left");
+        assert!(self.cgroup().children().is_empty(), "no cgroup is left");
     }
 }
 
@@ -144,7 +144,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         // Clean up even after a failed test, unless another runtime still uses the directory.
         if Arc::strong_count(&self.dir) == 1 {
-            let _ = self.group().remove();
+            let _ = self.cgroup().remove();
             let _ = crate::mounts::unmount_under(self.dir.path());
         }
     }
@@ -182,7 +182,7 @@ fn with_resources(config: v1::ContainerConfig, resources: v1::LinuxContainerReso
 
 async fn wait_for_exit(container: &Container) -> Exit {
     let mut exited = container.exited();
-    let exit = tokio::time::timeout(DEADLINE, exited.wait_for(Option::is_some)).await.expect("in time");
+    let exit = tokio::time::timeout(DEADLINE, exited.wait_for(Option::is_some)).await.expect("no timeout");
     exit.expect("a container").clone().expect("it has exited")
 }
 

@@ -63,9 +63,9 @@ async fn pod_limits_are_enforced_and_updatable() {
     let (exit, _) = node.run("greedy", &command(&["tail", "/dev/zero"])).await;
     assert_eq!((exit.code, exit.reason), (137, "OOMKilled"));
 
-    let shim = node.group().child("pod").child("helper").usage().memory_bytes;
+    let shim = node.cgroup().child("pod").child("helper").usage().memory_bytes;
     assert!(shim < SHIM_MEMORY_BYTES.cast_unsigned() / 2, "{shim}");
-    node.pod.update(&limits(96, 150_000)).expect("updated");
+    node.pod.update(&limits(96, 150_000)).expect("update succeeds");
 
     // A container's CPU quota may not exceed the Pod's, or it fails to start.
     let allocates = shell("head -c 60000000 /dev/zero | tail -c 60000000 | wc -c");

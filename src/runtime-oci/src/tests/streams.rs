@@ -27,21 +27,21 @@ impl Client {
     }
 
     async fn send(&mut self, text: &str) {
-        self.stdin.write_all(text.as_bytes()).await.expect("written");
+        self.stdin.write_all(text.as_bytes()).await.expect("write succeeds");
     }
 
     /// Reads lines until one contains `arg`.
     async fn expect_output(&mut self, arg: &str) {
         let mut received = String::new();
         while !received.contains(arg) {
-            let read = tokio::time::timeout(DEADLINE, self.stdout.read_line(&mut received)).await.expect("in time");
+            let read = tokio::time::timeout(DEADLINE, self.stdout.read_line(&mut received)).await.expect("no timeout");
             assert!(read.expect("text") > 0, "EOF after {received:?} without {arg:?}");
         }
     }
 
     async fn resize(&mut self, columns: u16, lines: u16) {
         let text = format!("{{\"Width\":{columns},\"Height\":{lines}}}\n");
-        self.sizes.write_all(text.as_bytes()).await.expect("written");
+        self.sizes.write_all(text.as_bytes()).await.expect("write succeeds");
     }
 }
 
@@ -62,20 +62,20 @@ async fn exec_reads_stdin_to_eof_and_slow_client_gets_all_output() {
         let long = vec![b'x'; 1 << 20];
         let (mut stdin, mut received) = (client.stdin, Vec::new());
         let write = async move {
-            stdin.write_all(&long).await.expect("written");
+            stdin.write_all(&long).await.expect("write succeeds");
             drop(stdin);
         };
 
         let read = async {
             let mut buffer = vec![0; 40_000];
-            while let length @ 1.. = client.stdout.read(&mut buffer).await.expect("read") {
+            while let length @ 1.. = client.stdout.read(&mut buffer).await.expect("read succeeds") {
                 received.extend_from_slice(&buffer[..length]);
                 tokio::time::sleep(Duration::from_millis(if received.len() > 900_000 { 100 } else { 0 })).await;
             }
         };
         tokio::join!(write, read);
         let mut errors = String::new();
-        client.stderr.read_to_string(&mut errors).await.expect("read");
+        client.stderr.read_to_string(&mut errors).await.expect("read succeeds");
         (received.len(), errors)
     };
     let (code, received) = tokio::join!(run, exchange);
@@ -131,7 +131,7 @@ async fn tty_exec_follows_resize_and_exits_on_close() {
     run.abort();
 
     until("the command has ended", || {
-        let all = node.group().processes();
+        let all = node.cgroup().processes();
         let mut args = all.iter().filter_map(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
         (!args.any(|args| args.ends_with(b"4321\0") || args == b"sh\0")).then_some(())
     })

@@ -44,8 +44,8 @@ async fn start(node: &Node, users: &Range<u32>, name: &str, config: &v1::Contain
     let log_path = Some(node.path("logs").join(name));
     let image = Image::default();
     let container = node.pod.create(&ContainerSpec { id: name, root: &root, image: &image, config, log_path });
-    let container = container.expect("created");
-    container.start().await.expect("started");
+    let container = container.expect("creation succeeds");
+    container.start().await.expect("start succeeds");
     container
 }
 
@@ -63,7 +63,7 @@ async fn exec(container: &Container, script: &str) -> String {
 
 /// Returns the host UIDs of a container's processes.
 fn host_uids(node: &Node, container: &str) -> Vec<u32> {
-    let processes = node.group().child("pod").child(container).processes();
+    let processes = node.cgroup().child("pod").child(container).processes();
     processes.iter().map(|process| fs::metadata(format!("/proc/{process}")).expect("it runs").uid()).collect()
 }
 
@@ -155,12 +155,12 @@ async fn shared_pid_namespace_works_in_user_namespace_and_dies_with_shim() {
     assert_eq!(exec(&other, "id -u; cat /proc/1/comm").await, "1000\npause\n");
     assert_eq!(host_uids(&node, "other"), [USERS.start + 1000]);
 
-    let shim = node.group().child("pod").child("helper").processes();
+    let shim = node.cgroup().child("pod").child("helper").processes();
     let shim = shim
         .iter()
         .find(|process| fs::read_to_string(format!("/proc/{process}/comm")).is_ok_and(|name| name == "coracle-pod\n"));
     let shim = shim.and_then(|shim| rustix::process::Pid::from_raw(*shim)).expect("a shim");
-    rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("killed");
+    rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("kill succeeds");
     assert_eq!(wait_for_exit(&other).await.reason, "ContainerStatusUnknown");
 
     until("no process is left", || (node.leftovers().0 == 0).then_some(())).await;

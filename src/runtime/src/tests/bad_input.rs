@@ -71,7 +71,7 @@ async fn invalid_wasm_binaries_are_rejected_with_reason() {
     ];
 
     for (bytes, problem) in cases {
-        std::fs::write(&file, bytes).expect("written");
+        std::fs::write(&file, bytes).expect("write succeeds");
         let error = node.import(&file, "test.local/broken:v1").await.expect_err("must be rejected");
         assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
         assert!(error.message().contains(problem), "{error}");
@@ -80,7 +80,7 @@ async fn invalid_wasm_binaries_are_rejected_with_reason() {
     let images = node.cri.images.clone().list_images(v1::ListImagesRequest::default()).await.expect("a list");
     assert!(images.into_inner().images.is_empty());
 
-    std::fs::write(&file, reactor).expect("written");
+    std::fs::write(&file, reactor).expect("write succeeds");
     node.import(&file, "test.local/reactor:v1").await.expect("it is valid");
     let (sandbox, _) = node.sandbox("pod").await;
     let error =
@@ -115,7 +115,7 @@ async fn pods_cannot_import_files_and_used_images_are_not_removed() {
     let usage = images.image_fs_info(v1::ImageFsInfoRequest {}).await.expect("usage").into_inner();
     assert!(usage.image_filesystems[0].used_bytes.is_some_and(|bytes| bytes.value > 100_000));
     for _ in 0..2 {
-        images.remove_image(v1::RemoveImageRequest { image: spec.clone() }).await.expect("removed");
+        images.remove_image(v1::RemoveImageRequest { image: spec.clone() }).await.expect("removal succeeds");
     }
 
     let status = images.image_status(v1::ImageStatusRequest { image: spec, verbose: true }).await.expect("a response");

@@ -105,7 +105,7 @@ async fn c_guest_runs_and_stop_terminates_commands() {
         node.stop(&id, 0).await;
     }
 
-    let waiting = node.create(&sandbox, container("waits", &probe, &["args"])).await.expect("created");
+    let waiting = node.create(&sandbox, container("waits", &probe, &["args"])).await.expect("creation succeeds");
     node.stop(&waiting, 5).await;
     let error = node.start_container(&waiting).await.expect_err("it has exited");
     assert_eq!(error.code(), Code::FailedPrecondition);

@@ -14,12 +14,12 @@ async fn pod_lifecycle_emits_all_events() {
         envs: vec![v1::KeyValue { key: "COLOUR".to_owned(), value: "green".to_owned() }],
         ..container("web", &image, &[])
     };
-    let id = node.create(&sandbox, config.clone()).await.expect("created");
+    let id = node.create(&sandbox, config.clone()).await.expect("creation succeeds");
     assert_eq!(node.status(&id).await.expect("a status").state(), ContainerState::ContainerCreated);
 
     let again = node.create(&sandbox, config).await.expect_err("it is there");
     assert_eq!(again.code(), Code::AlreadyExists);
-    node.start_container(&id).await.expect("started");
+    node.start_container(&id).await.expect("start succeeds");
 
     let address = SocketAddr::new(ip, 8080);
     assert_eq!(get(address, "/").await, Some((200, "probe\n".to_owned())));
@@ -60,12 +60,12 @@ async fn pod_lifecycle_emits_all_events() {
     assert_eq!(get(address, "/").await, None);
 
     node.remove(&id).await;
-    assert_eq!(node.status(&id).await.expect_err("gone").code(), Code::NotFound);
+    assert_eq!(node.status(&id).await.expect_err("already removed").code(), Code::NotFound);
     node.stop_sandbox(&sandbox).await;
     let status = node.sandbox_status(&sandbox).await.expect("a status");
     assert_eq!(status.state(), v1::PodSandboxState::SandboxNotready);
     node.remove_sandbox(&sandbox).await;
-    assert_eq!(node.sandbox_status(&sandbox).await.expect_err("gone").code(), Code::NotFound);
+    assert_eq!(node.sandbox_status(&sandbox).await.expect_err("already removed").code(), Code::NotFound);
 
     let left = std::fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count();
     assert_eq!(left, 0, "nothing is left on disk");
@@ -87,7 +87,7 @@ async fn pod_lifecycle_emits_all_events() {
     ];
 
     for (expected_id, expected_type) in expected_events {
-        let event = tokio::time::timeout(DEADLINE, events.message()).await.expect("in time");
+        let event = tokio::time::timeout(DEADLINE, events.message()).await.expect("no timeout");
         let event = event.expect("a stream").expect("an event");
         assert_eq!((&event.container_id, event.container_event_type()), (expected_id, expected_type));
         assert_eq!(event.pod_sandbox_status.map(|status| status.id).as_ref(), Some(&sandbox));
@@ -118,7 +118,7 @@ async fn requests_run_concurrently_and_drain_on_stop() {
     let mut runtime = node.cri.runtime.clone();
     until("the request runs", || async { (node.memory_of(&id).await > 0).then_some(()) }).await;
     let request = v1::StopContainerRequest { container_id: id.clone(), timeout: 20 };
-    runtime.stop_container(request).await.expect("stopped");
+    runtime.stop_container(request).await.expect("stop succeeds");
     assert_eq!(last.await.expect("no panic"), Some((200, "slept\n".to_owned())));
     assert_eq!(node.status(&id).await.expect("a status").exit_code, 0);
 }
@@ -153,8 +153,8 @@ async fn handed_off_connections_are_served() {
     let client = runtime_ipc::handoff::HandoffClient::new(node.path("runtime/handoff.sock"));
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
     let connect = || {
-        let ours = TcpStream::connect(proxy.local_addr().expect("an address")).expect("connected");
-        (ours, proxy.accept().expect("accepted").0)
+        let ours = TcpStream::connect(proxy.local_addr().expect("an address")).expect("connect succeeds");
+        (ours, proxy.accept().expect("accept succeeds").0)
     };
     let (ours, theirs) = connect();
 

@@ -64,7 +64,7 @@ async fn busy_loops_are_throttled_and_do_not_delay_requests() {
         linux: Some(v1::LinuxContainerResources { cpu_quota: 20_000, ..Default::default() }),
         ..Default::default()
     };
-    node.cri.runtime.clone().update_container_resources(request).await.expect("updated");
+    node.cri.runtime.clone().update_container_resources(request).await.expect("update succeeds");
     let resources = node.status(&loops[0]).await.expect("a status").resources.and_then(|resources| resources.linux);
     let resources = resources.expect("resources");
     assert_eq!((resources.cpu_quota, resources.cpu_period), (20_000, 100_000));

@@ -71,7 +71,7 @@ async fn image_with_config(node: &Node, name: &str, defaults: serde_json::Value)
 
     archive.finish().expect("an archive");
     let name = format!("test.local/{name}:v1");
-    node.import(&file, &name).await.expect("imported");
+    node.import(&file, &name).await.expect("import succeeds");
     name
 }
 
@@ -161,7 +161,7 @@ async fn linux_container_survives_runtime_restart_and_crash() {
 async fn image_config_cannot_mount_host_paths_or_set_labels() {
     test_support::require_root!();
     let node = Node::start().await;
-    fs::write(node.path("secret"), "the node's").expect("written");
+    fs::write(node.path("secret"), "the node's").expect("write succeeds");
     let outside = format!("{}{}", "/..".repeat(20), node.path("secret").display());
     let reserved_labels = |value: &str| {
         let keys = [labels::POD_UID, labels::CONTAINER_NAME, labels::IMPORT_FILE, "io.containerd.image.pinned"];

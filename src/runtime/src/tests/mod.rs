@@ -110,7 +110,7 @@ impl Node {
     /// Shuts the runtime down gracefully and starts it again.
     async fn restart(mut self) -> Self {
         self.stop.cancel();
-        let served = tokio::time::timeout(DEADLINE, &mut self.serving).await.expect("in time");
+        let served = tokio::time::timeout(DEADLINE, &mut self.serving).await.expect("no timeout");
         served.expect("no panic").expect("a clean shutdown");
         self.reopen().await
     }
@@ -146,7 +146,7 @@ impl Node {
     async fn image(&self, guest: &str) -> String {
         let file = guest_file(guest);
         let name = format!("test.local/{guest}:v1");
-        self.import(&file, &name).await.expect("imported");
+        self.import(&file, &name).await.expect("import succeeds");
         name
     }
 
@@ -208,29 +208,29 @@ impl Node {
 
     /// Creates and starts a container.
     async fn run(&self, sandbox: &str, config: v1::ContainerConfig) -> String {
-        let id = self.create(sandbox, config).await.expect("created");
-        self.start_container(&id).await.expect("started");
+        let id = self.create(sandbox, config).await.expect("creation succeeds");
+        self.start_container(&id).await.expect("start succeeds");
         id
     }
 
     async fn stop(&self, id: &str, seconds: i64) {
         let request = v1::StopContainerRequest { container_id: id.to_owned(), timeout: seconds };
-        self.cri.runtime.clone().stop_container(request).await.expect("stopped");
+        self.cri.runtime.clone().stop_container(request).await.expect("stop succeeds");
     }
 
     async fn remove(&self, id: &str) {
         let request = v1::RemoveContainerRequest { container_id: id.to_owned() };
-        self.cri.runtime.clone().remove_container(request).await.expect("removed");
+        self.cri.runtime.clone().remove_container(request).await.expect("removal succeeds");
     }
 
     async fn stop_sandbox(&self, id: &str) {
         let request = v1::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        self.cri.runtime.clone().stop_pod_sandbox(request).await.expect("stopped");
+        self.cri.runtime.clone().stop_pod_sandbox(request).await.expect("stop succeeds");
     }
 
     async fn remove_sandbox(&self, id: &str) {
         let request = v1::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        self.cri.runtime.clone().remove_pod_sandbox(request).await.expect("removed");
+        self.cri.runtime.clone().remove_pod_sandbox(request).await.expect("removal succeeds");
     }
 
     async fn status(&self, id: &str) -> Result<v1::ContainerStatus, Status> {
@@ -252,7 +252,7 @@ impl Node {
             if status.state() == ContainerState::ContainerExited {
                 return status;
             }
-            let event = tokio::time::timeout(DEADLINE, events.message()).await.expect("in time");
+            let event = tokio::time::timeout(DEADLINE, events.message()).await.expect("no timeout");
             event.expect("a stream").expect("a next event");
         }
     }

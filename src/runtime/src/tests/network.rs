@@ -15,7 +15,7 @@ async fn pods_listen_on_same_port_at_own_ips() {
         let mut stream =
             until("the guest listens", || async { TcpStream::connect(cni::dial_address(address)).ok() }).await;
         stream.set_read_timeout(Some(DEADLINE)).expect("a time");
-        stream.write_all(name.as_bytes()).expect("written");
+        stream.write_all(name.as_bytes()).expect("write succeeds");
         let mut echo = vec![0; name.len()];
         stream.read_exact(&mut echo).expect("an echo");
         assert_eq!(echo, name.as_bytes());

@@ -178,7 +178,7 @@ fn with_plugins(config: Config) -> Config {
             {"type": "tuning", "sysctl": {"net.ipv4.ip_default_ttl": "77"}},
         ],
     });
-    std::fs::write(dir.join("10-test.conflist"), list.to_string()).expect("written");
+    std::fs::write(dir.join("10-test.conflist"), list.to_string()).expect("write succeeds");
     Config { network_plugins: Some(crate::Plugins::new("/usr/lib/cni".into(), dir)), ..config }
 }
 

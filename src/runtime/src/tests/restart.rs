@@ -11,11 +11,11 @@ async fn runtime_crash_keeps_sandboxes_and_marks_wasm_containers_exited() {
     node.stop_sandbox(&stopped).await;
     let served = node.run(&sandbox, container("web", &http, &[])).await;
     let exited = node.run_to_completion(&sandbox, container("ended", &probe, &["exit", "1"])).await;
-    let created = node.create(&sandbox, container("created", &probe, &["args"])).await.expect("created");
+    let created = node.create(&sandbox, container("created", &probe, &["args"])).await.expect("creation succeeds");
     let mut events = node.events().await;
 
     let node = node.crash().await;
-    assert!(tokio::time::timeout(DEADLINE, events.message()).await.expect("in time").is_err(), "the stream broke");
+    assert!(tokio::time::timeout(DEADLINE, events.message()).await.expect("no timeout").is_err(), "the stream broke");
     let status = node.sandbox_status(&sandbox).await.expect("it exists");
     assert_eq!(status.state(), v1::PodSandboxState::SandboxReady);
     assert_eq!(status.network.map(|network| network.ip), Some(ip.to_string()));
@@ -32,7 +32,7 @@ async fn runtime_crash_keeps_sandboxes_and_marks_wasm_containers_exited() {
     let metadata = Some(v1::ContainerMetadata { name: "web".to_owned(), attempt: 1 });
     let config = v1::ContainerConfig { metadata, ..container("web", &http, &[]) };
     // In-process, the crashed runtime's guest threads may take a moment to release the port.
-    let next = node.create(&sandbox, config).await.expect("created");
+    let next = node.create(&sandbox, config).await.expect("creation succeeds");
     until("the address is free", || async { node.start_container(&next).await.ok() }).await;
     assert_eq!(get(SocketAddr::new(ip, 8080), "/").await.map(|(code, _)| code), Some(200));
 
@@ -76,7 +76,7 @@ async fn pod_cidr_from_kubelet_is_persisted() {
     };
     assert_eq!(set_cidr(&node, "nonsense").await.expect_err("no range").code(), Code::InvalidArgument);
 
-    set_cidr(&node, &node.cidr).await.expect("updated");
+    set_cidr(&node, &node.cidr).await.expect("update succeeds");
     assert!(ready(&node).await);
 
     let (first, ip) = node.sandbox("first").await;
@@ -87,11 +87,11 @@ async fn pod_cidr_from_kubelet_is_persisted() {
 
     // A new CIDR applies to new Pods. Existing Pods keep their IPs, which are still reserved when the old CIDR returns.
     let other = node.cidr.replace(".0/24", ".128/25");
-    set_cidr(&node, &other).await.expect("updated");
+    set_cidr(&node, &other).await.expect("update succeeds");
     let (_, third) = node.sandbox("third").await;
     assert!(third.to_string().ends_with(".130"), "{third}");
 
-    set_cidr(&node, &node.cidr).await.expect("updated");
+    set_cidr(&node, &node.cidr).await.expect("update succeeds");
     let (_, fourth) = node.sandbox("fourth").await;
     assert!(![ip, next, third].contains(&fourth), "{fourth}");
 

@@ -546,8 +546,8 @@ mod tests {
         let pod = pod();
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
         assert_eq!(plan(&cycle, cache.node("b").unwrap()), Ok(Vec::new()));
-        let refused = plan(&cycle, cache.node("a").unwrap()).unwrap_err();
-        assert_eq!(refused.reasons, ["node(s) didn't match PersistentVolume's node affinity"]);
+        let rejection = plan(&cycle, cache.node("a").unwrap()).unwrap_err();
+        assert_eq!(rejection.reasons, ["node(s) didn't match PersistentVolume's node affinity"]);
         cache.volumes.volumes.clear();
         assert_eq!(pre_filter(&pod, &cache.volumes).as_deref(), Some("persistentvolume \"v\" not found"));
     }

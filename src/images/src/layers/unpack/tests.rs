@@ -85,7 +85,7 @@ newline' > "$(printf 'odd\nnäme')" && chmod 0 usr/lib/large empty
         fs::create_dir(&gnu_dir).expect("a directory");
         run(&gnu_dir, &[&attributes[..], &["--extract", "--preserve-permissions", "--numeric-owner"]].concat());
 
-        let ours = fixture.unpack(&fs::read(&archive).expect("an archive")).expect("unpacked");
+        let ours = fixture.unpack(&fs::read(&archive).expect("an archive")).expect("unpacking succeeds");
         ours.finalize(&[]).expect("settled");
         let (ours, expected) = (listing(ours.dir.path()), listing(&gnu_dir));
         assert!(expected.len() > 20);
@@ -94,7 +94,7 @@ newline' > "$(printf 'odd\nnäme')" && chmod 0 usr/lib/large empty
             assert_eq!(ours.get(path), Some(what), "{path} {options:?}");
         }
         assert_eq!(ours.len(), expected.len());
-        fs::remove_dir_all(&gnu_dir).expect("removed");
+        fs::remove_dir_all(&gnu_dir).expect("removal succeeds");
     }
 }
 
@@ -104,7 +104,7 @@ fn malicious_layers_are_rejected_or_confined() {
     let fixture = Fixture::new();
     let canary = fixture.dir.path().join("canary");
     fs::create_dir(&canary).expect("a directory");
-    fs::write(canary.join("file"), "sings").expect("written");
+    fs::write(canary.join("file"), "sings").expect("write succeeds");
 
     let before = listing(&canary);
     let outside = canary.to_str().expect("text");
@@ -200,13 +200,13 @@ fn ambiguous_archives_cannot_smuggle_entries() {
             Ok(unpacked) => {
                 assert_eq!(expected_error, "", "{number}");
                 let (path, gnu_dir) = (fixture.dir.path().join("archive.tar"), fixture.dir.path().join("theirs"));
-                fs::write(&path, &archive).expect("written");
+                fs::write(&path, &archive).expect("write succeeds");
                 fs::create_dir(&gnu_dir).expect("a directory");
                 let tar = Command::new("tar").arg("-xf").arg(&path).arg("-C").arg(&gnu_dir).status();
                 assert!(tar.expect("tar runs").success());
                 let names = |dir: &Path| listing(dir).into_keys().collect::<Vec<_>>();
                 assert_eq!(names(unpacked.dir.path()), names(&gnu_dir), "{number}");
-                fs::remove_dir_all(&gnu_dir).expect("removed");
+                fs::remove_dir_all(&gnu_dir).expect("removal succeeds");
             }
         }
     }
@@ -242,7 +242,7 @@ fn overlay_xattrs_are_dropped() {
     let mut header = header(EntryType::Directory, "dir");
     header.set_cksum();
     archive.append(&header, io::empty()).expect("an entry");
-    let unpacked = fixture.unpack(&archive.into_inner().expect("an archive")).expect("unpacked");
+    let unpacked = fixture.unpack(&archive.into_inner().expect("an archive")).expect("unpacking succeeds");
     let dir = &listing(unpacked.dir.path())["dir"];
     assert!(dir.contains("user.kept") && !dir.contains("trusted"), "{dir}");
 }
@@ -375,7 +375,7 @@ fn stacked_layers_match_oci_model() {
         let [empty, upper, work, target] = dirs;
         stack.insert(0, empty);
         let paths: Vec<&Path> = stack.iter().map(PathBuf::as_path).collect();
-        mount_overlay(&paths, [&upper, &work], &target).expect("mounted");
+        mount_overlay(&paths, [&upper, &work], &target).expect("mount succeeds");
 
         let seen: Files = listing(&target)
             .into_keys()
@@ -386,7 +386,7 @@ fn stacked_layers_match_oci_model() {
             .collect();
 
         // Detach, because a child process forked by another test may hold a descriptor into the mount.
-        nix::mount::umount2(&target, nix::mount::MntFlags::MNT_DETACH).expect("unmounted");
+        nix::mount::umount2(&target, nix::mount::MntFlags::MNT_DETACH).expect("unmount succeeds");
         prop_assert_eq!(seen, model);
     });
 }

@@ -25,7 +25,7 @@ fn dir() -> tempfile::TempDir {
 }
 
 async fn resolve(store: &Store, name: &str) -> LinuxImage {
-    match store.resolve(name).await.expect("resolved") {
+    match store.resolve(name).await.expect("resolution succeeds") {
         ResolvedImage::Linux(image) => image,
         other => panic!("{other:?}"),
     }
@@ -57,7 +57,7 @@ async fn import_resolve_and_remove_keep_shared_layers() {
     let store = open(dir.path());
     let shop = shop();
     shop.write_to(&dir.path().join("shop"));
-    let record = store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect("imported").remove(0);
+    let record = store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect("import succeeds").remove(0);
     assert_eq!((record.id, record.layout), (Digest::of(&shop.manifest), Layout::Linux));
 
     let resolved = resolve(&store, "a.b/shop:v1").await;
@@ -73,18 +73,18 @@ async fn import_resolve_and_remove_keep_shared_layers() {
     // A second image shares the base layer and its disk usage.
     let other = image(&[shop.layers[0].clone(), layer(&[TarEntry::File("x", "x")])], serde_json::json!({}));
     other.write_to(&dir.path().join("other"));
-    store.import(&dir.path().join("other"), Some("a.b/other:v1")).await.expect("imported");
+    store.import(&dir.path().join("other"), Some("a.b/other:v1")).await.expect("import succeeds");
     assert_eq!(resolve(&store, "a.b/other:v1").await.layers[0], *below);
 
     let files: u64 = store.usage().inodes;
-    store.remove("a.b/shop:v1", |_| None).expect("removed");
+    store.remove("a.b/shop:v1", |_| None).expect("removal succeeds");
     assert!(below.is_dir() && !above.exists());
     assert!(store.usage().inodes < files);
 
     // The image survives a restart.
     let store = open(dir.path());
     assert_eq!(resolve(&store, "a.b/other:v1").await.layers.len(), 2);
-    store.remove("a.b/other:v1", |_| None).expect("removed");
+    store.remove("a.b/other:v1", |_| None).expect("removal succeeds");
     assert_eq!(stored_content(&store), Vec::<String>::new());
 }
 
@@ -94,8 +94,8 @@ async fn image_with_missing_layer_is_dropped() {
     let dir = dir();
     let store = open(dir.path());
     shop().write_to(&dir.path().join("shop"));
-    store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect("imported");
-    fs::remove_dir_all(&resolve(&store, "a.b/shop:v1").await.layers[0]).expect("removed");
+    store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect("import succeeds");
+    fs::remove_dir_all(&resolve(&store, "a.b/shop:v1").await.layers[0]).expect("removal succeeds");
     let store = open(dir.path());
     assert!(store.status("a.b/shop:v1").is_none());
     assert_eq!(stored_content(&store), Vec::<String>::new());
@@ -143,16 +143,16 @@ async fn docker_archive_is_imported_by_embedded_or_given_name() {
         ("manifest.json".to_owned(), manifest.to_string().into_bytes()),
     ];
     let archive = write_archive(&dir.path().join("saved.tar"), &files, &[("2/layer.tar", "../0/layer.tar")]);
-    assert_eq!(store.import(&archive, None).await.expect("imported").len(), 2);
+    assert_eq!(store.import(&archive, None).await.expect("import succeeds").len(), 2);
 
     let first = resolve(&store, "shop:v1").await;
     assert_eq!((first.layers.len(), first.record.id), (2, resolve(&store, "a.b/shop:v2").await.record.id));
-    store.import(&archive, Some("docker.io/library/shop:v1")).await.expect("imported");
+    store.import(&archive, Some("docker.io/library/shop:v1")).await.expect("import succeeds");
     let unknown = store.import(&archive, Some("x.y/z:v1")).await.expect_err("must be rejected").to_string();
     assert!(unknown.contains("2 images"), "{unknown}");
 
-    store.remove("shop:v1", |_| None).expect("removed");
-    store.remove("a.b/shop:v2", |_| None).expect("removed");
+    store.remove("shop:v1", |_| None).expect("removal succeeds");
+    store.remove("a.b/shop:v2", |_| None).expect("removal succeeds");
     assert_eq!(stored_content(&store), Vec::<String>::new());
 }
 
@@ -168,9 +168,9 @@ async fn invalid_images_fail_and_leave_nothing() {
     };
 
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-    io::Write::write_all(&mut gzip, &good).expect("compressed");
+    io::Write::write_all(&mut gzip, &good).expect("compression succeeds");
 
-    let gzip = gzip.finish().expect("compressed");
+    let gzip = gzip.finish().expect("compression succeeds");
     let cut = gzip[..gzip.len() / 2].to_vec();
     let escaping = layer(&[TarEntry::File("../../a", "")]);
     let circular = layer(&[TarEntry::Symlink("a", "a"), TarEntry::File("a/b", "")]);
@@ -202,7 +202,7 @@ async fn invalid_images_fail_and_leave_nothing() {
 
     // The failed imports do not block a valid one.
     image_with_config(&[gzip], config("", &[&good])).write_to(&dir.path().join("good"));
-    store.import(&dir.path().join("good"), Some("a.b/c:v1")).await.expect("imported");
+    store.import(&dir.path().join("good"), Some("a.b/c:v1")).await.expect("import succeeds");
 }
 
 #[tokio::test]

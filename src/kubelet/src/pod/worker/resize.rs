@@ -204,7 +204,7 @@ impl Worker {
         operations::ContainerResize {
             id,
             name: container.name.clone(),
-            resources: resources::of_container(&self.pod, container, self.context.memory_capacity),
+            resources: resources::for_container(&self.pod, container, self.context.memory_capacity),
             desired,
             shrinks_to: Some(after).filter(|after| *after > 0 && (before == 0 || *after < before)),
         }

@@ -143,12 +143,12 @@ mod tests {
         for wrong in ["", "profile.json", path] {
             assert!(of(wrong).is_err(), "{wrong:?}");
         }
-        std::fs::write(path, "{}").expect("written");
+        std::fs::write(path, "{}").expect("write succeeds");
         assert!(of(path).expect_err("no filter").contains("defaultAction"));
 
         let masked = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["clone"], "action": "SCMP_ACT_ERRNO",
             "args": [{"index": 0, "value": 7, "op": "SCMP_CMP_MASKED_EQ"}]}]}"#;
-        std::fs::write(path, masked).expect("written");
+        std::fs::write(path, masked).expect("write succeeds");
         let found = of(path).expect("a filter").expect("one");
         assert_eq!(
             (&found["syscalls"][0]["args"][0]["valueTwo"], &found["syscalls"][0]["args"][0]["value"]),

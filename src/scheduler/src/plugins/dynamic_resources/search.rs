@@ -68,6 +68,7 @@ struct Search<'d> {
     candidates: Vec<Candidate<'d>>,
     /// The partial solution: each request with an index into `candidates`.
     allocated: Vec<(RequestIndex, usize)>,
+    /// Caches whether a candidate matches the selectors of a request.
     matching: HashMap<(RequestIndex, usize), bool>,
     steps: usize,
 }
