@@ -3,8 +3,8 @@
 //! Each module is named after the kube-apiserver plugins that it implements, and [`Chain`] runs them in
 //! kube-apiserver's order. Plugins read other objects through an [`ObjectReader`].
 //!
-//! Plugins that make security decisions read typed objects (see [`apimachinery::typed_view`]) and reject the request if one
-//! fails to decode. The API server has already checked every field against the schema, so an object that is merely
+//! Plugins that make security decisions read typed objects (see [`apimachinery::typed_view`]) and reject the request if
+//! one fails to decode. The API server has already checked every field against the schema, so an object that is merely
 //! invalid still decodes and is left to validation. Mutations are always applied to the JSON, so they never add or drop
 //! unrelated fields.
 

@@ -1,6 +1,7 @@
 //! Authentication and authorization: the cluster CA, service account tokens, RBAC and the Node authorizer.
 //!
-//! Decisions are made on typed objects (see [`apimachinery::typed_view`]). An object that fails to decode grants nothing.
+//! Decisions are made on typed objects (see [`apimachinery::typed_view`]). An object that fails to decode grants
+//! nothing.
 
 pub mod authn;
 pub mod bootstrap;

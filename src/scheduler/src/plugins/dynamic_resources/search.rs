@@ -428,8 +428,8 @@ fn attribute<'o>(candidate: &'o Candidate<'_>, name: &str) -> Option<&'o DeviceA
 }
 
 fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let matches = |expected: &Option<String>, allocated_to: &str| {
-        expected.as_deref().is_none_or(|expected| expected.is_empty() || expected == allocated_to)
+    let matches = |expected: &Option<String>, actual: &str| {
+        expected.as_deref().is_none_or(|expected| expected.is_empty() || expected == actual)
     };
     matches(&toleration.effect, &taint.effect)
         && matches(&toleration.key, &taint.key)
