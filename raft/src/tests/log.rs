@@ -17,9 +17,9 @@ async fn log_is_purged_after_snapshots_under_load() {
         put(&store, format!("{n}"), "x").await.unwrap();
     }
 
-    let far = 3 * SMALL_LIMITS.entries_per_snapshot;
+    let min_purged = 3 * SMALL_LIMITS.entries_per_snapshot;
     let purged = store.raft.wait(Some(Duration::from_secs(20)));
-    purged.metrics(|metrics| metrics.purged.is_some_and(|last| last.index >= far), "purged").await.unwrap();
+    purged.metrics(|metrics| metrics.purged.is_some_and(|last| last.index >= min_purged), "purged").await.unwrap();
     store.close().await;
     drop(store);
     let store = open(dir.path()).await;

@@ -14,7 +14,7 @@ const RUN: Duration = Duration::from_secs(3);
 async fn puts_per_second() {
     let dir = tempfile::tempdir_in(".").unwrap();
     let store = RaftStore::open(dir.path(), single_server()).await.unwrap();
-    eprintln!("opened, {} MB resident", resident() >> 20);
+    eprintln!("opened, {} MB resident", resident_bytes() >> 20);
 
     let value = "x".repeat(1024);
     for writers in [1_usize, 32, 256] {
@@ -36,12 +36,12 @@ async fn puts_per_second() {
         latencies.sort_unstable();
 
         let rate = latencies.len() as f64 / started.elapsed().as_secs_f64();
-        let at = |quantile: usize| latencies[latencies.len() * quantile / 100];
+        let percentile = |rank: usize| latencies[latencies.len() * rank / 100];
         eprintln!(
             "{writers:4} writers: {rate:7.0} puts/s, median {:?}, 99 % {:?}, {} MB resident",
-            at(50),
-            at(99),
-            resident() >> 20
+            percentile(50),
+            percentile(99),
+            resident_bytes() >> 20
         );
     }
 
@@ -49,11 +49,11 @@ async fn puts_per_second() {
     drop(store);
     let started = Instant::now();
     let store = RaftStore::open(dir.path(), single_server()).await.unwrap();
-    eprintln!("opened again in {:?}, {} MB resident", started.elapsed(), resident() >> 20);
+    eprintln!("opened again in {:?}, {} MB resident", started.elapsed(), resident_bytes() >> 20);
     store.close().await;
 }
 
-fn resident() -> u64 {
+fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/statm").unwrap();
     status.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap() * 4096
 }
