@@ -369,7 +369,7 @@ async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
                     .collect();
 
                 if !missing.is_empty() {
-                    let mut all: Vec<Value> = array_field(&object, list).iter().cloned().collect();
+                    let mut all: Vec<Value> = array_field(&object, list).to_vec();
                     all.extend(missing);
                     object[list] = all.into();
                 }

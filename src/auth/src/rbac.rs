@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use apimachinery::{
+    json::{array_field, str_field},
     meta,
     typed_view::{DecodeError, decode_without_metadata},
 };
@@ -115,6 +116,12 @@ impl RbacAuthorizer {
         user: &UserInfo,
         namespace: &str,
     ) -> Result<Option<Grant>, RoleError> {
+        // Every request scans every binding, so those that cannot name the user are skipped without being decoded.
+        let may_match = |name: &str| user.name.ends_with(name) || user.groups.iter().any(|group| group == name);
+        if !array_field(object, "subjects").iter().any(|subject| may_match(str_field(subject, "name"))) {
+            return Ok(None);
+        }
+
         let (role_ref, subjects) = if is_cluster_binding {
             let binding: ClusterRoleBinding = decode_without_metadata(object)?;
             (binding.role_ref, binding.subjects)
