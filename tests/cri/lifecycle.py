@@ -267,7 +267,7 @@ def wasm(runtime, images, image, events):
     pod = Pod(runtime, "wasm")
     check_sandbox(runtime, pod)
     counter = pod.run("counter", image, args=["stdin"], stdin=True, stdin_once=True)
-    assert_error("UNIMPLEMENTED", "a WebAssembly container has no programs beside its own", runtime.ExecSync,
+    assert_error("UNIMPLEMENTED", "a WebAssembly container has no other executables", runtime.ExecSync,
                  container_id=counter, cmd=["true"])  # fmt: skip
     wait_until("memory usage is reported", lambda: runtime.ContainerStats(
         container_id=counter).stats.memory.working_set_bytes.value > 0)  # fmt: skip

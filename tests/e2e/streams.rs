@@ -208,7 +208,7 @@ fn wasm_container_supports_attach_but_not_exec() {
     );
     cluster.wait_for("condition=Ready", "pod/p");
     let (_, err) = stdout_and_stderr(&cluster.try_kubectl(&["exec", "p", "--", "sh"]));
-    assert!(err.contains("a WebAssembly container has no programs beside its own"), "{err}");
+    assert!(err.contains("a WebAssembly container has no other executables"), "{err}");
 
     let long = "x".repeat(200_000);
     let (out, err) = stdout_and_stderr(&cluster.try_kubectl_with(&["attach", "-i", "p"], &long));

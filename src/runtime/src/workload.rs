@@ -193,7 +193,7 @@ impl Workload {
 /// Returns the error for exec in a Wasm container.
 pub fn exec_unsupported() -> Status {
     Status::unimplemented(
-        "a WebAssembly container has no programs beside its own: exec and cp need one, such as a shell or tar",
+        "a WebAssembly container has no other executables: exec and cp need one, such as a shell or tar",
     )
 }
 
