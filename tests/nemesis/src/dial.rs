@@ -1,5 +1,5 @@
-//! Connections over TLS for clients that speak HTTP/2 by themselves, as Go's clients of Kubernetes and etcd do. `kube`'s
-//! speaks HTTP/1.1, in which a server that ends cannot say which requests it has not begun.
+//! TLS connections for clients that use HTTP/2 directly, as client-go and etcd's Go client do. The `kube` client uses
+//! HTTP/1.1, in which a server that shuts down cannot indicate which requests it has not processed.
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -11,33 +11,33 @@ use rustls::{
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// How long connecting may take.
-const CONNECT: Duration = Duration::from_secs(2);
+/// Timeout for the TCP and TLS handshakes together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connects to a server.
+/// Opens a TLS connection to a server.
 ///
 /// # Errors
-/// When nobody is there, or it is another than it should be.
+/// Fails if the connection fails or times out, or the server's certificate is not valid for `address`.
 pub async fn dial(address: SocketAddr, tls: Arc<ClientConfig>) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
     let connect = async {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         TlsConnector::from(tls).connect(ServerName::from(address.ip()), stream).await
     };
-    timeout(CONNECT, connect).await?.map(TokioIo::new)
+    timeout(CONNECT_TIMEOUT, connect).await?.map(TokioIo::new)
 }
 
-/// How a client of etcd's API shows itself, by the files that a server writes for it into `folder`.
+/// Builds the TLS configuration for an etcd API client from the certificates that a server writes to `dir`.
 ///
 /// # Errors
-/// When one of them is missing or cannot be used.
-pub fn etcd_client(folder: &Path) -> Result<Arc<ClientConfig>, String> {
+/// Fails if a file is missing or invalid.
+pub fn etcd_client(dir: &Path) -> Result<Arc<ClientConfig>, String> {
     let certificate = |name: &str| {
-        CertificateDer::from_pem_file(folder.join(name)).map_err(|error| format!("{name} of etcd's API: {error}"))
+        CertificateDer::from_pem_file(dir.join(name)).map_err(|error| format!("failed to read etcd {name}: {error}"))
     };
-    let unusable = |error: rustls::Error| format!("the certificate for etcd's API cannot be used: {error}");
-    let key = PrivateKeyDer::from_pem_file(folder.join("client.key"));
-    let key = key.map_err(|error| format!("client.key of etcd's API: {error}"))?;
+    let unusable = |error: rustls::Error| format!("failed to load the etcd certificates: {error}");
+    let key = PrivateKeyDer::from_pem_file(dir.join("client.key"));
+    let key = key.map_err(|error| format!("failed to read etcd client.key: {error}"))?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate("ca.crt")?).map_err(unusable)?;
     let builder = ClientConfig::builder().with_root_certificates(roots);

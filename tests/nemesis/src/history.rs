@@ -1,4 +1,4 @@
-//! What clients did and saw, one round of it.
+//! The history of one round: every client operation, list and watch, with its timing and outcome.
 
 use std::{
     fmt,
@@ -15,29 +15,29 @@ use serde::Serialize;
 pub type Time = u64;
 /// A `resourceVersion`.
 pub type Revision = u64;
-/// What is written into an object; no two writes of a round write the same.
+/// The payload written to an object. Every write in a round uses a unique value.
 pub type Value = u64;
 
-/// A kind of objects that are written.
+/// A resource that the workload writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 pub enum Resource {
-    /// ConfigMaps.
+    /// Core `v1` ConfigMaps.
     ConfigMaps,
-    /// Leases, as kubelets renew theirs.
+    /// `coordination.k8s.io` Leases, which kubelets use for heartbeats.
     Leases,
 }
 
 impl Resource {
-    /// Both.
+    /// Every resource in the workload.
     pub const ALL: [Self; 2] = [Self::ConfigMaps, Self::Leases];
 }
 
-/// An object: its kind and name.
+/// Identifies an object within the round's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 pub struct Key {
-    /// Its kind.
+    /// The object's resource.
     pub resource: Resource,
-    /// Its name.
+    /// The object's `metadata.name`.
     pub name: Arc<str>,
 }
 
@@ -47,7 +47,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// Half of all objects, by a label, which follows from the value.
+/// The value of the `half` label, which is the parity of the object's value. Filtered watches select on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Half {
     /// Objects with an even value.
@@ -57,7 +57,7 @@ pub enum Half {
 }
 
 impl Half {
-    /// The half of a value.
+    /// The half that `value` belongs to.
     pub fn of(value: Value) -> Self {
         if value.is_multiple_of(2) { Self::Even } else { Self::Odd }
     }
@@ -71,23 +71,23 @@ impl Half {
     }
 }
 
-/// What a client asked for about one object.
+/// A request on one object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Call {
-    /// Read it.
+    /// GET.
     Get,
-    /// Make it.
+    /// POST.
     Create(Value),
-    /// Replace it; with a precondition, if it was last changed then.
+    /// PUT, with an optional `resourceVersion` precondition.
     Update(Value, Option<Revision>),
-    /// Change it without a precondition.
+    /// Merge patch without a precondition.
     Patch(Value),
-    /// Delete it; with a precondition, if it was last changed then.
+    /// DELETE, with an optional `resourceVersion` precondition.
     Delete(Option<Revision>),
 }
 
 impl Call {
-    /// What it writes.
+    /// The value that the request writes, if any.
     pub fn value(&self) -> Option<Value> {
         match self {
             Self::Create(value) | Self::Update(value, _) | Self::Patch(value) => Some(*value),
@@ -96,163 +96,164 @@ impl Call {
     }
 }
 
-/// What came of it.
+/// The result of a [`Call`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Outcome {
-    /// This was read.
+    /// The read returned this value and revision.
     Found(Value, Revision),
-    /// It was written, at this revision.
+    /// The write committed at this revision.
     Written(Revision),
-    /// It was deleted.
+    /// The delete succeeded.
     Deleted,
-    /// There is no such object.
+    /// 404 NotFound.
     Absent,
-    /// There is one already.
+    /// 409 AlreadyExists.
     Exists,
-    /// The precondition does not hold.
+    /// 409 Conflict.
     Conflict,
-    /// The server says that it did not happen.
+    /// The server rejected the request, so it must have had no effect (Jepsen's `:fail`).
     Refused(String),
-    /// Nobody knows whether it happened.
+    /// The request may or may not have taken effect (Jepsen's `:info`).
     Unknown(String),
 }
 
-/// One request about one object, and its answer.
+/// A request on one object and its outcome.
 #[derive(Debug, Clone, Serialize)]
 pub struct Operation {
-    /// Which server was asked.
+    /// The index of the server that received the request.
     pub server: usize,
-    /// Which object.
+    /// The target object.
     pub key: Key,
-    /// For what.
+    /// The verb and its arguments.
     pub call: Call,
-    /// When.
+    /// The invocation time.
     pub called: Time,
-    /// When the answer, or the end of patience, came.
+    /// The time of the response or timeout.
     pub returned: Time,
-    /// What came of it.
+    /// The result as the client saw it.
     pub outcome: Outcome,
 }
 
-/// How new a list has to be.
+/// The `resourceVersion` semantics of a list request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub enum Asked {
-    /// As new as what was acknowledged before.
+pub enum Consistency {
+    /// A consistent read, which includes every write acknowledged earlier.
     Latest,
-    /// As of this revision.
+    /// `resourceVersionMatch=Exact`.
     Exactly(Revision),
-    /// At least this new.
+    /// `resourceVersionMatch=NotOlderThan`.
     NotOlder(Revision),
 }
 
-/// A list and its answer.
+/// A successful list request.
 #[derive(Debug, Clone, Serialize)]
 pub struct Listing {
-    /// Which server was asked.
+    /// The index of the server that received the request.
     pub server: usize,
-    /// For what.
+    /// The listed resource.
     pub resource: Resource,
-    /// How new it had to be.
-    pub asked: Asked,
-    /// When.
+    /// The requested `resourceVersion` semantics.
+    #[serde(rename = "asked")]
+    pub consistency: Consistency,
+    /// The invocation time.
     pub called: Time,
-    /// When the answer came.
+    /// The time of the response.
     pub returned: Time,
-    /// The revision that it says it is of.
+    /// The list's `metadata.resourceVersion`.
     pub revision: Revision,
-    /// The objects: name, value, revision.
+    /// The name, value and revision of each object.
     pub items: Vec<(Arc<str>, Value, Revision)>,
-    /// Whether nothing was written any more: then it tells of every object.
+    /// Whether this is a final read after all writes stopped, which every object must agree with.
     pub last: bool,
 }
 
-/// What happened to an object.
+/// The type of a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 pub enum Kind {
-    /// It is new, or new to the selection.
+    /// The object was created or started to match the selector.
     Added,
-    /// It was changed.
+    /// The object was updated.
     Modified,
-    /// It is gone, or no longer selected.
+    /// The object was deleted or stopped matching the selector.
     Deleted,
 }
 
-/// What a watch said.
+/// A recorded watch event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Event {
-    /// Something happened to an object.
+    /// A change to one of the workload's objects.
     Change(Change),
-    /// All until this revision has been told.
+    /// All events up to this revision have been delivered.
     Bookmark(Revision),
-    /// Something happened to an object of others: so all before has been told too.
+    /// A change to an object outside the workload. Like a bookmark, it shows the watch's progress.
     Other(Revision),
 }
 
-/// A change, as a watch tells of it.
+/// A change as delivered by a watch.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 pub struct Change {
-    /// When.
+    /// The revision of the change.
     pub revision: Revision,
-    /// What.
+    /// The event type.
     pub kind: Kind,
-    /// To which object.
+    /// The object's name.
     pub name: Arc<str>,
-    /// Its value then, or its last.
+    /// The new value, or the last value for a delete.
     pub value: Value,
 }
 
-/// One watch, from one request to its end.
+/// One watch request and all its events.
 #[derive(Debug, Clone, Serialize)]
 pub struct Stream {
-    /// Which server was asked.
+    /// The index of the server that received the request.
     pub server: usize,
-    /// For what.
+    /// The watched resource.
     pub resource: Resource,
-    /// For objects of this half, or all.
+    /// The label selector; `None` watches all objects.
     pub half: Option<Half>,
-    /// For what happened after this.
+    /// The start revision, exclusive.
     pub from: Revision,
-    /// When it was asked for.
+    /// The invocation time.
     pub opened: Time,
-    /// What it said.
+    /// The events in order of delivery.
     pub events: Vec<Event>,
-    /// How it ended.
+    /// Why the watch ended, for diagnostics.
     pub ended: String,
 }
 
 impl Stream {
-    /// Up to where it has told all.
+    /// The highest revision that the watch has reached.
     pub fn upto(&self) -> Revision {
-        let told = self.events.iter().map(|event| match event {
+        let revisions = self.events.iter().map(|event| match event {
             Event::Change(change) => change.revision,
             Event::Bookmark(revision) | Event::Other(revision) => *revision,
         });
-        told.max().map_or(self.from, |last| last.max(self.from))
+        revisions.max().map_or(self.from, |last| last.max(self.from))
     }
 }
 
-/// All of it.
+/// Everything that the clients and the nemesis did in one round.
 #[derive(Debug, Clone, Default)]
 pub struct History {
-    /// Where the round begins: then there were no objects.
+    /// The revision at the start of the round, when no objects existed.
     pub start: Revision,
-    /// Requests about single objects.
+    /// Requests on single objects.
     pub operations: Vec<Operation>,
-    /// Lists.
+    /// Successful list requests.
     pub listings: Vec<Listing>,
-    /// Watches.
+    /// Watches that have ended.
     pub streams: Vec<Stream>,
-    /// How often a lease was seen to be there.
+    /// The number of checks that found an etcd lease alive.
     pub leases: usize,
-    /// What was broken, and mended.
+    /// The start and end of each fault.
     pub faults: Vec<(Time, String)>,
 }
 
 impl History {
-    /// Writes it down, a line of JSON each.
+    /// Writes the history to `path` as JSON Lines.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let mut file = BufWriter::new(File::create(path)?);
         let mut line = |kind: &str, value: serde_json::Value| writeln!(file, "{}", serde_json::json!({ kind: value }));
@@ -273,55 +274,55 @@ impl History {
     }
 }
 
-/// Where clients put down what they do.
+/// Collects the history from concurrent clients.
 #[derive(Debug)]
 pub struct Recorder {
-    began: Instant,
+    started: Instant,
     history: Mutex<History>,
 }
 
 impl Recorder {
-    /// An empty one, of a round that begins now.
+    /// Creates a recorder for a round that starts now, at revision `start`.
     pub fn new(start: Revision) -> Self {
-        Self { began: Instant::now(), history: Mutex::new(History { start, ..History::default() }) }
+        Self { started: Instant::now(), history: Mutex::new(History { start, ..History::default() }) }
     }
 
-    /// The time.
+    /// The time since the round started.
     pub fn now(&self) -> Time {
-        u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn add(&self, to: impl FnOnce(&mut History)) {
-        to(&mut self.history.lock().unwrap_or_else(PoisonError::into_inner));
+    fn add(&self, update: impl FnOnce(&mut History)) {
+        update(&mut self.history.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Notes a request.
+    /// Records a completed operation.
     pub fn operation(&self, operation: Operation) {
         self.add(|history| history.operations.push(operation));
     }
 
-    /// Notes a list.
+    /// Records a successful list.
     pub fn listing(&self, listing: Listing) {
         self.add(|history| history.listings.push(listing));
     }
 
-    /// Notes a watch that has ended.
+    /// Records a watch that has ended.
     pub fn stream(&self, stream: Stream) {
         self.add(|history| history.streams.push(stream));
     }
 
-    /// Notes that a lease is there.
+    /// Records that an etcd lease was found alive.
     pub fn lease(&self) {
         self.add(|history| history.leases += 1);
     }
 
-    /// Notes what is broken or mended.
-    pub fn fault(&self, what: String) {
+    /// Records the start or end of a fault.
+    pub fn fault(&self, description: String) {
         let now = self.now();
-        self.add(|history| history.faults.push((now, what)));
+        self.add(|history| history.faults.push((now, description)));
     }
 
-    /// What was noted.
+    /// Returns the history and leaves an empty one.
     pub fn take(&self) -> History {
         std::mem::take(&mut self.history.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -1,8 +1,8 @@
-//! Breaks real clusters in network namespaces, and checks what their clients saw.
+//! Jepsen-style tests: injects faults into a real cluster in network namespaces and checks the clients' history.
 //!
-//! [`machines`] are what Linux gives to an ordinary user; a [`cluster`] of the real binary runs on them; [`traffic`] uses it
-//! as Kubernetes' clients do, and notes all that they did and saw as a [`history`]; meanwhile [`faults`] break it; then all
-//! is [`mended`], and the history is put to the [`check`]. [`run`] is the whole of it.
+//! A [`cluster`] of real `coracle` processes runs on unprivileged simulated [`machines`]. The [`traffic`] workload uses
+//! it as Kubernetes clients do and records a [`history`] while the nemesis injects [`faults`]. After [`recovery`],
+//! [`check`] verifies the history, including linearizability. [`run`] drives these steps.
 
 pub mod check;
 pub mod cluster;
@@ -10,8 +10,8 @@ pub mod dial;
 pub mod faults;
 pub mod history;
 pub mod machines;
-pub mod mended;
 pub mod pods;
 pub mod process;
+pub mod recovery;
 pub mod run;
 pub mod traffic;

@@ -1,4 +1,4 @@
-//! `nemesis`: breaks a real cluster for as long as it is told to, and checks what its clients saw.
+//! The `nemesis` command line.
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
@@ -6,33 +6,33 @@ use clap::Parser;
 use nemesis::{
     faults::{Fault, names, weighted},
     machines::namespaces,
-    run::{Options, Plan, run, say},
+    run::{Options, Plan, print_line, run},
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Breaks a real cluster of three servers, each on a machine of its own, and checks what its clients saw
+/// Inject faults into a three-server cluster in network namespaces and check the clients' history for consistency
 #[derive(Debug, Parser)]
 #[command(name = "nemesis")]
 struct Arguments {
-    /// For how many minutes things are broken
+    /// How long to inject faults, in minutes
     #[arg(long, default_value_t = 1.0, value_name = "MINUTES")]
     minutes: f64,
-    /// What the faults and the traffic are drawn from; another one each time unless given
+    /// Seed for the faults and the workload [default: random]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
-    /// Only these faults
+    /// Comma-separated faults to inject [default: all]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "FAULTS")]
     faults: Vec<Fault>,
-    /// How many nodes run pods
+    /// Number of nodes that run Pods
     #[arg(long, default_value_t = 1, value_name = "COUNT")]
     nodes: usize,
-    /// Break nothing, but restart all servers in turn, twice: no request of clients that try again as Kubernetes' do may fail
+    /// Instead of injecting faults, do two rolling restarts; no request may fail for clients that retry like client-go
     #[arg(long, conflicts_with_all = ["minutes", "faults"])]
     rolling: bool,
-    /// The program `coracle`; the one beside this program unless given
+    /// Path to the `coracle` binary [default: next to this binary]
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Another version of it: each server that is started again is the other one from then on
+    /// Second `coracle` binary for mixed-version tests; each server switches binaries whenever it restarts
     #[arg(long, value_name = "FILE")]
     next_binary: Option<PathBuf>,
 }
@@ -41,55 +41,56 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let seed = arguments.seed.unwrap_or_else(rand::random);
-    match go(&arguments, seed) {
+    match try_main(&arguments, seed) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(why) => {
-            say(&format!("nemesis: {why}"));
+        Err(cause) => {
+            print_line(&format!("nemesis: {cause}"));
             ExitCode::FAILURE
         }
     }
 }
 
-fn go(arguments: &Arguments, seed: u64) -> Result<bool, String> {
+fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     if !namespaces::inside() {
-        // Once it is heard, ctrl-C does not end this process any more, but what runs inside, which tidies up before.
+        // With a handler installed, Ctrl-C stops only the sandboxed process, which cleans up first.
         let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
         let _context = runtime.enter();
-        let _heard = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
-        let same = std::env::args_os().skip(1).chain(["--seed".into(), seed.to_string().into()]);
-        // A seed that was given stands there already.
-        let same: Vec<_> =
-            if arguments.seed.is_some() { std::env::args_os().skip(1).collect() } else { same.collect() };
-        return namespaces::run_inside(same).map(|status| status.success()).map_err(|error| error.to_string());
+        let _sigint = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
+        let forwarded = std::env::args_os().skip(1).chain(["--seed".into(), seed.to_string().into()]);
+        // Do not pass `--seed` twice.
+        let forwarded: Vec<_> =
+            if arguments.seed.is_some() { std::env::args_os().skip(1).collect() } else { forwarded.collect() };
+        return namespaces::run_inside(forwarded).map(|status| status.success()).map_err(|error| error.to_string());
     }
     let faults = weighted(&arguments.faults);
-    let what = if arguments.rolling {
+    let plan_flags = if arguments.rolling {
         "--rolling".to_owned()
     } else {
         format!("--minutes {} --faults {}", arguments.minutes, names(&faults))
     };
     let next = arguments.next_binary.as_ref().map(|next| format!(" --next-binary {}", next.display()));
-    let again = format!("nemesis {what} --seed {seed} --nodes {}{}", arguments.nodes, next.unwrap_or_default());
-    say(&again);
-    let beside =
+    let command_line =
+        format!("nemesis {plan_flags} --seed {seed} --nodes {}{}", arguments.nodes, next.unwrap_or_default());
+    print_line(&command_line);
+    let sibling =
         |name: &str| std::env::current_exe().map(|own| own.with_file_name(name)).map_err(|error| error.to_string());
-    let binary = arguments.binary.clone().map_or_else(|| beside("coracle"), Ok)?;
+    let binary = arguments.binary.clone().map_or_else(|| sibling("coracle"), Ok)?;
     if !binary.exists() {
-        return Err(format!("{} is missing: `cargo build --workspace` builds it", binary.display()));
+        return Err(format!("{} not found: run `cargo build --workspace`", binary.display()));
     }
     let guest =
         PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../wasm-examples/target/guests/hello-http.wasm"));
     if arguments.nodes > 0 && !guest.exists() {
-        return Err(format!("{} is missing: `make guests` builds it, or take --nodes 0", guest.display()));
+        return Err(format!("{} not found: run `make guests` or pass --nodes 0", guest.display()));
     }
-    let length =
+    let duration =
         Duration::try_from_secs_f64(arguments.minutes * 60.0).map_err(|error| format!("--minutes: {error}"))?;
-    let plan = if arguments.rolling { Plan::Rolling } else { Plan::Random(faults, length) };
+    let plan = if arguments.rolling { Plan::Rolling } else { Plan::Random(faults, duration) };
     let next_binary = arguments.next_binary.clone();
     let options = Options { binary, next_binary, guest: Some(guest), nodes: arguments.nodes, plan, seed };
     let interrupted = async {
-        // Where it cannot be heard, it ends the process by itself.
+        // If no handler can be installed, SIGINT keeps its default action and terminates the process.
         if tokio::signal::ctrl_c().await.is_err() {
             std::future::pending().await
         }
@@ -97,11 +98,11 @@ fn go(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     match run(&options, interrupted) {
         Ok(None) => Err("interrupted".to_owned()),
         Ok(Some(summary)) => {
-            say(&summary.text());
+            print_line(&summary.text());
             Ok(true)
         }
-        Err(broken) => {
-            say(&format!("WRONG:\n{}\nagain, as far as chance allows: {again}", broken.text()));
+        Err(failure) => {
+            print_line(&format!("FAILED:\n{}\nto reproduce (timing will differ): {command_line}", failure.text()));
             Ok(false)
         }
     }

@@ -1,4 +1,5 @@
-//! Pods that answer, and who asks them all the time, on the machine where they run.
+//! Deploys HTTP Pods and probes them continuously from their own node, to check that control plane faults do not affect
+//! them.
 
 use std::{
     io::{Read, Write},
@@ -15,32 +16,32 @@ use std::{
 use kube::Client;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, PATIENCE, agent_port};
+use crate::cluster::{Cluster, STEP_TIMEOUT, agent_port};
 
-/// How long a pod may take to answer while everything around it is broken, on a busy machine.
-const ANSWER: Duration = Duration::from_secs(10);
-/// How long who asks waits before it asks again.
-const PAUSE: Duration = Duration::from_millis(40);
-/// What the pods run.
+/// Timeout for a probe, with headroom for a busy host.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between rounds of probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(40);
+/// The Pods' image.
 const IMAGE: &str = "coracle.local/hello-http:v1";
 
-/// Asks pods all the time.
+/// Background threads that probe the Pods, one per node.
 #[derive(Debug)]
-pub struct Asking {
+pub struct Prober {
     stop: Arc<AtomicBool>,
-    asked: Arc<AtomicU64>,
+    successes: Arc<AtomicU64>,
     threads: Vec<JoinHandle<Vec<String>>>,
 }
 
-/// Brings the image to every node, and deploys so many pods of it; who asks each of them from then on.
+/// Imports the image on every node, deploys `pods` replicas and starts probing them.
 ///
 /// # Errors
-/// When they do not all run within [`PATIENCE`].
-pub async fn deploy(cluster: &Cluster, guest: &Path, pods: usize) -> Result<Asking, String> {
+/// Fails if they are not all ready within [`STEP_TIMEOUT`].
+pub async fn deploy(cluster: &Cluster, guest: &Path, pods: usize) -> Result<Prober, String> {
     for agent in 0..cluster.nodes() {
         let disk = cluster.machines().at(agent_port(agent)).disk().to_owned();
-        let guest = guest.to_str().ok_or("the guest's path is no text")?;
-        let disk = disk.to_str().ok_or("the disk's path is no text")?;
+        let guest = guest.to_str().ok_or("the guest's path is not valid UTF-8")?;
+        let disk = disk.to_str().ok_or("the disk's path is not valid UTF-8")?;
         cluster.local(&["image", "import", guest, "--name", IMAGE, "--data-dir", disk]).await?;
     }
     let client = cluster.client(0);
@@ -54,30 +55,32 @@ pub async fn deploy(cluster: &Cluster, guest: &Path, pods: usize) -> Result<Aski
     });
     let request =
         http::Request::post("/apis/apps/v1/namespaces/default/deployments").body(deployment.to_string().into_bytes());
-    let made = client.request_text(request.expect("a request")).await;
-    made.map_err(|error| format!("the deployment cannot be made: {error}"))?;
+    let created = client.request_text(request.expect("a request")).await;
+    created.map_err(|error| format!("failed to create the Deployment: {error}"))?;
     let started = Instant::now();
     let running = loop {
         let running = ready_pods(&client).await;
         match running {
             Ok(running) if running.len() == pods => break running,
-            other if started.elapsed() > PATIENCE => return Err(format!("not {pods} pods are ready, but {other:?}")),
+            other if started.elapsed() > STEP_TIMEOUT => {
+                return Err(format!("expected {pods} ready Pods, got {other:?}"));
+            }
             _ => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     };
-    let (stop, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let (stop, successes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut threads = Vec::new();
     for agent in 0..cluster.nodes() {
         let node = format!("n{}", agent + 1);
         let addresses: Vec<_> = running.iter().filter(|(at, _)| *at == node).map(|(_, address)| *address).collect();
-        let (stop, asked, network) =
-            (stop.clone(), asked.clone(), cluster.machines().at(agent_port(agent)).network().path());
-        threads.push(std::thread::spawn(move || ask(&network, &addresses, &stop, &asked)));
+        let (stop, successes, network) =
+            (stop.clone(), successes.clone(), cluster.machines().at(agent_port(agent)).network().path());
+        threads.push(std::thread::spawn(move || probe(&network, &addresses, &stop, &successes)));
     }
-    Ok(Asking { stop, asked, threads })
+    Ok(Prober { stop, successes, threads })
 }
 
-/// The nodes and addresses of the pods that are ready.
+/// The node name and address of each ready Pod.
 async fn ready_pods(client: &Client) -> Result<Vec<(String, SocketAddr)>, String> {
     let request = http::Request::get("/api/v1/namespaces/default/pods").body(Vec::new()).expect("a request");
     let list = client.request::<Value>(request).await.map_err(|error| error.to_string())?;
@@ -90,45 +93,45 @@ async fn ready_pods(client: &Client) -> Result<Vec<(String, SocketAddr)>, String
     Ok(list["items"].as_array().into_iter().flatten().filter_map(ready).collect())
 }
 
-impl Asking {
-    /// Stops asking: how often an answer came, and when none did.
+impl Prober {
+    /// Stops probing. Returns the number of successful probes and the failures.
     pub fn stop(self) -> (u64, Vec<String>) {
         self.stop.store(true, Ordering::SeqCst);
         let threads = self.threads.into_iter();
         let failures =
-            threads.flat_map(|thread| thread.join().unwrap_or_else(|_| vec!["who asks panicked".to_owned()]));
+            threads.flat_map(|thread| thread.join().unwrap_or_else(|_| vec!["a probe thread panicked".to_owned()]));
         let failures = failures.collect();
-        (self.asked.load(Ordering::SeqCst), failures)
+        (self.successes.load(Ordering::SeqCst), failures)
     }
 
-    /// How often an answer came.
-    pub fn asked(&self) -> u64 {
-        self.asked.load(Ordering::SeqCst)
+    /// The number of successful probes so far.
+    pub fn successes(&self) -> u64 {
+        self.successes.load(Ordering::SeqCst)
     }
 }
 
-fn ask(network: &str, addresses: &[SocketAddr], stop: &AtomicBool, asked: &AtomicU64) -> Vec<String> {
+fn probe(network: &str, addresses: &[SocketAddr], stop: &AtomicBool, successes: &AtomicU64) -> Vec<String> {
     let entered = std::fs::File::open(network)
         .and_then(|file| Ok(nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET)?));
     if let Err(error) = entered {
-        return vec![format!("{network} cannot be entered: {error}")];
+        return vec![format!("failed to enter network namespace {network}: {error}")];
     }
     let mut failures = Vec::new();
     while !stop.load(Ordering::SeqCst) {
         for address in addresses {
             match get(*address) {
-                Ok(()) => drop(asked.fetch_add(1, Ordering::SeqCst)),
-                Err(error) => failures.push(format!("the pod at {address} did not answer: {error}")),
+                Ok(()) => drop(successes.fetch_add(1, Ordering::SeqCst)),
+                Err(error) => failures.push(format!("failed to probe the Pod at {address}: {error}")),
             }
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(PROBE_INTERVAL);
     }
     failures
 }
 
 fn get(address: SocketAddr) -> std::io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER)?;
-    stream.set_read_timeout(Some(ANSWER))?;
+    let mut stream = TcpStream::connect_timeout(&address, PROBE_TIMEOUT)?;
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     write!(stream, "GET / HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;

@@ -1,4 +1,4 @@
-//! A whole run: a cluster is formed, and round after round used, broken, mended and checked.
+//! The test driver: forms a cluster, then runs rounds of workload, faults, recovery and checking.
 
 use std::{
     io::{self, Write},
@@ -11,164 +11,167 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{runtime::Runtime, sync::watch, time::timeout};
 
 use crate::{
-    check::{Seen, check},
+    check::{Stats, check},
     cluster::Cluster,
-    faults::{Drawn, Fault, Nemesis, rage},
+    faults::{Fault, FaultSpec, Nemesis, inject_randomly},
     history::History,
-    mended, pods,
-    traffic::{Traffic, patient::Patient},
+    pods, recovery,
+    traffic::{Traffic, retrying::RetryingClients},
 };
 
-/// Servers of the cluster.
+/// The number of servers in the cluster.
 const SERVERS: usize = 3;
-/// How long things are broken in a round at most: what a round notes is kept in memory until it is checked.
-const ROUND: Duration = Duration::from_secs(75);
-/// How long what runs may take to let go in the end.
-const TIDY: Duration = Duration::from_secs(10);
-/// How many violations are shown.
-const SHOWN: usize = 8;
+/// Maximum duration of a round's fault phase. It bounds the history, which stays in memory until it is checked.
+const MAX_ROUND: Duration = Duration::from_secs(75);
+/// Time allowed for tasks to stop at the end of a run.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of violations printed.
+const MAX_SHOWN: usize = 8;
 
-/// What to run.
+/// The configuration of a run.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The program `coracle`.
+    /// Path to the `coracle` binary.
     pub binary: PathBuf,
-    /// Another version of it: each server that is started again is the other one from then on.
+    /// A second `coracle` binary. Each server switches binaries whenever it restarts.
     pub next_binary: Option<PathBuf>,
-    /// What pods run: `hello-http.wasm`; without, there are no nodes.
+    /// Path to `hello-http.wasm`, which the Pods run. Without it, no nodes join.
     pub guest: Option<PathBuf>,
-    /// How many nodes there are.
+    /// The number of agent nodes.
     pub nodes: usize,
-    /// What is broken, and when.
+    /// The fault schedule.
     pub plan: Plan,
-    /// What else is drawn.
+    /// Seed for all random choices.
     pub seed: u64,
 }
 
-/// What is broken, and when.
+/// A fault schedule.
 #[derive(Debug, Clone)]
 pub enum Plan {
-    /// These, drawn by the seed, overlapping, for as long.
+    /// Overlapping faults drawn at random from the list, for this total duration.
     Random(Vec<Fault>, Duration),
-    /// Each of these on every server, one after the other, for as long each.
+    /// Each fault on each server in turn, for this duration each.
     Each(Vec<Fault>, Duration),
-    /// Nothing: all servers are restarted in turn, twice, so that two versions go there and back, and clients that try
-    /// again as Kubernetes' do see no request fail.
+    /// Two rolling restarts, which with two binaries are an upgrade and a downgrade. No request may fail for clients
+    /// that retry like client-go.
     Rolling,
 }
 
-/// What was seen in a run that went well.
+/// Totals of a successful run.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
-    /// Rounds.
+    /// Rounds completed.
     pub rounds: usize,
-    /// Faults that were put through.
+    /// Faults injected.
     pub faults: u64,
-    /// What was checked.
-    pub seen: Seen,
-    /// The longest time to be whole again.
-    pub whole: Duration,
-    /// How often a pod answered.
-    pub answers: u64,
-    /// Requests of the clients of a rolling restart.
-    pub patient: u64,
+    /// Counts of what the checker verified.
+    pub stats: Stats,
+    /// The longest recovery time.
+    pub recovery_time: Duration,
+    /// Successful probes of Pods.
+    pub pod_probes: u64,
+    /// Successful requests by the retrying clients of a rolling restart.
+    pub retrying_requests: u64,
 }
 
-/// A run that went wrong.
+/// The result of a failed run.
 #[derive(Debug, Clone)]
-pub struct Broken {
-    /// What is wrong.
+pub struct RunFailure {
+    /// Consistency violations and harness errors.
     pub violations: Vec<String>,
-    /// Where histories and logs are.
-    pub folder: PathBuf,
+    /// The directory that holds the histories and logs.
+    pub dir: PathBuf,
 }
 
-/// Something to say while it goes on. Who no longer listens does not stop it.
-pub fn say(text: &str) {
+/// Prints a progress line. Unlike `println!`, it does not panic if stdout is closed.
+pub fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// Runs it, or until it is `interrupted`; then there is nothing to tell. This process has to be inside
+/// Runs the test. Returns `None` if `interrupted` completes first. Must be called inside the sandbox
 /// (`machines::namespaces`).
 ///
 /// # Errors
-/// What is wrong, and where its traces are kept.
-pub fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Result<Option<Summary>, Box<Broken>> {
-    let unable = |error: io::Error| {
-        Box::new(Broken { violations: vec![format!("it cannot begin: {error}")], folder: std::env::temp_dir() })
+/// Returns the violations and the directory with the histories and logs.
+pub fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Result<Option<Summary>, Box<RunFailure>> {
+    let setup_failure = |error: io::Error| {
+        Box::new(RunFailure {
+            violations: vec![format!("failed to start the run: {error}")],
+            dir: std::env::temp_dir(),
+        })
     };
-    let runtime = Runtime::new().map_err(unable)?;
-    let folder = tempfile::Builder::new().prefix("nemesis-").tempdir().map_err(unable)?;
+    let runtime = Runtime::new().map_err(setup_failure)?;
+    let dir = tempfile::Builder::new().prefix("nemesis-").tempdir().map_err(setup_failure)?;
     let mut summary = Summary::default();
     let outcome = runtime.block_on(async {
         tokio::select! {
-            outcome = in_folder(options, folder.path(), &mut summary) => Some(outcome),
+            outcome = run_in_dir(options, dir.path(), &mut summary) => Some(outcome),
             () = interrupted => None,
         }
     });
-    // What runs still holds the cluster, whose disks are mounted there.
-    runtime.shutdown_timeout(TIDY);
+    // Running tasks still hold the cluster, whose disks are mounted under `dir`.
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     match outcome {
         None => Ok(None),
         Some(Ok(())) => Ok(Some(summary)),
-        Some(Err(violations)) => Err(Box::new(Broken { violations, folder: folder.keep() })),
+        Some(Err(violations)) => Err(Box::new(RunFailure { violations, dir: dir.keep() })),
     }
 }
 
-async fn in_folder(options: &Options, folder: &Path, summary: &mut Summary) -> Result<(), Vec<String>> {
-    let one = |why: String| vec![why];
+async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Result<(), Vec<String>> {
+    let single = |cause: String| vec![cause];
     let started = Instant::now();
     let versions = [&options.binary].into_iter().chain(&options.next_binary).cloned().collect();
-    let cluster = Cluster::new(folder, versions, SERVERS + 1, options.nodes).map_err(one)?;
+    let cluster = Cluster::new(dir, versions, SERVERS + 1, options.nodes).map_err(single)?;
     let cluster = Arc::new(cluster);
-    cluster.form(SERVERS).await.map_err(one)?;
-    let mut asking = None;
+    cluster.form(SERVERS).await.map_err(single)?;
+    let mut prober = None;
     if let Some(guest) = options.guest.as_ref().filter(|_| options.nodes > 0) {
-        let token = cluster.token(&[0], "agent").await.map_err(one)?;
+        let token = cluster.token(&[0], "agent").await.map_err(single)?;
         for agent in 0..options.nodes {
-            cluster.start_agent(agent, Some(&token)).await.map_err(one)?;
+            cluster.start_agent(agent, Some(&token)).await.map_err(single)?;
         }
-        asking = Some(pods::deploy(&cluster, guest, 2 * options.nodes).await.map_err(one)?);
+        prober = Some(pods::deploy(&cluster, guest, 2 * options.nodes).await.map_err(single)?);
     }
-    say(&format!("formed in {:.1} s", started.elapsed().as_secs_f64()));
+    print_line(&format!("cluster formed in {:.1} s", started.elapsed().as_secs_f64()));
     let nemesis = Arc::new(Nemesis::new(cluster.clone(), SERVERS));
     let mut random = StdRng::seed_from_u64(options.seed);
     let mut violations = Vec::new();
-    let ends = Instant::now() + length(&options.plan);
+    let deadline = Instant::now() + total_duration(&options.plan);
     loop {
         summary.rounds += 1;
         let round = Round {
             number: summary.rounds,
             seed: random.random(),
-            left: ends.saturating_duration_since(Instant::now()),
+            remaining: deadline.saturating_duration_since(Instant::now()),
         };
         violations.extend(round.run(options, &cluster, &nemesis, summary).await);
-        let over = !matches!(options.plan, Plan::Random(..)) || Instant::now() + Duration::from_secs(5) > ends;
+        let over = !matches!(options.plan, Plan::Random(..)) || Instant::now() + Duration::from_secs(5) > deadline;
         if over || !violations.is_empty() {
             break;
         }
     }
-    if let Some(asking) = asking {
-        let (answers, failures) = asking.stop();
-        summary.answers = answers;
+    if let Some(prober) = prober {
+        let (pod_probes, failures) = prober.stop();
+        summary.pod_probes = pod_probes;
         violations.extend(failures);
     }
-    summary.faults = nemesis.done();
+    summary.faults = nemesis.injected();
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
-fn length(plan: &Plan) -> Duration {
+fn total_duration(plan: &Plan) -> Duration {
     match plan {
-        Plan::Random(_, length) => *length,
+        Plan::Random(_, total_duration) => *total_duration,
         Plan::Each(..) | Plan::Rolling => Duration::ZERO,
     }
 }
 
-/// One round.
+/// One cycle of faults, recovery and checking, in its own Kubernetes namespace.
 struct Round {
     number: usize,
     seed: u64,
-    left: Duration,
+    remaining: Duration,
 }
 
 impl Round {
@@ -180,58 +183,58 @@ impl Round {
         summary: &mut Summary,
     ) -> Vec<String> {
         let started = Instant::now();
-        let faults_before = nemesis.done();
+        let faults_before = nemesis.injected();
         let namespace = format!("round-{}", self.number);
-        let traffic = match Traffic::begin(cluster.clone(), SERVERS, &namespace, self.seed).await {
+        let traffic = match Traffic::start(cluster.clone(), SERVERS, &namespace, self.seed).await {
             Ok(traffic) => traffic,
-            Err(why) => return vec![why],
+            Err(cause) => return vec![cause],
         };
-        let mut violations = self.break_things(options, cluster, nemesis, &traffic, summary).await;
-        let whole = match mended::heal(cluster, SERVERS).await {
+        let mut violations = self.inject_faults(options, cluster, nemesis, &traffic, summary).await;
+        let recovery_time = match recovery::heal(cluster, SERVERS).await {
             Ok(took) => took,
-            Err(why) => {
-                violations.push(why);
+            Err(cause) => {
+                violations.push(cause);
                 Duration::ZERO
             }
         };
         let (history, missing) = traffic.end().await;
         violations.extend(missing);
-        violations.extend(cluster.deaths().await);
-        match mended::agree(cluster, SERVERS).await {
+        violations.extend(cluster.crashes().await);
+        match recovery::compare_replicas(cluster, SERVERS).await {
             Ok((_, differences)) => violations.extend(differences),
-            Err(why) => violations.push(why),
+            Err(cause) => violations.push(cause),
         }
-        let broken = started.elapsed();
-        let findings = check(&history);
-        violations.extend(findings.violations);
-        let seen = findings.seen;
-        say(&format!(
-            "round {:<3} {:>3} faults  {:>6} requests ({} unknown, {} refused)  {:>6} changes  {:>5} lists  {:>4} watches \
-             ({} events, {} bookmarks)  {} leases  whole in {:.1} s  {}  {:.0} s",
+        let elapsed = started.elapsed();
+        let report = check(&history);
+        violations.extend(report.violations);
+        let stats = report.stats;
+        print_line(&format!(
+            "round {:<3} {:>3} faults  {:>6} requests ({} unknown, {} rejected)  {:>6} changes  {:>5} lists  {:>4} watches \
+             ({} events, {} bookmarks)  {} leases  recovered in {:.1} s  {}  {:.0} s",
             self.number,
-            nemesis.done() - faults_before,
-            seen.operations,
-            seen.unknown,
-            seen.refused,
-            seen.changes,
-            seen.lists,
-            seen.watches,
-            seen.events,
-            seen.bookmarks,
-            seen.leases,
-            whole.as_secs_f64(),
-            if violations.is_empty() { "ok" } else { "WRONG" },
-            broken.as_secs_f64(),
+            nemesis.injected() - faults_before,
+            stats.operations,
+            stats.unknown,
+            stats.rejected,
+            stats.changes,
+            stats.lists,
+            stats.watches,
+            stats.events,
+            stats.bookmarks,
+            stats.leases,
+            recovery_time.as_secs_f64(),
+            if violations.is_empty() { "ok" } else { "FAILED" },
+            elapsed.as_secs_f64(),
         ));
-        summary.whole = summary.whole.max(whole);
-        add(&mut summary.seen, &seen);
+        summary.recovery_time = summary.recovery_time.max(recovery_time);
+        add(&mut summary.stats, &stats);
         if !violations.is_empty() {
-            violations.extend(keep(&history, &cluster.folder().join(format!("history-{}.jsonl", self.number))));
+            violations.extend(save_history(&history, &cluster.dir().join(format!("history-{}.jsonl", self.number))));
         }
         violations
     }
 
-    async fn break_things(
+    async fn inject_faults(
         &self,
         options: &Options,
         cluster: &Arc<Cluster>,
@@ -242,34 +245,36 @@ impl Round {
         let (stop, stopping) = watch::channel(false);
         match &options.plan {
             Plan::Random(faults, _) => {
-                let raging = rage(nemesis.clone(), faults.clone(), self.seed, traffic.recorder().clone(), stopping);
-                tokio::pin!(raging);
-                match timeout(self.left.min(ROUND), &mut raging).await {
+                let injection =
+                    inject_randomly(nemesis.clone(), faults.clone(), self.seed, traffic.recorder().clone(), stopping);
+                tokio::pin!(injection);
+                match timeout(self.remaining.min(MAX_ROUND), &mut injection).await {
                     Ok(failures) => failures,
                     Err(_) => {
                         stop.send_replace(true);
-                        raging.await
+                        injection.await
                     }
                 }
             }
-            Plan::Each(faults, lasts) => self.each(faults, *lasts, cluster, nemesis, traffic).await,
+            Plan::Each(faults, duration) => self.inject_each(faults, *duration, cluster, nemesis, traffic).await,
             Plan::Rolling => {
-                let patient = Patient::begin(cluster, SERVERS);
+                let clients = RetryingClients::start(cluster, SERVERS);
                 let twice = [Fault::Restart, Fault::Restart];
-                let mut failures = self.each(&twice, Duration::ZERO, cluster, nemesis, traffic).await;
-                let (succeeded, failed) = patient.end().await;
-                summary.patient += succeeded;
+                let mut failures = self.inject_each(&twice, Duration::ZERO, cluster, nemesis, traffic).await;
+                let (succeeded, failed) = clients.end().await;
+                summary.retrying_requests += succeeded;
                 failures.extend(failed);
                 failures
             }
         }
     }
 
-    /// Puts each fault through on every server, and waits each time until all is well again; ends where it is not.
-    async fn each(
+    /// Injects each fault on each server in turn and waits for recovery after each. Stops if the cluster does not
+    /// recover.
+    async fn inject_each(
         &self,
         faults: &[Fault],
-        lasts: Duration,
+        duration: Duration,
         cluster: &Cluster,
         nemesis: &Nemesis,
         traffic: &Traffic,
@@ -278,12 +283,14 @@ impl Round {
         let mut failures = Vec::new();
         for fault in faults {
             for target in 0..SERVERS {
-                let drawn = Drawn { fault: *fault, target, lasts, seed: self.seed };
-                failures.extend(nemesis.put_through(drawn, traffic.recorder(), &mut stopping).await.err());
-                match mended::heal(cluster, SERVERS).await {
-                    Ok(took) => say(&format!("{fault} s{}: whole in {:.1} s", target + 1, took.as_secs_f64())),
-                    Err(why) => {
-                        failures.push(format!("after {fault} of s{}: {why}", target + 1));
+                let spec = FaultSpec { fault: *fault, target, duration, seed: self.seed };
+                failures.extend(nemesis.inject(spec, traffic.recorder(), &mut stopping).await.err());
+                match recovery::heal(cluster, SERVERS).await {
+                    Ok(took) => {
+                        print_line(&format!("{fault} s{}: recovered in {:.1} s", target + 1, took.as_secs_f64()))
+                    }
+                    Err(cause) => {
+                        failures.push(format!("after {fault} on s{}: {cause}", target + 1));
                         return failures;
                     }
                 }
@@ -293,52 +300,52 @@ impl Round {
     }
 }
 
-fn add(sum: &mut Seen, seen: &Seen) {
-    sum.operations += seen.operations;
-    sum.unknown += seen.unknown;
-    sum.refused += seen.refused;
-    sum.objects += seen.objects;
-    sum.lists += seen.lists;
-    sum.lists_compared += seen.lists_compared;
-    sum.watches += seen.watches;
-    sum.events += seen.events;
-    sum.bookmarks += seen.bookmarks;
-    sum.changes += seen.changes;
-    sum.leases += seen.leases;
+fn add(sum: &mut Stats, stats: &Stats) {
+    sum.operations += stats.operations;
+    sum.unknown += stats.unknown;
+    sum.rejected += stats.rejected;
+    sum.objects += stats.objects;
+    sum.lists += stats.lists;
+    sum.lists_compared += stats.lists_compared;
+    sum.watches += stats.watches;
+    sum.events += stats.events;
+    sum.bookmarks += stats.bookmarks;
+    sum.changes += stats.changes;
+    sum.leases += stats.leases;
 }
 
-fn keep(history: &History, path: &Path) -> Option<String> {
-    history.write(path).err().map(|error| format!("the history cannot be kept in {}: {error}", path.display()))
+fn save_history(history: &History, path: &Path) -> Option<String> {
+    history.write(path).err().map(|error| format!("failed to write the history to {}: {error}", path.display()))
 }
 
 impl Summary {
-    /// It in a few lines.
+    /// Formats the summary for the terminal.
     pub fn text(&self) -> String {
-        let Seen { operations, unknown, refused, objects, lists, lists_compared, .. } = self.seen;
-        let Seen { watches, events, bookmarks, changes, leases, .. } = self.seen;
-        let patient = match self.patient {
+        let Stats { operations, unknown, rejected, objects, lists, lists_compared, .. } = self.stats;
+        let Stats { watches, events, bookmarks, changes, leases, .. } = self.stats;
+        let retrying_requests = match self.retrying_requests {
             0 => String::new(),
-            patient => format!("; {patient} requests of patient clients, none of which failed"),
+            retrying_requests => format!("; {retrying_requests} requests by retrying clients, none failed"),
         };
         format!(
-            "{} rounds, {} faults: {operations} requests ({unknown} of unknown outcome, {refused} refused) on {objects} objects \
-             are linearizable;\n{lists} lists ({lists_compared} compared at their revision), {watches} watches with {events} \
-             events ({bookmarks} bookmarks) tell of the same {changes} changes;\nleases were there {leases} times and none \
-             ended early; whole again within {:.1} s each time; pods answered {} times and never did not{patient}",
+            "{} rounds, {} faults: {operations} requests ({unknown} indeterminate, {rejected} rejected) on {objects} objects \
+             are linearizable;\n{lists} lists ({lists_compared} compared at their revision) and {watches} watches with {events} \
+             events ({bookmarks} bookmarks) agree on {changes} changes;\n{leases} lease checks found no early expiry; \
+             the slowest recovery took {:.1} s; {} Pod probes, none failed{retrying_requests}",
             self.rounds,
             self.faults,
-            self.whole.as_secs_f64(),
-            self.answers
+            self.recovery_time.as_secs_f64(),
+            self.pod_probes
         )
     }
 }
 
-impl Broken {
-    /// It, and where more is.
+impl RunFailure {
+    /// Formats the first violations and the path to the histories and logs.
     pub fn text(&self) -> String {
-        let shown: Vec<_> = self.violations.iter().take(SHOWN).map(|violation| format!("- {violation}")).collect();
-        let more = self.violations.len().saturating_sub(SHOWN);
+        let shown: Vec<_> = self.violations.iter().take(MAX_SHOWN).map(|violation| format!("- {violation}")).collect();
+        let more = self.violations.len().saturating_sub(MAX_SHOWN);
         let more = if more > 0 { format!("\n(and {more} more)") } else { String::new() };
-        format!("{}{more}\nhistories and logs: {}", shown.join("\n"), self.folder.display())
+        format!("{}{more}\nhistories and logs: {}", shown.join("\n"), self.dir.display())
     }
 }

@@ -1,14 +1,14 @@
-//! Lists are what there was at their revision.
+//! Checks that every list response matches the timeline at the list's revision.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::timeline::Timeline;
-use crate::history::{Asked, History, Revision, Value};
+use crate::history::{Consistency, History, Revision, Value};
 
-/// The objects that are there: by name, their value and when they were changed last.
+/// The existing objects by name, each with its value and last modification revision.
 type State = BTreeMap<Arc<str>, (Value, Revision)>;
 
-/// Compares lists with the timeline, as far as that is complete: how many, and what is wrong with which.
+/// Compares lists with the complete part of the timeline. Returns the number of lists compared and the violations.
 pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
     let mut violations = Vec::new();
     let mut listings: Vec<_> =
@@ -19,12 +19,13 @@ pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
     let mut compared = 0;
     for listing in listings {
         let (server, revision) = (listing.server + 1, listing.revision);
-        match listing.asked {
-            Asked::Exactly(asked) if asked != revision => {
-                violations.push(format!("s{server} was asked for revision {asked} and answered with {revision}"));
+        match listing.consistency {
+            Consistency::Exactly(consistency) if consistency != revision => {
+                violations.push(format!("s{server} returned revision {revision} for a list at exactly {consistency}"));
             }
-            Asked::NotOlder(asked) if asked > revision => {
-                violations.push(format!("s{server} was asked for no older than {asked} and answered with {revision}"));
+            Consistency::NotOlder(consistency) if consistency > revision => {
+                violations
+                    .push(format!("s{server} returned revision {revision} for a list not older than {consistency}"));
             }
             _ => {}
         }
@@ -44,7 +45,7 @@ pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
             violations.push(format!(
                 "s{server} listed {:?} as of revision {revision} ({:?}, called at {} µs): {}",
                 listing.resource,
-                listing.asked,
+                listing.consistency,
                 listing.called,
                 difference(&listed, &state)
             ));
@@ -53,10 +54,11 @@ pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
     (compared, violations)
 }
 
-fn difference(listed: &State, there: &State) -> String {
-    let names = listed.keys().chain(there.keys().filter(|name| !listed.contains_key(*name)));
-    let differing = names.filter(|name| listed.get(*name) != there.get(*name));
-    let lines: Vec<_> =
-        differing.map(|name| format!("{name}: listed {:?}, watched {:?}", listed.get(name), there.get(name))).collect();
+fn difference(listed: &State, expected: &State) -> String {
+    let names = listed.keys().chain(expected.keys().filter(|name| !listed.contains_key(*name)));
+    let differing = names.filter(|name| listed.get(*name) != expected.get(*name));
+    let lines: Vec<_> = differing
+        .map(|name| format!("{name}: listed {:?}, watched {:?}", listed.get(name), expected.get(name)))
+        .collect();
     if lines.is_empty() { "an object is listed twice".to_owned() } else { lines.join("; ") }
 }

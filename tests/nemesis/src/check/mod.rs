@@ -1,12 +1,12 @@
-//! What a history must satisfy.
+//! The history checker.
 //!
-//! | what | where |
+//! | property | module |
 //! |---|---|
-//! | each object alone is linearizable, lists included | [`objects`] |
-//! | all watches tell of one course of events, which has what was acknowledged, nothing else, and nothing twice | [`timeline`] |
-//! | a write that began after another's answer has the higher revision | [`timeline`] |
-//! | a list is what there was at its revision, and is new enough | [`lists`] |
-//! | a watch tells of all that happened after where it began, in order, each once, under the right name | [`watches`] |
+//! | each object is linearizable, with lists counted as reads | [`objects`] |
+//! | all watches agree on one timeline, with each acknowledged write once and no rejected or unknown value | [`timeline`] |
+//! | a write invoked after another one completed has a higher revision | [`timeline`] |
+//! | a list matches the state at its revision and is as recent as requested | [`lists`] |
+//! | a watch delivers every event after its start revision once, in order and with the right type | [`watches`] |
 
 pub mod lists;
 pub mod objects;
@@ -15,77 +15,77 @@ pub mod watches;
 
 use crate::history::{Event, History, Resource};
 
-/// What a check came to.
+/// The result of checking a history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Findings {
-    /// What must not be.
+pub struct Report {
+    /// One description per consistency violation; empty if the history is valid.
     pub violations: Vec<String>,
-    /// What was looked at, for who reads the figures.
-    pub seen: Seen,
+    /// How much of each kind of activity the history contained.
+    pub stats: Stats,
 }
 
-/// How much there was to look at.
+/// Counts of what a history contained, to show that a passing check was not vacuous.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Seen {
-    /// Requests about single objects.
+pub struct Stats {
+    /// Requests on single objects.
     pub operations: usize,
-    /// Those of which nobody knows what came of them.
+    /// Operations with an indeterminate outcome (Jepsen's `:info`).
     pub unknown: usize,
-    /// Those that the server said did not happen.
-    pub refused: usize,
-    /// Objects whose history was checked.
+    /// Operations that the server rejected (Jepsen's `:fail`).
+    pub rejected: usize,
+    /// Objects checked for linearizability.
     pub objects: usize,
-    /// Lists.
+    /// Successful list requests.
     pub lists: usize,
-    /// Lists that were compared with what there was at their revision.
+    /// Lists compared with the timeline at their revision.
     pub lists_compared: usize,
-    /// Watches.
+    /// Watch requests that the server accepted.
     pub watches: usize,
-    /// Events of watches.
+    /// Watch events, including bookmarks.
     pub events: usize,
-    /// Those that only say how far a watch is.
+    /// Bookmark events.
     pub bookmarks: usize,
-    /// Changes that the watches told of together.
+    /// Distinct changes across all watches.
     pub changes: usize,
-    /// How often a lease was there when it had to be.
+    /// Checks that found an etcd lease alive.
     pub leases: usize,
 }
 
-/// Checks a history.
-pub fn check(history: &History) -> Findings {
-    let mut findings = Findings::default();
-    let seen = &mut findings.seen;
-    seen.operations = history.operations.len();
+/// Checks `history` against all the properties in the module documentation.
+pub fn check(history: &History) -> Report {
+    let mut report = Report::default();
+    let stats = &mut report.stats;
+    stats.operations = history.operations.len();
     for operation in &history.operations {
         match operation.outcome {
-            crate::history::Outcome::Unknown(_) => seen.unknown += 1,
-            crate::history::Outcome::Refused(_) => seen.refused += 1,
+            crate::history::Outcome::Unknown(_) => stats.unknown += 1,
+            crate::history::Outcome::Refused(_) => stats.rejected += 1,
             _ => {}
         }
     }
-    seen.lists = history.listings.len();
-    seen.watches = history.streams.len();
+    stats.lists = history.listings.len();
+    stats.watches = history.streams.len();
     let events = || history.streams.iter().flat_map(|stream| &stream.events);
-    seen.events = events().count();
-    seen.bookmarks = events().filter(|event| matches!(event, Event::Bookmark(_))).count();
-    seen.leases = history.leases;
-    findings.violations.extend(timeline::in_real_time(history));
+    stats.events = events().count();
+    stats.bookmarks = events().filter(|event| matches!(event, Event::Bookmark(_))).count();
+    stats.leases = history.leases;
+    report.violations.extend(timeline::check_real_time_order(history));
     let mut timelines = Vec::new();
     for resource in Resource::ALL {
-        let (timeline, violations) = timeline::Timeline::of(history, resource);
-        findings.violations.extend(violations);
-        findings.violations.extend(timeline.against_operations(history));
+        let (timeline, violations) = timeline::Timeline::from_watches(history, resource);
+        report.violations.extend(violations);
+        report.violations.extend(timeline.check_operations(history));
         let (compared, violations) = lists::check(history, &timeline);
-        findings.violations.extend(violations);
-        findings.seen.lists_compared += compared;
-        findings.violations.extend(watches::check(history, &timeline));
-        findings.seen.changes += timeline.len();
+        report.violations.extend(violations);
+        report.stats.lists_compared += compared;
+        report.violations.extend(watches::check(history, &timeline));
+        report.stats.changes += timeline.len();
         timelines.push(timeline);
     }
     let (objects, violations) = objects::check(history, &timelines);
-    findings.seen.objects = objects;
-    findings.violations.extend(violations);
-    findings
+    report.stats.objects = objects;
+    report.violations.extend(violations);
+    report
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! Each object alone is linearizable: its requests can be put into one order, which goes with the order in which answers
-//! and later requests followed one another, so that each answer is what that order makes it.
+//! Checks that each object is linearizable: some total order of its operations respects real time and explains every
+//! response.
 //!
-//! The search is that of Wing and Gong with Lowe's memory, of `todc-utils`. It is exponential in how many requests are
-//! open at once, so objects are used for a limited number of requests (see `traffic::writers`), and a search that does not
-//! end in time is said not to have.
+//! The checker is `todc-utils`' Wing-Gong search with Lowe's memoization. It is exponential in the number of concurrent
+//! operations, so each object receives a limited number of requests (see `traffic::writers`), and a search that times
+//! out is reported as a violation.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,77 +20,77 @@ use todc_utils::{
     },
 };
 
-use super::timeline::{Fate, Timeline};
-use crate::history::{Asked, Call, History, Key, Operation, Outcome, Resource, Revision, Time, Value};
+use super::timeline::{Timeline, WriteOutcome};
+use crate::history::{Call, Consistency, History, Key, Operation, Outcome, Resource, Revision, Time, Value};
 
-/// How long one object may take.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How many requests of an object that is wrong are shown.
-const SHOWN: usize = 30;
+/// Time limit for the search on one object.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum operations printed for an object that fails the check.
+const MAX_SHOWN: usize = 30;
 
-/// What a request did, by its answer.
+/// An operation together with its response, as input to the model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// It read this, or nothing.
+    /// A read that returned this value and revision, or found no object.
     Read(Option<(Value, Revision)>),
-    /// It asked for a change.
+    /// A write or delete.
     Change {
-        /// To this value, or to nothing.
+        /// The new value; `None` for a delete.
         to: Option<Value>,
-        /// Of an object that is there, or of one that is not.
-        of: Needs,
-        /// And got this answer.
-        answer: Answer,
+        /// The state that the object must be in.
+        precondition: Precondition,
+        /// The server's response.
+        response: Response,
     },
-    /// All answers have come: what was open until now need not have happened.
+    /// Marks the end of the history. Indeterminate operations ordered after it have no effect.
     End,
 }
 
-/// What a change needs.
+/// The state that a change requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needs {
-    /// No object.
-    Nothing,
-    /// An object.
+pub enum Precondition {
+    /// The object does not exist.
+    Missing,
+    /// The object exists.
     Any,
-    /// An object that was last changed at this revision.
+    /// The object was last modified at this revision.
     At(Revision),
-    /// The same, or none: it is created then, whatever revision was given.
-    AtOrNothing(Revision),
+    /// Like `At`, except that a missing object is created regardless of the revision.
+    AtOrMissing(Revision),
 }
 
-/// How a request for a change was answered.
+/// The response to a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
-    /// It is done, at this revision if that was said.
+pub enum Response {
+    /// Success, with the revision if the response contained one.
     Done(Option<Revision>),
-    /// There is no object.
+    /// 404 NotFound.
     Absent,
-    /// There is one.
+    /// 409 AlreadyExists.
     Exists,
-    /// The precondition does not hold.
+    /// 409 Conflict.
     Conflict,
-    /// None: it may have happened, and may still.
+    /// Indeterminate: the change may have taken effect, or may take effect later.
     Unknown,
 }
 
-/// An object.
+/// The model's state for one object.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct State {
-    /// The highest revision that is known to have passed.
+    /// The highest revision observed so far.
     last: Revision,
-    /// Its value, and the revision at which it was written if somebody has heard.
+    /// The value, and its modification revision if a client has observed it.
     content: Option<(Value, Option<Revision>)>,
-    /// Whether all answers have come.
+    /// Whether [`Step::End`] has been applied.
     ended: bool,
 }
 
-/// An object of the API.
+/// The sequential specification of an API object.
 #[derive(Debug)]
 pub struct Object;
 
 impl State {
-    /// Whether it can have been last changed at a revision.
+    /// Whether `revision` can be the object's last modification.
     fn may_be_at(&self, revision: Revision) -> bool {
         match self.content {
             Some((_, Some(at))) => at == revision,
@@ -99,17 +99,17 @@ impl State {
         }
     }
 
-    /// Whether it can have been last changed at another revision than this.
+    /// Whether the object exists and can have a modification revision other than `revision`.
     fn may_not_be_at(&self, revision: Revision) -> bool {
         matches!(self.content, Some((_, at)) if at != Some(revision))
     }
 
-    fn meets(&self, needs: Needs) -> bool {
-        match needs {
-            Needs::Nothing => self.content.is_none(),
-            Needs::Any => self.content.is_some(),
-            Needs::At(revision) => self.may_be_at(revision),
-            Needs::AtOrNothing(revision) => self.content.is_none() || self.may_be_at(revision),
+    fn satisfies(&self, precondition: Precondition) -> bool {
+        match precondition {
+            Precondition::Missing => self.content.is_none(),
+            Precondition::Any => self.content.is_some(),
+            Precondition::At(revision) => self.may_be_at(revision),
+            Precondition::AtOrMissing(revision) => self.content.is_none() || self.may_be_at(revision),
         }
     }
 }
@@ -127,96 +127,101 @@ impl Specification for Object {
         match step {
             Step::Read(None) => unchanged(state.content.is_none()),
             Step::Read(Some((value, revision))) => {
-                let valid = state.content.is_some_and(|(is, _)| is == *value) && state.may_be_at(*revision);
+                let valid = state.content.is_some_and(|(current, _)| current == *value) && state.may_be_at(*revision);
                 if !valid {
                     return unchanged(false);
                 }
                 let last = state.last.max(*revision);
                 (true, State { last, content: Some((*value, Some(*revision))), ended: state.ended })
             }
-            Step::Change { to, of, answer } => match answer {
-                Answer::Done(at) => {
+            Step::Change { to, precondition, response } => match response {
+                Response::Done(at) => {
                     let later = at.is_none_or(|at| at > state.last);
-                    if !later || !state.meets(*of) {
+                    if !later || !state.satisfies(*precondition) {
                         return unchanged(false);
                     }
                     let last = at.unwrap_or(state.last).max(state.last);
                     (true, State { last, content: to.map(|to| (to, *at)), ended: state.ended })
                 }
-                Answer::Absent => unchanged(state.content.is_none()),
-                Answer::Exists => unchanged(state.content.is_some()),
-                Answer::Conflict => match of {
-                    Needs::At(revision) | Needs::AtOrNothing(revision) => unchanged(state.may_not_be_at(*revision)),
-                    // The server gave up against others, which tells nothing.
-                    Needs::Nothing | Needs::Any => unchanged(true),
+                Response::Absent => unchanged(state.content.is_none()),
+                Response::Exists => unchanged(state.content.is_some()),
+                Response::Conflict => match precondition {
+                    Precondition::At(revision) | Precondition::AtOrMissing(revision) => {
+                        unchanged(state.may_not_be_at(*revision))
+                    }
+                    // The server ran out of retries against concurrent writers, which says nothing about the state.
+                    Precondition::Missing | Precondition::Any => unchanged(true),
                 },
-                // If it never happened it is put after the end, where it does no harm; before, it only has a place where it
-                // does something. So the search need not try in how many places it would do nothing.
-                Answer::Unknown if state.ended => unchanged(true),
-                Answer::Unknown if state.meets(*of) => {
+                // An operation that never took effect is ordered after `End`. Before `End` it is valid only where it
+                // changes the state, so the search skips all the positions where it would be a no-op.
+                Response::Unknown if state.ended => unchanged(true),
+                Response::Unknown if state.satisfies(*precondition) => {
                     (true, State { content: to.map(|to| (to, None)), ..state.clone() })
                 }
-                Answer::Unknown => unchanged(false),
+                Response::Unknown => unchanged(false),
             },
             Step::End => (true, State { ended: true, ..state.clone() }),
         }
     }
 }
 
-/// What is put into order: called, returned if it was, what.
+/// An operation's invocation time, completion time (`None` if indeterminate) and effect.
 type Span = (Time, Option<Time>, Step);
 
-/// What an operation did. What became of a write without an answer is told by the watches, where they are complete: it
-/// happened then, or never. (If they are wrong, what was read does not go with it, and is found to be wrong.)
+/// Converts an operation to a step, or `None` if it does not constrain the object.
+///
+/// A complete timeline resolves an indeterminate write: it committed at a known revision or never. If the watches are
+/// wrong about that, the reads contradict them and the check fails.
 fn step(operation: &Operation, timelines: &[Timeline]) -> Option<Step> {
-    let answer = match &operation.outcome {
+    let response = match &operation.outcome {
         Outcome::Found(value, revision) => return Some(Step::Read(Some((*value, *revision)))),
         Outcome::Absent if operation.call == Call::Get => return Some(Step::Read(None)),
-        // That it did not happen is checked elsewhere; here it tells nothing.
+        // The timeline check verifies that a rejected write had no effect.
         Outcome::Refused(_) => return None,
         Outcome::Unknown(_) if operation.call == Call::Get => return None,
-        Outcome::Written(revision) => Answer::Done(Some(*revision)),
-        Outcome::Deleted => Answer::Done(None),
-        Outcome::Absent => Answer::Absent,
-        Outcome::Exists => Answer::Exists,
-        Outcome::Conflict => Answer::Conflict,
+        Outcome::Written(revision) => Response::Done(Some(*revision)),
+        Outcome::Deleted => Response::Done(None),
+        Outcome::Absent => Response::Absent,
+        Outcome::Exists => Response::Exists,
+        Outcome::Conflict => Response::Conflict,
         Outcome::Unknown(_) => {
             let timeline = timelines.iter().find(|timeline| timeline.resource == operation.key.resource);
-            match operation.call.value().and_then(|value| timeline?.fate(value)) {
-                Some(Fate::Happened(revision)) => Answer::Done(Some(revision)),
-                Some(Fate::Never) => return None,
-                None => Answer::Unknown,
+            match operation.call.value().and_then(|value| timeline?.write_outcome(value)) {
+                Some(WriteOutcome::Committed(revision)) => Response::Done(Some(revision)),
+                Some(WriteOutcome::Never) => return None,
+                None => Response::Unknown,
             }
         }
     };
-    let of = match operation.call {
-        Call::Create(_) => Needs::Nothing,
-        // As kube-apiserver has it (`AllowCreateOnUpdate`): kubelets put theirs without looking whether it is there.
-        Call::Update(_, Some(at)) if operation.key.resource == Resource::Leases => Needs::AtOrNothing(at),
-        Call::Update(_, at) | Call::Delete(at) => at.map_or(Needs::Any, Needs::At),
-        Call::Get | Call::Patch(_) => Needs::Any,
+    let precondition = match operation.call {
+        Call::Create(_) => Precondition::Missing,
+        // As in kube-apiserver (`AllowCreateOnUpdate`): kubelets PUT their Lease without checking that it exists.
+        Call::Update(_, Some(at)) if operation.key.resource == Resource::Leases => Precondition::AtOrMissing(at),
+        Call::Update(_, at) | Call::Delete(at) => at.map_or(Precondition::Any, Precondition::At),
+        Call::Get | Call::Patch(_) => Precondition::Any,
     };
-    Some(Step::Change { to: operation.call.value(), of, answer })
+    Some(Step::Change { to: operation.call.value(), precondition, response })
 }
 
-/// Puts each object's requests together, and the lists of which it might have been part.
+/// Groups the operations by object, and adds a read for each consistent list that could contain the object.
 fn by_object<'a>(history: &'a History, timelines: &[Timeline]) -> BTreeMap<&'a Key, Vec<Span>> {
     let mut objects: BTreeMap<&Key, Vec<Span>> = BTreeMap::new();
-    let mut lives: HashMap<&Key, (Time, Time)> = HashMap::new();
+    let mut lifetimes: HashMap<&Key, (Time, Time)> = HashMap::new();
     for operation in &history.operations {
-        let (first, last) = lives.entry(&operation.key).or_insert((operation.called, operation.returned));
+        let (first, last) = lifetimes.entry(&operation.key).or_insert((operation.called, operation.returned));
         (*first, *last) = ((*first).min(operation.called), (*last).max(operation.returned));
         let Some(step) = step(operation, timelines) else { continue };
         let open = matches!(operation.outcome, Outcome::Unknown(_));
         let span = (operation.called, (!open).then_some(operation.returned), step);
         objects.entry(&operation.key).or_default().push(span);
     }
-    // Where one writes before the first request or long after the last, nothing can be read: those lists are left out,
-    // except the last of all, which every object has to agree with.
-    let mut listings: Vec<_> = history.listings.iter().filter(|listing| listing.asked == Asked::Latest).collect();
+    // Lists before an object's first operation or after its last are skipped, except for the final lists, which every
+    // object must agree with.
+    let mut listings: Vec<_> =
+        history.listings.iter().filter(|listing| listing.consistency == Consistency::Latest).collect();
     listings.sort_unstable_by_key(|listing| listing.called);
     for (key, spans) in &mut objects {
-        let (first, last) = lives[key];
+        let (first, last) = lifetimes[key];
         let during = listings.iter().skip(listings.partition_point(|listing| listing.called < first));
         let during = during.take_while(|listing| listing.called <= last || listing.last);
         let after = listings.iter().filter(|listing| listing.last && listing.called > last);
@@ -232,8 +237,8 @@ fn by_object<'a>(history: &'a History, timelines: &[Timeline]) -> BTreeMap<&'a K
     objects
 }
 
-/// What the checker takes: calls and answers in order of time, each request a process of its own; those without an answer
-/// end last.
+/// Builds the checker's input: invocations and responses in time order, with one process per operation. Indeterminate
+/// operations complete last.
 fn actions(spans: &[Span]) -> Actions<Step> {
     let mut ends: Vec<(Time, bool, usize)> = Vec::new();
     for (index, (called, returned, _)) in spans.iter().enumerate() {
@@ -242,7 +247,7 @@ fn actions(spans: &[Span]) -> Actions<Step> {
     }
     let end = spans.len();
     ends.extend([(Time::MAX - 1, false, end), (Time::MAX - 1, true, end)]);
-    // At one time calls come first: then more orders are right, and what is found wrong is wrong.
+    // At equal times invocations sort first. That admits more orders, so ties cause no false positives.
     ends.sort_unstable();
     let action = |(_, returned, index): (Time, bool, usize)| {
         let step = spans.get(index).map_or(Step::End, |(_, _, step)| step.clone());
@@ -251,63 +256,66 @@ fn actions(spans: &[Span]) -> Actions<Step> {
     Actions::from_actions(ends.into_iter().map(action).collect())
 }
 
-/// Whether these can be put into an order; `None` when that was not found out in time.
+/// Whether the operations are linearizable; `None` if the search timed out.
 fn linearizable(spans: &[Span]) -> Option<bool> {
     if spans.is_empty() {
         return Some(true);
     }
     let actions = actions(spans);
-    let (answer, outcome) = mpsc::channel();
-    // A search that takes too long is left to itself: the process ends soon.
-    thread::spawn(move || answer.send(WGLChecker::<Object>::is_linearizable(actions)));
-    outcome.recv_timeout(PATIENCE).ok()
+    let (sender, receiver) = mpsc::channel();
+    // A search that times out keeps running, which is harmless because the process exits soon.
+    thread::spawn(move || sender.send(WGLChecker::<Object>::is_linearizable(actions)));
+    receiver.recv_timeout(SEARCH_TIMEOUT).ok()
 }
 
-/// What had happened by then: what was not answered yet is open, and what only read and was not answered has said nothing.
-fn until(spans: &[Span], time: Time) -> Vec<Span> {
-    let began = spans.iter().filter(|(called, ..)| *called <= time);
-    began
+/// The history up to `time`. Changes in flight become indeterminate, and reads in flight are dropped.
+fn prefix_until(spans: &[Span], time: Time) -> Vec<Span> {
+    let invoked = spans.iter().filter(|(called, ..)| *called <= time);
+    invoked
         .filter_map(|(called, returned, step)| match (returned, step) {
             (Some(returned), step) if *returned <= time => Some((*called, Some(*returned), step.clone())),
-            (_, Step::Change { to, of, .. }) => {
-                Some((*called, None, Step::Change { to: *to, of: *of, answer: Answer::Unknown }))
-            }
+            (_, Step::Change { to, precondition, .. }) => Some((
+                *called,
+                None,
+                Step::Change { to: *to, precondition: *precondition, response: Response::Unknown },
+            )),
             (_, Step::Read(_) | Step::End) => None,
         })
         .collect()
 }
 
-/// The shortest beginning that is wrong already: its last answer is the one that cannot be.
-fn shortest_wrong(spans: &[Span]) -> Vec<Span> {
-    let mut answers: Vec<Time> = spans.iter().filter_map(|(_, returned, _)| *returned).collect();
-    answers.sort_unstable();
-    let right = answers.partition_point(|time| linearizable(&until(spans, *time)) == Some(true));
-    answers.get(right).map_or_else(|| spans.to_vec(), |time| until(spans, *time))
+/// The shortest prefix that is not linearizable. Its last response is the impossible one.
+fn shortest_invalid_prefix(spans: &[Span]) -> Vec<Span> {
+    let mut completions: Vec<Time> = spans.iter().filter_map(|(_, returned, _)| *returned).collect();
+    completions.sort_unstable();
+    let valid = completions.partition_point(|time| linearizable(&prefix_until(spans, *time)) == Some(true));
+    completions.get(valid).map_or_else(|| spans.to_vec(), |time| prefix_until(spans, *time))
 }
 
-/// Checks all objects: how many, and what is wrong with which.
+/// Checks every object. Returns the number of objects and the violations.
 pub fn check(history: &History, timelines: &[Timeline]) -> (usize, Vec<String>) {
     let objects = by_object(history, timelines);
     let mut violations = Vec::new();
     for (key, spans) in &objects {
         match linearizable(spans) {
             Some(true) => {}
-            Some(false) => violations.push(format!("{key} is not linearizable:\n{}", shown(&shortest_wrong(spans)))),
-            None => violations.push(format!("{key} could not be checked in time:\n{}", shown(spans))),
+            Some(false) => violations
+                .push(format!("{key} is not linearizable:\n{}", format_spans(&shortest_invalid_prefix(spans)))),
+            None => violations.push(format!("linearizability check of {key} timed out:\n{}", format_spans(spans))),
         }
     }
     (objects.len(), violations)
 }
 
-/// The last requests by when they were answered.
-fn shown(spans: &[Span]) -> String {
+/// Formats the last operations, in order of completion.
+fn format_spans(spans: &[Span]) -> String {
     let mut spans = spans.to_vec();
     spans.sort_unstable_by_key(|(called, returned, _)| (returned.unwrap_or(*called), *called));
-    let skipped = spans.len().saturating_sub(SHOWN);
+    let skipped = spans.len().saturating_sub(MAX_SHOWN);
     let lines = spans.iter().skip(skipped).map(|(called, returned, step)| {
         let returned = returned.map_or("?".to_owned(), |returned| returned.to_string());
         format!("    {called:>10}..{returned:<10} {step:?}")
     });
-    let head = (skipped > 0).then(|| format!("    ({skipped} requests before)"));
+    let head = (skipped > 0).then(|| format!("    ({skipped} earlier operations omitted)"));
     head.into_iter().chain(lines).collect::<Vec<_>>().join("\n")
 }

@@ -1,10 +1,10 @@
-//! The checks themselves: a history that is right passes, and each way in which it can be wrong is found.
+//! Tests of the checker: a valid history passes, and each kind of anomaly is detected.
 
 use std::sync::Arc;
 
 use super::*;
 use crate::history::{
-    Asked, Call, Change, Event, Half, Key, Kind, Listing, Operation, Outcome, Revision, Stream, Time, Value,
+    Call, Change, Consistency, Event, Half, Key, Kind, Listing, Operation, Outcome, Revision, Stream, Time, Value,
 };
 
 const RESOURCE: Resource = Resource::ConfigMaps;
@@ -17,9 +17,9 @@ fn operation(called: Time, returned: Time, name: &str, call: Call, outcome: Outc
     Operation { server: 0, key: key(name), call, called, returned, outcome }
 }
 
-fn listing(called: Time, asked: Asked, revision: Revision, items: &[(&str, Value, Revision)]) -> Listing {
+fn listing(called: Time, consistency: Consistency, revision: Revision, items: &[(&str, Value, Revision)]) -> Listing {
     let items = items.iter().map(|(name, value, revision)| (Arc::from(*name), *value, *revision)).collect();
-    Listing { server: 1, resource: RESOURCE, asked, called, returned: called + 5, revision, items, last: false }
+    Listing { server: 1, resource: RESOURCE, consistency, called, returned: called + 5, revision, items, last: false }
 }
 
 fn change(revision: Revision, kind: Kind, name: &str, value: Value) -> Event {
@@ -30,7 +30,7 @@ fn stream(server: usize, half: Option<Half>, from: Revision, events: Vec<Event>)
     Stream { server, resource: RESOURCE, half, from, opened: 0, events, ended: String::new() }
 }
 
-/// All that happens in the history that is right.
+/// All events of the valid history.
 fn events() -> Vec<Event> {
     vec![
         change(11, Kind::Added, "k-1", 1),
@@ -42,7 +42,7 @@ fn events() -> Vec<Event> {
     ]
 }
 
-fn right() -> History {
+fn valid_history() -> History {
     History {
         start: 10,
         operations: vec![
@@ -59,10 +59,10 @@ fn right() -> History {
             operation(80, 85, "k-2", Call::Get, Outcome::Found(5, 15)),
         ],
         listings: vec![
-            listing(46, Asked::Latest, 13, &[("k-1", 2, 12), ("k-2", 4, 13)]),
-            listing(90, Asked::Exactly(12), 12, &[("k-1", 2, 12)]),
-            listing(90, Asked::NotOlder(0), 14, &[("k-2", 4, 13)]),
-            Listing { last: true, ..listing(95, Asked::Latest, 16, &[("k-2", 5, 15)]) },
+            listing(46, Consistency::Latest, 13, &[("k-1", 2, 12), ("k-2", 4, 13)]),
+            listing(90, Consistency::Exactly(12), 12, &[("k-1", 2, 12)]),
+            listing(90, Consistency::NotOlder(0), 14, &[("k-2", 4, 13)]),
+            Listing { last: true, ..listing(95, Consistency::Latest, 16, &[("k-2", 5, 15)]) },
         ],
         streams: vec![
             stream(0, None, 10, events()),
@@ -92,176 +92,184 @@ fn right() -> History {
 }
 
 #[test]
-fn a_history_that_is_right_passes() {
-    let findings = check(&right());
-    assert_eq!(findings.violations, Vec::<String>::new());
-    let Seen { objects, lists_compared, changes, unknown, bookmarks, .. } = findings.seen;
+fn valid_history_passes() {
+    let report = check(&valid_history());
+    assert_eq!(report.violations, Vec::<String>::new());
+    let Stats { objects, lists_compared, changes, unknown, bookmarks, .. } = report.stats;
     assert_eq!((objects, lists_compared, changes, unknown, bookmarks), (2, 4, 5, 2, 3));
 }
 
-/// What is found when this is wrong.
-fn found(wrong: impl FnOnce(&mut History)) -> Vec<String> {
-    let mut history = right();
-    wrong(&mut history);
+/// The violations reported after `corrupt` has modified the valid history.
+fn violations_after(corrupt: impl FnOnce(&mut History)) -> Vec<String> {
+    let mut history = valid_history();
+    corrupt(&mut history);
     check(&history).violations
 }
 
 #[track_caller]
-fn assert_found(expected: &str, wrong: impl FnOnce(&mut History)) {
-    let violations = found(wrong);
+fn assert_violation(expected: &str, corrupt: impl FnOnce(&mut History)) {
+    let violations = violations_after(corrupt);
     assert!(violations.iter().any(|violation| violation.contains(expected)), "{expected:?} is not in {violations:#?}");
 }
 
 fn without(events: Vec<Event>, revision: Revision) -> Vec<Event> {
-    let is = |event: &Event| matches!(event, Event::Change(change) if change.revision == revision);
-    events.into_iter().filter(|event| !is(event)).collect()
+    let is_at_revision = |event: &Event| matches!(event, Event::Change(change) if change.revision == revision);
+    events.into_iter().filter(|event| !is_at_revision(event)).collect()
 }
 
 #[test]
-fn a_lost_write_is_found_by_who_reads_and_by_who_watches() {
+fn detects_lost_write_in_reads_and_watches() {
     let lost = |history: &mut History| {
         history.operations[10].outcome = Outcome::Absent;
         history.operations[7].outcome = Outcome::Unknown(String::new());
         history.listings = vec![];
     };
-    assert_found("ConfigMaps/k-2 is not linearizable", lost);
-    assert_found("no watch told of what was acknowledged", |history| {
+    assert_violation("ConfigMaps/k-2 is not linearizable", lost);
+    assert_violation("acknowledged write is missing from the watches", |history| {
         history.streams = vec![stream(0, None, 10, without(events(), 13))];
     });
-    // What only the last lists do not have was there until the end, and is lost all the same.
-    assert_found("ConfigMaps/k-2 is not linearizable", |history| history.listings[3].items.clear());
+    // A write that disappears only from the final lists is also lost.
+    assert_violation("ConfigMaps/k-2 is not linearizable", |history| history.listings[3].items.clear());
 }
 
 #[test]
-fn a_stale_read_is_found() {
-    assert_found("ConfigMaps/k-1 is not linearizable", |history| history.operations[5].outcome = Outcome::Found(1, 11));
-    assert_found("ConfigMaps/k-1 is not linearizable", |history| {
+fn detects_stale_read() {
+    assert_violation("ConfigMaps/k-1 is not linearizable", |history| {
+        history.operations[5].outcome = Outcome::Found(1, 11)
+    });
+    assert_violation("ConfigMaps/k-1 is not linearizable", |history| {
         history.operations.push(operation(90, 95, "k-1", Call::Get, Outcome::Found(2, 12)));
     });
-    // The same at a time when it may have been true is none.
-    let early = found(|history| history.operations.push(operation(18, 24, "k-1", Call::Get, Outcome::Found(1, 11))));
+    // The same read is valid while it is concurrent with the update.
+    let early =
+        violations_after(|history| history.operations.push(operation(18, 24, "k-1", Call::Get, Outcome::Found(1, 11))));
     assert_eq!(early, Vec::<String>::new());
-    assert_found("a list that began at", |history| {
+    assert_violation("a list invoked at", |history| {
         history.listings[0].revision = 12;
         history.listings[0].items.pop();
     });
 }
 
 #[test]
-fn a_write_that_happened_twice_is_found() {
-    assert_found("happened more than once", |history| {
+fn detects_duplicate_write() {
+    assert_violation("was applied more than once", |history| {
         history.streams = vec![stream(0, None, 10, [events(), vec![change(17, Kind::Modified, "k-2", 5)]].concat())];
     });
-    // An update that went through though its precondition had been used up.
-    assert_found("ConfigMaps/k-1 is not linearizable", |history| {
+    // An update that succeeded although its `resourceVersion` was stale.
+    assert_violation("ConfigMaps/k-1 is not linearizable", |history| {
         history.operations[3].outcome = Outcome::Written(16);
     });
 }
 
 #[test]
-fn what_was_refused_or_written_by_nobody_and_is_there_is_found() {
-    assert_found("it happened though the server said that it did not", |history| {
+fn detects_rejected_or_unrequested_write() {
+    assert_violation("rejected write took effect", |history| {
         history.operations[7].outcome = Outcome::Refused("503".to_owned());
     });
-    assert_found("nobody wrote 99", |history| {
+    assert_violation("no client wrote 99", |history| {
         history.streams[0].events.push(change(17, Kind::Modified, "k-2", 99));
     });
 }
 
 #[test]
-fn what_is_unknown_may_have_happened_or_not_and_late() {
-    let never = found(|history| {
+fn indeterminate_write_may_commit_late_or_never() {
+    let never = violations_after(|history| {
         history.operations[10].outcome = Outcome::Found(4, 13);
         history.listings[3].items[0] = ("k-2".into(), 4, 13);
         history.streams = vec![stream(0, None, 10, without(events(), 15))];
     });
     assert_eq!(never, Vec::<String>::new());
-    let late = found(|history| {
+    let late = violations_after(|history| {
         history.operations[10].outcome = Outcome::Found(4, 13);
     });
     assert_eq!(late, Vec::<String>::new());
 }
 
 #[test]
-fn a_conflict_without_cause_is_found() {
-    assert_found("ConfigMaps/k-1 is not linearizable", |history| history.operations[2].outcome = Outcome::Conflict);
+fn detects_spurious_conflict() {
+    assert_violation("ConfigMaps/k-1 is not linearizable", |history| history.operations[2].outcome = Outcome::Conflict);
 }
 
 #[test]
-fn a_revision_that_goes_back_is_found() {
-    assert_found("a write that began at 30", |history| history.operations[4].outcome = Outcome::Written(9));
-    assert_found("a write that began at 30", |history| history.operations[4].outcome = Outcome::Written(12));
+fn detects_revision_regression() {
+    assert_violation("a write invoked at 30", |history| history.operations[4].outcome = Outcome::Written(9));
+    assert_violation("a write invoked at 30", |history| history.operations[4].outcome = Outcome::Written(12));
 }
 
 #[test]
-fn a_skipped_event_is_found() {
+fn detects_skipped_event() {
     for revision in [13, 14, 15] {
-        assert_found("skipped", |history| history.streams[1].events = without(events()[2..].to_vec(), revision));
+        assert_violation("skipped", |history| history.streams[1].events = without(events()[2..].to_vec(), revision));
     }
-    // Also where only the bookmark claims to be further.
-    assert_found("skipped", |history| history.streams[2] = stream(2, None, 14, vec![Event::Bookmark(15)]));
-    assert_found("skipped", |history| history.streams[3].events[3] = Event::Bookmark(15));
+    // A bookmark past the event also counts as skipping it.
+    assert_violation("skipped", |history| history.streams[2] = stream(2, None, 14, vec![Event::Bookmark(15)]));
+    assert_violation("skipped", |history| history.streams[3].events[3] = Event::Bookmark(15));
 }
 
 #[test]
-fn a_repeated_event_is_found() {
-    assert_found("told twice", |history| {
-        let again = history.streams[1].events[0].clone();
-        history.streams[1].events.insert(1, again);
+fn detects_duplicate_event() {
+    assert_violation("delivered a duplicate", |history| {
+        let duplicate = history.streams[1].events[0].clone();
+        history.streams[1].events.insert(1, duplicate);
     });
-    // Also when it was told before the watch began.
-    assert_found("after it was at 12", |history| history.streams[1].events.insert(0, events()[1].clone()));
+    // An event at or before the start revision is also a duplicate.
+    assert_violation("after reaching revision 12", |history| history.streams[1].events.insert(0, events()[1].clone()));
 }
 
 #[test]
-fn events_in_a_wrong_order_are_found() {
-    assert_found("after it was at 14", |history| history.streams[1].events.swap(0, 1));
+fn detects_reordered_events() {
+    assert_violation("after reaching revision 14", |history| history.streams[1].events.swap(0, 1));
 }
 
 #[test]
-fn a_bookmark_that_promises_too_much_is_found() {
-    assert_found("after it was at 14", |history| history.streams[1].events.insert(0, Event::Bookmark(14)));
+fn detects_premature_bookmark() {
+    assert_violation("after reaching revision 14", |history| history.streams[1].events.insert(0, Event::Bookmark(14)));
 }
 
 #[test]
-fn events_under_a_wrong_name_are_found() {
-    assert_found("two watches disagree", |history| {
+fn detects_wrong_event_value_or_type() {
+    assert_violation("two watches disagree", |history| {
         history.streams[1].events[2] = change(15, Kind::Modified, "k-2", 6);
     });
-    assert_found("told of", |history| history.streams[3].events[0] = change(12, Kind::Modified, "k-1", 2));
-    assert_found("was None before", |history| {
+    assert_violation("delivered", |history| history.streams[3].events[0] = change(12, Kind::Modified, "k-1", 2));
+    assert_violation("was None before", |history| {
         history.streams.truncate(1);
         history.streams[0].events[0] = change(11, Kind::Modified, "k-1", 1);
     });
 }
 
 #[test]
-fn a_watch_from_the_future_that_tells_of_the_past_is_found() {
-    assert_found("after it was at 30", |history| history.streams[2].events.insert(0, events()[0].clone()));
+fn detects_old_event_in_watch_from_future_revision() {
+    assert_violation("after reaching revision 30", |history| history.streams[2].events.insert(0, events()[0].clone()));
 }
 
 #[test]
-fn a_list_that_is_not_what_there_was_is_found() {
-    assert_found("listed ConfigMaps as of revision 12", |history| history.listings[1].items.clear());
-    assert_found("listed ConfigMaps as of revision 12", |history| {
+fn detects_list_that_differs_from_timeline() {
+    assert_violation("listed ConfigMaps as of revision 12", |history| history.listings[1].items.clear());
+    assert_violation("listed ConfigMaps as of revision 12", |history| {
         history.listings[1].items.push(("k-2".into(), 4, 13));
     });
-    assert_found("was asked for revision 12 and answered with 13", |history| {
+    assert_violation("returned revision 13 for a list at exactly 12", |history| {
         history.listings[1].revision = 13;
         history.listings[1].items.push(("k-2".into(), 4, 13));
     });
-    assert_found("was asked for no older than 15", |history| history.listings[2].asked = Asked::NotOlder(15));
+    assert_violation("for a list not older than 15", |history| {
+        history.listings[2].consistency = Consistency::NotOlder(15)
+    });
 }
 
 #[test]
-fn who_is_wrong_is_shown_up_to_where_it_becomes_wrong() {
-    let violations = found(|history| history.operations[5].outcome = Outcome::Found(1, 11));
-    let shown = violations.iter().find(|violation| violation.contains("not linearizable")).expect("found");
+fn violation_shows_shortest_invalid_prefix() {
+    let violations = violations_after(|history| history.operations[5].outcome = Outcome::Found(1, 11));
+    let shown = violations
+        .iter()
+        .find(|violation| violation.contains("not linearizable"))
+        .expect("a linearizability violation");
     assert!(shown.trim_end().ends_with("Read(Some((1, 11)))"), "{shown}");
 }
 
 #[test]
-fn many_requests_at_once_are_checked_in_time() {
+fn concurrent_history_is_checked_within_timeout() {
     let mut history = History { start: 0, ..History::default() };
     let mut revision = 0;
     for step in 0..100 {

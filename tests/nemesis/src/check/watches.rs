@@ -1,23 +1,23 @@
-//! Watches tell of all that happened after where they began, in order, each once, under the right name.
+//! Checks that a watch delivers every event after its start revision once, in order and with the right type.
 
 use std::collections::HashMap;
 
 use super::timeline::{Step, Timeline};
 use crate::history::{Change, Event, Half, History, Kind, Revision, Stream};
 
-/// Compares each watch with the timeline, as far as that is complete.
+/// Compares each watch with the complete part of the timeline.
 pub fn check(history: &History, timeline: &Timeline) -> Vec<String> {
     let streams = history.streams.iter().filter(|stream| stream.resource == timeline.resource);
-    streams.filter_map(|stream| wrong(stream, timeline)).collect()
+    streams.filter_map(|stream| first_violation(stream, timeline)).collect()
 }
 
-/// What is wrong with a watch first.
-fn wrong(stream: &Stream, timeline: &Timeline) -> Option<String> {
-    let complain = |what: String| {
+/// The first violation in a watch, if any.
+fn first_violation(stream: &Stream, timeline: &Timeline) -> Option<String> {
+    let violation = |problem: String| {
         let Stream { server, resource, half, from, opened, .. } = stream;
         let half = half.map_or("all", Half::label);
         Some(format!(
-            "a watch of s{} for {resource:?} ({half}) from revision {from} (opened at {opened} µs) {what}",
+            "a watch on s{} for {resource:?} ({half}) from revision {from} (opened at {opened} µs) {problem}",
             server + 1
         ))
     };
@@ -26,41 +26,42 @@ fn wrong(stream: &Stream, timeline: &Timeline) -> Option<String> {
     for event in &stream.events {
         match event {
             Event::Bookmark(revision) | Event::Other(revision) if stream.from <= *revision && *revision < last => {
-                return complain(format!("says that it is at {revision} after it told of {last}"));
+                return violation(format!("went back to revision {revision} from {last}"));
             }
             Event::Bookmark(revision) | Event::Other(revision) => last = last.max(*revision),
             Event::Change(change) => {
                 if let Some(before) = seen.insert(change.revision, change) {
-                    return complain(format!("told twice of {before:?} ({change:?})"));
+                    return violation(format!("delivered a duplicate of {before:?} ({change:?})"));
                 }
                 if change.revision <= last {
-                    return complain(format!("told of {change:?} after it was at {last}"));
+                    return violation(format!("delivered {change:?} after reaching revision {last}"));
                 }
                 last = change.revision;
             }
         }
     }
     let upto = last.min(timeline.complete);
-    let mut told = stream.events.iter().filter_map(|event| match event {
+    let mut delivered = stream.events.iter().filter_map(|event| match event {
         Event::Change(change) if change.revision <= upto => Some(change),
         _ => None,
     });
-    let happened = timeline.between(stream.from, upto);
-    for expected in happened.filter_map(|(revision, step)| seen_by(stream.half, *revision, step)) {
-        match told.next() {
+    let changes = timeline.between(stream.from, upto);
+    for expected in changes.filter_map(|(revision, step)| expected_event(stream.half, *revision, step)) {
+        match delivered.next() {
             Some(change) if *change == expected => {}
             Some(change) if change.revision > expected.revision => {
-                return complain(format!("skipped {expected:?}, and told of {change:?}"));
+                return violation(format!("skipped {expected:?} and delivered {change:?}"));
             }
-            Some(change) => return complain(format!("told of {change:?}, where {expected:?} came next")),
-            None => return complain(format!("skipped {expected:?}, though it says that it is at {last}")),
+            Some(change) => return violation(format!("delivered {change:?} instead of {expected:?}")),
+            None => return violation(format!("skipped {expected:?} but reached revision {last}")),
         }
     }
-    told.next().map(|change| format!("told of {change:?}, which did not happen")).and_then(complain)
+    delivered.next().map(|change| format!("delivered {change:?}, which is not in the timeline")).and_then(violation)
 }
 
-/// How a change looks to a watch for a half: what enters it is added, what leaves it is deleted.
-fn seen_by(half: Option<Half>, revision: Revision, step: &Step) -> Option<Change> {
+/// The event that a watch with this label selector should get. An object that starts to match is `Added`, and one that
+/// stops matching is `Deleted`.
+fn expected_event(half: Option<Half>, revision: Revision, step: &Step) -> Option<Change> {
     let selected = |value: &u64| half.is_none_or(|half| Half::of(*value) == half);
     let (before, now) = (step.before.filter(selected), step.now.filter(selected));
     let (kind, value) = match (before, now) {

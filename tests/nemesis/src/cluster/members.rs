@@ -1,4 +1,4 @@
-//! Who belongs to the cluster: joining, leaving, and the verbs of `coracle` by which people do it.
+//! Cluster membership: joining and removing servers with the same `coracle` subcommands that an operator uses.
 
 use std::{
     fs,
@@ -8,124 +8,127 @@ use std::{
 
 use serde_json::Value;
 
-use super::{Cluster, Outcome, PATIENCE, Server, named, pause};
+use super::{Cluster, ClusterResult, STEP_TIMEOUT, Server, context, poll_delay};
 
-/// A server as the members' list has it.
+/// An entry in the Raft member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
+    /// The Raft member ID.
     pub id: u64,
-    /// Its place.
+    /// The server's index.
     pub server: Server,
-    /// Whether it votes.
+    /// Whether the member is a voter rather than a learner.
     pub voter: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
 }
 
 impl Cluster {
-    /// Lets a server without state join by a token, through others of the cluster; it is tried until it succeeds, each time
-    /// from nothing, because one that was admitted and died does not know its number.
+    /// Joins a server that has no state to the cluster, using a join token and the servers in `through`.
+    ///
+    /// Each retry starts from an empty data directory, because a server that crashed after being added does not know
+    /// its member ID.
     ///
     /// # Errors
-    /// When it does not serve after [`PATIENCE`] and a last try.
-    pub async fn join(&self, server: Server, through: &[Server]) -> Outcome {
+    /// Fails if the server is still not ready after [`STEP_TIMEOUT`] and one last attempt.
+    pub async fn join(&self, server: Server, through: &[Server]) -> ClusterResult {
         let started = Instant::now();
         loop {
-            let why = match self.try_join(server, through).await {
+            let cause = match self.try_join(server, through).await {
                 Ok(()) => return Ok(()),
-                Err(why) => why,
+                Err(cause) => cause,
             };
-            if started.elapsed() > PATIENCE {
-                return Err(format!("s{} does not join: {why}", server + 1));
+            if started.elapsed() > STEP_TIMEOUT {
+                return Err(format!("failed to join s{}: {cause}", server + 1));
             }
             self.discard(server, through).await?;
         }
     }
 
-    async fn try_join(&self, server: Server, through: &[Server]) -> Outcome {
+    async fn try_join(&self, server: Server, through: &[Server]) -> ClusterResult {
         let token = self.token(through, "server").await?;
         self.start(server, Some((&token, through))).await?;
         self.ready(server).await
     }
 
-    /// A file with a new token for servers or agents.
+    /// Creates a join token for `role` (`server` or `agent`) and returns the file that holds it.
     ///
     /// # Errors
-    /// When none is made within [`PATIENCE`].
-    pub async fn token(&self, through: &[Server], role: &str) -> Outcome<PathBuf> {
-        let text = self.verb(through, &["token", "create", "--role", role]).await?;
-        let file = self.folder.join(format!("{role}-token"));
-        named("the token cannot be kept", fs::write(&file, text))?;
+    /// Fails if no token is created within [`STEP_TIMEOUT`].
+    pub async fn token(&self, through: &[Server], role: &str) -> ClusterResult<PathBuf> {
+        let text = self.subcommand(through, &["token", "create", "--role", role]).await?;
+        let file = self.dir.join(format!("{role}-token"));
+        context("failed to write the token file", fs::write(&file, text))?;
         Ok(file)
     }
 
-    /// Runs a verb of `coracle` as the administrator, through one of these servers after the other until it succeeds; what
-    /// it prints.
+    /// Runs a `coracle` subcommand as admin against each server in turn until it succeeds, and returns its stdout.
     ///
     /// # Errors
-    /// When it does not within [`PATIENCE`]: what it said last.
-    pub async fn verb(&self, through: &[Server], arguments: &[&str]) -> Outcome<String> {
+    /// Returns the last error if no attempt succeeds within [`STEP_TIMEOUT`].
+    pub async fn subcommand(&self, through: &[Server], arguments: &[&str]) -> ClusterResult<String> {
         let started = Instant::now();
-        let mut said = "nobody was asked".to_owned();
+        let mut last_error = "no server to try".to_owned();
         for server in through.iter().cycle() {
-            match self.try_verb(*server, arguments).await {
+            match self.try_subcommand(*server, arguments).await {
                 Ok(text) => return Ok(text),
-                Err(why) => said = why,
+                Err(cause) => last_error = cause,
             }
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > STEP_TIMEOUT {
                 break;
             }
-            pause().await;
+            poll_delay().await;
         }
-        Err(format!("coracle {arguments:?}: {said}"))
+        Err(format!("coracle {arguments:?}: {last_error}"))
     }
 
-    /// Runs a verb of `coracle` as the administrator of a server, once; what it prints.
+    /// Runs a `coracle` subcommand once as admin against one server, and returns its stdout.
     ///
     /// # Errors
-    /// What it said.
-    pub async fn try_verb(&self, through: Server, arguments: &[&str]) -> Outcome<String> {
-        let admin = self.admin(through);
-        let admin = admin.to_str().ok_or_else(|| format!("{} is no text", admin.display()))?;
-        self.local(&[arguments, &["--kubeconfig", admin]].concat()).await
+    /// Returns the command's stderr if it fails.
+    pub async fn try_subcommand(&self, through: Server, arguments: &[&str]) -> ClusterResult<String> {
+        let admin_kubeconfig = self.admin_kubeconfig(through);
+        let admin_kubeconfig =
+            admin_kubeconfig.to_str().ok_or_else(|| format!("{} is not valid UTF-8", admin_kubeconfig.display()))?;
+        self.local(&[arguments, &["--kubeconfig", admin_kubeconfig]].concat()).await
     }
 
-    /// Runs `coracle` as it is, where the clients are; what it prints.
+    /// Runs `coracle` in the clients' network namespace and returns its stdout.
     ///
     /// # Errors
-    /// What it said.
-    pub async fn local(&self, arguments: &[&str]) -> Outcome<String> {
+    /// Returns the command's stderr if it fails.
+    pub async fn local(&self, arguments: &[&str]) -> ClusterResult<String> {
         let mut command = tokio::process::Command::new(&self.versions[0]);
         command.args(arguments).kill_on_drop(true);
         let output = tokio::time::timeout(Duration::from_secs(30), command.output()).await;
-        let output = named("it does not run", output.map_err(|_| "it took more than 30 s".to_owned())?)?;
+        let output = context("failed to run coracle", output.map_err(|_| "timed out after 30 s".to_owned())?)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    async fn get(&self, through: Server, path: &str) -> Outcome<Value> {
+    async fn get(&self, through: Server, path: &str) -> ClusterResult<Value> {
         let request = http::Request::get(path).body(Vec::new()).expect("a request");
         let client = self.client(through);
-        let asked = tokio::time::timeout(Duration::from_secs(5), client.request::<Value>(request)).await;
-        asked.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())
+        let response = tokio::time::timeout(Duration::from_secs(5), client.request::<Value>(request)).await;
+        response.map_err(|_| "request timed out".to_owned())?.map_err(|error| error.to_string())
     }
 
-    /// The members as they are: a server that others do not reach knows only those that there were.
-    async fn members_now(&self, through: Server) -> Outcome<Vec<Member>> {
-        // An object is read as of now, so the server has to catch up with the others first.
+    /// The current members. Unlike [`Self::members`], this fails on a partitioned server instead of returning a stale
+    /// list.
+    async fn current_members(&self, through: Server) -> ClusterResult<Vec<Member>> {
+        // A linearizable read forces the server to catch up with the leader first.
         self.get(through, "/api/v1/namespaces/default").await?;
         self.members(through).await
     }
 
-    /// The members, as a server knows them.
+    /// The members according to one server, which may be stale.
     ///
     /// # Errors
-    /// When it does not tell.
-    pub async fn members(&self, through: Server) -> Outcome<Vec<Member>> {
+    /// Fails if the request fails or times out.
+    pub async fn members(&self, through: Server) -> ClusterResult<Vec<Member>> {
         let list = self.get(through, "/coracle/v1/members").await?;
         let members = list["members"].as_array().cloned().unwrap_or_default();
-        let read = |member: &Value| {
+        let parse_member = |member: &Value| {
             let name = member["server"]["name"].as_str()?;
             Some(Member {
                 id: member["id"].as_u64()?,
@@ -134,14 +137,14 @@ impl Cluster {
                 leader: member["leader"] == true,
             })
         };
-        Ok(members.iter().filter_map(read).collect())
+        Ok(members.iter().filter_map(parse_member).collect())
     }
 
-    /// Waits until a server knows of this many voters, no others, and a leader.
+    /// Waits until a server reports exactly `count` members, all voters, and one leader.
     ///
     /// # Errors
-    /// When it does not within [`PATIENCE`].
-    pub async fn until_voters(&self, through: Server, count: usize) -> Outcome {
+    /// Fails after [`STEP_TIMEOUT`].
+    pub async fn wait_for_voters(&self, through: Server, count: usize) -> ClusterResult {
         let started = Instant::now();
         loop {
             let members = self.members(through).await;
@@ -152,59 +155,64 @@ impl Cluster {
             {
                 return Ok(());
             }
-            if started.elapsed() > PATIENCE {
-                return Err(format!("s{} knows of no {count} voters with a leader, but of {members:?}", through + 1));
+            if started.elapsed() > STEP_TIMEOUT {
+                return Err(format!("expected {count} voters and a leader, but s{} reports {members:?}", through + 1));
             }
-            pause().await;
+            poll_delay().await;
         }
     }
 
-    /// Waits until a server that has joined votes, and that is decided for good: from then on another may lose its disk.
+    /// Waits until the promotion of a new server to voter is committed. Only then can another server safely lose its
+    /// disk.
     ///
     /// # Errors
-    /// When it does not within [`PATIENCE`].
-    pub async fn until_votes(&self, server: Server, through: &[Server]) -> Outcome {
+    /// Fails after [`STEP_TIMEOUT`].
+    pub async fn wait_until_voter(&self, server: Server, through: &[Server]) -> ClusterResult {
         let started = Instant::now();
         for other in through.iter().cycle() {
-            let members = self.members_now(*other).await;
+            let members = self.current_members(*other).await;
             let voter = members.iter().flatten().find(|member| member.server == server && member.voter);
             let id = voter.map(|member| member.id.to_string());
-            // The list has it as soon as it is proposed, and until it is decided the cluster still needs all who voted before.
-            // Asked for what is so already, the leader says yes when it is decided.
+            // The member list shows a promotion as soon as it is proposed, but the previous voters are needed until it
+            // commits. A repeated promotion succeeds only after the commit.
             if let Some(id) = id
-                && self.try_verb(*other, &["member", "promote", &id]).await.is_ok()
+                && self.try_subcommand(*other, &["member", "promote", &id]).await.is_ok()
             {
                 return Ok(());
             }
-            if started.elapsed() > PATIENCE {
-                return Err(format!("s{} has joined but does not vote, says s{}: {members:?}", server + 1, other + 1));
+            if started.elapsed() > STEP_TIMEOUT {
+                return Err(format!(
+                    "s{} joined but is not a voter according to s{}: {members:?}",
+                    server + 1,
+                    other + 1
+                ));
             }
-            pause().await;
+            poll_delay().await;
         }
-        Err("there is nobody to ask who votes".to_owned())
+        Err("no server to query for members".to_owned())
     }
 
-    /// Takes a server out of the cluster through others, whether it runs or not, and throws its copy away.
+    /// Removes a server, running or not, from the cluster through other servers and wipes its data directory.
     ///
     /// # Errors
-    /// When it is a member still after [`PATIENCE`].
-    pub async fn discard(&self, server: Server, through: &[Server]) -> Outcome {
-        // One that is removed may end, and is right to.
+    /// Fails if it is still a member after [`STEP_TIMEOUT`].
+    pub async fn discard(&self, server: Server, through: &[Server]) -> ClusterResult {
+        // A removed member is allowed to exit.
         if let Some(process) = &*self.servers[server].lock().await {
-            process.excuse();
+            process.allow_exit();
         }
         let started = Instant::now();
         for other in through.iter().cycle() {
-            let members = self.members_now(*other).await;
+            let members = self.current_members(*other).await;
             if let Ok(members) = &members {
                 let Some(member) = members.iter().find(|member| member.server == server) else { break };
-                // It may have happened though nobody says so: the list tells.
-                let _ = self.try_verb(*other, &["member", "remove", &member.id.to_string()]).await;
+                // The removal can commit even if the command fails, so the next member list decides.
+                let _ = self.try_subcommand(*other, &["member", "remove", &member.id.to_string()]).await;
             }
-            if started.elapsed() > PATIENCE {
-                return Err(format!("s{} cannot be removed through s{}: {members:?}", server + 1, other + 1));
+            if started.elapsed() > STEP_TIMEOUT {
+                return Err(format!("failed to remove s{} through s{}: {members:?}", server + 1, other + 1));
             }
-            pause().await;
+            poll_delay().await;
         }
         self.kill(server).await;
         self.wipe(server)

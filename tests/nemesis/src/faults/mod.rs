@@ -1,4 +1,4 @@
-//! What is broken, for how long, and how it is mended.
+//! The nemesis: chooses faults, injects them and heals them.
 
 mod lag;
 
@@ -27,42 +27,42 @@ use crate::{
     },
 };
 
-/// A way in which something breaks.
+/// A kind of fault that the nemesis can inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Fault {
-    /// A server is killed (`kill -9`), and started again
+    /// Kill a server with SIGKILL, then restart it
     Kill,
-    /// A server is told to end (SIGTERM), has to, and is started again
+    /// Stop a server with SIGTERM, require a clean exit, then restart it
     Restart,
-    /// A server stands still (SIGSTOP), and goes on
+    /// Pause a server with SIGSTOP, then resume it
     Pause,
-    /// A machine reaches nobody, and nobody reaches it
+    /// Partition a server from all other machines and the clients
     Isolate,
-    /// A server and the other servers do not reach one another; clients reach all
+    /// Partition a server from the other servers; clients can still reach all of them
     Partition,
-    /// Frames pass between a server and the others in one direction only
+    /// Drop traffic between a server and the other servers in one direction
     OneWay,
-    /// Half of the frames from and to a machine are lost
+    /// Drop half of the packets to and from a server
     Loss,
-    /// Frames from and to a machine take 75 ms more, 50 ms less or more than that
+    /// Add 75 ms of latency, with 50 ms of jitter, to and from a server
     Delay,
-    /// Each fsync of a server takes long
+    /// Add latency to every fsync of a server
     SlowDisk,
-    /// A server's disk is full
+    /// Fill a server's disk
     FullDisk,
-    /// A machine's wall clock jumps
+    /// Step a server's wall clock forward or back
     Clock,
-    /// A server loses its disk: it is killed, removed, and joins anew
+    /// Kill a server and wipe its disk, then remove it and join it again
     Wipe,
-    /// A server that works is removed, and joins anew
+    /// Remove a healthy server, then join it again
     Replace,
-    /// A fourth server joins, and is removed
+    /// Join a fourth server, then remove it
     Grow,
-    /// Another server is told to lead
+    /// Transfer leadership to a random member
     Transfer,
-    /// A server is away until the others have forgotten what it lacks, so that it is sent a snapshot
+    /// Isolate a server until the Raft log is compacted, so that it needs a snapshot
     Lag,
-    /// A node's agent is killed, and started again
+    /// Kill a node's agent, then restart it
     Agent,
 }
 
@@ -73,7 +73,7 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// All, each as many times as it is likely.
+    /// All faults, each repeated according to its weight.
     pub const ALL: [Self; 25] = [
         Self::Restart,
         Self::Kill,
@@ -102,119 +102,119 @@ impl Fault {
         Self::Agent,
     ];
 
-    /// Whether it changes who belongs to the cluster: only one may at a time.
+    /// Whether the fault changes membership or leadership. Only one such fault runs at a time.
     fn changes_members(self) -> bool {
         matches!(self, Self::Wipe | Self::Replace | Self::Grow | Self::Transfer)
     }
 
-    /// Whether it ends or starts the server's process: only one may at a time.
-    fn takes_the_process(self) -> bool {
+    /// Whether the fault stops or starts the server's process. Only one such fault runs per server at a time.
+    fn controls_process(self) -> bool {
         matches!(self, Self::Kill | Self::Restart | Self::FullDisk | Self::Wipe | Self::Replace)
     }
 }
 
-/// What breaks a cluster, and what is broken now.
+/// Injects faults into a cluster and keeps conflicting faults from overlapping.
 pub struct Nemesis {
     cluster: Arc<Cluster>,
     servers: usize,
-    /// Taken by who starts and ends a server's process.
+    /// Per server: set while a fault stops and starts its process.
     processes: Vec<AtomicBool>,
-    /// Taken by who changes the members.
+    /// Set while a fault changes membership.
     members: AtomicBool,
-    /// How often each fault was put through.
-    done: AtomicU64,
+    /// The number of faults injected so far.
+    injected: AtomicU64,
 }
 
-/// A flag that is set as long as this is kept.
-struct Taken<'a>(&'a AtomicBool);
+/// Holds a flag set until dropped.
+struct FlagGuard<'a>(&'a AtomicBool);
 
-impl<'a> Taken<'a> {
-    /// Takes a flag if it is needed; `None` when somebody else has it.
-    fn take(needed: bool, flag: &'a AtomicBool) -> Option<Option<Self>> {
+impl<'a> FlagGuard<'a> {
+    /// Acquires `flag` if `needed`. Returns `None` if it is needed and already held.
+    fn acquire(needed: bool, flag: &'a AtomicBool) -> Option<Option<Self>> {
         if !needed {
             return Some(None);
         }
-        // Made only by who gets the flag: when it is dropped, it gives back what would be another's.
+        // Construct the guard only on success: dropping one would otherwise clear the holder's flag.
         if flag.swap(true, Ordering::SeqCst) { None } else { Some(Some(Self(flag))) }
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for FlagGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::SeqCst);
     }
 }
 
-/// A fault that was drawn.
+/// A fault with its target and duration.
 #[derive(Debug, Clone, Copy)]
-pub struct Drawn {
-    /// What.
+pub struct FaultSpec {
+    /// The kind of fault.
     pub fault: Fault,
-    /// Which server, or agent, counted beyond all there are.
+    /// The target's index, taken modulo the number of servers or agents.
     pub target: usize,
-    /// For how long.
-    pub lasts: Duration,
-    /// What else is drawn, by this.
+    /// How long the fault lasts.
+    pub duration: Duration,
+    /// Seed for the fault's remaining random choices.
     pub seed: u64,
 }
 
-impl Drawn {
-    /// The next of a seed's.
+impl FaultSpec {
+    /// Draws a random fault from `faults`.
     pub fn draw(faults: &[Fault], random: &mut StdRng) -> Self {
         let fault = *faults.choose(random).expect("some fault is allowed");
-        let (target, lasts, seed) = (random.random_range(0..60), random.random_range(800..9000), random.random());
-        Self { fault, target, lasts: Duration::from_millis(lasts), seed }
+        let (target, duration, seed) = (random.random_range(0..60), random.random_range(800..9000), random.random());
+        Self { fault, target, duration: Duration::from_millis(duration), seed }
     }
 }
 
 impl Nemesis {
-    /// One for the first `servers` of a cluster.
+    /// Creates a nemesis for the first `servers` servers of `cluster`.
     pub fn new(cluster: Arc<Cluster>, servers: usize) -> Self {
         let processes = (0..servers).map(|_| AtomicBool::default()).collect();
-        Self { cluster, servers, processes, members: AtomicBool::default(), done: AtomicU64::default() }
+        Self { cluster, servers, processes, members: AtomicBool::default(), injected: AtomicU64::default() }
     }
 
-    /// How many faults were put through.
-    pub fn done(&self) -> u64 {
-        self.done.load(Ordering::Relaxed)
+    /// The number of faults injected so far.
+    pub fn injected(&self) -> u64 {
+        self.injected.load(Ordering::Relaxed)
     }
 
-    /// Breaks what was drawn, waits, and mends it; at once when `stop` is set. What cannot go with what is broken already
-    /// is left out.
+    /// Injects a fault and heals it after its duration, or as soon as `stop` is set. Skips a fault that conflicts with
+    /// an active one.
     ///
     /// # Errors
-    /// When what has to go through, whatever else is broken for a time, does not.
-    pub async fn put_through(
+    /// Fails if a step that must succeed despite other temporary faults, such as a rejoin, does not.
+    pub async fn inject(
         &self,
-        drawn: Drawn,
+        spec: FaultSpec,
         recorder: &Recorder,
         stop: &mut watch::Receiver<bool>,
     ) -> Result<(), String> {
-        let Drawn { fault, lasts, .. } = drawn;
-        let server = drawn.target % self.servers;
-        let process = Taken::take(fault.takes_the_process(), &self.processes[server]);
-        let members = Taken::take(fault.changes_members(), &self.members);
+        let FaultSpec { fault, duration, .. } = spec;
+        let server = spec.target % self.servers;
+        let process = FlagGuard::acquire(fault.controls_process(), &self.processes[server]);
+        let members = FlagGuard::acquire(fault.changes_members(), &self.members);
         let (Some(_process), Some(_members)) = (process, members) else { return Ok(()) };
-        recorder.fault(format!("{fault} s{} for {lasts:?}", server + 1));
+        recorder.fault(format!("{fault} s{} for {duration:?}", server + 1));
         let wait = async {
-            // It is over, or all is.
-            let _ = timeout(lasts, stop.wait_for(|stop| *stop)).await;
+            // The fault ends on either the timeout or `stop`.
+            let _ = timeout(duration, stop.wait_for(|stop| *stop)).await;
         };
-        let outcome = self.act(drawn, server, wait).await;
-        recorder.fault(format!("{fault} s{} is over: {outcome:?}", server + 1));
-        self.done.fetch_add(1, Ordering::Relaxed);
-        outcome.map_err(|why| format!("{fault} of s{}: {why}", server + 1))
+        let outcome = self.apply(spec, server, wait).await;
+        recorder.fault(format!("{fault} s{} ended: {outcome:?}", server + 1));
+        self.injected.fetch_add(1, Ordering::Relaxed);
+        outcome.map_err(|cause| format!("{fault} on s{}: {cause}", server + 1))
     }
 
-    async fn act(&self, drawn: Drawn, server: Server, wait: impl Future<Output = ()>) -> Result<(), String> {
+    async fn apply(&self, spec: FaultSpec, server: Server, wait: impl Future<Output = ()>) -> Result<(), String> {
         let cluster = &*self.cluster;
         let machine = cluster.machines().at(server_port(server));
-        let mut random = StdRng::seed_from_u64(drawn.seed);
-        let named = |what: &str| {
-            let what = what.to_owned();
-            move |error: std::io::Error| format!("{what}: {error}")
+        let mut random = StdRng::seed_from_u64(spec.seed);
+        let context = |action: &str| {
+            let action = action.to_owned();
+            move |error: std::io::Error| format!("{action}: {error}")
         };
-        match drawn.fault {
+        match spec.fault {
             Fault::Kill => {
                 cluster.kill(server).await;
                 wait.await;
@@ -230,63 +230,67 @@ impl Nemesis {
                 cluster.signal(server, Signal::SIGCONT).await;
             }
             Fault::Isolate | Fault::Partition | Fault::OneWay | Fault::Loss | Fault::Delay => {
-                let _impaired = self.impair(drawn.fault, server, &mut random);
+                let _impaired = self.impair(spec.fault, server, &mut random);
                 wait.await;
             }
             Fault::SlowDisk => {
                 let slow = Duration::from_millis(random.random_range(20..400));
-                machine.slow_disk(slow).map_err(named("the disk cannot be slowed"))?;
+                machine.slow_disk(slow).map_err(context("failed to add fsync latency"))?;
                 wait.await;
-                machine.slow_disk(Duration::ZERO).map_err(named("the disk cannot be mended"))?;
+                machine.slow_disk(Duration::ZERO).map_err(context("failed to reset fsync latency"))?;
             }
             Fault::FullDisk => {
-                machine.fill_disk().map_err(named("the disk cannot be filled"))?;
+                machine.fill_disk().map_err(context("failed to fill the disk"))?;
                 wait.await;
-                machine.free_disk().map_err(named("the disk cannot be freed"))?;
-                // It goes on by itself. One that ended is noted here, and started so that the run goes on.
+                machine.free_disk().map_err(context("failed to free disk space"))?;
+                // The server should recover on its own. If it exited, this records the crash and restarts it so that
+                // the run continues.
                 cluster.start(server, None).await?;
             }
             Fault::Clock => {
-                let seconds = *[-86_400, -3600, -90, -2, 2, 90, 3600, 86_400].choose(&mut random).expect("some");
-                machine.shift_clock(seconds).map_err(named("the clock cannot be moved"))?;
+                let seconds =
+                    *[-86_400, -3600, -90, -2, 2, 90, 3600, 86_400].choose(&mut random).expect("the list is not empty");
+                machine.shift_clock(seconds).map_err(context("failed to shift the clock"))?;
                 wait.await;
-                machine.shift_clock(0).map_err(named("the clock cannot be set right"))?;
+                machine.shift_clock(0).map_err(context("failed to reset the clock"))?;
             }
             Fault::Wipe | Fault::Replace => {
                 let others: Vec<_> = (0..self.servers).filter(|other| *other != server).collect();
-                if drawn.fault == Fault::Wipe {
+                if spec.fault == Fault::Wipe {
                     cluster.kill(server).await;
                     cluster.wipe(server)?;
                     wait.await;
                 }
                 cluster.discard(server, &others).await?;
                 cluster.join(server, &others).await?;
-                // While only two vote, the cluster does not survive that the next loses its disk.
-                cluster.until_votes(server, &others).await?;
+                // With only two voters, the cluster would not survive the next wipe.
+                cluster.wait_until_voter(server, &others).await?;
             }
             Fault::Grow => {
                 let all: Vec<_> = (0..self.servers).collect();
                 let fourth = self.servers;
-                if fourth < cluster.places() {
+                if fourth < cluster.server_slots() {
                     cluster.join(fourth, &all).await?;
                     wait.await;
                     cluster.discard(fourth, &all).await?;
                 }
             }
             Fault::Transfer => {
-                // Whether the other takes it over is up to what else is broken.
+                // Concurrent faults may make the transfer fail.
                 if let Ok(members) = cluster.members(server).await
-                    && let Some(heir) = members.choose(&mut random)
+                    && let Some(transferee) = members.choose(&mut random)
                 {
-                    let _ = cluster.try_verb(server, &["member", "transfer-leader", &heir.id.to_string()]).await;
+                    let _ = cluster
+                        .try_subcommand(server, &["member", "transfer-leader", &transferee.id.to_string()])
+                        .await;
                 }
             }
             Fault::Lag => {
                 let _impaired = self.impair(Fault::Isolate, server, &mut random);
-                self.write_much(server).await;
+                self.write_until_compacted(server).await;
             }
             Fault::Agent if cluster.nodes() > 0 => {
-                let agent = drawn.target % cluster.nodes();
+                let agent = spec.target % cluster.nodes();
                 cluster.kill_agent(agent).await;
                 wait.await;
                 cluster.start_agent(agent, None).await?;
@@ -298,16 +302,17 @@ impl Nemesis {
 
     fn impair(&self, fault: Fault, server: Server, random: &mut StdRng) -> Vec<Impairment> {
         let own = [server_port(server)];
-        let servers: Vec<Port> = (0..self.cluster.places()).filter(|other| *other != server).map(server_port).collect();
+        let servers: Vec<Port> =
+            (0..self.cluster.server_slots()).filter(|other| *other != server).map(server_port).collect();
         let agents = (0..self.cluster.nodes()).map(agent_port);
         let all: Vec<Port> = servers.iter().copied().chain(agents).chain([CLIENTS]).collect();
-        let lines = self.cluster.machines().lines();
+        let rules = self.cluster.machines().rules();
         let (others, link) = match fault {
             Fault::Partition => (&servers, Link::CUT),
             Fault::OneWay => {
                 let (from, to) =
                     if random.random_bool(0.5) { (&own[..], &servers[..]) } else { (&servers[..], &own[..]) };
-                return vec![lines.impair(from, to, Link::CUT)];
+                return vec![rules.impair(from, to, Link::CUT)];
             }
             Fault::Loss => (&all, Link { loss: 0.5, ..Link::default() }),
             Fault::Delay => {
@@ -316,13 +321,13 @@ impl Nemesis {
             }
             _ => (&all, Link::CUT),
         };
-        lines.impair_both(&own, others, link).into()
+        rules.impair_both(&own, others, link).into()
     }
 }
 
-/// Breaks one thing after the other, and more at a time, until `stop` is set or something did not go through that has to:
-/// what is broken after that would only hide why. Then waits until all is mended.
-pub async fn rage(
+/// Injects overlapping random faults until `stop` is set or one fails; more faults would only obscure the cause. Waits
+/// for the active faults to heal and returns the failures.
+pub async fn inject_randomly(
     nemesis: Arc<Nemesis>,
     faults: Vec<Fault>,
     seed: u64,
@@ -333,17 +338,17 @@ pub async fn rage(
     let mut running: JoinSet<Result<(), String>> = JoinSet::new();
     let mut failures = Vec::new();
     while !*stop.borrow() && failures.is_empty() {
-        let drawn = Drawn::draw(&faults, &mut random);
+        let spec = FaultSpec::draw(&faults, &mut random);
         let pause = Duration::from_millis(random.random_range(200..3500));
         let (nemesis, recorder, mut stopping) = (nemesis.clone(), recorder.clone(), stop.clone());
-        running.spawn(async move { nemesis.put_through(drawn, &recorder, &mut stopping).await });
-        // It is told to stop, or the next comes.
+        running.spawn(async move { nemesis.inject(spec, &recorder, &mut stopping).await });
+        // Wait until the next fault is due, or until `stop`.
         let _ = timeout(pause, stop.wait_for(|stop| *stop)).await;
-        while running.len() >= AT_ONCE {
+        while running.len() >= MAX_CONCURRENT_FAULTS {
             collect(running.join_next().await, &mut failures);
         }
-        while let Some(ended) = running.try_join_next() {
-            collect(Some(ended), &mut failures);
+        while let Some(joined) = running.try_join_next() {
+            collect(Some(joined), &mut failures);
         }
     }
     while !running.is_empty() {
@@ -352,24 +357,24 @@ pub async fn rage(
     failures
 }
 
-/// How many faults overlap at most.
-const AT_ONCE: usize = 3;
+/// Maximum number of concurrent faults.
+const MAX_CONCURRENT_FAULTS: usize = 3;
 
-fn collect(ended: Option<Result<Result<(), String>, tokio::task::JoinError>>, failures: &mut Vec<String>) {
-    match ended {
-        Some(Ok(Err(why))) => failures.push(why),
+fn collect(joined: Option<Result<Result<(), String>, tokio::task::JoinError>>, failures: &mut Vec<String>) {
+    match joined {
+        Some(Ok(Err(cause))) => failures.push(cause),
         Some(Err(error)) => failures.push(error.to_string()),
         Some(Ok(Ok(()))) | None => {}
     }
 }
 
-/// The faults of a list, each as many times as it is likely; all when it is empty. A set has one such list, whatever its
-/// order, so that a seed draws the same from it.
+/// Repeats each of `faults`, or every fault if it is empty, according to its weight. The result does not depend on the
+/// input order, so a seed always draws the same sequence.
 pub fn weighted(faults: &[Fault]) -> Vec<Fault> {
     Fault::ALL.into_iter().filter(|fault| faults.is_empty() || faults.contains(fault)).collect()
 }
 
-/// The faults of a list, without repetition, as a command line names them.
+/// Formats `faults` without duplicates, as a value for `--faults`.
 pub fn names(faults: &[Fault]) -> String {
     let unique: BTreeSet<_> = faults.iter().collect();
     unique.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
@@ -380,23 +385,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flag_that_somebody_has_stays_taken_however_often_others_try() {
+    fn failed_acquire_does_not_release_the_flag() {
         let flag = AtomicBool::default();
-        let taken = Taken::take(true, &flag);
-        assert!(taken.as_ref().is_some_and(Option::is_some));
-        assert!(Taken::take(true, &flag).is_none());
-        assert!(Taken::take(true, &flag).is_none(), "who got nothing gave it back");
-        assert!(Taken::take(false, &flag).is_some(), "who does not need it does not mind");
-        drop(taken);
-        assert!(Taken::take(true, &flag).is_some());
+        let guard = FlagGuard::acquire(true, &flag);
+        assert!(guard.as_ref().is_some_and(Option::is_some));
+        assert!(FlagGuard::acquire(true, &flag).is_none());
+        assert!(FlagGuard::acquire(true, &flag).is_none(), "a failed acquire released the flag");
+        assert!(FlagGuard::acquire(false, &flag).is_some(), "a flag that is not needed does not block");
+        drop(guard);
+        assert!(FlagGuard::acquire(true, &flag).is_some());
     }
 
     #[test]
-    fn a_seed_draws_the_same_from_the_same_faults() {
+    fn same_seed_draws_same_faults_in_any_input_order() {
         let draw = |faults: &[Fault]| {
             let mut random = StdRng::seed_from_u64(7);
-            let drawn = (0..20).map(|_| Drawn::draw(&weighted(faults), &mut random));
-            drawn.map(|drawn| (drawn.fault, drawn.target, drawn.lasts, drawn.seed)).collect::<Vec<_>>()
+            let spec = (0..20).map(|_| FaultSpec::draw(&weighted(faults), &mut random));
+            spec.map(|spec| (spec.fault, spec.target, spec.duration, spec.seed)).collect::<Vec<_>>()
         };
         assert_eq!(draw(&[Fault::Pause, Fault::Kill]), draw(&[Fault::Kill, Fault::Pause]));
         assert_eq!(draw(&[]), draw(&Fault::ALL));

@@ -1,9 +1,9 @@
-//! Machines: each a network of its own, a line to a switch that can be cut or spoilt, a disk that can fill up or become
-//! slow, and a clock that can jump.
+//! Simulated machines, each with a network link that can be impaired, a disk that can fill up or slow down, and a wall
+//! clock that can jump.
 //!
-//! Everything is made of what Linux gives to anybody ([`namespaces`]): a machine is a network namespace with one `veth`
-//! device, its disk a `tmpfs` of limited size, and clock and disk are bent by a library that is loaded before libc
-//! (`shim.c`), because namespaces of time have the monotonic clocks alone and not every kernel has devices that delay.
+//! No privileges are needed (see [`namespaces`]). A machine is a network namespace with one `veth` device and a
+//! size-limited `tmpfs`. An `LD_PRELOAD` library (`shim.c`) shifts the clock and delays fsync, because time namespaces
+//! cover only the monotonic clocks and not every kernel has a delaying block device.
 
 pub mod namespaces;
 pub mod rules;
@@ -30,23 +30,23 @@ use nix::{libc, mount::MsFlags};
 use namespaces::Network;
 use switch::{Port, Switch};
 
-/// The port of the clients: the network that this process is in.
+/// The switch port of the clients, which run in this process's network namespace.
 pub const CLIENTS: Port = 100;
-/// The first bytes of all hardware addresses; the last is the port.
-const HARDWARE: [u8; 5] = [2, 0, 0, 0, 0];
-/// Large frames, because each costs the switch the same.
+/// The prefix of all MAC addresses. The last byte is the switch port.
+const MAC_PREFIX: [u8; 5] = [2, 0, 0, 0, 0];
+/// Jumbo frames, because the switch's cost is per frame.
 const MTU: usize = 8192;
-/// The library that bends clock and disk.
+/// Source of the `LD_PRELOAD` library.
 const SHIM: &str = include_str!("shim.c");
 
-/// Some machines, and the switch between them.
+/// A set of machines connected by a switch.
 #[derive(Debug)]
 pub struct Machines {
     switch: Switch,
     machines: Vec<Machine>,
 }
 
-/// One machine.
+/// A network namespace with its own disk and clock offset.
 #[derive(Debug)]
 pub struct Machine {
     port: Port,
@@ -59,93 +59,93 @@ pub struct Machine {
 }
 
 impl Machines {
-    /// Makes machines with these ports (1 to 99), with disks of `disk_mb` megabytes below `folder`.
+    /// Creates a machine for each switch port (1 to 99), with a disk of `disk_mb` megabytes under `dir`.
     ///
     /// # Errors
-    /// When this process is not inside ([`namespaces::inside`]), `ip`, `nsenter` or `cc` is missing, or the kernel has no
-    /// `veth`, packet sockets or `tmpfs`; the error says which.
-    pub fn new(folder: &Path, ports: &[Port], disk_mb: u32) -> io::Result<Self> {
-        let shim = compile_shim(folder)?;
+    /// Fails outside the sandbox ([`namespaces::inside`]), if `ip`, `nsenter` or `cc` is missing, or if the kernel
+    /// lacks `veth`, packet sockets or `tmpfs`.
+    pub fn new(dir: &Path, ports: &[Port], disk_mb: u32) -> io::Result<Self> {
+        let shim = compile_shim(dir)?;
         let mut networks = vec![(CLIENTS, Network::own()?)];
         for port in ports {
             networks.push((*port, Network::new()?));
         }
         let switch = Switch::start(wire(&networks)?);
-        let make = |(port, network)| Machine::new(folder, port, network, &shim, disk_mb);
+        let make = |(port, network)| Machine::new(dir, port, network, &shim, disk_mb);
         let machines = networks.into_iter().skip(1).map(make).collect::<io::Result<_>>()?;
         Ok(Self { switch, machines })
     }
 
-    /// What happens to frames between machines.
-    pub fn lines(&self) -> &rules::Rules {
+    /// The switch's rules for dropping and delaying frames.
+    pub fn rules(&self) -> &rules::Rules {
         self.switch.rules()
     }
 
-    /// Why the switch no longer serves a machine, if it does not.
+    /// The switch's first fatal error, if any.
     pub fn failure(&self) -> Option<String> {
         self.switch.failure()
     }
 
-    /// The machine at a port.
+    /// The machine on a switch port.
     ///
     /// # Panics
-    /// When there is none.
+    /// Panics if no machine has that port.
     pub fn at(&self, port: Port) -> &Machine {
-        self.machines.iter().find(|machine| machine.port == port).expect("a port that was asked for")
+        self.machines.iter().find(|machine| machine.port == port).expect("a machine was created for the port")
     }
 }
 
-/// The address of the machine at a port.
+/// The IP of the machine on a switch port.
 pub fn address(port: Port) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, port)
 }
 
 impl Machine {
-    fn new(folder: &Path, port: Port, network: Network, shim: &Path, disk_mb: u32) -> io::Result<Self> {
-        let disk = folder.join(format!("disk-{port}"));
+    fn new(dir: &Path, port: Port, network: Network, shim: &Path, disk_mb: u32) -> io::Result<Self> {
+        let disk = dir.join(format!("disk-{port}"));
         fs::create_dir(&disk)?;
         let size = format!("size={disk_mb}m");
         nix::mount::mount(Some("none"), &disk, Some("tmpfs"), MsFlags::empty(), Some(size.as_str()))?;
-        let control_path = folder.join(format!("control-{port}"));
+        let control_path = dir.join(format!("control-{port}"));
         let control = File::options().read(true).write(true).create(true).truncate(true).open(&control_path)?;
         control.write_all_at(&[0; 16], 0)?;
         Ok(Self { port, network, disk, shim: shim.to_owned(), control, control_path, full: AtomicBool::new(false) })
     }
 
-    /// Its port at the switch.
+    /// The machine's switch port.
     pub fn port(&self) -> Port {
         self.port
     }
 
-    /// Its network.
+    /// The machine's network namespace.
     pub fn network(&self) -> &Network {
         &self.network
     }
 
-    /// The folder that is its disk.
+    /// The mount point of the machine's `tmpfs`.
     pub fn disk(&self) -> &Path {
         &self.disk
     }
 
-    /// A command that runs on it.
+    /// Builds a command that runs in the machine's network namespace with the shim preloaded.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.network.command(program);
         command.env("LD_PRELOAD", &self.shim).env("NEMESIS_CONTROL", &self.control_path);
         command
     }
 
-    /// Moves its wall clock by this many seconds from the true time, at once.
+    /// Sets the wall clock's offset from real time. Running processes see it immediately.
     ///
     /// # Errors
-    /// When its control file cannot be written.
+    /// Fails if the control file cannot be written.
     pub fn shift_clock(&self, seconds: i64) -> io::Result<()> {
         self.control.write_all_at(&seconds.saturating_mul(1_000_000_000).to_ne_bytes(), 0)
     }
 
-    /// Lets each fsync take this long besides.
+    /// Sets the latency added to each fsync.
     ///
     /// # Errors
-    /// When its control file cannot be written.
+    /// Fails if the control file cannot be written.
     pub fn slow_disk(&self, wait: Duration) -> io::Result<()> {
         self.control.write_all_at(&i64::try_from(wait.as_nanos()).unwrap_or(i64::MAX).to_ne_bytes(), 8)
     }
@@ -154,10 +154,10 @@ impl Machine {
         self.disk.join("filler")
     }
 
-    /// Fills its disk up.
+    /// Fills the disk with a filler file.
     ///
     /// # Errors
-    /// When the filler cannot be made.
+    /// Fails if the file cannot be created.
     pub fn fill_disk(&self) -> io::Result<()> {
         self.full.store(true, Ordering::SeqCst);
         let mut file = File::options().create(true).truncate(true).write(true).mode(0o600).open(self.filler())?;
@@ -168,10 +168,10 @@ impl Machine {
         Ok(())
     }
 
-    /// Gives its disk the space back.
+    /// Removes the filler file.
     ///
     /// # Errors
-    /// When the filler is there and cannot be removed.
+    /// Fails if the file exists and cannot be removed.
     pub fn free_disk(&self) -> io::Result<()> {
         let removed = match fs::remove_file(self.filler()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -181,7 +181,7 @@ impl Machine {
         removed
     }
 
-    /// Whether its disk is full now.
+    /// Whether [`Self::fill_disk`] is in effect.
     pub fn is_full(&self) -> bool {
         self.full.load(Ordering::SeqCst)
     }
@@ -189,43 +189,43 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // It goes with the process anyway; this lets its folder be removed before.
+        // The mount disappears with the process anyway, but unmounting lets the directory be removed earlier.
         let _ = nix::mount::umount2(&self.disk, nix::mount::MntFlags::MNT_DETACH);
     }
 }
 
-fn compile_shim(folder: &Path) -> io::Result<PathBuf> {
-    let (source, library) = (folder.join("shim.c"), folder.join("shim.so"));
+fn compile_shim(dir: &Path) -> io::Result<PathBuf> {
+    let (source, library) = (dir.join("shim.c"), dir.join("shim.so"));
     fs::write(&source, SHIM)?;
     let mut compile = Command::new("cc");
     compile.args(["-O2", "-shared", "-fPIC", "-o"]).arg(&library).arg(&source).arg("-ldl");
-    succeed(&mut compile, "cc, a C compiler (Debian: gcc)", "")?;
+    run_checked(&mut compile, "cc, a C compiler (Debian: gcc)", "")?;
     Ok(library)
 }
 
-/// Joins networks to a new one of the switch; the ports' sockets in that.
+/// Connects each network to a new namespace for the switch with a `veth` pair. Returns a packet socket per port.
 fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::OwnedFd)>> {
     let hub = Network::new()?;
     let mut outer = String::new();
     for (port, _) in networks {
         let (near, far) = (format!("near{port}"), format!("far{port}"));
         outer +=
-            &format!("link add {far} mtu {MTU} type veth peer name {near} mtu {MTU} address {}\n", hardware(*port));
+            &format!("link add {far} mtu {MTU} type veth peer name {near} mtu {MTU} address {}\n", mac_address(*port));
         outer += &format!("link set {far} arp off addrgenmode none up\n");
     }
     ip(&hub, &outer)?;
     thread::scope(|scope| {
-        let made = scope.spawn(|| {
+        let opener = scope.spawn(|| {
             hub.enter()?;
             networks
                 .iter()
                 .map(|(port, _)| {
-                    in_software(&format!("near{port}"))?;
+                    disable_offloads(&format!("near{port}"))?;
                     Ok((*port, switch::socket_on(&format!("far{port}"))?))
                 })
                 .collect::<io::Result<Vec<_>>>()
         });
-        let sockets = made.join().expect("the thread does not panic")?;
+        let sockets = opener.join().expect("the thread does not panic")?;
         for (port, network) in networks {
             ip(&hub, &format!("link set near{port} netns {}\n", network.path()))?;
             let mut inner = format!(
@@ -233,8 +233,8 @@ fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::Owne
                 address(*port)
             );
             for (other, _) in networks.iter().filter(|(other, _)| other != port) {
-                let (at, is) = (address(*other), hardware(*other));
-                inner += &format!("neigh replace {at} lladdr {is} dev eth0 nud permanent\n");
+                let (at, mac) = (address(*other), mac_address(*other));
+                inner += &format!("neigh replace {at} lladdr {mac} dev eth0 nud permanent\n");
             }
             ip(network, &inner)?;
         }
@@ -242,19 +242,19 @@ fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::Owne
     })
 }
 
-fn hardware(port: Port) -> String {
-    let mut bytes = HARDWARE.to_vec();
+fn mac_address(port: Port) -> String {
+    let mut bytes = MAC_PREFIX.to_vec();
     bytes.push(port);
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 
-/// Runs lines of `ip` in a network.
+/// Runs `ip -batch` commands in a network namespace.
 fn ip(network: &Network, lines: &str) -> io::Result<()> {
-    succeed(network.command("ip").args(["-batch", "-"]), "ip (Debian: iproute2)", lines)
+    run_checked(network.command("ip").args(["-batch", "-"]), "ip (Debian: iproute2)", lines)
 }
 
-fn succeed(command: &mut Command, what: &str, input: &str) -> io::Result<()> {
-    let missing = |error: io::Error| io::Error::new(error.kind(), format!("{what} does not start: {error}"));
+fn run_checked(command: &mut Command, program: &str, input: &str) -> io::Result<()> {
+    let missing = |error: io::Error| io::Error::new(error.kind(), format!("failed to run {program}: {error}"));
     let spawned = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let mut child = spawned.map_err(missing)?;
     child.stdin.take().expect("piped").write_all(input.as_bytes())?;
@@ -262,13 +262,13 @@ fn succeed(command: &mut Command, what: &str, input: &str) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("{what}: {}\n{input}", said.trim())))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("{program}: {}\n{input}", stderr.trim())))
 }
 
-/// Makes a device of the network that the thread is in finish its frames itself: those that it hands out are whole, with
-/// checksums and no longer than the line takes.
-fn in_software(device: &str) -> io::Result<()> {
+/// Disables checksum and segmentation offload on a device in this thread's network namespace, so that the switch
+/// receives frames with valid checksums that fit the MTU.
+fn disable_offloads(device: &str) -> io::Result<()> {
     #[repr(C)]
     struct Value {
         command: u32,
@@ -288,10 +288,10 @@ fn in_software(device: &str) -> io::Result<()> {
         let request = libc::ifreq { ifr_name: name, ifr_ifru: data };
         // SAFETY: SIOCETHTOOL reads the name, which ends in 0, and reads and writes the value that the request points to;
         // both live until the call returns.
-        let answer = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw const request) };
-        if answer != 0 {
+        let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw const request) };
+        if result != 0 {
             let error = io::Error::last_os_error();
-            return Err(io::Error::new(error.kind(), format!("{device} cannot work in software: {error}")));
+            return Err(io::Error::new(error.kind(), format!("failed to disable offloads on {device}: {error}")));
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! A world of its own: this program again, as root of a user namespace with network, mounts and processes of its own.
+//! The sandbox: re-executes this binary as root of a user namespace, with new network, mount and PID namespaces.
 //!
-//! So no privileges are needed, nothing outside is touched, and when the program ends, however it ends, the kernel ends
-//! everything that ran inside.
+//! It needs no privileges and changes nothing on the host. However the binary exits, the kernel kills every process in
+//! the sandbox.
 
 use std::{
     ffi::OsStr,
@@ -14,71 +14,72 @@ use std::{
 
 use nix::sched::{CloneFlags, unshare};
 
-/// Set in the environment of the program that runs inside.
+/// Environment variable that is set inside the sandbox.
 const INSIDE: &str = "NEMESIS_INSIDE";
 
-/// Whether this program runs inside.
+/// Whether this process runs inside the sandbox.
 pub fn inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Whether this program is root of the machine itself, which running Linux containers needs.
+/// Whether this process is root on the host, which Linux containers require.
 pub fn is_root() -> bool {
-    // All users are known only where no namespace has its own.
+    // Only the initial user namespace maps all UIDs.
     let users = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     nix::unistd::geteuid().is_root() && users.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// Runs this program inside with these arguments, without this machine's own configuration, and waits until it has ended.
+/// Runs this binary in the sandbox with `arguments` and waits for it. The host's Coracle configuration is ignored.
 ///
 /// # Errors
-/// When `setpriv` (of util-linux, as `unshare`) cannot be started. What the kernel forbids, `unshare` says itself, and fails.
+/// Fails if `setpriv` (util-linux) cannot be started. If the kernel denies a namespace, `unshare` prints the error and
+/// exits with a failure status.
 pub fn run_inside<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> io::Result<ExitStatus> {
     enter(&["--user", "--map-root-user"], arguments)
 }
 
-/// The same for root, who stays root of the machine ([`is_root`]).
+/// Like [`run_inside`], but without a user namespace, so root stays root on the host ([`is_root`]).
 ///
 /// # Errors
-/// As [`run_inside`].
+/// See [`run_inside`].
 pub fn run_inside_as_root<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> io::Result<ExitStatus> {
     enter(&[], arguments)
 }
 
-fn enter<A: AsRef<OsStr>>(as_whom: &[&str], arguments: impl IntoIterator<Item = A>) -> io::Result<ExitStatus> {
+fn enter<A: AsRef<OsStr>>(user_flags: &[&str], arguments: impl IntoIterator<Item = A>) -> io::Result<ExitStatus> {
     let program = std::env::current_exe()?;
-    // `unshare` heeds no ctrl-C, and would outlive the thread that waits for it.
+    // `unshare` ignores SIGINT and would outlive the thread that waits for it, hence `--pdeathsig`.
     Command::new("setpriv")
         .args(["--pdeathsig", "KILL", "unshare"])
-        .args(as_whom)
+        .args(user_flags)
         .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"])
         .arg(program)
         .args(arguments)
         .env(INSIDE, "yes")
         .env("CORACLE_CONFIG", "/dev/null")
         .status()
-        .map_err(|error| io::Error::new(error.kind(), format!("setpriv of util-linux does not start: {error}")))
+        .map_err(|error| io::Error::new(error.kind(), format!("failed to run setpriv (util-linux): {error}")))
 }
 
-/// A network namespace; it exists as long as this does.
+/// A file descriptor that keeps a network namespace alive.
 #[derive(Debug)]
 pub struct Network(OwnedFd);
 
 impl Network {
-    /// The network that this process is in.
+    /// Opens this process's network namespace.
     ///
     /// # Errors
-    /// When `/proc` is not mounted.
+    /// Fails if `/proc` is not mounted.
     pub fn own() -> io::Result<Self> {
         Ok(Self(File::open("/proc/self/ns/net")?.into()))
     }
 
-    /// A new one, with nothing in it but a loopback device that is down.
+    /// Creates a network namespace that has only a loopback device, which is down.
     ///
     /// # Errors
-    /// When the kernel refuses: outside, without privileges, it does.
+    /// Fails without `CAP_SYS_ADMIN`, for example outside the sandbox.
     pub fn new() -> io::Result<Self> {
-        // A namespace belongs to a thread: this one enters it and ends, and the descriptor keeps it.
+        // `unshare` affects the calling thread, so use a temporary one. The descriptor keeps the namespace alive.
         thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
             Ok(Self(File::open("/proc/thread-self/ns/net")?.into()))
@@ -87,20 +88,20 @@ impl Network {
         .expect("the thread does not panic")
     }
 
-    /// Where other processes open it.
+    /// A path by which other processes can open the namespace.
     pub fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// Takes the calling thread into it, for good.
+    /// Moves the calling thread into the namespace permanently.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if `setns` fails.
     pub fn enter(&self) -> io::Result<()> {
         Ok(nix::sched::setns(&self.0, CloneFlags::CLONE_NEWNET)?)
     }
 
-    /// A command that runs in it.
+    /// Builds a command that runs in the namespace.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.path())).arg("--").arg(program);

@@ -1,4 +1,4 @@
-//! What happens to frames between two machines: rules that faults add, and that end with them.
+//! Packet loss and latency between machines. Each fault adds its own rules and removes them when it ends.
 
 use std::{
     collections::BTreeSet,
@@ -11,22 +11,22 @@ use std::{
 
 use super::switch::Port;
 
-/// A line in one direction.
+/// The impairment of a link in one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Link {
     /// The probability that a frame is lost.
     pub loss: f64,
-    /// How long a frame takes on average, beyond what it takes anyway.
+    /// The mean added latency.
     pub delay: Duration,
-    /// By how much that varies, to either side.
+    /// The maximum deviation from `delay`, in either direction.
     pub jitter: Duration,
 }
 
 impl Link {
-    /// A line that is cut.
+    /// A link that drops every frame.
     pub const CUT: Self = Self { loss: 1.0, delay: Duration::ZERO, jitter: Duration::ZERO };
 
-    /// Both one after the other.
+    /// The combined effect of two impairments in series.
     fn then(self, other: Self) -> Self {
         Self {
             loss: 1.0 - (1.0 - self.loss) * (1.0 - other.loss),
@@ -36,16 +36,16 @@ impl Link {
     }
 }
 
-/// What a fault does to the lines from some machines to others.
+/// An impairment of the links from one set of machines to another.
 #[derive(Debug, Clone)]
 struct Rule {
-    number: u64,
+    id: u64,
     from: BTreeSet<Port>,
     to: BTreeSet<Port>,
     link: Link,
 }
 
-/// All rules that hold now.
+/// The active rules, shared with the switch.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
     rules: Arc<RwLock<Vec<Rule>>>,
@@ -53,39 +53,39 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// Makes the lines from some machines to others so, until the answer is dropped.
+    /// Impairs the links from `from` to `to` until the returned guard is dropped.
     #[must_use]
     pub fn impair(&self, from: &[Port], to: &[Port], link: Link) -> Impairment {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let rule = Rule { number, from: from.iter().copied().collect(), to: to.iter().copied().collect(), link };
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let rule = Rule { id, from: from.iter().copied().collect(), to: to.iter().copied().collect(), link };
         self.rules.write().unwrap_or_else(PoisonError::into_inner).push(rule);
-        Impairment { rules: self.clone(), number }
+        Impairment { rules: self.clone(), id }
     }
 
-    /// As `impair`, in both directions.
+    /// Like [`Self::impair`], in both directions.
     #[must_use]
     pub fn impair_both(&self, some: &[Port], others: &[Port], link: Link) -> [Impairment; 2] {
         [self.impair(some, others, link), self.impair(others, some, link)]
     }
 
-    /// The line from one machine to another.
+    /// The combined impairment of the link from one machine to another.
     pub fn between(&self, from: Port, to: Port) -> Link {
         let rules = self.rules.read().unwrap_or_else(PoisonError::into_inner);
         let matching = rules.iter().filter(|rule| rule.from.contains(&from) && rule.to.contains(&to));
-        matching.fold(Link::default(), |line, rule| line.then(rule.link))
+        matching.fold(Link::default(), |link, rule| link.then(rule.link))
     }
 }
 
-/// A rule that holds as long as this is kept.
+/// Removes its rule when dropped.
 #[derive(Debug)]
 pub struct Impairment {
     rules: Rules,
-    number: u64,
+    id: u64,
 }
 
 impl Drop for Impairment {
     fn drop(&mut self) {
-        self.rules.rules.write().unwrap_or_else(PoisonError::into_inner).retain(|rule| rule.number != self.number);
+        self.rules.rules.write().unwrap_or_else(PoisonError::into_inner).retain(|rule| rule.id != self.id);
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_on_one_line_add_up_and_end_apart() {
+    fn overlapping_impairments_combine_and_end_independently() {
         let rules = Rules::default();
         let half = Link { loss: 0.5, ..Link::default() };
         let late = Link { delay: Duration::from_millis(75), ..Link::default() };
@@ -102,7 +102,7 @@ mod tests {
         let second = rules.impair_both(&[1], &[2], half.then(late));
         assert!((rules.between(1, 2).loss - 0.75).abs() < 1e-9);
         assert_eq!(rules.between(1, 2).delay, Duration::from_millis(75));
-        assert!((rules.between(2, 1).loss - 0.5).abs() < 1e-9, "the other direction has the second alone");
+        assert!((rules.between(2, 1).loss - 0.5).abs() < 1e-9, "only the second rule applies in reverse");
         drop(first);
         assert_eq!(rules.between(1, 3), Link::default());
         assert!((rules.between(1, 2).loss - 0.5).abs() < 1e-9);

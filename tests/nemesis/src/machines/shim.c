@@ -1,7 +1,7 @@
 /*
- * Loaded before libc into what runs on a machine: it shifts the wall clock and slows the disk, as the machine's control
- * file says, which is mapped into memory and may change at any time. Monotonic clocks are left alone, as a real jump
- * leaves them.
+ * LD_PRELOAD library for the processes on a simulated machine. It shifts the wall clock and delays fsync according to the
+ * machine's control file, which is memory-mapped and may change at any time. As with a real clock step, the monotonic
+ * clocks are unaffected.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -16,14 +16,14 @@
 
 struct control {
     volatile int64_t clock_ns; /* added to the wall clock */
-    volatile int64_t sync_ns;  /* how long each fsync takes besides */
+    volatile int64_t sync_ns;  /* latency added to each fsync */
 };
 
-static const struct control nothing;
-static const struct control *control = &nothing;
+static const struct control no_faults;
+static const struct control *control = &no_faults;
 static int (*libc_clock_gettime)(clockid_t, struct timespec *);
 
-__attribute__((constructor)) static void begin(void) {
+__attribute__((constructor)) static void init(void) {
     libc_clock_gettime = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
     const char *path = getenv("NEMESIS_CONTROL");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
@@ -71,7 +71,7 @@ time_t time(time_t *at) {
     return now.tv_sec;
 }
 
-static void slowly(void) {
+static void delay_sync(void) {
     int64_t ns = control->sync_ns;
     if (ns > 0) {
         struct timespec wait = {ns / 1000000000, ns % 1000000000};
@@ -80,16 +80,16 @@ static void slowly(void) {
 }
 
 int fsync(int file) {
-    slowly();
+    delay_sync();
     return (int)syscall(SYS_fsync, file);
 }
 
 int fdatasync(int file) {
-    slowly();
+    delay_sync();
     return (int)syscall(SYS_fdatasync, file);
 }
 
 int sync_file_range(int file, off64_t offset, off64_t count, unsigned int flags) {
-    slowly();
+    delay_sync();
     return (int)syscall(SYS_sync_file_range, file, offset, count, flags);
 }

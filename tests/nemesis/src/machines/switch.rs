@@ -1,8 +1,8 @@
-//! The switch between the machines: a thread a port, which reads frames and passes them on, or loses or delays them.
+//! A userspace Ethernet switch. One thread per port reads frames and forwards, drops or delays them.
 //!
-//! Ordinary kernels carry no device that loses and delays in both directions separately (netem is not everywhere, and a
-//! container's user may not load it); a switch in user space needs nothing but `veth` and packet sockets. Frames are lost
-//! and delayed one by one, so that TCP above behaves as on a bad line, and delayed ones overtake one another.
+//! netem is missing from some kernels and cannot be loaded from a container, whereas this needs only `veth` and packet
+//! sockets and can impair each direction separately. Frames are dropped and delayed individually, so TCP sees realistic
+//! loss and reordering.
 
 use std::{
     cmp::Reverse,
@@ -28,18 +28,18 @@ use rand::Rng;
 
 use super::rules::Rules;
 
-/// The number of a machine at the switch.
+/// A machine's port number on the switch.
 pub type Port = u8;
 
-/// What the largest frame has: the devices' MTU and the Ethernet header.
-const FRAME: usize = super::MTU + 64;
-/// Bytes that wait at a port.
-const QUEUE: usize = 4 << 20;
+/// The maximum frame size: the MTU plus space for the Ethernet header.
+const MAX_FRAME: usize = super::MTU + 64;
+/// The receive buffer size of a port, in bytes.
+const RECEIVE_BUFFER: usize = 4 << 20;
 
-/// A frame that is on its way for longer: due at, number in order of arrival, to, bytes.
-type Delayed = (Instant, u64, Port, Vec<u8>);
+/// A delayed frame: delivery time, sequence number, destination and bytes.
+type DelayedFrame = (Instant, u64, Port, Vec<u8>);
 
-/// A switch, whose ports are packet sockets on the far ends of the machines' devices.
+/// A switch whose ports are packet sockets on the peers of the machines' `veth` devices.
 #[derive(Debug)]
 pub struct Switch {
     rules: Rules,
@@ -47,71 +47,72 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Starts to switch between these sockets, by port; its threads end with the process.
+    /// Starts forwarding between the sockets. The threads run until the process exits.
     pub fn start(ports: Vec<(Port, OwnedFd)>) -> Self {
         let (rules, failure) = (Rules::default(), Arc::new(OnceLock::new()));
         let ports = Arc::new(ports);
-        let (delayed, receiver) = mpsc::channel::<Delayed>();
+        let (delayed, receiver) = mpsc::channel::<DelayedFrame>();
         thread::spawn({
             let ports = ports.clone();
-            move || deliver_late(&ports, &receiver)
+            move || deliver_delayed(&ports, &receiver)
         });
         for index in 0..ports.len() {
             let (ports, rules, delayed, failure) = (ports.clone(), rules.clone(), delayed.clone(), failure.clone());
             thread::spawn(move || {
-                let why = forward(&ports, index, &rules, &delayed);
-                // The first one tells enough.
-                let _ = failure.set(format!("the switch no longer serves port {}: {why}", ports[index].0));
+                let cause = forward(&ports, index, &rules, &delayed);
+                // Only the first error is reported.
+                let _ = failure.set(format!("switch failed on port {}: {cause}", ports[index].0));
             });
         }
         Self { rules, failure }
     }
 
-    /// Why a machine is cut off for good, if one is: what was seen since is not the cluster's fault.
+    /// The first error that stopped a port. Violations after it are caused by the harness, not the cluster.
     pub fn failure(&self) -> Option<String> {
         self.failure.get().cloned()
     }
 
-    /// What happens to frames.
+    /// The rules for dropping and delaying frames.
     pub fn rules(&self) -> &Rules {
         &self.rules
     }
 }
 
-/// A packet socket on a device of the network that the thread is in.
+/// Opens a packet socket on a device in this thread's network namespace.
 ///
 /// # Errors
-/// When there is no such device, or packet sockets are not allowed.
+/// Fails if the device does not exist or packet sockets are not permitted.
 pub fn socket_on(device: &str) -> io::Result<OwnedFd> {
     let all = SockProtocol::EthAll;
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all)?;
     let address = nix::ifaddrs::getifaddrs()?
-        .filter(|found| found.interface_name == device)
-        .find_map(|found| found.address?.as_link_addr().copied())
-        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("there is no device {device}")))?;
+        .filter(|interface| interface.interface_name == device)
+        .find_map(|interface| interface.address?.as_link_addr().copied())
+        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("device {device} not found")))?;
     bind(socket.as_raw_fd(), &address)?;
-    // The limit of the system may be lower; then frames are lost earlier under load, and TCP sends them again.
-    setsockopt(&socket, sockopt::RcvBuf, &QUEUE)?;
+    // `rmem_max` may cap this. More frames are then dropped under load, and TCP retransmits them.
+    setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER)?;
     Ok(socket)
 }
 
-/// Where a frame goes: machines' hardware addresses end in their port. Broadcasts go nowhere, since neighbours are fixed.
+/// The destination port, which is the last byte of the MAC address. Broadcasts are dropped, because the ARP entries are
+/// static.
 fn destination(frame: &[u8]) -> Option<Port> {
     let address = frame.get(..6)?;
-    (address[..5] == super::HARDWARE).then_some(address[5])
+    (address[..5] == super::MAC_PREFIX).then_some(address[5])
 }
 
-/// Passes on what comes in at a port, until that fails: why.
+/// Forwards the frames that arrive on one port until an error occurs, and returns the error.
 #[expect(clippy::disallowed_methods, reason = "packet loss is not reproducible anyway")]
-fn forward(ports: &[(Port, OwnedFd)], index: usize, rules: &Rules, delayed: &Sender<Delayed>) -> String {
+fn forward(ports: &[(Port, OwnedFd)], index: usize, rules: &Rules, delayed: &Sender<DelayedFrame>) -> String {
     let (from, socket) = &ports[index];
-    let mut buffer = vec![0; FRAME];
-    let mut number = 0;
+    let mut buffer = vec![0; MAX_FRAME];
+    let mut sequence = 0;
     let mut random = rand::rng();
     loop {
         let (length, sender) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer) {
             Ok(received) => received,
-            // The device is down for a moment while it is moved into its machine.
+            // The device is briefly down while its peer moves into the machine's namespace.
             Err(nix::Error::ENETDOWN | nix::Error::EINTR) => continue,
             Err(error) => return error.to_string(),
         };
@@ -125,32 +126,32 @@ fn forward(ports: &[(Port, OwnedFd)], index: usize, rules: &Rules, delayed: &Sen
             continue;
         }
         if link.delay.is_zero() {
-            pass(ports, to, frame);
+            transmit(ports, to, frame);
             continue;
         }
         let least = link.delay.saturating_sub(link.jitter);
         let due = Instant::now() + random.random_range(least..=link.delay + link.jitter);
-        number += 1;
-        if delayed.send((due, number, to, frame.to_vec())).is_err() {
-            return "who delivers late frames is gone".to_owned();
+        sequence += 1;
+        if delayed.send((due, sequence, to, frame.to_vec())).is_err() {
+            return "the thread that delivers delayed frames exited".to_owned();
         }
     }
 }
 
-/// Sends a frame out of a port. One that cannot be sent is lost, as on a full line.
-fn pass(ports: &[(Port, OwnedFd)], to: Port, frame: &[u8]) {
+/// Sends a frame out of a port. A frame that cannot be sent is dropped, as on a congested link.
+fn transmit(ports: &[(Port, OwnedFd)], to: Port, frame: &[u8]) {
     if let Some((_, socket)) = ports.iter().find(|(port, _)| *port == to) {
         let _ = send(socket.as_raw_fd(), frame, MsgFlags::empty());
     }
 }
 
-fn deliver_late(ports: &[(Port, OwnedFd)], arriving: &mpsc::Receiver<Delayed>) {
-    let mut waiting: BinaryHeap<Reverse<Delayed>> = BinaryHeap::new();
+fn deliver_delayed(ports: &[(Port, OwnedFd)], arriving: &mpsc::Receiver<DelayedFrame>) {
+    let mut waiting: BinaryHeap<Reverse<DelayedFrame>> = BinaryHeap::new();
     loop {
         let now = Instant::now();
         while waiting.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
             let Some(Reverse((_, _, to, frame))) = waiting.pop() else { break };
-            pass(ports, to, &frame);
+            transmit(ports, to, &frame);
         }
         let wait =
             waiting.peek().map_or(Duration::from_secs(3600), |Reverse((due, ..))| due.saturating_duration_since(now));

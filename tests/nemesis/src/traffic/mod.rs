@@ -1,8 +1,8 @@
-//! Traffic as Kubernetes has it: clients that read and write with preconditions, informers, and watches from anywhere.
+//! The workload: clients that read and write with preconditions, informers, and watches from arbitrary revisions.
 
 pub mod api;
 pub mod leases;
-pub mod patient;
+pub mod retrying;
 pub mod watchers;
 pub mod writers;
 
@@ -16,46 +16,46 @@ use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
     cluster::Cluster,
-    history::{Asked, Call, Half, History, Key, Operation, Outcome, Recorder, Resource, Revision, Value},
+    history::{Call, Consistency, Half, History, Key, Operation, Outcome, Recorder, Resource, Revision, Value},
 };
 use api::Api;
 use watchers::Informer;
 use writers::Objects;
 
-/// Clients that read and write.
+/// The number of clients that read and write.
 const CLIENTS: usize = 9;
-/// How long the last writes, after them the last lists, and after these the informers may take.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How often the last requests are tried again, and after what time: a disk that was full is looked at now and then, and on
-/// a busy machine another server may have to lead first.
-const TRIES: u64 = 10;
-const AGAIN: Duration = Duration::from_secs(1);
+/// Timeout for each final phase: the writes, the lists, and the informers catching up.
+const FINAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Retry limit and delay for the final requests. A server rechecks a full disk only periodically, and a busy host may
+/// need another election first.
+const MAX_RETRIES: u64 = 10;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A round: a namespace of its own, and what its clients share.
+/// The state that a round's clients share. Each round has its own namespace.
 pub struct Round {
     cluster: Arc<Cluster>,
     namespace: Arc<str>,
     servers: usize,
     start: Revision,
     objects: Objects,
-    /// The newest revision that somebody has heard of.
+    /// The highest revision that any client has observed.
     known: AtomicU64,
     recorder: Arc<Recorder>,
-    /// Whether to stop writing.
+    /// Set when the clients should stop writing.
     stop: watch::Receiver<bool>,
-    /// When all is over: what an informer has to have heard of.
+    /// The revision that every informer must reach, set after the final writes.
     end: watch::Receiver<Option<Revision>>,
     given_up: watch::Receiver<bool>,
 }
 
-/// A round that runs.
+/// The running workload of a round.
 pub struct Traffic {
     round: Arc<Round>,
     stop: watch::Sender<bool>,
     end: watch::Sender<Option<Revision>>,
     give_up: watch::Sender<bool>,
     clients: JoinSet<()>,
-    /// Those who have something to say in the end: informers, and who holds leases.
+    /// Tasks that can report a violation: informers and lease holders.
     informers: JoinSet<Result<(), String>>,
 }
 
@@ -65,25 +65,25 @@ impl Round {
     }
 
     async fn given_up(&self) {
-        // Who would say so says it before it is gone.
+        // The sender is not dropped before it sets the flag.
         let _ = self.given_up.clone().wait_for(|given_up| *given_up).await;
     }
 }
 
 impl Traffic {
-    /// Begins a round in a new namespace of a cluster all of whose `servers` serve.
+    /// Starts the workload in a new namespace. All `servers` must be ready.
     ///
     /// # Errors
-    /// When the namespace cannot be made.
-    pub async fn begin(cluster: Arc<Cluster>, servers: usize, namespace: &str, seed: u64) -> Result<Self, String> {
+    /// Fails if the namespace cannot be created or listed, or already has workload objects.
+    pub async fn start(cluster: Arc<Cluster>, servers: usize, namespace: &str, seed: u64) -> Result<Self, String> {
         let namespace: Arc<str> = namespace.into();
         let api = Api::new(cluster.client(0), namespace.clone());
-        let failed = |what: &str, failure| format!("the namespace {namespace} cannot be {what}: {failure:?}");
-        api.make_namespace().await.map_err(|failure| failed("made", failure))?;
+        let failed = |verb: &str, failure| format!("failed to {verb} namespace {namespace}: {failure:?}");
+        api.create_namespace().await.map_err(|failure| failed("create", failure))?;
         let (start, items) =
-            api.list(Resource::ConfigMaps, Asked::Latest).await.map_err(|failure| failed("read", failure))?;
+            api.list(Resource::ConfigMaps, Consistency::Latest).await.map_err(|failure| failed("list", failure))?;
         if !items.is_empty() {
-            return Err(format!("the namespace {namespace} is used already"));
+            return Err(format!("namespace {namespace} is already in use"));
         }
         let ((stop, stopping), (end, ending), (give_up, given_up)) =
             (watch::channel(false), watch::channel(None), watch::channel(false));
@@ -105,9 +105,9 @@ impl Traffic {
             clients.spawn(writers::client(round.clone(), random.random()));
         }
         for resource in Resource::ALL {
-            clients.spawn(watchers::wander(round.clone(), resource, random.random()));
+            clients.spawn(watchers::watch_randomly(round.clone(), resource, random.random()));
             for server in (0..servers).map(Some).chain([None, None]) {
-                informers.spawn(watchers::inform(
+                informers.spawn(watchers::run_informer(
                     round.clone(),
                     Informer { server, resource, half: None },
                     random.random(),
@@ -115,7 +115,7 @@ impl Traffic {
             }
             for (server, half) in [(0, Half::Even), (servers - 1, Half::Odd)] {
                 let informer = Informer { server: Some(server), resource, half: Some(half) };
-                informers.spawn(watchers::inform(round.clone(), informer, random.random()));
+                informers.spawn(watchers::run_informer(round.clone(), informer, random.random()));
             }
         }
         for keeps_alive in [true, false] {
@@ -124,65 +124,67 @@ impl Traffic {
         Ok(Self { round, stop, end, give_up, clients, informers })
     }
 
-    /// Where what is broken is noted.
+    /// The round's recorder, in which the nemesis records its faults.
     pub fn recorder(&self) -> &Arc<Recorder> {
         &self.round.recorder
     }
 
-    /// Ends the round, once nothing is broken any more: the last requests are made, each server is read, and every
-    /// informer has to hear of all that happened. What was seen, and what did not happen that had to. Where nothing can be
-    /// written any more nothing else is waited for.
+    /// Ends the round after all faults have healed: makes the final writes, lists from every server, and waits for the
+    /// informers to catch up. The last two steps are skipped if the writes fail.
+    ///
+    /// Returns the history and the violations found on the way.
     pub async fn end(mut self) -> (History, Vec<String>) {
-        let mut missing = Vec::new();
+        let mut violations = Vec::new();
         self.stop.send_replace(true);
         while self.clients.join_next().await.is_some() {}
-        match self.write_last().await {
+        match self.final_writes().await {
             Ok(last) => {
-                missing.extend(self.list_last().await);
+                violations.extend(self.final_lists().await);
                 self.end.send_replace(Some(last));
             }
-            Err(why) => {
-                missing.push(why);
+            Err(cause) => {
+                violations.push(cause);
                 self.give_up.send_replace(true);
             }
         }
         let give_up = &self.give_up;
         let informers = &mut self.informers;
-        let informed = async move {
-            let mut late = Vec::new();
-            while let Some(ended) = informers.join_next().await {
-                late.extend(ended.map_err(|error| error.to_string()).and_then(|ended| ended).err());
+        let informers_done = async move {
+            let mut errors = Vec::new();
+            while let Some(result) = informers.join_next().await {
+                errors.extend(result.map_err(|error| error.to_string()).and_then(|result| result).err());
             }
-            late
+            errors
         };
-        tokio::pin!(informed);
-        missing.extend(match tokio::time::timeout(PATIENCE, &mut informed).await {
-            Ok(late) => late,
+        tokio::pin!(informers_done);
+        violations.extend(match tokio::time::timeout(FINAL_TIMEOUT, &mut informers_done).await {
+            Ok(errors) => errors,
             Err(_) => {
                 give_up.send_replace(true);
-                informed.await
+                informers_done.await
             }
         });
         let api = self.round.api(0);
-        // Its objects weigh nothing on the rounds that follow if it stays.
+        // A leftover namespace does not affect later rounds.
         let _ = api.delete_namespace().await;
-        (self.round.recorder.take(), missing)
+        (self.round.recorder.take(), violations)
     }
 
-    /// Writes an object of each resource and half, of which all informers have to hear; the first revision that is enough.
-    async fn write_last(&self) -> Result<Revision, String> {
+    /// Writes one object per resource and half, so that every informer gets an event. Returns the lowest of their
+    /// revisions.
+    async fn final_writes(&self) -> Result<Revision, String> {
         let (mut first, started) = (None, Instant::now());
         for (server, value) in [(1, u64::MAX - 1), (2, u64::MAX)] {
             for (index, resource) in (0..).zip(Resource::ALL) {
                 let mut tries = 0;
                 let revision = loop {
-                    // No two write the same, and all of a half are of that half.
+                    // The values stay unique, and subtracting even numbers preserves the half.
                     match self.write(server % self.round.servers, resource, value - 2 * index - 4 * tries).await {
                         Ok(revision) => break revision,
-                        Err(why) if tries == TRIES || started.elapsed() > PATIENCE => return Err(why),
+                        Err(cause) if tries == MAX_RETRIES || started.elapsed() > FINAL_TIMEOUT => return Err(cause),
                         Err(_) => tries += 1,
                     }
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 };
                 first.get_or_insert(revision);
             }
@@ -190,26 +192,26 @@ impl Traffic {
         first.ok_or_else(|| "nothing was written".to_owned())
     }
 
-    /// Lists each resource through each server; which of them does not answer.
-    async fn list_last(&self) -> Vec<String> {
-        let (mut missing, started) = (Vec::new(), Instant::now());
+    /// Lists each resource from each server, and returns the failures.
+    async fn final_lists(&self) -> Vec<String> {
+        let (mut violations, started) = (Vec::new(), Instant::now());
         for server in 0..self.round.servers {
             let api = self.round.api(server);
             for resource in Resource::ALL {
-                let mut tries = 0..TRIES;
-                while !writers::list(&self.round, &api, server, resource, Asked::Latest, true).await {
-                    if tries.next().is_none() || started.elapsed() > PATIENCE {
-                        missing.push(format!("s{} does not list {resource:?} though nothing is broken", server + 1));
+                let mut tries = 0..MAX_RETRIES;
+                while !writers::list(&self.round, &api, server, resource, Consistency::Latest, true).await {
+                    if tries.next().is_none() || started.elapsed() > FINAL_TIMEOUT {
+                        violations.push(format!("s{} failed to list {resource:?} after all faults healed", server + 1));
                         break;
                     }
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
-        missing
+        violations
     }
 
-    /// Makes an object that has this value.
+    /// Creates an object with `value` and records the operation.
     async fn write(&self, server: usize, resource: Resource, value: Value) -> Result<Revision, String> {
         let key = Key { resource, name: format!("{}last-{value}", api::PREFIX).into() };
         let call = Call::Create(value);
@@ -217,8 +219,8 @@ impl Traffic {
         let outcome = self.round.api(server).call(&key, &call).await;
         let returned = self.round.recorder.now();
         let written = if let Outcome::Written(revision) = outcome { Some(revision) } else { None };
-        let said = format!("s{} does not take the last write: {outcome:?}", server + 1);
+        let error = format!("s{} failed the final write: {outcome:?}", server + 1);
         self.round.recorder.operation(Operation { server, key, call, called, returned, outcome });
-        written.ok_or(said)
+        written.ok_or(error)
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that watch, as informers do: from a list, on from where they were, through the same server or any other.
+//! Watch clients. Like informers, they resume from their last revision, on the same server or another one.
 
 use std::{sync::Arc, sync::atomic::Ordering, time::Duration};
 
@@ -8,34 +8,33 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     Round,
-    api::{Api, Failure, Said},
+    api::{Api, Failure, WatchEvent},
 };
-use crate::history::{Asked, Change, Event, Half, Listing, Resource, Revision, Stream};
+use crate::history::{Change, Consistency, Event, Half, Listing, Resource, Revision, Stream};
 
-/// For how many seconds a watch is asked for: short, so that most of them are resumed often.
-const SECONDS: std::ops::Range<u64> = 2..20;
-/// How long a watcher waits after a failure.
-const AGAIN: Duration = Duration::from_millis(300);
-/// How much longer than asked for a watch may take to end; one on a dead connection does not.
+/// The range of `timeoutSeconds`. It is short so that watches are resumed often.
+const WATCH_SECONDS: std::ops::Range<u64> = 2..20;
+/// Delay after a failed watch.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// How long a watch may outlast its `timeoutSeconds` before the connection is considered dead.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// What an informer watches.
+/// The target of an informer.
 #[derive(Debug, Clone, Copy)]
 pub struct Informer {
-    /// Through this server; any, unless given.
+    /// The server to watch; `None` picks a random one for each watch.
     pub server: Option<usize>,
-    /// For what.
+    /// The watched resource.
     pub resource: Resource,
-    /// Objects of this half, or all.
+    /// The label selector; `None` watches all objects.
     pub half: Option<Half>,
 }
 
-/// An informer: goes on until it has heard of all that happened in the round; where it is then is told by `Err`, where it
-/// is not there within the round's patience.
+/// Watches and resumes until the informer reaches the round's final revision.
 ///
 /// # Errors
-/// How far it came, when that is not far enough.
-pub async fn inform(round: Arc<Round>, informer: Informer, seed: u64) -> Result<(), String> {
+/// Fails if the round times out before then.
+pub async fn run_informer(round: Arc<Round>, informer: Informer, seed: u64) -> Result<(), String> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut at = round.start;
     let mut end = round.end.clone();
@@ -44,33 +43,33 @@ pub async fn inform(round: Arc<Round>, informer: Informer, seed: u64) -> Result<
             return Ok(());
         }
         let server = informer.server.unwrap_or_else(|| random.random_range(0..round.servers));
-        let watched = watch(&round, server, informer, at, random.random_range(SECONDS));
+        let watched = watch(&round, server, informer, at, random.random_range(WATCH_SECONDS));
         let ended = tokio::select! {
             ended = watched => ended,
             () = round.given_up() => {
-                // Without a last write there is nothing that it has to have heard of.
+                // If the final writes failed, there is no revision to reach.
                 let Some(end) = *end.borrow() else { return Ok(()) };
-                return Err(format!("a watch of {informer:?} has told up to {at}, and not up to {end}"));
+                return Err(format!("a watch of {informer:?} reached revision {at} instead of {end}"));
             }
         };
         at = match ended {
             Ok(upto) => upto,
             Err((upto, Failure::Status(410, _))) => relist(&round, server, informer.resource).await.unwrap_or(upto),
             Err((upto, _)) => {
-                // The server may come back, or the end of the round.
-                let _ = timeout(AGAIN, end.changed()).await;
+                // Back off, but wake up early when the round ends.
+                let _ = timeout(RETRY_DELAY, end.changed()).await;
                 upto
             }
         };
     }
 }
 
-/// Where a watch can begin when its place is forgotten.
+/// Lists to get a new start revision after 410 Gone.
 async fn relist(round: &Round, server: usize, resource: Resource) -> Option<Revision> {
-    round.api(server).list(resource, Asked::Latest).await.ok().map(|(revision, _)| revision)
+    round.api(server).list(resource, Consistency::Latest).await.ok().map(|(revision, _)| revision)
 }
 
-/// Watches once, and notes all that was said; up to where that was, and why it ended if not in peace.
+/// Runs and records one watch. Returns the revision it reached, with the failure if it did not end normally.
 async fn watch(
     round: &Round,
     server: usize,
@@ -80,21 +79,22 @@ async fn watch(
 ) -> Result<Revision, (Revision, Failure)> {
     let opened = round.recorder.now();
     let Informer { resource, half, .. } = informer;
-    let said = round.api(server).watch(resource, half, Some(from), seconds).await.map_err(|failure| (from, failure))?;
-    let note = Note {
+    let events =
+        round.api(server).watch(resource, half, Some(from), seconds).await.map_err(|failure| (from, failure))?;
+    let guard = StreamGuard {
         round,
         stream: Some(Stream { server, resource, half, from, opened, events: vec![], ended: String::new() }),
     };
-    follow(note, said, seconds).await
+    follow(guard, events, seconds).await
 }
 
-/// Notes a stream even when who listens is no longer interested.
-struct Note<'a> {
+/// Records the stream when dropped, so that cancelled watches are recorded too.
+struct StreamGuard<'a> {
     round: &'a Round,
     stream: Option<Stream>,
 }
 
-impl Drop for Note<'_> {
+impl Drop for StreamGuard<'_> {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.take() {
             self.round.recorder.stream(stream);
@@ -103,47 +103,47 @@ impl Drop for Note<'_> {
 }
 
 async fn follow(
-    mut note: Note<'_>,
-    mut said: futures::stream::BoxStream<'static, Said>,
+    mut guard: StreamGuard<'_>,
+    mut events: futures::stream::BoxStream<'static, WatchEvent>,
     seconds: u64,
 ) -> Result<Revision, (Revision, Failure)> {
     let deadline = Instant::now() + Duration::from_secs(seconds) + GRACE;
-    let mut end = note.round.end.clone();
-    let stream = note.stream.as_mut().expect("it is taken when it is dropped");
+    let mut end = guard.round.end.clone();
+    let stream = guard.stream.as_mut().expect("the stream is taken only on drop");
     loop {
         if end.borrow_and_update().is_some_and(|end| stream.upto() >= end) {
-            stream.ended = "all was told".to_owned();
+            stream.ended = "reached the final revision".to_owned();
             return Ok(stream.upto());
         }
         let event = tokio::select! {
-            event = timeout_at(deadline, said.next()) => event,
+            event = timeout_at(deadline, events.next()) => event,
             Ok(()) = end.changed() => continue,
         };
         match event {
-            Ok(Some(Said::Change(kind, (name, value, revision)))) => {
-                note.round.known.fetch_max(revision, Ordering::Relaxed);
+            Ok(Some(WatchEvent::Change(kind, (name, value, revision)))) => {
+                guard.round.known.fetch_max(revision, Ordering::Relaxed);
                 stream.events.push(Event::Change(Change { revision, kind, name, value }));
             }
-            Ok(Some(Said::Other(revision))) => stream.events.push(Event::Other(revision)),
-            Ok(Some(Said::Bookmark(revision, _))) => stream.events.push(Event::Bookmark(revision)),
-            Ok(Some(Said::Error(failure))) => {
+            Ok(Some(WatchEvent::Other(revision))) => stream.events.push(Event::Other(revision)),
+            Ok(Some(WatchEvent::Bookmark(revision, _))) => stream.events.push(Event::Bookmark(revision)),
+            Ok(Some(WatchEvent::Error(failure))) => {
                 stream.ended = format!("{failure:?}");
                 return Err((stream.upto(), failure));
             }
             Ok(None) => {
-                stream.ended = "the server ended it".to_owned();
+                stream.ended = "closed by the server".to_owned();
                 return Ok(stream.upto());
             }
             Err(_) => {
-                stream.ended = "it did not end in time".to_owned();
-                return Err((stream.upto(), Failure::Broken("it did not end".to_owned())));
+                stream.ended = "timed out".to_owned();
+                return Err((stream.upto(), Failure::Transport("watch timed out".to_owned())));
             }
         }
     }
 }
 
-/// A client that watches from anywhere: from what is long past, from what has not happened yet, and from all that there is.
-pub async fn wander(round: Arc<Round>, resource: Resource, seed: u64) {
+/// Opens short watches from a past revision, from a future revision, or with initial events, until the round stops.
+pub async fn watch_randomly(round: Arc<Round>, resource: Resource, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut stop = round.stop.clone();
     while !*stop.borrow() {
@@ -158,30 +158,30 @@ pub async fn wander(round: Arc<Round>, resource: Resource, seed: u64) {
                 watch(&round, server, informer, from, seconds).await.is_err()
             }
             1 => watch(&round, server, informer, known + random.random_range(1..60), seconds).await.is_err(),
-            _ => from_the_beginning(&round, server, resource, seconds).await.is_err(),
+            _ => streaming_list(&round, server, resource, seconds).await.is_err(),
         };
-        let wait = if failed { AGAIN } else { Duration::from_millis(20) };
-        // It is told to stop, or goes on.
+        let wait = if failed { RETRY_DELAY } else { Duration::from_millis(20) };
+        // Wait until the next watch, or until `stop`.
         let _ = timeout(wait, stop.wait_for(|stop| *stop)).await;
     }
 }
 
-/// A list by watching: all that there is, and what happens then.
-async fn from_the_beginning(round: &Round, server: usize, resource: Resource, seconds: u64) -> Result<(), Failure> {
+/// Runs a streaming list (`sendInitialEvents`). Records the initial events as a list and the rest as a watch.
+async fn streaming_list(round: &Round, server: usize, resource: Resource, seconds: u64) -> Result<(), Failure> {
     let called = round.recorder.now();
     let api: Api = round.api(server);
-    let mut said = api.watch(resource, None, None, seconds).await?;
+    let mut events = api.watch(resource, None, None, seconds).await?;
     let deadline = Instant::now() + Duration::from_secs(seconds) + GRACE;
     let mut items = Vec::new();
     loop {
-        match timeout_at(deadline, said.next()).await {
-            Ok(Some(Said::Change(_, item))) => items.push(item),
-            Ok(Some(Said::Bookmark(revision, true))) => {
+        match timeout_at(deadline, events.next()).await {
+            Ok(Some(WatchEvent::Change(_, item))) => items.push(item),
+            Ok(Some(WatchEvent::Bookmark(revision, true))) => {
                 let returned = round.recorder.now();
                 items.sort();
-                // Without a revision it is as new as a list without one.
-                let asked = Asked::Latest;
-                let listing = Listing { server, resource, asked, called, returned, revision, items, last: false };
+                // Without a `resourceVersion`, the initial events are a consistent read.
+                let consistency = Consistency::Latest;
+                let listing = Listing { server, resource, consistency, called, returned, revision, items, last: false };
                 round.recorder.listing(listing);
                 let stream = Stream {
                     server,
@@ -192,12 +192,12 @@ async fn from_the_beginning(round: &Round, server: usize, resource: Resource, se
                     events: vec![],
                     ended: String::new(),
                 };
-                let note = Note { round, stream: Some(stream) };
-                return follow(note, said, seconds).await.map(drop).map_err(|(_, failure)| failure);
+                let guard = StreamGuard { round, stream: Some(stream) };
+                return follow(guard, events, seconds).await.map(drop).map_err(|(_, failure)| failure);
             }
-            Ok(Some(Said::Other(_))) => {}
-            Ok(Some(Said::Bookmark(..)) | None) | Err(_) => return Ok(()),
-            Ok(Some(Said::Error(failure))) => return Err(failure),
+            Ok(Some(WatchEvent::Other(_))) => {}
+            Ok(Some(WatchEvent::Bookmark(..)) | None) | Err(_) => return Ok(()),
+            Ok(Some(WatchEvent::Error(failure))) => return Err(failure),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! When nothing is broken any more, the cluster is whole within a bounded time, and all servers have the same.
+//! Checks after the faults end: the cluster recovers within a deadline, and all replicas are identical.
 
 use std::time::{Duration, Instant};
 
@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, server_port};
 
-/// Within this all is well again, on a slow machine too.
-const WHOLE: Duration = Duration::from_secs(60);
-/// What is compared between servers.
+/// Deadline for recovery, with headroom for slow hosts.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The collections that are compared between servers.
 const COMPARED: &[&str] = &[
     "/api/v1/namespaces",
     "/api/v1/nodes",
@@ -28,17 +28,17 @@ const COMPARED: &[&str] = &[
     "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings",
 ];
 
-/// Mends all machines of the first `servers`, and waits until each serves, all vote, one leads, and nodes are ready; how
-/// long that took.
+/// Heals the first `servers` servers, then waits until all are ready voters with one leader and all nodes are Ready.
+/// Returns the recovery time.
 ///
 /// # Errors
-/// What is not well after a minute.
+/// Fails if the cluster has not recovered after a minute.
 pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String> {
     let started = Instant::now();
     for server in 0..servers {
         let machine = cluster.machines().at(server_port(server));
-        let mended = machine.shift_clock(0).and_then(|()| machine.slow_disk(Duration::ZERO)).and(machine.free_disk());
-        mended.map_err(|error| format!("s{} cannot be mended: {error}", server + 1))?;
+        let healed = machine.shift_clock(0).and_then(|()| machine.slow_disk(Duration::ZERO)).and(machine.free_disk());
+        healed.map_err(|error| format!("failed to heal s{}: {error}", server + 1))?;
         cluster.signal(server, Signal::SIGCONT).await;
         cluster.start(server, None).await?;
     }
@@ -47,28 +47,32 @@ pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String>
     }
     for server in 0..servers {
         cluster.ready(server).await?;
-        cluster.until_voters(server, servers).await?;
+        cluster.wait_for_voters(server, servers).await?;
     }
     loop {
         let unready = unready_nodes(cluster).await;
         if unready.as_ref().is_ok_and(Vec::is_empty) {
             break;
         }
-        if started.elapsed() > WHOLE {
-            return Err(format!("nodes are not ready after {WHOLE:?}: {unready:?}"));
+        if started.elapsed() > RECOVERY_TIMEOUT {
+            return Err(format!("nodes are not ready after {RECOVERY_TIMEOUT:?}: {unready:?}"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let took = started.elapsed();
-    if took > WHOLE { Err(format!("the cluster is whole after {took:?}, and has {WHOLE:?}")) } else { Ok(took) }
+    if took > RECOVERY_TIMEOUT {
+        Err(format!("recovery took {took:?}; the limit is {RECOVERY_TIMEOUT:?}"))
+    } else {
+        Ok(took)
+    }
 }
 
 async fn get(cluster: &Cluster, server: usize, path: &str) -> Result<Value, String> {
     let request = http::Request::get(path).body(Vec::new()).expect("a request");
     let client = cluster.client(server);
-    let answer = tokio::time::timeout(Duration::from_secs(15), client.request::<Value>(request)).await;
-    answer
-        .map_err(|_| format!("s{} does not answer {path}", server + 1))?
+    let response = tokio::time::timeout(Duration::from_secs(15), client.request::<Value>(request)).await;
+    response
+        .map_err(|_| format!("s{}: GET {path} timed out", server + 1))?
         .map_err(|error| format!("s{}: {path}: {error}", server + 1))
 }
 
@@ -82,11 +86,11 @@ async fn unready_nodes(cluster: &Cluster) -> Result<Vec<String>, String> {
     Ok(nodes.filter(|node| !ready(node)).map(|node| node["metadata"]["name"].to_string()).collect())
 }
 
-/// That all servers have the same objects, each kind compared at one revision: how many objects there are.
+/// Compares each collection across servers at one revision. Returns the number of objects and the differences.
 ///
 /// # Errors
-/// When a server cannot be asked; what differs is told by violations.
-pub async fn agree(cluster: &Cluster, servers: usize) -> Result<(usize, Vec<String>), String> {
+/// Fails if a request fails.
+pub async fn compare_replicas(cluster: &Cluster, servers: usize) -> Result<(usize, Vec<String>), String> {
     let (mut objects, mut violations) = (0, Vec::new());
     for path in COMPARED {
         let newest = get(cluster, 0, &format!("{path}?limit=1")).await?;
@@ -104,7 +108,7 @@ pub async fn agree(cluster: &Cluster, servers: usize) -> Result<(usize, Vec<Stri
     Ok((objects, violations))
 }
 
-/// The first objects of which one list has another version, or none.
+/// Describes the first few objects that are missing from or differ in either list.
 fn difference(first: &Value, other: &Value) -> String {
     let items = |list: &Value| list["items"].as_array().cloned().unwrap_or_default();
     let (first, other) = (items(first), items(other));
