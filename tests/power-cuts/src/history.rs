@@ -1,92 +1,92 @@
-//! What was asked of a store and what it said, and so what it has to hold after a power cut.
+//! The checker: tracks requests and acknowledgements, and verifies the store's state after each recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::words::{Found, Op, Said, digest, value, writer_of_key, writer_of_lease};
+use crate::protocol::{KeyState, Message, Op, digest, value, writer_of_key, writer_of_lease};
 
-/// What a store that loses power again and again may hold.
+/// A model of the states that the store may recover to after a crash.
 #[derive(Debug)]
 pub struct History {
-    /// What is there for certain: acknowledged, or seen after a start.
-    sure: World,
-    /// What was asked for and neither acknowledged nor yet found to have happened or not: one at most of every writer.
-    open: BTreeMap<u64, Asked>,
-    /// How many changes there were that have a revision: acknowledged, or seen.
+    /// The state that must be present, because it was acknowledged or seen after a recovery.
+    confirmed: State,
+    /// Requests with an indeterminate outcome, at most one per writer.
+    pending: BTreeMap<u64, PendingRequest>,
+    /// The number of acknowledged or recovered changes that consumed a revision.
     changes: u64,
-    /// The highest revision that was acknowledged or seen.
+    /// The highest revision that was acknowledged or recovered.
     highest: u64,
-    given: BTreeSet<u64>,
+    used_revisions: BTreeSet<u64>,
     compacted: u64,
-    /// What each revision changed.
-    past: BTreeMap<u64, Vec<(String, Option<Found>)>>,
-    /// Keys that went at a revision that was not told, with the one from which on it is known again what they are.
-    blurred: BTreeMap<String, u64>,
-    /// What this start said it holds.
-    found: Option<Start>,
+    /// The keys that each revision changed.
+    past: BTreeMap<u64, Vec<(String, Option<KeyState>)>>,
+    /// Keys deleted at an unknown revision, each with the revision from which its state is known again.
+    uncertain: BTreeMap<String, u64>,
+    /// The state that the current process has reported so far.
+    recovered: Option<RecoveredState>,
     acknowledged: u64,
 }
 
-/// Keys and leases.
+/// The keys and leases of a store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct World {
-    keys: BTreeMap<String, Found>,
+struct State {
+    keys: BTreeMap<String, KeyState>,
     leases: BTreeSet<i64>,
 }
 
 #[derive(Debug, Clone)]
-struct Asked {
+struct PendingRequest {
     op: Op,
-    /// The highest revision that was acknowledged before.
+    /// The highest revision acknowledged before the request was sent.
     after: u64,
 }
 
-/// What a start found.
+/// The state that a process reported after opening the store.
 #[derive(Debug, Default)]
-struct Start {
+struct RecoveredState {
     revision: u64,
     compacted: u64,
-    world: World,
-    held: Option<(u64, Vec<Found>)>,
+    state: State,
+    past_read: Option<(u64, Vec<KeyState>)>,
 }
 
 impl Default for History {
     fn default() -> Self {
         Self {
-            sure: World::default(),
-            open: BTreeMap::new(),
+            confirmed: State::default(),
+            pending: BTreeMap::new(),
             changes: 0,
-            // An empty store's.
+            // The revision of an empty store.
             highest: 1,
-            given: BTreeSet::new(),
+            used_revisions: BTreeSet::new(),
             compacted: 0,
             past: BTreeMap::new(),
-            blurred: BTreeMap::new(),
-            found: None,
+            uncertain: BTreeMap::new(),
+            recovered: None,
             acknowledged: 0,
         }
     }
 }
 
-impl World {
-    fn of(&self, writer: u64) -> Self {
-        let mine = |(key, _): &(&String, &Found)| writer_of_key(key) == Some(writer);
+impl State {
+    fn for_writer(&self, writer: u64) -> Self {
+        let is_own = |(key, _): &(&String, &KeyState)| writer_of_key(key) == Some(writer);
         Self {
-            keys: self.keys.iter().filter(mine).map(|(key, found)| (key.clone(), found.clone())).collect(),
+            keys: self.keys.iter().filter(is_own).map(|(key, entry)| (key.clone(), entry.clone())).collect(),
             leases: self.leases.iter().copied().filter(|id| writer_of_lease(*id) == Some(writer)).collect(),
         }
     }
 
-    /// Changes it; returns what became of which keys.
-    fn apply(&mut self, op: &Op, revision: u64) -> Vec<(String, Option<Found>)> {
+    /// Applies `op` and returns the changed keys with their new state.
+    fn apply(&mut self, op: &Op, revision: u64) -> Vec<(String, Option<KeyState>)> {
         let mut changed = Vec::new();
         match op {
             Op::Put { keys, stamp, size, lease } => {
                 for key in keys {
-                    let version = self.keys.get(key).map_or(0, |found| found.version) + 1;
+                    let version = self.keys.get(key).map_or(0, |entry| entry.version) + 1;
                     let digest = digest(&value(key, *stamp, *size));
-                    let found = Found { key: key.clone(), digest, lease: *lease, revision, version };
-                    self.keys.insert(key.clone(), found.clone());
-                    changed.push((key.clone(), Some(found)));
+                    let entry = KeyState { key: key.clone(), digest, lease: *lease, revision, version };
+                    self.keys.insert(key.clone(), entry.clone());
+                    changed.push((key.clone(), Some(entry)));
                 }
             }
             Op::Delete { key } => {
@@ -98,132 +98,131 @@ impl World {
             }
             Op::Revoke { id } => {
                 self.leases.remove(id);
-                let gone: Vec<_> = self.keys.extract_if(.., |_, found| found.lease == *id).collect();
-                changed.extend(gone.into_iter().map(|(key, _)| (key, None)));
+                let removed: Vec<_> = self.keys.extract_if(.., |_, entry| entry.lease == *id).collect();
+                changed.extend(removed.into_iter().map(|(key, _)| (key, None)));
             }
             Op::Compact { .. } => {}
         }
         changed
     }
 
-    /// Where this is not as `other` is.
+    /// Describes the first difference from `other`, which is the expected state.
     fn difference(&self, other: &Self) -> String {
         let keys: BTreeSet<_> = self.keys.keys().chain(other.keys.keys()).collect();
         let key = keys.into_iter().find(|key| self.keys.get(*key) != other.keys.get(*key));
         match key {
-            Some(key) => format!("{key} is {:?}, not {:?}", self.keys.get(key), other.keys.get(key)),
-            None => format!("the leases are {:?}, not {:?}", self.leases, other.leases),
+            Some(key) => format!("{key} is {:?}, expected {:?}", self.keys.get(key), other.keys.get(key)),
+            None => format!("the leases are {:?}, expected {:?}", self.leases, other.leases),
         }
     }
 }
 
-/// What must not be, in words.
+/// A description of a crash-consistency violation.
 pub type Violation = String;
 
 impl History {
-    /// How many changes were acknowledged.
+    /// The number of acknowledged operations.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
 
-    /// A new start begins; what an earlier one had not said to its end counts for nothing.
+    /// Begins a new process start, discarding any incomplete report of the previous one.
     pub fn start(&mut self) {
-        self.found = None;
+        self.recovered = None;
     }
 
-    /// Hears a line.
+    /// Updates the model with a message from the writer process.
     ///
     /// # Errors
-    /// When what it says must not be.
-    pub fn hear(&mut self, said: Said) -> Result<(), Violation> {
-        match said {
-            Said::Opened { revision, compacted, committed, applied } => {
-                self.found = Some(Start { revision, compacted, ..Start::default() });
+    /// Fails if the message reveals a violation.
+    pub fn observe(&mut self, message: Message) -> Result<(), Violation> {
+        match message {
+            Message::Opened { revision, compacted, committed, applied } => {
+                self.recovered = Some(RecoveredState { revision, compacted, ..RecoveredState::default() });
                 if applied > committed {
                     return Err(format!("entry {applied} is applied, but only {committed} is committed"));
                 }
             }
-            Said::Holds(found) => {
-                let start = self.found.as_mut().ok_or("a key before the store was open")?;
-                start.world.keys.insert(found.key.clone(), found);
+            Message::Key(entry) => {
+                let start = self.recovered.as_mut().ok_or("key reported before the store was open")?;
+                start.state.keys.insert(entry.key.clone(), entry);
             }
-            Said::HoldsLease(id) => {
-                self.found.as_mut().ok_or("a lease before the store was open")?.world.leases.insert(id);
+            Message::Lease(id) => {
+                self.recovered.as_mut().ok_or("lease reported before the store was open")?.state.leases.insert(id);
             }
-            Said::Held { revision, keys } => {
-                self.found.as_mut().ok_or("keys before the store was open")?.held = Some((revision, keys));
+            Message::PastKeys { revision, keys } => {
+                self.recovered.as_mut().ok_or("past keys reported before the store was open")?.past_read =
+                    Some((revision, keys));
             }
-            Said::Ready => {
-                let start = self.found.take().ok_or("ready before the store was open")?;
+            Message::Ready => {
+                let start = self.recovered.take().ok_or("ready reported before the store was open")?;
                 self.compare(start)?;
             }
-            Said::Asks { writer, op } => {
-                self.open.insert(writer, Asked { op, after: self.highest });
+            Message::Request { writer, op } => {
+                self.pending.insert(writer, PendingRequest { op, after: self.highest });
             }
-            Said::Acknowledged { writer, revision } => self.acknowledge(writer, revision)?,
-            Said::Failed { .. } | Said::Closed => {}
+            Message::Acknowledged { writer, revision } => self.acknowledge(writer, revision)?,
+            Message::Failed { .. } | Message::Closed => {}
         }
         Ok(())
     }
 
     fn acknowledge(&mut self, writer: u64, revision: Option<u64>) -> Result<(), Violation> {
-        let Asked { op, after } = self.open.remove(&writer).ok_or("an acknowledgement of nothing")?;
+        let PendingRequest { op, after } = self.pending.remove(&writer).ok_or("acknowledgement without a request")?;
         self.acknowledged += 1;
         if let Some(revision) = revision {
             if revision <= after {
-                return Err(format!(
-                    "{op:?} got revision {revision}, but {after} was acknowledged before it was asked for"
-                ));
+                return Err(format!("{op:?} got revision {revision}, but {after} was acknowledged before the request"));
             }
-            if !self.given.insert(revision) {
-                return Err(format!("{op:?} got revision {revision}, which another has"));
+            if !self.used_revisions.insert(revision) {
+                return Err(format!("{op:?} got revision {revision}, which is already in use"));
             }
             self.highest = self.highest.max(revision);
         }
-        let changed = self.sure.apply(&op, revision.unwrap_or(0));
+        let changed = self.confirmed.apply(&op, revision.unwrap_or(0));
         self.changes += u64::from(!changed.is_empty());
         if let Op::Compact { revision } = op {
             self.compacted = self.compacted.max(revision);
         }
-        self.remember(revision, changed);
+        self.record_changes(revision, changed);
         Ok(())
     }
 
-    /// Notes what became of keys at a revision, or at an unknown one.
-    fn remember(&mut self, revision: Option<u64>, changed: Vec<(String, Option<Found>)>) {
-        for (key, found) in changed {
+    /// Records the changes to keys at `revision`, which is `None` if unknown.
+    fn record_changes(&mut self, revision: Option<u64>, changed: Vec<(String, Option<KeyState>)>) {
+        for (key, entry) in changed {
             match revision {
                 Some(revision) => {
-                    self.blurred.entry(key.clone()).and_modify(|from| *from = (*from).min(revision));
-                    self.past.entry(revision).or_default().push((key, found));
+                    self.uncertain.entry(key.clone()).and_modify(|from| *from = (*from).min(revision));
+                    self.past.entry(revision).or_default().push((key, entry));
                 }
                 None => {
-                    self.blurred.insert(key, u64::MAX);
+                    self.uncertain.insert(key, u64::MAX);
                 }
             }
         }
     }
 
-    /// Holds what a start found against what has to be there.
-    fn compare(&mut self, start: Start) -> Result<(), Violation> {
-        let Start { revision, compacted, world, held } = start;
-        let strange = world.keys.keys().find(|key| writer_of_key(key).is_none());
-        if let Some(key) = strange {
-            return Err(format!("{key} is there, which nobody asked for"));
+    /// Checks the recovered state against the model.
+    fn compare(&mut self, start: RecoveredState) -> Result<(), Violation> {
+        let RecoveredState { revision, compacted, state, past_read } = start;
+        let unexpected = state.keys.keys().find(|key| writer_of_key(key).is_none());
+        if let Some(key) = unexpected {
+            return Err(format!("{key} exists but was never written"));
         }
-        let all = world.keys.keys().filter_map(|key| writer_of_key(key));
-        let leases = world.leases.iter().filter_map(|id| writer_of_lease(*id));
-        let known = self.sure.keys.keys().filter_map(|key| writer_of_key(key));
-        let known_leases = self.sure.leases.iter().filter_map(|id| writer_of_lease(*id));
+        let all = state.keys.keys().filter_map(|key| writer_of_key(key));
+        let leases = state.leases.iter().filter_map(|id| writer_of_lease(*id));
+        let known = self.confirmed.keys.keys().filter_map(|key| writer_of_key(key));
+        let known_leases = self.confirmed.leases.iter().filter_map(|id| writer_of_lease(*id));
         let writers: BTreeSet<u64> =
-            all.chain(leases).chain(known).chain(known_leases).chain(self.open.keys().copied()).collect();
+            all.chain(leases).chain(known).chain(known_leases).chain(self.pending.keys().copied()).collect();
         for writer in writers {
-            self.compare_of(writer, &world.of(writer), compacted)?;
+            self.compare_writer(writer, &state.for_writer(writer), compacted)?;
         }
         if compacted != self.compacted {
-            return Err(format!("history is forgotten up to {compacted}, not {}", self.compacted));
+            return Err(format!("the compacted revision is {compacted}, expected {}", self.compacted));
         }
-        // Every change has a revision of its own, and an empty store has the first.
+        // Each change consumes one revision, and an empty store is at revision 1.
         if revision != self.changes + 1 {
             return Err(format!("the store is at revision {revision} after {} changes", self.changes));
         }
@@ -231,61 +230,66 @@ impl History {
             return Err(format!("the store is at revision {revision}, but {} was acknowledged", self.highest));
         }
         self.highest = revision;
-        held.map_or(Ok(()), |(revision, keys)| self.compare_past(revision, keys))
+        past_read.map_or(Ok(()), |(revision, keys)| self.compare_past(revision, keys))
     }
 
-    /// One writer's keys and leases: as they certainly are, or as they are when what it asked for last has happened.
-    fn compare_of(&mut self, writer: u64, found: &World, compacted: u64) -> Result<(), Violation> {
-        let sure = self.sure.of(writer);
-        let open = self.open.remove(&writer);
-        if let Some(Asked { op: Op::Compact { revision }, .. }) = open
+    /// Checks one writer's keys and leases. They must match the model either with or without the writer's pending
+    /// request.
+    fn compare_writer(&mut self, writer: u64, actual: &State, compacted: u64) -> Result<(), Violation> {
+        let confirmed = self.confirmed.for_writer(writer);
+        let pending = self.pending.remove(&writer);
+        if let Some(PendingRequest { op: Op::Compact { revision }, .. }) = pending
             && compacted == revision
         {
             self.compacted = revision;
         }
-        if *found == sure {
+        if *actual == confirmed {
             return Ok(());
         }
-        let Some(Asked { op, after }) = open else { return Err(found.difference(&sure)) };
+        let Some(PendingRequest { op, after }) = pending else { return Err(actual.difference(&confirmed)) };
         let revision = match &op {
-            Op::Put { keys, .. } => keys.first().and_then(|key| found.keys.get(key)).map(|found| found.revision),
+            Op::Put { keys, .. } => keys.first().and_then(|key| actual.keys.get(key)).map(|entry| entry.revision),
             _ => None,
         };
-        let mut happened = sure.clone();
-        let changed = happened.apply(&op, revision.unwrap_or(0));
-        if *found != happened {
-            let (one, other) = (found.difference(&sure), found.difference(&happened));
-            return Err(format!("{one}; nor is it as after {op:?}, which was not acknowledged: {other}"));
+        let mut applied = confirmed.clone();
+        let changed = applied.apply(&op, revision.unwrap_or(0));
+        if *actual != applied {
+            let (one, other) = (actual.difference(&confirmed), actual.difference(&applied));
+            return Err(format!("{one}; the unacknowledged {op:?} does not explain it either: {other}"));
         }
         if let Some(revision) = revision
-            && (revision <= after || !self.given.insert(revision))
+            && (revision <= after || !self.used_revisions.insert(revision))
         {
-            return Err(format!("{op:?} has revision {revision}, which is another's or too old"));
+            return Err(format!("{op:?} has revision {revision}, which is already in use or too old"));
         }
         self.changes += u64::from(!changed.is_empty());
-        self.sure.apply(&op, revision.unwrap_or(0));
-        self.remember(revision, changed);
+        self.confirmed.apply(&op, revision.unwrap_or(0));
+        self.record_changes(revision, changed);
         Ok(())
     }
 
-    /// An earlier revision is as it was then.
-    fn compare_past(&mut self, revision: u64, keys: Vec<Found>) -> Result<(), Violation> {
-        let mut then: BTreeMap<&String, &Found> = BTreeMap::new();
-        for (key, found) in self.past.range(..=revision).flat_map(|(_, changed)| changed) {
-            match found {
-                Some(found) => {
-                    then.insert(key, found);
+    /// Checks a read at a past revision against the recorded changes.
+    fn compare_past(&mut self, revision: u64, keys: Vec<KeyState>) -> Result<(), Violation> {
+        let mut expected: BTreeMap<&String, &KeyState> = BTreeMap::new();
+        for (key, entry) in self.past.range(..=revision).flat_map(|(_, changed)| changed) {
+            match entry {
+                Some(entry) => {
+                    expected.insert(key, entry);
                 }
                 None => {
-                    then.remove(key);
+                    expected.remove(key);
                 }
             }
         }
-        let clear = |key: &String| self.blurred.get(key).is_none_or(|from| *from <= revision);
-        let found: BTreeMap<&String, &Found> = keys.iter().map(|found| (&found.key, found)).collect();
-        for key in then.keys().chain(found.keys()) {
-            if clear(key) && then.get(key) != found.get(key) {
-                return Err(format!("{key} was at {revision} {:?}, now it was {:?}", then.get(key), found.get(key)));
+        let is_known = |key: &String| self.uncertain.get(key).is_none_or(|from| *from <= revision);
+        let actual: BTreeMap<&String, &KeyState> = keys.iter().map(|entry| (&entry.key, entry)).collect();
+        for key in expected.keys().chain(actual.keys()) {
+            if is_known(key) && expected.get(key) != actual.get(key) {
+                return Err(format!(
+                    "{key} at revision {revision} should be {:?}, but is {:?}",
+                    expected.get(key),
+                    actual.get(key)
+                ));
             }
         }
         Ok(())

@@ -1,22 +1,23 @@
-//! Power cuts, on a file system that forgets.
+//! Crash-consistency tests for the store, with simulated power cuts.
 //!
-//! A real store, in a process of its own, writes to a disk that exists in this process's memory and knows of every byte
-//! and every name whether it was synced. At some call of the store's (a write, a sync, a rename), or in the middle of it,
-//! the power goes: that call and all later ones fail, and of what was not synced a part is lost, as the seed says. The
-//! store is started again on what is left, and has to hold everything it ever acknowledged, and nothing that nobody asked
-//! for; then the power goes again, in the middle of its recovery more often than not.
+//! The real store runs in a child process on an in-memory FUSE file system that tracks which data and directory entries
+//! have been fsynced. The power is cut before or during a random write, fsync or rename. That call and all later ones
+//! fail, and a seeded part of the unsynced changes is lost. The store then restarts on the remaining state. It must
+//! contain every acknowledged write and nothing that was never requested. The next cut often interrupts its recovery.
+//!
+//! A *life* is the sequence of starts and cuts on one disk, beginning with an empty one.
 //!
 //! ```text
-//!  main, tests     so many lives of a seed
-//!  life, server    one disk: a store (or the whole server) is started on it, cut off, started again
-//!     ├─ history   what has to be there
-//!     ├─ writer    the store's process; `words` is what it says
-//!     └─ mount     the disk as a file system (FUSE); `power` ends it at the chosen call
-//!         └─ disk  what is durable and what is not, and what survives
+//!  main, tests     run a number of lives from a seed
+//!  life, server    one life of the store, or of the whole server
+//!     ├─ history   the checker
+//!     ├─ writer    the store's process; `protocol` defines its messages
+//!     └─ mount     the FUSE file system; `power` picks the call that fails
+//!         └─ disk  the durability model and its crash states
 //! ```
 //!
-//! Choices follow from the seed, but the store has threads: the same seed meets the same kinds of cuts at the same calls,
-//! not always between the same two writes. So a failure keeps the disk as it was, too.
+//! All choices derive from the seed, but the store is multithreaded. A seed reproduces the kinds of cuts and their call
+//! numbers, but not always the interleaving of writes, so a failure also saves a copy of the disk.
 
 mod disk;
 mod history;
@@ -24,14 +25,14 @@ mod life;
 mod mount;
 mod power;
 pub mod process;
+mod protocol;
 pub mod server;
 #[cfg(test)]
 mod tests;
-mod words;
 mod writer;
 
 pub use self::{
-    life::{Failure, Plan, Tally, live},
-    words::Orders,
+    life::{Failure, Plan, Tally, run_life},
+    protocol::WriterConfig,
     writer::{WriterError, run as write},
 };

@@ -1,4 +1,4 @@
-//! The life of one disk: a store is started on it, loses power, and is started again, many times.
+//! One life of the store: repeated cycles of start, workload and power cut on the same disk.
 
 use std::{
     fmt, fs,
@@ -15,295 +15,302 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use crate::{
     disk::{Disk, Loss},
     history::History,
-    mount::{Manners, Mount},
+    mount::{Mount, SyncBehavior},
     power::{Cut, Power},
-    words::{Orders, Said},
+    protocol::{Message, WriterConfig},
 };
 
-/// Nothing here takes this long unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The power goes within so many calls.
-const CALLS: u64 = 5000;
-/// How many acknowledgements a start waits for that is not cut off.
+/// A process that is silent for this long is considered hung.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+/// The power is cut within this many mutating file system calls.
+const MAX_CALLS: u64 = 5000;
+/// The number of acknowledgements that the final start, which has no cut, waits for.
 const WRITES: u64 = 200;
 
-/// What a life is like.
+/// The parameters of a life.
 #[derive(Clone)]
 pub struct Plan {
-    /// What all choices follow from.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Which life of that seed.
+    /// The index of the life, which is mixed into the seed.
     pub life: u64,
-    /// How often the power goes.
+    /// The number of starts that end in a power cut or a kill.
     pub cuts: u64,
-    /// Whether the disk only says that it syncs.
-    pub forget_syncs: bool,
-    /// The process that has the store.
-    pub process: fn(&Orders) -> io::Result<Command>,
+    /// Makes fsync succeed without persisting anything, to test the checker.
+    pub ignore_fsync: bool,
+    /// Builds the command for the writer process.
+    pub process: fn(&WriterConfig) -> io::Result<Command>,
 }
 
-/// What came of a life.
+/// Counters for one or more lives.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tally {
-    /// How often the power went.
+    /// Power cuts.
     pub cuts: u64,
-    /// How often only the process was killed.
+    /// Process kills without a power cut.
     pub kills: u64,
-    /// How many of those came before the store was open.
-    pub opening: u64,
-    /// How often what was not synced when the power went was lost in part or in whole.
+    /// Cuts and kills that happened during start-up.
+    pub during_startup: u64,
+    /// Power cuts that may have lost unsynced changes.
     pub losses: u64,
-    /// How many changes were acknowledged.
+    /// Acknowledged operations.
     pub acknowledged: u64,
 }
 
-/// What must not be.
+/// A violation or harness error, with the details needed to reproduce it.
 #[derive(Debug)]
 pub struct Failure {
-    /// Of which seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// In which life.
+    /// The index of the life.
     pub life: u64,
-    /// At which start.
+    /// The index of the start within the life.
     pub start: u64,
-    /// What is wrong.
-    pub what: String,
-    /// What the process said on its standard error.
-    pub said: String,
-    /// Where the disk is kept as it was before that start.
+    /// What went wrong.
+    pub message: String,
+    /// The process's stderr.
+    pub stderr: String,
+    /// The path to a copy of the disk from before that start.
     pub disk: Option<PathBuf>,
-    /// Which losses came before, the last first.
+    /// The loss models of the preceding cuts, most recent first.
     pub losses: Vec<Loss>,
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, life, start, what, said, disk, losses } = self;
-        writeln!(formatter, "life {life} of seed {seed}, start {start}: {what}")?;
-        writeln!(formatter, "losses before it, the last first: {losses:?}")?;
+        let Self { seed, life, start, message, stderr, disk, losses } = self;
+        writeln!(formatter, "life {life} of seed {seed}, start {start}: {message}")?;
+        writeln!(formatter, "preceding losses, most recent first: {losses:?}")?;
         if let Some(disk) = disk {
-            writeln!(formatter, "the disk as it was before that start: {}", disk.display())?;
+            writeln!(formatter, "copy of the disk before that start: {}", disk.display())?;
         }
-        if !said.is_empty() {
-            writeln!(formatter, "the process said: {said}")?;
+        if !stderr.is_empty() {
+            writeln!(formatter, "stderr: {stderr}")?;
         }
-        write!(formatter, "again: power-cuts --seed {seed} --life {life}")
+        write!(formatter, "to reproduce: power-cuts --seed {seed} --life {life}")
     }
 }
 
 impl Tally {
-    /// Adds another.
+    /// Adds the counters of `other`.
     pub fn add(&mut self, other: Self) {
         self.cuts += other.cuts;
         self.kills += other.kills;
-        self.opening += other.opening;
+        self.during_startup += other.during_startup;
         self.losses += other.losses;
         self.acknowledged += other.acknowledged;
     }
 }
 
-/// What happens while a process has the store.
+/// An event from the file system or the child process.
 pub(crate) enum Event {
-    /// The power went, or it is to be killed.
+    /// The power was cut, or the process is due to be killed.
     Cut,
-    /// It said something on its standard output.
+    /// A line of the child's stdout.
     Line(String),
-    /// It closed its standard output.
-    Ended,
+    /// The child closed its stdout.
+    StdoutClosed,
 }
 
-/// A random number generator of this life alone.
+/// The random number generator for one life.
 pub(crate) fn random(seed: u64, life: u64) -> StdRng {
     StdRng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(life))
 }
 
-/// Sends what a child says to `events`, line by line.
-pub(crate) fn listen(child: &mut Child, events: mpsc::Sender<Event>) {
+/// Forwards the child's stdout to `events` line by line.
+pub(crate) fn forward_stdout(child: &mut Child, events: mpsc::Sender<Event>) {
     let output = child.stdout.take().expect("it is piped");
     thread::spawn(move || {
         for line in BufReader::new(output).lines().map_while(Result::ok) {
-            // Nobody listens any more once the start has failed.
+            // The receiver is dropped if the start has failed.
             let _ = events.send(Event::Line(line));
         }
-        let _ = events.send(Event::Ended);
+        let _ = events.send(Event::StdoutClosed);
     });
 }
 
-/// Keeps a disk where people find it.
-pub(crate) fn keep(disk: &Disk, name: &str) -> Option<PathBuf> {
-    let folder = std::env::temp_dir().join(name);
-    let _ = fs::remove_dir_all(&folder);
-    disk.copy_to(&folder).ok().map(|()| folder)
+/// Copies the disk to a temporary directory for debugging.
+pub(crate) fn save_disk(disk: &Disk, name: &str) -> Option<PathBuf> {
+    let dir = std::env::temp_dir().join(name);
+    let _ = fs::remove_dir_all(&dir);
+    disk.copy_to(&dir).ok().map(|()| dir)
 }
 
-/// How one start is cut off.
+/// The parameters of one start of the writer process.
 struct Start {
     number: u64,
     cut: Option<Cut>,
     loss: Loss,
-    /// Whether the process is killed when the power goes; else it has to notice, and to end by itself.
+    /// Whether the process is killed at the cut. Otherwise it must notice the I/O errors and exit.
     killed: bool,
-    orders: Orders,
-    manners: Manners,
+    config: WriterConfig,
+    sync_behavior: SyncBehavior,
 }
 
 struct Life<'a> {
     plan: &'a Plan,
     history: History,
     tally: Tally,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-/// Lives one life.
+/// Runs one life of the store.
 ///
 /// # Errors
-/// With what must not be.
-pub fn live(plan: &Plan) -> Result<Tally, Box<Failure>> {
+/// Returns the first violation or harness error.
+pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
     let mut random = random(plan.seed, plan.life);
-    let folder = tempfile::tempdir().expect("a folder for the mount can be made");
-    let mut life = Life { plan, history: History::default(), tally: Tally::default(), folder };
+    let dir = tempfile::tempdir().expect("failed to create a directory for the mount point");
+    let mut life = Life { plan, history: History::default(), tally: Tally::default(), dir };
     let (mut disk, mut losses) = (Disk::default(), Vec::new());
-    let shape = Shape::any(&mut random);
+    let params = LifeParams::random(&mut random);
     for number in 0..=plan.cuts {
-        // The last one ends in order, and what it found was not followed by another loss.
-        let start = life.plan_start(number, (number < plan.cuts).then_some(&mut random), shape);
+        // The final start has no cut. It verifies the last recovery and shuts down cleanly.
+        let start = life.plan_start(number, (number < plan.cuts).then_some(&mut random), params);
         let before = disk.clone();
-        let stderr = life.folder.path().join("stderr");
+        let stderr = life.dir.path().join("stderr");
         match life.run(&start, disk) {
             Ok(after) => disk = after,
-            Err(what) => {
+            Err(message) => {
                 let name = format!("power-cuts-{}-{}-{number}", plan.seed, plan.life);
                 return Err(Box::new(Failure {
                     seed: plan.seed,
                     life: plan.life,
                     start: number,
-                    what,
-                    said: fs::read_to_string(stderr).unwrap_or_default(),
-                    disk: keep(&before, &name),
+                    message,
+                    stderr: fs::read_to_string(stderr).unwrap_or_default(),
+                    disk: save_disk(&before, &name),
                     losses: losses.into_iter().rev().take(5).collect(),
                 }));
             }
         }
-        let power_went = start.cut.is_some_and(|cut| !cut.process_only);
-        if power_went {
-            let stake = disk.cut(start.loss, &mut random);
+        let power_cut = start.cut.is_some_and(|cut| !cut.process_only);
+        if power_cut {
+            let unsynced = disk.cut(start.loss, &mut random);
             losses.push(start.loss);
-            life.tally.losses += u64::from(stake != (0, 0) && start.loss != Loss::Nothing);
+            life.tally.losses += u64::from(unsynced != (0, 0) && start.loss != Loss::Nothing);
         }
-        life.tally.cuts += u64::from(power_went);
-        life.tally.kills += u64::from(start.cut.is_some() && !power_went);
+        life.tally.cuts += u64::from(power_cut);
+        life.tally.kills += u64::from(start.cut.is_some() && !power_cut);
     }
     life.tally.acknowledged = life.history.acknowledged();
     Ok(life.tally)
 }
 
-/// What stays the same in a life.
+/// Parameters that are fixed for a whole life.
 #[derive(Clone, Copy)]
-struct Shape {
+struct LifeParams {
     writers: u64,
-    sync_takes: Duration,
+    latency: Duration,
     log: (u64, u64),
 }
 
-impl Shape {
-    fn any(random: &mut StdRng) -> Self {
+impl LifeParams {
+    fn random(random: &mut StdRng) -> Self {
         Self {
             writers: random.random_range(1..=8),
-            sync_takes: Duration::from_micros([0, 0, 200, 1000, 3000][random.random_range(0..5)]),
+            latency: Duration::from_micros([0, 0, 200, 1000, 3000][random.random_range(0..5)]),
             log: [(40, 5), (200, 100), (5000, 5000)][random.random_range(0..3)],
         }
     }
 }
 
 impl Life<'_> {
-    fn plan_start(&self, number: u64, random: Option<&mut StdRng>, shape: Shape) -> Start {
+    fn plan_start(&self, number: u64, random: Option<&mut StdRng>, params: LifeParams) -> Start {
         let (cut, loss, killed) = match random {
-            Some(random) => (Some(Cut::any(CALLS, random)), Loss::any(random), random.random_bool(0.8)),
+            Some(random) => (Some(Cut::random(MAX_CALLS, random)), Loss::random(random), random.random_bool(0.8)),
             None => (None, Loss::Nothing, false),
         };
-        let orders = Orders {
-            folder: self.mount_point().join("store"),
+        let config = WriterConfig {
+            dir: self.mount_point().join("store"),
             start: number,
             seed: self.plan.seed.wrapping_add(self.plan.life << 32),
-            writers: shape.writers,
-            log: shape.log,
+            writers: params.writers,
+            log: params.log,
         };
-        let manners = Manners { sync_takes: shape.sync_takes, forgets_syncs: self.plan.forget_syncs };
-        Start { number, cut, loss, killed, orders, manners }
+        let sync_behavior = SyncBehavior { latency: params.latency, ignore_fsync: self.plan.ignore_fsync };
+        Start { number, cut, loss, killed, config, sync_behavior }
     }
 
     fn mount_point(&self) -> PathBuf {
-        self.folder.path().join("disk")
+        self.dir.path().join("disk")
     }
 
-    /// One start, from mounting to the end of the process; returns the disk.
+    /// Mounts the disk, runs the process until it exits, and returns the disk.
     fn run(&mut self, start: &Start, disk: Disk) -> Result<Disk, String> {
-        let (events, happens) = mpsc::channel();
+        let (events, receiver) = mpsc::channel();
         let target = self.mount_point();
         fs::create_dir_all(&target).map_err(|error| format!("{}: {error}", target.display()))?;
         let cut = events.clone();
-        let mount = Mount::new(disk, Power::until(start.cut), start.manners, &target, move || {
-            // Nobody listens any more once the start has failed.
+        let mount = Mount::new(disk, Power::until(start.cut), start.sync_behavior, &target, move || {
+            // The receiver is dropped if the start has failed.
             let _ = cut.send(Event::Cut);
         });
-        let mount = mount.map_err(|error| format!("cannot mount at {}: {error}", target.display()))?;
-        let mut child = self.spawn(&start.orders).map_err(|error| format!("cannot start the process: {error}"))?;
-        listen(&mut child, events);
-        let heard = self.attend(start, &mut child, &happens);
-        if heard.is_err() {
-            // It may have ended already.
+        let mount = mount.map_err(|error| format!("failed to mount at {}: {error}", target.display()))?;
+        let mut child = self.spawn(&start.config).map_err(|error| format!("failed to start the process: {error}"))?;
+        forward_stdout(&mut child, events);
+        let result = self.supervise(start, &mut child, &receiver);
+        if result.is_err() {
+            // It may have exited already.
             let _ = child.kill();
         }
-        let status = child.wait().map_err(|error| format!("cannot wait for the process: {error}"))?;
-        let (disk, off) = mount.unmount().map_err(|error| format!("cannot unmount: {error}"))?;
-        match (heard?, start.cut) {
+        let status = child.wait().map_err(|error| format!("failed to wait for the process: {error}"))?;
+        let (disk, off) = mount.unmount().map_err(|error| format!("failed to unmount: {error}"))?;
+        match (result?, start.cut) {
             (false, None) if status.success() => Ok(disk),
-            (false, _) => Err(format!("it ended by itself: {status}")),
-            (true, _) if off && status.success() => Err("it ended as if all were well, without a disk".to_owned()),
+            (false, _) => Err(format!("the process exited unexpectedly: {status}")),
+            (true, _) if off && status.success() => {
+                Err("the process exited successfully after its disk failed".to_owned())
+            }
             (true, _) => Ok(disk),
         }
     }
 
-    fn spawn(&self, orders: &Orders) -> io::Result<Child> {
-        let stderr = fs::File::create(self.folder.path().join("stderr"))?;
-        let mut command = (self.plan.process)(orders)?;
+    fn spawn(&self, config: &WriterConfig) -> io::Result<Child> {
+        let stderr = fs::File::create(self.dir.path().join("stderr"))?;
+        let mut command = (self.plan.process)(config)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr).spawn()
     }
 
-    /// Hears what the process says until it has ended; returns whether it was cut off.
-    fn attend(&mut self, start: &Start, child: &mut Child, happens: &mpsc::Receiver<Event>) -> Result<bool, String> {
+    /// Checks the process's messages until it exits. Returns whether it was interrupted by a cut or a kill.
+    fn supervise(
+        &mut self,
+        start: &Start,
+        child: &mut Child,
+        receiver: &mpsc::Receiver<Event>,
+    ) -> Result<bool, String> {
         self.history.start();
         let (mut ready, mut cut) = (false, false);
-        let enough = self.history.acknowledged() + WRITES;
+        let target = self.history.acknowledged() + WRITES;
         loop {
-            match happens.recv_timeout(PATIENCE) {
+            match receiver.recv_timeout(HANG_TIMEOUT) {
                 Ok(Event::Cut) => {
                     cut = true;
-                    self.tally.opening += u64::from(!ready);
+                    self.tally.during_startup += u64::from(!ready);
                     let process_only = start.cut.is_some_and(|cut| cut.process_only);
                     if start.killed || process_only {
-                        child.kill().map_err(|error| format!("cannot kill the process: {error}"))?;
+                        child.kill().map_err(|error| format!("failed to kill the process: {error}"))?;
                     }
                 }
                 Ok(Event::Line(line)) => {
-                    let Some(said) = Said::hear(&line) else { continue };
-                    ready |= said == Said::Ready;
-                    if let Said::Failed { error, .. } = &said
+                    let Some(message) = Message::parse(&line) else { continue };
+                    ready |= message == Message::Ready;
+                    if let Message::Failed { error, .. } = &message
                         && !cut
                     {
-                        return Err(format!("a write failed on a disk that works: {error}"));
+                        return Err(format!("a write failed on a healthy disk: {error}"));
                     }
-                    self.history.hear(said)?;
-                    if start.cut.is_none() && self.history.acknowledged() >= enough {
-                        // The end of its input tells it to end.
+                    self.history.observe(message)?;
+                    if start.cut.is_none() && self.history.acknowledged() >= target {
+                        // EOF on stdin makes the process shut down.
                         drop(child.stdin.take());
                     }
                 }
-                Ok(Event::Ended) => break,
-                Err(_) if cut => return Err("it goes on without a disk".to_owned()),
-                Err(_) => return Err(format!("start {} says nothing more for {PATIENCE:?}", start.number)),
+                Ok(Event::StdoutClosed) => break,
+                Err(_) if cut => return Err("the process kept running after its disk failed".to_owned()),
+                Err(_) => return Err(format!("start {} produced no output for {HANG_TIMEOUT:?}", start.number)),
             }
         }
-        if cut || ready { Ok(cut) } else { Err("it ended before its store was open".to_owned()) }
+        if cut || ready { Ok(cut) } else { Err("the process exited before opening the store".to_owned()) }
     }
 }

@@ -1,64 +1,64 @@
-//! `power-cuts`: cuts the power of a store again and again, see the library's head.
+//! The `power-cuts` command line. See the library's documentation for the design.
 
 use std::{env, ffi::OsString, io, path::PathBuf, process::ExitCode, time::Instant};
 
 use clap::{Parser, Subcommand};
-use power_cuts::{Orders, Plan, Tally, live, process, server, write};
+use power_cuts::{Plan, Tally, WriterConfig, process, run_life, server, write};
 
-/// The life of a server is one of so many.
+/// One life in this many tests the whole server instead of the store.
 const SERVERS_EVERY: u64 = 10;
 
-/// Cuts the power of a store, and of the whole server, and says what is lost that must not be
+/// Simulate power cuts under the store and the whole server, and check that no acknowledged write is lost
 #[derive(Debug, Parser)]
 #[command(name = "power-cuts")]
 struct Arguments {
     #[command(subcommand)]
-    verb: Option<Verb>,
-    /// How often the power goes
+    command: Option<InternalCommand>,
+    /// Total number of power cuts
     #[arg(long, default_value_t = 1000)]
     cuts: u64,
-    /// What all choices follow from
+    /// Seed for all random choices
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How often the power of one disk goes
+    /// Number of cuts per life (a sequence of restarts on one disk)
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u64).range(1..))]
     cuts_per_life: u64,
-    /// Only this life of the seed
+    /// Run only the life with this index, to reproduce a failure
     #[arg(long)]
     life: Option<u64>,
-    /// The disk only says that it syncs: shows that lost writes are found
+    /// Make fsync a no-op, to verify that lost writes are detected
     #[arg(long)]
     forget_fsync: bool,
-    /// The program of the server; beside this one unless given
+    /// Path to the `coracle` binary [default: next to this binary]
     #[arg(long)]
     coracle: Option<PathBuf>,
-    /// The program of the client
+    /// Path to the `kubectl` binary
     #[arg(long, default_value = "kubectl")]
     kubectl: PathBuf,
-    /// Only lives of the store
+    /// Test only the store
     #[arg(long, conflicts_with = "only_servers")]
     no_servers: bool,
-    /// Only lives of the server
+    /// Test only the whole server
     #[arg(long)]
     only_servers: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Has the store; the other side of a life
+enum InternalCommand {
+    /// Run the writer process (internal)
     #[command(hide = true)]
     Write {
-        /// As JSON
+        /// The writer's configuration, as JSON
         orders: String,
     },
 }
 
-#[expect(clippy::print_stderr, reason = "it is how a program says that it failed")]
+#[expect(clippy::print_stderr, reason = "a CLI reports errors on stderr")]
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if let Some(Verb::Write { orders }) = &arguments.verb {
+    if let Some(InternalCommand::Write { orders }) = &arguments.command {
         let written = serde_json::from_str(orders).map_err(|error| error.to_string());
-        let written = written.and_then(|orders: Orders| write(&orders).map_err(|error| error.to_string()));
+        let written = written.and_then(|orders: WriterConfig| write(&orders).map_err(|error| error.to_string()));
         return written.map_or_else(
             |error| {
                 eprintln!("{error}");
@@ -68,56 +68,59 @@ fn main() -> ExitCode {
         );
     }
     if !process::inside() {
-        eprintln!("cannot run: {}", process::obstacle().unwrap_or_else(|| process::enter().to_string()));
+        eprintln!(
+            "failed to enter a mount namespace: {}",
+            process::obstacle().unwrap_or_else(|| process::enter().to_string())
+        );
         return ExitCode::FAILURE;
     }
     arguments.run()
 }
 
-/// This program as the store's process.
-fn writer(orders: &Orders) -> io::Result<std::process::Command> {
+/// Builds the command that re-executes this binary as the writer process.
+fn writer(orders: &WriterConfig) -> io::Result<std::process::Command> {
     let mut command = std::process::Command::new(env::current_exe()?);
     command.arg("write").arg(OsString::from(serde_json::to_string(orders)?));
     Ok(command)
 }
 
 impl Arguments {
-    #[expect(clippy::print_stdout, clippy::print_stderr, reason = "it is what the program is for")]
+    #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the report is the CLI's output")]
     fn run(&self) -> ExitCode {
-        let (begun, mut all, mut failures) = (Instant::now(), Tally::default(), 0);
+        let (started, mut total, mut failures) = (Instant::now(), Tally::default(), 0);
         for life in self.life.map_or(0..=u64::MAX, |life| life..=life) {
-            // Some starts end by a kill, which is no cut. A life that failed counts whole, so that there is an end.
-            if all.cuts + failures * self.cuts_per_life >= self.cuts {
+            // Kills do not count as cuts. A failed life counts in full, so that the loop terminates.
+            if total.cuts + failures * self.cuts_per_life >= self.cuts {
                 break;
             }
-            let of_server = self.only_servers || (!self.no_servers && life % SERVERS_EVERY == SERVERS_EVERY - 1);
-            let lived = if of_server { server::live(&self.server(life)) } else { live(&self.store(life)) };
-            let what = if of_server { "server" } else { "store" };
-            match lived {
+            let is_server = self.only_servers || (!self.no_servers && life % SERVERS_EVERY == SERVERS_EVERY - 1);
+            let result = if is_server { server::run_life(&self.server(life)) } else { run_life(&self.store(life)) };
+            let target = if is_server { "server" } else { "store" };
+            match result {
                 Ok(tally) => {
-                    all.add(tally);
-                    println!("life {life} ({what}): {tally:?}");
+                    total.add(tally);
+                    println!("life {life} ({target}): {tally:?}");
                 }
                 Err(failure) => {
                     failures += 1;
-                    let more = if self.forget_fsync { " --forget-fsync" } else { "" };
+                    let fsync_flag = if self.forget_fsync { " --forget-fsync" } else { "" };
                     let servers = if self.only_servers { " --only-servers" } else { "" };
-                    eprintln!("FAILED ({what}) {failure}{more}{servers}");
+                    eprintln!("FAILED ({target}) {failure}{fsync_flag}{servers}");
                 }
             }
         }
-        println!("{failures} failures in {:?}: {all:?}", begun.elapsed());
+        println!("{failures} failures in {:?}: {total:?}", started.elapsed());
         if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
     fn store(&self, life: u64) -> Plan {
-        let (seed, cuts, forget_syncs) = (self.seed, self.cuts_per_life, self.forget_fsync);
-        Plan { seed, life, cuts, forget_syncs, process: writer }
+        let (seed, cuts, ignore_fsync) = (self.seed, self.cuts_per_life, self.forget_fsync);
+        Plan { seed, life, cuts, ignore_fsync, process: writer }
     }
 
     fn server(&self, life: u64) -> server::Plan {
-        let beside = || env::current_exe().unwrap_or_default().with_file_name("coracle");
-        let coracle = self.coracle.clone().unwrap_or_else(beside);
+        let sibling = || env::current_exe().unwrap_or_default().with_file_name("coracle");
+        let coracle = self.coracle.clone().unwrap_or_else(sibling);
         server::Plan { seed: self.seed, life, cuts: self.cuts_per_life, coracle, kubectl: self.kubectl.clone() }
     }
 }

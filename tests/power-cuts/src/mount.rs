@@ -1,7 +1,7 @@
-//! The disk as a file system that programs see, through FUSE.
+//! Serves a [`Disk`] through FUSE.
 //!
-//! Every write, sync and change of a name arrives here as one call (a write of more than a megabyte as several); reads are
-//! answered by the kernel's cache or from here. After a power cut all calls fail with EIO.
+//! Each write, fsync and directory operation arrives as one call, except that writes above 1 MiB are split. Reads may
+//! be served from the page cache. After a power cut all calls fail with EIO.
 
 use std::{
     collections::HashMap,
@@ -25,53 +25,53 @@ use nix::fcntl::FallocateFlags;
 use parking_lot::Mutex;
 
 use crate::{
-    disk::{Disk, File, Folder, Kind},
+    disk::{Directory, Disk, File, Kind},
     power::{Call, Power},
 };
 
-/// How long the kernel may keep what it knows: nothing changes behind it.
-const FOR_EVER: Duration = Duration::from_secs(86400);
+/// How long the kernel may cache entries and attributes. All changes go through the kernel, so they never go stale.
+const CACHE_TTL: Duration = Duration::from_secs(86400);
 const GENERATION: Generation = Generation(0);
-/// Threads that answer: a sync takes time, and others go on meanwhile.
+/// The number of FUSE threads. Several are needed so that a slow fsync does not block other calls.
 const THREADS: usize = 4;
 
-/// How the disk behaves.
+/// How the file system handles fsync.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Manners {
-    /// How long a sync takes.
-    pub sync_takes: Duration,
-    /// Whether it says that it has synced, and does nothing.
-    pub forgets_syncs: bool,
+pub struct SyncBehavior {
+    /// The latency of each fsync.
+    pub latency: Duration,
+    /// Makes fsync succeed without persisting anything.
+    pub ignore_fsync: bool,
 }
 
-/// A disk that is mounted, until this is dropped.
+/// A mounted disk. Dropping it unmounts the disk.
 pub struct Mount {
     state: Arc<Mutex<State>>,
     session: Option<BackgroundSession>,
 }
 
-/// The disk and its power, which change together.
+/// The disk and its power state, under one lock so that a cut is atomic with respect to changes.
 struct State {
     disk: Disk,
     power: Power,
 }
 
 impl Mount {
-    /// Mounts `disk` at `target`. `cut` is called once, when the power goes or the process is to be killed.
+    /// Mounts `disk` at `target`. `cut` is called once, when the power is cut or the process is due to be killed.
     ///
     /// # Errors
-    /// When the system does not let it.
+    /// Fails if the FUSE mount fails.
     pub fn new(
         disk: Disk,
         power: Power,
-        manners: Manners,
+        sync_behavior: SyncBehavior,
         target: &Path,
         cut: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let state = Arc::new(Mutex::new(State { disk, power }));
-        let served = Served {
+        let filesystem = FuseDisk {
             state: state.clone(),
-            manners,
+            sync_behavior,
             cut: Box::new(cut),
             listings: Mutex::default(),
             next_listing: AtomicU64::new(1),
@@ -79,23 +79,23 @@ impl Mount {
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("power-cuts".to_owned())];
         config.n_threads = Some(THREADS);
-        let session = fuser::spawn_mount(served, target, &config)?;
+        let session = fuser::spawn_mount(filesystem, target, &config)?;
         Ok(Self { state, session: Some(session) })
     }
 
-    /// Takes the power away now.
+    /// Cuts the power now.
     pub fn switch_off(&self) {
         self.state.lock().power.switch_off();
     }
 
-    /// Unmounts; returns the disk, with everything that is not durable, and whether the power is off. Whoever used it has
-    /// to have ended.
+    /// Unmounts and returns the disk, including its unsynced changes, and whether the power is off. All processes that
+    /// use the mount must have exited.
     ///
     /// # Errors
-    /// When something still uses it.
+    /// Fails if the mount is busy.
     pub fn unmount(mut self) -> io::Result<(Disk, bool)> {
         match self.session.take().map(BackgroundSession::umount_and_join) {
-            // So the kernel ends those that answer when it has questions left, of a process that was killed.
+            // The kernel aborts the FUSE connection if a killed process still has requests pending.
             Some(Err(error)) if error.raw_os_error() == Some(nix::errno::Errno::ECONNABORTED as i32) => {}
             Some(Err(error)) => return Err(error),
             Some(Ok(())) | None => {}
@@ -106,17 +106,18 @@ impl Mount {
     }
 }
 
-struct Served {
+struct FuseDisk {
     state: Arc<Mutex<State>>,
-    manners: Manners,
+    sync_behavior: SyncBehavior,
     cut: Box<dyn Fn() + Send + Sync>,
-    /// What folders held when they were opened: a listing does not shift while names come and go.
+    /// The entries of each open directory as of `opendir`, so that `readdir` offsets are stable under concurrent
+    /// changes.
     listings: Mutex<HashMap<u64, Vec<(OsString, u64)>>>,
     next_listing: AtomicU64,
 }
 
-impl Served {
-    /// Does what changes something, if there is power.
+impl FuseDisk {
+    /// Runs a mutating call, which counts towards the cut. Fails with EIO once the power is off.
     fn change<T>(&self, change: impl FnOnce(&mut Disk) -> Result<T, Errno>) -> Result<T, Errno> {
         let mut state = self.state.lock();
         match state.power.call() {
@@ -128,7 +129,7 @@ impl Served {
             }
             Call::Last { done } => {
                 if done {
-                    // It fails either way.
+                    // The call fails with EIO either way.
                     let _ = change(&mut state.disk);
                 }
                 (self.cut)();
@@ -138,32 +139,32 @@ impl Served {
         }
     }
 
-    /// Looks at something, if there is power.
-    fn look<T>(&self, look: impl FnOnce(&Disk) -> Result<T, Errno>) -> Result<T, Errno> {
+    /// Runs a read-only call. Fails with EIO once the power is off.
+    fn inspect<T>(&self, inspect: impl FnOnce(&Disk) -> Result<T, Errno>) -> Result<T, Errno> {
         let state = self.state.lock();
-        if state.power.is_off() { Err(Errno::EIO) } else { look(&state.disk) }
+        if state.power.is_off() { Err(Errno::EIO) } else { inspect(&state.disk) }
     }
 
     fn sync(&self, number: u64) -> Result<(), Errno> {
-        // What comes while it syncs is not part of it.
+        // Writes that arrive during the fsync are not covered by it.
         let upto = self.change(|disk| Ok(disk.clock()))?;
-        if !self.manners.sync_takes.is_zero() {
-            thread::sleep(self.manners.sync_takes);
+        if !self.sync_behavior.latency.is_zero() {
+            thread::sleep(self.sync_behavior.latency);
         }
         let mut state = self.state.lock();
         if state.power.is_off() {
             return Err(Errno::EIO);
         }
-        if self.manners.forgets_syncs { Ok(()) } else { state.disk.sync(number, upto) }
+        if self.sync_behavior.ignore_fsync { Ok(()) } else { state.disk.sync(number, upto) }
     }
 
     fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
-        let node = disk.node(number)?;
-        let (kind, size, nlink) = match &node.kind {
-            Kind::File(file) => (FileType::RegularFile, file.now.len() as u64, 1),
-            Kind::Folder(_) => (FileType::Directory, 0, 2),
+        let inode = disk.inode(number)?;
+        let (kind, size, nlink) = match &inode.kind {
+            Kind::File(file) => (FileType::RegularFile, file.current.len() as u64, 1),
+            Kind::Directory(_) => (FileType::Directory, 0, 2),
         };
-        let time = node.modified;
+        let time = inode.modified;
         let owner = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         Ok(FileAttr {
             ino: INodeNo(number),
@@ -174,7 +175,7 @@ impl Served {
             ctime: time,
             crtime: time,
             kind,
-            perm: node.mode,
+            perm: inode.mode,
             nlink,
             uid: owner.0,
             gid: owner.1,
@@ -184,9 +185,9 @@ impl Served {
         })
     }
 
-    fn make(&self, parent: INodeNo, name: &OsStr, mode: u32, kind: Kind) -> Result<FileAttr, Errno> {
+    fn create_inode(&self, parent: INodeNo, name: &OsStr, mode: u32, kind: Kind) -> Result<FileAttr, Errno> {
         self.change(|disk| {
-            let number = disk.make(parent.0, name, mode, kind)?;
+            let number = disk.create(parent.0, name, mode, kind)?;
             Self::attributes(disk, number)
         })
     }
@@ -194,7 +195,7 @@ impl Served {
 
 fn entry(reply: ReplyEntry, result: Result<FileAttr, Errno>) {
     match result {
-        Ok(attributes) => reply.entry(&FOR_EVER, &attributes, GENERATION),
+        Ok(attributes) => reply.entry(&CACHE_TTL, &attributes, GENERATION),
         Err(error) => reply.error(error),
     }
 }
@@ -206,18 +207,18 @@ fn empty(reply: ReplyEmpty, result: Result<(), Errno>) {
     }
 }
 
-impl Filesystem for Served {
+impl Filesystem for FuseDisk {
     fn init(&mut self, _: &Request, _: &mut KernelConfig) -> io::Result<()> {
         Ok(())
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(reply, self.look(|disk| Self::attributes(disk, disk.lookup(parent.0, name)?)));
+        entry(reply, self.inspect(|disk| Self::attributes(disk, disk.lookup(parent.0, name)?)));
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.look(|disk| Self::attributes(disk, ino.0)) {
-            Ok(attributes) => reply.attr(&FOR_EVER, &attributes),
+        match self.inspect(|disk| Self::attributes(disk, ino.0)) {
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
@@ -250,13 +251,13 @@ impl Filesystem for Served {
             Self::attributes(disk, ino.0)
         });
         match result {
-            Ok(attributes) => reply.attr(&FOR_EVER, &attributes),
+            Ok(attributes) => reply.attr(&CACHE_TTL, &attributes),
             Err(error) => reply.error(error),
         }
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        entry(reply, self.make(parent, name, mode & !umask, Kind::Folder(Folder::default())));
+        entry(reply, self.create_inode(parent, name, mode & !umask, Kind::Directory(Directory::default())));
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -284,16 +285,16 @@ impl Filesystem for Served {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.look(|_| Ok(())) {
+        match self.inspect(|_| Ok(())) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(error),
         }
     }
 
     fn create(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _: i32, reply: ReplyCreate) {
-        match self.make(parent, name, mode & !umask, Kind::File(File::default())) {
+        match self.create_inode(parent, name, mode & !umask, Kind::File(File::default())) {
             Ok(attributes) => {
-                reply.created(&FOR_EVER, &attributes, GENERATION, FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
+                reply.created(&CACHE_TTL, &attributes, GENERATION, FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
             }
             Err(error) => reply.error(error),
         }
@@ -310,7 +311,7 @@ impl Filesystem for Served {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.look(|disk| disk.read(ino.0, offset, size).map(<[u8]>::to_vec)) {
+        match self.inspect(|disk| disk.read(ino.0, offset, size).map(<[u8]>::to_vec)) {
             Ok(bytes) => reply.data(&bytes),
             Err(error) => reply.error(error),
         }
@@ -340,7 +341,7 @@ impl Filesystem for Served {
 
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let dots = [(OsString::from("."), ino.0), (OsString::from(".."), ino.0)];
-        match self.look(|disk| disk.list(ino.0)) {
+        match self.inspect(|disk| disk.list(ino.0)) {
             Ok(names) => {
                 let number = self.next_listing.fetch_add(1, Ordering::Relaxed);
                 self.listings.lock().insert(number, dots.into_iter().chain(names).collect());
@@ -353,10 +354,10 @@ impl Filesystem for Served {
     fn readdir(&self, _: &Request, _: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let listings = self.listings.lock();
         let names = listings.get(&fh.0).map(Vec::as_slice).unwrap_or_default();
-        let listed = self.look(|disk| {
+        let listed = self.inspect(|disk| {
             for (index, (name, number)) in (0_u64..).zip(names).skip(usize::try_from(offset).unwrap_or(usize::MAX)) {
-                let folder = matches!(disk.node(*number), Ok(node) if matches!(node.kind, Kind::Folder(_)));
-                let kind = if folder { FileType::Directory } else { FileType::RegularFile };
+                let dir = matches!(disk.inode(*number), Ok(inode) if matches!(inode.kind, Kind::Directory(_)));
+                let kind = if dir { FileType::Directory } else { FileType::RegularFile };
                 if reply.add(INodeNo(*number), index + 1, kind, name) {
                     break;
                 }
@@ -379,7 +380,7 @@ impl Filesystem for Served {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        // A small disk with enough room, whatever is on it.
+        // Report a small disk with constant free space.
         reply.statfs(1 << 16, 1 << 15, 1 << 15, 1 << 20, 1 << 20, 4096, 255, 4096);
     }
 
@@ -395,9 +396,9 @@ impl Filesystem for Served {
     ) {
         let mode = FallocateFlags::from_bits_retain(mode);
         let result = if mode.is_empty() {
-            self.change(|disk| disk.lengthen(ino.0, offset.saturating_add(length)))
+            self.change(|disk| disk.allocate(ino.0, offset.saturating_add(length)))
         } else if mode.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE) {
-            // Space that is set aside beyond the end, or given back there: it cannot be seen.
+            // Preallocation or deallocation beyond EOF has no visible effect.
             Ok(())
         } else {
             Err(Errno::EOPNOTSUPP)

@@ -1,8 +1,8 @@
-//! When the power goes.
+//! Chooses the file system call at which the power is cut.
 
 use rand::{Rng, rngs::StdRng};
 
-/// Counts the calls that change something, and ends them at the one that was chosen.
+/// Counts the mutating calls and cuts the power at the chosen one.
 #[derive(Debug, Default)]
 pub struct Power {
     calls: u64,
@@ -10,49 +10,50 @@ pub struct Power {
     off: bool,
 }
 
-/// Where the power goes.
+/// A crash point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Cut {
-    /// At which call that changes or syncs something, counted from 1 since the file system was mounted.
+    /// The index of the mutating call or fsync, counted from 1 since the mount.
     pub call: u64,
-    /// Whether in the middle of it: what it changed may survive. Else before it.
+    /// Whether the cut happens during the call, so that its change may survive, rather than before it.
     pub within: bool,
-    /// Whether only the process is killed, and the machine goes on.
+    /// Whether only the process is killed, which loses no unsynced data.
     pub process_only: bool,
 }
 
 impl Cut {
-    /// One among the first `calls` calls, more often early: where a start is cut off there is much to go wrong.
-    pub fn any(calls: u64, random: &mut StdRng) -> Self {
+    /// Picks one of the first `calls` calls. The distribution is log-uniform, because crashes during start-up and
+    /// recovery are the most likely to expose bugs.
+    pub fn random(calls: u64, random: &mut StdRng) -> Self {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
         let call = (calls as f64).powf(random.random()) as u64;
         Self { call, within: random.random(), process_only: random.random_bool(0.1) }
     }
 }
 
-/// What a call comes to.
+/// How the file system handles a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
-    /// It is done.
+    /// The call succeeds.
     Done,
-    /// It is the one at which the machine loses power: it fails, done or not.
+    /// The power is cut at this call, so it fails.
     Last {
-        /// Whether it is done all the same.
+        /// Whether the change is applied anyway.
         done: bool,
     },
-    /// There is no power.
+    /// The power is already off.
     Refused,
-    /// It is done, and the process is to be killed now.
+    /// The call succeeds, and the process must be killed now.
     Killed,
 }
 
 impl Power {
-    /// Power until `cut`.
+    /// Keeps the power on until `cut`, or indefinitely.
     pub fn until(cut: Option<Cut>) -> Self {
         Self { cut, ..Self::default() }
     }
 
-    /// The next call that changes or syncs something.
+    /// Counts a mutating call or fsync and decides its outcome.
     pub fn call(&mut self) -> Call {
         if self.off {
             return Call::Refused;
@@ -68,12 +69,12 @@ impl Power {
         }
     }
 
-    /// Takes the power away now, between two calls.
+    /// Cuts the power now, between two calls.
     pub fn switch_off(&mut self) {
         self.off = true;
     }
 
-    /// Whether there is no power.
+    /// Whether the power has been cut.
     pub fn is_off(&self) -> bool {
         self.off
     }

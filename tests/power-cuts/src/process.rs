@@ -1,19 +1,21 @@
-//! Where file systems can be mounted: a namespace of its own, so that an ordinary user may, and nothing stays mounted.
+//! Re-executes this binary in its own mount namespace, so that an unprivileged user can mount FUSE and no mount is left
+//! behind.
 
 use std::{env, ffi::OsString, fs::File, io, os::unix::process::CommandExt, process::Command};
 
-/// Says that this process is in such a namespace already.
+/// Environment variable that is set inside the namespace.
 const INSIDE: &str = "POWER_CUTS_INSIDE";
 
-/// Whether this process may mount.
+/// Whether this process runs inside the namespace.
 pub fn inside() -> bool {
     env::var_os(INSIDE).is_some()
 }
 
-/// This program again with these arguments, where it may mount, without this machine's own configuration.
+/// Builds a command that runs this binary with `arguments` inside the namespace. The host's Coracle configuration is
+/// ignored.
 ///
 /// # Errors
-/// When this program's file cannot be found.
+/// Fails if the path of this binary cannot be determined.
 pub fn command(arguments: impl IntoIterator<Item = OsString>) -> io::Result<Command> {
     let mut command = Command::new("unshare");
     if !nix::unistd::geteuid().is_root() {
@@ -24,10 +26,10 @@ pub fn command(arguments: impl IntoIterator<Item = OsString>) -> io::Result<Comm
     Ok(command)
 }
 
-/// Becomes this program again, where it may mount; returns only with an error.
+/// Replaces this process with the same command inside the namespace.
 ///
 /// # Errors
-/// When it cannot.
+/// Returns only if the exec fails.
 pub fn enter() -> io::Error {
     match command(env::args_os().skip(1)) {
         Ok(mut command) => command.exec(),
@@ -35,19 +37,21 @@ pub fn enter() -> io::Error {
     }
 }
 
-/// Why nothing can be mounted here, if that is so.
+/// The reason why FUSE cannot be mounted on this host, if there is one.
 pub fn obstacle() -> Option<String> {
     if let Err(error) = File::options().read(true).write(true).open("/dev/fuse") {
-        return Some(format!("/dev/fuse cannot be opened: {error}"));
+        return Some(format!("failed to open /dev/fuse: {error}"));
     }
-    let tried = command([]).and_then(|inside| {
+    let probe = command([]).and_then(|inside| {
         let arguments: Vec<OsString> =
             inside.get_args().take_while(|argument| *argument != "--").map(Into::into).collect();
         Command::new("unshare").args(arguments).args(["--", "true"]).output()
     });
-    match tried {
+    match probe {
         Ok(output) if output.status.success() => None,
-        Ok(output) => Some(format!("no namespace to mount in: {}", String::from_utf8_lossy(&output.stderr).trim())),
-        Err(error) => Some(format!("unshare does not run: {error}")),
+        Ok(output) => {
+            Some(format!("failed to create a mount namespace: {}", String::from_utf8_lossy(&output.stderr).trim()))
+        }
+        Err(error) => Some(format!("failed to run unshare: {error}")),
     }
 }

@@ -1,5 +1,5 @@
-//! The life of a disk below the real server: its keys, its identity and its store lose power together, also while it starts
-//! for the first time.
+//! One life of the whole server. Its keys, identity and store share the disk that loses power, including during the
+//! first start.
 
 use std::{
     collections::BTreeSet,
@@ -14,100 +14,100 @@ use rand::{Rng, rngs::StdRng};
 
 use crate::{
     disk::{Disk, Loss},
-    life::{Event, Failure, Tally, keep, listen, random},
-    mount::{Manners, Mount},
+    life::{Event, Failure, Tally, forward_stdout, random, save_disk},
+    mount::{Mount, SyncBehavior},
     power::{Cut, Power},
 };
 
-/// Nothing here takes this long unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// The power goes within so many calls of a start.
-const CALLS: u64 = 700;
-/// After so many writes it goes in any case: each is a process of kubectl.
+/// A server that takes this long to start or exit is considered hung.
+const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+/// The power is cut within this many mutating file system calls.
+const MAX_CALLS: u64 = 700;
+/// The power is cut after this many writes at the latest, because each one spawns kubectl.
 const WRITES: u32 = 10;
-/// Begins the name of everything that is written.
-const OURS: &str = "configmap/cut-";
+/// The name prefix of the workload's objects.
+const NAME_PREFIX: &str = "configmap/cut-";
 
-/// What a life is like.
+/// The parameters of a life.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// What all choices follow from.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Which life of that seed.
+    /// The index of the life, which is mixed into the seed.
     pub life: u64,
-    /// How often the power goes.
+    /// The number of starts with a random crash point. One more start verifies the last recovery.
     pub cuts: u64,
-    /// The program of the server.
+    /// Path to the `coracle` binary.
     pub coracle: PathBuf,
-    /// The program of the client.
+    /// Path to the `kubectl` binary.
     pub kubectl: PathBuf,
 }
 
 struct Life<'a> {
     plan: &'a Plan,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     tally: Tally,
-    /// The cluster's authority, once anybody was told of it.
-    authority: Option<String>,
-    /// A token that was handed out: the part by which it is listed.
+    /// The cluster's CA certificate, once a client has seen it.
+    ca: Option<String>,
+    /// The ID of a join token that the server issued.
     token: Option<String>,
-    /// What has to be there.
-    sure: BTreeSet<String>,
-    /// What may be there besides.
-    asked: BTreeSet<String>,
+    /// The objects that must exist.
+    confirmed: BTreeSet<String>,
+    /// The objects whose creation was requested, which may exist.
+    requested: BTreeSet<String>,
 }
 
 /// How a start ended.
 enum End {
-    /// The power went.
+    /// The power was cut.
     Cut,
-    /// The process alone was killed.
+    /// Only the process was killed.
     Killed,
 }
 
-/// Lives one life.
+/// Runs one life of the server.
 ///
 /// # Errors
-/// With what must not be.
-pub fn live(plan: &Plan) -> Result<Tally, Box<Failure>> {
+/// Returns the first violation or harness error.
+pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
     let mut random = random(plan.seed, plan.life);
     let mut life = Life {
         plan,
-        folder: tempfile::tempdir().expect("a folder for the mount can be made"),
+        dir: tempfile::tempdir().expect("failed to create a directory for the mount point"),
         tally: Tally::default(),
-        authority: None,
+        ca: None,
         token: None,
-        sure: BTreeSet::new(),
-        asked: BTreeSet::new(),
+        confirmed: BTreeSet::new(),
+        requested: BTreeSet::new(),
     };
     let (mut disk, mut losses) = (Disk::default(), Vec::new());
     for number in 0..=plan.cuts {
-        let cut = (number < plan.cuts).then(|| Cut::any(CALLS, &mut random));
-        let (loss, killed) = (Loss::any(&mut random), random.random_bool(0.7));
+        let cut = (number < plan.cuts).then(|| Cut::random(MAX_CALLS, &mut random));
+        let (loss, killed) = (Loss::random(&mut random), random.random_bool(0.7));
         let before = disk.clone();
         match life.run(number, cut, killed, disk) {
             Ok((after, end)) => {
                 disk = after;
                 life.count(&end);
                 if matches!(end, End::Cut) {
-                    life.lose(&mut disk, loss, &mut random);
+                    life.apply_loss(&mut disk, loss, &mut random);
                     losses.push(loss);
                 }
             }
-            Err(what) => {
+            Err(message) => {
                 return Err(Box::new(Failure {
                     seed: plan.seed,
                     life: plan.life,
                     start: number,
-                    what,
-                    said: fs::read_to_string(life.folder.path().join("stderr")).unwrap_or_default(),
-                    disk: keep(&before, &format!("power-cuts-{}-{}-{number}", plan.seed, plan.life)),
+                    message,
+                    stderr: fs::read_to_string(life.dir.path().join("stderr")).unwrap_or_default(),
+                    disk: save_disk(&before, &format!("power-cuts-{}-{}-{number}", plan.seed, plan.life)),
                     losses: losses.into_iter().rev().take(5).collect(),
                 }));
             }
         }
     }
-    life.tally.acknowledged = life.sure.len() as u64;
+    life.tally.acknowledged = life.confirmed.len() as u64;
     Ok(life.tally)
 }
 
@@ -119,38 +119,38 @@ impl Life<'_> {
         }
     }
 
-    fn lose(&mut self, disk: &mut Disk, loss: Loss, random: &mut StdRng) {
-        let stake = disk.cut(loss, random);
-        self.tally.losses += u64::from(stake != (0, 0) && loss != Loss::Nothing);
+    fn apply_loss(&mut self, disk: &mut Disk, loss: Loss, random: &mut StdRng) {
+        let unsynced = disk.cut(loss, random);
+        self.tally.losses += u64::from(unsynced != (0, 0) && loss != Loss::Nothing);
     }
 
-    /// One start, from mounting to the end of the process; returns the disk.
+    /// Mounts the disk, runs the server until it exits, and returns the disk.
     fn run(&mut self, number: u64, cut: Option<Cut>, killed: bool, disk: Disk) -> Result<(Disk, End), String> {
-        let (events, happens) = mpsc::channel();
-        let target = self.folder.path().join("disk");
+        let (events, receiver) = mpsc::channel();
+        let target = self.dir.path().join("disk");
         fs::create_dir_all(&target).map_err(|error| format!("{}: {error}", target.display()))?;
-        let tell = events.clone();
-        let mount = Mount::new(disk, Power::until(cut), Manners::default(), &target, move || {
-            // Nobody listens any more once the start has failed.
-            let _ = tell.send(Event::Cut);
+        let cut_sender = events.clone();
+        let mount = Mount::new(disk, Power::until(cut), SyncBehavior::default(), &target, move || {
+            // The receiver is dropped if the start has failed.
+            let _ = cut_sender.send(Event::Cut);
         });
-        let mount = mount.map_err(|error| format!("cannot mount at {}: {error}", target.display()))?;
+        let mount = mount.map_err(|error| format!("failed to mount at {}: {error}", target.display()))?;
         let data = target.join("data");
-        let mut server = self.spawn(&data).map_err(|error| format!("cannot start the server: {error}"))?;
-        listen(&mut server, events);
+        let mut server = self.spawn(&data).map_err(|error| format!("failed to start the server: {error}"))?;
+        forward_stdout(&mut server, events);
         let process_only = cut.is_some_and(|cut| cut.process_only);
-        let mut start = Running { life: self, number, server: &mut server, happens, mount: &mount, data: &data };
-        let attended = start.attend().and_then(|by_cut| start.end(by_cut && !process_only && !killed));
-        // It may have ended already.
+        let mut start = ServerRun { life: self, number, server: &mut server, receiver, mount: &mount, data: &data };
+        let result = start.supervise().and_then(|by_cut| start.end(by_cut && !process_only && !killed));
+        // It may have exited already.
         let _ = server.kill();
-        server.wait().map_err(|error| format!("cannot wait for the server: {error}"))?;
-        let (disk, off) = mount.unmount().map_err(|error| format!("cannot unmount: {error}"))?;
-        attended?;
+        server.wait().map_err(|error| format!("failed to wait for the server: {error}"))?;
+        let (disk, off) = mount.unmount().map_err(|error| format!("failed to unmount: {error}"))?;
+        result?;
         Ok((disk, if off { End::Cut } else { End::Killed }))
     }
 
     fn spawn(&self, data: &Path) -> io::Result<Child> {
-        let stderr = fs::File::create(self.folder.path().join("stderr"))?;
+        let stderr = fs::File::create(self.dir.path().join("stderr"))?;
         let mut command = Command::new(&self.plan.coracle);
         command.args(["server", "--log", "info", "--server-name", "cut", "--listen", "127.0.0.1:0", "--data-dir"]);
         command.arg(data).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr).spawn()
@@ -158,43 +158,44 @@ impl Life<'_> {
 
     fn kubectl(&self, arguments: &[&str]) -> Result<Output, String> {
         let mut command = Command::new(&self.plan.kubectl);
-        // A copy, which stays when the power is off; and no cache in anybody's home.
-        command.arg("--kubeconfig").arg(self.folder.path().join("kubeconfig")).env("HOME", self.folder.path());
+        // Use a copy of the kubeconfig, which stays readable after a cut, and keep kubectl's cache out of the user's
+        // home.
+        command.arg("--kubeconfig").arg(self.dir.path().join("kubeconfig")).env("HOME", self.dir.path());
         command.args(["--request-timeout", "30s"]).args(arguments).stdin(Stdio::null());
         command.output().map_err(|error| format!("{}: {error}", self.plan.kubectl.display()))
     }
 }
 
-/// A server that runs on a disk.
-struct Running<'a, 'b> {
+/// One start of the server.
+struct ServerRun<'a, 'b> {
     life: &'a mut Life<'b>,
     number: u64,
     server: &'a mut Child,
-    happens: mpsc::Receiver<Event>,
+    receiver: mpsc::Receiver<Event>,
     mount: &'a Mount,
     data: &'a Path,
 }
 
-/// What stands in the way of going on: the power is off, or something is wrong.
+/// Why the workload stopped: the planned cut, or a failure.
 enum Stop {
     Cut,
-    Wrong(String),
+    Failure(String),
 }
 
-impl Running<'_, '_> {
-    /// Uses the server until the power goes; returns whether that was at a call of a server that served, not in between.
-    fn attend(&mut self) -> Result<bool, String> {
-        match self.await_serving() {
+impl ServerRun<'_, '_> {
+    /// Runs the workload until the power is cut. Returns whether the planned cut hit the server after it became ready.
+    fn supervise(&mut self) -> Result<bool, String> {
+        match self.wait_until_ready() {
             Err(Stop::Cut) => {
-                self.life.tally.opening += 1;
+                self.life.tally.during_startup += 1;
                 return Ok(false);
             }
-            Err(Stop::Wrong(what)) => return Err(what),
+            Err(Stop::Failure(message)) => return Err(message),
             Ok(()) => {}
         }
-        match self.use_it() {
+        match self.run_workload() {
             Err(Stop::Cut) => Ok(true),
-            Err(Stop::Wrong(what)) => Err(what),
+            Err(Stop::Failure(message)) => Err(message),
             Ok(()) => {
                 self.mount.switch_off();
                 Ok(false)
@@ -202,138 +203,146 @@ impl Running<'_, '_> {
         }
     }
 
-    fn use_it(&mut self) -> Result<(), Stop> {
-        self.same_authority()?;
-        self.everything_is_there()?;
-        self.same_token()?;
+    fn run_workload(&mut self) -> Result<(), Stop> {
+        self.check_ca()?;
+        self.check_objects()?;
+        self.check_token()?;
         for write in 0..WRITES {
             let name = format!("cut-{}-{write}", self.number);
-            self.life.asked.insert(format!("configmap/{name}"));
+            self.life.requested.insert(format!("configmap/{name}"));
             self.kubectl(&["create", "configmap", &name, "--from-literal=of=power"])?;
-            self.life.sure.insert(format!("configmap/{name}"));
+            self.life.confirmed.insert(format!("configmap/{name}"));
         }
         Ok(())
     }
 
-    /// Ends it; where `by_itself`, it has to notice that it has no disk.
-    fn end(&mut self, by_itself: bool) -> Result<(), String> {
-        if !by_itself {
+    /// If `must_exit` is set, checks that the server notices the failed disk and exits with an error.
+    fn end(&mut self, must_exit: bool) -> Result<(), String> {
+        if !must_exit {
             return Ok(());
         }
-        // Who asks for nothing notices nothing.
-        let asked = self.life.kubectl(&["create", "configmap", "cut-after", "--from-literal=of=power"]);
-        if asked.is_ok_and(|output| output.status.success()) {
-            return Err("a write was acknowledged without a disk".to_owned());
+        // An idle server would not notice, so send a write.
+        let output = self.life.kubectl(&["create", "configmap", "cut-after", "--from-literal=of=power"]);
+        if output.is_ok_and(|output| output.status.success()) {
+            return Err("a write was acknowledged after the disk failed".to_owned());
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            match self.happens.recv_timeout(left) {
-                Ok(Event::Ended) => {
-                    let status = self.server.wait().map_err(|error| format!("cannot wait for the server: {error}"))?;
-                    let fine = status.success();
-                    return if fine { Err("it ended as if all were well, without a disk".to_owned()) } else { Ok(()) };
+            match self.receiver.recv_timeout(left) {
+                Ok(Event::StdoutClosed) => {
+                    let status =
+                        self.server.wait().map_err(|error| format!("failed to wait for the server: {error}"))?;
+                    let succeeded = status.success();
+                    return if succeeded {
+                        Err("the server exited successfully after its disk failed".to_owned())
+                    } else {
+                        Ok(())
+                    };
                 }
                 Ok(_) => {}
                 Err(_) => break,
             }
         }
-        Err("it goes on without a disk".to_owned())
+        Err("the server kept running after its disk failed".to_owned())
     }
 
-    fn await_serving(&mut self) -> Result<(), Stop> {
-        let deadline = Instant::now() + PATIENCE;
+    fn wait_until_ready(&mut self) -> Result<(), Stop> {
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.happens.recv_timeout(left) {
+            match self.receiver.recv_timeout(left) {
                 Ok(Event::Line(line)) if line.starts_with("Coracle serves") => return Ok(()),
                 Ok(Event::Line(_)) => {}
                 Ok(Event::Cut) => return Err(Stop::Cut),
-                Ok(Event::Ended) => return Err(Stop::Wrong("it ended before it served".to_owned())),
-                Err(_) => return Err(Stop::Wrong(format!("it does not serve within {PATIENCE:?}"))),
+                Ok(Event::StdoutClosed) => {
+                    return Err(Stop::Failure("the server exited before it was ready".to_owned()));
+                }
+                Err(_) => return Err(Stop::Failure(format!("the server was not ready within {HANG_TIMEOUT:?}"))),
             }
         }
     }
 
-    /// Whether the power has gone by now.
-    fn look(&self) -> Result<(), Stop> {
-        while let Ok(event) = self.happens.try_recv() {
+    /// Fails if the power has been cut or the server has exited.
+    fn poll_events(&self) -> Result<(), Stop> {
+        while let Ok(event) = self.receiver.try_recv() {
             match event {
                 Event::Cut => return Err(Stop::Cut),
-                Event::Ended => return Err(Stop::Wrong("it ended by itself".to_owned())),
+                Event::StdoutClosed => return Err(Stop::Failure("the server exited unexpectedly".to_owned())),
                 Event::Line(_) => {}
             }
         }
         Ok(())
     }
 
-    /// What kubectl prints, which may fail only because the power went.
+    /// Runs kubectl and returns its stdout. A failure is a violation unless the power was cut.
     fn kubectl(&self, arguments: &[&str]) -> Result<String, Stop> {
-        let output = self.life.kubectl(arguments).map_err(Stop::Wrong)?;
-        self.judge(output, arguments)
+        let output = self.life.kubectl(arguments).map_err(Stop::Failure)?;
+        self.stdout_of(output, arguments)
     }
 
-    fn judge(&self, output: Output, of: &[&str]) -> Result<String, Stop> {
+    fn stdout_of(&self, output: Output, arguments: &[&str]) -> Result<String, Stop> {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        self.look()?;
-        Err(Stop::Wrong(format!("{of:?} fails: {}", String::from_utf8_lossy(&output.stderr))))
+        self.poll_events()?;
+        Err(Stop::Failure(format!("{arguments:?} failed: {}", String::from_utf8_lossy(&output.stderr))))
     }
 
-    /// Whoever was told of the authority finds the same.
-    fn same_authority(&mut self) -> Result<(), Stop> {
+    /// Checks that the CA is the one that clients saw before.
+    fn check_ca(&mut self) -> Result<(), Stop> {
         let text = match fs::read_to_string(self.data.join("admin.kubeconfig")) {
             Ok(text) => text,
             Err(error) => {
-                self.look()?;
-                return Err(Stop::Wrong(format!("its kubeconfig cannot be read: {error}")));
+                self.poll_events()?;
+                return Err(Stop::Failure(format!("failed to read the kubeconfig: {error}")));
             }
         };
-        let copy = self.life.folder.path().join("kubeconfig");
-        fs::write(copy, &text).map_err(|error| Stop::Wrong(format!("cannot copy the kubeconfig: {error}")))?;
-        let authority = text.lines().find(|line| line.contains("certificate-authority-data")).unwrap_or_default();
-        match &self.life.authority {
-            Some(before) if before != authority => {
-                Err(Stop::Wrong("it has another authority than before: the cluster is a new one".to_owned()))
+        let copy = self.life.dir.path().join("kubeconfig");
+        fs::write(copy, &text).map_err(|error| Stop::Failure(format!("failed to copy the kubeconfig: {error}")))?;
+        let ca = text.lines().find(|line| line.contains("certificate-authority-data")).unwrap_or_default();
+        match &self.life.ca {
+            Some(before) if before != ca => {
+                Err(Stop::Failure("the CA changed: the server bootstrapped a new cluster".to_owned()))
             }
             _ => {
-                self.life.authority = Some(authority.to_owned());
+                self.life.ca = Some(ca.to_owned());
                 Ok(())
             }
         }
     }
 
-    fn everything_is_there(&mut self) -> Result<(), Stop> {
-        let there = self.kubectl(&["get", "configmaps", "--output", "name"])?;
-        let there: BTreeSet<String> = there.lines().filter(|name| name.starts_with(OURS)).map(str::to_owned).collect();
-        if let Some(lost) = self.life.sure.iter().find(|name| !there.contains(*name)) {
-            return Err(Stop::Wrong(format!("{lost} was acknowledged and is lost")));
+    fn check_objects(&mut self) -> Result<(), Stop> {
+        let present = self.kubectl(&["get", "configmaps", "--output", "name"])?;
+        let present: BTreeSet<String> =
+            present.lines().filter(|name| name.starts_with(NAME_PREFIX)).map(str::to_owned).collect();
+        if let Some(lost) = self.life.confirmed.iter().find(|name| !present.contains(*name)) {
+            return Err(Stop::Failure(format!("{lost} was acknowledged and is lost")));
         }
-        if let Some(strange) = there.iter().find(|name| !self.life.asked.contains(*name)) {
-            return Err(Stop::Wrong(format!("{strange} is there, which nobody asked for")));
+        if let Some(unexpected) = present.iter().find(|name| !self.life.requested.contains(*name)) {
+            return Err(Stop::Failure(format!("{unexpected} exists but was never written")));
         }
-        // What was seen stays.
-        self.life.sure = there;
+        // An unacknowledged write that has been read must not disappear later.
+        self.life.confirmed = present;
         Ok(())
     }
 
-    /// A token that was handed out is known for as long as it is good.
-    fn same_token(&mut self) -> Result<(), Stop> {
-        let verb = if self.life.token.is_some() { "list" } else { "create" };
-        // A server without a disk may leave it without an answer.
+    /// Creates a join token, or checks that the one created earlier is still listed.
+    fn check_token(&mut self) -> Result<(), Stop> {
+        let subcommand = if self.life.token.is_some() { "list" } else { "create" };
+        // The command may hang if the server's disk has failed.
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--signal=KILL", "30"]).arg(&self.life.plan.coracle);
-        command.args(["token", verb, "--data-dir"]).arg(self.data);
-        if verb == "create" {
+        command.args(["token", subcommand, "--data-dir"]).arg(self.data);
+        if subcommand == "create" {
             command.args(["--role", "agent"]);
         }
-        let output = command.output().map_err(|error| Stop::Wrong(format!("coracle token: {error}")))?;
-        let text = self.judge(output, &["token", verb])?;
+        let output = command.output().map_err(|error| Stop::Failure(format!("coracle token: {error}")))?;
+        let text = self.stdout_of(output, &["token", subcommand])?;
         match &self.life.token {
-            Some(id) if !text.contains(id) => Err(Stop::Wrong(format!("token {id} is lost: {text}"))),
+            Some(id) if !text.contains(id) => Err(Stop::Failure(format!("token {id} is lost: {text}"))),
             Some(_) => Ok(()),
             None => {
-                // coracle1.ID.SECRET.HASH: it is listed by its ID.
+                // The format is coracle1.ID.SECRET.HASH, and `token list` shows the ID.
                 self.life.token = text.split('.').nth(1).map(str::to_owned);
                 Ok(())
             }

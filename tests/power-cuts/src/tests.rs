@@ -1,31 +1,31 @@
-//! A few cuts with every run of the tests, and the proof that lost writes would be found.
+//! A short run of power cuts, and a check that the harness detects lost writes.
 
 use std::{
     env, fs, io,
     process::{Command, Output},
 };
 
-use crate::{Orders, Plan, Tally, live, process, write};
+use crate::{Plan, Tally, WriterConfig, process, run_life, write};
 
-/// Tells the store's process what to do.
-const ORDERS: &str = "POWER_CUTS_ORDERS";
+/// Environment variable with the writer's configuration.
+const CONFIG_VAR: &str = "POWER_CUTS_ORDERS";
 
-/// The store's process: this test binary again.
-fn writer(orders: &Orders) -> io::Result<Command> {
+/// Builds the command that re-executes this test binary as the writer process.
+fn writer(config: &WriterConfig) -> io::Result<Command> {
     let mut command = Command::new(env::current_exe()?);
     command.args(["--exact", "tests::writes", "--ignored", "--nocapture", "--test-threads=1"]);
-    command.env(ORDERS, serde_json::to_string(orders)?);
+    command.env(CONFIG_VAR, serde_json::to_string(config)?);
     Ok(command)
 }
 
 #[test]
-#[ignore = "the process that the tests below cut off"]
+#[ignore = "the writer process of the tests below"]
 fn writes() {
-    let orders = env::var(ORDERS).expect("the tests below set it");
-    write(&serde_json::from_str(&orders).expect("orders")).expect("the store goes on until it is told to end");
+    let config = env::var(CONFIG_VAR).expect("the tests below set it");
+    write(&serde_json::from_str(&config).expect("a valid configuration")).expect("the store runs until stdin closes");
 }
 
-/// Lives where file systems can be mounted, in this test binary once more.
+/// Re-executes this test binary in a mount namespace to run `test`.
 fn inside(test: &str) -> Output {
     let arguments = ["--exact", test, "--ignored", "--nocapture", "--test-threads=1"];
     let mut command = process::command(arguments.map(Into::into)).expect("this test binary is found");
@@ -37,43 +37,43 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_power_cuts() {
+fn acknowledged_writes_survive_power_cuts() {
     if let Some(obstacle) = process::obstacle() {
         test_support::skip!("{obstacle}");
     }
-    let output = inside("tests::some_lives");
+    let output = inside("tests::lives_with_fsync");
     assert!(output.status.success(), "{}", text(&output));
 }
 
 #[test]
-#[ignore = "a part of the test above"]
-fn some_lives() {
+#[ignore = "run in a mount namespace by the test above"]
+fn lives_with_fsync() {
     let mut all = Tally::default();
     for life in 0..3 {
-        let plan = Plan { seed: 20_261_201, life, cuts: 9, forget_syncs: false, process: writer };
-        all.add(live(&plan).unwrap_or_else(|failure| panic!("{failure}")));
+        let plan = Plan { seed: 20_261_201, life, cuts: 9, ignore_fsync: false, process: writer };
+        all.add(run_life(&plan).unwrap_or_else(|failure| panic!("{failure}")));
     }
-    assert!(all.acknowledged > 100 && all.losses > 5, "too little happened: {all:?}");
+    assert!(all.acknowledged > 100 && all.losses > 5, "too few writes or losses: {all:?}");
 }
 
 #[test]
-fn writes_that_a_disk_forgot_are_found() {
+fn detects_lost_writes_when_fsync_is_ignored() {
     if let Some(obstacle) = process::obstacle() {
         test_support::skip!("{obstacle}");
     }
-    let output = inside("tests::some_forgetful_lives");
+    let output = inside("tests::lives_without_fsync");
     assert!(output.status.success(), "{}", text(&output));
 }
 
 #[test]
-#[ignore = "a part of the test above"]
-fn some_forgetful_lives() {
-    let found = (0..3).any(|life| {
-        let plan = Plan { seed: 20_261_201, life, cuts: 9, forget_syncs: true, process: writer };
-        let Err(failure) = live(&plan) else { return false };
-        // Nobody wants to look at this one.
+#[ignore = "run in a mount namespace by the test above"]
+fn lives_without_fsync() {
+    let detected = (0..3).any(|life| {
+        let plan = Plan { seed: 20_261_201, life, cuts: 9, ignore_fsync: true, process: writer };
+        let Err(failure) = run_life(&plan) else { return false };
+        // The failure is expected, so remove the saved disk.
         let _ = failure.disk.as_ref().map(fs::remove_dir_all);
         true
     });
-    assert!(found, "no loss was found on a disk that syncs nothing");
+    assert!(detected, "no lost write was detected although fsync is ignored");
 }

@@ -1,4 +1,4 @@
-//! The process that has the store: says what it finds, then writes until it is told to end or cannot go on.
+//! The writer process: opens the store, reports the recovered state, then writes until stdin closes or the store fails.
 
 use std::{
     collections::BTreeMap,
@@ -14,46 +14,46 @@ use raft::{GuardOptions, Limits, NoPeers, Options, RaftStore, Server};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use storage::{DataDir, KeyRange, KeyValue, Op as StoreOp, RangeRequest, Store, StoreError, Txn};
 
-use crate::words::{Found, Op, Orders, Said, digest, lease_of, value, writer_of_key, writer_of_lease};
+use crate::protocol::{KeyState, Message, Op, WriterConfig, digest, lease_of, value, writer_of_key, writer_of_lease};
 
-/// Longer than any run.
-const LEASE: Duration = Duration::from_secs(1_000_000);
-/// Versions stay readable until a writer asks for a compaction.
+/// A TTL long enough that no lease expires during a run.
+const LEASE_TTL: Duration = Duration::from_secs(1_000_000);
+/// A retention long enough that only the writers trigger compaction.
 const HISTORY: Duration = Duration::from_secs(1_000_000);
-/// The keys of a writer, of each kind.
+/// The number of keys of each kind per writer.
 const KEYS: u64 = 25;
 
-/// Why the process ends.
+/// Why the writer process failed.
 #[derive(Debug, thiserror::Error)]
 pub enum WriterError {
-    /// The folder.
+    /// The data directory could not be opened.
     #[error(transparent)]
     DataDir(#[from] storage::DataDirError),
-    /// The store.
+    /// The store could not be opened, or failed later.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The async runtime.
-    #[error("cannot start the async runtime: {0}")]
+    /// The async runtime failed.
+    #[error("failed to start the async runtime: {0}")]
     Runtime(#[from] io::Error),
 }
 
-/// Does what it is told until its standard input ends.
+/// Runs the workload until stdin closes.
 ///
 /// # Errors
-/// When the store cannot be opened, or fails.
-pub fn run(orders: &Orders) -> Result<(), WriterError> {
+/// Fails if the store cannot be opened or fails later.
+pub fn run(config: &WriterConfig) -> Result<(), WriterError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let result = runtime.block_on(serve(orders));
-    // The threads of a store that failed may never end. Those of one that closed are waited for: one of them may be dropping the
-    // database, which aborts in a process that is ending.
+    let result = runtime.block_on(serve(config));
+    // The threads of a failed store may never exit. After a clean close, wait for them: one may still be dropping the
+    // database, which aborts if the process is exiting.
     if result.is_err() {
         runtime.shutdown_background();
     }
     result
 }
 
-async fn serve(orders: &Orders) -> Result<(), WriterError> {
-    let folder = DataDir::open(&orders.folder)?;
+async fn serve(config: &WriterConfig) -> Result<(), WriterError> {
+    let dir = DataDir::open(&config.dir)?;
     let options = Options {
         id: 1,
         cluster: "power-cuts".to_owned(),
@@ -63,24 +63,24 @@ async fn serve(orders: &Orders) -> Result<(), WriterError> {
         guard: GuardOptions::default(),
     };
     let limits = Limits {
-        entries_per_snapshot: orders.log.0,
-        retained_entries: orders.log.1,
+        entries_per_snapshot: config.log.0,
+        retained_entries: config.log.1,
         history: HISTORY,
         revisions: u64::MAX,
     };
-    let store = RaftStore::open_with_limits(&folder.database(), options, limits).await?;
-    let (keys, leases) = tell(&store, orders).await?;
+    let store = RaftStore::open_with_limits(&dir.database(), options, limits).await?;
+    let (keys, leases) = report_state(&store, config).await?;
     let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> = (0..orders.writers)
+    let writers: Vec<_> = (0..config.writers)
         .map(|number| {
-            let mine = |key: &String| writer_of_key(key) == Some(number);
+            let is_own = |key: &String| writer_of_key(key) == Some(number);
             let writer = Writer {
                 number,
-                start: orders.start,
-                random: StdRng::seed_from_u64(orders.seed ^ (orders.start << 16) ^ number),
-                keys: keys.iter().filter(|(key, _)| mine(key)).map(|(key, lease)| (key.clone(), *lease)).collect(),
+                start: config.start,
+                random: StdRng::seed_from_u64(config.seed ^ (config.start << 16) ^ number),
+                keys: keys.iter().filter(|(key, _)| is_own(key)).map(|(key, lease)| (key.clone(), *lease)).collect(),
                 leases: leases.iter().copied().filter(|id| writer_of_lease(*id) == Some(number)).collect(),
-                asked: 0,
+                requests: 0,
                 store: store.clone(),
             };
             tokio::spawn(writer.write_until(stop.clone()))
@@ -89,7 +89,7 @@ async fn serve(orders: &Orders) -> Result<(), WriterError> {
     let end = tokio::task::spawn_blocking(|| io::stdin().read_to_end(&mut Vec::new()));
     tokio::select! {
         error = store.failed() => return Err(error.into()),
-        // Its standard input cannot be read any more: it has ended.
+        // A read error on stdin counts as EOF.
         _ = end => {}
     }
     stop.store(true, Ordering::Relaxed);
@@ -97,33 +97,36 @@ async fn serve(orders: &Orders) -> Result<(), WriterError> {
         writer.await.map_err(io::Error::other)?;
     }
     store.close().await;
-    Said::Closed.say();
+    Message::Closed.emit();
     Ok(())
 }
 
-/// Says what the store holds; returns its keys, with their leases, and all leases.
-async fn tell(store: &RaftStore, orders: &Orders) -> Result<(BTreeMap<String, i64>, Vec<i64>), StoreError> {
+/// Reports the recovered state. Returns the keys with their lease IDs, and all lease IDs.
+async fn report_state(
+    store: &RaftStore,
+    config: &WriterConfig,
+) -> Result<(BTreeMap<String, i64>, Vec<i64>), StoreError> {
     let all = store.range(RangeRequest::new(KeyRange::all())).await?;
     let (progress, compacted) = (store.progress(), store.compacted_revision());
     let (committed, applied) = (progress.committed, progress.applied);
-    Said::Opened { revision: all.revision, compacted, committed, applied }.say();
+    Message::Opened { revision: all.revision, compacted, committed, applied }.emit();
     for kv in &all.kvs {
-        Said::Holds(found(kv)).say();
+        Message::Key(key_state(kv)).emit();
     }
     let leases: Vec<i64> = store.keyspace().leases()?.into_iter().map(|lease| lease.id).collect();
     for id in &leases {
-        Said::HoldsLease(*id).say();
+        Message::Lease(*id).emit();
     }
-    let revision = StdRng::seed_from_u64(orders.seed ^ orders.start).random_range(compacted.max(1)..=all.revision);
+    let revision = StdRng::seed_from_u64(config.seed ^ config.start).random_range(compacted.max(1)..=all.revision);
     let past = store.range(RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::all()) }).await?;
-    Said::Held { revision, keys: past.kvs.iter().map(found).collect() }.say();
-    Said::Ready.say();
+    Message::PastKeys { revision, keys: past.kvs.iter().map(key_state).collect() }.emit();
+    Message::Ready.emit();
     let key = |kv: &KeyValue| (String::from_utf8_lossy(&kv.key).into_owned(), kv.lease);
     Ok((all.kvs.iter().map(key).collect(), leases))
 }
 
-fn found(kv: &KeyValue) -> Found {
-    Found {
+fn key_state(kv: &KeyValue) -> KeyState {
+    KeyState {
         key: String::from_utf8_lossy(&kv.key).into_owned(),
         digest: digest(&kv.value),
         lease: kv.lease,
@@ -132,15 +135,15 @@ fn found(kv: &KeyValue) -> Found {
     }
 }
 
-/// One of those who write, one change after the other.
+/// A client that sends one operation at a time.
 struct Writer {
     number: u64,
     start: u64,
     random: StdRng,
-    /// Its keys that are there, with their leases.
+    /// The writer's existing keys, with their lease IDs.
     keys: BTreeMap<String, i64>,
     leases: Vec<i64>,
-    asked: u64,
+    requests: u64,
     store: RaftStore,
 }
 
@@ -148,15 +151,15 @@ impl Writer {
     async fn write_until(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
             let (writer, op) = (self.number, self.choose());
-            Said::Asks { writer, op: op.clone() }.say();
-            match self.ask(&op).await {
+            Message::Request { writer, op: op.clone() }.emit();
+            match self.execute(&op).await {
                 Ok(revision) => {
-                    Said::Acknowledged { writer, revision }.say();
-                    self.note(&op);
+                    Message::Acknowledged { writer, revision }.emit();
+                    self.record(&op);
                 }
                 Err(error) => {
-                    // What came of it is not known here.
-                    Said::Failed { writer, error: error.to_string() }.say();
+                    // The outcome is indeterminate, so this writer cannot continue.
+                    Message::Failed { writer, error: error.to_string() }.emit();
                     return;
                 }
             }
@@ -164,8 +167,8 @@ impl Writer {
     }
 
     fn choose(&mut self) -> Op {
-        self.asked += 1;
-        let stamp = self.start << 24 | self.asked;
+        self.requests += 1;
+        let stamp = self.start << 24 | self.requests;
         let random = &mut self.random;
         let mut key = |kind: char| format!("w{}/{kind}{:02}", self.number, random.random_range(0..KEYS));
         let (plain, leased, pair) = (key('k'), key('l'), key('p'));
@@ -185,7 +188,7 @@ impl Writer {
         }
     }
 
-    async fn ask(&self, op: &Op) -> Result<Option<u64>, StoreError> {
+    async fn execute(&self, op: &Op) -> Result<Option<u64>, StoreError> {
         let ops = match op {
             Op::Put { keys, stamp, size, lease } => {
                 let put = |key: &String| StoreOp::Put {
@@ -196,14 +199,14 @@ impl Writer {
                 keys.iter().map(put).collect()
             }
             Op::Delete { key } => vec![StoreOp::DeleteRange { range: KeyRange::key(key.clone()) }],
-            Op::Grant { id } => return self.store.lease_grant_with_id(*id, LEASE).await.map(|_| None),
+            Op::Grant { id } => return self.store.lease_grant_with_id(*id, LEASE_TTL).await.map(|_| None),
             Op::Revoke { id } => return self.store.lease_revoke(*id).await.map(|()| None),
             Op::Compact { revision } => return self.store.compact(*revision).await.map(|()| None),
         };
         self.store.txn(Txn { success: ops, ..Txn::default() }).await.map(|response| Some(response.revision))
     }
 
-    fn note(&mut self, op: &Op) {
+    fn record(&mut self, op: &Op) {
         match op {
             Op::Put { keys, lease, .. } => self.keys.extend(keys.iter().map(|key| (key.clone(), *lease))),
             Op::Delete { key } => {

@@ -1,14 +1,14 @@
-//! A disk with a file system in memory that knows of everything what would outlive a power cut.
+//! An in-memory file system that tracks which data and directory entries are durable.
 //!
-//! The model is the strict one of POSIX, stricter than any file system in use:
-//! - What was written to a file is durable after an fsync or fdatasync of that file, and not before; closing it means nothing.
-//! - A name (made, removed, renamed) is durable after an fsync of its folder, and not before: not by an fsync of the file
-//!   behind it, as with ext4. A folder's own name is its parent's.
-//! - What is not durable may survive all the same, in the ways of [`Loss`].
+//! The model guarantees only what POSIX does, which is less than any real file system:
+//! - File data is durable only after an fsync or fdatasync of that file. Closing the file has no effect.
+//! - A create, unlink or rename is durable only after an fsync of the directory. Unlike on ext4, an fsync of the file
+//!   is not enough. A directory's own entry belongs to its parent.
+//! - Unsynced changes may still survive a power cut, as described by [`Loss`].
 //!
-//! Owner, mode and kind of a file are durable as soon as the file is.
+//! A file's owner, mode and type are durable as soon as the file is.
 
-mod survival;
+mod crash;
 #[cfg(test)]
 mod tests;
 
@@ -22,82 +22,82 @@ use std::{
 
 use fuser::Errno;
 
-pub use self::survival::Loss;
+pub use self::crash::Loss;
 
-/// The number of the topmost folder.
+/// The inode number of the root directory.
 pub const ROOT: u64 = 1;
 
-/// The whole file system.
+/// The file system's current state and its durable state.
 #[derive(Debug, Clone)]
 pub struct Disk {
-    nodes: BTreeMap<u64, Node>,
-    /// Changes of names that are not durable yet, in the order in which they were made.
-    renamings: Vec<Renaming>,
+    inodes: BTreeMap<u64, Inode>,
+    /// Unsynced directory operations, oldest first.
+    dir_ops: Vec<DirOp>,
     next: u64,
-    /// Numbers all changes, of files and of names alike.
+    /// The sequence number of the latest change to any file or directory.
     clock: u64,
 }
 
-/// A file or a folder.
+/// A file or directory with its metadata.
 #[derive(Debug, Clone)]
-pub struct Node {
-    /// What it is.
+pub struct Inode {
+    /// The file type and contents.
     pub kind: Kind,
-    /// Its permissions.
+    /// The permission bits.
     pub mode: u16,
-    /// When it was changed last.
+    /// The modification time (mtime).
     pub modified: SystemTime,
 }
 
-/// What a node holds: as programs see it, and as it is on the disk.
+/// The type and contents of an inode.
 #[derive(Debug, Clone)]
 pub enum Kind {
-    /// A file.
+    /// A regular file.
     File(File),
-    /// A folder.
-    Folder(Folder),
+    /// A directory.
+    Directory(Directory),
 }
 
-/// A file's content.
+/// The contents of a regular file.
 #[derive(Debug, Clone, Default)]
 pub struct File {
-    /// What programs read.
-    pub now: Vec<u8>,
+    /// The contents that reads return, including unsynced writes.
+    pub current: Vec<u8>,
     durable: Vec<u8>,
-    /// What makes the one of the other.
+    /// The unsynced changes that turn `durable` into `current`.
     changes: Vec<Change>,
 }
 
-/// A folder's names.
+/// The entries of a directory.
 #[derive(Debug, Clone, Default)]
-pub struct Folder {
-    /// What programs see.
-    pub now: BTreeMap<OsString, u64>,
+pub struct Directory {
+    /// The entries that lookups see, including unsynced ones.
+    pub current: BTreeMap<OsString, u64>,
     durable: BTreeMap<OsString, u64>,
 }
 
-/// A change of a file that is not durable.
+/// An unsynced change to a file, with its sequence number.
 #[derive(Debug, Clone)]
 struct Change {
     at: u64,
-    what: Written,
+    op: FileOp,
 }
 
 #[derive(Debug, Clone)]
-enum Written {
+enum FileOp {
     Bytes { offset: usize, bytes: Vec<u8> },
     Length(usize),
 }
 
-/// A change of names in one or two folders that is not durable: some names go, one comes, at once.
+/// An unsynced create, unlink or rename. It atomically removes and adds entries in one or two directories.
 #[derive(Debug, Clone)]
-struct Renaming {
+struct DirOp {
     at: u64,
-    gone: Vec<(u64, OsString)>,
-    come: Option<(u64, OsString, u64)>,
+    removed: Vec<(u64, OsString)>,
+    added: Option<(u64, OsString, u64)>,
 }
 
-impl Written {
+impl FileOp {
     fn apply(&self, content: &mut Vec<u8>) {
         match self {
             Self::Bytes { offset, bytes } => {
@@ -115,41 +115,41 @@ impl Written {
 impl Default for Disk {
     #[expect(clippy::disallowed_methods, reason = "modification times do not affect a run")]
     fn default() -> Self {
-        let root = Node { kind: Kind::Folder(Folder::default()), mode: 0o700, modified: SystemTime::now() };
-        Self { nodes: BTreeMap::from([(ROOT, root)]), renamings: Vec::new(), next: ROOT + 1, clock: 0 }
+        let root = Inode { kind: Kind::Directory(Directory::default()), mode: 0o700, modified: SystemTime::now() };
+        Self { inodes: BTreeMap::from([(ROOT, root)]), dir_ops: Vec::new(), next: ROOT + 1, clock: 0 }
     }
 }
 
 impl Disk {
-    /// A node by its number.
+    /// The inode with this number.
     ///
     /// # Errors
-    /// When there is none.
-    pub fn node(&self, number: u64) -> Result<&Node, Errno> {
-        self.nodes.get(&number).ok_or(Errno::ENOENT)
+    /// `ENOENT` if it does not exist.
+    pub fn inode(&self, ino: u64) -> Result<&Inode, Errno> {
+        self.inodes.get(&ino).ok_or(Errno::ENOENT)
     }
 
-    fn folder(&self, number: u64) -> Result<&Folder, Errno> {
-        match &self.node(number)?.kind {
-            Kind::Folder(folder) => Ok(folder),
+    fn dir(&self, ino: u64) -> Result<&Directory, Errno> {
+        match &self.inode(ino)?.kind {
+            Kind::Directory(dir) => Ok(dir),
             Kind::File(_) => Err(Errno::ENOTDIR),
         }
     }
 
-    fn folder_mut(&mut self, number: u64) -> Result<&mut Folder, Errno> {
-        match &mut self.nodes.get_mut(&number).ok_or(Errno::ENOENT)?.kind {
-            Kind::Folder(folder) => Ok(folder),
+    fn dir_mut(&mut self, ino: u64) -> Result<&mut Directory, Errno> {
+        match &mut self.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?.kind {
+            Kind::Directory(dir) => Ok(dir),
             Kind::File(_) => Err(Errno::ENOTDIR),
         }
     }
 
     #[expect(clippy::disallowed_methods, reason = "modification times do not affect a run")]
-    fn file_mut(&mut self, number: u64) -> Result<&mut File, Errno> {
-        let node = self.nodes.get_mut(&number).ok_or(Errno::ENOENT)?;
-        node.modified = SystemTime::now();
-        match &mut node.kind {
+    fn file_mut(&mut self, ino: u64) -> Result<&mut File, Errno> {
+        let inode = self.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?;
+        inode.modified = SystemTime::now();
+        match &mut inode.kind {
             Kind::File(file) => Ok(file),
-            Kind::Folder(_) => Err(Errno::EISDIR),
+            Kind::Directory(_) => Err(Errno::EISDIR),
         }
     }
 
@@ -158,195 +158,199 @@ impl Disk {
         self.clock
     }
 
-    /// The node called `name` in a folder.
+    /// The inode number of `name` in a directory.
     ///
     /// # Errors
-    /// When there is none.
-    pub fn lookup(&self, folder: u64, name: &OsStr) -> Result<u64, Errno> {
-        self.folder(folder)?.now.get(name).copied().ok_or(Errno::ENOENT)
+    /// `ENOENT` or `ENOTDIR`.
+    pub fn lookup(&self, dir: u64, name: &OsStr) -> Result<u64, Errno> {
+        self.dir(dir)?.current.get(name).copied().ok_or(Errno::ENOENT)
     }
 
-    /// What is in a folder: names with numbers.
+    /// The names and inode numbers in a directory.
     ///
     /// # Errors
-    /// When it is none.
-    pub fn list(&self, folder: u64) -> Result<Vec<(OsString, u64)>, Errno> {
-        Ok(self.folder(folder)?.now.iter().map(|(name, number)| (name.clone(), *number)).collect())
+    /// `ENOENT` or `ENOTDIR`.
+    pub fn list(&self, dir: u64) -> Result<Vec<(OsString, u64)>, Errno> {
+        Ok(self.dir(dir)?.current.iter().map(|(name, ino)| (name.clone(), *ino)).collect())
     }
 
-    /// Some bytes of a file; fewer where it ends.
+    /// Reads up to `size` bytes; fewer at the end of the file.
     ///
     /// # Errors
-    /// When it is none.
-    pub fn read(&self, number: u64, offset: u64, size: u32) -> Result<&[u8], Errno> {
-        let Kind::File(file) = &self.node(number)?.kind else { return Err(Errno::EISDIR) };
-        let start = usize::try_from(offset).unwrap_or(usize::MAX).min(file.now.len());
-        let end = start.saturating_add(size as usize).min(file.now.len());
-        Ok(&file.now[start..end])
+    /// `ENOENT` or `EISDIR`.
+    pub fn read(&self, ino: u64, offset: u64, size: u32) -> Result<&[u8], Errno> {
+        let Kind::File(file) = &self.inode(ino)?.kind else { return Err(Errno::EISDIR) };
+        let start = usize::try_from(offset).unwrap_or(usize::MAX).min(file.current.len());
+        let end = start.saturating_add(size as usize).min(file.current.len());
+        Ok(&file.current[start..end])
     }
 
-    /// Makes a file or a folder.
+    /// Creates a file or directory and returns its inode number.
     ///
     /// # Errors
-    /// When the name is taken, or its folder none.
+    /// `EEXIST` if the name is taken; `ENOENT` or `ENOTDIR` for an invalid parent.
     #[expect(clippy::disallowed_methods, reason = "modification times do not affect a run")]
-    pub fn make(&mut self, folder: u64, name: &OsStr, mode: u32, kind: Kind) -> Result<u64, Errno> {
-        if self.folder(folder)?.now.contains_key(name) {
+    pub fn create(&mut self, dir: u64, name: &OsStr, mode: u32, kind: Kind) -> Result<u64, Errno> {
+        if self.dir(dir)?.current.contains_key(name) {
             return Err(Errno::EEXIST);
         }
-        let number = self.next;
+        let ino = self.next;
         self.next += 1;
         let mode = u16::try_from(mode & 0o7777).expect("twelve bits");
-        self.nodes.insert(number, Node { kind, mode, modified: SystemTime::now() });
-        self.rename_now(Vec::new(), Some((folder, name.to_owned(), number)))?;
-        Ok(number)
+        self.inodes.insert(ino, Inode { kind, mode, modified: SystemTime::now() });
+        self.change_entries(Vec::new(), Some((dir, name.to_owned(), ino)))?;
+        Ok(ino)
     }
 
-    /// Removes a file, or a folder where `of_folder`.
+    /// Unlinks a file, or removes a directory if `is_rmdir` is set.
     ///
     /// # Errors
-    /// When it is not there, something else, or a folder that is not empty.
-    pub fn remove(&mut self, folder: u64, name: &OsStr, of_folder: bool) -> Result<(), Errno> {
-        let number = self.lookup(folder, name)?;
-        match (&self.node(number)?.kind, of_folder) {
+    /// `ENOENT`, `ENOTDIR`, `EISDIR` or `ENOTEMPTY`, as for unlink(2) and rmdir(2).
+    pub fn remove(&mut self, dir: u64, name: &OsStr, is_rmdir: bool) -> Result<(), Errno> {
+        let ino = self.lookup(dir, name)?;
+        match (&self.inode(ino)?.kind, is_rmdir) {
             (Kind::File(_), true) => return Err(Errno::ENOTDIR),
-            (Kind::Folder(_), false) => return Err(Errno::EISDIR),
-            (Kind::Folder(inner), true) if !inner.now.is_empty() => return Err(Errno::ENOTEMPTY),
+            (Kind::Directory(_), false) => return Err(Errno::EISDIR),
+            (Kind::Directory(inner), true) if !inner.current.is_empty() => return Err(Errno::ENOTEMPTY),
             _ => {}
         }
-        self.rename_now(vec![(folder, name.to_owned())], None)
+        self.change_entries(vec![(dir, name.to_owned())], None)
     }
 
-    /// Renames a file or folder; what had the new name is replaced.
+    /// Renames a file or directory, replacing any existing target.
     ///
     /// # Errors
-    /// When there is none, or a folder that is not empty would be replaced.
+    /// `ENOENT` if the source does not exist; `ENOTEMPTY` if the target is a non-empty directory.
     pub fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<(), Errno> {
-        let number = self.lookup(from.0, from.1)?;
+        let ino = self.lookup(from.0, from.1)?;
         if let Ok(replaced) = self.lookup(to.0, to.1)
-            && let Kind::Folder(inner) = &self.node(replaced)?.kind
-            && !inner.now.is_empty()
+            && let Kind::Directory(inner) = &self.inode(replaced)?.kind
+            && !inner.current.is_empty()
         {
             return Err(Errno::ENOTEMPTY);
         }
-        self.rename_now(vec![(from.0, from.1.to_owned())], Some((to.0, to.1.to_owned(), number)))
+        self.change_entries(vec![(from.0, from.1.to_owned())], Some((to.0, to.1.to_owned(), ino)))
     }
 
-    fn rename_now(&mut self, gone: Vec<(u64, OsString)>, come: Option<(u64, OsString, u64)>) -> Result<(), Errno> {
-        for (folder, name) in &gone {
-            self.folder_mut(*folder)?.now.remove(name);
+    fn change_entries(
+        &mut self,
+        removed: Vec<(u64, OsString)>,
+        added: Option<(u64, OsString, u64)>,
+    ) -> Result<(), Errno> {
+        for (dir, name) in &removed {
+            self.dir_mut(*dir)?.current.remove(name);
         }
-        if let Some((folder, name, number)) = &come {
-            self.folder_mut(*folder)?.now.insert(name.clone(), *number);
+        if let Some((dir, name, ino)) = &added {
+            self.dir_mut(*dir)?.current.insert(name.clone(), *ino);
         }
         let at = self.tick();
-        self.renamings.push(Renaming { at, gone, come });
+        self.dir_ops.push(DirOp { at, removed, added });
         Ok(())
     }
 
-    /// Writes bytes, and makes the file longer where they go beyond its end.
+    /// Writes `bytes` at `offset`, extending the file if necessary.
     ///
     /// # Errors
-    /// When it is none.
-    pub fn write(&mut self, number: u64, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
+    /// `ENOENT`, `EISDIR` or `EFBIG`.
+    pub fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         let offset = usize::try_from(offset).map_err(|_| Errno::EFBIG)?;
-        self.change(number, Written::Bytes { offset, bytes: bytes.to_vec() })
+        self.change(ino, FileOp::Bytes { offset, bytes: bytes.to_vec() })
     }
 
-    /// Makes a file longer or shorter.
+    /// Truncates or extends a file to `length`.
     ///
     /// # Errors
-    /// When it is none.
-    pub fn set_length(&mut self, number: u64, length: u64) -> Result<(), Errno> {
-        self.change(number, Written::Length(usize::try_from(length).map_err(|_| Errno::EFBIG)?))
+    /// `ENOENT`, `EISDIR` or `EFBIG`.
+    pub fn set_length(&mut self, ino: u64, length: u64) -> Result<(), Errno> {
+        self.change(ino, FileOp::Length(usize::try_from(length).map_err(|_| Errno::EFBIG)?))
     }
 
-    /// Makes a file at least so long.
+    /// Extends a file to at least `length`, as fallocate(2) does.
     ///
     /// # Errors
-    /// When it is none.
-    pub fn lengthen(&mut self, number: u64, length: u64) -> Result<(), Errno> {
-        let Kind::File(file) = &self.node(number)?.kind else { return Err(Errno::EISDIR) };
-        if file.now.len() as u64 >= length { Ok(()) } else { self.set_length(number, length) }
+    /// `ENOENT`, `EISDIR` or `EFBIG`.
+    pub fn allocate(&mut self, ino: u64, length: u64) -> Result<(), Errno> {
+        let Kind::File(file) = &self.inode(ino)?.kind else { return Err(Errno::EISDIR) };
+        if file.current.len() as u64 >= length { Ok(()) } else { self.set_length(ino, length) }
     }
 
-    fn change(&mut self, number: u64, what: Written) -> Result<(), Errno> {
+    fn change(&mut self, ino: u64, op: FileOp) -> Result<(), Errno> {
         let at = self.tick();
-        let file = self.file_mut(number)?;
-        what.apply(&mut file.now);
-        file.changes.push(Change { at, what });
+        let file = self.file_mut(ino)?;
+        op.apply(&mut file.current);
+        file.changes.push(Change { at, op });
         Ok(())
     }
 
-    /// Changes permissions.
+    /// Sets the permission bits.
     ///
     /// # Errors
-    /// When there is no such node.
-    pub fn set_mode(&mut self, number: u64, mode: u32) -> Result<(), Errno> {
-        let node = self.nodes.get_mut(&number).ok_or(Errno::ENOENT)?;
-        node.mode = u16::try_from(mode & 0o7777).expect("twelve bits");
+    /// `ENOENT` if the inode does not exist.
+    pub fn set_mode(&mut self, ino: u64, mode: u32) -> Result<(), Errno> {
+        let inode = self.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?;
+        inode.mode = u16::try_from(mode & 0o7777).expect("twelve bits");
         Ok(())
     }
 
-    /// The number of the last change: what a sync that begins now makes durable.
+    /// The sequence number of the latest change. An fsync that starts now covers the changes up to it.
     pub fn clock(&self) -> u64 {
         self.clock
     }
 
-    /// Makes durable what was written to a file, or the names in a folder, up to change `upto`.
+    /// Makes a file's data or a directory's entries durable, up to sequence number `upto`.
     ///
     /// # Errors
-    /// When there is no such node.
-    pub fn sync(&mut self, number: u64, upto: u64) -> Result<(), Errno> {
-        match &mut self.nodes.get_mut(&number).ok_or(Errno::ENOENT)?.kind {
+    /// `ENOENT` if the inode does not exist.
+    pub fn sync(&mut self, ino: u64, upto: u64) -> Result<(), Errno> {
+        match &mut self.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?.kind {
             Kind::File(file) => {
                 let later = file.changes.iter().position(|change| change.at > upto).unwrap_or(file.changes.len());
                 for change in file.changes.drain(..later) {
-                    change.what.apply(&mut file.durable);
+                    change.op.apply(&mut file.durable);
                 }
             }
-            Kind::Folder(_) => {
-                let (durable, rest) = std::mem::take(&mut self.renamings)
+            Kind::Directory(_) => {
+                let (durable, rest) = std::mem::take(&mut self.dir_ops)
                     .into_iter()
-                    .partition(|renaming| renaming.at <= upto && renaming.touches(number));
-                self.renamings = rest;
-                self.keep(durable);
+                    .partition(|dir_op| dir_op.at <= upto && dir_op.touches(ino));
+                self.dir_ops = rest;
+                self.persist(durable);
             }
         }
         Ok(())
     }
 
-    /// Makes changes of names durable.
-    fn keep(&mut self, renamings: Vec<Renaming>) {
-        for Renaming { gone, come, .. } in renamings {
-            for (folder, name) in gone {
-                if let Ok(folder) = self.folder_mut(folder) {
-                    folder.durable.remove(&name);
+    /// Applies directory operations to the durable state.
+    fn persist(&mut self, dir_ops: Vec<DirOp>) {
+        for DirOp { removed, added, .. } in dir_ops {
+            for (dir, name) in removed {
+                if let Ok(dir) = self.dir_mut(dir) {
+                    dir.durable.remove(&name);
                 }
             }
-            if let Some((folder, name, number)) = come
-                && let Ok(folder) = self.folder_mut(folder)
+            if let Some((dir, name, ino)) = added
+                && let Ok(dir) = self.dir_mut(dir)
             {
-                folder.durable.insert(name, number);
+                dir.durable.insert(name, ino);
             }
         }
     }
 
-    /// Copies everything into a real folder, for people to look at.
+    /// Copies the current contents to a real directory for debugging.
     ///
     /// # Errors
-    /// When that cannot be written.
+    /// Fails if `target` cannot be written.
     pub fn copy_to(&self, target: &Path) -> io::Result<()> {
-        self.copy_folder(ROOT, target)
+        self.copy_dir(ROOT, target)
     }
 
-    fn copy_folder(&self, number: u64, target: &Path) -> io::Result<()> {
+    fn copy_dir(&self, ino: u64, target: &Path) -> io::Result<()> {
         fs::create_dir_all(target)?;
-        for (name, number) in self.list(number).unwrap_or_default() {
+        for (name, ino) in self.list(ino).unwrap_or_default() {
             let target = target.join(name);
-            match self.nodes.get(&number).map(|node| &node.kind) {
-                Some(Kind::File(file)) => fs::write(target, &file.now)?,
-                Some(Kind::Folder(_)) => self.copy_folder(number, &target)?,
+            match self.inodes.get(&ino).map(|inode| &inode.kind) {
+                Some(Kind::File(file)) => fs::write(target, &file.current)?,
+                Some(Kind::Directory(_)) => self.copy_dir(ino, &target)?,
                 None => {}
             }
         }
@@ -354,12 +358,12 @@ impl Disk {
     }
 }
 
-impl Renaming {
-    fn touches(&self, folder: u64) -> bool {
-        self.folders().any(|touched| touched == folder)
+impl DirOp {
+    fn touches(&self, dir: u64) -> bool {
+        self.dirs().any(|touched| touched == dir)
     }
 
-    fn folders(&self) -> impl Iterator<Item = u64> {
-        self.gone.iter().map(|(folder, _)| *folder).chain(self.come.iter().map(|(folder, ..)| *folder))
+    fn dirs(&self) -> impl Iterator<Item = u64> {
+        self.removed.iter().map(|(dir, _)| *dir).chain(self.added.iter().map(|(dir, ..)| *dir))
     }
 }
