@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Keeps a store as this program writes it, for the tests of all later versions (tests/e2e/servers/formats.rs). To be run once for each new format.
+# Saves a store written by the given binary as a fixture for the compatibility tests of later versions
+# (tests/e2e/servers/formats.rs). Run it once for each new on-disk format.
 #
 #   sample-store.sh CORACLE
 set -euo pipefail
@@ -13,22 +14,22 @@ start() {
     coproc SERVER { exec "$coracle" server --server-name s0 --listen 127.0.0.1:0 --data-dir "$data"; }
     grep -q "^export KUBECONFIG=" <&"${SERVER[0]}"
 }
-end_by() {
+stop_with() {
     kill "$1" "$SERVER_PID"
     wait
 }
 
-# What the first life writes ends in tables, what the second writes stays in the write-ahead log.
+# The first run's writes end up in SST files; the second run's stay in the write-ahead log.
 start
 kubectl create namespace sample
 for name in changed deleted kept; do kubectl -n sample create configmap "$name" --from-literal life=first; done
-end_by -TERM
+stop_with -TERM
 start
 kubectl -n sample patch configmap changed --type merge --patch '{"data": {"life": "second"}}'
 kubectl -n sample delete configmap deleted
-end_by -KILL
+stop_with -KILL
 
-# No keys: a server that began its cluster makes new ones.
+# Leave out the private keys: a server that bootstrapped its cluster generates new ones.
 read -r _ format <"$data/server/store/FORMAT"
 sample=tests/e2e/servers/formats/$format.tar.gz
 tar -czf "$sample" -C "$data" --owner 0 --group 0 --exclude 'LOG*' --exclude ballast server/identity.json server/store

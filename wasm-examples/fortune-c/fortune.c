@@ -1,4 +1,4 @@
-/* Prints as many sayings as it is asked for, then ends: fortune [COUNT] */
+/* Prints COUNT random sayings and exits: fortune [COUNT] */
 
 #include <stdio.h>
 #include <stdlib.h>

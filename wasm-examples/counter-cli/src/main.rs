@@ -16,8 +16,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Adds one to the number in `DIRECTORY/count` and returns it; the file is replaced whole, so that a run that dies
-/// halfway leaves the old number.
+/// Increments the number in `DIRECTORY/count` and returns it. The file is replaced atomically, so a crash leaves the
+/// previous number.
 fn count(directory: &Path) -> io::Result<u64> {
     let file = directory.join("count");
     let before = match fs::read_to_string(&file) {

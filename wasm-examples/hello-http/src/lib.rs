@@ -1,4 +1,4 @@
-//! Says hello over HTTP, and which pod it is.
+//! An HTTP component that returns a greeting with its Pod's name.
 
 use std::io::Write;
 
@@ -16,11 +16,11 @@ impl wasip2::exports::http::incoming_handler::Guest for Hello {
             "/healthz" => (200, "ok\n".to_owned()),
             _ => (404, "not found\n".to_owned()),
         };
-        answer(response, status, &text, matches!(request.method(), Method::Head));
+        respond(response, status, &text, matches!(request.method(), Method::Head));
     }
 }
 
-/// What `/` says: the greeting and the pod's name are taken from the environment.
+/// The body for `/`, built from the `GREETING` and `POD_NAME` environment variables.
 fn greeting() -> String {
     let greeting = std::env::var("GREETING").unwrap_or_else(|_| "Hello from a WebAssembly component".to_owned());
     match std::env::var("POD_NAME") {
@@ -29,8 +29,8 @@ fn greeting() -> String {
     }
 }
 
-/// Sends one plain-text response; a client that went away is not an error of ours.
-fn answer(out: ResponseOutparam, status: u16, text: &str, head_only: bool) {
+/// Sends a plain-text response. Write errors are ignored, because they mean that the client disconnected.
+fn respond(out: ResponseOutparam, status: u16, text: &str, head_only: bool) {
     let headers = Fields::new();
     let _ = headers.set("content-type", &[b"text/plain; charset=utf-8".to_vec()]);
     let _ = headers.set("content-length", &[text.len().to_string().into_bytes()]);

@@ -1,4 +1,4 @@
-//! Sends back every byte it gets, one connection after another: `tcp-echo [PORT]`.
+//! A TCP echo server that serves one connection at a time: `tcp-echo [PORT]`.
 
 use std::{
     env,
@@ -12,7 +12,7 @@ fn main() -> io::Result<()> {
     println!("listening on {}", listener.local_addr()?);
     for connection in listener.incoming() {
         match connection {
-            // A peer that resets its connection ends that conversation only.
+            // A connection reset must not stop the server.
             Ok(stream) => {
                 if let Err(error) = echo(stream) {
                     eprintln!("connection lost: {error}");
@@ -24,7 +24,7 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Copies until the peer closes its side.
+/// Echoes until the peer closes its side.
 fn echo(mut stream: TcpStream) -> io::Result<()> {
     let mut buffer = [0; 8192];
     loop {

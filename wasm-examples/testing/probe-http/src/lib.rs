@@ -1,4 +1,4 @@
-//! An HTTP component that does as the request's path says, for tests of the runtime: see `handle` for the paths.
+//! An HTTP component for tests of the runtime. The request path selects a behaviour; see `handle`.
 
 use std::{
     env, fs,
@@ -24,9 +24,9 @@ wasip2::http::proxy::export!(Probe);
 impl wasip2::exports::http::incoming_handler::Guest for Probe {
     fn handle(request: IncomingRequest, response: ResponseOutparam) {
         let path = request.path_with_query().unwrap_or_default();
-        let mut words = path.trim_start_matches('/').splitn(2, '/');
-        let (verb, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-        let (status, bytes) = match verb {
+        let mut segments = path.trim_start_matches('/').splitn(2, '/');
+        let (action, rest) = (segments.next().unwrap_or_default(), segments.next().unwrap_or_default());
+        let (status, bytes) = match action {
             "" => (200, b"probe\n".to_vec()),
             "trap" => process::abort(),
             "trap-in-body" => trap_in_body(response),
@@ -68,7 +68,7 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
             }
             _ => (404, b"unknown path\n".to_vec()),
         };
-        answer(response, status, &bytes);
+        respond(response, status, &bytes);
     }
 }
 
@@ -83,7 +83,7 @@ fn trap_in_body(out: ResponseOutparam) -> ! {
     process::abort()
 }
 
-/// How many requests this instance has seen.
+/// Increments and returns this instance's counter, which shows whether instances are reused.
 fn count() -> u64 {
     use std::sync::atomic::{AtomicU64, Ordering};
     static SEEN: AtomicU64 = AtomicU64::new(0);
@@ -108,7 +108,7 @@ fn read(body: IncomingBody) -> Vec<u8> {
     bytes
 }
 
-/// `SCHEME/AUTHORITY/PATH`: asks another server and hands on what it says.
+/// Sends a GET to `SCHEME/AUTHORITY/PATH` and returns the response's status and body.
 fn fetch(target: &str) -> (u16, Vec<u8>) {
     let mut parts = target.splitn(3, '/');
     let scheme = match parts.next() {
@@ -131,7 +131,7 @@ fn fetch(target: &str) -> (u16, Vec<u8>) {
     }
 }
 
-fn answer(out: ResponseOutparam, status: u16, bytes: &[u8]) {
+fn respond(out: ResponseOutparam, status: u16, bytes: &[u8]) {
     let headers = Fields::new();
     let _ = headers.set("content-length", &[bytes.len().to_string().into_bytes()]);
     let response = OutgoingResponse::new(headers);

@@ -1,4 +1,4 @@
-//! A command that does as its arguments say, for tests of the runtime: see `main` for the verbs.
+//! A command for tests of the runtime. The arguments select a behaviour; see `main` for the subcommands.
 
 mod sockets;
 
@@ -67,7 +67,7 @@ fn fail(what: &str, error: &io::Error) -> ! {
     process::exit(1)
 }
 
-/// Computes without pause, for ever or for a while.
+/// Busy-loops for `length`, or forever.
 fn spin(length: Option<Duration>) {
     let start = Instant::now();
     let mut state: u64 = 1;
@@ -82,7 +82,7 @@ fn spin(length: Option<Duration>) {
     }
 }
 
-/// Takes memory, a mebibyte at a time, touches all of it and says so.
+/// Allocates and touches memory one MiB at a time, and prints its progress.
 fn hog(mebibytes: usize) {
     let mut held = Vec::new();
     for count in 1..=mebibytes {
