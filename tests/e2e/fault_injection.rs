@@ -13,7 +13,7 @@ use std::{
 use nemesis::{
     faults::{Fault, weighted},
     machines::namespaces,
-    run::{Options, Plan, Summary, run, say},
+    run::{Options, Plan, Summary, print_line, run},
 };
 
 use crate::cluster::guest;
@@ -39,12 +39,12 @@ fn run_in_namespaces(test: &str, nodes: usize, plan: Plan) -> Option<Summary> {
     match run(&options, std::future::pending()) {
         Ok(summary) => {
             let summary = summary.expect("the run is never interrupted");
-            say(&summary.text());
-            assert!(summary.seen.changes > 0 && summary.seen.events > 0 && summary.answers > 0, "{summary:?}");
-            assert!(summary.seen.lists_compared > 0, "no list was compared with a watch: {summary:?}");
+            print_line(&summary.text());
+            assert!(summary.stats.changes > 0 && summary.stats.events > 0 && summary.pod_probes > 0, "{summary:?}");
+            assert!(summary.stats.lists_compared > 0, "no list was compared with a watch: {summary:?}");
             // Servers send a bookmark when a watch times out, and these watches last only a few seconds.
-            assert!(summary.seen.bookmarks > 0, "no watch received a bookmark: {summary:?}");
-            assert!(summary.seen.leases > 0, "no lease was held: {summary:?}");
+            assert!(summary.stats.bookmarks > 0, "no watch received a bookmark: {summary:?}");
+            assert!(summary.stats.leases > 0, "no lease was held: {summary:?}");
             Some(summary)
         }
         Err(failure) => panic!("{}", failure.text()),
@@ -73,6 +73,6 @@ fn rolling_restart_fails_no_request_of_a_retrying_client() {
     let test = "fault_injection::rolling_restart_fails_no_request_of_a_retrying_client";
     if let Some(summary) = run_in_namespaces(test, 1, Plan::Rolling) {
         assert_eq!(summary.faults, 6, "each server twice");
-        assert!(summary.patient > 100, "{summary:?}");
+        assert!(summary.retrying_requests > 100, "{summary:?}");
     }
 }

@@ -14,7 +14,7 @@ use std::{
 };
 
 use nemesis::{
-    cluster::{Cluster, PATIENCE, agent_port, server_port},
+    cluster::{Cluster, STEP_TIMEOUT, agent_port, server_port},
     machines::{CLIENTS, Machine, address, namespaces, rules::Link},
     process::Process,
 };
@@ -63,9 +63,9 @@ impl Mesh {
         command.args(["--insecure-registry", self.registry.host(), "--join", &self.cluster.url(0)]);
         command.arg("--token-file").arg(token);
 
-        let log = self.cluster.folder().join(format!("{node}.log"));
+        let log = self.cluster.dir().join(format!("{node}.log"));
         let agent = Process::start(command, &log, "The agent runs").expect("spawn process");
-        agent.ready_within(PATIENCE).await.expect("process becomes ready");
+        agent.ready_within(STEP_TIMEOUT).await.expect("process becomes ready");
         let import = ["image", "import", guest.to_str().expect("valid string"), "--name", IMAGE, "--data-dir", disk];
         self.cluster.local(&import).await.expect("import image");
         self.agents.push(agent);
@@ -78,8 +78,8 @@ impl Mesh {
     /// Runs kubectl, asserts success and returns stdout.
     fn kubectl(&self, arguments: &[&str], input: &str) -> String {
         let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(self.cluster.folder().join("s1.kubeconfig")).args(arguments);
-        let output = run(command.env("HOME", self.cluster.folder()), input);
+        command.arg("--kubeconfig").arg(self.cluster.dir().join("s1.kubeconfig")).args(arguments);
+        let output = run(command.env("HOME", self.cluster.dir()), input);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (out, error) = (text(&output.stdout), text(&output.stderr));
         assert!(output.status.success(), "kubectl {arguments:?}: {out}{error}{}", self.logs());
@@ -235,7 +235,7 @@ fn check_tunnel_requires_node_certificate(mesh: &Mesh, far: &str) {
         run(curl.arg(format!("http://{far}/")), "")
     };
 
-    let own = mesh.cluster.folder().join("node.crt");
+    let own = mesh.cluster.dir().join("node.crt");
     std::fs::copy(identity.join("kubelet-client.pem"), &own).expect("copy certificate");
     std::fs::copy(&own, own.with_extension("key")).expect("copy key");
     let response = connect(Some(own));
@@ -257,7 +257,7 @@ fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: 
         assert!(started.elapsed() < DETECTION_TIMEOUT, "it took {:?}", started.elapsed());
     };
     let others = [server_port(0), agent_port(0), CLIENTS];
-    let cut = || mesh.cluster.machines().lines().impair_both(&[agent_port(1)], &others, Link::CUT);
+    let cut = || mesh.cluster.machines().rules().impair_both(&[agent_port(1)], &others, Link::CUT);
 
     // Check an established connection first, then a new one.
     let cut = in_network_of(mesh.machine(0), || {

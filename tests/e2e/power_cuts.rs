@@ -29,6 +29,6 @@ fn power_cuts_in_namespaces() {
     let seed = env::var("POWER_CUTS_SEED").map_or(20_261_201, |seed| seed.parse().expect("valid number"));
     let coracle = coracle().get_program().into();
     let plan = server::Plan { seed, life: 0, cuts: 6, coracle, kubectl: kubectl_path() };
-    let tally = server::live(&plan).unwrap_or_else(|failure| panic!("{failure}"));
+    let tally = server::run_life(&plan).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(tally.cuts + tally.kills, 7, "{tally:?}");
 }

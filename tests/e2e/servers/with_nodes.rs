@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::Command};
 
 use nemesis::{
-    cluster::{Cluster, PATIENCE, server_port},
+    cluster::{Cluster, STEP_TIMEOUT, server_port},
     machines::namespaces,
     process::Process,
 };
@@ -42,7 +42,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
             .arg(&token);
 
         let up = Process::start(command, &dir.path().join(name), "Coracle is up").expect("spawn process");
-        up.ready_within(PATIENCE).await.expect("process becomes ready");
+        up.ready_within(STEP_TIMEOUT).await.expect("process becomes ready");
         running.push(up);
         cluster.local(&["image", "import", guest, "--name", IMAGE, "--data-dir", data]).await.expect("import image");
         let overrides = format!(r#"{{"spec": {{"nodeName": "{name}"}}}}"#);
@@ -55,6 +55,6 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
     let addresses = kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"]);
     assert!(addresses.split_once(' ').is_some_and(|(one, other)| one != other), "{addresses}");
     for up in running {
-        up.end_within(PATIENCE).await.expect("shut down cleanly");
+        up.terminate_within(STEP_TIMEOUT).await.expect("shut down cleanly");
     }
 }
