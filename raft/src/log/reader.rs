@@ -30,7 +30,7 @@ pub(crate) struct LogReader {
 
 /// The result of looking up a range in the cache.
 struct CacheLookup {
-    /// The start of the range, which must be read from disk.
+    /// The indices that precede the cached entries and must be read from disk.
     older: Range<u64>,
     entries: Vec<Entry>,
 }
@@ -75,7 +75,7 @@ impl LogReader {
     }
 
     /// Waits until the entry at `index` is written, though not necessarily synced.
-    async fn written(&self, index: u64) -> io::Result<()> {
+    async fn wait_until_written(&self, index: u64) -> io::Result<()> {
         // An entry is evicted from the cache only after it was written.
         let Some(append) = self.shared.state.lock().cache.append_of(index) else { return Ok(()) };
         let mut written = self.shared.written.subscribe();
@@ -137,7 +137,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
             let end = rest.end.min(rest.start.saturating_add(ENTRIES_PER_CHUNK));
             let chunk = reader.try_get_log_entries(rest.start..end).await?;
             if let Some(last) = chunk.last() {
-                reader.written(last.log_id.index).await?;
+                reader.wait_until_written(last.log_id.index).await?;
             }
             let next = chunk.last().map(|last| last.log_id.index + 1);
             Ok::<_, io::Error>(next.map(|next| (stream::iter(chunk).map(Ok), (reader, next..rest.end))))

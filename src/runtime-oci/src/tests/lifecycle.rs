@@ -87,7 +87,9 @@ async fn limits_are_applied_visible_updatable_and_measured() {
     let more = v1::LinuxContainerResources { memory_limit_in_bytes: 80 << 20, ..Default::default() };
     container.update(&more).expect("update succeeds");
     assert!(read(all).await.contains(&(80 << 20).to_string()));
-    let used = until("it has used some", || Some(container.usage()).filter(|usage| usage.cpu_ns > 50_000_000)).await;
+    let used =
+        until("the container has used CPU time", || Some(container.usage()).filter(|usage| usage.cpu_ns > 50_000_000))
+            .await;
     assert!(used.memory_bytes > 0, "{used:?}");
     container.stop(Duration::ZERO).await.expect("stop succeeds");
     node.shut_down().await;
@@ -101,12 +103,12 @@ async fn stop_sends_stop_signal_and_kills_after_grace_period() {
     let script = "trap 'echo bye; exit 5' USR1; trap '' TERM; echo ready; while true; do sleep 0.05; done";
     let handles_signal = node.create_with_image("polite", &shell(script), &image).expect("creation succeeds");
     handles_signal.start().await.expect("start succeeds");
-    until("it is ready", || Some(node.log("polite")).filter(|output| output == "ready")).await;
+    until("the container is ready", || Some(node.log("polite")).filter(|output| output == "ready")).await;
     handles_signal.stop(DEADLINE).await.expect("stop succeeds");
     assert_eq!((wait_for_exit(&handles_signal).await.code, node.log("polite").as_str()), (5, "ready\nbye"));
 
     let ignores_term = node.start("deaf", &shell("trap '' TERM; echo ready; while true; do sleep 0.05; done")).await;
-    until("it is ready", || Some(node.log("deaf")).filter(|output| output == "ready")).await;
+    until("the container is ready", || Some(node.log("deaf")).filter(|output| output == "ready")).await;
     ignores_term.stop(Duration::from_millis(200)).await.expect("stop succeeds");
     assert_eq!(wait_for_exit(&ignores_term).await.code, 137);
     ignores_term.stop(DEADLINE).await.expect("it has exited");
@@ -192,7 +194,7 @@ async fn exec_runs_commands_in_container() {
     test_support::require_root!();
     let node = Node::new();
     let container = node.start("web", &shell("echo $$ > /pid; echo ready; sleep 1000")).await;
-    until("it has written", || Some(node.log("web")).filter(|output| output == "ready")).await;
+    until("the container is ready", || Some(node.log("web")).filter(|output| output == "ready")).await;
     let exec = |args: &[&str], limit: Option<Duration>| {
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         container.exec(args, limit)

@@ -223,8 +223,9 @@ pub fn pre_filter(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
         return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
     }
 
-    let own = claim_names(pod).into_iter().filter(|(_, ephemeral)| !ephemeral);
-    let mut bound = own.filter_map(|(name, _)| volume_name(volumes.claim(&pod.namespace, &name)?).map(str::to_owned));
+    let persistent = claim_names(pod).into_iter().filter(|(_, ephemeral)| !ephemeral);
+    let mut bound =
+        persistent.filter_map(|(name, _)| volume_name(volumes.claim(&pod.namespace, &name)?).map(str::to_owned));
     let missing = bound.find(|volume| !volumes.volumes.contains_key(volume))?;
     Some(format!("persistentvolume {missing:?} not found"))
 }
@@ -382,14 +383,14 @@ fn find_matching_volume<'v>(
     };
 
     let fits = |volume: &&PersistentVolume| {
-        let Some(own) = volume.spec.as_ref() else { return false };
-        let own_modes = own.access_modes.as_deref().unwrap_or_default();
+        let Some(pv) = volume.spec.as_ref() else { return false };
+        let pv_modes = pv.access_modes.as_deref().unwrap_or_default();
         is_prebound(volume) != Some(false)
             && !chosen.contains(volume.metadata.name.as_deref().unwrap_or_default())
             && volume.metadata.deletion_timestamp.is_none()
-            && own.storage_class_name.as_deref().unwrap_or_default() == class_name(claim).unwrap_or_default()
-            && own.volume_mode.as_deref().unwrap_or("Filesystem") == spec.volume_mode.as_deref().unwrap_or("Filesystem")
-            && modes(claim).iter().all(|mode| own_modes.contains(mode))
+            && pv.storage_class_name.as_deref().unwrap_or_default() == class_name(claim).unwrap_or_default()
+            && pv.volume_mode.as_deref().unwrap_or("Filesystem") == spec.volume_mode.as_deref().unwrap_or("Filesystem")
+            && modes(claim).iter().all(|mode| pv_modes.contains(mode))
             && spec.selector.as_ref().is_none_or(|selector| matches_selector(Some(selector), volume.labels()))
             && capacity(volume) >= required
             && is_accessible(volume, node)

@@ -49,7 +49,7 @@ pub struct PinnedSnapshot {
 
 impl std::fmt::Debug for PinnedSnapshot {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("PinnedImage").field("database", &self.database).finish_non_exhaustive()
+        formatter.debug_struct("PinnedSnapshot").field("database", &self.database).finish_non_exhaustive()
     }
 }
 
@@ -58,7 +58,7 @@ impl PinnedSnapshot {
         let snapshot = database.raw().snapshot();
         // SAFETY: the snapshot borrows the `DB` inside the `Arc` that `database` holds. A clone of that `Arc` is kept in
         // the same struct and is dropped after the snapshot (fields drop in order), so the `DB` outlives the borrow and
-        // does not move. The lifetime does not leave: the snapshot is private and only lent out by `&self`.
+        // does not move. The `'static` lifetime never escapes: the field is private and only borrowed through `&self`.
         let snapshot = unsafe {
             std::mem::transmute::<SnapshotWithThreadMode<'_, DB>, SnapshotWithThreadMode<'static, DB>>(snapshot)
         };
