@@ -40,6 +40,7 @@ pub fn etcd_client(dir: &Path) -> Result<Arc<ClientConfig>, String> {
     let key = key.map_err(|error| format!("failed to read etcd client.key: {error}"))?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate("ca.crt")?).map_err(unusable)?;
+
     let builder = ClientConfig::builder().with_root_certificates(roots);
     let mut config = builder.with_client_auth_cert(vec![certificate("client.crt")?], key).map_err(unusable)?;
     config.alpn_protocols = vec![b"h2".to_vec()];

@@ -261,12 +261,14 @@ impl History {
         for (time, fault) in &self.faults {
             line("fault", serde_json::json!({"time": time, "what": fault}))?;
         }
+
         for operation in &self.operations {
             line("operation", serde_json::to_value(operation)?)?;
         }
         for listing in &self.listings {
             line("list", serde_json::to_value(listing)?)?;
         }
+
         for stream in &self.streams {
             line("watch", serde_json::to_value(stream)?)?;
         }

@@ -63,12 +63,14 @@ fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, String> {
             if arguments.seed.is_some() { std::env::args_os().skip(1).collect() } else { forwarded.collect() };
         return namespaces::run_inside(forwarded).map(|status| status.success()).map_err(|error| error.to_string());
     }
+
     let faults = weighted(&arguments.faults);
     let plan_flags = if arguments.rolling {
         "--rolling".to_owned()
     } else {
         format!("--minutes {} --faults {}", arguments.minutes, names(&faults))
     };
+
     let next = arguments.next_binary.as_ref().map(|next| format!(" --next-binary {}", next.display()));
     let command_line =
         format!("nemesis {plan_flags} --seed {seed} --nodes {}{}", arguments.nodes, next.unwrap_or_default());
@@ -79,11 +81,13 @@ fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     if !binary.exists() {
         return Err(format!("{} not found: run `cargo build --workspace`", binary.display()));
     }
+
     let guest =
         PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../wasm-examples/target/guests/hello-http.wasm"));
     if arguments.nodes > 0 && !guest.exists() {
         return Err(format!("{} not found: run `make guests` or pass --nodes 0", guest.display()));
     }
+
     let duration =
         Duration::try_from_secs_f64(arguments.minutes * 60.0).map_err(|error| format!("--minutes: {error}"))?;
     let plan = if arguments.rolling { Plan::Rolling } else { Plan::Random(faults, duration) };
@@ -95,6 +99,7 @@ fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, String> {
             std::future::pending().await
         }
     };
+
     match run(&options, interrupted) {
         Ok(None) => Err("interrupted".to_owned()),
         Ok(Some(summary)) => {

@@ -44,6 +44,7 @@ pub async fn deploy(cluster: &Cluster, guest: &Path, pods: usize) -> Result<Prob
         let disk = disk.to_str().ok_or("the disk's path is not valid UTF-8")?;
         cluster.local(&["image", "import", guest, "--name", IMAGE, "--data-dir", disk]).await?;
     }
+
     let client = cluster.client(0);
     let deployment = json!({
         "metadata": {"name": "hello"},
@@ -57,6 +58,7 @@ pub async fn deploy(cluster: &Cluster, guest: &Path, pods: usize) -> Result<Prob
         http::Request::post("/apis/apps/v1/namespaces/default/deployments").body(deployment.to_string().into_bytes());
     let created = client.request_text(request.expect("a request")).await;
     created.map_err(|error| format!("failed to create the Deployment: {error}"))?;
+
     let started = Instant::now();
     let running = loop {
         let running = ready_pods(&client).await;
@@ -68,6 +70,7 @@ pub async fn deploy(cluster: &Cluster, guest: &Path, pods: usize) -> Result<Prob
             _ => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     };
+
     let (stop, successes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut threads = Vec::new();
     for agent in 0..cluster.nodes() {
@@ -77,6 +80,7 @@ pub async fn deploy(cluster: &Cluster, guest: &Path, pods: usize) -> Result<Prob
             (stop.clone(), successes.clone(), cluster.machines().at(agent_port(agent)).network().path());
         threads.push(std::thread::spawn(move || probe(&network, &addresses, &stop, &successes)));
     }
+
     Ok(Prober { stop, successes, threads })
 }
 
@@ -116,6 +120,7 @@ fn probe(network: &str, addresses: &[SocketAddr], stop: &AtomicBool, successes: 
     if let Err(error) = entered {
         return vec![format!("failed to enter network namespace {network}: {error}")];
     }
+
     let mut failures = Vec::new();
     while !stop.load(Ordering::SeqCst) {
         for address in addresses {

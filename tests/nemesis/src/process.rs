@@ -56,6 +56,7 @@ impl Process {
                 }
             }
         });
+
         let (exit_sender, exited) = watch::channel(None);
         tokio::spawn(async move {
             let exit = child.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
@@ -95,6 +96,7 @@ impl Process {
             Ok(status) => status.ok().and_then(|status| status.clone()).unwrap_or_default(),
             Err(_) => format!("still running after {deadline:?}"),
         };
+
         // A process that has just started has no SIGTERM handler yet and dies of the signal.
         if status == "exit status: 0" || status.starts_with("signal: 15") {
             return Ok(());
@@ -139,6 +141,7 @@ impl Process {
             // Its stdout is closed, so it is about to exit.
             Err(exited.wait_for(Option::is_some).await.ok().and_then(|status| status.clone()).unwrap_or_default())
         });
+
         match outcome.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(status)) => Err(format!("process exited ({status}):\n{}", self.log_end())),

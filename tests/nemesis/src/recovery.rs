@@ -42,6 +42,7 @@ pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String>
         cluster.signal(server, Signal::SIGCONT).await;
         cluster.start(server, None).await?;
     }
+
     for agent in 0..cluster.nodes() {
         cluster.start_agent(agent, None).await?;
     }
@@ -49,6 +50,7 @@ pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String>
         cluster.ready(server).await?;
         cluster.wait_for_voters(server, servers).await?;
     }
+
     loop {
         let unready = unready_nodes(cluster).await;
         if unready.as_ref().is_ok_and(Vec::is_empty) {
@@ -59,6 +61,7 @@ pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String>
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     let took = started.elapsed();
     if took > RECOVERY_TIMEOUT {
         Err(format!("recovery took {took:?}; the limit is {RECOVERY_TIMEOUT:?}"))
@@ -105,6 +108,7 @@ pub async fn compare_replicas(cluster: &Cluster, servers: usize) -> Result<(usiz
             }
         }
     }
+
     Ok((objects, violations))
 }
 

@@ -109,6 +109,7 @@ pub fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Result<O
             () = interrupted => None,
         }
     });
+
     // Running tasks still hold the cluster, whose disks are mounted under `dir`.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     match outcome {
@@ -125,6 +126,7 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
     let cluster = Cluster::new(dir, versions, SERVERS + 1, options.nodes).map_err(single)?;
     let cluster = Arc::new(cluster);
     cluster.form(SERVERS).await.map_err(single)?;
+
     let mut prober = None;
     if let Some(guest) = options.guest.as_ref().filter(|_| options.nodes > 0) {
         let token = cluster.token(&[0], "agent").await.map_err(single)?;
@@ -133,6 +135,7 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
         }
         prober = Some(pods::deploy(&cluster, guest, 2 * options.nodes).await.map_err(single)?);
     }
+
     print_line(&format!("cluster formed in {:.1} s", started.elapsed().as_secs_f64()));
     let nemesis = Arc::new(Nemesis::new(cluster.clone(), SERVERS));
     let mut random = StdRng::seed_from_u64(options.seed);
@@ -151,6 +154,7 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
             break;
         }
     }
+
     if let Some(prober) = prober {
         let (pod_probes, failures) = prober.stop();
         summary.pod_probes = pod_probes;
@@ -197,6 +201,7 @@ impl Round {
                 Duration::ZERO
             }
         };
+
         let (history, missing) = traffic.end().await;
         violations.extend(missing);
         violations.extend(cluster.crashes().await);
@@ -204,9 +209,11 @@ impl Round {
             Ok((_, differences)) => violations.extend(differences),
             Err(cause) => violations.push(cause),
         }
+
         let elapsed = started.elapsed();
         let report = check(&history);
         violations.extend(report.violations);
+
         let stats = report.stats;
         print_line(&format!(
             "round {:<3} {:>3} faults  {:>6} requests ({} unknown, {} rejected)  {:>6} changes  {:>5} lists  {:>4} watches \
@@ -226,6 +233,7 @@ impl Round {
             if violations.is_empty() { "ok" } else { "FAILED" },
             elapsed.as_secs_f64(),
         ));
+
         summary.recovery_time = summary.recovery_time.max(recovery_time);
         add(&mut summary.stats, &stats);
         if !violations.is_empty() {
@@ -296,6 +304,7 @@ impl Round {
                 }
             }
         }
+
         failures
     }
 }
@@ -327,6 +336,7 @@ impl Summary {
             0 => String::new(),
             retrying_requests => format!("; {retrying_requests} requests by retrying clients, none failed"),
         };
+
         format!(
             "{} rounds, {} faults: {operations} requests ({unknown} indeterminate, {rejected} rejected) on {objects} objects \
              are linearizable;\n{lists} lists ({lists_compared} compared at their revision) and {watches} watches with {events} \

@@ -103,6 +103,7 @@ impl State {
             }
             Op::Compact { .. } => {}
         }
+
         changed
     }
 
@@ -164,6 +165,7 @@ impl History {
             Message::Acknowledged { writer, revision } => self.acknowledge(writer, revision)?,
             Message::Failed { .. } | Message::Closed => {}
         }
+
         Ok(())
     }
 
@@ -179,6 +181,7 @@ impl History {
             }
             self.highest = self.highest.max(revision);
         }
+
         let changed = self.confirmed.apply(&op, revision.unwrap_or(0));
         self.changes += u64::from(!changed.is_empty());
         if let Op::Compact { revision } = op {
@@ -210,6 +213,7 @@ impl History {
         if let Some(key) = unexpected {
             return Err(format!("{key} exists but was never written"));
         }
+
         let all = state.keys.keys().filter_map(|key| writer_of_key(key));
         let leases = state.leases.iter().filter_map(|id| writer_of_lease(*id));
         let known = self.confirmed.keys.keys().filter_map(|key| writer_of_key(key));
@@ -219,9 +223,11 @@ impl History {
         for writer in writers {
             self.compare_writer(writer, &state.for_writer(writer), compacted)?;
         }
+
         if compacted != self.compacted {
             return Err(format!("the compacted revision is {compacted}, expected {}", self.compacted));
         }
+
         // Each change consumes one revision, and an empty store is at revision 1.
         if revision != self.changes + 1 {
             return Err(format!("the store is at revision {revision} after {} changes", self.changes));
@@ -229,6 +235,7 @@ impl History {
         if revision < self.highest {
             return Err(format!("the store is at revision {revision}, but {} was acknowledged", self.highest));
         }
+
         self.highest = revision;
         past_read.map_or(Ok(()), |(revision, keys)| self.compare_past(revision, keys))
     }
@@ -243,9 +250,11 @@ impl History {
         {
             self.compacted = revision;
         }
+
         if *actual == confirmed {
             return Ok(());
         }
+
         let Some(PendingRequest { op, after }) = pending else { return Err(actual.difference(&confirmed)) };
         let revision = match &op {
             Op::Put { keys, .. } => keys.first().and_then(|key| actual.keys.get(key)).map(|entry| entry.revision),
@@ -257,11 +266,13 @@ impl History {
             let (one, other) = (actual.difference(&confirmed), actual.difference(&applied));
             return Err(format!("{one}; the unacknowledged {op:?} does not explain it either: {other}"));
         }
+
         if let Some(revision) = revision
             && (revision <= after || !self.used_revisions.insert(revision))
         {
             return Err(format!("{op:?} has revision {revision}, which is already in use or too old"));
         }
+
         self.changes += u64::from(!changed.is_empty());
         self.confirmed.apply(&op, revision.unwrap_or(0));
         self.record_changes(revision, changed);
@@ -281,6 +292,7 @@ impl History {
                 }
             }
         }
+
         let is_known = |key: &String| self.uncertain.get(key).is_none_or(|from| *from <= revision);
         let actual: BTreeMap<&String, &KeyState> = keys.iter().map(|entry| (&entry.key, entry)).collect();
         for key in expected.keys().chain(actual.keys()) {

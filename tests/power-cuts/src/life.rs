@@ -184,15 +184,18 @@ pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
                 }));
             }
         }
+
         let power_cut = start.cut.is_some_and(|cut| !cut.process_only);
         if power_cut {
             let unsynced = disk.cut(start.loss, &mut random);
             losses.push(start.loss);
             life.tally.losses += u64::from(unsynced != (0, 0) && start.loss != Loss::Nothing);
         }
+
         life.tally.cuts += u64::from(power_cut);
         life.tally.kills += u64::from(start.cut.is_some() && !power_cut);
     }
+
     life.tally.acknowledged = life.history.acknowledged();
     Ok(life.tally)
 }
@@ -221,6 +224,7 @@ impl Life<'_> {
             Some(random) => (Some(Cut::random(MAX_CALLS, random)), Loss::random(random), random.random_bool(0.8)),
             None => (None, Loss::Nothing, false),
         };
+
         let config = WriterConfig {
             dir: self.mount_point().join("store"),
             start: number,
@@ -249,11 +253,13 @@ impl Life<'_> {
         let mount = mount.map_err(|error| format!("failed to mount at {}: {error}", target.display()))?;
         let mut child = self.spawn(&start.config).map_err(|error| format!("failed to start the process: {error}"))?;
         forward_stdout(&mut child, events);
+
         let result = self.supervise(start, &mut child, &receiver);
         if result.is_err() {
             // It may have exited already.
             let _ = child.kill();
         }
+
         let status = child.wait().map_err(|error| format!("failed to wait for the process: {error}"))?;
         let (disk, off) = mount.unmount().map_err(|error| format!("failed to unmount: {error}"))?;
         match (result?, start.cut) {
@@ -300,6 +306,7 @@ impl Life<'_> {
                     {
                         return Err(format!("a write failed on a healthy disk: {error}"));
                     }
+
                     self.history.observe(message)?;
                     if start.cut.is_none() && self.history.acknowledged() >= target {
                         // EOF on stdin makes the process shut down.
@@ -311,6 +318,7 @@ impl Life<'_> {
                 Err(_) => return Err(format!("start {} produced no output for {HANG_TIMEOUT:?}", start.number)),
             }
         }
+
         if cut || ready { Ok(cut) } else { Err("the process exited before opening the store".to_owned()) }
     }
 }

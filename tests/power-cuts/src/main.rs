@@ -67,6 +67,7 @@ fn main() -> ExitCode {
             |()| ExitCode::SUCCESS,
         );
     }
+
     if !process::inside() {
         eprintln!(
             "failed to enter a mount namespace: {}",
@@ -93,6 +94,7 @@ impl Arguments {
             if total.cuts + failures * self.cuts_per_life >= self.cuts {
                 break;
             }
+
             let is_server = self.only_servers || (!self.no_servers && life % SERVERS_EVERY == SERVERS_EVERY - 1);
             let result = if is_server { server::run_life(&self.server(life)) } else { run_life(&self.store(life)) };
             let target = if is_server { "server" } else { "store" };
@@ -109,6 +111,7 @@ impl Arguments {
                 }
             }
         }
+
         println!("{failures} failures in {:?}: {total:?}", started.elapsed());
         if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }

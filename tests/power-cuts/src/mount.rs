@@ -76,6 +76,7 @@ impl Mount {
             listings: Mutex::default(),
             next_listing: AtomicU64::new(1),
         };
+
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("power-cuts".to_owned())];
         config.n_threads = Some(THREADS);
@@ -164,6 +165,7 @@ impl FuseDisk {
             Kind::File(file) => (FileType::RegularFile, file.current.len() as u64, 1),
             Kind::Directory(_) => (FileType::Directory, 0, 2),
         };
+
         let time = inode.modified;
         let owner = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         Ok(FileAttr {

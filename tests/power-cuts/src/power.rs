@@ -58,6 +58,7 @@ impl Power {
         if self.off {
             return Call::Refused;
         }
+
         self.calls += 1;
         match self.cut {
             Some(cut) if cut.call == self.calls && cut.process_only => Call::Killed,

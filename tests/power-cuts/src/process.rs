@@ -42,11 +42,13 @@ pub fn obstacle() -> Option<String> {
     if let Err(error) = File::options().read(true).write(true).open("/dev/fuse") {
         return Some(format!("failed to open /dev/fuse: {error}"));
     }
+
     let probe = command([]).and_then(|inside| {
         let arguments: Vec<OsString> =
             inside.get_args().take_while(|argument| *argument != "--").map(Into::into).collect();
         Command::new("unshare").args(arguments).args(["--", "true"]).output()
     });
+
     match probe {
         Ok(output) if output.status.success() => None,
         Ok(output) => {

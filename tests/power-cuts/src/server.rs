@@ -80,6 +80,7 @@ pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
         confirmed: BTreeSet::new(),
         requested: BTreeSet::new(),
     };
+
     let (mut disk, mut losses) = (Disk::default(), Vec::new());
     for number in 0..=plan.cuts {
         let cut = (number < plan.cuts).then(|| Cut::random(MAX_CALLS, &mut random));
@@ -107,6 +108,7 @@ pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
             }
         }
     }
+
     life.tally.acknowledged = life.confirmed.len() as u64;
     Ok(life.tally)
 }
@@ -129,6 +131,7 @@ impl Life<'_> {
         let (events, receiver) = mpsc::channel();
         let target = self.dir.path().join("disk");
         fs::create_dir_all(&target).map_err(|error| format!("{}: {error}", target.display()))?;
+
         let cut_sender = events.clone();
         let mount = Mount::new(disk, Power::until(cut), SyncBehavior::default(), &target, move || {
             // The receiver is dropped if the start has failed.
@@ -138,9 +141,11 @@ impl Life<'_> {
         let data = target.join("data");
         let mut server = self.spawn(&data).map_err(|error| format!("failed to start the server: {error}"))?;
         forward_stdout(&mut server, events);
+
         let process_only = cut.is_some_and(|cut| cut.process_only);
         let mut start = ServerRun { life: self, number, server: &mut server, receiver, mount: &mount, data: &data };
         let result = start.supervise().and_then(|by_cut| start.end(by_cut && !process_only && !killed));
+
         // It may have exited already.
         let _ = server.kill();
         server.wait().map_err(|error| format!("failed to wait for the server: {error}"))?;
@@ -193,6 +198,7 @@ impl ServerRun<'_, '_> {
             Err(Stop::Failure(message)) => return Err(message),
             Ok(()) => {}
         }
+
         match self.run_workload() {
             Err(Stop::Cut) => Ok(true),
             Err(Stop::Failure(message)) => Err(message),
@@ -221,11 +227,13 @@ impl ServerRun<'_, '_> {
         if !must_exit {
             return Ok(());
         }
+
         // An idle server would not notice, so send a write.
         let output = self.life.kubectl(&["create", "configmap", "cut-after", "--from-literal=of=power"]);
         if output.is_ok_and(|output| output.status.success()) {
             return Err("a write was acknowledged after the disk failed".to_owned());
         }
+
         let deadline = Instant::now() + HANG_TIMEOUT;
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             match self.receiver.recv_timeout(left) {
@@ -243,6 +251,7 @@ impl ServerRun<'_, '_> {
                 Err(_) => break,
             }
         }
+
         Err("the server kept running after its disk failed".to_owned())
     }
 
@@ -297,8 +306,10 @@ impl ServerRun<'_, '_> {
                 return Err(Stop::Failure(format!("failed to read the kubeconfig: {error}")));
             }
         };
+
         let copy = self.life.dir.path().join("kubeconfig");
         fs::write(copy, &text).map_err(|error| Stop::Failure(format!("failed to copy the kubeconfig: {error}")))?;
+
         let ca = text.lines().find(|line| line.contains("certificate-authority-data")).unwrap_or_default();
         match &self.life.ca {
             Some(before) if before != ca => {
@@ -321,6 +332,7 @@ impl ServerRun<'_, '_> {
         if let Some(unexpected) = present.iter().find(|name| !self.life.requested.contains(*name)) {
             return Err(Stop::Failure(format!("{unexpected} exists but was never written")));
         }
+
         // An unacknowledged write that has been read must not disappear later.
         self.life.confirmed = present;
         Ok(())
@@ -336,6 +348,7 @@ impl ServerRun<'_, '_> {
         if subcommand == "create" {
             command.args(["--role", "agent"]);
         }
+
         let output = command.output().map_err(|error| Stop::Failure(format!("coracle token: {error}")))?;
         let text = self.stdout_of(output, &["token", subcommand])?;
         match &self.life.token {

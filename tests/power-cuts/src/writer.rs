@@ -62,6 +62,7 @@ async fn serve(config: &WriterConfig) -> Result<(), WriterError> {
         bootstrap: true,
         guard: GuardOptions::default(),
     };
+
     let limits = Limits {
         entries_per_snapshot: config.log.0,
         retained_entries: config.log.1,
@@ -86,12 +87,14 @@ async fn serve(config: &WriterConfig) -> Result<(), WriterError> {
             tokio::spawn(writer.write_until(stop.clone()))
         })
         .collect();
+
     let end = tokio::task::spawn_blocking(|| io::stdin().read_to_end(&mut Vec::new()));
     tokio::select! {
         error = store.failed() => return Err(error.into()),
         // A read error on stdin counts as EOF.
         _ = end => {}
     }
+
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.map_err(io::Error::other)?;
@@ -113,10 +116,12 @@ async fn report_state(
     for kv in &all.kvs {
         Message::Key(key_state(kv)).emit();
     }
+
     let leases: Vec<i64> = store.keyspace().leases()?.into_iter().map(|lease| lease.id).collect();
     for id in &leases {
         Message::Lease(*id).emit();
     }
+
     let revision = StdRng::seed_from_u64(config.seed ^ config.start).random_range(compacted.max(1)..=all.revision);
     let past = store.range(RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::all()) }).await?;
     Message::PastKeys { revision, keys: past.kvs.iter().map(key_state).collect() }.emit();
@@ -152,6 +157,7 @@ impl Writer {
         while !stop.load(Ordering::Relaxed) {
             let (writer, op) = (self.number, self.choose());
             Message::Request { writer, op: op.clone() }.emit();
+
             match self.execute(&op).await {
                 Ok(revision) => {
                     Message::Acknowledged { writer, revision }.emit();

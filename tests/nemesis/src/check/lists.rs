@@ -14,6 +14,7 @@ pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
     let mut listings: Vec<_> =
         history.listings.iter().filter(|listing| listing.resource == timeline.resource).collect();
     listings.sort_unstable_by_key(|listing| listing.revision);
+
     let mut steps = timeline.steps().peekable();
     let mut state = State::new();
     let mut compared = 0;
@@ -29,15 +30,18 @@ pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
             }
             _ => {}
         }
+
         if revision < timeline.start || revision > timeline.complete {
             continue;
         }
+
         while let Some((at, step)) = steps.next_if(|(at, _)| **at <= revision) {
             match step.now {
                 Some(value) => state.insert(step.name.clone(), (value, *at)),
                 None => state.remove(&step.name),
             };
         }
+
         compared += 1;
         let items = listing.items.iter();
         let listed: State = items.map(|(name, value, revision)| (name.clone(), (*value, *revision))).collect();
@@ -51,6 +55,7 @@ pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
             ));
         }
     }
+
     (compared, violations)
 }
 

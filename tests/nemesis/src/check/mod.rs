@@ -63,6 +63,7 @@ pub fn check(history: &History) -> Report {
             _ => {}
         }
     }
+
     stats.lists = history.listings.len();
     stats.watches = history.streams.len();
     let events = || history.streams.iter().flat_map(|stream| &stream.events);
@@ -70,6 +71,7 @@ pub fn check(history: &History) -> Report {
     stats.bookmarks = events().filter(|event| matches!(event, Event::Bookmark(_))).count();
     stats.leases = history.leases;
     report.violations.extend(timeline::check_real_time_order(history));
+
     let mut timelines = Vec::new();
     for resource in Resource::ALL {
         let (timeline, violations) = timeline::Timeline::from_watches(history, resource);
@@ -82,6 +84,7 @@ pub fn check(history: &History) -> Report {
         report.stats.changes += timeline.len();
         timelines.push(timeline);
     }
+
     let (objects, violations) = objects::check(history, &timelines);
     report.stats.objects = objects;
     report.violations.extend(violations);

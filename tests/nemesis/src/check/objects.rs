@@ -193,6 +193,7 @@ fn step(operation: &Operation, timelines: &[Timeline]) -> Option<Step> {
             }
         }
     };
+
     let precondition = match operation.call {
         Call::Create(_) => Precondition::Missing,
         // As in kube-apiserver (`AllowCreateOnUpdate`): kubelets PUT their Lease without checking that it exists.
@@ -215,11 +216,13 @@ fn by_object<'a>(history: &'a History, timelines: &[Timeline]) -> BTreeMap<&'a K
         let span = (operation.called, (!open).then_some(operation.returned), step);
         objects.entry(&operation.key).or_default().push(span);
     }
+
     // Lists before an object's first operation or after its last are skipped, except for the final lists, which every
     // object must agree with.
     let mut listings: Vec<_> =
         history.listings.iter().filter(|listing| listing.consistency == Consistency::Latest).collect();
     listings.sort_unstable_by_key(|listing| listing.called);
+
     for (key, spans) in &mut objects {
         let (first, last) = lifetimes[key];
         let during = listings.iter().skip(listings.partition_point(|listing| listing.called < first));
@@ -234,6 +237,7 @@ fn by_object<'a>(history: &'a History, timelines: &[Timeline]) -> BTreeMap<&'a K
             spans.push((listing.called, Some(listing.returned), read));
         }
     }
+
     objects
 }
 
@@ -245,8 +249,10 @@ fn actions(spans: &[Span]) -> Actions<Step> {
         ends.push((*called, false, index));
         ends.push((returned.unwrap_or(Time::MAX), true, index));
     }
+
     let end = spans.len();
     ends.extend([(Time::MAX - 1, false, end), (Time::MAX - 1, true, end)]);
+
     // At equal times invocations sort first. That admits more orders, so ties cause no false positives.
     ends.sort_unstable();
     let action = |(_, returned, index): (Time, bool, usize)| {

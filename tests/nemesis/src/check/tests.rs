@@ -140,6 +140,7 @@ fn detects_stale_read() {
     assert_violation("ConfigMaps/k-1 is not linearizable", |history| {
         history.operations.push(operation(90, 95, "k-1", Call::Get, Outcome::Found(2, 12)));
     });
+
     // The same read is valid while it is concurrent with the update.
     let early =
         violations_after(|history| history.operations.push(operation(18, 24, "k-1", Call::Get, Outcome::Found(1, 11))));
@@ -285,6 +286,7 @@ fn concurrent_history_is_checked_within_timeout() {
             history.operations.push(operation(time + 2, time + 9, "k-1", Call::Delete(None), unknown));
         }
     }
+
     let (objects, violations) = objects::check(&history, &[]);
     assert_eq!((objects, violations), (1, Vec::new()));
 }

@@ -62,24 +62,29 @@ impl Timeline {
                 }
             }
         }
+
         let mut spans: Vec<_> = unfiltered().map(|stream| (stream.from, stream.upto())).collect();
         spans.sort_unstable();
+
         let complete = spans.iter().fold(
             history.start,
             |complete, (from, upto)| {
                 if *from <= complete { complete.max(*upto) } else { complete }
             },
         );
+
         let mut state: HashMap<Arc<str>, Value> = HashMap::new();
         let (mut changes, mut written) = (BTreeMap::new(), HashMap::new());
         for (revision, (change, server)) in delivered {
             let before = state.get(&change.name).copied();
             let now = if change.kind == Kind::Deleted { None } else { Some(change.value) };
+
             let consistent = match (change.kind, before) {
                 (Kind::Added, None) | (Kind::Modified, Some(_)) => true,
                 (Kind::Deleted, before) => before == Some(change.value),
                 _ => false,
             };
+
             if !consistent && revision <= complete {
                 violations.push(format!(
                     "s{} delivered {change:?}, but the value of {resource:?}/{} was {before:?} before",
@@ -87,15 +92,18 @@ impl Timeline {
                     change.name
                 ));
             }
+
             match now {
                 Some(value) => state.insert(change.name.clone(), value),
                 None => state.remove(&change.name),
             };
+
             if let Some(value) = now {
                 written.insert(value, revision);
             }
             changes.insert(revision, Step { name: change.name.clone(), before, now });
         }
+
         (Self { resource, start: history.start, complete, changes, written }, violations)
     }
 
@@ -138,12 +146,14 @@ impl Timeline {
                 written.entry(value).or_default().push((*revision, step));
             }
         }
+
         for (value, at) in &written {
             if at.len() > 1 {
                 let revisions: Vec<_> = at.iter().map(|(revision, _)| revision).collect();
                 violations.push(format!("the write of {value} was applied more than once, at revisions {revisions:?}"));
             }
         }
+
         for operation in history.operations.iter().filter(|operation| operation.key.resource == self.resource) {
             let Some(value) = operation.call.value() else { continue };
             let observed = written.remove(&value).unwrap_or_default();
@@ -168,6 +178,7 @@ impl Timeline {
                 _ => {}
             }
         }
+
         violations
             .extend(written.iter().map(|(value, at)| format!("no client wrote {value}, but watches delivered {at:?}")));
         violations
@@ -181,6 +192,7 @@ pub fn check_real_time_order(history: &History) -> Vec<String> {
         Outcome::Written(revision) => Some((operation.called, operation.returned, revision, true)),
         _ => None,
     });
+
     let reads = history.listings.iter().filter_map(|listing| {
         (listing.consistency == Consistency::Latest).then_some((
             listing.called,
@@ -193,6 +205,7 @@ pub fn check_real_time_order(history: &History) -> Vec<String> {
     let mut by_return = by_call.clone();
     by_call.sort_unstable();
     by_return.sort_unstable_by_key(|(_, returned, ..)| *returned);
+
     let (mut next, mut newest) = (0, (0, 0));
     let mut violations = Vec::new();
     for (called, _, revision, is_write) in by_call {
@@ -202,6 +215,7 @@ pub fn check_real_time_order(history: &History) -> Vec<String> {
             newest = newest.max((*revision, *returned));
             next += 1;
         }
+
         if newest.0 > revision || is_write && newest.0 == revision {
             let verb = if is_write { "write" } else { "list" };
             violations.push(format!(
@@ -211,5 +225,6 @@ pub fn check_real_time_order(history: &History) -> Vec<String> {
             ));
         }
     }
+
     violations
 }

@@ -21,6 +21,7 @@ fn first_violation(stream: &Stream, timeline: &Timeline) -> Option<String> {
             server + 1
         ))
     };
+
     let mut last = stream.from;
     let mut seen: HashMap<Revision, &Change> = HashMap::new();
     for event in &stream.events {
@@ -40,11 +41,13 @@ fn first_violation(stream: &Stream, timeline: &Timeline) -> Option<String> {
             }
         }
     }
+
     let upto = last.min(timeline.complete);
     let mut delivered = stream.events.iter().filter_map(|event| match event {
         Event::Change(change) if change.revision <= upto => Some(change),
         _ => None,
     });
+
     let changes = timeline.between(stream.from, upto);
     for expected in changes.filter_map(|(revision, step)| expected_event(stream.half, *revision, step)) {
         match delivered.next() {
@@ -56,6 +59,7 @@ fn first_violation(stream: &Stream, timeline: &Timeline) -> Option<String> {
             None => return violation(format!("skipped {expected:?} but reached revision {last}")),
         }
     }
+
     delivered.next().map(|change| format!("delivered {change:?}, which is not in the timeline")).and_then(violation)
 }
 

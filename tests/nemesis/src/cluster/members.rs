@@ -79,6 +79,7 @@ impl Cluster {
             }
             poll_delay().await;
         }
+
         Err(format!("coracle {arguments:?}: {last_error}"))
     }
 
@@ -128,6 +129,7 @@ impl Cluster {
     pub async fn members(&self, through: Server) -> ClusterResult<Vec<Member>> {
         let list = self.get(through, "/coracle/v1/members").await?;
         let members = list["members"].as_array().cloned().unwrap_or_default();
+
         let parse_member = |member: &Value| {
             let name = member["server"]["name"].as_str()?;
             Some(Member {
@@ -155,6 +157,7 @@ impl Cluster {
             {
                 return Ok(());
             }
+
             if started.elapsed() > STEP_TIMEOUT {
                 return Err(format!("expected {count} voters and a leader, but s{} reports {members:?}", through + 1));
             }
@@ -173,6 +176,7 @@ impl Cluster {
             let members = self.current_members(*other).await;
             let voter = members.iter().flatten().find(|member| member.server == server && member.voter);
             let id = voter.map(|member| member.id.to_string());
+
             // The member list shows a promotion as soon as it is proposed, but the previous voters are needed until it
             // commits. A repeated promotion succeeds only after the commit.
             if let Some(id) = id
@@ -180,6 +184,7 @@ impl Cluster {
             {
                 return Ok(());
             }
+
             if started.elapsed() > STEP_TIMEOUT {
                 return Err(format!(
                     "s{} joined but is not a voter according to s{}: {members:?}",
@@ -189,6 +194,7 @@ impl Cluster {
             }
             poll_delay().await;
         }
+
         Err("no server to query for members".to_owned())
     }
 
@@ -201,6 +207,7 @@ impl Cluster {
         if let Some(process) = &*self.servers[server].lock().await {
             process.allow_exit();
         }
+
         let started = Instant::now();
         for other in through.iter().cycle() {
             let members = self.current_members(*other).await;
@@ -214,6 +221,7 @@ impl Cluster {
             }
             poll_delay().await;
         }
+
         self.kill(server).await;
         self.wipe(server)
     }

@@ -130,8 +130,10 @@ impl Cluster {
             let text = text.replace(&self.url(0), &self.url(server));
             context("failed to write a kubeconfig", fs::write(self.admin_kubeconfig(server), text))?;
         }
+
         let kubeconfig = Kubeconfig::from_yaml(&text).map_err(|error| format!("{}: {error}", path.display()))?;
         *self.kubeconfig.lock().unwrap_or_else(PoisonError::into_inner) = Some(kubeconfig);
+
         // Load the client certificate now, because this disk may be wiped. All servers trust it.
         let etcd = dial::etcd_client(&self.data(0).join("etcd"))?;
         self.etcd.get_or_init(|| etcd);
@@ -155,6 +157,7 @@ impl Cluster {
         if slot.as_ref().is_some_and(|process| process.is_running()) {
             return Ok(());
         }
+
         self.record_crash(&format!("s{}", server + 1), server_port(server), slot.as_deref());
         let machine = self.machines.at(server_port(server));
         let start = self.starts[server].fetch_add(1, Ordering::Relaxed);
@@ -167,22 +170,26 @@ impl Cluster {
             &format!("s{}", server + 1),
             "--data-dir",
         ]);
+
         command.arg(self.data(server)).args(["--listen", &self.api_address(server).to_string()]);
         command.args(["--etcd-listen", &self.etcd_address(server).to_string()]);
         let formed = self.kubeconfig.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         if join.is_none() && (formed || server != 0) && !self.data(server).exists() {
             return Err(format!("s{} has no state and would bootstrap a new cluster without a join token", server + 1));
         }
+
         if let Some((token, servers)) = join {
             let servers: Vec<_> = servers.iter().map(|server| self.url(*server)).collect();
             command.arg("--token-file").arg(token).args(["--join", &servers.join(",")]);
         }
+
         let log = self.dir.join(format!("s{}.log", server + 1));
         let process = context("failed to start a server", Process::start(command, &log, "Coracle serves"))?;
         if join.is_some() {
             // The join fails if no server is reachable, and the caller then retries.
             process.allow_exit();
         }
+
         *slot = Some(Arc::new(process));
         Ok(())
     }
@@ -221,12 +228,14 @@ impl Cluster {
                 self.record_crash(&format!("s{}", server + 1), server_port(server), slot.take().as_deref());
             }
         }
+
         for (agent, slot) in self.agents.iter().enumerate() {
             let mut slot = slot.lock().await;
             if slot.as_ref().is_some_and(|process| !process.is_running()) {
                 self.record_crash(&format!("n{}", agent + 1), agent_port(agent), slot.take().as_deref());
             }
         }
+
         let mut crashes = std::mem::take(&mut *self.crashes.lock().unwrap_or_else(PoisonError::into_inner));
         crashes.extend(self.machines.failure());
         crashes
@@ -286,11 +295,13 @@ impl Cluster {
                 cluster.server = Some(self.url(server));
             }
         }
+
         // The kubeconfig is self-contained, so `block_on` returns immediately.
         let options = KubeConfigOptions::default();
         let config = Config::from_custom_kubeconfig(kubeconfig, &options);
         let mut config = futures::executor::block_on(config).expect("the server wrote a valid kubeconfig");
         config.connect_timeout = Some(Duration::from_secs(2));
+
         // A hidden retry would send two requests where the history records one.
         config.default_retry = false;
         config
@@ -343,6 +354,7 @@ impl Cluster {
         if slot.as_ref().is_some_and(|process| process.is_running()) {
             return Ok(());
         }
+
         self.record_crash(&format!("n{}", agent + 1), agent_port(agent), slot.as_deref());
         let machine = self.machines.at(agent_port(agent));
         let mut command = machine.command(&self.versions[0]);
@@ -351,6 +363,7 @@ impl Cluster {
         if let Some(token) = token {
             command.arg("--token-file").arg(token).args(["--join", &self.url(0)]);
         }
+
         let log = self.dir.join(format!("n{}.log", agent + 1));
         let process = context("failed to start an agent", Process::start(command, &log, "The agent runs"))?;
         let ready = process.ready_within(STEP_TIMEOUT).await.map_err(|cause| format!("n{}: {cause}", agent + 1));

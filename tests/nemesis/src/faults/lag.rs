@@ -39,6 +39,7 @@ impl Nemesis {
                 };
                 let post =
                     http::Request::post("/api/v1/namespaces/default/configmaps").body(body(String::new()).into_bytes());
+
                 // The ConfigMap may already exist.
                 let _ = client.request_text(post.expect("a request")).await;
                 let mut number: u64 = 0;
@@ -54,6 +55,7 @@ impl Nemesis {
                 }
             });
         }
+
         let all = async { while writers.join_next().await.is_some() {} };
         let stalled = async {
             let mut before = None;
@@ -62,6 +64,7 @@ impl Nemesis {
                 tokio::time::sleep(STALL_TIMEOUT).await;
             }
         };
+
         tokio::select! {
             // Concurrent faults may prevent reaching the target.
             _ = timeout(LAG_TIMEOUT, all) => {}

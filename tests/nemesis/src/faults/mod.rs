@@ -196,6 +196,7 @@ impl Nemesis {
         let members = FlagGuard::acquire(fault.changes_members(), &self.members);
         let (Some(_process), Some(_members)) = (process, members) else { return Ok(()) };
         recorder.fault(format!("{fault} s{} for {duration:?}", server + 1));
+
         let wait = async {
             // The fault ends on either the timeout or `stop`.
             let _ = timeout(duration, stop.wait_for(|stop| *stop)).await;
@@ -214,6 +215,7 @@ impl Nemesis {
             let action = action.to_owned();
             move |error: std::io::Error| format!("{action}: {error}")
         };
+
         match spec.fault {
             Fault::Kill => {
                 cluster.kill(server).await;
@@ -297,6 +299,7 @@ impl Nemesis {
             }
             Fault::Agent => {}
         }
+
         Ok(())
     }
 
@@ -342,15 +345,18 @@ pub async fn inject_randomly(
         let pause = Duration::from_millis(random.random_range(200..3500));
         let (nemesis, recorder, mut stopping) = (nemesis.clone(), recorder.clone(), stop.clone());
         running.spawn(async move { nemesis.inject(spec, &recorder, &mut stopping).await });
+
         // Wait until the next fault is due, or until `stop`.
         let _ = timeout(pause, stop.wait_for(|stop| *stop)).await;
         while running.len() >= MAX_CONCURRENT_FAULTS {
             collect(running.join_next().await, &mut failures);
         }
+
         while let Some(joined) = running.try_join_next() {
             collect(Some(joined), &mut failures);
         }
     }
+
     while !running.is_empty() {
         collect(running.join_next().await, &mut failures);
     }

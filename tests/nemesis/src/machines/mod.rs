@@ -213,6 +213,7 @@ fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::Owne
             &format!("link add {far} mtu {MTU} type veth peer name {near} mtu {MTU} address {}\n", mac_address(*port));
         outer += &format!("link set {far} arp off addrgenmode none up\n");
     }
+
     ip(&hub, &outer)?;
     thread::scope(|scope| {
         let opener = scope.spawn(|| {
@@ -226,6 +227,7 @@ fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::Owne
                 .collect::<io::Result<Vec<_>>>()
         });
         let sockets = opener.join().expect("the thread does not panic")?;
+
         for (port, network) in networks {
             ip(&hub, &format!("link set near{port} netns {}\n", network.path()))?;
             let mut inner = format!(
@@ -238,6 +240,7 @@ fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::Owne
             }
             ip(network, &inner)?;
         }
+
         Ok(sockets)
     })
 }
@@ -277,6 +280,7 @@ fn disable_offloads(device: &str) -> io::Result<()> {
     const SET_TX_CHECKSUM: u32 = 0x17;
     const SET_TSO: u32 = 0x1f;
     const SET_GSO: u32 = 0x24;
+
     let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
     for command in [SET_TX_CHECKSUM, SET_TSO, SET_GSO] {
         let mut value = Value { command, data: 0 };
@@ -284,6 +288,7 @@ fn disable_offloads(device: &str) -> io::Result<()> {
         for (to, from) in name.iter_mut().zip(device.bytes().take(libc::IFNAMSIZ - 1)) {
             *to = libc::c_char::from_ne_bytes([from]);
         }
+
         let data = libc::__c_anonymous_ifr_ifru { ifru_data: (&raw mut value).cast() };
         let request = libc::ifreq { ifr_name: name, ifr_ifru: data };
         // SAFETY: SIOCETHTOOL reads the name, which ends in 0, and reads and writes the value that the request points to;
@@ -294,5 +299,6 @@ fn disable_offloads(device: &str) -> io::Result<()> {
             return Err(io::Error::new(error.kind(), format!("failed to disable offloads on {device}: {error}")));
         }
     }
+
     Ok(())
 }

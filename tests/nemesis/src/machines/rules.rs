@@ -103,6 +103,7 @@ mod tests {
         assert!((rules.between(1, 2).loss - 0.75).abs() < 1e-9);
         assert_eq!(rules.between(1, 2).delay, Duration::from_millis(75));
         assert!((rules.between(2, 1).loss - 0.5).abs() < 1e-9, "only the second rule applies in reverse");
+
         drop(first);
         assert_eq!(rules.between(1, 3), Link::default());
         assert!((rules.between(1, 2).loss - 0.5).abs() < 1e-9);

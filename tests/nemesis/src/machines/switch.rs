@@ -56,6 +56,7 @@ impl Switch {
             let ports = ports.clone();
             move || deliver_delayed(&ports, &receiver)
         });
+
         for index in 0..ports.len() {
             let (ports, rules, delayed, failure) = (ports.clone(), rules.clone(), delayed.clone(), failure.clone());
             thread::spawn(move || {
@@ -119,16 +120,19 @@ fn forward(ports: &[(Port, OwnedFd)], index: usize, rules: &Rules, delayed: &Sen
         if sender.is_some_and(|sender| sender.pkttype() == libc::PACKET_OUTGOING) {
             continue;
         }
+
         let frame = &buffer[..length];
         let Some(to) = destination(frame) else { continue };
         let link = rules.between(*from, to);
         if link.loss > 0.0 && random.random_bool(link.loss.min(1.0)) {
             continue;
         }
+
         if link.delay.is_zero() {
             transmit(ports, to, frame);
             continue;
         }
+
         let least = link.delay.saturating_sub(link.jitter);
         let due = Instant::now() + random.random_range(least..=link.delay + link.jitter);
         sequence += 1;
@@ -153,6 +157,7 @@ fn deliver_delayed(ports: &[(Port, OwnedFd)], arriving: &mpsc::Receiver<DelayedF
             let Some(Reverse((_, _, to, frame))) = waiting.pop() else { break };
             transmit(ports, to, &frame);
         }
+
         let wait =
             waiting.peek().map_or(Duration::from_secs(3600), |Reverse((due, ..))| due.saturating_duration_since(now));
         match arriving.recv_timeout(wait) {

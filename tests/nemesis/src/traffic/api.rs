@@ -153,6 +153,7 @@ impl Api {
         if let Some(half) = half {
             path += &format!("&labelSelector=half%3D{}", half.label());
         }
+
         let request = Request::get(path).body(Vec::new()).map_err(|error| Failure::Transport(error.to_string()))?;
         let opened = timeout(REQUEST_TIMEOUT, self.client.request_stream(request)).await;
         let lines = opened.map_err(|_| Failure::Transport("request timed out".to_owned()))?.map_err(failure)?.lines();
@@ -248,6 +249,7 @@ fn parse_event(resource: Resource, line: &str) -> WatchEvent {
             return WatchEvent::Error(Failure::Status(code, object["message"].as_str().unwrap_or_default().to_owned()));
         }
     };
+
     let object = &event["object"];
     if !is_workload_object(object) {
         return match revision(object) {
@@ -255,6 +257,7 @@ fn parse_event(resource: Resource, line: &str) -> WatchEvent {
             None => transport_error(&format!("an event without a revision: {line}")),
         };
     }
+
     match item(resource, object) {
         Some(item) => WatchEvent::Change(kind, item),
         None => transport_error(&format!("malformed event: {line}")),
@@ -275,6 +278,7 @@ mod tests {
             matches!(outcome(&Call::Create(4), Ok(object)), Outcome::Unknown(_)),
             "the response has another write's value"
         );
+
         assert_eq!(outcome(&Call::Create(4), status(409, "configmaps \"k-1\" already exists")), Outcome::Exists);
         assert_eq!(outcome(&Call::Update(4, Some(1)), status(409, "modified")), Outcome::Conflict);
         assert_eq!(outcome(&Call::Delete(None), status(404, "configmaps \"k-1\" not found")), Outcome::Absent);
@@ -292,6 +296,7 @@ mod tests {
         assert_eq!(parse_event(Resource::ConfigMaps, other), WatchEvent::Other(9));
         let end = r#"{"type":"BOOKMARK","object":{"metadata":{"resourceVersion":"5","annotations":{"k8s.io/initial-events-end":"true"}}}}"#;
         assert_eq!(parse_event(Resource::ConfigMaps, end), WatchEvent::Bookmark(5, true));
+
         let expired = r#"{"type":"ERROR","object":{"kind":"Status","code":410,"message":"too old"}}"#;
         assert_eq!(
             parse_event(Resource::ConfigMaps, expired),

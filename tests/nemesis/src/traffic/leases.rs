@@ -69,10 +69,12 @@ pub async fn hold(round: Arc<Round>, keeps_alive: bool, seed: u64) -> Result<(),
             let ttl = Duration::from_secs(ttl);
             current = granted.map(|id| Lease { id, ttl, earliest_expiry: sent + ttl });
         }
+
         let interval = Duration::from_millis(random.random_range(CHECK_INTERVAL_MS));
         // Wait until the next check, or until `stop`.
         let _ = timeout(interval, stop.wait_for(|stop| *stop)).await;
     }
+
     Ok(())
 }
 

@@ -85,6 +85,7 @@ impl Traffic {
         if !items.is_empty() {
             return Err(format!("namespace {namespace} is already in use"));
         }
+
         let ((stop, stopping), (end, ending), (give_up, given_up)) =
             (watch::channel(false), watch::channel(None), watch::channel(false));
         let round = Arc::new(Round {
@@ -99,11 +100,13 @@ impl Traffic {
             end: ending,
             given_up,
         });
+
         let mut random = StdRng::seed_from_u64(seed);
         let (mut clients, mut informers) = (JoinSet::new(), JoinSet::new());
         for _ in 0..CLIENTS {
             clients.spawn(writers::client(round.clone(), random.random()));
         }
+
         for resource in Resource::ALL {
             clients.spawn(watchers::watch_randomly(round.clone(), resource, random.random()));
             for server in (0..servers).map(Some).chain([None, None]) {
@@ -113,11 +116,13 @@ impl Traffic {
                     random.random(),
                 ));
             }
+
             for (server, half) in [(0, Half::Even), (servers - 1, Half::Odd)] {
                 let informer = Informer { server: Some(server), resource, half: Some(half) };
                 informers.spawn(watchers::run_informer(round.clone(), informer, random.random()));
             }
         }
+
         for keeps_alive in [true, false] {
             informers.spawn(leases::hold(round.clone(), keeps_alive, random.random()));
         }
@@ -137,6 +142,7 @@ impl Traffic {
         let mut violations = Vec::new();
         self.stop.send_replace(true);
         while self.clients.join_next().await.is_some() {}
+
         match self.final_writes().await {
             Ok(last) => {
                 violations.extend(self.final_lists().await);
@@ -147,6 +153,7 @@ impl Traffic {
                 self.give_up.send_replace(true);
             }
         }
+
         let give_up = &self.give_up;
         let informers = &mut self.informers;
         let informers_done = async move {
@@ -157,6 +164,7 @@ impl Traffic {
             errors
         };
         tokio::pin!(informers_done);
+
         violations.extend(match tokio::time::timeout(FINAL_TIMEOUT, &mut informers_done).await {
             Ok(errors) => errors,
             Err(_) => {
@@ -164,6 +172,7 @@ impl Traffic {
                 informers_done.await
             }
         });
+
         let api = self.round.api(0);
         // A leftover namespace does not affect later rounds.
         let _ = api.delete_namespace().await;
@@ -189,6 +198,7 @@ impl Traffic {
                 first.get_or_insert(revision);
             }
         }
+
         first.ok_or_else(|| "nothing was written".to_owned())
     }
 
@@ -208,6 +218,7 @@ impl Traffic {
                 }
             }
         }
+
         violations
     }
 

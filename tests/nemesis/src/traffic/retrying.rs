@@ -93,6 +93,7 @@ impl Client {
             if *stop.borrow() {
                 break;
             }
+
             let name = format!("patient-{own}-{number}");
             let (object, body) = (format!("{COLLECTION}/{name}"), json!({"metadata": {"name": name}}).to_string());
             let requests: [(Method, &str, &str); 4] = [
@@ -101,14 +102,17 @@ impl Client {
                 (Method::PUT, &object, &body),
                 (Method::DELETE, &object, ""),
             ];
+
             for (method, path, body) in requests {
                 match self.send_with_retries(&method, path, body).await {
                     Ok(()) => succeeded += 1,
                     Err(cause) => failures.push(format!("{method} {path} failed despite retries: {cause}")),
                 }
             }
+
             tokio::time::sleep(THINK_TIME).await;
         }
+
         (succeeded, failures)
     }
 
@@ -141,6 +145,7 @@ impl Client {
             };
             tokio::time::sleep(pause).await;
         }
+
         Err(last_error)
     }
 
@@ -149,6 +154,7 @@ impl Client {
             Some(connection) => connection,
             None => self.connect().await.map_err(|error| TransportError { sent: false, cause: error.to_string() })?,
         };
+
         let response = connection.try_send_request(request).await.map_err(|mut error| {
             // hyper returns the request if it was never sent.
             let unsent = error.take_message().is_some();

@@ -42,6 +42,7 @@ pub async fn run_informer(round: Arc<Round>, informer: Informer, seed: u64) -> R
         if end.borrow().is_some_and(|end| at >= end) {
             return Ok(());
         }
+
         let server = informer.server.unwrap_or_else(|| random.random_range(0..round.servers));
         let watched = watch(&round, server, informer, at, random.random_range(WATCH_SECONDS));
         let ended = tokio::select! {
@@ -52,6 +53,7 @@ pub async fn run_informer(round: Arc<Round>, informer: Informer, seed: u64) -> R
                 return Err(format!("a watch of {informer:?} reached revision {at} instead of {end}"));
             }
         };
+
         at = match ended {
             Ok(upto) => upto,
             Err((upto, Failure::Status(410, _))) => relist(&round, server, informer.resource).await.unwrap_or(upto),
@@ -115,10 +117,12 @@ async fn follow(
             stream.ended = "reached the final revision".to_owned();
             return Ok(stream.upto());
         }
+
         let event = tokio::select! {
             event = timeout_at(deadline, events.next()) => event,
             Ok(()) = end.changed() => continue,
         };
+
         match event {
             Ok(Some(WatchEvent::Change(kind, (name, value, revision)))) => {
                 guard.round.known.fetch_max(revision, Ordering::Relaxed);
@@ -161,6 +165,7 @@ pub async fn watch_randomly(round: Arc<Round>, resource: Resource, seed: u64) {
             _ => streaming_list(&round, server, resource, seconds).await.is_err(),
         };
         let wait = if failed { RETRY_DELAY } else { Duration::from_millis(20) };
+
         // Wait until the next watch, or until `stop`.
         let _ = timeout(wait, stop.wait_for(|stop| *stop)).await;
     }
@@ -179,10 +184,12 @@ async fn streaming_list(round: &Round, server: usize, resource: Resource, second
             Ok(Some(WatchEvent::Bookmark(revision, true))) => {
                 let returned = round.recorder.now();
                 items.sort();
+
                 // Without a `resourceVersion`, the initial events are a consistent read.
                 let consistency = Consistency::Latest;
                 let listing = Listing { server, resource, consistency, called, returned, revision, items, last: false };
                 round.recorder.listing(listing);
+
                 let stream = Stream {
                     server,
                     resource,

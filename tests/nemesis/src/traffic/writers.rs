@@ -127,6 +127,7 @@ async fn step(round: &Round, api: &Api, server: usize, random: &mut StdRng) -> b
         };
         return list(round, api, server, resource, consistency, false).await;
     }
+
     let (key, at) = round.objects.choose(random);
     let call = match (dice, at) {
         (12..35, _) => Call::Get,
@@ -138,12 +139,14 @@ async fn step(round: &Round, api: &Api, server: usize, random: &mut StdRng) -> b
         (90..96, at) => Call::Delete(at),
         _ => Call::Delete(None),
     };
+
     let called = round.recorder.now();
     let outcome = api.call(&key, &call).await;
     let returned = round.recorder.now();
     if let Outcome::Found(_, revision) | Outcome::Written(revision) = outcome {
         round.known.fetch_max(revision, Ordering::Relaxed);
     }
+
     round.objects.observe(&key, &outcome);
     let handled = !matches!(outcome, Outcome::Unknown(_) | Outcome::Refused(_));
     round.recorder.operation(Operation { server, key, call, called, returned, outcome });

@@ -48,6 +48,7 @@ impl Disk {
             Loss::Ordered => global_point,
             Loss::EachOrdered | Loss::Pages => *upto.entry(ino).or_insert_with(|| random.random_range(points.clone())),
         };
+
         for (ino, inode) in &mut self.inodes {
             if let Kind::File(file) = &mut inode.kind {
                 match loss {
@@ -56,6 +57,7 @@ impl Disk {
                 }
             }
         }
+
         let kept = survivors(std::mem::take(&mut self.dir_ops), |dir| point(dir, random));
         self.persist(kept);
         for inode in self.inodes.values_mut() {
@@ -67,6 +69,7 @@ impl Disk {
                 Kind::Directory(dir) => dir.current.clone_from(&dir.durable),
             }
         }
+
         self.free_orphans();
         unsynced
     }
@@ -137,6 +140,7 @@ impl File {
         if self.changes.is_empty() {
             return;
         }
+
         // Vary the probability per file, so that a long file often has one hole instead of many.
         let probability = [0.1, 0.5, 0.9][random.random_range(0..3)];
         let (current, durable) = (&self.current, &self.durable);
@@ -154,6 +158,7 @@ impl File {
                 end = end.max(available.end);
             }
         }
+
         // The new length may be durable without the data, which leaves zeros at the end.
         kept.truncate(if random.random() { current.len() } else { end });
         self.durable = kept;

@@ -317,6 +317,7 @@ impl Disk {
                 self.persist(durable);
             }
         }
+
         Ok(())
     }
 

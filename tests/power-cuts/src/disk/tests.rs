@@ -52,6 +52,7 @@ fn synced_data_survives_and_unsynced_data_follows_loss_model() {
         let mut disk = Disk::default();
         let ino = file(&mut disk, ROOT, "log", b"");
         sync(&mut disk, ROOT);
+
         let mut written = Vec::new();
         let mut durable = 0;
         for step in 0..20_u8 {
@@ -63,11 +64,13 @@ fn synced_data_survives_and_unsynced_data_follows_loss_model() {
                 durable = written.len();
             }
         }
+
         let loss = Loss::random(&mut random);
         disk.cut(loss, &mut random);
         let remaining = content(&disk, "log").unwrap();
         assert_eq!(remaining[..durable], written[..durable], "{loss:?}");
         assert!(remaining.len() <= written.len());
+
         match loss {
             Loss::All => assert_eq!(remaining.len(), durable),
             Loss::Nothing => assert_eq!(remaining, written),
@@ -96,6 +99,7 @@ fn rename_is_atomic_across_power_cut() {
         disk.cut(loss, &mut random);
         seen.insert((content(&disk, "a").unwrap(), content(&disk, "a.new")));
     }
+
     let all = [(b"new".to_vec(), None), (b"old".to_vec(), None), (b"old".to_vec(), Some(b"new".to_vec()))];
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), all);
 }
