@@ -44,7 +44,7 @@ pub fn canonicalize(target: &Target, object: &mut Value) -> Result<Vec<String>, 
 pub fn stored(target: &Target, object: Value) -> Result<Value, String> {
     let Some(schema) = builtin::of(&target.group, &target.version, &target.kind) else { return Ok(object) };
     let type_meta = ["apiVersion", "kind"].map(|field| (field, object.get(field).cloned()));
-    let mut stored = decode::decode_stored(&schema, Tree::from(object))?;
+    let mut stored = decode::decode_stored(&schema, Tree::from(object)).map_err(|error| error.to_string())?;
     for (field, value) in type_meta {
         if let Some(value) = value {
             stored[field] = value;
@@ -54,7 +54,8 @@ pub fn stored(target: &Target, object: Value) -> Result<Value, String> {
 }
 
 fn decode_into(schema: &Schema, is_custom: bool, tree: Tree, object: &mut Value) -> Result<Vec<String>, String> {
-    let mut decoded = if is_custom { custom::decode(schema, tree)? } else { decode::decode(schema, tree)? };
+    let decoded = if is_custom { custom::decode(schema, tree) } else { decode::decode(schema, tree) };
+    let mut decoded = decoded.map_err(|error| error.to_string())?;
     if is_custom {
         custom::fill_defaults(schema, &mut decoded.value);
     }

@@ -8,7 +8,7 @@ use base64::{
 };
 use serde_json::{Map, Number, Value};
 
-use super::{Field, Kind, Schema, Struct, Tree, Union, builtin, time};
+use super::{Field, Kind, Schema, Struct, Tree, Union, UnmarshalError, builtin, time};
 use crate::quantity::Quantity;
 
 /// The maximum number of unknown and duplicate fields to report.
@@ -27,11 +27,11 @@ pub struct DecodeOutput {
 ///
 /// # Errors
 /// Fails, with the message of Go's decoder, if a value has the wrong type or format.
-pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, String> {
+pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, UnmarshalError> {
     let mut decoder = Decoder::default();
-    let value = decoder.value(schema, tree)?;
+    let value = decoder.value(schema, tree).map_err(UnmarshalError)?;
     match decoder.saved_error {
-        Some(error) => Err(error),
+        Some(error) => Err(UnmarshalError(error)),
         None => Ok(DecodeOutput { value: value.unwrap_or_else(|| zero(schema)), problems: decoder.problems }),
     }
 }
@@ -41,11 +41,11 @@ pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, String> {
 ///
 /// # Errors
 /// Fails as [`decode`] does.
-pub fn decode_stored(schema: &Schema, tree: Tree) -> Result<Value, String> {
+pub fn decode_stored(schema: &Schema, tree: Tree) -> Result<Value, UnmarshalError> {
     let mut decoder = Decoder { is_stored: true, ..Decoder::default() };
-    let value = decoder.value(schema, tree)?;
+    let value = decoder.value(schema, tree).map_err(UnmarshalError)?;
     match decoder.saved_error {
-        Some(error) => Err(error),
+        Some(error) => Err(UnmarshalError(error)),
         None => Ok(value.unwrap_or_else(|| zero(schema))),
     }
 }
@@ -139,7 +139,11 @@ fn present_value(field: &Field, value: Value, is_stored: bool) -> Option<Value> 
 ///
 /// # Errors
 /// Returns Go's message for the first mismatch, in field declaration order.
-pub fn check_conversion(schema: &Schema, value: &Value) -> Result<(), String> {
+pub fn check_conversion(schema: &Schema, value: &Value) -> Result<(), UnmarshalError> {
+    check_value(schema, value).map_err(UnmarshalError)
+}
+
+fn check_value(schema: &Schema, value: &Value) -> Result<(), String> {
     let unrecognized = |kind: &str| Err(format!("unrecognized type: {kind}"));
     match (&schema.kind, value) {
         (Kind::Any | Kind::Union(_) | Kind::Quantity | Kind::IntOrString | Kind::Time | Kind::MicroTime, _)
@@ -160,13 +164,12 @@ pub fn check_conversion(schema: &Schema, value: &Value) -> Result<(), String> {
         (Kind::Int(bits), _) => unrecognized(&format!("int{bits}")),
         (Kind::Float, _) => unrecognized("float64"),
         (Kind::String, _) => unrecognized("string"),
-        (Kind::List(items), Value::Array(list)) => list.iter().try_for_each(|item| check_conversion(items, item)),
-        (Kind::Map(values), Value::Object(fields)) => {
-            fields.values().try_for_each(|value| check_conversion(values, value))
-        }
-        (Kind::Struct(structure), Value::Object(fields)) => structure.fields.iter().try_for_each(|field| {
-            fields.get(&*field.name).map_or(Ok(()), |value| check_conversion(&field.schema, value))
-        }),
+        (Kind::List(items), Value::Array(list)) => list.iter().try_for_each(|item| check_value(items, item)),
+        (Kind::Map(values), Value::Object(fields)) => fields.values().try_for_each(|value| check_value(values, value)),
+        (Kind::Struct(structure), Value::Object(fields)) => structure
+            .fields
+            .iter()
+            .try_for_each(|field| fields.get(&*field.name).map_or(Ok(()), |value| check_value(&field.schema, value))),
         (Kind::List(_) | Kind::Bytes, _) => Err(format!("cannot restore slice from {}", reflect_kind(value))),
         (Kind::Map(_), _) => Err(format!("cannot restore map from {}", reflect_kind(value))),
         (Kind::Struct(_), _) => Err(format!("cannot restore struct from: {}", reflect_kind(value))),
@@ -233,7 +236,7 @@ impl Decoder {
                 None => Err(self.type_error(&format!("number {number}"), "int32")),
             },
             (Kind::IntOrString, tree) => Err(self.type_error(tree.go_kind(), "int32")),
-            (Kind::Time, Tree::String(text)) => Ok(Some(time::seconds(&text)?.into())),
+            (Kind::Time, Tree::String(text)) => Ok(Some(time::seconds(&text).map_err(|error| error.0)?.into())),
             (Kind::MicroTime, Tree::String(text)) => Ok(Some(time::micros(&text)?.into())),
             (Kind::Time | Kind::MicroTime, tree) => Err(self.type_error(tree.go_kind(), "string")),
             (Kind::Union(union), tree) => self.union(*union, tree),
@@ -431,7 +434,7 @@ mod tests {
 
     fn decoded(group: &str, version: &str, kind: &str, text: &str) -> Result<DecodeOutput, String> {
         let schema = builtin::of(group, version, kind).expect("a built-in kind");
-        decode(&schema, serde_json::from_str(text).expect("JSON"))
+        decode(&schema, serde_json::from_str(text).expect("JSON")).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -18,6 +18,11 @@ use serde_json::Value;
 
 pub use self::tree::Tree;
 
+/// A value does not match its Go type. The message is Go's, because the API returns it to clients.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct UnmarshalError(String);
+
 /// The schema of one value in an object.
 #[derive(Debug, Clone)]
 pub struct Schema {

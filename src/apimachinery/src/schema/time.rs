@@ -2,6 +2,8 @@
 
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
 
+use super::UnmarshalError;
+
 const SECONDS_LAYOUT: &str = "2006-01-02T15:04:05Z07:00";
 const MICROS_LAYOUT: &str = "2006-01-02T15:04:05.000000Z07:00";
 
@@ -9,8 +11,8 @@ const MICROS_LAYOUT: &str = "2006-01-02T15:04:05.000000Z07:00";
 ///
 /// # Errors
 /// Returns Go's message for an invalid timestamp.
-pub fn seconds(text: &str) -> Result<String, String> {
-    Ok(crate::meta::time(parse(text, SECONDS_LAYOUT)?))
+pub fn seconds(text: &str) -> Result<String, UnmarshalError> {
+    Ok(crate::meta::time(parse(text, SECONDS_LAYOUT).map_err(UnmarshalError)?))
 }
 
 /// Parses an RFC 3339 timestamp with exactly six fractional digits and formats it in UTC.
@@ -158,7 +160,7 @@ mod tests {
             ("2026-02-30T00:00:00Z", r#"parsing time "2026-02-30T00:00:00Z": day out of range"#),
             ("2026-02-03T00:00:00Zx", r#"parsing time "2026-02-03T00:00:00Zx": extra text: "x""#),
         ] {
-            assert_eq!(seconds(text).unwrap_err(), message);
+            assert_eq!(seconds(text).unwrap_err().to_string(), message);
         }
 
         let message = r#"parsing time "2026-01-02T03:04:05Z" as "2006-01-02T15:04:05.000000Z07:00": cannot parse "Z" as ".000000""#;

@@ -161,7 +161,7 @@ pub fn apply_patch(
     if media == STRATEGIC_PATCH
         && let Some(schema) = schemas::lookup(target)
     {
-        check_conversion(&schema, &patched).map_err(&invalid)?;
+        check_conversion(&schema, &patched).map_err(|error| invalid(error.to_string()))?;
     }
 
     problems.extend(schemas::canonicalize(target, &mut patched).map_err(&invalid)?);

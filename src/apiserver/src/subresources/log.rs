@@ -86,7 +86,7 @@ fn kubelet_error(status: StatusCode, text: &str, name: &str) -> apimachinery::st
 
 fn check_options(query: &Query, name: &str) -> Result<(), Failure> {
     if let Some(since) = query.text("sinceTime") {
-        time::seconds(since).map_err(|msg| Box::new(fail::bad_request(msg)))?;
+        time::seconds(since).map_err(|error| Box::new(fail::bad_request(error.to_string())))?;
     }
 
     let mut causes = Vec::new();

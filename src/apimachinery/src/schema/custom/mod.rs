@@ -13,7 +13,7 @@ pub use self::{
     validate::{validate, validate_lists, validate_status, validate_subschema},
 };
 use super::{
-    Kind, Schema, Tree,
+    Kind, Schema, Tree, UnmarshalError,
     decode::{self, DecodeOutput},
 };
 
@@ -73,7 +73,7 @@ pub struct Rules {
 ///
 /// # Errors
 /// Fails, with the message of Go's decoder, if a metadata field has the wrong type.
-pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, String> {
+pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, UnmarshalError> {
     let mut problems = decode::duplicates(&tree);
     let mut value = Value::from(tree);
     let mut unknown = prune(schema, &mut value);
