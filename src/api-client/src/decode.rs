@@ -57,6 +57,7 @@ fn decode_or_repair<T: DeserializeOwned>(json: &str, repair: &dyn Fn(&mut Value)
 fn repair(schema: &Schema, value: &mut Value) {
     match (&schema.kind, value) {
         (Kind::Time | Kind::MicroTime, time @ Value::Null) => *time = ZERO_TIME.into(),
+        (Kind::List(_), list @ Value::Null) => *list = Value::Array(Vec::new()),
         (Kind::List(item), Value::Array(items)) => items.iter_mut().for_each(|value| repair(item, value)),
         (Kind::Map(entry), Value::Object(entries)) => entries.values_mut().for_each(|value| repair(entry, value)),
         (Kind::Struct(structure), Value::Object(object)) => {

@@ -32,12 +32,25 @@ const STRICTLY_DECODED: [&str; 14] = [
 type Decoder = fn(&str) -> serde_json::Result<()>;
 
 fn decoder<K: Resource<DynamicType = ()> + DeserializeOwned>() -> ([String; 3], Decoder) {
-    let decoder: Decoder = if STRICTLY_DECODED.contains(&&*K::kind(&())) {
-        |json| serde_json::from_str::<K>(json).map(drop)
-    } else {
-        |json| decode::<K>(json).map(drop)
+    let decoder: Decoder = |json| {
+        decode::<K>(json)?;
+        if STRICTLY_DECODED.contains(&&*K::kind(&())) {
+            serde_json::from_str::<K>(&without_user_extra(json)?)?;
+        }
+        Ok(())
     };
     ([K::group(&()), K::version(&()), K::kind(&())].map(String::from), decoder)
+}
+
+/// Removes a user's `extra`. The server or the requesting client fills it from a typed map, so its values are never null.
+fn without_user_extra(json: &str) -> serde_json::Result<String> {
+    let mut object: Value = serde_json::from_str(json)?;
+    for parent in ["/spec", "/status/user"] {
+        if let Some(Value::Object(fields)) = object.pointer_mut(parent) {
+            fields.remove("extra");
+        }
+    }
+    Ok(object.to_string())
 }
 
 /// The client's decoder for every built-in kind, by group, version and kind.
