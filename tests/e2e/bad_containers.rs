@@ -116,6 +116,8 @@ fn invalid_images_are_reported_and_leak_nothing() {
         image
     };
 
+    // A resumed download of the truncated blob would fail in unpacking, before its digest is checked.
+    registry.ignore_ranges();
     let cases = [
         ("corrupt", with(good(), |image| image.blob[1535] ^= 1), "expected sha256:"),
         ("truncated", with(good(), |image| image.blob.truncate(700)), "Invalid digest"),

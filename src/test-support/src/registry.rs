@@ -29,6 +29,7 @@ struct State {
     authorization: Option<String>,
     stall_on: Option<String>,
     blob_bytes_max: Option<usize>,
+    ignores_ranges: bool,
     requests: Vec<String>,
 }
 
@@ -106,6 +107,11 @@ impl FakeRegistry {
         self.state.lock().blob_bytes_max = Some(bytes);
     }
 
+    /// Ignores `Range` headers and always sends whole blobs, as some registries do.
+    pub fn ignore_ranges(&self) {
+        self.state.lock().ignores_ranges = true;
+    }
+
     /// Returns the paths requested since the last call.
     pub fn take_requests(&self) -> Vec<String> {
         std::mem::take(&mut self.state.lock().requests)
@@ -156,10 +162,12 @@ impl State {
         let (status, media_type, body): (_, &str, &[u8]) = match self.content.get(&request.path) {
             _ if !authorized => ("401 Unauthorized", "text/plain", &[]),
             None => ("404 Not Found", "application/json", MANIFEST_UNKNOWN),
-            Some((media_type, content)) => match request.range_start.and_then(|start| content.get(start..)) {
-                Some(rest) => ("206 Partial Content", media_type, rest),
-                None => ("200 OK", media_type, content),
-            },
+            Some((media_type, content)) => {
+                match request.range_start.filter(|_| !self.ignores_ranges).and_then(|start| content.get(start..)) {
+                    Some(rest) => ("206 Partial Content", media_type, rest),
+                    None => ("200 OK", media_type, content),
+                }
+            }
         };
 
         let challenge = if authorized { "" } else { "www-authenticate: Basic realm=\"r\"\r\n" };
