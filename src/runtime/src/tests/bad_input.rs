@@ -55,7 +55,7 @@ async fn unsupported_wasm_fields_are_rejected_by_name() {
     let request = v1::ExecSyncRequest { container_id, cmd: vec!["true".to_owned()], timeout: 1 };
     let error = runtime.exec_sync(request).await.expect_err("must be rejected");
     assert_eq!(error.code(), Code::Unimplemented);
-    assert!(error.message().starts_with("a WebAssembly container has no programs"), "{error}");
+    assert!(error.message().starts_with("a WebAssembly container has no other executables"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
