@@ -48,7 +48,7 @@ verify: toolchain
 	@PATH="$(CARGO_TARGET_DIR)/tools/bin:$$PATH" cargo deny --locked --log-level error check licenses bans sources
 	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/*
 	@cargo clippy --locked --workspace --all-targets -- -D warnings
-	@RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet
+	@scripts/check-docs.sh "$(CARGO_TARGET_DIR)"
 
 fix: toolchain
 	@cargo fmt --all
