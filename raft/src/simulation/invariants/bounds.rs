@@ -1,6 +1,5 @@
 //! A server's purged, snapshot, applied, committed and last indexes stay ordered. (openraft's `RaftState`: `purged <=
 //! snapshot <= applied <= committed <= last`.)
-//! `purged <= snapshot <= applied <= committed <= last`.)
 
 use openraft::async_runtime::watch::WatchReceiver;
 

@@ -11,7 +11,6 @@ use serde_json::Value;
 
 /// A cache key that is stable across restarts: `RESOURCE/NAMESPACE/SUBJECT`, for example `secrets/default/app`, or
 /// `services//` for all Services.
-/// `secrets/default/app`; `services//` are all Services.
 pub type CacheKey = String;
 
 /// A request that the offline cache can record or serve.
