@@ -31,7 +31,9 @@ const EDGES: &[(&str, &[&str])] = &[
     ("cni", &["apimachinery"]),
     ("apiserver", &["storage", "auth", "admission", "apis", "cel", "apimachinery", "component-base", "net-utils"]),
     ("etcd", &["storage", "apimachinery", "component-base", "net-utils"]),
-    ("images", &["component-base", "apimachinery", "fs-utils", "mount-utils"]),
+    ("spin-app", &[]),
+    ("wasm-capabilities", &["spin-app", "runtime-ipc", "fs-utils", "component-base"]),
+    ("images", &["spin-app", "component-base", "apimachinery", "fs-utils", "mount-utils"]),
     (
         "runtime-wasm",
         &[

@@ -1,0 +1,1 @@
+//! Spin applications: manifests, routes, variables and outbound rules.

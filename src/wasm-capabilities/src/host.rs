@@ -1,0 +1,93 @@
+//! The configuration and services that the runtime provides to capabilities.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use async_trait::async_trait;
+use tokio::net::TcpStream;
+
+/// The parts of a container's spec that configure capabilities.
+#[derive(Debug, Clone, Copy)]
+pub struct ContainerContext<'a> {
+    /// The Pod's namespace.
+    pub namespace: &'a str,
+    /// The Pod's name.
+    pub pod_name: &'a str,
+    /// The Pod's annotations.
+    pub annotations: &'a HashMap<String, String>,
+    /// The container's environment variables.
+    pub env: &'a [(String, String)],
+    /// The container's volume mounts.
+    pub volumes: &'a [Volume],
+    /// A directory that is private to the container and deleted with it. It may not exist yet.
+    pub scratch_dir: &'a Path,
+    /// The directory of the agent's Unix sockets.
+    pub socket_dir: &'a Path,
+    /// Set if the component belongs to a Spin application.
+    pub spin: Option<&'a SpinContext>,
+}
+
+/// A volume mount.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Volume {
+    /// The mount path in the container.
+    pub path: PathBuf,
+    /// Whether the mount is read-only.
+    pub read_only: bool,
+}
+
+/// The settings of one component in a Spin manifest.
+#[derive(Debug, Clone, Default)]
+pub struct SpinContext {
+    /// The application's variables and their defaults. A variable without a default is required.
+    pub app_variables: BTreeMap<String, Option<String>>,
+    /// The component's variables, as `{{ name }}` templates over the application's.
+    pub variables: BTreeMap<String, String>,
+    /// The key-value stores that the component may open.
+    pub key_value_stores: Vec<String>,
+    /// The SQLite databases that the component may open.
+    pub sqlite_databases: Vec<String>,
+}
+
+/// Access to the container's network, files, log and memory limit.
+#[async_trait]
+pub trait Host: Send + Sync + 'static {
+    /// Connects as the Pod, with its DNS configuration and source IP.
+    async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream>;
+
+    /// Returns whether the component may connect to an address that it chose itself. Only a Spin component's
+    /// `allowed_outbound_hosts` restricts this.
+    fn allows_outbound(&self, scheme: &str, host: &str, port: u16) -> bool;
+
+    /// Returns a TLS configuration that trusts the Pod's CA bundle.
+    fn tls_config(&self) -> Arc<rustls::ClientConfig>;
+
+    /// Opens the directory at `path` in the container, without following a symlink out of its volume.
+    fn open_dir(&self, path: &Path) -> io::Result<OwnedFd>;
+
+    /// Writes a line to the container's log.
+    fn log(&self, line: &str);
+
+    /// Charges host memory to the container's memory limit until the reservation is dropped.
+    fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory>;
+}
+
+/// Host memory that counts against a container's limit until this is dropped.
+pub type Reservation = Box<dyn Send + Sync>;
+
+/// An allocation would exceed the container's memory limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("out of memory: {requested} bytes requested with {used} in use and a limit of {limit}")]
+pub struct OutOfMemory {
+    /// Bytes that the container was using.
+    pub used: u64,
+    /// Bytes of the allocation.
+    pub requested: u64,
+    /// The container's limit in bytes.
+    pub limit: u64,
+}
