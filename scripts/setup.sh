@@ -4,7 +4,7 @@
 #   setup.sh build   compilers for RocksDB and CRI, and Rust's Wasm targets
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also containerd, runc, etcd and Python's Kubernetes and gRPC clients
+#   setup.sh test    also containerd, runc, etcd, Redis and Python's Kubernetes and gRPC clients
 #   setup.sh verify  cargo-deny and shellcheck
 #
 # Tools that are not system packages go to .tools, which git ignores.
@@ -37,6 +37,8 @@ packages() {
         command -v runc >/dev/null || missing+=(runc)
         # Multi-node tests connect network namespaces.
         command -v ip >/dev/null || missing+=(iproute2)
+        # A backend of the Wasm host capabilities.
+        command -v valkey-server >/dev/null || command -v redis-server >/dev/null || missing+=(redis-server)
     elif [ "$1" = verify ]; then
         command -v shellcheck >/dev/null || missing+=(shellcheck)
     fi

@@ -2,9 +2,12 @@
 //!
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
+//! - [`RedisServer`] runs a real Valkey or Redis server.
 
+mod redis;
 mod registry;
 mod skip;
 
+pub use redis::RedisServer;
 pub use registry::FakeRegistry;
 pub use skip::{check_precondition, check_root};

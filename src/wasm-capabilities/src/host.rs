@@ -32,6 +32,19 @@ pub struct ContainerContext<'a> {
     pub spin: Option<&'a SpinContext>,
 }
 
+impl ContainerContext<'_> {
+    /// Returns the value of an environment variable. The last definition wins, as in Kubernetes.
+    pub(crate) fn env_var(&self, name: &str) -> Option<&str> {
+        self.env.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the innermost volume that contains `path`.
+    pub(crate) fn volume_of(&self, path: &Path) -> Option<&Volume> {
+        let containing = self.volumes.iter().filter(|volume| path.starts_with(&volume.path));
+        containing.max_by_key(|volume| volume.path.components().count())
+    }
+}
+
 /// A volume mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {

@@ -7,12 +7,21 @@
 //! 2. [`Capabilities::configure`] validates the configuration, once per container. It skips every capability that the
 //!    component does not import, and opens no file or connection.
 //! 3. [`Capabilities::instance_state`] builds the state of one instance.
+//!
+//! A capability's module provides `INTERFACES`, `add_to_linker` and a `configure` constructor. It runs its own `bindgen!`
+//! on its own directory under `wit/`, and implements the generated traits for [`CapabilitiesCtxView`].
 
+mod data_dir;
 mod host;
+mod keyvalue;
+mod redis_client;
+mod sqlite_file;
+#[cfg(test)]
+mod testing;
 
 use std::sync::Arc;
 
-use wasmtime::component::{Linker, ResourceTable};
+use wasmtime::component::{HasData, Linker, ResourceTable};
 
 pub use self::host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, Volume};
 
@@ -23,13 +32,17 @@ pub struct ConfigError(String);
 
 /// The configured capabilities of one component of a container.
 pub struct Capabilities {
+    container: Arc<Container>,
+}
+
+/// The state that all instances of a component share. A capability is `None` unless the component imports it.
+struct Container {
     host: Arc<dyn Host>,
 }
 
 /// The capabilities' state in one instance.
 pub struct CapabilitiesState {
-    #[expect(dead_code)]
-    host: Arc<dyn Host>,
+    container: Arc<Container>,
 }
 
 /// Borrows the capabilities' state together with the instance's resource table.
@@ -46,6 +59,13 @@ pub trait CapabilitiesView: Send + 'static {
     fn capabilities(&mut self) -> CapabilitiesCtxView<'_>;
 }
 
+/// The `D` parameter of the generated `add_to_linker` functions, whose getter is `T::capabilities`.
+struct HasCapabilities;
+
+impl HasData for HasCapabilities {
+    type Data<'a> = CapabilitiesCtxView<'a>;
+}
+
 /// Defines every capability's interfaces in `linker`.
 ///
 /// # Errors
@@ -56,7 +76,8 @@ pub fn add_to_linker<T: CapabilitiesView>(_linker: &mut Linker<T>) -> wasmtime::
 
 /// Returns the interfaces that [`add_to_linker`] defines, such as `wasi:config/store@0.2.0-rc.1`.
 pub fn interfaces() -> impl Iterator<Item = &'static str> {
-    [].into_iter()
+    const ALL: &[&[&str]] = &[];
+    ALL.iter().copied().flatten().copied()
 }
 
 impl Capabilities {
@@ -69,11 +90,25 @@ impl Capabilities {
         _context: &ContainerContext<'_>,
         host: Arc<dyn Host>,
     ) -> Result<Self, ConfigError> {
-        Ok(Self { host })
+        Ok(Self { container: Arc::new(Container { host }) })
     }
 
     /// Builds the state of a new instance. This runs once per request, so it does no I/O.
     pub fn instance_state(&self) -> CapabilitiesState {
-        CapabilitiesState { host: self.host.clone() }
+        CapabilitiesState { container: self.container.clone() }
     }
+}
+
+/// Returns whether `imports` has one of `interfaces`. Versions are ignored, because the linker also resolves an import
+/// to a semver-compatible version.
+fn imports_any(imports: &[String], interfaces: &[&str]) -> bool {
+    fn unversioned(name: &str) -> &str {
+        name.split_once('@').map_or(name, |(name, _)| name)
+    }
+    imports.iter().any(|import| interfaces.iter().any(|interface| unversioned(interface) == unversioned(import)))
+}
+
+/// Returns a capability of the [`Container`], or traps if the component was not seen to import it.
+fn configured<T>(capability: &Option<T>) -> wasmtime::Result<&T> {
+    capability.as_ref().ok_or_else(|| wasmtime::format_err!("the capability is not configured for this component"))
 }

@@ -1,0 +1,3 @@
+//! Key-value stores: `wasi:keyvalue` and Spin's `key-value`.
+
+mod backend;

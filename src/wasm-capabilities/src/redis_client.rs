@@ -1,0 +1,124 @@
+//! Connections to Redis and Valkey servers through the Pod's network.
+
+use std::{fmt, io, sync::Arc, time::Duration};
+
+use redis::{
+    AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, RedisResult,
+    aio::MultiplexedConnection,
+};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use url::Url;
+
+use crate::Host;
+
+/// Bounds DNS, TCP, TLS and authentication together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A parsed `redis://` or `rediss://` URL. `Display` omits the credentials.
+#[derive(Clone)]
+pub(crate) struct RedisAddress {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) tls: bool,
+    settings: RedisConnectionInfo,
+}
+
+/// The message omits the URL, which may hold a password.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid Redis URL: {0}")]
+pub(crate) struct InvalidRedisUrl(String);
+
+impl RedisAddress {
+    /// Parses `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DB]`. The schemes `valkey` and `valkeys` are aliases.
+    pub(crate) fn parse(url: &str) -> Result<Self, InvalidRedisUrl> {
+        let invalid = |reason: &dyn fmt::Display| InvalidRedisUrl(reason.to_string());
+        let mut url = Url::parse(url).map_err(|error| invalid(&error))?;
+        let tls = match url.scheme() {
+            "redis" | "valkey" => false,
+            "rediss" | "valkeys" => true,
+            _ => return Err(invalid(&"the scheme must be redis or rediss")),
+        };
+        if url.fragment().is_some() {
+            return Err(invalid(&"fragments such as #insecure are not supported"));
+        }
+
+        // The `redis` crate is built without TLS, and would reject the scheme.
+        url.set_scheme("redis").map_err(|()| invalid(&"expected a host"))?;
+        let info = url.into_connection_info().map_err(|error| invalid(&error))?;
+        let ConnectionAddr::Tcp(host, port) = info.addr() else { return Err(invalid(&"expected a host")) };
+        Ok(Self {
+            host: host.clone(),
+            port: *port,
+            tls,
+            settings: info.redis_settings().clone().set_skip_set_lib_name(),
+        })
+    }
+
+    /// Connects and authenticates. The socket closes when the last clone of the connection is dropped.
+    ///
+    /// This does not check [`Host::allows_outbound`].
+    pub(crate) async fn connect(
+        &self,
+        host: &dyn Host,
+        response_timeout: Duration,
+    ) -> RedisResult<MultiplexedConnection> {
+        let connect = async {
+            let stream = host.connect(&self.host, self.port).await?;
+            stream.set_nodelay(true)?;
+            if !self.tls {
+                return self.handshake(stream, response_timeout).await;
+            }
+
+            let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
+            let mut config = host.tls_config();
+            if !config.alpn_protocols.is_empty() {
+                Arc::make_mut(&mut config).alpn_protocols.clear();
+            }
+            self.handshake(TlsConnector::from(config).connect(name, stream).await?, response_timeout).await
+        };
+        tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    }
+
+    async fn handshake(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        response_timeout: Duration,
+    ) -> RedisResult<MultiplexedConnection> {
+        let config = AsyncConnectionConfig::new().set_response_timeout(Some(response_timeout));
+        let (connection, driver) = MultiplexedConnection::new_with_config(&self.settings, stream, config).await?;
+        tokio::spawn(driver);
+        Ok(connection)
+    }
+}
+
+impl fmt::Display for RedisAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{}", self.host, self.port),
+            false => write!(f, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_is_parsed() {
+        let address = RedisAddress::parse("rediss://app:p%40ss@[::1]/3").expect("valid URL");
+        assert_eq!((address.to_string().as_str(), address.tls), ("[::1]:6379", true));
+        let settings = &address.settings;
+        assert_eq!((settings.username(), settings.password(), settings.db()), (Some("app"), Some("p@ss"), 3));
+    }
+
+    #[test]
+    fn invalid_url_is_rejected_without_revealing_the_password() {
+        for url in ["unix:///hunter2", "redis://:hunter2@db/x", "rediss://:hunter2@db#insecure", "hunter2", "redis:"] {
+            let error = RedisAddress::parse(url).err().expect(url).to_string();
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
+}

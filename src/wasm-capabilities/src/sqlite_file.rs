@@ -1,0 +1,194 @@
+//! Opens SQLite databases in a directory that an untrusted guest can write to.
+//!
+//! SQLite's `unix` VFS trusts its directory. The VFS here wraps it and closes three holes:
+//!
+//! - It resolves symlinks itself and then opens files by path. Here paths stay `/proc/self/fd/N/NAME`, whose last
+//!   component SQLite opens with `O_NOFOLLOW`.
+//! - A crafted rollback journal can name any file as its super-journal, which recovery deletes. Super-journals are
+//!   rejected.
+//! - Truncating a memory-mapped file raises `SIGBUS` in the runtime. `mmap` is off, and with it the WAL's shared index.
+
+use std::{
+    ffi::{CStr, c_char, c_int},
+    ops::{Deref, DerefMut},
+    os::fd::OwnedFd,
+    ptr,
+    sync::{LazyLock, OnceLock},
+};
+
+use fs_utils::confined_dir::proc_fd_path;
+use rusqlite::{Connection, OpenFlags, config::DbConfig, ffi};
+
+const VFS_NAME: &CStr = c"confined";
+
+/// A connection, and the directory descriptor that its path refers to.
+pub(crate) struct SqliteFile {
+    // Declared first, so that it is closed first.
+    connection: Connection,
+    _dir: OwnedFd,
+}
+
+impl SqliteFile {
+    /// Opens or creates the database `name`, a single path component, in `dir`. This blocks.
+    ///
+    /// A caller that runs a guest's SQL must also deny `ATTACH`, which takes any path.
+    pub(crate) fn open(dir: OwnedFd, name: &str) -> rusqlite::Result<Self> {
+        if name.contains('/') {
+            return Err(rusqlite::Error::InvalidPath(name.into()));
+        }
+        LazyLock::force(&UNIX);
+
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let connection = Connection::open_with_flags_and_vfs(proc_fd_path(&dir).join(name), flags, VFS_NAME)?;
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
+        connection.pragma_update(None, "cell_size_check", true)?;
+        Ok(Self { connection, _dir: dir })
+    }
+}
+
+impl Deref for SqliteFile {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        &self.connection
+    }
+}
+
+impl DerefMut for SqliteFile {
+    fn deref_mut(&mut self) -> &mut Connection {
+        &mut self.connection
+    }
+}
+
+/// The wrapped methods of the `unix` VFS.
+struct UnixVfs {
+    open:
+        unsafe extern "C" fn(*mut ffi::sqlite3_vfs, *const c_char, *mut ffi::sqlite3_file, c_int, *mut c_int) -> c_int,
+    access: unsafe extern "C" fn(*mut ffi::sqlite3_vfs, *const c_char, c_int, *mut c_int) -> c_int,
+}
+
+/// Registers the VFS on first use.
+static UNIX: LazyLock<UnixVfs> = LazyLock::new(|| {
+    // SAFETY: SQLite returns null or a pointer to a static VFS.
+    let unix = *unsafe { ffi::sqlite3_vfs_find(c"unix".as_ptr()).as_ref() }.expect("SQLite has a unix VFS");
+    let vfs = Box::leak(Box::new(ffi::sqlite3_vfs {
+        zName: VFS_NAME.as_ptr(),
+        pNext: ptr::null_mut(),
+        xOpen: Some(open),
+        xAccess: Some(access),
+        xFullPathname: Some(full_pathname),
+        ..unix
+    }));
+    // SAFETY: The VFS and its name live forever. If this fails, opening a database reports "no such vfs".
+    unsafe { ffi::sqlite3_vfs_register(vfs, 0) };
+    UnixVfs { open: unix.xOpen.expect("xOpen is mandatory"), access: unix.xAccess.expect("xAccess is mandatory") }
+});
+
+unsafe extern "C" fn open(
+    vfs: *mut ffi::sqlite3_vfs,
+    name: *const c_char,
+    file: *mut ffi::sqlite3_file,
+    flags: c_int,
+    out_flags: *mut c_int,
+) -> c_int {
+    /// The methods of a database file, at the version that has no shared memory and no `mmap`.
+    static METHODS: OnceLock<ffi::sqlite3_io_methods> = OnceLock::new();
+
+    // SAFETY: SQLite passes a writable `file`, and the other arguments are forwarded unchanged. A successful open sets
+    // `pMethods` to a static table, which is the same for every main database.
+    unsafe {
+        if flags & ffi::SQLITE_OPEN_SUPER_JOURNAL != 0 {
+            (*file).pMethods = ptr::null();
+            return ffi::SQLITE_CANTOPEN;
+        }
+
+        let status = (UNIX.open)(vfs, name, file, flags, out_flags);
+        if status == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
+            (*file).pMethods = METHODS.get_or_init(|| ffi::sqlite3_io_methods { iVersion: 1, ..*(*file).pMethods });
+        }
+        status
+    }
+}
+
+/// Reports every file but a journal as missing, so that a super-journal name cannot probe the host's files.
+unsafe extern "C" fn access(vfs: *mut ffi::sqlite3_vfs, name: *const c_char, flags: c_int, out: *mut c_int) -> c_int {
+    // SAFETY: SQLite passes a C string and a writable `out`.
+    unsafe {
+        let path = CStr::from_ptr(name).to_bytes();
+        if path.ends_with(b"-journal") || path.ends_with(b"-wal") {
+            return (UNIX.access)(vfs, name, flags, out);
+        }
+        *out = 0;
+    }
+    ffi::SQLITE_OK
+}
+
+unsafe extern "C" fn full_pathname(
+    _: *mut ffi::sqlite3_vfs,
+    name: *const c_char,
+    len: c_int,
+    out: *mut c_char,
+) -> c_int {
+    // SAFETY: SQLite passes a C string and a separate buffer of `len` bytes.
+    unsafe {
+        let size = CStr::from_ptr(name).count_bytes() + 1;
+        if !usize::try_from(len).is_ok_and(|len| size <= len) {
+            return ffi::SQLITE_CANTOPEN;
+        }
+        ptr::copy_nonoverlapping(name, out, size);
+    }
+    ffi::SQLITE_OK
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::symlink, path::Path};
+
+    use super::*;
+
+    fn open_in(dir: &Path) -> rusqlite::Result<SqliteFile> {
+        SqliteFile::open(fs::File::open(dir).expect("open dir").into(), "test.db")
+    }
+
+    fn write_in(dir: &Path) -> rusqlite::Result<()> {
+        open_in(dir)?.execute_batch("CREATE TABLE IF NOT EXISTS t (x); INSERT INTO t VALUES (1)")
+    }
+
+    #[test]
+    fn symlinks_are_not_followed() {
+        for name in ["test.db", "test.db-journal"] {
+            let [dir, outside] = [(); 2].map(|()| tempfile::tempdir().expect("create temp dir"));
+            symlink(outside.path().join("target"), dir.path().join(name)).expect("create symlink");
+
+            assert!(write_in(dir.path()).is_err(), "{name}");
+            assert!(!outside.path().join("target").exists(), "{name}");
+        }
+    }
+
+    #[test]
+    fn recovery_does_not_delete_the_file_that_a_journal_names() {
+        let [dir, outside] = [(); 2].map(|()| tempfile::tempdir().expect("create temp dir"));
+        write_in(dir.path()).expect("create database");
+        let target = outside.path().join("other-journal");
+        fs::write(&target, "data").expect("write file");
+
+        // A hot journal ends with the super-journal's name, its length, its checksum and the magic number.
+        let name = target.as_os_str().as_encoded_bytes();
+        let checksum: u32 = name.iter().copied().map(u32::from).sum();
+        let magic = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
+        let journal = [&[1; 512], name, &(name.len() as u32).to_be_bytes(), &checksum.to_be_bytes(), &magic].concat();
+        fs::write(dir.path().join("test.db-journal"), journal).expect("write journal");
+
+        let _ = write_in(dir.path());
+        assert!(target.exists());
+    }
+
+    #[test]
+    fn wal_mode_is_not_entered() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let file = open_in(dir.path()).expect("open database");
+        let mode: String = file.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0)).expect("set pragma");
+        assert_eq!(mode, "delete");
+    }
+}

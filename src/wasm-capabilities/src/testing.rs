@@ -1,0 +1,169 @@
+//! A [`Host`] and a container spec for unit tests.
+
+use std::{
+    collections::HashMap,
+    fs, io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+
+use crate::{Capabilities, ConfigError, ContainerContext, Host, OutOfMemory, Reservation, SpinContext, Volume};
+
+/// Builds a [`ContainerContext`] and its [`TestHost`].
+pub(crate) struct TestContainer {
+    pub(crate) host: Arc<TestHost>,
+    pub(crate) namespace: String,
+    pub(crate) annotations: HashMap<String, String>,
+    pub(crate) env: Vec<(String, String)>,
+    pub(crate) volumes: Vec<Volume>,
+    pub(crate) scratch_dir: PathBuf,
+    pub(crate) socket_dir: PathBuf,
+    pub(crate) spin: Option<SpinContext>,
+}
+
+impl TestContainer {
+    pub(crate) fn new() -> Self {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        Self {
+            namespace: "default".to_owned(),
+            annotations: HashMap::new(),
+            env: Vec::new(),
+            volumes: Vec::new(),
+            scratch_dir: dir.path().join("scratch"),
+            socket_dir: dir.path().to_owned(),
+            spin: None,
+            host: Arc::new(TestHost {
+                dir,
+                log: Mutex::default(),
+                denied_ports: Mutex::default(),
+                roots: Mutex::new(rustls::RootCertStore::empty()),
+                memory_limit: AtomicUsize::new(usize::MAX),
+                reserved: Arc::default(),
+            }),
+        }
+    }
+
+    pub(crate) fn annotation(mut self, name: &str, value: &str) -> Self {
+        self.annotations.insert(name.to_owned(), value.to_owned());
+        self
+    }
+
+    pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
+        self.env.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// Mounts an empty volume at `path`.
+    pub(crate) fn volume(mut self, path: &str, read_only: bool) -> Self {
+        fs::create_dir_all(self.host.path(path)).expect("create volume");
+        self.volumes.push(Volume { path: path.into(), read_only });
+        self
+    }
+
+    pub(crate) fn spin(mut self, spin: SpinContext) -> Self {
+        self.spin = Some(spin);
+        self
+    }
+
+    pub(crate) fn context(&self) -> ContainerContext<'_> {
+        ContainerContext {
+            namespace: &self.namespace,
+            pod_name: "pod",
+            annotations: &self.annotations,
+            env: &self.env,
+            volumes: &self.volumes,
+            scratch_dir: &self.scratch_dir,
+            socket_dir: &self.socket_dir,
+            spin: self.spin.as_ref(),
+        }
+    }
+
+    /// Configures the capabilities of a component that imports `imports`.
+    pub(crate) fn configure(&self, imports: &[&str]) -> Result<Capabilities, ConfigError> {
+        let imports: Vec<String> = imports.iter().map(|&import| import.to_owned()).collect();
+        Capabilities::configure(&imports, &self.context(), self.host.clone())
+    }
+}
+
+/// Uses the test process's network, and a temporary directory as the container's file system.
+pub(crate) struct TestHost {
+    dir: TempDir,
+    pub(crate) log: Mutex<Vec<String>>,
+    /// The ports for which [`Host::allows_outbound`] is false.
+    pub(crate) denied_ports: Mutex<Vec<u16>>,
+    /// The trusted CAs.
+    pub(crate) roots: Mutex<rustls::RootCertStore>,
+    memory_limit: AtomicUsize,
+    reserved: Arc<AtomicUsize>,
+}
+
+impl TestHost {
+    /// Returns the host path of a path in the container.
+    pub(crate) fn path(&self, path: impl AsRef<Path>) -> PathBuf {
+        let path = path.as_ref();
+        self.dir.path().join("root").join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    pub(crate) fn set_memory_limit(&self, bytes: usize) {
+        self.memory_limit.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the total size of the live reservations.
+    pub(crate) fn reserved(&self) -> usize {
+        self.reserved.load(Ordering::Relaxed)
+    }
+}
+
+#[async_trait]
+impl Host for TestHost {
+    async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        TcpStream::connect((host, port)).await
+    }
+
+    fn allows_outbound(&self, _scheme: &str, _host: &str, port: u16) -> bool {
+        !self.denied_ports.lock().contains(&port)
+    }
+
+    fn tls_config(&self) -> Arc<rustls::ClientConfig> {
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default versions");
+        Arc::new(builder.with_root_certificates(self.roots.lock().clone()).with_no_client_auth())
+    }
+
+    fn open_dir(&self, path: &Path) -> io::Result<OwnedFd> {
+        Ok(fs::File::open(self.path(path))?.into())
+    }
+
+    fn log(&self, line: &str) {
+        self.log.lock().push(line.to_owned());
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory> {
+        let limit = self.memory_limit.load(Ordering::Relaxed);
+        let add = |used: usize| used.checked_add(bytes).filter(|&total| total <= limit);
+        match self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
+            Ok(_) => Ok(Box::new(Reserved { bytes, total: self.reserved.clone() })),
+            Err(used) => Err(OutOfMemory { used: used as u64, requested: bytes as u64, limit: limit as u64 }),
+        }
+    }
+}
+
+struct Reserved {
+    bytes: usize,
+    total: Arc<AtomicUsize>,
+}
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
