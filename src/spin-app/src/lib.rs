@@ -1,1 +1,27 @@
 //! Spin applications: manifests, routes, variables and outbound rules.
+//!
+//! ```text
+//!   spin.toml (versions 1, 2) ──► App::from_manifest ─┐
+//!                                                     ├─► App ──► App::to_locked
+//!   locked JSON (versions 0, 1) ──► App::from_locked ─┘
+//! ```
+//!
+//! An [`App`] is validated: every route targets a component that exists, and every template refers to a declared
+//! variable. This crate does no I/O.
+
+mod allowed_hosts;
+mod app;
+mod error;
+mod locked;
+mod manifest;
+mod route_match;
+mod router;
+mod template;
+mod trigger;
+
+pub use allowed_hosts::{AllowedHosts, AllowedHostsError, service_chaining_target};
+pub use app::{App, Build, Component, Executor, FileMount, Source, Variable};
+pub use error::AppError;
+pub use route_match::RouteMatch;
+pub use router::{RouteTarget, Router};
+pub use template::{Template, TemplateError};

@@ -1,0 +1,75 @@
+//! The error type for loading an application.
+
+/// The reason why a manifest or locked application cannot run. Users see the message in Pod events.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AppError {
+    /// The TOML or JSON does not parse or does not match the schema.
+    #[error("{0}")]
+    Syntax(String),
+    /// The format version is missing or unknown.
+    #[error("{field} must be {supported}")]
+    Version {
+        /// The version field.
+        field: &'static str,
+        /// The accepted values.
+        supported: &'static str,
+    },
+    /// The application has a trigger that is not HTTP.
+    #[error(
+        "trigger type {0:?} is not supported, only \"http\" is; remove the trigger, and run scheduled or one-off work \
+         as a WASI command in a CronJob or Job"
+    )]
+    UnsupportedTrigger(String),
+    /// The application has no trigger.
+    #[error("the application has no trigger; add a [[trigger.http]] with a route and a component")]
+    NoTriggers,
+    /// The locked application requires features that this host lacks.
+    #[error("the application requires host features that are not supported: {}", .0.join(", "))]
+    HostRequirements(Vec<String>),
+    /// A component's source is a URL or a registry package.
+    #[error(
+        "component {component:?} takes its source from {location}, which is not downloaded; set `source` to a local \
+         file, or publish the application with `spin registry push`, which includes it"
+    )]
+    RemoteSource {
+        /// The component ID.
+        component: String,
+        /// The URL or package.
+        location: String,
+    },
+    /// A component has dependencies or middleware that were not composed into it.
+    #[error(
+        "{subject} has dependencies that are not composed into it ({}); publish the application with \
+         `spin registry push --compose`, or compose them with `wac plug`", names.join(", ")
+    )]
+    Uncomposed {
+        /// The component or trigger.
+        subject: String,
+        /// The dependency names.
+        names: Vec<String>,
+    },
+    /// A field has an invalid value.
+    #[error("{subject}: {problem}")]
+    Invalid {
+        /// The component, variable or route.
+        subject: String,
+        /// The rule that the value breaks.
+        problem: String,
+    },
+}
+
+impl AppError {
+    pub(crate) fn invalid(kind: &str, name: &str, problem: impl ToString) -> Self {
+        Self::Invalid { subject: format!("{kind} {name:?}"), problem: problem.to_string() }
+    }
+
+    /// Fails if `names`, the dependencies of a component or trigger, is not empty.
+    pub(crate) fn reject_dependencies<'a>(
+        kind: &str,
+        name: &str,
+        names: impl Iterator<Item = &'a String>,
+    ) -> Result<(), Self> {
+        let names: Vec<String> = names.cloned().collect();
+        if names.is_empty() { Ok(()) } else { Err(Self::Uncomposed { subject: format!("{kind} {name:?}"), names }) }
+    }
+}
