@@ -37,9 +37,11 @@ pub const POD_IMAGES: &str = "coracle.dev/images";
 /// `PullImage` annotation: import this file on the node (a `.wasm` file or an OCI archive) under the image's name
 /// instead of pulling. Coracle extension, used by `coracle image import`.
 pub const IMPORT_FILE: &str = "coracle.dev/import-file";
-/// Key in the verbose `ImageStatus` info during a pull: layer bytes downloaded and total, as in `12/345`. Coracle
-/// extension.
+/// Key in the verbose `ImageStatus` info during a pull or import: an encoded [`crate::PullProgress`]. Coracle extension.
 pub const PULL_PROGRESS: &str = "coracle.dev/pull-progress";
+/// Key in the verbose `ImageStatus` info of a Wasm image: the imports and exports of its binaries, as a JSON object by
+/// name. Coracle extension.
+pub const IMAGE_INTERFACES: &str = "coracle.dev/interfaces";
 /// Image volume annotation: the `subPath` to mount. CRI has no field for it before Kubernetes 1.33. Coracle extension.
 pub const IMAGE_SUB_PATH: &str = "coracle.dev/image-part";
 /// Pod annotation: how many requests one instance of an HTTP component may serve in sequence. By default each request

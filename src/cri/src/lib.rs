@@ -13,10 +13,12 @@ pub mod client;
 pub mod labels;
 pub mod log;
 pub mod namespaces;
+mod pull_progress;
 pub mod server;
 
 pub use client::{Clients, connect};
 pub use k8s_cri::v1;
+pub use pull_progress::PullProgress;
 pub use server::serve;
 
 /// The name of Coracle's runtime in `containerID` and in the Node's `containerRuntimeVersion`.

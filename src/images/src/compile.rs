@@ -146,10 +146,15 @@ fn compile_file(input: &Path, output: &Path) -> Result<(), CompileError> {
 /// Returns the wasmtime configuration shared by the compiler and the runtime.
 ///
 /// Every setting that affects generated code belongs here. The runtime adds only the instance allocation strategy.
+///
+/// The enabled proposals are the defaults of `wasmtime run`: WebAssembly 3.0, atomics and the async component model.
+/// Shared memories stay disabled, as they are there: their growth bypasses the store's memory limit.
 pub fn engine_config() -> Config {
     let mut config = Config::new();
     // `runtime-wasm` uses epochs to preempt and stop guests.
     config.epoch_interruption(true);
+    // These default to off without their Cargo features. Naming them turns a dropped feature into a build error.
+    config.wasm_threads(true).wasm_exceptions(true).wasm_component_model_async(true).parallel_compilation(true);
     config
 }
 
