@@ -15,6 +15,7 @@ pub mod log;
 pub mod namespaces;
 mod pull_progress;
 pub mod server;
+pub mod start_events;
 
 pub use client::{Clients, connect};
 pub use k8s_cri::v1;

@@ -1,5 +1,7 @@
 //! Events about the kubelet's Pods, containers and node.
 
+use std::borrow::Cow;
+
 use std::{borrow::Cow, sync::Arc};
 
 use component_base::SharedClock;
@@ -39,7 +41,7 @@ impl Recorder {
         pod: &Pod,
         container: &str,
         severity: Severity,
-        reason: &'static str,
+        reason: impl Into<Cow<'static, str>>,
         message: impl Into<String>,
     ) {
         let field_path = pod.find_container(container).map(|(_, path)| path);

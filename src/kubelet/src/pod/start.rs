@@ -167,10 +167,18 @@ impl StartCall {
     /// Starts the created container and records an event with the result.
     async fn run(self, id: String) -> Result<(), StartError> {
         let mut runtime = self.cri.runtime.clone();
-        let Err(status) = runtime.start_container(v1::StartContainerRequest { container_id: id.clone() }).await else {
-            self.recorder.container(&self.pod, &self.container, Severity::Normal, "Started", "Container started");
-            return Ok(());
+        let status = match runtime.start_container(v1::StartContainerRequest { container_id: id.clone() }).await {
+            Ok(response) => {
+                self.recorder.container(&self.pod, &self.container, Severity::Normal, "Started", "Container started");
+                for event in cri::start_events::decode(response.metadata()) {
+                    let severity = if event.is_warning { Severity::Warning } else { Severity::Normal };
+                    self.recorder.container(&self.pod, &self.container, severity, event.reason, event.message);
+                }
+                return Ok(());
+            }
+            Err(status) => status,
         };
+
         let mut error = self.failed(StartError::from_status("RunContainerError", &status)).await;
         let request = v1::ContainerStatusRequest { container_id: id.clone(), verbose: false };
         let current = runtime.container_status(request).await.ok().and_then(|response| response.into_inner().status);
