@@ -40,8 +40,6 @@ packages() {
         # The backends of the Wasm host capabilities.
         command -v valkey-server >/dev/null || command -v redis-server >/dev/null || missing+=(redis-server)
         command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
-        # A backend of the Wasm host capabilities.
-        command -v valkey-server >/dev/null || command -v redis-server >/dev/null || missing+=(redis-server)
     elif [ "$1" = verify ]; then
         command -v shellcheck >/dev/null || missing+=(shellcheck)
     fi

@@ -3,14 +3,11 @@
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
 //! - [`RedisServer`] and [`PostgresServer`] run real database servers.
-//! - [`RedisServer`] runs a real Valkey or Redis server.
 
 mod databases;
-mod redis;
 mod registry;
 mod skip;
 
 pub use databases::{PostgresServer, RedisServer};
-pub use redis::RedisServer;
 pub use registry::FakeRegistry;
 pub use skip::{check_precondition, check_root};
