@@ -1,7 +1,5 @@
 //! Events about the kubelet's Pods, containers and node.
 
-use std::borrow::Cow;
-
 use std::{borrow::Cow, sync::Arc};
 
 use component_base::SharedClock;
