@@ -30,6 +30,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("runtime-ipc", &["net-utils"]),
     ("cni", &["apimachinery"]),
     ("apiserver", &["storage", "auth", "admission", "apis", "cel", "apimachinery", "component-base", "net-utils"]),
+    ("keyvalue", &["storage", "runtime-ipc", "component-base"]),
     ("etcd", &["storage", "apimachinery", "component-base", "net-utils"]),
     ("spin-app", &[]),
     ("wasm-capabilities", &["spin-app", "runtime-ipc", "fs-utils", "component-base"]),
@@ -96,6 +97,8 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "raft",
             "etcd",
+            "keyvalue",
+            "runtime-ipc",
             "storage",
             "auth",
             "admission",

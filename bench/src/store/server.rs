@@ -38,7 +38,7 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
     };
     let members = Arc::new(SingleMember::new("ours", &format!("https://127.0.0.1:{port}"), standing));
     let (keyspace, tasks) = (store.keyspace().clone(), Tasks::new());
-    let service = EtcdServer::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), None, tasks.clone());
+    let service = EtcdServer::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), &[], tasks.clone());
     println!("{port}");
     etcd::serve(listener, tls, service, tasks).await;
     Ok(())

@@ -1,9 +1,10 @@
 //! The agent role. It starts, in order: the node's [`identity`] and its connection [`pool`] to the servers, the offline
-//! cache, the mesh to other nodes, the runtime process, DNS, the service proxy and the kubelet.
+//! cache, the mesh to other nodes, the key-value relay, the runtime process, DNS, the service proxy and the kubelet.
 
 mod data_dir;
 pub mod files;
 pub mod identity;
+mod keyvalue;
 mod mesh;
 mod offline_cache;
 pub mod pool;
@@ -134,12 +135,14 @@ impl Agent {
         let node_name = config.identity.node_name().to_owned();
         let cache = open_offline_cache(&config, tasks);
         let client = cache.as_ref().map_or_else(|| config.identity.client(), OfflineCache::client);
+        let uncached_client = config.identity.client();
         let serving = config.identity.serving();
         let offer = watch::Sender::new(offer(&config));
         let mesh = Mesh::new(node_name.clone(), config.identity.tls()?);
         config.identity.spawn_maintenance(tasks);
         let runtime_root = config.data_dir.path().join("runtime");
         mesh.run(client.clone(), runtime_root.join(runtime_ipc::mesh::SOCKET), tasks);
+        keyvalue::spawn(uncached_client, &runtime_root, tasks);
 
         let (cri_socket, handoff_socket) = match config.runtime_endpoint.clone() {
             Some(endpoint) => (endpoint, None),

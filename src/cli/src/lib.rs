@@ -7,6 +7,7 @@ mod config;
 mod context;
 mod eviction;
 mod image;
+mod keyvalue;
 mod kubeconfig;
 mod member;
 mod node;

@@ -17,6 +17,7 @@ use crate::{
     agent::local_ip_towards,
     config::ConfigFile,
     context::{default_route_ip, host_name, print_line, shutdown_signal},
+    keyvalue::KeyValueOptions,
     systemd, values,
 };
 
@@ -61,6 +62,8 @@ pub struct ServerOptions {
     /// objects are deleted
     #[arg(long, env = "CORACLE_STORE_QUOTA", default_value_t = 2 << 30, value_name = "BYTES")]
     pub store_quota: u64,
+    #[command(flatten)]
+    pub keyvalue: KeyValueOptions,
     /// Additional host names and IPs (subject alternative names) for the API server's certificate
     #[arg(long, env = "CORACLE_TLS_SAN", value_name = "NAME", value_delimiter = ',', value_parser = values::host)]
     pub tls_san: Vec<String>,
@@ -97,6 +100,7 @@ impl ServerOptions {
             advertise,
             etcd_listen: self.etcd_listen,
             store_quota: self.store_quota,
+            keyvalue: self.keyvalue.limits(),
             join,
             tls_sans: self.tls_san.clone(),
             network: Network {

@@ -17,20 +17,20 @@ pub struct EtcdServer {
     pub(crate) keyspace: Keyspace,
     pub(crate) members: Arc<dyn Members>,
     pub(crate) entropy: SharedEntropy,
-    /// The prefix of the read-only keys, if any.
-    reserved: Option<Bytes>,
+    /// The prefixes of the read-only keys.
+    reserved: Vec<Bytes>,
     pub(crate) tasks: Tasks,
 }
 
 impl EtcdServer {
-    /// Creates the services for `store`, whose local keyspace is `keyspace`. Keys with the prefix `reserved` are
-    /// read-only; pass `None` for a store without an API server. Watches end when `tasks` stop.
+    /// Creates the services for `store`, whose local keyspace is `keyspace`. Keys with a prefix in `reserved` are
+    /// read-only; pass none for a store without an API server. Watches end when `tasks` stop.
     pub fn new(
         store: SharedStore,
         keyspace: Keyspace,
         members: Arc<dyn Members>,
         entropy: SharedEntropy,
-        reserved: Option<&str>,
+        reserved: &[&str],
         tasks: Tasks,
     ) -> Self {
         Self {
@@ -38,7 +38,7 @@ impl EtcdServer {
             keyspace,
             members,
             entropy,
-            reserved: reserved.map(|prefix| Bytes::copy_from_slice(prefix.as_bytes())),
+            reserved: reserved.iter().map(|prefix| Bytes::copy_from_slice(prefix.as_bytes())).collect(),
             tasks,
         }
     }
@@ -61,7 +61,10 @@ impl EtcdServer {
 
     /// Rejects a write to a range that overlaps the API server's keys.
     pub(crate) fn check_not_reserved(&self, range: &KeyRange) -> Result<(), Status> {
-        let Some(prefix) = &self.reserved else { return Ok(()) };
+        self.reserved.iter().try_for_each(|prefix| Self::check_outside(prefix, range))
+    }
+
+    fn check_outside(prefix: &Bytes, range: &KeyRange) -> Result<(), Status> {
         let reserved = KeyRange::prefix(prefix.clone());
         let overlaps = match &range.end {
             None => reserved.contains(&range.start),
@@ -77,7 +80,7 @@ impl EtcdServer {
 
     /// Rejects operations on a lease that has keys of the API server attached.
     pub(crate) async fn check_lease_not_reserved(&self, id: i64) -> Result<(), Status> {
-        if self.reserved.is_none() {
+        if self.reserved.is_empty() {
             return Ok(());
         }
         let keys = self.read_local(move |keyspace| keyspace.lease_keys(id)).await?;

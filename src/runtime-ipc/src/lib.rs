@@ -1,12 +1,15 @@
-//! Coracle's own Unix socket protocols between the agent and the runtime, for the two things that CRI does not cover.
+//! Coracle's own Unix socket protocols between the agent and the runtime, for the things that CRI does not cover.
 //!
 //! ```text
 //!   kube-proxy ── HandoffClient ─► unix socket ──► HandoffListener ── runtime
 //!   agent ── mesh::serve ────────► unix socket ◄── mesh::prepare ───── runtime
+//!   agent ── keyvalue::serve ────► unix socket ◄── keyvalue::Client ── runtime
 //! ```
 //!
 //! [`handoff`] passes an accepted connection to the runtime as a file descriptor. [`mesh`] lets the runtime request a
-//! route to a Pod on another node before a Wasm guest connects to it.
+//! route to a Pod on another node before a Wasm guest connects to it. [`keyvalue`] carries the guests' key-value
+//! operations to the servers.
 
 pub mod handoff;
+pub mod keyvalue;
 pub mod mesh;

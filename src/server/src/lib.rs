@@ -7,6 +7,7 @@
 //!  join              the joining server's side of a join
 //!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
 //!  alarms            the routes that list and disarm store alarms
+//!  keyvalue_api      the route of the key-value service for Wasm guests
 //!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
 //!  certificates      certificate rotation; `kubeconfig` keeps the admin credentials on disk current
 //!  etcd_endpoint     the optional etcd API
@@ -24,6 +25,7 @@ mod credentials;
 mod etcd_endpoint;
 mod identity;
 mod join;
+mod keyvalue_api;
 mod kubeconfig;
 mod leader;
 mod listener;
@@ -58,6 +60,7 @@ pub use cluster_api::Members;
 pub use credentials::{NodeCredentials, issue_node_credentials};
 pub use identity::has_state;
 pub use join::{Join, JoinError};
+pub use keyvalue::Limits as KeyValueLimits;
 pub use kubeconfig::servers_of;
 pub use network::{Network, NetworkError, nth_address};
 pub use raft::Member;
@@ -79,6 +82,8 @@ pub struct Config {
     pub etcd_listen: Option<SocketAddr>,
     /// The store's size limit in bytes, including history and before compression. 0 means unlimited.
     pub store_quota: u64,
+    /// The quotas and rate limits of the key-value service.
+    pub keyvalue: KeyValueLimits,
     /// The cluster to join. Without it, a server with no stored identity bootstraps a new cluster.
     pub join: Option<Join>,
     /// Additional subject alternative names for the serving certificate.

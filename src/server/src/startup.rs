@@ -21,7 +21,7 @@ use crate::{
     cluster_api::{self, Cluster},
     etcd_endpoint,
     identity::{self, Identity},
-    join,
+    join, keyvalue_api,
     kubeconfig::{self, AdminKubeconfig},
     leader,
     listener::Dispatcher,
@@ -262,6 +262,10 @@ impl Startup {
         let metrics = Metrics::new();
         store.register(&metrics);
 
+        let forwarder = self.client_certificate("keyvalue-forwarder", "system:apiserver", &["system:masters"])?;
+        let forwarder_tls = tls::client(forwarder, ca_pem, &[b"h2"], &config.clock)?;
+        let keyvalue = keyvalue_api::start(config, store, api.clone(), forwarder_tls, &metrics, &self.tasks);
+
         let cluster = Cluster {
             store: store.clone(),
             cluster: self.identity.cluster.clone(),
@@ -289,7 +293,7 @@ impl Startup {
             metrics,
             tokens: pki.tokens.clone(),
             client_ca: tls::der(ca_pem)?,
-            extra_routes: cluster_api::routes(cluster).merge(alarms::routes(store.clone())),
+            extra_routes: cluster_api::routes(cluster).merge(alarms::routes(store.clone())).merge(keyvalue),
         };
 
         // The API server waits for a quorum, which a failed store never reaches.

@@ -118,8 +118,14 @@ impl TestServer {
         let members = Arc::new(SingleMember::new("ours", &format!("https://127.0.0.1:{port}"), status));
         let tasks = Tasks::new();
         let keyspace = store.keyspace().clone();
-        let etcd =
-            EtcdServer::new(Arc::new(store.clone()), keyspace, members, Arc::new(OsEntropy), reserved, tasks.clone());
+        let etcd = EtcdServer::new(
+            Arc::new(store.clone()),
+            keyspace,
+            members,
+            Arc::new(OsEntropy),
+            reserved.as_slice(),
+            tasks.clone(),
+        );
         tasks.spawn("etcd", serve(listener, tls, etcd, tasks.clone()));
 
         for (name, text) in

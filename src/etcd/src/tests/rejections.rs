@@ -150,7 +150,7 @@ async fn corrupt_replica_rejects_local_reads() {
     let coracle = TestServer::start().await;
     let (store, keyspace) = (Arc::new(coracle.store.clone()), coracle.store.keyspace().clone());
     let server =
-        EtcdServer::new(store, keyspace, Arc::new(CorruptMember), Arc::new(OsEntropy), None, coracle.tasks.clone());
+        EtcdServer::new(store, keyspace, Arc::new(CorruptMember), Arc::new(OsEntropy), &[], coracle.tasks.clone());
     let range = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
     let success = vec![RequestOp { request: Some(Request::RequestRange(range.clone())) }];
     let txn = TxnRequest { success, ..TxnRequest::default() };
