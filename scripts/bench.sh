@@ -10,7 +10,7 @@ bin=$1 data=$(mktemp -d)
 start_cluster "$bin/coracle" "$data"
 trap 'stop_cluster; rm -rf "$data"' EXIT
 
-for guest in hello-http probe-http probe-server; do
+for guest in hello-http probe-http probe-server probe-keyvalue; do
     "$bin/coracle" image import "wasm-examples/target/guests/$guest.wasm" --name "coracle.local/$guest:v1" --data-dir "$data"
 done
 "$bin/bench" "${@:2}" --kubeconfig "$data/admin.kubeconfig"

@@ -55,8 +55,13 @@ pub struct LoadResult {
     pub times: Vec<Duration>,
 }
 
-/// Sends requests back to back on `connections` keep-alive connections for `duration`.
-pub async fn run(address: SocketAddr, connections: usize, duration: Duration) -> Result<LoadResult, BenchError> {
+/// Requests `path` back to back on `connections` keep-alive connections for `duration`.
+pub async fn run(
+    address: SocketAddr,
+    path: &'static str,
+    connections: usize,
+    duration: Duration,
+) -> Result<LoadResult, BenchError> {
     let started = Instant::now();
     let clients = (0..connections).map(|_| {
         tokio::spawn(async move {
@@ -64,7 +69,7 @@ pub async fn run(address: SocketAddr, connections: usize, duration: Duration) ->
             let mut times = Vec::new();
             while started.elapsed() < duration {
                 let before = Instant::now();
-                let code = send(&mut connection, address, "/").await?;
+                let code = send(&mut connection, address, path).await?;
                 if code != 200 {
                     return Err(io::Error::other(format!("unexpected status {code}")));
                 }

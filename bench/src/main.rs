@@ -1,7 +1,7 @@
 //! End-to-end benchmarks of a cluster: latency, density and throughput as a client sees them.
 //!
 //! ```text
-//! bench first-answer crash pods requests api idle --kubeconfig data/admin.kubeconfig
+//! bench first-answer crash pods requests api keyvalue idle --kubeconfig data/admin.kubeconfig
 //! bench start failover --coracle PATH
 //! bench store --etcd-binary PATH [--members 3 --coracle PATH]
 //! bench containers --coracle PATH                          # as root
@@ -18,6 +18,7 @@ mod error;
 mod failover;
 mod first_answer;
 mod idle;
+mod keyvalue;
 mod load;
 mod machine;
 mod pods;
@@ -46,6 +47,8 @@ enum Benchmark {
     Requests,
     /// API creates, gets and lists per second
     Api,
+    /// API latency while a guest writes to the key-value store as fast as it can
+    Keyvalue,
     /// Memory and CPU usage of an idle cluster
     Idle,
     /// Time from `coracle up` on an empty data directory to a Ready node
@@ -80,6 +83,9 @@ struct Arguments {
     /// Image of a Wasm command that serves HTTP and traps on a request for /trap
     #[arg(long, default_value = "coracle.local/probe-server:v1", value_name = "REFERENCE")]
     crashing_command_image: String,
+    /// Image of the `probe-keyvalue` guest, for `keyvalue`
+    #[arg(long, default_value = "coracle.local/probe-keyvalue:v1", value_name = "REFERENCE")]
+    keyvalue_image: String,
     /// Port that the guests listen on
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
     port: u16,
@@ -166,6 +172,7 @@ async fn run(arguments: &Arguments) -> Result<(), BenchError> {
             Benchmark::Pods => pods::measure(arguments, &cluster, &mut report).await?,
             Benchmark::Requests => requests::measure(arguments, &cluster, &mut report).await?,
             Benchmark::Api => api::measure(arguments, &cluster, &mut report).await?,
+            Benchmark::Keyvalue => keyvalue::measure(arguments, &cluster, &mut report).await?,
             Benchmark::Idle => idle::measure(arguments, &mut report).await?,
             Benchmark::Start
             | Benchmark::Failover

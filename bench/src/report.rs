@@ -34,6 +34,17 @@ fn quantile(sorted: &[f64], q: f64) -> f64 {
     sorted.get(index).copied().unwrap_or(f64::NAN)
 }
 
+fn sorted_milliseconds(times: &[Duration]) -> Vec<f64> {
+    let mut sorted: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
+    sorted.sort_by(f64::total_cmp);
+    sorted
+}
+
+/// Returns the 99th percentile of latency samples, in milliseconds.
+pub fn p99(times: &[Duration]) -> f64 {
+    quantile(&sorted_milliseconds(times), 0.99)
+}
+
 impl Report {
     /// Creates an empty report for the host described by `machine`.
     pub fn new(machine: Value) -> Self {
@@ -47,8 +58,7 @@ impl Report {
 
     /// Records the median and p99 of latency samples, in milliseconds.
     pub fn record_latencies(&mut self, what: impl Into<String>, times: &[Duration]) {
-        let mut sorted: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
-        sorted.sort_by(f64::total_cmp);
+        let sorted = sorted_milliseconds(times);
         let figure = Measurement {
             what: what.into(),
             unit: "ms",

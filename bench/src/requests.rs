@@ -45,10 +45,10 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
 
     let (mut service_rates, mut wasmtime_rates, mut times) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        let run = load::run(service, CONNECTIONS, DURATION).await?;
+        let run = load::run(service, "/", CONNECTIONS, DURATION).await?;
         service_rates.push(run.per_second);
         times.extend(run.times);
-        wasmtime_rates.push(load::run(wasmtime, CONNECTIONS, DURATION).await?.per_second);
+        wasmtime_rates.push(load::run(wasmtime, "/", CONNECTIONS, DURATION).await?.per_second);
     }
 
     service_rates.sort_by(f64::total_cmp);
