@@ -18,6 +18,7 @@ mod features;
 mod full_disk;
 mod host_resources;
 mod http;
+mod keyvalue;
 mod kubectl;
 mod layers;
 mod linux;
