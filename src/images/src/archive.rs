@@ -1,4 +1,4 @@
-//! Imports images from files: a bare Wasm binary, an OCI image layout, or a `docker save` archive.
+//! Imports images from files: a bare Wasm binary, a Spin application, an OCI image layout, or a `docker save` archive.
 
 mod contents;
 
@@ -9,16 +9,16 @@ use std::{
 };
 
 use serde::Deserialize;
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use self::contents::Contents;
 use crate::{
     ImageError, ImageRecord, Store,
     blobs::Digest,
-    layout::{self, Format, ImagePlan, WASM_CONFIG, WASM_LAYER, detect_format},
+    layout::{self, Format, ImagePlan, WASM_LAYER, detect_format},
     manifest::{DOCKER_CONFIG, Descriptor, INDEX_DEPTH_MAX, Manifest, OCI_MANIFEST},
+    package::{self, Artifact, Blob},
     reference,
-    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX, normalize},
+    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX, normalize, run_blocking},
 };
 
 /// Media type of a layer in a Docker archive. These layers are never compressed.
@@ -38,7 +38,7 @@ struct DockerImage {
 impl Store {
     /// Imports the images in `file`.
     ///
-    /// `file` is a `.wasm` binary (wrapped as a standard Wasm OCI artifact), an OCI image layout (a directory or an
+    /// `file` is a `.wasm` binary or a Spin manifest (see [`package`]), an OCI image layout (a directory or an
     /// optionally compressed tar archive), or a `docker save` archive. With `name`, one image is imported under that
     /// name: if the file holds several, the one with that name or else the one for this node's platform. Without
     /// `name`, every image keeps the name it has in the archive.
@@ -46,6 +46,9 @@ impl Store {
     /// # Errors
     /// Fails if the format is not recognized, a digest does not match, or this node cannot run the image.
     pub async fn import(&self, file: &Path, name: Option<&str>) -> Result<Vec<ImageRecord>, ImageError> {
+        if package::spin_manifest(file).is_some() {
+            return Ok(vec![self.import_spin(file, name).await?]);
+        }
         if file.is_dir() {
             return self.import_images(file, name).await;
         }
@@ -64,35 +67,44 @@ impl Store {
     }
 
     async fn import_program(&self, file: &Path, format: Format, name: Option<&str>) -> Result<ImageRecord, ImageError> {
-        let name = name.ok_or_else(|| ImageError::Archive {
-            file: file.to_owned(),
-            problem: "a Wasm binary has no image name; set one with --name".to_owned(),
-        })?;
-        let reference = reference::parse(name)?;
+        let name = require_name(file, name)?;
         let mut source = File::open(file).map_err(ImageError::io("open", file))?;
         let mut lease = self.lease();
         let program = self.blobs.put_from(&mut source, None, PROGRAM_BYTES_MAX)?;
         lease.add(&program);
 
-        let config = serde_json::json!({
-            "architecture": "wasm",
-            "os": match format { Format::Module => "wasip1", Format::Component => "wasip2" },
-            "layerDigests": [program],
-        });
-        let config = serde_json::to_vec(&config).expect("serialization is infallible");
-        lease.add(&Digest::of(&config));
+        let (config, manifest) = package::wrap_binary(format, self.descriptor(WASM_LAYER, &program)?);
+        self.import_packaged(name, &manifest, &config, &mut lease).await
+    }
 
-        let manifest = Manifest {
-            schema_version: 2,
-            media_type: Some(OCI_MANIFEST.to_owned()),
-            config: Some(self.descriptor(WASM_CONFIG, &self.blobs.put(&config)?)?),
-            layers: vec![self.descriptor(WASM_LAYER, &program)?],
-            ..Manifest::default()
-        };
-        let bytes = serde_json::to_vec(&manifest).expect("serialization is infallible");
-        let names = Names { imported: true, ..Names::new(&reference, &Digest::of(&bytes)) };
-        let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
-        self.add_imported(new_image, &config, &mut lease).await
+    async fn import_spin(&self, file: &Path, name: Option<&str>) -> Result<ImageRecord, ImageError> {
+        let name = require_name(file, name)?;
+        let mut lease = self.lease();
+        let (manifest, config) = run_blocking(|| {
+            let artifact = Artifact::from_path(file)?;
+            for layer in &artifact.layers {
+                lease.add(&layer.digest);
+                self.blobs.put(&layer.content)?;
+            }
+            Ok::<_, ImageError>((artifact.manifest, artifact.config))
+        })?;
+        self.import_packaged(name, &manifest, &config, &mut lease).await
+    }
+
+    /// Adds an artifact from [`package`] whose layers are in the store already.
+    async fn import_packaged(
+        &self,
+        name: &str,
+        manifest: &Blob,
+        config: &Blob,
+        lease: &mut Lease<'_>,
+    ) -> Result<ImageRecord, ImageError> {
+        lease.add(&config.digest);
+        self.blobs.put(&config.content)?;
+        let parsed: Manifest = serde_json::from_slice(&manifest.content).expect("it was serialized from this type");
+        let names = Names { imported: true, ..Names::new(&reference::parse(name)?, &manifest.digest) };
+        let new_image = NewImage { image: name, manifest: &parsed, bytes: &manifest.content, names };
+        self.add_imported(new_image, &config.content, lease).await
     }
 
     fn descriptor(&self, media_type: &str, digest: &Digest) -> Result<Descriptor, ImageError> {
@@ -214,7 +226,12 @@ impl Store {
                         return Err(ImageError::TooLarge { subject, limit: PROGRAM_BYTES_MAX });
                     }
                 }
-                self.add_wasm(new_image, plan, lease).await
+
+                let name = reference::parse(image)?.whole();
+                let lock = self.lock_for(&name);
+                let _importing = lock.lock().await;
+                let tracker = self.track_progress(&name);
+                self.add_wasm(new_image, plan, lease, &tracker.progress()).await
             }
         }
     }
@@ -227,6 +244,11 @@ impl Store {
         }
         self.blobs.read(digest)
     }
+}
+
+fn require_name<'a>(file: &Path, name: Option<&'a str>) -> Result<&'a str, ImageError> {
+    let problem = || "the file has no image name; set one with --name".to_owned();
+    name.ok_or_else(|| ImageError::Archive { file: file.to_owned(), problem: problem() })
 }
 
 /// Selects the index entries to import and pairs each with its image name.
@@ -281,14 +303,5 @@ fn select_docker_images<'a>(
     match (images, images.iter().find(is_wanted)) {
         (_, Some(image)) | ([image], None) => Ok(vec![(name.to_owned(), image)]),
         (_, None) => Err(format!("the archive has {} images and none is named {name}", images.len())),
-    }
-}
-
-/// Runs blocking work that borrows its input. On a multi-threaded runtime, other tasks move to another worker
-/// meanwhile.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _current_thread => work(),
     }
 }

@@ -113,6 +113,22 @@ pub enum ImageError {
         /// The compiler failure.
         problem: String,
     },
+    /// The image's Spin application is invalid or incomplete.
+    #[error("failed to load the Spin application in image {image}: {source}")]
+    Spin {
+        /// The image reference.
+        image: String,
+        /// The fault in the application.
+        source: crate::SpinError,
+    },
+    /// A local binary or Spin application cannot be turned into an artifact.
+    #[error("failed to package {file}: {problem}")]
+    Package {
+        /// The path of the binary or manifest.
+        file: PathBuf,
+        /// The cause.
+        problem: String,
+    },
     /// An image archive is invalid.
     #[error("failed to import {file}: {problem}")]
     Archive {

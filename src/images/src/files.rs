@@ -14,33 +14,31 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 
 use crate::{
     ImageError,
-    blobs::Blobs,
     layers::{
         entries::{Entries, Entry, Kind},
         metadata::times,
         tree::{NodeType, Tree, node_type, sanitize_path},
     },
-    layout::{FileContent, PlannedFile},
 };
 
-/// Maximum uncompressed size of one layer.
-const FILES_BYTES_MAX: u64 = 2 << 30;
-const FILES_COUNT_MAX: usize = 200_000;
+/// Maximum uncompressed size of one layer, and of the files of a Spin application.
+pub const FILES_BYTES_MAX: u64 = 2 << 30;
+/// Maximum number of entries in one layer, and of files in a Spin application.
+pub const FILES_COUNT_MAX: usize = 200_000;
+const NEW_FILE: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::CLOEXEC);
 
-/// Writes `files` below `dir`.
-pub fn write_planned(files: &[PlannedFile], blobs: &Blobs, dir: &Path) -> Result<(), ImageError> {
-    for file in files {
-        let destination = dir.join(strip_root(Path::new(&file.path)).ok_or_else(|| escape_error(dir, &file.path))?);
-        let content = match &file.content {
-            FileContent::Inline(bytes) => bytes.clone(),
-            FileContent::Layer(digest) => blobs.read(digest)?,
-        };
-        if let Some(parent) = destination.parent() {
-            fs::create_dir_all(parent).map_err(ImageError::io("create", parent))?;
-        }
-        fs::write(&destination, content).map_err(ImageError::io("write", &destination))?;
-    }
-    Ok(())
+/// Copies a layer that is a single file to `path` below `dir`.
+pub fn copy_layer(layer: &Path, path: &str, dir: &Path) -> Result<(), ImageError> {
+    let copy = || -> io::Result<()> {
+        let path = sanitize_path(path.as_bytes())?;
+        let name = path.file_name().ok_or(io::ErrorKind::InvalidFilename)?;
+        let mut tree = Tree::open(dir)?;
+        let parent_dir = tree.create_dir_all(path.parent().unwrap_or(Path::new("")))?;
+        tree.clear(&parent_dir, name)?;
+        let mut file = File::from(rustix::fs::openat(&parent_dir.fd, name, NEW_FILE, Mode::from_raw_mode(0o644))?);
+        io::copy(&mut File::open(layer)?, &mut file).map(drop)
+    };
+    copy().map_err(ImageError::io("extract", path))
 }
 
 /// Unpacks one layer on top of the earlier layers in `dir`. Only files, directories and links are extracted, because
@@ -83,8 +81,7 @@ fn unpack_entry(entry: &Entry, content: &mut impl Read, tree: &mut Tree) -> io::
     match entry.kind {
         Kind::File => {
             tree.clear(&parent_dir, name)?;
-            let new = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            let mut file = File::from(rustix::fs::openat(&parent_dir.fd, name, new, mode)?);
+            let mut file = File::from(rustix::fs::openat(&parent_dir.fd, name, NEW_FILE, mode)?);
             io::copy(content, &mut file)?;
             rustix::fs::futimens(&file, &times(entry.modified))?;
         }
@@ -124,34 +121,40 @@ pub fn open_maybe_compressed(path: &Path) -> io::Result<Box<dyn Read>> {
     })
 }
 
-/// Finds the Wasm binary in `dir`: the file at `named` if it exists, otherwise the only `.wasm` file.
-pub fn find_program(dir: &Path, named: Option<&str>) -> Option<PathBuf> {
-    if let Some(path) = named.and_then(|named| strip_root(Path::new(named))) {
-        let path = dir.join(path);
-        if fs::symlink_metadata(&path).is_ok_and(|data| data.is_file()) {
-            return Some(path);
-        }
+/// Reads a regular file of at most `limit` bytes.
+pub fn read_bounded(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    let too_large = || io::Error::new(io::ErrorKind::FileTooLarge, format!("the file is larger than {limit} bytes"));
+    if fs::metadata(path)?.len() > limit {
+        return Err(too_large());
     }
+    let content = fs_utils::confined_dir::read_regular_file(path, limit + 1)?;
+    if content.len() as u64 > limit { Err(too_large()) } else { Ok(content) }
+}
 
-    let mut candidates = Vec::new();
-    let mut dirs = vec![dir.to_owned()];
+/// Fsyncs the files and directories below `root`. Unlike `syncfs`, this does not wait for other writers on the disk.
+pub fn sync_tree(root: &Path) -> io::Result<()> {
+    let mut dirs = vec![root.to_owned()];
     while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).ok()?.flatten() {
-            match entry.file_type() {
-                Ok(kind) if kind.is_dir() => dirs.push(entry.path()),
-                Ok(kind) if kind.is_file() && entry.path().extension().is_some_and(|end| end == "wasm") => {
-                    candidates.push(entry.path());
+        for entry in fs::read_dir(&dir)? {
+            let entry = entry?;
+            let kind = entry.file_type()?;
+            if kind.is_dir() {
+                dirs.push(entry.path());
+            } else if kind.is_file() {
+                match File::open(entry.path()) {
+                    // Without root, a file whose mode denies reading cannot be opened here or by a guest.
+                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                    file => file?.sync_all()?,
                 }
-                _other => {}
             }
         }
+        File::open(&dir)?.sync_all()?;
     }
-
-    if candidates.len() == 1 { candidates.pop() } else { None }
+    Ok(())
 }
 
 /// Makes `path` relative to the root. Returns `None` if it contains `..`.
-fn strip_root(path: &Path) -> Option<PathBuf> {
+pub fn strip_root(path: &Path) -> Option<PathBuf> {
     let mut below = PathBuf::new();
     for component in path.components() {
         match component {
@@ -161,10 +164,6 @@ fn strip_root(path: &Path) -> Option<PathBuf> {
         }
     }
     Some(below)
-}
-
-fn escape_error(dir: &Path, path: &dyn std::fmt::Display) -> ImageError {
-    ImageError::Layout { image: dir.display().to_string(), problem: format!("path {path} escapes the image root") }
 }
 
 #[cfg(test)]
@@ -196,8 +195,6 @@ mod tests {
         unpack_layer(&second, &root).expect("unpacking succeeds");
         assert_eq!(fs::read_to_string(root.join("app.wasm")).expect("a file"), "new");
         assert!(!root.join("etc/a").exists() && root.join("etc/b").exists() && !root.join("x/y").exists());
-        assert_eq!(find_program(&root, None), Some(root.join("app.wasm")));
-        assert_eq!(find_program(&root, Some("/etc/b")), Some(root.join("etc/b")));
     }
 
     #[test]

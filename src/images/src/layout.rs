@@ -5,35 +5,42 @@
 //! |---|---|---|
 //! | 1 | `application/vnd.wasm.config.v0+json` | `application/wasm` |
 //! | 2 | an image config of platform wasi/wasm | `application/vnd.bytecodealliance.wasm.component.layer.v0+wasm` |
-//! | 3 | `application/vnd.fermyon.spin.application.v1+config` | `…vnd.wasm.content.layer.v1+wasm`, `…+data`, an archive |
+//! | 3 | an image config, or before Spin 2 the locked application | the locked application, `…v1+wasm`, `…v1+data`, bundles |
 //! | 4 | `application/vnd.wasm.config.v1+json` | `application/vnd.wasm.content.layer.v1+wasm` |
 //! | 5 | `application/vnd.module.wasm.config.v1+json` | `application/vnd.module.wasm.content.layer.v1+wasm` |
-//! | 6 | an image config, marked as or pointing at WebAssembly | tar archives with a `.wasm` file in them |
+//! | 6 | an image config, marked as or pointing at WebAssembly | tar archives with Wasm binaries or a `spin.toml` |
+//! | ORAS | any other | one file or directory each, named by an annotation |
 //!
 //! Any other container image is a Linux image and is handled by [`crate::linux`].
 //!
 //! This module does no I/O.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     ImageError, Layout,
     blobs::Digest,
     linux::{self, LinuxPlan},
     manifest::{ContainerDefaults, DOCKER_CONFIG, Descriptor, ImageConfig, Manifest, OCI_CONFIG},
+    spin,
 };
 
-/// Config media type of a CNCF Wasm OCI artifact, the only kind that the store creates itself.
+/// Config media type of a CNCF Wasm OCI artifact.
 pub const WASM_CONFIG: &str = "application/vnd.wasm.config.v0+json";
 /// Layer media type of a CNCF Wasm OCI artifact.
 pub const WASM_LAYER: &str = "application/wasm";
-const SPIN_CONFIG: &str = "application/vnd.fermyon.spin.application.v1+config";
+pub(crate) const WASM_CONTENT: &str = "application/vnd.wasm.content.layer.v1+wasm";
+pub(crate) const SPIN_APPLICATION: &str = "application/vnd.fermyon.spin.application.v1+config";
+pub(crate) const SPIN_BUNDLE: &str = "application/vnd.wasm.content.bundle.v1.tar+gzip";
+/// The layer annotation with the file name, which `oras push` sets.
+const TITLE: &str = "org.opencontainers.image.title";
+/// The layer annotation with which `oras push` marks an archived directory.
+const ORAS_UNPACK: &str = "io.deis.oras.content.unpack";
 const WASM_TO_OCI_CONFIG: &str = "application/vnd.wasm.config.v1+json";
 const MODULE_CONFIG: &str = "application/vnd.module.wasm.config.v1+json";
 const WASM_LAYERS: [&str; 4] = [
     WASM_LAYER,
-    "application/vnd.wasm.content.layer.v1+wasm",
+    WASM_CONTENT,
     "application/vnd.module.wasm.content.layer.v1+wasm",
     "application/vnd.bytecodealliance.wasm.component.layer.v0+wasm",
 ];
@@ -55,12 +62,10 @@ pub enum ImagePlan {
 pub struct WasmPlan {
     /// The detected layout.
     pub layout: Layout,
-    /// The location of the Wasm binary.
-    pub program: ProgramSource,
+    /// The meaning of the layers.
+    pub content: Content,
     /// The layers to fetch.
     pub layers: Vec<Digest>,
-    /// Additional files for the guest's root directory.
-    pub files: Vec<PlannedFile>,
     /// See [`crate::ImageRecord`].
     pub entrypoint: Vec<String>,
     /// See [`crate::ImageRecord`].
@@ -73,34 +78,34 @@ pub struct WasmPlan {
     pub user: String,
 }
 
-/// The location of the Wasm binary in an artifact.
+/// The meaning of a Wasm image's layers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ProgramSource {
+pub enum Content {
     /// The layer is the binary.
-    Layer(Digest),
-    /// The layers are tar archives, and one of their files is the binary.
-    Archives {
-        /// The binary's path, if the image's entrypoint or command names it.
-        path: Option<String>,
+    Binary(Digest),
+    /// The layers form a file system with binaries or a `spin.toml`.
+    Files(Vec<FileLayer>),
+    /// The layers are the content of a locked Spin application.
+    Spin {
+        /// The blob with the locked application.
+        application: Digest,
+        /// The layers that are archives of component files.
+        bundles: Vec<Digest>,
     },
 }
 
-/// A file to create in the guest's root directory.
+/// A layer that adds to the image's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlannedFile {
-    /// Its path below the guest's root.
-    pub path: String,
-    /// The source of its content.
-    pub content: FileContent,
-}
-
-/// The source of a planned file's content.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FileContent {
-    /// The layer with this digest.
-    Layer(Digest),
-    /// Bytes embedded in the config.
-    Inline(Vec<u8>),
+pub enum FileLayer {
+    /// A tar archive.
+    Archive(Digest),
+    /// The content of one file.
+    File {
+        /// The file's path in the image.
+        path: String,
+        /// The layer's digest.
+        layer: Digest,
+    },
 }
 
 /// Plans the import of an image from its `manifest` and `config`.
@@ -109,6 +114,11 @@ pub enum FileContent {
 /// Fails if the layout is unknown or this node cannot run the image.
 pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan, ImageError> {
     let kind = manifest.config.as_ref().map(|config| config.media_type.as_str()).unwrap_or_default();
+    if let Some(locked) =
+        manifest.layers.iter().chain(&manifest.config).find(|blob| blob.media_type == SPIN_APPLICATION)
+    {
+        return plan_spin(manifest, locked).map(ImagePlan::Wasm);
+    }
     if matches!(kind, OCI_CONFIG | DOCKER_CONFIG) {
         return plan_container_image(image, manifest, config);
     }
@@ -117,8 +127,11 @@ pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan
         WASM_CONFIG => plan_single_layer(image, manifest, Layout::WasmArtifact),
         WASM_TO_OCI_CONFIG => plan_single_layer(image, manifest, Layout::WasmToOci),
         MODULE_CONFIG => plan_single_layer(image, manifest, Layout::ModuleImage),
-        SPIN_CONFIG => plan_spin(image, manifest, config),
-        // The config type is unknown, so go by the layer media types.
+        // The config type is unknown, so go by the layers.
+        _ if manifest.layers.iter().any(is_wasm) && manifest.layers.len() == 1 => {
+            plan_single_layer(image, manifest, Layout::WasmArtifact)
+        }
+        _ if manifest.layers.iter().any(|layer| layer.annotations.contains_key(TITLE)) => plan_oras(image, manifest),
         _ if manifest.layers.iter().any(is_wasm) => plan_single_layer(image, manifest, Layout::WasmArtifact),
         other => Err(problem(image, format!("unknown artifact type {other:?}"))),
     };
@@ -137,12 +150,19 @@ fn is_archive(layer: &Descriptor) -> bool {
     layer.media_type.contains(".tar") || layer.media_type.ends_with("+gzip") || layer.media_type.ends_with("tar")
 }
 
-fn plan_for_layer(layout: Layout, program: Digest) -> WasmPlan {
+fn digests<'a>(layers: impl IntoIterator<Item = &'a Descriptor>) -> Result<Vec<Digest>, ImageError> {
+    layers.into_iter().map(|layer| Digest::parse(&layer.digest)).collect()
+}
+
+fn plan_for_layer(layout: Layout, binary: Digest) -> WasmPlan {
+    new_plan(layout, vec![binary.clone()], Content::Binary(binary))
+}
+
+fn new_plan(layout: Layout, layers: Vec<Digest>, content: Content) -> WasmPlan {
     WasmPlan {
         layout,
-        layers: vec![program.clone()],
-        program: ProgramSource::Layer(program),
-        files: Vec::new(),
+        layers,
+        content,
         entrypoint: Vec::new(),
         cmd: Vec::new(),
         env: Vec::new(),
@@ -160,77 +180,28 @@ fn plan_single_layer(image: &str, manifest: &Manifest, layout: Layout) -> Result
     }
 }
 
-#[derive(Deserialize)]
-struct LockedApplication {
-    #[serde(default)]
-    components: Vec<LockedComponent>,
+/// Type 3. The locked application is parsed after the download, because it is usually a layer.
+fn plan_spin(manifest: &Manifest, locked: &Descriptor) -> Result<WasmPlan, ImageError> {
+    let bundles = digests(manifest.layers.iter().filter(|layer| layer.media_type == SPIN_BUNDLE))?;
+    let content = Content::Spin { application: Digest::parse(&locked.digest)?, bundles };
+    Ok(new_plan(Layout::SpinApplication, digests(&manifest.layers)?, content))
 }
 
-#[derive(Deserialize)]
-struct LockedComponent {
-    #[serde(default)]
-    id: String,
-    source: LockedContent,
-    #[serde(default)]
-    files: Vec<LockedFile>,
-    #[serde(default)]
-    env: std::collections::BTreeMap<String, String>,
-}
-
-#[derive(Deserialize)]
-struct LockedFile {
-    #[serde(default)]
-    path: String,
-    content: LockedContent,
-}
-
-#[derive(Deserialize)]
-struct LockedContent {
-    #[serde(default)]
-    digest: Option<String>,
-    #[serde(default)]
-    inline: Option<String>,
-}
-
-/// Type 3: a Spin application with exactly one component.
-fn plan_spin(image: &str, manifest: &Manifest, config: &[u8]) -> Result<WasmPlan, ImageError> {
-    let application: LockedApplication =
-        serde_json::from_slice(config).map_err(|error| problem(image, format!("Spin application: {error}")))?;
-    let [component] = application.components.as_slice() else {
-        let names: Vec<&str> = application.components.iter().map(|component| component.id.as_str()).collect();
-        return Err(problem(
-            image,
-            format!("the Spin application has {} components ({}); a container runs one", names.len(), names.join(", ")),
-        ));
+/// An artifact from `oras push`, which labels every file as a tar layer unless it is given a media type.
+fn plan_oras(image: &str, manifest: &Manifest) -> Result<WasmPlan, ImageError> {
+    let file = |descriptor: &Descriptor| {
+        let layer = Digest::parse(&descriptor.digest)?;
+        match (descriptor.annotations.get(TITLE), descriptor.annotations.get(ORAS_UNPACK)) {
+            (_, Some(unpack)) if unpack == "true" => Ok(FileLayer::Archive(layer)),
+            (Some(path), _) => Ok(FileLayer::File { path: path.clone(), layer }),
+            (None, _) => Err(problem(image, format!("layer {layer} has no {TITLE} annotation"))),
+        }
     };
-    let program = match &component.source.digest {
-        Some(digest) => Digest::parse(digest)?,
-        None => return Err(problem(image, "the Spin component's source has no digest")),
-    };
-    if !manifest.layers.iter().any(|layer| layer.digest == program.as_str()) {
-        return Err(problem(image, format!("the Spin component's source {program} is not a layer of the artifact")));
+    let files = manifest.layers.iter().map(file).collect::<Result<Vec<_>, _>>()?;
+    match files.as_slice() {
+        [FileLayer::File { layer, .. }] => Ok(plan_for_layer(Layout::WasmArtifact, layer.clone())),
+        _ => Ok(new_plan(Layout::Compat, digests(&manifest.layers)?, Content::Files(files))),
     }
-
-    let mut plan = plan_for_layer(Layout::SpinApplication, program);
-    for file in &component.files {
-        let content = match (&file.content.digest, &file.content.inline) {
-            (_, Some(inline)) => FileContent::Inline(
-                STANDARD
-                    .decode(inline)
-                    .map_err(|error| problem(image, format!("inline file {:?}: {error}", file.path)))?,
-            ),
-            (Some(digest), None) => {
-                let digest = Digest::parse(digest)?;
-                plan.layers.push(digest.clone());
-                FileContent::Layer(digest)
-            }
-            (None, None) => return Err(problem(image, format!("file {:?} has no content", file.path))),
-        };
-        plan.files.push(PlannedFile { path: file.path.clone(), content });
-    }
-
-    plan.env = component.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    Ok(plan)
 }
 
 /// Types 2 and 6, and Linux images.
@@ -242,22 +213,14 @@ fn plan_container_image(image: &str, manifest: &Manifest, config: &[u8]) -> Resu
     let mut plan = match wasm.as_slice() {
         [program] => plan_for_layer(Layout::WasiImage, Digest::parse(&program.digest)?),
         [] => {
-            let args = || [&start.entrypoint, &start.cmd].into_iter().flatten().flatten();
-            let is_program = |arg: &&String| arg.ends_with(".wasm");
             let platform_is_wasm = config.architecture == "wasm" || config.os.starts_with("wasi");
-
-            // Check only the first argument: a Linux binary may take a `.wasm` file as a later one.
-            if !(platform_is_wasm
-                || args().next().as_ref().is_some_and(is_program)
-                || has_compat_annotation(manifest, &start))
-            {
+            if !(platform_is_wasm || starts_wasm(&config, &start) || has_compat_annotation(manifest, &start)) {
                 return linux::plan(image, manifest, config).map(ImagePlan::Linux);
             }
 
-            let layers = manifest.layers.iter().filter(|layer| is_archive(layer));
-            let layers = layers.map(|layer| Digest::parse(&layer.digest)).collect::<Result<_, _>>()?;
-            let path = args().find(is_program).cloned();
-            WasmPlan { layout: Layout::Compat, program: ProgramSource::Archives { path }, layers, ..empty_plan() }
+            let layers = digests(manifest.layers.iter().filter(|layer| is_archive(layer)))?;
+            let archives = layers.iter().cloned().map(FileLayer::Archive).collect();
+            new_plan(Layout::Compat, layers, Content::Files(archives))
         }
         several => {
             return Err(problem(image, format!("the image has {} WebAssembly layers, expected one", several.len())));
@@ -271,9 +234,14 @@ fn plan_container_image(image: &str, manifest: &Manifest, config: &[u8]) -> Resu
     Ok(ImagePlan::Wasm(plan))
 }
 
-/// Returns a plan with default values, for struct update syntax.
-fn empty_plan() -> WasmPlan {
-    plan_for_layer(Layout::Compat, Digest::of(b""))
+/// Returns whether an image that was built for the builder's own platform is meant for a Wasm runtime.
+fn starts_wasm(config: &ImageConfig, start: &ContainerDefaults) -> bool {
+    // Check only the first word: a Linux binary may take a `.wasm` file as a later one.
+    match [&start.entrypoint, &start.cmd].into_iter().flatten().flatten().next() {
+        Some(word) => word.ends_with(".wasm") || word.ends_with(spin::MANIFEST),
+        // A `FROM scratch` Spin image has no command. Its build steps are the only hint before the download.
+        None => config.history.iter().flatten().any(|step| step.created_by.contains(spin::MANIFEST)),
+    }
 }
 
 fn has_compat_annotation(manifest: &Manifest, start: &ContainerDefaults) -> bool {
@@ -284,7 +252,8 @@ fn has_compat_annotation(manifest: &Manifest, start: &ContainerDefaults) -> bool
 }
 
 /// The kind of a Wasm binary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Format {
     /// A core module.
     Module,
@@ -327,9 +296,9 @@ mod tests {
     }
 
     fn program(plan: &WasmPlan) -> &str {
-        match &plan.program {
-            ProgramSource::Layer(digest) => digest.as_str(),
-            ProgramSource::Archives { .. } => "archives",
+        match &plan.content {
+            Content::Binary(digest) => digest.as_str(),
+            other => panic!("not a single binary: {other:?}"),
         }
     }
 
@@ -359,23 +328,11 @@ mod tests {
     }
 
     #[test]
-    fn spin_application_includes_its_files() {
-        let app = Digest::of(b"app");
-        let data = Digest::of(b"data");
-        let config = format!(
-            r#"{{"components":[{{"id":"web","source":{{"content_type":"application/wasm","digest":"{app}"}},
-                "files":[{{"path":"/a.txt","content":{{"digest":"{data}"}}}},{{"path":"b.txt","content":{{"inline":"aGk="}}}}]}}]}}"#
-        );
-
-        let layers = [
-            ("application/vnd.wasm.content.layer.v1+wasm", "app"),
-            ("application/vnd.wasm.content.layer.v1+data", "data"),
-        ];
-        let plan = plan(&manifest(SPIN_CONFIG, &layers), config.as_bytes()).expect("a plan");
-        assert_eq!(program(&plan), app.as_str());
-        assert_eq!(plan.layers, vec![app, data.clone()]);
-        assert_eq!(plan.files[0].content, FileContent::Layer(data));
-        assert_eq!(plan.files[1].content, FileContent::Inline(b"hi".to_vec()));
+    fn scratch_image_that_copies_a_spin_manifest_is_wasm() {
+        let layers = [("application/vnd.oci.image.layer.v1.tar+gzip", "files")];
+        let config =
+            br#"{"os":"linux","architecture":"amd64","history":[{"created_by":"COPY spin.toml . # buildkit"}]}"#;
+        assert_eq!(plan(&manifest(OCI_CONFIG, &layers), config).expect("a plan").layout, Layout::Compat);
     }
 
     #[test]
@@ -390,7 +347,7 @@ mod tests {
 
         let wasm_entrypoint = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"]}}"#;
         let planned = plan(&manifest(DOCKER_CONFIG, &layers), wasm_entrypoint).expect("a plan");
-        assert_eq!(planned.program, ProgramSource::Archives { path: Some("/app.wasm".to_owned()) });
+        assert_eq!(planned.content, Content::Files(vec![FileLayer::Archive(diff)]));
 
         let plain = super::plan("nginx", &manifest(OCI_CONFIG, &layers), linux).expect("a plan");
         assert!(matches!(plain, ImagePlan::Linux(plan) if plan.start.cmd == Some(vec!["/bin/sh".to_owned()])));

@@ -112,6 +112,15 @@ pub struct ImageConfig {
     pub config: Option<ContainerDefaults>,
     #[serde(default)]
     pub rootfs: Option<RootFs>,
+    #[serde(default)]
+    pub history: Option<Vec<BuildStep>>,
+}
+
+/// An entry of an image's build history.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub struct BuildStep {
+    #[serde(default)]
+    pub created_by: String,
 }
 
 /// The diff IDs of an image's layers.

@@ -27,6 +27,7 @@ use crate::{
     store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX},
 };
 
+pub use progress::Phase;
 pub(crate) use progress::Progress;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -129,12 +130,15 @@ impl<'a> Pull<'a> {
         };
         plan.layers.iter().for_each(|layer| lease.add(layer));
 
-        for layer in
-            manifest.layers.iter().filter(|layer| plan.layers.iter().any(|needed| needed.as_str() == layer.digest))
-        {
-            self.blob(layer, PROGRAM_BYTES_MAX).await?;
+        let is_missing = |layer: &&Descriptor| {
+            plan.layers.iter().any(|needed| needed.as_str() == layer.digest && !self.store.blobs.has(needed))
+        };
+        let missing: Vec<&Descriptor> = manifest.layers.iter().filter(is_missing).collect();
+        missing.iter().for_each(|layer| self.progress.expect(layer.size));
+        for layer in missing {
+            self.blob(layer, PROGRAM_BYTES_MAX, &self.progress).await?;
         }
-        self.store.add_wasm(new_image, plan, lease).await
+        self.store.add_wasm(new_image, plan, lease, &self.progress).await
     }
 
     async fn manifest(&self, reference: &Reference) -> Result<(Vec<u8>, Manifest), ImageError> {
@@ -163,22 +167,28 @@ impl<'a> Pull<'a> {
     }
 
     async fn content(&self, descriptor: &Descriptor, limit: u64) -> Result<Vec<u8>, ImageError> {
-        let digest = self.blob(descriptor, limit).await?;
+        let digest = self.blob(descriptor, limit, &Progress::default()).await?;
         self.store.blobs.read(&digest)
     }
 
     /// Downloads a blob unless it is already stored.
-    async fn blob(&self, descriptor: &Descriptor, limit: u64) -> Result<Digest, ImageError> {
+    async fn blob(&self, descriptor: &Descriptor, limit: u64, progress: &Progress) -> Result<Digest, ImageError> {
         let digest = Digest::parse(&descriptor.digest)?;
         if self.store.blobs.has(&digest) {
             return Ok(digest);
         }
 
         let blob_digest = descriptor.digest.as_str();
-        let mut stream = self.with_timeout(self.client.pull_blob_stream(self.reference, blob_digest)).await?.stream;
+        let mut stream = match self.with_timeout(self.client.pull_blob_stream(self.reference, blob_digest)).await {
+            Err(ImageError::Absent { .. }) => {
+                return Err(self.registry_error(format!("layer {digest} is missing from the registry; push it again")));
+            }
+            response => response?.stream,
+        };
         let mut writer = self.store.blobs.writer(limit)?;
         while let Some(bytes) = self.next_chunk(&mut stream).await? {
             writer.write(&bytes)?;
+            progress.receive(bytes.len() as u64);
         }
 
         writer.finish(Some(&digest)).map_err(|error| match error {
@@ -241,8 +251,12 @@ impl<'a> Pull<'a> {
                 | OciDistributionError::ServerError { code: 404, .. },
             ) => self.not_found(),
             Some(OciDistributionError::RegistryError { envelope, .. }) => {
-                use OciErrorCode::{ManifestUnknown, NameUnknown, NotFound};
-                if envelope.errors.iter().any(|error| matches!(error.code, ManifestUnknown | NameUnknown | NotFound)) {
+                use OciErrorCode::{BlobUnknown, ManifestUnknown, NameUnknown, NotFound};
+                if envelope
+                    .errors
+                    .iter()
+                    .any(|error| matches!(error.code, BlobUnknown | ManifestUnknown | NameUnknown | NotFound))
+                {
                     return self.not_found();
                 }
                 let errors: Vec<String> =

@@ -1,6 +1,6 @@
 //! The per-image entries of the store index.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -19,12 +19,18 @@ pub struct ImageRecord {
     pub size: u64,
     /// The artifact's layout.
     pub layout: Layout,
-    /// The digest of the Wasm binary. `None` for a Linux image.
+    /// The digest of the Wasm binary that runs by default. See [`crate::Entry`] for Wasm images without one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<Digest>,
     /// The default `argv[0]` of the Wasm binary.
     #[serde(default)]
     pub program_name: String,
+    /// The digest of the locked Spin application.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spin: Option<Digest>,
+    /// The Wasm binaries among the image's files, by absolute path. Earlier releases did not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub modules: Option<BTreeMap<String, Digest>>,
     /// Set for Linux images. See [`crate::LinuxImage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linux: Option<LinuxRecord>,
@@ -82,7 +88,7 @@ pub enum Layout {
     WasmToOci,
     /// Type 5: solo.io's module image.
     ModuleImage,
-    /// Type 6: a container image with a Wasm binary among its files.
+    /// Type 6: a container image or ORAS artifact with Wasm binaries or a `spin.toml` among its files.
     Compat,
     /// A Linux container image.
     Linux,

@@ -3,6 +3,7 @@
 //! ```text
 //!   ROOT/blobs/sha256/HEX      verified blobs
 //!   ROOT/files/HEX/            files of Wasm images, by image ID
+//!   ROOT/components/HEX/ID/    files of Spin components, by image ID and component ID
 //!   ROOT/compiled/KEY/HEX      machine code, by engine key and binary digest
 //!   ROOT/layers/HEX/           unpacked layers of Linux images, by chain ID
 //!   ROOT/roots/                symlinks to the layer lists of containers
@@ -17,6 +18,8 @@
 //! removed. Machine code is loaded only from `compiled/`, which only the store's user can write and which contains only
 //! complete files.
 
+mod code;
+mod extract;
 mod index;
 mod lease;
 mod linux;
@@ -35,6 +38,7 @@ use std::{
 use component_base::SharedClock;
 use fs_utils::DiskUsage;
 use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use self::index::Index;
 pub(crate) use self::{
@@ -43,7 +47,7 @@ pub(crate) use self::{
     linux::{LayerFeed, LayerSource},
 };
 use crate::{
-    Compiler, ImageError, ImageRecord,
+    Compiler, ImageError, ImageRecord, WasmImage,
     blobs::{Blobs, Digest, sync_dir},
     compile::engine_key,
     layers::Layers,
@@ -105,14 +109,7 @@ pub struct Store {
 #[derive(Debug, Clone)]
 pub enum ResolvedImage {
     /// A compiled Wasm image.
-    Wasm {
-        /// The image's entry in the index.
-        record: ImageRecord,
-        /// The compiled code.
-        program: Program,
-        /// The directory with the image's files, if it has any.
-        files: Option<PathBuf>,
-    },
+    Wasm(WasmImage),
     /// An unpacked Linux image.
     Linux(LinuxImage),
 }
@@ -121,7 +118,7 @@ impl ResolvedImage {
     /// Returns the image's entry in the index.
     pub fn record(&self) -> &ImageRecord {
         match self {
-            Self::Wasm { record, .. } => record,
+            Self::Wasm(image) => &image.record,
             Self::Linux(image) => &image.record,
         }
     }
@@ -135,15 +132,6 @@ pub(crate) struct NewImage<'a> {
     /// The raw manifest, whose digest is the image ID.
     pub bytes: &'a [u8],
     pub names: Names,
-}
-
-/// The path of precompiled machine code in the store.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Program {
-    /// A compiled core module.
-    Module(PathBuf),
-    /// A compiled component.
-    Component(PathBuf),
 }
 
 impl Store {
@@ -194,7 +182,7 @@ impl Store {
         self.index.lock().find(reference).cloned()
     }
 
-    /// Looks up an image and prepares it for its runtime, compiling a Wasm binary if no cached code exists.
+    /// Looks up an image and prepares it for its runtime, compiling Wasm binaries that have no cached code.
     ///
     /// # Errors
     /// Fails if the image is not stored or does not compile.
@@ -203,13 +191,7 @@ impl Store {
         if let Some(image) = self.linux_image(&record) {
             return Ok(ResolvedImage::Linux(image));
         }
-        let program = record.program.as_ref().ok_or_else(|| ImageError::Layout {
-            image: reference.to_owned(),
-            problem: "the index lists no Wasm binary; the image must be pulled again".to_owned(),
-        })?;
-        let program = self.compiled_program(reference, program).await?;
-        let files = record.has_files.then(|| self.files_dir(&record.id));
-        Ok(ResolvedImage::Wasm { record, program, files })
+        self.resolve_wasm(reference, record).await.map(ResolvedImage::Wasm)
     }
 
     /// Resolves the layer paths of a Linux image. Returns `None` for a Wasm image.
@@ -271,6 +253,10 @@ impl Store {
         self.config.root.join("files").join(id.hex())
     }
 
+    fn components_dir(&self, id: &Digest) -> PathBuf {
+        self.config.root.join("components").join(id.hex())
+    }
+
     /// Returns the lock that serializes work on `key`.
     pub(crate) fn lock_for(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.locks.lock();
@@ -323,6 +309,7 @@ impl Store {
         remove_others(&self.compiled, |name| needed.contains(name))?;
         remove_others(&root.join("compiled"), |name| name == key)?;
         remove_others(&root.join("files"), |name| images.contains(name))?;
+        remove_others(&root.join("components"), |name| images.contains(name))?;
         drop(self.discard(std::iter::empty(), &index));
         Ok(())
     }
@@ -336,6 +323,15 @@ impl Store {
             .map_err(ImageError::io("write", temporary))?;
         fs::rename(temporary, &destination).map_err(ImageError::io("rename to", &destination))?;
         sync_dir(&self.config.root)
+    }
+}
+
+/// Runs blocking work that borrows its input. On a multi-threaded runtime, other tasks move to another worker
+/// meanwhile.
+pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _current_thread => work(),
     }
 }
 

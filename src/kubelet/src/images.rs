@@ -221,8 +221,11 @@ impl Images {
             let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
             let request = v1::ImageStatusRequest { image, verbose: true };
             let Ok(response) = self.client.images.clone().image_status(request).await else { continue };
-            let Some(progress) =
-                response.into_inner().info.get(labels::PULL_PROGRESS).and_then(|value| megabytes(value))
+            let Some(progress) = response
+                .into_inner()
+                .info
+                .get(labels::PULL_PROGRESS)
+                .and_then(|value| cri::PullProgress::decode(value))
             else {
                 continue;
             };
@@ -255,14 +258,6 @@ impl Images {
         let response = self.client.images.clone().image_status(request).await;
         response.ok().and_then(|response| response.into_inner().image).map_or(0, |image| image.size)
     }
-}
-
-/// Formats the value of [`labels::PULL_PROGRESS`] in megabytes.
-fn megabytes(progress: &str) -> Option<String> {
-    let (received, expected) = progress.split_once('/')?;
-    let tenths = |bytes: &str| Some(bytes.parse::<u64>().ok()? / 100_000);
-    let (received, expected) = (tenths(received)?, tenths(expected)?);
-    Some(format!("{}.{} of {}.{} MB", received / 10, received % 10, expected / 10, expected % 10))
 }
 
 /// Returns the default pull policy: `Always` for the mutable `latest` tag.
@@ -415,12 +410,6 @@ mod tests {
         for image in ["", "Hello", "a b", "a//b", "hello:", "a@b"] {
             assert!(with_default_tag(image).is_err(), "{image}");
         }
-    }
-
-    #[test]
-    fn pull_progress_is_formatted_in_megabytes() {
-        assert_eq!(megabytes("1234567/20000000").as_deref(), Some("1.2 of 20.0 MB"));
-        assert_eq!(megabytes("x/1"), None);
     }
 
     #[test]

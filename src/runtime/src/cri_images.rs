@@ -4,11 +4,11 @@ use std::{collections::HashMap, path::Path, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use cri::{
-    labels,
+    PullProgress, labels,
     v1::{self, image_service_server::ImageService},
 };
 use fs_utils::DiskUsage;
-use images::{Credentials, ImageRecord, Layout, Registries};
+use images::{Credentials, ImageRecord, Layout, Phase, Registries, Store};
 use tonic::{Request, Response, Status};
 
 use crate::pods::{Pods, image_status_error};
@@ -49,8 +49,14 @@ impl ImageService for CriImages {
             info.insert("info".to_owned(), text);
         }
 
-        if let Some((received, expected)) = self.pods.images.progress(&name).filter(|_| verbose) {
-            info.insert(labels::PULL_PROGRESS.to_owned(), format!("{received}/{expected}"));
+        if let Some((phase, done, total)) = self.pods.images.progress(&name).filter(|_| verbose) {
+            let progress = match phase {
+                Phase::Downloading => PullProgress::Downloading { done, total },
+                Phase::Compiling => PullProgress::Compiling { done, total },
+            };
+            info.insert(labels::PULL_PROGRESS.to_owned(), progress.encode());
+        } else if let Some(record) = record.clone().filter(|record| verbose && record.layout != Layout::Linux) {
+            info.insert(labels::IMAGE_INTERFACES.to_owned(), interfaces(self.pods.images.clone(), record).await?);
         }
         Ok(Response::new(v1::ImageStatusResponse { image: record.as_ref().map(image), info }))
     }
@@ -98,6 +104,13 @@ impl ImageService for CriImages {
         let measured = tokio::task::spawn_blocking(measure).await;
         measured.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
+}
+
+/// Returns the value of [`labels::IMAGE_INTERFACES`].
+async fn interfaces(store: Arc<Store>, record: ImageRecord) -> Result<String, Status> {
+    let read = tokio::task::spawn_blocking(move || store.interfaces(&record)).await;
+    let interfaces = read.map_err(|error| Status::internal(error.to_string()))?.map_err(image_status_error)?;
+    serde_json::to_string(&interfaces).map_err(|error| Status::internal(error.to_string()))
 }
 
 fn image_name(image: Option<v1::ImageSpec>) -> Result<String, Status> {

@@ -4,23 +4,12 @@ use std::{collections::HashMap, net::IpAddr, path::PathBuf, sync::Arc, time::Dur
 
 use cni::Namespace;
 use cri::{labels, v1};
-use images::{ImageRecord, LinuxConfig, Program};
+use images::{Entry, ImageRecord, LinuxConfig, WasmImage};
 use runtime_wasm::{ContainerSpec, Limits, Mount, names::DnsConfig};
 use serde::Deserialize;
 
 /// The port of an HTTP component whose container declares none.
 const HTTP_PORT_DEFAULT: u16 = 8080;
-
-/// A resolved Wasm image.
-#[derive(Debug)]
-pub struct WasmImage {
-    /// The image's entry in the store index.
-    pub record: ImageRecord,
-    /// The compiled code.
-    pub program: Program,
-    /// The directory with the image's files, if it has any.
-    pub files: Option<PathBuf>,
-}
 
 /// The sandbox state and paths that a container's spec depends on.
 #[derive(Debug)]
@@ -52,7 +41,9 @@ pub fn wasm_spec(
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
     let dns = context.sandbox.dns_config.clone().unwrap_or_default();
-    let WasmImage { record, program, files } = image;
+    let WasmImage { record, entry: Entry::Program(program), files, .. } = image else {
+        return Err("the image has no single Wasm binary to run".to_owned());
+    };
     Ok(ContainerSpec {
         id: id.to_owned(),
         program,

@@ -11,8 +11,21 @@ use cri::v1::{
 
 use crate::records::uses_host_network;
 
-/// The RuntimeClass handlers that select this runtime.
-pub const RUNTIME_HANDLERS: [&str; 5] = ["", "coracle", "wasm", "wasmtime", "spin"];
+/// The RuntimeClass handlers that select this runtime. Those of SpinKube and runwasi are aliases: the image decides how a
+/// container runs.
+pub const RUNTIME_HANDLERS: [&str; 11] = [
+    "",
+    "coracle",
+    "spin",
+    "spin-v2",
+    "wamr",
+    "wasm",
+    "wasmedge",
+    "wasmer",
+    "wasmtime",
+    "wasmtime-spin",
+    "wasmtime-spin-v2",
+];
 
 /// The default capabilities of Linux containers, plus the one that `kubectl debug` adds. Requesting them for a Wasm
 /// guest is harmless.

@@ -61,6 +61,7 @@ struct LockedTrigger {
 
 #[derive(Deserialize)]
 struct LockedComponent {
+    #[serde(default)]
     id: String,
     #[serde(default)]
     metadata: ComponentMetadata,
@@ -92,7 +93,9 @@ struct ComponentMetadata {
 struct LockedFile {
     path: String,
     #[serde(flatten)]
-    content: ContentRef,
+    flat: ContentRef,
+    /// Spin does not nest the reference, but earlier releases of Coracle accepted only this form.
+    content: Option<ContentRef>,
 }
 
 #[derive(Deserialize)]
@@ -107,13 +110,7 @@ impl App {
     /// # Errors
     /// Fails if the JSON is malformed or the application needs a feature that is not supported.
     pub fn from_locked(json: &[u8]) -> Result<Self, AppError> {
-        let mut locked: LockedApp =
-            serde_json::from_slice(json).map_err(|error| AppError::Syntax(error.to_string()))?;
-        if locked.spin_lock_version > 1 {
-            return Err(AppError::Version { field: "spin_lock_version", supported: "0 or 1" });
-        }
-        locked.check_requirements()?;
-
+        let mut locked = LockedApp::parse(json)?;
         let base = locked.metadata.triggers.remove("http").and_then(|http| http.base).or(locked.metadata.trigger.base);
         let triggers = locked.triggers.into_iter().map(LockedTrigger::into_http).collect::<Result<_, _>>()?;
         let components = locked.components.into_iter().map(LockedComponent::into_model).collect::<Result<_, _>>()?;
@@ -176,7 +173,31 @@ fn lock_component(component: &Component) -> Result<Value, AppError> {
     }))
 }
 
+impl Component {
+    /// Returns the component of a locked application that is one WASI command: it has a single component, and no
+    /// trigger other than `command`. Returns `None` for any other application.
+    ///
+    /// # Errors
+    /// Fails like [`App::from_locked`].
+    pub fn from_locked_command(json: &[u8]) -> Result<Option<Self>, AppError> {
+        let mut locked = LockedApp::parse(json)?;
+        if locked.components.len() > 1 || locked.triggers.iter().any(|trigger| trigger.trigger_type != "command") {
+            return Ok(None);
+        }
+        locked.components.pop().map(LockedComponent::into_model).transpose()
+    }
+}
+
 impl LockedApp {
+    fn parse(json: &[u8]) -> Result<Self, AppError> {
+        let locked: Self = serde_json::from_slice(json).map_err(|error| AppError::Syntax(error.to_string()))?;
+        if locked.spin_lock_version > 1 {
+            return Err(AppError::Version { field: "spin_lock_version", supported: "0 or 1" });
+        }
+        locked.check_requirements()?;
+        Ok(locked)
+    }
+
     fn check_requirements(&self) -> Result<(), AppError> {
         let unknown = self.must_understand.iter().filter(|name| !UNDERSTOOD.contains(&name.as_str()));
         let of_components = self.components.iter().flat_map(|component| &component.host_requirements);
@@ -235,7 +256,8 @@ impl LockedComponent {
 impl LockedFile {
     fn into_model(self) -> Result<FileMount, String> {
         let path = self.path;
-        match (self.content.inline, self.content.digest) {
+        let content = self.content.unwrap_or(self.flat);
+        match (content.inline, content.digest) {
             (Some(inline), _) => match BASE64.decode(inline) {
                 Ok(content) => Ok(FileMount::Inline { path, content }),
                 Err(error) => Err(format!("file {path:?} has invalid inline content: {error}")),

@@ -168,7 +168,7 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, AppError> {
         AppError::Syntax(match error.span() {
             Some(span) => {
                 let line = 1 + text.bytes().take(span.start).filter(|byte| *byte == b'\n').count();
-                format!("line {line}: {message}")
+                format!("line {line} of the manifest: {message}")
             }
             None => message,
         })

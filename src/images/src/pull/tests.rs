@@ -241,7 +241,7 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
 
     let (large, small, registries) = (format!("{host}/app:v1"), format!("{host}/app:small"), plain(host));
     let both = async {
-        while store.progress(&large) != Some((base.len() as u64, bytes)) {
+        while store.progress(&large) != Some((crate::Phase::Downloading, base.len() as u64, bytes)) {
             tokio::task::yield_now().await;
         }
         store.pull(&small, None, &registries).await.expect("pull succeeds")

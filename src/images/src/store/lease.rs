@@ -89,6 +89,7 @@ impl Store {
             let _ = self.blobs.remove(content);
             let _ = fs::remove_file(self.compiled.join(content.hex()));
             let _ = fs::remove_dir_all(self.files_dir(content));
+            let _ = fs::remove_dir_all(self.components_dir(content));
         }
 
         let trash = self.roots.layers().and_then(|mounted| {

@@ -97,6 +97,8 @@ impl Store {
             layout: Layout::Linux,
             program: None,
             program_name: String::new(),
+            spin: None,
+            modules: None,
             linux: Some(LinuxRecord { layers, stop_signal: start.stop_signal.filter(|signal| !signal.is_empty()) }),
             blobs,
             has_files: false,

@@ -1,7 +1,7 @@
 use component_base::SystemClock;
 
 use super::*;
-use crate::layout;
+use crate::{Entry, Program, layout};
 
 /// An empty module and an empty component.
 const MODULE: &[u8] = b"\0asm\x01\0\0\0";
@@ -28,7 +28,9 @@ fn dir() -> tempfile::TempDir {
 /// Resolves a Wasm image.
 async fn program(store: &Store, name: &str) -> (ImageRecord, Program, Option<PathBuf>) {
     match store.resolve(name).await.expect("resolution succeeds") {
-        ResolvedImage::Wasm { record, program, files } => (record, program, files),
+        ResolvedImage::Wasm(WasmImage { record, entry: Entry::Program(program), files, .. }) => {
+            (record, program, files)
+        }
         other => panic!("{other:?}"),
     }
 }

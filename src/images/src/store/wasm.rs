@@ -1,53 +1,62 @@
-//! Adds Wasm images to the store and compiles them.
+//! Adds Wasm images to the store and resolves them to compiled code.
 
-use std::{collections::BTreeSet, fs, io, os::unix::fs::MetadataExt, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    sync::Arc,
+};
 
-use super::{Lease, NewImage, PROGRAM_BYTES_MAX, Program, Store};
+use spin_app::{App, Source};
+
+use super::{Lease, NewImage, Store, extract::Extractor, run_blocking};
 use crate::{
-    ImageError, ImageRecord,
-    blobs::{Digest, sync_dir},
-    compile::CompileError,
-    files,
-    layout::{self, Format, ProgramSource, WasmPlan},
+    Entry, ImageError, ImageRecord, Interface, Modules, Program, SpinComponent, SpinImage, WasmImage,
+    blobs::{Digest, Scratch, sync_dir},
+    files, image_root, inspect,
+    layout::WasmPlan,
+    pull::Progress,
     reference,
 };
+
+/// A stored Spin application and the binary of each component, by ID.
+struct StoredApp {
+    app: App,
+    binaries: BTreeMap<String, Digest>,
+}
 
 impl Store {
     /// Adds a Wasm image whose layers are all in the blob store.
     pub(crate) async fn add_wasm(
         &self,
         new_image: NewImage<'_>,
-        plan: WasmPlan,
+        mut plan: WasmPlan,
         lease: &mut Lease<'_>,
+        progress: &Progress,
     ) -> Result<ImageRecord, ImageError> {
         let NewImage { image, manifest, bytes, names } = new_image;
         let id = Digest::of(bytes);
         lease.add(&id);
-        self.blobs.put(bytes)?;
-        let mut blobs: BTreeSet<Digest> = plan.layers.iter().cloned().collect();
-        blobs.insert(id.clone());
-        if let Some(config) = &manifest.config {
-            blobs.insert(Digest::parse(&config.digest)?);
+        if let Some(known) = self.lease_complete_image(&id, lease) {
+            self.prepare(image, known.clone(), progress).await?;
+            return self.change(|index| index.insert(known, names));
         }
 
-        let (program, program_name, has_files) = self.extract_files(image, &id, &plan)?;
-        lease.add(&program);
-        self.compiled_program(image, &program).await?;
-        blobs.insert(program.clone());
-
-        let size =
-            blobs.iter().filter_map(|blob| fs::metadata(self.blobs.path(blob)).ok()).map(|data| data.len()).sum();
-        let record = ImageRecord {
+        self.blobs.put(bytes)?;
+        let extracted = run_blocking(|| Extractor { store: self, image, lease: &mut *lease }.extract(&mut plan))?;
+        let mut record = ImageRecord {
             id: id.clone(),
             tags: BTreeSet::new(),
             digests: BTreeSet::new(),
-            size,
+            size: 0,
             layout: plan.layout,
-            program: Some(program),
-            program_name,
+            program: extracted.program,
+            program_name: extracted.program_name.unwrap_or_else(|| default_name(image, &plan)),
+            spin: extracted.spin,
+            modules: extracted.files.as_ref().map(|_| extracted.modules),
             linux: None,
-            blobs,
-            has_files,
+            blobs: plan.layers.into_iter().chain([id.clone()]).collect(),
+            has_files: extracted.files.is_some(),
             entrypoint: plan.entrypoint,
             cmd: plan.cmd,
             env: plan.env,
@@ -56,86 +65,170 @@ impl Store {
             since: self.config.clock.now().as_second(),
             imported: names.imported,
         };
+        run_blocking(|| {
+            move_into_place(extracted.files, &self.files_dir(&id))?;
+            move_into_place(extracted.component_roots, &self.components_dir(&id))
+        })?;
+
+        let usable = self.prepare(image, record.clone(), progress).await?.modules.paths();
+        record.modules.iter_mut().for_each(|modules| modules.retain(|path, _| usable.contains(path)));
+        let binaries = self.binaries(image, &record)?;
+        record.blobs.extend(binaries.into_values().chain(record.spin.clone()));
+        record.blobs.extend(record.modules.iter().flat_map(BTreeMap::values).cloned());
+        if let Some(config) = &manifest.config {
+            record.blobs.insert(Digest::parse(&config.digest)?);
+        }
+
+        let sizes = record.blobs.iter().filter_map(|blob| fs::metadata(self.blobs.path(blob)).ok());
+        record.size = sizes.map(|data| data.len()).sum();
         self.change(|index| index.insert(record, names))
     }
 
-    /// Extracts the image's files. Returns the binary's digest, its name, and whether the image has files.
-    fn extract_files(&self, image: &str, id: &Digest, plan: &WasmPlan) -> Result<(Digest, String, bool), ImageError> {
-        if let (ProgramSource::Layer(program), true) = (&plan.program, plan.files.is_empty()) {
-            return Ok((program.clone(), default_name(image, plan), false));
+    /// Compiles whatever a stored Wasm image lacks code for.
+    pub(super) async fn resolve_wasm(&self, image: &str, mut record: ImageRecord) -> Result<WasmImage, ImageError> {
+        if record.has_files && record.modules.is_none() {
+            record = run_blocking(|| self.index_modules(image, record))?;
         }
+        self.prepare(image, record, &Progress::default()).await
+    }
 
-        let scratch = self.blobs.scratch_dir()?;
-        let temporary = scratch.path();
-        files::write_planned(&plan.files, &self.blobs, temporary)?;
-
-        let (program, name) = match &plan.program {
-            ProgramSource::Layer(program) => (program.clone(), default_name(image, plan)),
-            ProgramSource::Archives { path } => {
-                for layer in &plan.layers {
-                    files::unpack_layer(&self.blobs.path(layer), temporary)?;
-                }
-                let binary = files::find_program(temporary, path.as_deref()).ok_or_else(|| ImageError::Layout {
-                    image: image.to_owned(),
-                    problem: "no Wasm binary found: the entrypoint names none, and there is not exactly one .wasm file"
-                        .to_owned(),
-                })?;
-                let mut file = fs::File::open(&binary).map_err(ImageError::io("open", &binary))?;
-                let name = binary.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                (self.blobs.put_from(&mut file, None, PROGRAM_BYTES_MAX)?, name)
+    /// Returns the imports and exports of a Wasm image's entry points: its binary by name, its Spin components by ID, or
+    /// else all its binaries by path. This blocks while it reads them.
+    ///
+    /// # Errors
+    /// Fails if a binary cannot be read.
+    pub fn interfaces(&self, record: &ImageRecord) -> Result<BTreeMap<String, Interface>, ImageError> {
+        let image = record.id.as_str();
+        let read = |(name, binary): (String, Digest)| {
+            let path = self.blobs.path(&binary);
+            let content = fs::read(&path).map_err(ImageError::io("read", &path))?;
+            match inspect(&content) {
+                Ok(interface) => Ok((name, interface)),
+                Err(error) => Err(ImageError::InvalidWasm { image: image.to_owned(), problem: error.to_string() }),
             }
         };
-
-        let dir = self.files_dir(id);
-        let parent = self.config.root.join("files");
-        fs::create_dir_all(&parent).map_err(ImageError::io("create", &parent))?;
-        if !dir.exists() {
-            fs::rename(temporary, &dir).map_err(ImageError::io("rename to", &dir))?;
-            sync_dir(&parent)?;
-        }
-        Ok((program, name, true))
+        self.binaries(image, record)?.into_iter().map(read).collect()
     }
 
-    /// Returns the machine code for `program`, compiling it if it is not cached.
-    pub(super) async fn compiled_program(&self, image: &str, program: &Digest) -> Result<Program, ImageError> {
-        let code = self.compiled.join(program.hex());
-        let format = self.format(image, program)?;
-        if !is_trusted_file(&code) {
-            let lock = self.lock_for(&code.display().to_string());
-            let _compiling = lock.lock().await;
-            if !is_trusted_file(&code) {
-                self.compile(image, program, &code).await?;
+    /// Returns the binaries that [`Self::interfaces`] describes.
+    fn binaries(&self, image: &str, record: &ImageRecord) -> Result<BTreeMap<String, Digest>, ImageError> {
+        Ok(match (&record.program, &record.spin) {
+            (Some(program), _) => BTreeMap::from([(record.program_name.clone(), program.clone())]),
+            (None, Some(locked)) => self.stored_app(image, locked)?.binaries,
+            (None, None) => record.modules.clone().unwrap_or_default(),
+        })
+    }
+
+    async fn prepare(&self, image: &str, record: ImageRecord, progress: &Progress) -> Result<WasmImage, ImageError> {
+        let spin = record.spin.as_ref().map(|locked| self.stored_app(image, locked)).transpose()?;
+        let mut binaries: BTreeSet<&Digest> = record.modules.iter().flat_map(BTreeMap::values).collect();
+        binaries.extend(&record.program);
+        binaries.extend(spin.iter().flat_map(|spin| spin.binaries.values()));
+        let mut code = self.compile_all(image, binaries, progress).await;
+
+        let entry = match (&record.program, spin) {
+            (Some(program), _) => Entry::Program(required(&mut code, image, program)?),
+            (None, Some(StoredApp { app, binaries })) => {
+                let mut components = BTreeMap::new();
+                for (id, binary) in binaries {
+                    let program = required(&mut code, &format!("{image} (component {id:?})"), &binary)?;
+                    let files = Some(self.components_dir(&record.id).join(&id)).filter(|root| root.is_dir());
+                    components.insert(id, SpinComponent { program, files });
+                }
+                Entry::Spin(SpinImage { app: Arc::new(app), components })
+            }
+            (None, None) => Entry::Unspecified,
+        };
+
+        let mut programs = BTreeMap::new();
+        for (path, binary) in record.modules.iter().flatten() {
+            match code.get(binary) {
+                Some(Ok(program)) => drop(programs.insert(path.clone(), program.clone())),
+                Some(Err(error)) => tracing::warn!(%error, %path, "skipping a Wasm binary that does not compile"),
+                None => {}
             }
         }
+        if matches!(entry, Entry::Unspecified) && programs.is_empty() {
+            return Err(code.into_values().find_map(Result::err).unwrap_or_else(|| no_binary(image)));
+        }
 
-        Ok(match format {
-            Format::Module => Program::Module(code),
-            Format::Component => Program::Component(code),
-        })
+        let files = record.has_files.then(|| self.files_dir(&record.id));
+        let modules = files.as_deref().map(|root| Modules::new(root, programs)).unwrap_or_default();
+        Ok(WasmImage { record, entry, files, modules })
     }
 
-    fn format(&self, image: &str, program: &Digest) -> Result<Format, ImageError> {
-        let path = self.blobs.path(program);
-        let mut header = [0; 8];
-        fs::File::open(&path)
-            .and_then(|mut file| io::Read::read_exact(&mut file, &mut header))
-            .or_else(|error| if error.kind() == io::ErrorKind::UnexpectedEof { Ok(()) } else { Err(error) })
-            .map_err(ImageError::io("read", &path))?;
-        layout::detect_format(&header).ok_or_else(|| ImageError::InvalidWasm {
-            image: image.to_owned(),
-            problem: "missing WebAssembly header".to_owned(),
-        })
+    fn stored_app(&self, image: &str, locked: &Digest) -> Result<StoredApp, ImageError> {
+        let app = App::from_locked(&self.blobs.read(locked)?)
+            .map_err(|error| ImageError::Spin { image: image.to_owned(), source: error.into() })?;
+        let mut binaries = BTreeMap::new();
+        for component in &app.components {
+            let (Source::Digest(source) | Source::Path(source)) = &component.source;
+            binaries.insert(component.id.clone(), Digest::parse(source)?);
+        }
+        Ok(StoredApp { app, binaries })
     }
 
-    async fn compile(&self, image: &str, program: &Digest, code: &Path) -> Result<(), ImageError> {
-        let temporary = self.blobs.scratch();
-        let outcome = self.config.compiler.compile(&self.blobs.path(program), temporary.path()).await;
-        outcome.map_err(|error| match error {
-            CompileError::Invalid(problem) => ImageError::InvalidWasm { image: image.to_owned(), problem },
-            CompileError::Failed(problem) => ImageError::Compile { image: image.to_owned(), problem },
+    /// Returns the image `id` if it is stored with all its content, so that pulling it again extracts nothing.
+    fn lease_complete_image(&self, id: &Digest, lease: &mut Lease<'_>) -> Option<ImageRecord> {
+        let known = self.status(id.as_str())?;
+        known.blobs.iter().for_each(|blob| lease.add(blob));
+        let complete = known.blobs.iter().all(|blob| self.blobs.has(blob))
+            && (!known.has_files || self.files_dir(id).is_dir())
+            && (known.spin.is_none() || self.components_dir(id).is_dir());
+        complete.then_some(known)
+    }
+
+    /// Records the binaries among the files of an image that an earlier release stored.
+    fn index_modules(&self, image: &str, mut record: ImageRecord) -> Result<ImageRecord, ImageError> {
+        let root = self.files_dir(&record.id);
+        let binaries = image_root::find_binaries(&root).map_err(ImageError::io("read", &root))?;
+        let mut lease = self.lease();
+        let modules = Extractor { store: self, image, lease: &mut lease }.store_modules(&root, &binaries)?;
+
+        record.blobs.extend(modules.values().cloned());
+        record.modules = Some(modules);
+        self.change(|index| {
+            if let Some(stored) = index.images.get_mut(&record.id) {
+                (stored.blobs, stored.modules) = (record.blobs.clone(), record.modules.clone());
+            }
         })?;
-        fs::rename(temporary.path(), code).map_err(ImageError::io("rename to", code))?;
-        sync_dir(&self.compiled)
+        Ok(record)
+    }
+}
+
+/// Returns the code of a binary that the image cannot run without. `subject` names the image in the error.
+fn required(
+    code: &mut BTreeMap<Digest, Result<Program, ImageError>>,
+    subject: &str,
+    binary: &Digest,
+) -> Result<Program, ImageError> {
+    if let Some(Ok(program)) = code.get(binary) {
+        return Ok(program.clone());
+    }
+    Err(match code.remove(binary).and_then(Result::err) {
+        Some(ImageError::InvalidWasm { problem, .. }) => ImageError::InvalidWasm { image: subject.to_owned(), problem },
+        Some(other) => other,
+        None => no_binary(subject),
+    })
+}
+
+fn no_binary(image: &str) -> ImageError {
+    let problem = "the index lists no Wasm binary; remove the image and pull it again".to_owned();
+    ImageError::Layout { image: image.to_owned(), problem }
+}
+
+/// Makes an extracted directory durable and renames it to `destination`, unless another pull was faster.
+fn move_into_place(extracted: Option<Scratch>, destination: &Path) -> Result<(), ImageError> {
+    let (Some(extracted), Some(parent)) = (extracted, destination.parent()) else { return Ok(()) };
+    files::sync_tree(extracted.path()).map_err(ImageError::io("sync", extracted.path()))?;
+    fs::create_dir_all(parent).map_err(ImageError::io("create", parent))?;
+    if destination.is_dir() {
+        return Ok(());
+    }
+
+    match fs::rename(extracted.path(), destination) {
+        Err(error) if !destination.is_dir() => Err(ImageError::io("rename to", destination)(error)),
+        _ => sync_dir(parent),
     }
 }
 
@@ -148,9 +241,5 @@ fn default_name(image: &str, plan: &WasmPlan) -> String {
     named.or(last).unwrap_or("program").to_owned()
 }
 
-/// Returns whether `path` is a regular file that only this user can have written.
-fn is_trusted_file(path: &Path) -> bool {
-    fs::symlink_metadata(path).is_ok_and(|data| {
-        data.is_file() && data.uid() == rustix::process::geteuid().as_raw() && data.mode() & 0o022 == 0
-    })
-}
+#[cfg(test)]
+mod tests;

@@ -11,7 +11,7 @@ use cri::{
     namespaces::pid_target,
     v1::{self, ContainerEventType as Event},
 };
-use images::{IdMapping, ImageError, LinuxImage, ResolvedImage};
+use images::{IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
 use runtime_oci::ContainerSpec;
 use tonic::Status;
 
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     records::ContainerRecord,
-    spec::{SandboxContext, WasmImage, linux_image, wasm_spec},
+    spec::{SandboxContext, linux_image, wasm_spec},
     validation::check_container,
     workload::{Workload, linux_status, wasm_status},
 };
@@ -92,9 +92,7 @@ impl Pods {
             });
             let workload = images.and_then(|()| match image {
                 ResolvedImage::Linux(image) => pods.create_linux(&sandbox, &id, &config, &image, network, log_path),
-                ResolvedImage::Wasm { record, program, files } => {
-                    pods.create_wasm(&sandbox, &id, config, WasmImage { record, program, files }, network, log_path)
-                }
+                ResolvedImage::Wasm(image) => pods.create_wasm(&sandbox, &id, config, image, network, log_path),
             });
             let container_result = workload.and_then(|workload| {
                 pods.records.create_container(sandbox.id(), &record).map_err(failed)?;
@@ -247,6 +245,8 @@ pub(crate) fn image_status_error(error: ImageError) -> Status {
         | ImageError::NeedsLinux { .. }
         | ImageError::Used { .. }
         | ImageError::InvalidWasm { .. }
+        | ImageError::Spin { .. }
+        | ImageError::Package { .. }
         | ImageError::Archive { .. } => Status::failed_precondition(message),
         ImageError::Registry { .. } | ImageError::Connection { .. } => Status::unknown(message),
         ImageError::Compile { .. } | ImageError::Io { .. } => Status::internal(message),

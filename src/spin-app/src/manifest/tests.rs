@@ -69,8 +69,8 @@ fn version_1_keeps_its_base_and_outbound_defaults() {
 fn errors_name_the_fault() {
     for (manifest, from, to, message) in [
         (V2, "version = 2", "version = 3", "spin_manifest_version must be 2 or \"1\""),
-        (V2, "name = \"shop\"", "name = shop", "line 3: "),
-        (V2, "key_value_stores", "key_value_store", "line 22: unknown field `key_value_store`"),
+        (V2, "name = \"shop\"", "name = shop", "line 3 of the manifest: "),
+        (V2, "key_value_stores", "key_value_store", "line 22 of the manifest: unknown field `key_value_store`"),
         (V2, "[[trigger.http]]\nroute = \"/...\"", "[[trigger.redis]]\nchannel = \"a\"", "trigger type \"redis\""),
         (V2, "component = \"web\"", "component = \"wbe\"", "route \"/...\": component \"wbe\" is not defined"),
         (V2, "component = \"web\"", "", "exactly one of `component` and `static_response`"),

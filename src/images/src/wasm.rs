@@ -1,0 +1,92 @@
+//! A Wasm image that is ready to run.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use crate::{ImageRecord, image_root};
+
+/// A compiled Wasm image.
+#[derive(Debug, Clone)]
+pub struct WasmImage {
+    /// The image's entry in the index.
+    pub record: ImageRecord,
+    /// The code that runs unless the container's `command` selects one of `modules`.
+    pub entry: Entry,
+    /// The directory with the image's files, if it has any.
+    pub files: Option<PathBuf>,
+    /// The Wasm binaries among `files`.
+    pub modules: Modules,
+}
+
+/// The default code of a Wasm image.
+#[derive(Debug, Clone)]
+pub enum Entry {
+    /// One module or component.
+    Program(Program),
+    /// A Spin application.
+    Spin(SpinImage),
+    /// The image has several binaries and its config names none, so the container's `command` must select one.
+    Unspecified,
+}
+
+/// The path of precompiled machine code in the store.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Program {
+    /// A compiled core module.
+    Module(PathBuf),
+    /// A compiled component.
+    Component(PathBuf),
+}
+
+/// A compiled Spin application.
+#[derive(Debug, Clone)]
+pub struct SpinImage {
+    /// The application's routes, variables and component settings.
+    pub app: Arc<spin_app::App>,
+    /// One entry for each component of `app`, by ID.
+    pub components: BTreeMap<String, SpinComponent>,
+}
+
+/// The code and files of one component of a Spin application.
+#[derive(Debug, Clone)]
+pub struct SpinComponent {
+    /// The compiled code.
+    pub program: Program,
+    /// The component's root directory, if it has files. It is shared with the store and must not be written to.
+    pub files: Option<PathBuf>,
+}
+
+/// The compiled Wasm binaries among an image's files. Cloning is cheap.
+#[derive(Debug, Clone, Default)]
+pub struct Modules(Option<Arc<ModuleIndex>>);
+
+#[derive(Debug)]
+struct ModuleIndex {
+    root: PathBuf,
+    /// By absolute path in the image, without symlinks.
+    programs: BTreeMap<String, Program>,
+}
+
+impl Modules {
+    pub(crate) fn new(root: &Path, programs: BTreeMap<String, Program>) -> Self {
+        Self(Some(Arc::new(ModuleIndex { root: root.to_owned(), programs })))
+    }
+
+    /// Finds the binary that `command` names, following the image's symlinks.
+    ///
+    /// A command with a slash is relative to `working_dir`. A bare name is searched in `path`, the value of `PATH`, then
+    /// in `working_dir` and in `/`.
+    pub fn find(&self, command: &str, working_dir: &str, path: Option<&str>) -> Option<Program> {
+        let index = self.0.as_ref()?;
+        let candidates = image_root::locate(&index.root, command, working_dir, path);
+        candidates.iter().find_map(|candidate| index.programs.get(candidate)).cloned()
+    }
+
+    /// Returns the absolute paths of the binaries in the image, sorted.
+    pub fn paths(&self) -> Vec<String> {
+        self.0.iter().flat_map(|index| index.programs.keys()).cloned().collect()
+    }
+}
