@@ -5,15 +5,19 @@
 //!
 //! 1. [`add_to_linker`] defines the interfaces, once per engine.
 //! 2. [`Capabilities::configure`] validates the configuration, once per container. It skips every capability that the
-//!    component does not import, and opens no file or connection.
+//!    component does not import, and keeps no file or connection open.
 //! 3. [`Capabilities::instance_state`] builds the state of one instance.
 //!
 //! A capability's module provides `INTERFACES`, `add_to_linker` and a `configure` constructor. It runs its own `bindgen!`
 //! on its own directory under `wit/`, and implements the generated traits for [`CapabilitiesCtxView`].
 
+mod blobstore;
+mod charge;
+mod config;
 mod data_dir;
 mod host;
 mod keyvalue;
+mod logging;
 mod redis_client;
 mod sqlite_file;
 #[cfg(test)]
@@ -21,9 +25,12 @@ mod testing;
 
 use std::sync::Arc;
 
-use wasmtime::component::{HasData, Linker, ResourceTable};
+use wasmtime::component::{HasData, Linker, Resource, ResourceTable};
 
-pub use self::host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, Volume};
+pub use self::{
+    config::resolve_template,
+    host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, Volume},
+};
 
 /// An invalid capability configuration. The message names the annotation or variable to fix.
 #[derive(Debug, thiserror::Error)]
@@ -38,11 +45,15 @@ pub struct Capabilities {
 /// The state that all instances of a component share. A capability is `None` unless the component imports it.
 struct Container {
     host: Arc<dyn Host>,
+    blobstore: Option<blobstore::Blobstore>,
+    config: Option<Arc<config::Config>>,
+    key_value: Option<keyvalue::KeyValue>,
 }
 
 /// The capabilities' state in one instance.
 pub struct CapabilitiesState {
     container: Arc<Container>,
+    spin_stores: keyvalue::StoreHandles,
 }
 
 /// Borrows the capabilities' state together with the instance's resource table.
@@ -51,6 +62,19 @@ pub struct CapabilitiesCtxView<'a> {
     pub state: &'a mut CapabilitiesState,
     /// The table that WASI uses too.
     pub table: &'a mut ResourceTable,
+}
+
+/// The result of a host function. The outer error traps, and the inner one is returned to the guest.
+type Outcome<T, E> = wasmtime::Result<Result<T, E>>;
+
+impl CapabilitiesCtxView<'_> {
+    /// Returns a new resource to the guest, or the error that prevented its creation.
+    fn push_ok<R: Send + 'static, E>(&mut self, result: Result<R, impl Into<E>>) -> Outcome<Resource<R>, E> {
+        Ok(match result {
+            Ok(resource) => Ok(self.table.push(resource)?),
+            Err(error) => Err(error.into()),
+        })
+    }
 }
 
 /// Implemented by the data of a store whose component may import capabilities.
@@ -70,13 +94,17 @@ impl HasData for HasCapabilities {
 ///
 /// # Errors
 /// Fails if an interface is already defined.
-pub fn add_to_linker<T: CapabilitiesView>(_linker: &mut Linker<T>) -> wasmtime::Result<()> {
+pub fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+    blobstore::add_to_linker(linker)?;
+    config::add_to_linker(linker)?;
+    keyvalue::add_to_linker(linker)?;
+    logging::add_to_linker(linker)?;
     Ok(())
 }
 
 /// Returns the interfaces that [`add_to_linker`] defines, such as `wasi:config/store@0.2.0-rc.1`.
 pub fn interfaces() -> impl Iterator<Item = &'static str> {
-    const ALL: &[&[&str]] = &[];
+    const ALL: &[&[&str]] = &[blobstore::INTERFACES, config::INTERFACES, keyvalue::INTERFACES, logging::INTERFACES];
     ALL.iter().copied().flatten().copied()
 }
 
@@ -86,16 +114,25 @@ impl Capabilities {
     /// # Errors
     /// Fails if the configuration of an imported capability is invalid.
     pub fn configure(
-        _imports: &[String],
-        _context: &ContainerContext<'_>,
+        imports: &[String],
+        context: &ContainerContext<'_>,
         host: Arc<dyn Host>,
     ) -> Result<Self, ConfigError> {
-        Ok(Self { container: Arc::new(Container { host }) })
+        let uses = |interfaces| imports_any(imports, interfaces);
+        let container = Container {
+            blobstore: uses(blobstore::INTERFACES)
+                .then(|| blobstore::Blobstore::configure(context, &host))
+                .transpose()?,
+            config: uses(config::INTERFACES).then(|| config::Config::configure(context, &host)).transpose()?,
+            key_value: uses(keyvalue::INTERFACES).then(|| keyvalue::KeyValue::configure(context, &host)).transpose()?,
+            host,
+        };
+        Ok(Self { container: Arc::new(container) })
     }
 
     /// Builds the state of a new instance. This runs once per request, so it does no I/O.
     pub fn instance_state(&self) -> CapabilitiesState {
-        CapabilitiesState { container: self.container.clone() }
+        CapabilitiesState { container: self.container.clone(), spin_stores: Default::default() }
     }
 }
 

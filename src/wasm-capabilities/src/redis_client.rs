@@ -7,7 +7,10 @@ use redis::{
     aio::MultiplexedConnection,
 };
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    task::JoinHandle,
+};
 use tokio_rustls::TlsConnector;
 use url::Url;
 
@@ -64,6 +67,15 @@ impl RedisAddress {
         host: &dyn Host,
         response_timeout: Duration,
     ) -> RedisResult<MultiplexedConnection> {
+        Ok(self.connect_watched(host, response_timeout).await?.0)
+    }
+
+    /// Like [`Self::connect`], and also returns a task that finishes when the connection closes.
+    pub(crate) async fn connect_watched(
+        &self,
+        host: &dyn Host,
+        response_timeout: Duration,
+    ) -> RedisResult<(MultiplexedConnection, JoinHandle<()>)> {
         let connect = async {
             let stream = host.connect(&self.host, self.port).await?;
             stream.set_nodelay(true)?;
@@ -85,11 +97,10 @@ impl RedisAddress {
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         response_timeout: Duration,
-    ) -> RedisResult<MultiplexedConnection> {
+    ) -> RedisResult<(MultiplexedConnection, JoinHandle<()>)> {
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(response_timeout));
         let (connection, driver) = MultiplexedConnection::new_with_config(&self.settings, stream, config).await?;
-        tokio::spawn(driver);
-        Ok(connection)
+        Ok((connection, tokio::spawn(driver)))
     }
 }
 

@@ -1,0 +1,103 @@
+//! Reading an object.
+
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use wasmtime_wasi::p2::{DynInputStream, InputStream, Pollable, StreamError, StreamResult};
+
+use super::{Blobstore, CHUNK_BYTES, Error, Transfer, names::Name};
+
+/// A byte range of an open object. Replacing or deleting the object does not affect it.
+pub struct IncomingValue {
+    file: File,
+    unread: Range<u64>,
+    _transfer: Transfer,
+}
+
+impl IncomingValue {
+    /// Opens the bytes from `first` to `last` inclusive, as far as the object has them.
+    pub(super) async fn open(
+        blobstore: &Blobstore,
+        container: Name,
+        object: Name,
+        first: u64,
+        last: u64,
+    ) -> Result<Self, Error> {
+        if first > last {
+            return Err(Error::InvalidRange { first, last });
+        }
+        let _transfer = blobstore.start_transfer()?;
+        let (file, info) = blobstore.run(move |files| files.open_object(&container, &object)).await?;
+        Ok(Self { file, unread: first.min(info.size)..last.saturating_add(1).min(info.size), _transfer })
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.unread.end - self.unread.start
+    }
+
+    pub(super) async fn read_all(mut self, blobstore: &Blobstore) -> Result<Vec<u8>, Error> {
+        let size = usize::try_from(self.size()).unwrap_or(usize::MAX);
+        if size > READ_ALL_BYTES_MAX {
+            return Err(Error::TooLargeToBuffer(self.size()));
+        }
+        let _reservation = blobstore.host.reserve(size)?;
+        blobstore.run(move |_| Ok(self.read(size)?)).await
+    }
+
+    pub(super) fn into_stream(self) -> DynInputStream {
+        Box::new(BodyReader(Arc::new(Mutex::new(Download { value: self, chunk: Ok(Bytes::new()) }))))
+    }
+
+    /// Reads the next bytes, at most `limit`. This blocks.
+    fn read(&mut self, limit: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.size().min(limit as u64) as usize];
+        self.file.read_exact_at(&mut bytes, self.unread.start)?;
+        self.unread.start += bytes.len() as u64;
+        Ok(bytes)
+    }
+}
+
+/// Maximum size of a value that is read into a list instead of a stream.
+pub(super) const READ_ALL_BYTES_MAX: usize = 128 << 20;
+
+struct Download {
+    value: IncomingValue,
+    /// The part of the last chunk that the guest has not read.
+    chunk: io::Result<Bytes>,
+}
+
+/// The lock is held while a blocking thread reads the next chunk.
+struct BodyReader(Arc<Mutex<Download>>);
+
+/// Starts to read the next chunk if the last one is used up.
+fn refill(mut download: OwnedMutexGuard<Download>) {
+    if download.chunk.as_ref().is_ok_and(Bytes::is_empty) && download.value.size() > 0 {
+        tokio::task::spawn_blocking(move || download.chunk = download.value.read(CHUNK_BYTES).map(Bytes::from));
+    }
+}
+
+#[async_trait]
+impl Pollable for BodyReader {
+    async fn ready(&mut self) {
+        refill(self.0.clone().lock_owned().await);
+        drop(self.0.lock().await);
+    }
+}
+
+#[async_trait]
+impl InputStream for BodyReader {
+    fn read(&mut self, size: usize) -> StreamResult<Bytes> {
+        let Ok(mut download) = self.0.clone().try_lock_owned() else { return Ok(Bytes::new()) };
+        let at_end = download.value.size() == 0;
+        let bytes = match &mut download.chunk {
+            Err(error) => return Err(StreamError::LastOperationFailed(wasmtime::format_err!("{error}"))),
+            Ok(chunk) if chunk.is_empty() && at_end => return Err(StreamError::Closed),
+            Ok(chunk) => chunk.split_to(size.min(chunk.len())),
+        };
+
+        refill(download);
+        Ok(bytes)
+    }
+}
