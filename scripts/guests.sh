@@ -25,6 +25,9 @@ for guest in tcp-echo probe probe-axum probe-server; do publish "$p2/$guest.wasm
 cargo build --locked --release --target wasm32-wasip2 -p probe-keyvalue
 publish "$p2/probe_keyvalue.wasm" probe-keyvalue.wasm
 
+cargo build --locked --release --target wasm32-wasip2 -p probe-spin
+publish "$p2/probe_spin.wasm" probe-spin.wasm
+
 cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe
 publish "$p1/probe.wasm" probe-p1.wasm
 publish "$p1/counter-cli.wasm" counter-cli.wasm

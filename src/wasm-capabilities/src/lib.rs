@@ -15,10 +15,14 @@ mod blobstore;
 mod charge;
 mod config;
 mod data_dir;
+mod database;
 mod host;
 mod keyvalue;
 mod logging;
+mod outbound_redis;
+mod postgres;
 mod redis_client;
+mod sqlite;
 mod sqlite_file;
 #[cfg(test)]
 mod testing;
@@ -48,6 +52,9 @@ struct Container {
     blobstore: Option<blobstore::Blobstore>,
     config: Option<Arc<config::Config>>,
     key_value: Option<keyvalue::KeyValue>,
+    postgres: Option<postgres::Postgres>,
+    redis: Option<outbound_redis::OutboundRedis>,
+    sqlite: Option<Arc<sqlite::Sqlite>>,
 }
 
 /// The capabilities' state in one instance.
@@ -99,12 +106,23 @@ pub fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::R
     config::add_to_linker(linker)?;
     keyvalue::add_to_linker(linker)?;
     logging::add_to_linker(linker)?;
+    outbound_redis::add_to_linker(linker)?;
+    postgres::add_to_linker(linker)?;
+    sqlite::add_to_linker(linker)?;
     Ok(())
 }
 
 /// Returns the interfaces that [`add_to_linker`] defines, such as `wasi:config/store@0.2.0-rc.1`.
 pub fn interfaces() -> impl Iterator<Item = &'static str> {
-    const ALL: &[&[&str]] = &[blobstore::INTERFACES, config::INTERFACES, keyvalue::INTERFACES, logging::INTERFACES];
+    const ALL: &[&[&str]] = &[
+        blobstore::INTERFACES,
+        config::INTERFACES,
+        keyvalue::INTERFACES,
+        logging::INTERFACES,
+        outbound_redis::INTERFACES,
+        postgres::INTERFACES,
+        sqlite::INTERFACES,
+    ];
     ALL.iter().copied().flatten().copied()
 }
 
@@ -125,6 +143,9 @@ impl Capabilities {
                 .transpose()?,
             config: uses(config::INTERFACES).then(|| config::Config::configure(context, &host)).transpose()?,
             key_value: uses(keyvalue::INTERFACES).then(|| keyvalue::KeyValue::configure(context, &host)).transpose()?,
+            postgres: uses(postgres::INTERFACES).then(|| postgres::Postgres::configure(context, &host)),
+            redis: uses(outbound_redis::INTERFACES).then(|| outbound_redis::OutboundRedis::configure(context, &host)),
+            sqlite: uses(sqlite::INTERFACES).then(|| sqlite::Sqlite::configure(context, &host)).transpose()?,
             host,
         };
         Ok(Self { container: Arc::new(container) })

@@ -14,7 +14,10 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use url::Url;
 
-use crate::Host;
+use crate::{
+    Host,
+    database::{Keepalive, ReadMeter},
+};
 
 /// Bounds DNS, TCP, TLS and authentication together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,50 +62,50 @@ impl RedisAddress {
         })
     }
 
-    /// Connects and authenticates. The socket closes when the last clone of the connection is dropped.
+    /// Connects and authenticates. Also returns the task that owns the socket, which finishes when the server closes it or
+    /// the last clone of the connection is dropped. Replies are charged to `meter`.
     ///
     /// This does not check [`Host::allows_outbound`].
     pub(crate) async fn connect(
         &self,
         host: &dyn Host,
         response_timeout: Duration,
-    ) -> RedisResult<MultiplexedConnection> {
-        Ok(self.connect_watched(host, response_timeout).await?.0)
-    }
-
-    /// Like [`Self::connect`], and also returns a task that finishes when the connection closes.
-    pub(crate) async fn connect_watched(
-        &self,
-        host: &dyn Host,
-        response_timeout: Duration,
+        meter: Option<&ReadMeter>,
     ) -> RedisResult<(MultiplexedConnection, JoinHandle<()>)> {
         let connect = async {
-            let stream = host.connect(&self.host, self.port).await?;
-            stream.set_nodelay(true)?;
-            if !self.tls {
-                return self.handshake(stream, response_timeout).await;
-            }
-
-            let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
-            let mut config = host.tls_config();
-            if !config.alpn_protocols.is_empty() {
-                Arc::make_mut(&mut config).alpn_protocols.clear();
-            }
-            self.handshake(TlsConnector::from(config).connect(name, stream).await?, response_timeout).await
+            let stream = self.open_stream(host).await?;
+            let stream: Box<dyn Stream> = match meter {
+                Some(meter) => Box::new(meter.wrap(stream)),
+                None => stream,
+            };
+            let config = AsyncConnectionConfig::new().set_response_timeout(Some(response_timeout));
+            let (connection, driver) = MultiplexedConnection::new_with_config(&self.settings, stream, config).await?;
+            Ok((connection, tokio::spawn(driver)))
         };
         tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
-    async fn handshake(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        response_timeout: Duration,
-    ) -> RedisResult<(MultiplexedConnection, JoinHandle<()>)> {
-        let config = AsyncConnectionConfig::new().set_response_timeout(Some(response_timeout));
-        let (connection, driver) = MultiplexedConnection::new_with_config(&self.settings, stream, config).await?;
-        Ok((connection, tokio::spawn(driver)))
+    async fn open_stream(&self, host: &dyn Host) -> io::Result<Box<dyn Stream>> {
+        let stream = host.connect(&self.host, self.port).await?;
+        stream.set_nodelay(true)?;
+        Keepalive::default().apply(&stream)?;
+        if !self.tls {
+            return Ok(Box::new(stream));
+        }
+
+        let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
+        let mut config = host.tls_config();
+        if !config.alpn_protocols.is_empty() {
+            Arc::make_mut(&mut config).alpn_protocols.clear();
+        }
+        Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
     }
 }
+
+/// A TCP or TLS stream.
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 impl fmt::Display for RedisAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

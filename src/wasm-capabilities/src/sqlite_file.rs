@@ -1,12 +1,14 @@
 //! Opens SQLite databases in a directory that an untrusted guest can write to.
 //!
-//! SQLite's `unix` VFS trusts its directory. The VFS here wraps it and closes three holes:
+//! SQLite's `unix` VFS trusts its directory. The VFS here wraps it and closes these holes:
 //!
 //! - It resolves symlinks itself and then opens files by path. Here paths stay `/proc/self/fd/N/NAME`, whose last
 //!   component SQLite opens with `O_NOFOLLOW`.
 //! - A crafted rollback journal can name any file as its super-journal, which recovery deletes. Super-journals are
 //!   rejected.
 //! - Truncating a memory-mapped file raises `SIGBUS` in the runtime. `mmap` is off, and with it the WAL's shared index.
+//! - It opens devices and FIFOs, which a Linux container can create in a shared volume. Only regular files are opened.
+//! - It writes temporary files to the host's `/var/tmp`. Temporary data stays in memory.
 
 use std::{
     ffi::{CStr, c_char, c_int},
@@ -18,6 +20,7 @@ use std::{
 
 use fs_utils::confined_dir::proc_fd_path;
 use rusqlite::{Connection, OpenFlags, config::DbConfig, ffi};
+use rustix::fs::FileType;
 
 const VFS_NAME: &CStr = c"confined";
 
@@ -43,6 +46,7 @@ impl SqliteFile {
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
         connection.pragma_update(None, "cell_size_check", true)?;
+        connection.pragma_update(None, "temp_store", "memory")?;
         Ok(Self { connection, _dir: dir })
     }
 }
@@ -68,8 +72,11 @@ struct UnixVfs {
     access: unsafe extern "C" fn(*mut ffi::sqlite3_vfs, *const c_char, c_int, *mut c_int) -> c_int,
 }
 
-/// Registers the VFS on first use.
+/// Configures SQLite and registers the VFS on first use.
 static UNIX: LazyLock<UnixVfs> = LazyLock::new(|| {
+    // SAFETY: Every connection in the process is opened by `SqliteFile::open`, which waits for this initializer.
+    unsafe { crate::sqlite::heap::install() };
+
     // SAFETY: SQLite returns null or a pointer to a static VFS.
     let unix = *unsafe { ffi::sqlite3_vfs_find(c"unix".as_ptr()).as_ref() }.expect("SQLite has a unix VFS");
     let vfs = Box::leak(Box::new(ffi::sqlite3_vfs {
@@ -95,10 +102,10 @@ unsafe extern "C" fn open(
     /// The methods of a database file, at the version that has no shared memory and no `mmap`.
     static METHODS: OnceLock<ffi::sqlite3_io_methods> = OnceLock::new();
 
-    // SAFETY: SQLite passes a writable `file`, and the other arguments are forwarded unchanged. A successful open sets
-    // `pMethods` to a static table, which is the same for every main database.
+    // SAFETY: SQLite passes a writable `file` and, unless the file is temporary, a C string. The arguments are
+    // forwarded unchanged. A successful open sets `pMethods` to a static table, the same for every main database.
     unsafe {
-        if flags & ffi::SQLITE_OPEN_SUPER_JOURNAL != 0 {
+        if flags & ffi::SQLITE_OPEN_SUPER_JOURNAL != 0 || name.is_null() || is_special(CStr::from_ptr(name)) {
             (*file).pMethods = ptr::null();
             return ffi::SQLITE_CANTOPEN;
         }
@@ -111,12 +118,18 @@ unsafe extern "C" fn open(
     }
 }
 
-/// Reports every file but a journal as missing, so that a super-journal name cannot probe the host's files.
+/// Returns whether `path` exists and is not a regular file.
+fn is_special(path: &CStr) -> bool {
+    rustix::fs::lstat(path).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile)
+}
+
+/// Reports everything but a regular journal as missing, so that a super-journal name or a symlink cannot probe the
+/// host's files.
 unsafe extern "C" fn access(vfs: *mut ffi::sqlite3_vfs, name: *const c_char, flags: c_int, out: *mut c_int) -> c_int {
     // SAFETY: SQLite passes a C string and a writable `out`.
     unsafe {
         let path = CStr::from_ptr(name).to_bytes();
-        if path.ends_with(b"-journal") || path.ends_with(b"-wal") {
+        if (path.ends_with(b"-journal") || path.ends_with(b"-wal")) && !is_special(CStr::from_ptr(name)) {
             return (UNIX.access)(vfs, name, flags, out);
         }
         *out = 0;
@@ -170,8 +183,11 @@ mod tests {
     fn recovery_does_not_delete_the_file_that_a_journal_names() {
         let [dir, outside] = [(); 2].map(|()| tempfile::tempdir().expect("create temp dir"));
         write_in(dir.path()).expect("create database");
-        let target = outside.path().join("other-journal");
-        fs::write(&target, "data").expect("write file");
+        let file = open_in(dir.path()).expect("open database");
+
+        // SQLite deletes a super-journal only if it has such a name and lists the journal.
+        let target = outside.path().join("other-mj000000900");
+        fs::write(&target, format!("{}-journal\0", file.path().expect("has a path"))).expect("write file");
 
         // A hot journal ends with the super-journal's name, its length, its checksum and the magic number.
         let name = target.as_os_str().as_encoded_bytes();
@@ -180,8 +196,20 @@ mod tests {
         let journal = [&[1; 512], name, &(name.len() as u32).to_be_bytes(), &checksum.to_be_bytes(), &magic].concat();
         fs::write(dir.path().join("test.db-journal"), journal).expect("write journal");
 
-        let _ = write_in(dir.path());
+        file.execute_batch("SELECT * FROM t").expect("read database");
         assert!(target.exists());
+    }
+
+    #[test]
+    fn fifo_is_not_opened() {
+        for name in ["test.db", "test.db-journal"] {
+            let dir = tempfile::tempdir().expect("create temp dir");
+            let mode = rustix::fs::Mode::RWXU;
+            rustix::fs::mknodat(rustix::fs::CWD, dir.path().join(name), FileType::Fifo, mode, 0).expect("create FIFO");
+
+            let error = write_in(dir.path()).expect_err(name);
+            assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::CannotOpen), "{name}");
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
@@ -74,6 +75,10 @@ impl TestContainer {
         self
     }
 
+    pub(crate) fn dyn_host(&self) -> Arc<dyn Host> {
+        self.host.clone()
+    }
+
     pub(crate) fn context(&self) -> ContainerContext<'_> {
         ContainerContext {
             namespace: &self.namespace,
@@ -111,6 +116,11 @@ impl TestHost {
     pub(crate) fn path(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = path.as_ref();
         self.dir.path().join("root").join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    pub(crate) fn trust(&self, ca_pem: &str) {
+        let ca = CertificateDer::from_pem_slice(ca_pem.as_bytes()).expect("valid PEM");
+        self.roots.lock().add(ca).expect("valid CA");
     }
 
     pub(crate) fn set_memory_limit(&self, bytes: usize) {

@@ -90,7 +90,7 @@ impl RedisBackend {
             return Ok(session.connection.clone());
         }
 
-        let (connection, closed) = self.address.connect_watched(&*self.host, TIMEOUT).await?;
+        let (connection, closed) = self.address.connect(&*self.host, TIMEOUT, None).await?;
         let mut slot = self.session.lock();
         let watcher = tokio::spawn(watch(Arc::downgrade(&self.session), closed));
         *slot = Some(Session { connection: connection.clone(), last_used: Instant::now(), watcher });

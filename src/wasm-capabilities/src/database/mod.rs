@@ -1,0 +1,29 @@
+//! The parts that the SQLite, Redis and PostgreSQL capabilities share.
+
+mod charge;
+mod pool;
+mod registry;
+mod row_stream;
+mod socket;
+
+use wasmtime::component::{Accessor, Resource};
+
+pub(crate) use self::{
+    charge::{Charge, ChargeError},
+    pool::{ACQUIRE_TIMEOUT, Lease, MAX_CONNECTIONS, Pool, Poolable, TooManyConnections},
+    registry::Registry,
+    row_stream::{Batch, row_stream},
+    socket::{Keepalive, Metered, ReadMeter},
+};
+use crate::HasCapabilities;
+
+/// Maximum length of a URL or connection string.
+pub(crate) const MAX_ADDRESS_BYTES: usize = 8 << 10;
+
+/// Clones a resource out of the table, because an async function cannot hold the store across an `await`.
+pub(crate) fn cloned_resource<T: 'static, R: Clone + 'static>(
+    store: &Accessor<T, HasCapabilities>,
+    resource: &Resource<R>,
+) -> wasmtime::Result<R> {
+    Ok(store.with(|mut access| access.get().table.get(resource).cloned())?)
+}

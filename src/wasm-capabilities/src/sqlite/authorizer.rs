@@ -1,0 +1,77 @@
+//! Denies the statements that could reach beyond the connection's own database file.
+
+use std::{
+    ffi::{CStr, c_char, c_int, c_void},
+    ptr,
+    str::Utf8Error,
+};
+
+use rusqlite::{Connection, ffi};
+
+/// The pragmas that affect only this connection or its database. The others set process-wide state, name directories,
+/// start threads, hold locks between transactions or disable defences against a corrupt file.
+#[rustfmt::skip]
+const PRAGMAS: &[&str] = &[
+    "analysis_limit", "application_id", "auto_vacuum", "automatic_index", "busy_timeout", "cache_size", "cache_spill",
+    "case_sensitive_like", "collation_list", "compile_options", "data_version", "database_list", "defer_foreign_keys",
+    "encoding", "foreign_key_check", "foreign_key_list", "foreign_keys", "freelist_count", "function_list",
+    "ignore_check_constraints", "incremental_vacuum", "index_info", "index_list", "index_xinfo", "integrity_check",
+    "journal_mode", "journal_size_limit", "legacy_alter_table", "max_page_count", "module_list", "optimize", "page_count",
+    "page_size", "pragma_list", "query_only", "quick_check", "recursive_triggers", "reverse_unordered_selects",
+    "schema_version", "secure_delete", "shrink_memory", "synchronous", "table_info", "table_list", "table_xinfo",
+    "user_version", "wal_autocheckpoint", "wal_checkpoint",
+];
+
+/// Functions that load code or take a pointer. SQLite also disables them by default.
+const DENIED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenizer"];
+
+/// The treatment of `BEGIN`, `COMMIT` and `ROLLBACK`.
+#[derive(Clone, Copy)]
+pub(super) enum Transactions {
+    Allow,
+    /// Skip them, because the host runs the statements in a transaction of its own.
+    Skip,
+}
+
+/// Installs the authorizer. rusqlite's wrapper would panic on a name that is not UTF-8, which a database file can hold.
+pub(super) fn install(connection: &Connection, transactions: Transactions) {
+    let callback = match transactions {
+        Transactions::Allow => authorize::<false>,
+        Transactions::Skip => authorize::<true>,
+    };
+    // SAFETY: The handle is open while `connection` is borrowed, and the callback has no state.
+    unsafe { ffi::sqlite3_set_authorizer(connection.handle(), Some(callback), ptr::null_mut()) };
+}
+
+unsafe extern "C" fn authorize<const SKIP_TRANSACTIONS: bool>(
+    _: *mut c_void,
+    action: c_int,
+    first: *const c_char,
+    second: *const c_char,
+    _database: *const c_char,
+    _trigger: *const c_char,
+) -> c_int {
+    let [first, second] = [first, second].map(|argument| -> Result<Option<&str>, Utf8Error> {
+        // SAFETY: SQLite passes null or a C string that outlives this call.
+        (!argument.is_null()).then(|| unsafe { CStr::from_ptr(argument) }.to_str()).transpose()
+    });
+    match (first, second) {
+        _ if SKIP_TRANSACTIONS && action == ffi::SQLITE_TRANSACTION => ffi::SQLITE_IGNORE,
+        (Ok(first), Ok(second)) if is_allowed(action, first, second) => ffi::SQLITE_OK,
+        _ => ffi::SQLITE_DENY,
+    }
+}
+
+fn is_allowed(action: c_int, first: Option<&str>, second: Option<&str>) -> bool {
+    let is_in = |names: &[&str], name: Option<&str>| {
+        name.is_some_and(|name| names.iter().any(|known| known.eq_ignore_ascii_case(name)))
+    };
+    match action {
+        // VACUUM attaches a temporary database, and VACUUM INTO its target. A computed file name is `None`.
+        ffi::SQLITE_ATTACH => matches!(first, Some("" | ":memory:")),
+        ffi::SQLITE_PRAGMA if is_in(&["temp_store"], first) => second.is_none() || is_in(&["memory", "2"], second),
+        ffi::SQLITE_PRAGMA => is_in(PRAGMAS, first),
+        ffi::SQLITE_FUNCTION => !is_in(DENIED_FUNCTIONS, second),
+        _ => true,
+    }
+}

@@ -1,0 +1,215 @@
+//! The blocking half of a connection.
+
+use std::{
+    os::fd::OwnedFd,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use rusqlite::{
+    ErrorCode, Statement, fallible_iterator::FallibleIterator, limits::Limit, params_from_iter, types::ValueRef,
+};
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
+
+use super::{
+    Error,
+    authorizer::{self, Transactions},
+    bindings::{RowResult, Value},
+    heap::{Heap, with_overdraft},
+    schema::Schema,
+};
+use crate::{
+    Host,
+    database::{Batch, Charge},
+    sqlite_file::SqliteFile,
+};
+
+/// How long a statement waits for a lock.
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// SQLite cannot block on a file lock, so it retries at this interval. Writers in this process queue without polling.
+const BUSY_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Virtual machine instructions between two checks for cancellation.
+const CANCELLATION_INTERVAL: i32 = 1000;
+
+/// Maximum size of a string, blob or table row.
+const MAX_VALUE_BYTES: i32 = 32 << 20;
+
+pub(super) const MAX_SQL_BYTES: i32 = 4 << 20;
+
+/// A statement and its parameters.
+pub(super) struct Query {
+    sql: String,
+    parameters: Vec<Value>,
+    _charge: Charge,
+}
+
+impl Query {
+    pub(super) fn new(host: &Arc<dyn Host>, sql: String, parameters: Vec<Value>) -> Result<Self, Error> {
+        let sizes = parameters.iter().map(|value| size_of_value(value.as_sqlite()));
+        Ok(Self { _charge: Charge::of(host, sql.len() + sizes.sum::<usize>())?, sql, parameters })
+    }
+}
+
+pub(super) struct Output {
+    pub(super) columns: Vec<String>,
+    pub(super) batch: Batch<RowResult>,
+}
+
+/// An open database. The file is declared first, so that it rolls back and closes before the lock is released.
+pub(super) struct Session {
+    file: SqliteFile,
+    heap: Heap,
+    host: Arc<dyn Host>,
+    /// Held during a write, and until the end of a transaction.
+    pub(super) write_lock: Option<OwnedMutexGuard<()>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Session {
+    /// Opens the database `name` without reading it, so this never waits for a lock.
+    pub(super) fn open(
+        host: &Arc<dyn Host>,
+        dir: OwnedFd,
+        name: &str,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Self, Error> {
+        let mut heap = Heap::new(host);
+        let file = heap.enter(|| Ok(SqliteFile::open(dir, &format!("{name}.db"))?))?;
+        file.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
+        file.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, MAX_SQL_BYTES)?;
+        authorizer::install(&file, Transactions::Allow);
+        Ok(Self { file, heap, host: host.clone(), write_lock: None, _permit: permit })
+    }
+
+    pub(super) fn last_insert_rowid(&self) -> i64 {
+        self.file.last_insert_rowid()
+    }
+
+    pub(super) fn changes(&self) -> u64 {
+        self.file.changes()
+    }
+
+    /// Runs `query`. Returns `None`, with no effect, if it needs the write lock and the session does not hold it.
+    pub(super) fn execute(&mut self, query: &Query, cancelled: Arc<AtomicBool>) -> Result<Option<Output>, Error> {
+        let locked = self.write_lock.is_some();
+        let charge = Charge::new(&self.host);
+        let result = self.run(cancelled, |file| {
+            // Even a read in a transaction needs the lock. SQLite fails a later write instead of waiting.
+            if !locked && !file.is_autocommit() {
+                return Ok(None);
+            }
+
+            let mut statement = match prepare(file, &query.sql) {
+                // While another connection commits, SQLite cannot check whether its cached schema is stale.
+                Err(error) if !locked && error.to_string().starts_with("no such ") => return Ok(None),
+                statement => statement?,
+            };
+            if !locked && !statement.readonly() {
+                return Ok(None);
+            }
+            read_rows(&mut statement, &query.parameters, charge).map(Some)
+        });
+
+        match result {
+            Err(error) if !locked && error.code() == Some(ErrorCode::DatabaseBusy) => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Applies `schema`. The session must hold the write lock.
+    pub(super) fn apply(&mut self, schema: &Schema, cancelled: Arc<AtomicBool>) -> Result<(), Error> {
+        self.run(cancelled, |file| schema.apply(file))
+    }
+
+    /// Runs `work` within the limits, and then releases the write lock unless a transaction is open.
+    fn run<T>(
+        &mut self,
+        cancelled: Arc<AtomicBool>,
+        work: impl FnOnce(&SqliteFile) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let is_cancelled = move || cancelled.load(Ordering::Relaxed);
+        self.file.progress_handler(CANCELLATION_INTERVAL, Some(is_cancelled.clone()))?;
+
+        // The lock holder waits for running readers and for other processes. Everyone else queues for the lock.
+        let locked = self.write_lock.is_some();
+        self.file.busy_handler(Some(move |retries: i32| {
+            let retry = locked && !is_cancelled() && BUSY_INTERVAL * retries.unsigned_abs() < LOCK_TIMEOUT;
+            if retry {
+                thread::sleep(BUSY_INTERVAL);
+            }
+            retry
+        }))?;
+
+        let result = self.heap.enter(|| work(&self.file));
+        if self.file.is_autocommit() {
+            self.write_lock = None;
+        }
+        result
+    }
+}
+
+/// Prepares exactly one statement. rusqlite's own check recurses once for each further statement.
+fn prepare<'a>(file: &'a SqliteFile, sql: &str) -> Result<Statement<'a>, Error> {
+    let mut statements = rusqlite::Batch::new(file, sql);
+    match (statements.next()?, statements.next()) {
+        (Some(statement), Ok(None)) => Ok(statement),
+        _ => Err(Error::StatementCount),
+    }
+}
+
+fn read_rows(statement: &mut Statement<'_>, parameters: &[Value], mut charge: Charge) -> Result<Output, Error> {
+    charge.grow(statement.column_names().map(|name| size_of::<String>() + name.len()).sum())?;
+    let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
+
+    let mut rows = Vec::new();
+    let mut cursor = statement.query(params_from_iter(parameters.iter().map(Value::as_sqlite)))?;
+    while let Some(row) = cursor.next()? {
+        charge.grow(size_of::<RowResult>())?;
+        let mut values = Vec::with_capacity(columns.len());
+        for index in 0..columns.len() {
+            let value = with_overdraft(|| row.get_ref(index))??;
+            charge.grow(size_of_value(value))?;
+            values.push(Value::from_sqlite(value));
+        }
+        rows.push(RowResult { values });
+    }
+    Ok(Output { columns, batch: Batch { rows, charge } })
+}
+
+fn size_of_value(value: ValueRef<'_>) -> usize {
+    match value {
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => size_of::<Value>() + bytes.len(),
+        _ => size_of::<Value>(),
+    }
+}
+
+impl Value {
+    /// SQLite does not validate text. Text that is not UTF-8 becomes a blob, so that no byte is lost.
+    fn from_sqlite(value: ValueRef<'_>) -> Self {
+        match value {
+            ValueRef::Null => Self::Null,
+            ValueRef::Integer(integer) => Self::Integer(integer),
+            ValueRef::Real(real) => Self::Real(real),
+            ValueRef::Text(text) => {
+                String::from_utf8(text.to_vec()).map_or_else(|error| Self::Blob(error.into_bytes()), Self::Text)
+            }
+            ValueRef::Blob(blob) => Self::Blob(blob.to_vec()),
+        }
+    }
+
+    fn as_sqlite(&self) -> ValueRef<'_> {
+        match self {
+            Self::Null => ValueRef::Null,
+            Self::Integer(integer) => ValueRef::Integer(*integer),
+            Self::Real(real) => ValueRef::Real(*real),
+            Self::Text(text) => ValueRef::Text(text.as_bytes()),
+            Self::Blob(blob) => ValueRef::Blob(blob),
+        }
+    }
+}
