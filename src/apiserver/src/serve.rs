@@ -2,7 +2,7 @@
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
 
-use axum::body::Body;
+use axum::{Router, body::Body};
 use http::Request;
 use hyper::{
     body::Incoming,
@@ -15,6 +15,7 @@ use rustls::{ServerConfig, server::ResolvesServerCert};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
 
 use crate::{
     chain::{self, PeerCertificate},
@@ -48,8 +49,21 @@ pub fn rotating_server_config(
     tls::server_config_with_resolver(resolver, client_ca, ClientAuth::Optional, &PROTOCOLS)
 }
 
+/// Another API on the same port. See [`ApiServer::with_mount`](crate::ApiServer::with_mount).
+#[derive(Debug, Clone)]
+pub(crate) struct Mount {
+    pub path: &'static str,
+    pub router: Router,
+}
+
+impl Mount {
+    fn contains(&self, path: &str) -> bool {
+        path.strip_prefix(self.path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+}
+
 /// Serves one connection until it closes or the server shuts down.
-pub(crate) async fn connection(core: Arc<Core>, stream: TlsStream<TcpStream>) -> io::Result<()> {
+pub(crate) async fn connection(core: Arc<Core>, mount: Option<Mount>, stream: TlsStream<TcpStream>) -> io::Result<()> {
     let stopping = core.tasks.stopping();
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let certificate = certificate.map(|certificate| PeerCertificate(Arc::from(certificate.as_ref())));
@@ -59,7 +73,13 @@ pub(crate) async fn connection(core: Arc<Core>, stream: TlsStream<TcpStream>) ->
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        async move { Ok::<_, std::convert::Infallible>(chain::handle(core, request).await) }
+        let mounted = mount.as_ref().filter(|mount| mount.contains(request.uri().path())).cloned();
+        async move {
+            match mounted {
+                Some(mount) => mount.router.oneshot(request).await,
+                None => Ok(chain::handle(core, request).await),
+            }
+        }
     });
 
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(PROTOCOLS[0]);

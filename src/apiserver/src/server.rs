@@ -7,12 +7,13 @@ use std::{
     time::Duration,
 };
 
+use apimachinery::status::Status;
 use arc_swap::ArcSwap;
-use auth::UserInfo;
+use auth::{Attributes, UserInfo};
 use axum::{Router, body::Body};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use futures::{FutureExt, future::BoxFuture};
-use http::Request;
+use http::{Request, request};
 use storage::{SharedStore, StoreError};
 use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::server::TlsStream;
@@ -20,14 +21,14 @@ use tokio_rustls::server::TlsStream;
 use crate::{
     aggregator, bootstrap,
     cacher::{CacheReader, Cacher},
-    chain::{self, authorize::Authorizers, inflight::InFlight},
+    chain::{self, RequestInfo, authorize::Authorizers, inflight::InFlight},
     core::{Config, Core},
     custom, event_ttl, flow_schemas,
     inprocess::InProcess,
     metrics::ServerMetrics,
     resource_metrics,
     resources::Table,
-    serve,
+    serve::{self, Mount},
     subresources::KubeletClient,
 };
 
@@ -69,6 +70,7 @@ pub struct Parts {
 #[derive(Debug, Clone)]
 pub struct ApiServer {
     core: Arc<Core>,
+    mount: Option<Mount>,
 }
 
 impl ApiServer {
@@ -126,7 +128,7 @@ impl ApiServer {
 
         // Bootstrap is idempotent, so it is safe to retry whatever the outcome of an earlier attempt.
         retry_while_unavailable(|| bootstrap::bootstrap(&core)).await?;
-        Ok(Self { core })
+        Ok(Self { core, mount: None })
     }
 
     /// Returns the whole API as a router. An [`auth::UserInfo`] request extension sets the user; without one, the
@@ -142,7 +144,31 @@ impl ApiServer {
     /// Returns a handle to this server that writes through `store`, a view of the same store that may reject writes.
     #[must_use]
     pub fn with_store(&self, store: SharedStore) -> Self {
-        Self { core: Arc::new(Core { store, ..(*self.core).clone() }) }
+        Self { core: Arc::new(Core { store, ..(*self.core).clone() }), mount: self.mount.clone() }
+    }
+
+    /// Returns a handle whose connections pass the requests under `path` to `router`, for a protocol with its own errors,
+    /// limits and timeouts. They bypass the handler chain, so `router` must call [`Self::authenticate`] and
+    /// [`Self::authorize`] itself.
+    #[must_use]
+    pub fn with_mount(&self, path: &'static str, router: Router) -> Self {
+        Self { core: self.core.clone(), mount: Some(Mount { path, router }) }
+    }
+
+    /// Returns the user of a request, after impersonation. A request without credentials is anonymous.
+    ///
+    /// # Errors
+    /// Returns 401 for invalid credentials, and 403 for a forbidden impersonation.
+    pub async fn authenticate(&self, request: &mut request::Parts) -> Result<UserInfo, Box<Status>> {
+        chain::identify(&self.core, &RequestInfo::parse(&request.method, &request.uri), request).await
+    }
+
+    /// Checks a permission.
+    ///
+    /// # Errors
+    /// Returns 403 if it is denied.
+    pub async fn authorize(&self, attributes: &Attributes) -> Result<(), Box<Status>> {
+        chain::check_permission(&self.core, attributes).await
     }
 
     /// Spawns the deletion of expired Events on `tasks`. Only one server in the cluster needs to run it.
@@ -174,7 +200,7 @@ impl ApiServer {
     /// # Errors
     /// Fails on a connection or HTTP protocol error.
     pub fn serve_connection(&self, stream: TlsStream<TcpStream>) -> BoxFuture<'static, io::Result<()>> {
-        serve::connection(self.core.clone(), stream).boxed()
+        serve::connection(self.core.clone(), self.mount.clone(), stream).boxed()
     }
 
     /// Returns the watch cache, for in-process readers.

@@ -18,7 +18,7 @@ use apimachinery::status::Status;
 use auth::{Attributes, AuthError, UserInfo};
 use axum::body::Body;
 use futures::FutureExt;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header, request::Parts};
 use tracing::{Instrument, Span, field};
 
 pub use self::request_info::RequestInfo;
@@ -120,25 +120,13 @@ fn into_response(result: Result<Response<Body>, Box<Status>>) -> Response<Body> 
 async fn filter_and_route(
     core: Arc<Core>,
     info: RequestInfo,
-    mut request: Request<Body>,
+    request: Request<Body>,
     warnings: Warnings,
     span: Span,
 ) -> Result<Response<Body>, Box<Status>> {
-    let user = match request.extensions_mut().remove::<UserInfo>() {
-        Some(user) => user,
-        None => match authenticate(&core, &request) {
-            Ok(user) => user,
-            Err(_) => {
-                core.cacher.sync().await?;
-                authenticate(&core, &request).map_err(unauthorized)?
-            }
-        },
-    };
-
-    // Credentials are not needed past this point and must not leak into proxied requests.
-    strip_token(request.headers_mut());
-    let require = |requested: &Attributes| authorize::require(&core, requested);
-    let user = impersonate::impersonate(request.headers(), user, &|user| attributes(&info, user), &require)?;
+    let (mut head, body) = request.into_parts();
+    let user = identify(&core, &info, &mut head).await?;
+    let request = Request::from_parts(head, body);
     span.record("user", user.name.as_str());
 
     let read = info.is_read();
@@ -159,17 +147,41 @@ async fn filter_and_route(
         core.store.check_serving().map_err(|error| fail::store(&error))?;
     }
 
-    let requested = attributes(&info, &user);
-    if authorize::require(&core, &requested).is_err() {
-        // The permission may have been granted by an acknowledged write that the cache has not applied yet.
-        core.cacher.sync().await?;
-        authorize::require(&core, &requested)?;
-    }
+    check_permission(&core, &attributes(&info, &user)).await?;
 
     let context = Context { info, user, uri: request.uri().clone(), headers: request.headers().clone(), warnings };
     let result = endpoints::route(&core, context, request).await;
     drop(permit);
     result
+}
+
+/// Authenticates a request, removes its credentials, and applies impersonation.
+pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Parts) -> Result<UserInfo, Box<Status>> {
+    let user = match request.extensions.remove::<UserInfo>() {
+        Some(user) => user,
+        None => match authenticate(core, request) {
+            Ok(user) => user,
+            Err(_) => {
+                core.cacher.sync().await?;
+                authenticate(core, request).map_err(unauthorized)?
+            }
+        },
+    };
+
+    // Credentials are not needed past this point and must not leak into proxied requests.
+    strip_token(&mut request.headers);
+    let require = |requested: &Attributes| authorize::require(core, requested);
+    impersonate::impersonate(&request.headers, user, &|user| attributes(info, user), &require)
+}
+
+/// Authorizes a request. A denial reflects every acknowledged write.
+pub(crate) async fn check_permission(core: &Core, requested: &Attributes) -> Result<(), Box<Status>> {
+    if authorize::require(core, requested).is_err() {
+        // The permission may have been granted by an acknowledged write that the cache has not applied yet.
+        core.cacher.sync().await?;
+        authorize::require(core, requested)?;
+    }
+    Ok(())
 }
 
 /// Logs the cause and returns a bare 401. Join failures are warnings, so that operators can see why a node cannot join.
@@ -183,9 +195,9 @@ fn unauthorized(error: AuthError) -> Box<Status> {
     fail::unauthorized().into()
 }
 
-fn authenticate(core: &Core, request: &Request<Body>) -> Result<UserInfo, AuthError> {
-    let certificate = request.extensions().get::<PeerCertificate>().map(|certificate| &*certificate.0);
-    let bearer = bearer(request.headers());
+fn authenticate(core: &Core, request: &Parts) -> Result<UserInfo, AuthError> {
+    let certificate = request.extensions.get::<PeerCertificate>().map(|certificate| &*certificate.0);
+    let bearer = bearer(&request.headers);
     let user = core.authenticator.authenticate(certificate, bearer.as_deref())?;
     Ok(user.unwrap_or_else(|| UserInfo {
         name: "system:anonymous".into(),
