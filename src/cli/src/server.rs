@@ -64,6 +64,9 @@ pub struct ServerOptions {
     pub store_quota: u64,
     #[command(flatten)]
     pub keyvalue: KeyValueOptions,
+    /// Size limit of the cluster registry in bytes; 0 is unlimited. Above it, pushes are rejected until images are deleted
+    #[arg(long, env = "CORACLE_REGISTRY_QUOTA", default_value_t = 8 << 30, value_name = "BYTES")]
+    pub registry_quota: u64,
     /// Additional host names and IPs (subject alternative names) for the API server's certificate
     #[arg(long, env = "CORACLE_TLS_SAN", value_name = "NAME", value_delimiter = ',', value_parser = values::host)]
     pub tls_san: Vec<String>,
@@ -101,6 +104,7 @@ impl ServerOptions {
             etcd_listen: self.etcd_listen,
             store_quota: self.store_quota,
             keyvalue: self.keyvalue.limits(),
+            registry_quota: self.registry_quota,
             join,
             tls_sans: self.tls_san.clone(),
             network: Network {

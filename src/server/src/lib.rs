@@ -8,6 +8,7 @@
 //!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
 //!  alarms            the routes that list and disarm store alarms
 //!  keyvalue_api      the route of the key-value service for Wasm guests
+//!  image_registry    connects the cluster registry to the API server's access control
 //!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
 //!  certificates      certificate rotation; `kubeconfig` keeps the admin credentials on disk current
 //!  etcd_endpoint     the optional etcd API
@@ -24,6 +25,7 @@ mod cluster_api;
 mod credentials;
 mod etcd_endpoint;
 mod identity;
+mod image_registry;
 mod join;
 mod keyvalue_api;
 mod kubeconfig;
@@ -84,6 +86,8 @@ pub struct Config {
     pub store_quota: u64,
     /// The quotas and rate limits of the key-value service.
     pub keyvalue: KeyValueLimits,
+    /// The size limit of the cluster registry's blobs on this server, in bytes. 0 means unlimited.
+    pub registry_quota: u64,
     /// The cluster to join. Without it, a server with no stored identity bootstraps a new cluster.
     pub join: Option<Join>,
     /// Additional subject alternative names for the serving certificate.

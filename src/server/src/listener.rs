@@ -6,6 +6,7 @@ use apiserver::ApiServer;
 use component_base::Tasks;
 use net_utils::accept;
 use raft::RaftStore;
+use registry::Registry;
 use rustls::{ServerConfig, server::Acceptor};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -13,16 +14,17 @@ use tokio::{
 };
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::peers::{self, ALPN};
+use crate::peers::{self, ALPN, REGISTRY_ALPN};
 
 /// Time limit for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time left for handshakes in progress once shutdown begins.
 const SHUTDOWN_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Terminates TLS and hands each connection to the API server or the Raft store.
+/// Terminates TLS and hands each connection to the API server, the Raft store or the registry.
 pub struct Dispatcher {
     pub store: RaftStore,
+    pub registry: Arc<Registry>,
     /// The TLS configuration for API clients.
     pub api_tls: Arc<ServerConfig>,
     /// The TLS configuration for Raft peers.
@@ -58,7 +60,8 @@ impl Dispatcher {
 
         let handshake = async {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(|offer| offer == ALPN));
+            let is_peer_protocol = |offer: &[u8]| offer == ALPN || offer == REGISTRY_ALPN;
+            let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_peer_protocol));
             let config = if is_peer { &self.peer_tls } else { &self.api_tls };
             Ok::<_, io::Error>((is_peer, hello.into_stream(config.clone()).await?))
         };
@@ -84,6 +87,11 @@ impl Dispatcher {
         let Some(from) = certificate.and_then(|certificate| peers::member_id(certificate)) else {
             return Err(io::Error::other("peer certificate contains no member ID"));
         };
+
+        if stream.get_ref().1.alpn_protocol() == Some(REGISTRY_ALPN) {
+            let served = self.registry.serve_peer(Box::new(stream), from);
+            return stopping.run_until_cancelled(served).await.unwrap_or(Ok(()));
+        }
 
         // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating
         // and responding.

@@ -35,6 +35,8 @@ use crate::{
 
 /// The ALPN protocol of peer connections.
 pub const ALPN: &[u8] = b"coracle-peer/1";
+/// The ALPN protocol of peer connections that copy the registry's blobs.
+pub const REGISTRY_ALPN: &[u8] = b"coracle-registry/1";
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer certificate's name is the member ID followed by this suffix.
@@ -43,6 +45,7 @@ const SUFFIX: &str = ".server.coracle";
 /// The TLS configuration and dialer for peer connections.
 pub struct Peers {
     client: TlsConnector,
+    registry_client: TlsConnector,
     /// The configuration for incoming connections.
     pub server: Arc<ServerConfig>,
     /// The current membership, available once the store is open.
@@ -63,12 +66,14 @@ impl Peers {
         // The same certificate is used as client and as server.
         let cert = RotatingCert::new("peer", clock, None, move |now| ca.peer(&name, now))?;
         let client = tls::client(cert.clone(), &ca_pem, &[ALPN], clock)?;
-        let mut server =
-            server_config_with_resolver(cert, &ca_pem, ClientAuth::Required, &[ALPN]).map_err(TlsError::from)?;
+        let registry_client = tls::client(cert.clone(), &ca_pem, &[REGISTRY_ALPN], clock)?;
+        let mut server = server_config_with_resolver(cert, &ca_pem, ClientAuth::Required, &[ALPN, REGISTRY_ALPN])
+            .map_err(TlsError::from)?;
         server.time_provider = Arc::new(ClockTime(clock.clone()));
 
         Ok(Self {
             client: TlsConnector::from(client),
+            registry_client: TlsConnector::from(registry_client),
             server: Arc::new(server),
             members: OnceLock::new(),
             skew_logged: AtomicBool::new(false),
@@ -117,12 +122,28 @@ pub fn member_id(certificate: &[u8]) -> Option<u64> {
 #[async_trait]
 impl Connect for Peers {
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
+        self.dial(&self.client, id, server).await
+    }
+}
+
+/// Connects to peers with [`REGISTRY_ALPN`].
+pub struct RegistryPeers(pub Arc<Peers>);
+
+#[async_trait]
+impl Connect for RegistryPeers {
+    async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
+        self.0.dial(&self.0.registry_client, id, server).await
+    }
+}
+
+impl Peers {
+    async fn dial(&self, client: &TlsConnector, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
         let name = ServerName::try_from(format!("{id}{SUFFIX}")).map_err(io::Error::other)?;
         let address = self.address(id, server);
         let connect = async {
             let stream = TcpStream::connect(&address).await?;
             stream.set_nodelay(true)?;
-            self.client.connect(name, stream).await
+            client.connect(name, stream).await
         };
 
         match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {

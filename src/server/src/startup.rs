@@ -12,6 +12,7 @@ use component_base::{Tasks, metrics::Metrics};
 use fs_utils::files;
 use net_utils::listen;
 use raft::RaftStore;
+use registry::Registry;
 use storage::DataDir;
 use tokio::{net::TcpListener, sync::watch};
 
@@ -21,11 +22,11 @@ use crate::{
     cluster_api::{self, Cluster},
     etcd_endpoint,
     identity::{self, Identity},
-    join, keyvalue_api,
+    image_registry, join, keyvalue_api,
     kubeconfig::{self, AdminKubeconfig},
     leader,
     listener::Dispatcher,
-    peers::Peers,
+    peers::{Peers, RegistryPeers},
     reachability, subject_alt_names, tls,
 };
 
@@ -74,10 +75,12 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     // Raft peers share the port with API clients, so it is served before the API server exists.
     let startup = Startup { config, addresses, dirs, identity, pki, store, tasks: cleanup.tasks.clone() };
     let (api_ready, pending_api) = watch::channel(None);
-    startup.accept_connections(listener, pending_api.clone())?;
+    let registry = startup.open_registry();
+    startup.accept_connections(listener, pending_api.clone(), registry.clone())?;
     startup.wait_for_leader().await;
     let api = startup.start_api_server(pending_api).await?;
-    api_ready.send_replace(Some(api.clone()));
+    api_ready.send_replace(Some(image_registry::mount(&api, &registry)));
+    startup.tasks.spawn("registry", registry.run_maintenance());
 
     startup.serve_etcd_api().await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
@@ -217,11 +220,27 @@ struct Startup {
 }
 
 impl Startup {
+    fn open_registry(&self) -> Arc<Registry> {
+        Registry::open(registry::Config {
+            dir: self.dirs.server.join("registry"),
+            quota_bytes: self.config.registry_quota,
+            store: Arc::new(self.store.clone()),
+            workload_prefixes: image_registry::workload_prefixes(),
+            member_id: self.identity.id,
+            members: self.store.membership(),
+            connect: Arc::new(RegistryPeers(self.pki.peers.clone())),
+            clock: self.config.clock.clone(),
+            entropy: self.config.entropy.clone(),
+            tasks: self.tasks.clone(),
+        })
+    }
+
     /// Starts serving the main port. API clients wait until `api` is set.
     fn accept_connections(
         &self,
         listener: TcpListener,
         api: watch::Receiver<Option<ApiServer>>,
+        registry: Arc<Registry>,
     ) -> Result<(), ServerError> {
         let (ca_pem, clock) = (self.pki.ca.certificate_pem(), &self.config.clock);
         let (ca, sans) = (self.pki.ca.clone(), subject_alt_names(&self.config, self.addresses.local)?);
@@ -233,6 +252,7 @@ impl Startup {
 
         let dispatcher = Dispatcher {
             store: self.store.clone(),
+            registry,
             api_tls: Arc::new(api_tls),
             peer_tls: self.pki.peers.server.clone(),
             api,

@@ -32,6 +32,7 @@ fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>) -> Config 
         etcd_listen: None,
         store_quota: 0,
         keyvalue: KeyValueLimits::default(),
+        registry_quota: 0,
         join: None,
         tls_sans: Vec::new(),
         network: Network {

@@ -1,0 +1,91 @@
+//! `/v2/NAME/manifests/REFERENCE`.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use axum::{
+    body::{Body, HttpBody},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use http::{StatusCode, header};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+
+use super::{CONTENT_DIGEST, Context, blobs};
+use crate::{
+    PATH,
+    access::Verb,
+    error::Error,
+    manifest::{self, MANIFEST_BYTES_MAX},
+    names::{Digest, Name, Reference},
+    repository::{Blob, Repository},
+};
+
+/// The time limit for receiving a manifest.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub async fn get(context: &Context<'_>, name: &Name, reference: &Reference) -> Result<Response, Error> {
+    let repository = context.registry.metadata.get(name).await?;
+    let (digest, record) = repository.manifest(reference)?;
+    blobs::serve(context, Blob { digest, size: record.size }, &record.media_type).await
+}
+
+pub async fn put(context: &Context<'_>, name: &Name, reference: &Reference, body: Body) -> Result<Response, Error> {
+    let registry = context.registry;
+    let bytes = read_manifest(body).await?;
+    let digest = Digest::of(&bytes);
+    let tag = match reference {
+        Reference::Tag(tag) => Some(tag.as_str()),
+        Reference::Digest(expected) if *expected == digest => None,
+        Reference::Digest(expected) => return Err(Error::WrongDigest { expected: *expected, actual: digest }),
+    };
+    let record = manifest::parse(&bytes, context.header(header::CONTENT_TYPE), context.now())?;
+
+    let may_move_tag = context.authorize(Verb::Update, Some(name)).await;
+    let add = |repository: &mut Repository| {
+        let moved_tag = repository.add_manifest(digest, record.clone(), tag)?;
+        if moved_tag { may_move_tag.clone().map_err(Error::from) } else { Ok(()) }
+    };
+    // A dry run, so that a rejected manifest writes nothing.
+    add(&mut registry.metadata.get(name).await?)?;
+
+    // The layers were replicated when they were uploaded, but servers or files may have been lost since.
+    let mut files: BTreeSet<Blob> = record.blobs.iter().chain(&record.manifests).copied().collect();
+    let digests = files.iter().map(|blob| blob.digest).chain([digest]);
+    let _holds: Vec<_> = digests.map(|digest| registry.blobs.hold(digest, Duration::ZERO)).collect();
+    for blob in &files {
+        registry.replicator.fetch(*blob, None).await.map_err(|error| match error {
+            Error::Lost(digest) => Error::UnknownReference(digest),
+            other => other,
+        })?;
+    }
+
+    let mut writer = registry.blobs.writer().await?;
+    writer.append(bytes.into(), record.size).await?;
+    files.insert(writer.commit(digest).await?);
+    registry.replicator.replicate(files.into_iter().collect()).await?;
+    registry.metadata.update(name, add).await?;
+
+    tracing::info!(user = context.user.name, repository = %name, tag, %digest, "pushed manifest");
+    let location = format!("{PATH}/{name}/manifests/{digest}");
+    Ok((StatusCode::CREATED, [(header::LOCATION, location), (CONTENT_DIGEST, digest.to_string())]).into_response())
+}
+
+pub async fn delete(context: &Context<'_>, name: &Name, reference: &Reference) -> Result<Response, Error> {
+    context.registry.metadata.update(name, |repository| repository.delete_manifest(reference)).await?;
+    tracing::info!(user = context.user.name, repository = %name, %reference, "deleted manifest or tag");
+    Ok(StatusCode::ACCEPTED.into_response())
+}
+
+async fn read_manifest(body: Body) -> Result<Bytes, Error> {
+    let too_large = Error::TooLarge { subject: "manifest", limit: MANIFEST_BYTES_MAX as u64 };
+    if body.size_hint().lower() > MANIFEST_BYTES_MAX as u64 {
+        return Err(too_large);
+    }
+
+    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, MANIFEST_BYTES_MAX).collect()).await {
+        Ok(Ok(collected)) => Ok(collected.to_bytes()),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large),
+        Ok(Err(error)) => Err(Error::Body(error.to_string())),
+        Err(elapsed) => Err(Error::Body(elapsed.to_string())),
+    }
+}
