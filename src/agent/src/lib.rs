@@ -8,6 +8,7 @@ mod keyvalue;
 mod mesh;
 mod offline_cache;
 pub mod pool;
+mod registry_relay;
 mod runtime_process;
 
 use std::{
@@ -139,7 +140,7 @@ impl Agent {
         let serving = config.identity.serving();
         let offer = watch::Sender::new(offer(&config));
         let mesh = Mesh::new(node_name.clone(), config.identity.tls()?);
-        config.identity.spawn_maintenance(tasks);
+        config.identity.clone().spawn_maintenance(tasks);
         let runtime_root = config.data_dir.path().join("runtime");
         mesh.run(client.clone(), runtime_root.join(runtime_ipc::mesh::SOCKET), tasks);
         keyvalue::spawn(uncached_client, &runtime_root, tasks);
@@ -148,10 +149,15 @@ impl Agent {
             Some(endpoint) => (endpoint, None),
             None => {
                 let end_containers = config.end_runtime.then(|| "--end-containers".to_owned());
+                let registry_socket = runtime_root.join(registry_relay::SOCKET);
+                if let Err(error) = registry_relay::start(&registry_socket, config.identity.clone(), tasks) {
+                    tracing::error!(%error, "this node cannot pull from the cluster registry");
+                }
                 let command = RuntimeCommand {
                     executable: config.executable.clone(),
                     socket: runtime_root.join("cri.sock"),
                     handoff_socket: runtime_root.join("handoff.sock"),
+                    registry_socket,
                     root: runtime_root,
                     pod_cidr: config.pod_cidr.clone(),
                     arguments: config.runtime_arguments.iter().cloned().chain(end_containers).collect(),

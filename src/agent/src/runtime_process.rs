@@ -41,6 +41,8 @@ pub struct RuntimeCommand {
     pub socket: PathBuf,
     /// The socket on which the proxy hands off connections.
     pub handoff_socket: PathBuf,
+    /// The socket on which the agent relays requests to the cluster registry.
+    pub registry_socket: PathBuf,
     /// The Pod CIDR. If `None`, the kubelet sets it over CRI.
     pub pod_cidr: Option<String>,
     /// Additional arguments, such as registry options.
@@ -218,6 +220,7 @@ fn spawn(command: &RuntimeCommand, log: File, ready_fd: &OwnedFd) -> io::Result<
         .args(["--root".as_ref(), command.root.as_os_str()])
         .args(["--socket".as_ref(), command.socket.as_os_str()])
         .args(["--handoff-socket".as_ref(), command.handoff_socket.as_os_str()])
+        .args(["--registry-socket".as_ref(), command.registry_socket.as_os_str()])
         .args(command.pod_cidr.iter().flat_map(|cidr| ["--pod-cidr", cidr]))
         .args(["--ready-fd", &ready_fd.as_raw_fd().to_string()])
         .args(&command.arguments)

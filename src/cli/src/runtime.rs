@@ -1,7 +1,6 @@
 //! `coracle runtime`: the container runtime process. The agent normally starts it and talks to it over CRI.
 
 use std::{
-    collections::BTreeMap,
     ffi::OsString,
     fs::File,
     io::{self, Write},
@@ -28,7 +27,7 @@ const SHIM_ARGUMENTS: [&str; 2] = ["runtime", "pods"];
 #[derive(Debug, Subcommand)]
 pub enum Runtime {
     /// Serve the CRI runtime and image services
-    Serve(Serve),
+    Serve(Box<Serve>),
     /// Compile a WebAssembly module or component to native code
     #[command(hide = true)]
     Compile {
@@ -51,6 +50,9 @@ pub struct Serve {
     /// Path of the socket on which kube-proxy hands off accepted connections
     #[arg(long, value_name = "SOCKET")]
     handoff_socket: Option<PathBuf>,
+    /// Path of the socket on which the agent relays pulls to the cluster registry
+    #[arg(long, value_name = "SOCKET")]
+    registry_socket: Option<PathBuf>,
     /// CIDR for Pod IPs, used until the kubelet sets one
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
@@ -148,13 +150,14 @@ impl Serve {
                 serde_json::from_slice(&text)
                     .map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))?
             }
-            None => Registries { registries: BTreeMap::new(), ca_files: Vec::new() },
+            None => Registries::default(),
         };
         for host in &self.insecure_registry {
             registries.registries.entry(host.clone()).or_insert_with(Registry::default).plain_http = true;
         }
 
         registries.ca_files.extend(self.registry_ca.iter().cloned());
+        registries.cluster_socket.clone_from(&self.registry_socket);
         Ok(registries)
     }
 }

@@ -1,6 +1,7 @@
 //! Imports images from files: a bare Wasm binary, a Spin application, an OCI image layout, or a `docker save` archive.
 
 mod contents;
+mod extract;
 
 use std::{
     fs::{self, File},
@@ -11,9 +12,10 @@ use std::{
 use serde::Deserialize;
 
 use self::contents::Contents;
+pub use self::extract::ExtractedImage;
 use crate::{
     ImageError, ImageRecord, Store,
-    blobs::Digest,
+    blobs::{Blobs, Digest},
     layout::{self, Format, ImagePlan, WASM_LAYER, detect_format},
     manifest::{DOCKER_CONFIG, Descriptor, INDEX_DEPTH_MAX, Manifest, OCI_MANIFEST},
     package::{self, Artifact, Blob},
@@ -73,7 +75,7 @@ impl Store {
         let program = self.blobs.put_from(&mut source, None, PROGRAM_BYTES_MAX)?;
         lease.add(&program);
 
-        let (config, manifest) = package::wrap_binary(format, self.descriptor(WASM_LAYER, &program)?);
+        let (config, manifest) = package::wrap_binary(format, descriptor(&self.blobs, WASM_LAYER, &program)?);
         self.import_packaged(name, &manifest, &config, &mut lease).await
     }
 
@@ -107,15 +109,9 @@ impl Store {
         self.add_imported(new_image, &config.content, lease).await
     }
 
-    fn descriptor(&self, media_type: &str, digest: &Digest) -> Result<Descriptor, ImageError> {
-        let path = self.blobs.path(digest);
-        let size = fs::metadata(&path).map_err(ImageError::io("read", &path))?.len();
-        Ok(Descriptor { media_type: media_type.to_owned(), digest: digest.to_string(), size, ..Descriptor::default() })
-    }
-
     async fn import_images(&self, file: &Path, name: Option<&str>) -> Result<Vec<ImageRecord>, ImageError> {
         let mut lease = self.lease();
-        let contents = run_blocking(|| Contents::read(file, &self.blobs, &mut lease))?;
+        let contents = run_blocking(|| Contents::read(file, &self.blobs, &mut |digest| lease.add(digest)))?;
         let invalid = |problem: String| ImageError::Archive { file: file.to_owned(), problem };
         let mut records = Vec::new();
         if let Some(index) = &contents.index {
@@ -169,7 +165,7 @@ impl Store {
         Err(ImageError::Layout { image: name.to_owned(), problem: "image indexes are nested too deeply".to_owned() })
     }
 
-    /// Imports one image of a Docker archive, synthesizing the OCI manifest that the archive lacks.
+    /// Imports one image of a Docker archive.
     async fn import_docker(
         &self,
         name: &str,
@@ -177,19 +173,7 @@ impl Store {
         contents: &Contents,
         lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let find = |path: &str| {
-            let problem = || format!("{path:?} is not in the archive");
-            contents.find(path).ok_or_else(|| ImageError::Layout { image: name.to_owned(), problem: problem() })
-        };
-        let config = find(&image.config)?;
-        let layers = image.layers.iter().map(|layer| self.descriptor(DOCKER_LAYER, find(layer)?));
-        let manifest = Manifest {
-            schema_version: 2,
-            media_type: Some(OCI_MANIFEST.to_owned()),
-            config: Some(self.descriptor(DOCKER_CONFIG, config)?),
-            layers: layers.collect::<Result<_, _>>()?,
-            ..Manifest::default()
-        };
+        let (manifest, config) = docker_manifest(&self.blobs, name, image, contents)?;
         let bytes = serde_json::to_vec(&manifest).expect("serialization is infallible");
         let names = Names { imported: true, ..Names::new(&reference::parse(name)?, &Digest::of(&bytes)) };
         let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
@@ -244,6 +228,35 @@ impl Store {
         }
         self.blobs.read(digest)
     }
+}
+
+fn descriptor(blobs: &Blobs, media_type: &str, digest: &Digest) -> Result<Descriptor, ImageError> {
+    let path = blobs.path(digest);
+    let size = fs::metadata(&path).map_err(ImageError::io("read", &path))?.len();
+    Ok(Descriptor { media_type: media_type.to_owned(), digest: digest.to_string(), size, ..Descriptor::default() })
+}
+
+/// Synthesizes the OCI manifest that a Docker archive lacks. Also returns the digest of the config.
+fn docker_manifest<'a>(
+    blobs: &Blobs,
+    name: &str,
+    image: &DockerImage,
+    contents: &'a Contents,
+) -> Result<(Manifest, &'a Digest), ImageError> {
+    let find = |path: &str| {
+        let problem = || format!("{path:?} is not in the archive");
+        contents.find(path).ok_or_else(|| ImageError::Layout { image: name.to_owned(), problem: problem() })
+    };
+    let config = find(&image.config)?;
+    let layers = image.layers.iter().map(|layer| descriptor(blobs, DOCKER_LAYER, find(layer)?));
+    let manifest = Manifest {
+        schema_version: 2,
+        media_type: Some(OCI_MANIFEST.to_owned()),
+        config: Some(descriptor(blobs, DOCKER_CONFIG, config)?),
+        layers: layers.collect::<Result<_, _>>()?,
+        ..Manifest::default()
+    };
+    Ok((manifest, config))
 }
 
 fn require_name<'a>(file: &Path, name: Option<&'a str>) -> Result<&'a str, ImageError> {

@@ -16,6 +16,7 @@
 
 mod archive;
 pub mod blobs;
+pub mod cluster;
 pub mod compile;
 mod error;
 mod files;
@@ -39,6 +40,7 @@ mod store;
 mod testing;
 mod wasm;
 
+pub use archive::ExtractedImage;
 pub use compile::{Compiler, compile_main, engine_config};
 pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};

@@ -4,6 +4,7 @@
 //! verified against its digest. A pull fails if the registry sends nothing within the idle timeout. The kubelet decides
 //! when to retry.
 
+mod client;
 mod layer;
 mod progress;
 
@@ -12,15 +13,15 @@ use std::{future::Future, io, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use oci_client::{
-    Client, Reference,
-    client::{Certificate, CertificateEncoding, ClientConfig, ClientProtocol},
+    Reference,
     errors::{OciDistributionError, OciErrorCode},
-    secrets::RegistryAuth,
 };
 
+use self::client::{Client, RequestError, Source};
 use crate::{
-    Credentials, ImageError, ImageRecord, Registries, Registry, Store,
+    Credentials, ImageError, ImageRecord, Registries, Store,
     blobs::Digest,
+    cluster,
     layout::{self, ImagePlan},
     manifest::{DOCKER_INDEX, DOCKER_MANIFEST, Descriptor, INDEX_DEPTH_MAX, Manifest, OCI_INDEX, OCI_MANIFEST},
     reference,
@@ -48,11 +49,14 @@ impl Store {
         let parsed = reference::parse(reference)?;
         let lock = self.lock_for(&parsed.whole());
         let _pulling = lock.lock().await;
-        let settings = registries.for_host(parsed.registry());
-        let ca_certificates = registries.ca_certificates(&settings)?;
+        let client = match self.select_source(&parsed, credentials, registries).await? {
+            Source::Registry(client) => client,
+            Source::Local(record) => return Ok(*record),
+        };
+
         let name = parsed.whole();
         let tracker = self.track_progress(&name);
-        let pull = Pull::new(self, &parsed, credentials, settings, ca_certificates, tracker.progress())?;
+        let pull = Pull { store: self, reference: &parsed, client, progress: tracker.progress() };
         let mut lease = self.lease_for(&name);
         let pulled = pull.run(&mut lease).await;
         if let Err(ImageError::Stalled { .. } | ImageError::Connection { .. }) = &pulled {
@@ -66,47 +70,20 @@ struct Pull<'a> {
     store: &'a Store,
     reference: &'a Reference,
     client: Client,
-    auth: RegistryAuth,
     progress: Arc<Progress>,
 }
 
-impl<'a> Pull<'a> {
-    fn new(
-        store: &'a Store,
-        reference: &'a Reference,
-        credentials: Option<Credentials>,
-        settings: Registry,
-        ca_certificates: Vec<Vec<u8>>,
-        progress: Arc<Progress>,
-    ) -> Result<Self, ImageError> {
-        let auth = match credentials.or(settings.credentials) {
-            None => RegistryAuth::Anonymous,
-            Some(Credentials::Basic { username, password }) => RegistryAuth::Basic(username, password),
-            Some(Credentials::Bearer(token)) => RegistryAuth::Bearer(token),
-        };
-
-        let config = ClientConfig {
-            protocol: if settings.plain_http { ClientProtocol::Http } else { ClientProtocol::Https },
-            extra_root_certificates: ca_certificates
-                .into_iter()
-                .map(|data| Certificate { encoding: CertificateEncoding::Pem, data })
-                .collect(),
-            connect_timeout: Some(CONNECT_TIMEOUT),
-            read_timeout: Some(store.config.idle_timeout),
-            user_agent: concat!("coracle/", env!("CARGO_PKG_VERSION")),
-            ..ClientConfig::default()
-        };
-        let client = Client::try_from(config).map_err(|error| ImageError::Registry {
-            image: reference.whole(),
-            message: format!("failed to create the registry client: {}", causes(&error)),
-        })?;
-        Ok(Self { store, reference, client, auth, progress })
-    }
-
+impl Pull<'_> {
     async fn run(self, lease: &mut Lease<'_>) -> Result<ImageRecord, ImageError> {
         let image = self.reference.whole();
         let (mut bytes, mut manifest) = self.manifest(self.reference).await?;
-        let names = Names::new(self.reference, &Digest::of(&bytes));
+        let digest = Digest::of(&bytes);
+        let mut names = Names::new(self.reference, &digest);
+        if let Client::Cluster(client) = &self.client {
+            // This name records that a mirror served the image.
+            names.digests.insert(format!("{}/{}@{digest}", cluster::HOST, client.repository));
+        }
+
         for _ in 0..INDEX_DEPTH_MAX {
             if !manifest.is_index() {
                 break;
@@ -142,7 +119,7 @@ impl<'a> Pull<'a> {
     }
 
     async fn manifest(&self, reference: &Reference) -> Result<(Vec<u8>, Manifest), ImageError> {
-        let (bytes, _) = self.with_timeout(self.client.pull_manifest_raw(reference, &self.auth, &ACCEPTED)).await?;
+        let bytes = self.with_timeout(self.client.manifest(reference)).await?;
         if bytes.len() > MANIFEST_BYTES_MAX {
             return Err(ImageError::TooLarge {
                 subject: format!("manifest of {}", self.reference.whole()),
@@ -178,12 +155,11 @@ impl<'a> Pull<'a> {
             return Ok(digest);
         }
 
-        let blob_digest = descriptor.digest.as_str();
-        let mut stream = match self.with_timeout(self.client.pull_blob_stream(self.reference, blob_digest)).await {
+        let (_, mut stream) = match self.with_timeout(self.client.blob(self.reference, digest.as_str(), 0)).await {
             Err(ImageError::Absent { .. }) => {
                 return Err(self.registry_error(format!("layer {digest} is missing from the registry; push it again")));
             }
-            response => response?.stream,
+            response => response?,
         };
         let mut writer = self.store.blobs.writer(limit)?;
         while let Some(bytes) = self.next_chunk(&mut stream).await? {
@@ -210,13 +186,10 @@ impl<'a> Pull<'a> {
         }
     }
 
-    async fn with_timeout<T>(
-        &self,
-        call: impl Future<Output = Result<T, OciDistributionError>>,
-    ) -> Result<T, ImageError> {
+    async fn with_timeout<T>(&self, call: impl Future<Output = Result<T, RequestError>>) -> Result<T, ImageError> {
         match tokio::time::timeout(self.store.config.idle_timeout + CONNECT_TIMEOUT, call).await {
             Err(_) => Err(self.stalled()),
-            Ok(Err(error)) => Err(self.classify_error(&error)),
+            Ok(Err(error)) => Err(self.classify_error(&*error)),
             Ok(Ok(value)) => Ok(value),
         }
     }

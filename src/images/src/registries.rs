@@ -17,6 +17,9 @@ pub struct Registries {
     pub registries: BTreeMap<String, Registry>,
     /// Additional CA certificate files (PEM) to trust for all registries.
     pub ca_files: Vec<PathBuf>,
+    /// The Unix socket on which the agent relays requests to the cluster registry.
+    #[serde(skip)]
+    pub cluster_socket: Option<PathBuf>,
 }
 
 /// Settings of one registry.

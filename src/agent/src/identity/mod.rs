@@ -205,6 +205,11 @@ impl Identity {
         IdentityFiles::of(data_dir).client().exists()
     }
 
+    /// The path of the cluster's CA certificate in the data directory of a node that has joined.
+    pub fn ca_file(data_dir: &Path) -> PathBuf {
+        IdentityFiles::of(data_dir).ca()
+    }
+
     /// Loads the identity from the data directory, or joins the cluster.
     ///
     /// # Errors
@@ -271,6 +276,23 @@ impl Identity {
     /// An API client that authenticates as the node.
     pub fn client(&self) -> kube::Client {
         self.client.clone()
+    }
+
+    /// Opens a separate pool with the node's identity, for bulk transfers that would delay API requests.
+    ///
+    /// # Errors
+    /// If the stored CA certificate is invalid.
+    pub fn new_pool(&self, connect_timeout: Duration) -> Result<Pool, JoinError> {
+        Ok(Pool::new(PoolConfig {
+            servers: self.servers.clone(),
+            ca: CertificateDer::from_pem_slice(self.ca.as_bytes())?,
+            certificate: self.client_certificate.clone(),
+            token: None,
+            user_agent: pool::AGENT_USER_AGENT,
+            first: self.pool.server(),
+            connect_timeout,
+            entropy: self.entropy.clone(),
+        })?)
     }
 
     /// The known server addresses.

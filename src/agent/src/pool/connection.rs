@@ -60,6 +60,10 @@ impl Dialer {
         Self { servers, tls, entropy, preferred, health, renewals }
     }
 
+    pub(super) fn preferred(&self) -> Option<Address> {
+        self.preferred.lock().clone()
+    }
+
     pub(super) fn renew(&self) {
         self.renewals.send_modify(|count| *count += 1);
     }
@@ -90,7 +94,7 @@ impl Dialer {
 
         loop {
             let all = list.borrow_and_update().clone();
-            let preferred = self.preferred.lock().clone();
+            let preferred = self.preferred();
             let mut reasons = Vec::new();
             let failed = |address: &Address| self.health.failed(address);
             for address in order(&all, preferred.as_ref(), lost, failed, || self.random()) {

@@ -113,6 +113,11 @@ impl Pool {
         Client::new(service, "default")
     }
 
+    /// The server that was connected last.
+    pub fn server(&self) -> Option<Address> {
+        self.0.dialer.preferred()
+    }
+
     /// Reconnects, for example after certificate rotation. In-flight requests finish on the old connections.
     pub fn renew(&self) {
         self.0.dialer.renew();

@@ -17,7 +17,6 @@ use crate::{
         stream::LAYER_BYTES_MAX,
         tree::sanitize_path,
     },
-    store::Lease,
 };
 
 const INDEX_BYTES_MAX: u64 = 4 << 20;
@@ -37,15 +36,16 @@ pub struct Contents {
 
 impl Contents {
     /// Copies every blob of the directory or archive at `path` into `blobs`. Blobs named by digest are verified.
+    /// `retain` is called with each digest, to protect the blob from garbage collection.
     ///
     /// # Errors
     /// Fails if `path` cannot be read or a blob does not match its digest.
-    pub fn read(path: &Path, blobs: &Blobs, lease: &mut Lease<'_>) -> Result<Self, ImageError> {
+    pub fn read(path: &Path, blobs: &Blobs, retain: &mut dyn FnMut(&Digest)) -> Result<Self, ImageError> {
         let mut contents = Self::default();
         if path.is_dir() {
-            contents.read_layout_dir(path, blobs, lease)?;
+            contents.read_layout_dir(path, blobs, retain)?;
         } else {
-            contents.read_archive(path, blobs, lease)?;
+            contents.read_archive(path, blobs, retain)?;
         }
         Ok(contents)
     }
@@ -56,10 +56,15 @@ impl Contents {
         self.files.get(&path).or_else(|| self.files.get(self.links.get(&path)?))
     }
 
-    fn read_layout_dir(&mut self, dir: &Path, blobs: &Blobs, lease: &mut Lease<'_>) -> Result<(), ImageError> {
+    fn read_layout_dir(
+        &mut self,
+        dir: &Path,
+        blobs: &Blobs,
+        retain: &mut dyn FnMut(&Digest),
+    ) -> Result<(), ImageError> {
         for name in ["index.json", "manifest.json"] {
             match File::open(dir.join(name)) {
-                Ok(mut file) => self.add_file(dir, Path::new(name), &mut file, blobs, lease)?,
+                Ok(mut file) => self.add_file(dir, Path::new(name), &mut file, blobs, retain)?,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(ImageError::io("open", dir.join(name))(error)),
             }
@@ -70,12 +75,12 @@ impl Contents {
             let path = blob.map_err(ImageError::io("read", &blob_dir))?.path();
             let mut file = File::open(&path).map_err(ImageError::io("open", &path))?;
             let name = path.strip_prefix(dir).expect("the entry is in this directory");
-            self.add_file(dir, name, &mut file, blobs, lease)?;
+            self.add_file(dir, name, &mut file, blobs, retain)?;
         }
         Ok(())
     }
 
-    fn read_archive(&mut self, file: &Path, blobs: &Blobs, lease: &mut Lease<'_>) -> Result<(), ImageError> {
+    fn read_archive(&mut self, file: &Path, blobs: &Blobs, retain: &mut dyn FnMut(&Digest)) -> Result<(), ImageError> {
         let invalid = |error: io::Error| ImageError::Archive {
             file: file.to_owned(),
             problem: format!("not a Wasm binary or an image archive: {error}"),
@@ -86,7 +91,7 @@ impl Contents {
         while let Some(entry) = entries.next_entry().map_err(invalid)? {
             let path = sanitize_path(&entry.path).map_err(invalid)?;
             match entry.kind {
-                Kind::File => self.add_file(file, &path, &mut entries, blobs, lease)?,
+                Kind::File => self.add_file(file, &path, &mut entries, blobs, retain)?,
                 Kind::Symlink | Kind::HardLink => {
                     // A symlink target is relative to the link, a hard link target to the archive root.
                     let base = if entry.kind == Kind::Symlink { path.parent() } else { None };
@@ -111,12 +116,12 @@ impl Contents {
         path: &Path,
         content: &mut dyn Read,
         blobs: &Blobs,
-        lease: &mut Lease<'_>,
+        retain: &mut dyn FnMut(&Digest),
     ) -> Result<(), ImageError> {
         let index = match path.to_str() {
             Some("index.json") => &mut self.index,
             Some("manifest.json") => &mut self.docker,
-            _blob => return self.add_blob(source, path, content, blobs, lease),
+            _blob => return self.add_blob(source, path, content, blobs, retain),
         };
         let mut text = Vec::new();
         content.take(INDEX_BYTES_MAX).read_to_end(&mut text).map_err(ImageError::io("read", source))?;
@@ -130,7 +135,7 @@ impl Contents {
         path: &Path,
         content: &mut dyn Read,
         blobs: &Blobs,
-        lease: &mut Lease<'_>,
+        retain: &mut dyn FnMut(&Digest),
     ) -> Result<(), ImageError> {
         let expected = match path.strip_prefix("blobs/sha256") {
             Ok(hex) => Some(Digest::parse(&format!("sha256:{}", hex.display()))?),
@@ -138,7 +143,7 @@ impl Contents {
             Err(_) => return Ok(()),
         };
         if let Some(expected) = &expected {
-            lease.add(expected);
+            retain(expected);
         }
 
         let digest = match expected {
@@ -150,7 +155,7 @@ impl Contents {
                 other => other,
             })?,
         };
-        lease.add(&digest);
+        retain(&digest);
         self.files.insert(path.to_owned(), digest);
         Ok(())
     }

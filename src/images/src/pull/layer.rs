@@ -3,7 +3,6 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use oci_client::client::BlobResponse;
 use tokio::sync::mpsc;
 
 use super::Pull;
@@ -49,19 +48,9 @@ impl Pull<'_> {
     /// Sends a layer's bytes from offset `sent` onwards.
     async fn send(&self, layer: &Descriptor, sent: &mut u64, sink: &mpsc::Sender<Bytes>) -> Result<(), ImageError> {
         // The descriptor's `urls` are ignored: only the requested registry is contacted.
-        let blob_digest = layer.digest.as_str();
-        let (mut stream, mut to_skip) = if *sent == 0 {
-            (self.with_timeout(self.client.pull_blob_stream(self.reference, blob_digest)).await?, 0)
-        } else {
-            match self
-                .with_timeout(self.client.pull_blob_stream_partial(self.reference, blob_digest, *sent, None))
-                .await?
-            {
-                BlobResponse::Partial(stream) => (stream, 0),
-                // The registry ignored the range, so skip what was already sent.
-                BlobResponse::Full(stream) => (stream, *sent),
-            }
-        };
+        let (start, mut stream) = self.with_timeout(self.client.blob(self.reference, &layer.digest, *sent)).await?;
+        // If the registry ignored the range, skip what was already sent.
+        let mut to_skip = *sent - start;
 
         while let Some(mut chunk) = self.next_chunk(&mut stream).await? {
             let skipped = chunk.len().min(usize::try_from(to_skip).unwrap_or(usize::MAX));

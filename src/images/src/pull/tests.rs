@@ -7,7 +7,7 @@ use test_support::FakeRegistry;
 
 use super::*;
 use crate::{
-    Compiler, Config, ResolvedImage,
+    Compiler, Config, Registry, ResolvedImage,
     layout::{WASM_CONFIG, WASM_LAYER},
     testing::{Image, TarEntry, image, layer},
 };

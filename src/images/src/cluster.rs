@@ -1,0 +1,72 @@
+//! Names in the cluster registry.
+//!
+//! | image in a Pod | repository |
+//! |---|---|
+//! | `registry.coracle.internal/team/app` | `team/app` |
+//! | `app`, which is `docker.io/library/app` | the mirror `docker.io/library/app`, if it has the tag |
+//! | `host:5000/app` | the mirror `host_5000/app`, if it has the tag |
+
+use oci_client::Reference;
+
+use crate::{ImageError, reference};
+
+/// The cluster registry's host name in image references. It is never resolved: nodes pull through their agent.
+pub const HOST: &str = "registry.coracle.internal";
+
+/// An image's location in the cluster registry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Location {
+    /// The repository name.
+    pub repository: String,
+    /// The tag, or the digest if the image reference has one.
+    pub reference: String,
+}
+
+impl Location {
+    /// Returns where nodes look for `image`.
+    ///
+    /// # Errors
+    /// Fails if `image` is not a valid reference.
+    pub fn of(image: &str) -> Result<Self, ImageError> {
+        reference::parse(image).map(|image| Self::of_parsed(&image))
+    }
+
+    pub(crate) fn of_parsed(image: &Reference) -> Self {
+        let host = image.registry().to_ascii_lowercase().replace(':', "_");
+        let repository = image.repository();
+        Self {
+            repository: if host == HOST { repository.to_owned() } else { format!("{host}/{repository}") },
+            reference: image.digest().or(image.tag()).unwrap_or("latest").to_owned(),
+        }
+    }
+
+    /// Whether the location is a digest instead of a tag.
+    pub fn is_digest(&self) -> bool {
+        self.reference.contains(':')
+    }
+}
+
+impl std::fmt::Display for Location {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separator = if self.is_digest() { '@' } else { ':' };
+        write!(formatter, "{HOST}/{}{separator}{}", self.repository, self.reference)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_registries_map_to_mirrors() {
+        let digest = format!("sha256:{}", "0".repeat(64));
+        for (image, expected) in [
+            ("registry.coracle.internal/team/app:v1", "team/app:v1".to_owned()),
+            ("app", "docker.io/library/app:latest".to_owned()),
+            ("Host:5000/app:v1", "host_5000/app:v1".to_owned()),
+            (&format!("ghcr.io/a/b:v1@{digest}"), format!("ghcr.io/a/b@{digest}")),
+        ] {
+            assert_eq!(Location::of(image).unwrap().to_string(), format!("{HOST}/{expected}"));
+        }
+    }
+}
