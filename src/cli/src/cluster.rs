@@ -40,6 +40,11 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
+    /// Builds the options for a subcommand that declares the flags itself.
+    pub fn new(kubeconfig: Option<PathBuf>, data_dir: Option<PathBuf>) -> Self {
+        Self { kubeconfig, data_dir }
+    }
+
     /// Builds an API client. If the kubeconfig lists several servers, the client fails over between them.
     ///
     /// # Errors

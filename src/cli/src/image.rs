@@ -15,20 +15,30 @@ use tonic::transport::Channel;
 
 use crate::{
     CliError,
+    cluster::ClusterOptions,
     config::{self, Role},
     context::print_line,
+    push,
 };
 
 /// Subcommands of `coracle image`.
 #[derive(Debug, Subcommand)]
 pub enum Image {
-    /// Import a .wasm file or an OCI archive into the node's image store
+    /// Push an image to the cluster registry, and print the reference to use in a Pod
+    Push(push::Push),
+    /// Import a .wasm file or an OCI archive on this host's node, and make it available on all nodes under any name
     Import {
         /// File to import
         file: PathBuf,
         /// Image reference that Pods use for it
         #[arg(long, value_name = "REFERENCE")]
         name: String,
+        /// Import on this node only
+        #[arg(long, conflicts_with = "kubeconfig")]
+        local: bool,
+        /// Kubeconfig for publishing to the cluster registry. Defaults to one that belongs to this node's cluster
+        #[arg(long, value_name = "FILE")]
+        kubeconfig: Option<PathBuf>,
         #[command(flatten)]
         node: NodeSocket,
     },
@@ -38,6 +48,8 @@ pub enum Image {
         #[arg(short, long, value_parser = ["json"])]
         output: Option<String>,
         #[command(flatten)]
+        scope: Scope,
+        #[command(flatten)]
         node: NodeSocket,
     },
     /// Remove an image
@@ -45,8 +57,21 @@ pub enum Image {
         /// Image reference
         name: String,
         #[command(flatten)]
+        scope: Scope,
+        #[command(flatten)]
         node: NodeSocket,
     },
+}
+
+/// Options that select the cluster registry instead of this host's node.
+#[derive(Debug, Args)]
+pub struct Scope {
+    /// Use the cluster registry instead of the node's image store
+    #[arg(long, conflicts_with = "socket")]
+    cluster: bool,
+    /// Kubeconfig file to use with --cluster
+    #[arg(long, value_name = "FILE", requires = "cluster")]
+    kubeconfig: Option<PathBuf>,
 }
 
 /// Options that locate the node's CRI socket.
@@ -62,10 +87,15 @@ pub struct NodeSocket {
 
 impl NodeSocket {
     async fn images(&self) -> Result<ImageServiceClient<Channel>, CliError> {
+        Ok(cri::connect(&self.find().await?).images)
+    }
+
+    /// Finds the socket on which a runtime is listening.
+    async fn find(&self) -> Result<PathBuf, CliError> {
         let candidates = self.candidates()?;
         for socket in &candidates {
             if cri::client::is_listening(socket).await {
-                return Ok(cri::connect(socket).images);
+                return Ok(socket.clone());
             }
         }
         let candidates: Vec<String> = candidates.iter().map(|socket| socket.display().to_string()).collect();
@@ -100,9 +130,22 @@ impl NodeSocket {
 impl Image {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         match self {
-            Self::Import { file, name, node } => import(&file, &name, &node).await,
-            Self::List { output, node } => list(output.is_some(), &node).await,
-            Self::Rm { name, node } => {
+            Self::Push(command) => command.run().await,
+            Self::Import { file, name, local, kubeconfig, node } => {
+                import(&file, &name, &node).await?;
+                if !local {
+                    push::publish(&file, &name, &node.find().await?, kubeconfig.as_deref()).await;
+                }
+                Ok(())
+            }
+            Self::List { output, scope: Scope { cluster: true, kubeconfig }, node } => {
+                push::list(&ClusterOptions::new(kubeconfig, node.data_dir), output.is_some()).await
+            }
+            Self::List { output, node, .. } => list(output.is_some(), &node).await,
+            Self::Rm { name, scope: Scope { cluster: true, kubeconfig }, node } => {
+                push::remove(&ClusterOptions::new(kubeconfig, node.data_dir), &name).await
+            }
+            Self::Rm { name, node, .. } => {
                 let image = Some(ImageSpec { image: name.clone(), ..ImageSpec::default() });
                 node.images().await?.remove_image(RemoveImageRequest { image }).await.map_err(runtime_error)?;
                 print_line(&format!("removed {name}"));

@@ -11,6 +11,7 @@ mod keyvalue;
 mod kubeconfig;
 mod member;
 mod node;
+mod push;
 mod runtime;
 mod server;
 mod systemd;
@@ -75,7 +76,7 @@ enum Command {
     /// Run the container runtime (normally started by the agent)
     #[command(subcommand)]
     Runtime(runtime::Runtime),
-    /// Import, list and remove a node's images
+    /// Push, import, list and remove images
     #[command(subcommand)]
     Image(image::Image),
     /// Print the version

@@ -1,0 +1,107 @@
+//! The content of a push, in memory or in files.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    ops::Range,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use images::{
+    ExtractedImage,
+    blobs::Digest,
+    package::{self, Artifact},
+};
+use tempfile::TempDir;
+
+use crate::CliError;
+
+/// An image that is ready to be pushed.
+pub struct Payload {
+    pub blobs: Vec<Blob>,
+    /// The manifests that the root refers to, each after its own entries.
+    pub entries: Vec<Manifest>,
+    pub root: Manifest,
+    /// Holds the files of an archive.
+    _extracted: Option<TempDir>,
+}
+
+pub struct Manifest {
+    pub media_type: String,
+    pub content: Bytes,
+}
+
+pub struct Blob {
+    pub digest: Digest,
+    pub size: u64,
+    content: Content,
+}
+
+enum Content {
+    Memory(Bytes),
+    File(PathBuf),
+}
+
+impl From<&Artifact> for Payload {
+    fn from(artifact: &Artifact) -> Self {
+        let blob = |package::Blob { digest, content, .. }: &package::Blob| Blob {
+            digest: digest.clone(),
+            size: content.len() as u64,
+            content: Content::Memory(content.clone()),
+        };
+        let package::Blob { media_type, content, .. } = &artifact.manifest;
+        let root = Manifest { media_type: (*media_type).to_owned(), content: content.clone() };
+        Self { blobs: artifact.blobs().map(blob).collect(), entries: Vec::new(), root, _extracted: None }
+    }
+}
+
+impl Payload {
+    /// Packages a Wasm binary or Spin application, or extracts an archive. `name` selects among an archive's images.
+    pub fn open(file: &Path, name: &str) -> Result<Self, CliError> {
+        if package::spin_manifest(file).is_some() || is_wasm(file).map_err(CliError::file(file))? {
+            return Ok(Self::from(&Artifact::from_path(file)?));
+        }
+
+        let dir = tempfile::tempdir().map_err(CliError::file(&std::env::temp_dir()))?;
+        let image = ExtractedImage::extract(file, name, dir.path())?;
+        let mut blobs = Vec::new();
+        for (digest, path) in image.blobs {
+            let size = path.metadata().map_err(CliError::file(&path))?.len();
+            blobs.push(Blob { digest, size, content: Content::File(path) });
+        }
+
+        let manifest = |(media_type, content): (String, Vec<u8>)| Manifest { media_type, content: content.into() };
+        let mut entries: Vec<Manifest> = image.manifests.into_iter().map(manifest).collect();
+        let root = entries.pop().expect("an extracted image has a manifest");
+        Ok(Self { blobs, entries, root, _extracted: Some(dir) })
+    }
+
+    /// The digest that identifies the image.
+    pub fn digest(&self) -> Digest {
+        Digest::of(&self.root.content)
+    }
+}
+
+impl Blob {
+    /// Reads a range that lies within the blob.
+    pub fn read(&self, range: Range<u64>) -> Result<Bytes, CliError> {
+        match &self.content {
+            Content::Memory(content) => Ok(content.slice(range.start as usize..range.end as usize)),
+            Content::File(path) => {
+                let mut chunk = vec![0; (range.end - range.start) as usize];
+                let read = File::open(path).and_then(|file| file.read_exact_at(&mut chunk, range.start));
+                read.map(|()| chunk.into()).map_err(CliError::file(path))
+            }
+        }
+    }
+}
+
+fn is_wasm(file: &Path) -> io::Result<bool> {
+    let mut magic = Vec::new();
+    if !file.is_dir() {
+        File::open(file)?.take(4).read_to_end(&mut magic)?;
+    }
+    Ok(magic == b"\0asm")
+}
