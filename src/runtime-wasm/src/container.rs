@@ -1,341 +1,302 @@
-//! One container: from its creation to its exit.
+//! The life cycle of a container, from creation to exit.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
-    path::PathBuf,
+    collections::BTreeSet,
+    fmt, io,
+    net::{SocketAddr, TcpStream},
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use cni::Namespace;
+use cri::start_events::StartEvent;
 use cri_streaming::Streams;
-use images::Program;
-use jiff::Timestamp;
+use images::{Modules, Program};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use wasmtime_wasi::WasiCtxBuilder;
 
 use crate::{
-    command::{EXIT_KILLED, Ended, run_component, run_module},
-    console::TooSlow,
-    guest::Environment,
+    command,
+    environment::{ContainerResources, Environment},
+    error::RuntimeError,
+    exit::{self, Exit, ExitStatus},
+    filesystem::Filesystem,
     http::{HttpServer, HttpStats},
-    limits::Limits,
-    loader::{Kind, Linked},
-    meter::Metered,
-    mounts::{self, Mount},
-    names::DnsConfig,
-    service::{RuntimeError, Shared},
+    instance::{ConfigureWasi, InstanceOptions},
+    interfaces::unsupported_imports,
+    loader::{LinkedProgram, ProgramKind},
+    memory::{GrowError, Limiter, Policy},
+    runtime::RuntimeState,
+    spec::{ContainerSpec, Entrypoint, Limits},
+    stdio::AttachError,
 };
 
-/// As a process that has no handler for SIGTERM.
-const EXIT_TERMINATED: i32 = 143;
-
-/// What a container is made of.
-#[derive(Debug, Clone)]
-pub struct ContainerSpec {
-    /// For logs.
-    pub id: String,
-    /// Its code.
-    pub program: Program,
-    /// The image's files, if it has any.
-    pub files: Option<PathBuf>,
-    /// A folder of the container's own; made when it is needed.
-    pub folder: PathBuf,
-    /// With `argv[0]`.
-    pub args: Vec<String>,
-    /// Environment variables.
-    pub env: Vec<(String, String)>,
-    /// Empty for `/`.
-    pub working_dir: String,
-    /// Directories and files of the host.
-    pub mounts: Vec<Mount>,
-    /// Whether the guest may write to nothing but mounts.
-    pub root_read_only: bool,
-    /// What it may use.
-    pub limits: Limits,
-    /// The pod's address; unspecified where it shares the node's network.
-    pub pod_ip: IpAddr,
-    /// The pod's own network, if it has one: its guests' sockets are there, beside those of its processes.
-    pub network: Option<Arc<Namespace>>,
-    /// Where an HTTP component is served.
-    pub http_port: u16,
-    /// How many requests one instance of an HTTP component serves, one after the other. With 1 no request sees what
-    /// another left behind; not every guest can serve more.
-    pub requests_per_instance: u32,
-    /// How names are looked up.
-    pub dns: DnsConfig,
-    /// Its log file; without one what it writes is dropped.
-    pub log_path: Option<PathBuf>,
-    /// Whether a command has an input, which [`Container::attach`] writes to.
-    pub stdin: bool,
-    /// Whether that ends with the first client's.
-    pub stdin_once: bool,
-}
-
-/// How a container ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exit {
-    /// As of a process.
-    pub code: i32,
-    /// `Completed`, `Error` or `OOMKilled`.
-    pub reason: &'static str,
-    /// One line for people; empty when there is nothing to say.
-    pub message: String,
-    /// When.
-    pub at: Timestamp,
-}
-
-impl Exit {
-    /// The usual reason for an exit code.
-    pub fn reason_of(code: i32) -> &'static str {
-        if code == 0 { "Completed" } else { "Error" }
-    }
-}
-
-/// What a container uses.
+/// The resource usage of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Nanoseconds of a core since its start.
+    /// Cumulative CPU time in nanoseconds.
     pub cpu_ns: u64,
-    /// Bytes of guest memory now.
+    /// The memory that counts against the limit, in bytes.
     pub memory_bytes: u64,
-    /// The most it ever had.
-    pub memory_peak_bytes: u64,
 }
 
-/// A container. Dropping the last handle ends it.
+/// A Wasm container. Dropping it kills it.
 pub struct Container {
-    shared: Arc<Shared>,
     id: String,
-    /// Where others reach an HTTP component.
-    http: SocketAddr,
-    requests_per_instance: u32,
-    linked: Arc<Linked>,
     environment: Arc<Environment>,
-    stop: CancellationToken,
+    /// The entrypoint's programs. Holding them keeps them in the loader's cache.
+    programs: Vec<Arc<LinkedProgram>>,
+    /// `None` for a command.
+    http: Option<(SocketAddr, Arc<HttpServer>)>,
+    pub(crate) modules: Modules,
     kill: CancellationToken,
-    /// What a killed command ends with; set before `kill`.
+    /// The exit code of a killed command. It is set before `kill` is cancelled.
     kill_code: Arc<OnceLock<i32>>,
-    server: OnceLock<Arc<HttpServer>>,
     started: Mutex<bool>,
     exit: watch::Sender<Option<Exit>>,
 }
 
 impl Container {
-    pub(crate) fn new(shared: Arc<Shared>, spec: ContainerSpec) -> Result<Self, RuntimeError> {
-        let linked = shared.loader.load(&spec.program)?;
-        let needs_folder = linked.wants_files || spec.files.is_some();
-        let preopens = if needs_folder {
-            mounts::prepare(&spec.folder, spec.files.as_deref(), spec.root_read_only, &spec.mounts)?
-        } else {
-            Vec::new()
+    pub(crate) fn new(runtime: Arc<RuntimeState>, spec: &ContainerSpec) -> Result<Self, RuntimeError> {
+        let kill = CancellationToken::new();
+        let (environment, programs, server) = match &spec.entrypoint {
+            Entrypoint::Program(program) => {
+                let program = runtime.loader.load(program)?;
+                let environment = Arc::new(Environment::new(runtime, spec, Some(&program))?);
+                let server = match &program.kind {
+                    ProgramKind::Command(_) => None,
+                    ProgramKind::Http(pre) => {
+                        Some(HttpServer::for_component(&environment, pre.clone(), &program, spec.http, &kill))
+                    }
+                };
+                (environment, vec![program], server)
+            }
+            Entrypoint::Spin(image) => {
+                let environment = Arc::new(Environment::new(runtime, spec, None)?);
+                let (server, programs) = HttpServer::for_spin(&environment, image, spec, &kill)?;
+                (environment, programs, Some(server))
+            }
         };
 
-        let http = SocketAddr::new(spec.pod_ip, spec.http_port);
-        let (id, requests_per_instance) = (spec.id.clone(), spec.requests_per_instance);
-        let environment = Arc::new(shared.environment(spec, preopens)?);
         Ok(Self {
-            shared,
-            id,
-            http,
-            requests_per_instance,
-            linked,
+            id: spec.id.clone(),
             environment,
-            stop: CancellationToken::new(),
-            kill: CancellationToken::new(),
+            programs,
+            http: server.map(|server| (SocketAddr::new(spec.pod.ip, spec.http.port), server)),
+            modules: spec.modules.clone(),
+            kill,
             kill_code: Arc::default(),
-            server: OnceLock::new(),
             started: Mutex::new(false),
             exit: watch::Sender::new(None),
         })
     }
 
-    /// Starts it: a command begins to run, an HTTP component to listen. A second start is an error.
+    /// Runs the command or opens the HTTP listener. Returns the Events to record on the Pod.
     ///
     /// # Errors
-    /// When the address is taken or the node has no slot left.
-    pub fn start(&self) -> Result<(), RuntimeError> {
+    /// Fails if the container was started before, the port is in use or the node has no free slot.
+    pub fn start(&self) -> Result<Vec<StartEvent>, RuntimeError> {
         let mut started = self.started.lock();
         if *started {
             return Err(RuntimeError::AlreadyStarted);
         }
 
-        match &self.linked.kind {
-            Kind::Module(program) => {
-                let slot = self.slot()?;
-                let engine = self.shared.engine.clone();
-                self.spawn_command(slot, run_module(engine, program.clone(), self.environment.clone()));
-            }
-            Kind::Command(program) => {
-                let slot = self.slot()?;
-                let engine = self.shared.engine.clone();
-                self.spawn_command(slot, run_component(engine, program.clone(), self.environment.clone()));
-            }
-            Kind::Http(program) => {
-                let _on_servers = self.shared.servers.enter();
-                let any = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), self.http.port());
-                let address = self.environment.address_policy.bind_address(any).unwrap_or(self.http);
-                let listener = HttpServer::listen(address, &self.environment.network)
-                    .map_err(|source| RuntimeError::Listen { address, source })?;
-
-                let server = HttpServer::new(
-                    self.shared.engine.clone(),
-                    program.clone(),
-                    self.environment.clone(),
-                    self.requests_per_instance,
-                    self.shared.slots.clone(),
-                    self.stop.clone(),
-                    self.kill.clone(),
-                );
-
-                let publish = self.publisher();
-                self.shared.servers.spawn({
-                    let server = server.clone();
-                    async move { publish(server.serve(listener).await) }
-                });
-
-                // Set once: `started` is locked and was false.
-                let _ = self.server.set(server);
-            }
+        match &self.http {
+            Some((address, server)) => self.start_server(address.port(), server.clone())?,
+            None => self.start_command()?,
         }
-
         *started = true;
+        Ok(self.start_events())
+    }
+
+    fn start_server(&self, port: u16, server: Arc<HttpServer>) -> Result<(), RuntimeError> {
+        let executor = &self.resources().runtime.http_executor;
+        let _executor = executor.enter();
+        let listener = self.resources().network.listen(port).map_err(RuntimeError::Listen)?;
+
+        executor.spawn(self.publish_exit(server.serve(listener)));
         Ok(())
     }
 
-    fn slot(&self) -> Result<OwnedSemaphorePermit, RuntimeError> {
-        self.shared.slots.clone().try_acquire_owned().map_err(|_| RuntimeError::NoSlot { guests: self.shared.guests })
+    fn start_command(&self) -> Result<(), RuntimeError> {
+        let run = self.command(self.programs[0].clone(), None, None)?;
+        self.resources().runtime.command_executor.spawn(self.publish_exit(run));
+        Ok(())
     }
 
-    fn spawn_command<F>(&self, slot: OwnedSemaphorePermit, run: F)
-    where
-        F: Future<Output = Ended> + Send + 'static,
-    {
-        let run = Metered::new(self.environment.meter.clone(), run);
-        let (kill, kill_code, publish) = (self.kill.clone(), self.kill_code.clone(), self.publisher());
-        self.shared.commands.spawn(async move {
-            let ended = tokio::select! {
-                biased;
-                () = kill.cancelled() => {
-                    let code = kill_code.get().copied().unwrap_or(EXIT_KILLED);
-                    Ended::told(code, "ended as told")
-                }
-                ended = run => ended,
-            };
-            drop(slot);
-            publish(ended);
+    fn start_events(&self) -> Vec<StartEvent> {
+        let event = |is_warning, reason: &str, message| StartEvent { is_warning, reason: reason.to_owned(), message };
+        let listening = self.http.as_ref().map(|(address, _)| event(false, "Listening", format!("Serving HTTP on port {}", address.port())));
+
+        let stubbed: BTreeSet<_> = self.programs.iter().flat_map(|program| unsupported_imports(&program.imports)).collect();
+        let stubbed = (!stubbed.is_empty()).then(|| {
+            let names = Vec::from_iter(stubbed).join(", ");
+            event(true, "UnsupportedImports", format!("Calls to these imports will trap: {names}"))
         });
+
+        listening.into_iter().chain(stubbed).collect()
     }
 
-    /// Says to the world, once, how the container ended.
-    fn publisher(&self) -> impl FnOnce(Ended) + Send + 'static + use<> {
-        let (exit, log, clock) = (self.exit.clone(), self.environment.log.clone(), self.shared.config.clock.clone());
-        move |ended| {
-            log.finish();
-            let Ended { code, reason, message } = ended;
-            exit.send_replace(Some(Exit { code, reason, message, at: clock.now() }));
+    /// Returns a future that runs `program` until it exits or the container is killed.
+    fn command(
+        &self,
+        program: Arc<LinkedProgram>,
+        args: Option<Vec<String>>,
+        configure_wasi: Option<ConfigureWasi>,
+    ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
+        let (pre, slot) = (program.command()?, self.acquire_slot()?);
+        let (environment, kill, kill_code) = (self.environment.clone(), self.kill.clone(), self.kill_code.clone());
+
+        Ok(async move {
+            let _slot = slot;
+            let run = async {
+                let account = environment.container.memory.open_account(Policy::Command);
+                let limiter = Limiter::admit(account, program.initial_memory_bytes).await.map_err(GrowError::into_trap)?;
+                command::run(&pre, &environment, InstanceOptions { limiter, args, configure_wasi, chain: None }).await
+            };
+
+            match kill.run_until_cancelled(run).await {
+                Some(Ok(code)) => ExitStatus::new(code, ""),
+                Some(Err(error)) => {
+                    environment.container.report(format_args!("the guest was terminated: {error:?}"));
+                    ExitStatus::from_error(&error)
+                }
+                None => ExitStatus::new(kill_code.get().copied().unwrap_or(exit::KILLED), "the container was stopped"),
+            }
+        })
+    }
+
+    fn acquire_slot(&self) -> Result<OwnedSemaphorePermit, RuntimeError> {
+        let runtime = &self.resources().runtime;
+        runtime.slots.clone().try_acquire_owned().map_err(|_| RuntimeError::NoSlot { slots: runtime.slot_count })
+    }
+
+    /// Wraps the container's main task so that its result becomes the container's exit.
+    fn publish_exit<F: Future<Output = ExitStatus>>(&self, main: F) -> impl Future<Output = ()> + use<F> {
+        let (exit, resources, kill) = (self.exit.clone(), self.environment.container.clone(), self.kill.clone());
+        async move {
+            let status = main.await;
+            kill.cancel();
+            resources.log.finish();
+            exit.send_replace(Some(Exit { status, at: resources.runtime.config.clock.now() }));
         }
     }
 
-    /// Ends it: an HTTP component stops to accept and has `grace` to finish what is under way. A command cannot be
-    /// told anything, so it is ended at once, as a process is that has no handler for SIGTERM. Resolves when it ended.
+    /// Runs another command in the container and resolves to its exit code. Dropping the future kills the command.
+    pub(crate) fn run_program<F: FnOnce(&mut WasiCtxBuilder) + Send + 'static>(
+        &self,
+        program: &Program,
+        args: Vec<String>,
+        configure: F,
+    ) -> Result<impl Future<Output = i32> + Send + use<F>, RuntimeError> {
+        let runtime = &self.resources().runtime;
+        let run = self.command(runtime.loader.load(program)?, Some(args), Some(Box::new(configure)))?;
+
+        let task = AbortOnDropHandle::new(runtime.command_executor.spawn(run));
+        Ok(async { task.await.map_or(exit::KILLED, |status| status.code) })
+    }
+
+    pub(crate) fn filesystem(&self) -> &Arc<Filesystem> {
+        &self.environment.filesystem
+    }
+
+    pub(crate) fn env(&self) -> &[(String, String)] {
+        &self.environment.env
+    }
+
+    /// Stops the container and waits for its exit.
+    ///
+    /// An HTTP server stops accepting and has `grace` to finish its requests. WASI has no signals, so a command is
+    /// terminated at once, like a process without a SIGTERM handler.
     pub async fn stop(&self, grace: Duration) {
         if !*self.started.lock() {
             return;
         }
 
-        let mut exit = self.exited();
-        self.kill_code.get_or_init(|| if grace.is_zero() { EXIT_KILLED } else { EXIT_TERMINATED });
-        self.stop.cancel();
-        if self.server.get().is_none() || grace.is_zero() {
-            self.kill.cancel();
+        self.kill_code.get_or_init(|| if grace.is_zero() { exit::KILLED } else { exit::TERMINATED });
+        if let Some((_, server)) = self.http.as_ref().filter(|_| !grace.is_zero()) {
+            server.drain();
+            let _ = tokio::time::timeout(grace, self.wait()).await;
         }
-
-        let ended = async { exit.wait_for(Option::is_some).await.map(|_| ()) };
-        if tokio::time::timeout(grace, ended).await.is_err() {
-            self.kill.cancel();
-        }
-
-        // The sender is ours, so it cannot be gone.
-        let _ = exit.wait_for(Option::is_some).await;
+        self.kill.cancel();
+        self.wait().await;
     }
 
-    /// Tells how it ended, once it has.
+    async fn wait(&self) {
+        // The sender is a field of `self`, so the channel is never closed.
+        let _ = self.exited().wait_for(Option::is_some).await;
+    }
+
+    /// Returns a channel that holds the exit once there is one.
     pub fn exited(&self) -> watch::Receiver<Option<Exit>> {
         self.exit.subscribe()
     }
 
-    /// What it uses.
+    /// Returns the current resource usage.
     pub fn stats(&self) -> Stats {
-        let budget = &self.environment.budget;
-        Stats {
-            cpu_ns: self.environment.meter.used_ns(),
-            memory_bytes: budget.used(),
-            memory_peak_bytes: budget.peak(),
-        }
+        Stats { cpu_ns: self.resources().cpu.used_ns(), memory_bytes: self.resources().memory.used() }
     }
 
-    /// Request statistics, if this is an HTTP component that has been started.
+    /// Returns request statistics if the container serves HTTP.
     pub fn http_stats(&self) -> Option<HttpStats> {
-        self.server.get().map(|server| server.stats())
+        self.http.as_ref().map(|(_, server)| server.stats())
     }
 
-    /// Changes what it may use, from now on.
+    /// Changes the limits in place.
     pub fn update(&self, limits: Limits) {
-        self.environment.meter.set_quota(limits.bucket());
-        self.environment.budget.set_limit(limits.memory_bytes);
+        self.resources().cpu.set_quota(limits.cpu);
+        self.resources().memory.set_limit(limits.memory_bytes);
     }
 
-    /// Connects a client with the guest, until that ends.
+    /// Connects a client to the guest's stdio until the container exits.
     ///
     /// # Errors
-    /// When the client reads too slowly.
-    pub async fn attach(&self, streams: Streams) -> Result<(), TooSlow> {
-        let mut exited = self.exited();
-        // The sender is ours, so it cannot be gone.
-        let ended = async { drop(exited.wait_for(Option::is_some).await) };
-        self.environment.console.attach(streams, ended).await
+    /// Fails if the client reads too slowly.
+    pub async fn attach(&self, streams: Streams) -> Result<(), AttachError> {
+        self.resources().console.attach(streams, self.wait()).await
     }
 
-    /// Goes on in a new log file.
+    /// Reopens the log file after rotation.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub fn reopen_log(&self) -> std::io::Result<()> {
-        self.environment.log.reopen()
+    /// Fails if the file cannot be created.
+    pub fn reopen_log(&self) -> io::Result<()> {
+        self.resources().log.reopen()
     }
 
-    /// The pod's address and port at which an HTTP component is served, as others know it.
+    /// Returns the Pod IP and port if the container serves HTTP.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        matches!(self.linked.kind, Kind::Http(_)).then_some(self.http)
+        self.http.as_ref().map(|(address, _)| *address)
     }
 
-    /// Serves a connection that somebody else accepted.
+    /// Serves a connection that the service proxy accepted.
     ///
     /// # Errors
-    /// With the reason when it is not served.
-    pub fn serve_connection(&self, stream: TcpStream) -> Result<(), String> {
-        let server = self.server.get().filter(|_| !self.stop.is_cancelled()).ok_or("the container does not serve")?;
-        let _on_servers = self.shared.servers.enter();
-        let stream = stream
-            .set_nonblocking(true)
-            .and_then(|()| tokio::net::TcpStream::from_std(stream))
-            .map_err(|error| error.to_string())?;
-        server.spawn_connection(stream);
+    /// Fails if the container is not serving HTTP.
+    pub fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
+        let server = self.http.as_ref().map(|(_, server)| server).filter(|server| *self.started.lock() && server.is_accepting());
+        let server = server.ok_or_else(|| io::Error::other("the container is not serving HTTP"))?;
+
+        let _executor = self.resources().runtime.http_executor.enter();
+        stream.set_nonblocking(true)?;
+        server.spawn_connection(tokio::net::TcpStream::from_std(stream)?);
         Ok(())
+    }
+
+    fn resources(&self) -> &ContainerResources {
+        &self.environment.container
     }
 }
 
 impl Drop for Container {
     fn drop(&mut self) {
-        self.stop.cancel();
         self.kill.cancel();
     }
 }
 
-impl std::fmt::Debug for Container {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for Container {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Container").field("id", &self.id).finish_non_exhaustive()
     }
 }

@@ -1,63 +1,61 @@
-//! The engine: how instances are allocated.
+//! The engine and its pooling allocator.
 //!
-//! A pool of slots whose pages are shared copy-on-write with the program's image, so that an instance costs
-//! microseconds and the pages it touches. Each slot reserves four gibibytes of address space (then no access needs a
-//! check), which is free, and a few memory maps, of which Linux allows a process 65,530 by default: these bound the
-//! number of slots.
+//! Pooled instances share their program's memory image copy-on-write, so one costs microseconds and the pages that it
+//! touches. Each slot reserves 4 GiB of address space, which removes bounds checks, and a few memory mappings.
+//! `vm.max_map_count` therefore bounds the number of slots.
 
 use std::fs;
 
 use wasmtime::{Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
 
-/// Maps an instance and its stack need.
-const MAPS_PER_GUEST: u64 = 6;
-/// What the rest of the process is left.
-const MAPS_RESERVED: u64 = 8000;
-const LINUX_MAPS_DEFAULT: u64 = 65_530;
-/// Every slot costs five microseconds of each start of the runtime, on which all pods of the node wait after a crash.
-/// Only running commands and requests under way hold one; whoever runs more says so.
-const GUESTS_MAX: u64 = 5_000;
-/// Tried in turn: a process whose address space is limited gets fewer slots rather than none.
-const FALLBACKS: [u32; 3] = [1000, 100, 10];
+/// Mappings of one instance and its stack.
+const MAPS_PER_SLOT: u32 = 6;
+/// Mappings left to the rest of the process.
+const MAPS_RESERVED: u32 = 8000;
+const MAX_MAP_COUNT_DEFAULT: u32 = 65_530;
+/// Each slot adds 5 µs to the runtime's start, which all Pods of the node wait for after a crash. Only running commands
+/// and requests occupy one.
+const SLOTS_DEFAULT_MAX: u32 = 5_000;
+/// Smaller pools to try if the address space is limited.
+const FALLBACK_SLOTS: [u32; 3] = [1000, 100, 10];
+/// Spin's limit. wasmtime's default of 20,000 rejects real programs.
+const TABLE_ELEMENTS_MAX: usize = 100_000;
 
-/// How many guests may be alive at once, unless told otherwise: as many as a process of this host may have maps for.
-pub fn guests_max() -> u32 {
+/// Returns the number of slots that `vm.max_map_count` allows.
+pub(crate) fn default_slots() -> u32 {
     let maps = fs::read_to_string("/proc/sys/vm/max_map_count").ok().and_then(|text| text.trim().parse().ok());
-    let maps: u64 = maps.unwrap_or(LINUX_MAPS_DEFAULT);
-    let guests = (maps.saturating_sub(MAPS_RESERVED) / MAPS_PER_GUEST).clamp(10, GUESTS_MAX);
-    u32::try_from(guests).expect("clamped to 5000 above")
+    let maps = maps.unwrap_or(MAX_MAP_COUNT_DEFAULT);
+    (maps.saturating_sub(MAPS_RESERVED) / MAPS_PER_SLOT).clamp(10, SLOTS_DEFAULT_MAX)
 }
 
-/// An engine for at most `guests` guests at once, or fewer if the host has no room for so many; and how many.
-///
-/// # Errors
-/// When not even the smallest pool can be had.
-pub fn pooled(guests: u32) -> wasmtime::Result<(Engine, u32)> {
-    let mut outcome = with_pool(guests);
-    for fewer in FALLBACKS.into_iter().filter(|fewer| *fewer < guests) {
-        if outcome.is_ok() {
-            break;
-        }
-        tracing::warn!(guests, fewer, "no room for so many guests; trying fewer");
-        outcome = with_pool(fewer);
+/// Creates an engine with `slots` instance slots, or fewer if they cannot be reserved. Returns the actual number too.
+pub(crate) fn new(slots: u32) -> wasmtime::Result<(Engine, u32)> {
+    let mut result = with_pool(slots);
+    for fewer in FALLBACK_SLOTS.into_iter().filter(|fewer| *fewer < slots) {
+        let Err(error) = &result else { break };
+        tracing::warn!(%error, slots = fewer, "failed to reserve the instance pool; retrying with fewer slots");
+        result = with_pool(fewer);
     }
-    outcome
+    result
 }
 
-fn with_pool(guests: u32) -> wasmtime::Result<(Engine, u32)> {
+fn with_pool(slots: u32) -> wasmtime::Result<(Engine, u32)> {
     let mut pool = PoolingAllocationConfig::new();
-    pool.total_memories(guests)
-        .total_stacks(guests)
-        .total_component_instances(guests)
-        .total_core_instances(guests.saturating_mul(6))
-        .total_tables(guests.saturating_mul(4))
+    pool.total_memories(slots)
+        .total_stacks(slots)
+        .total_gc_heaps(slots)
+        .total_component_instances(slots)
+        .total_core_instances(slots.saturating_mul(50))
+        .total_tables(slots.saturating_mul(4))
         .max_core_instances_per_component(200)
         .max_memories_per_component(20)
         .max_tables_per_component(40)
-        .max_tables_per_module(4)
+        .max_memories_per_module(8)
+        .max_tables_per_module(8)
+        .table_elements(TABLE_ELEMENTS_MAX)
         .max_core_instance_size(4 << 20)
         .max_component_instance_size(4 << 20)
-        // Pages that a guest wrote are cleared and kept for the next: that doubles the rate of short requests.
+        // Resetting dirty pages instead of unmapping them doubles the rate of short requests.
         .linear_memory_keep_resident(2 << 20)
         .table_keep_resident(64 << 10)
         .max_unused_warm_slots(32)
@@ -65,5 +63,5 @@ fn with_pool(guests: u32) -> wasmtime::Result<(Engine, u32)> {
 
     let mut config = images::engine_config();
     config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
-    Ok((Engine::new(&config)?, guests))
+    Ok((Engine::new(&config)?, slots))
 }

@@ -1,49 +1,52 @@
 //! Runs WebAssembly containers with wasmtime.
 //!
 //! ```text
-//!   WasmRuntime ── create(ContainerSpec) ──► Container ── start, stop, stats, exited
-//!       │                                        │
-//!       ├ engine: one, pooled, one epoch ticker  ├ command: one instance, a task
-//!       ├ loader: code files mapped once         └ http: a listener, an instance a request
-//!       └ two tokio runtimes of low-priority threads: servers, commands
+//!   WasmRuntime ── create(ContainerSpec) ──► Container ── start, stop, stats, exec
+//!       ├ one pooling engine and epoch ticker    ├ command: one instance for the container's lifetime
+//!       ├ a loader that links each program once  └ HTTP: a listener, and an instance per request
+//!       └ two low-priority tokio runtimes
 //! ```
 //!
-//! **Words** (wasmtime's own): the *engine* is the compiler's and allocator's settings; a *program* is code mapped from
-//! a file and linked once; a *store* holds everything of one running *instance*; dropping it ends the instance.
+//! WASI preview 1, 0.2 and 0.3 guests share the same limits, network and file system:
 //!
-//! **Guarantees.** A guest holds no thread: it gives way at every tick of the epoch, and what it used is measured on
-//! the thread's own clock ([`meter`]), so `limits.cpu` means what it says. Memory of all instances of a container is
-//! counted together, and exceeding the limit terminates a command, or fails one request of an HTTP component ([`limits`]).
-//! A guest is confined to its Pod IP (`address_policy`), and sees names as the pod's DNS configuration says ([`names`]). Standard
-//! output and error go to the CRI log as they are written ([`logs`]).
+//! - **CPU.** A guest yields at every epoch tick, so it holds no thread, and is throttled to `limits.cpu` (`cpu`).
+//! - **Memory.** All instances of a container, and the host resources that they hold, share `limits.memory` (`memory`).
+//! - **Network.** A guest is confined to its Pod IP and uses the Pod's DNS configuration (`network`).
 //!
-//! **Left to others.** Which image a container runs (`images`), what pods there are and what survives a restart
-//! (`runtime`).
+//! The `images` crate compiles programs, `wasm-capabilities` implements the host interfaces beyond WASI, and `runtime`
+//! keeps the state that survives a restart.
 
-mod address_policy;
+mod capability_host;
 mod command;
-mod console;
 mod container;
+mod cpu;
 mod engine;
-mod failures;
-mod guest;
+mod environment;
+mod epoch;
+mod error;
+mod exit;
+mod filesystem;
+mod host_resources;
 mod http;
-pub mod limits;
+mod instance;
+mod interfaces;
+mod linker;
 mod loader;
-pub mod logs;
-pub mod meter;
-pub mod mounts;
-pub mod names;
+mod memory;
 mod network;
-mod outbound;
-mod service;
-mod sockets;
-mod ticker;
+mod runtime;
+mod spec;
+mod stdio;
 
-pub use self::http::HttpStats;
-pub use console::TooSlow;
-pub use container::{Container, ContainerSpec, Exit, Stats};
-pub use failures::FailureCounts;
-pub use limits::Limits;
-pub use mounts::Mount;
-pub use service::{Config, RuntimeError, WasmRuntime};
+pub use self::{
+    container::{Container, Stats},
+    error::{LoadError, RuntimeError},
+    exit::{Exit, ExitStatus},
+    filesystem::{Mount, MountError},
+    http::{FailureReason, HttpStats},
+    interfaces::{check_exports, unsupported_imports},
+    network::DnsConfig,
+    runtime::{Config, WasmRuntime},
+    spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},
+    stdio::AttachError,
+};

@@ -1,149 +1,143 @@
-//! Programs: code mapped from a file and linked once, shared by all containers that run it.
+//! Maps and links each program once, for all containers that run it.
 
 use std::{
     collections::HashMap,
-    fs, io,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, Weak},
 };
 
 use images::Program;
 use parking_lot::Mutex;
 use wasmtime::{
-    Engine, InstancePre, Module,
-    component::{Component, Linker},
+    Engine, InstancePre, Module, ResourcesRequired,
+    component::{Component, types::ComponentItem},
 };
-use wasmtime_wasi::p2::bindings::CommandPre;
-use wasmtime_wasi_http::p2::bindings::ProxyPre;
+use wasmtime_wasi::{p2, p3};
+use wasmtime_wasi_http::handler::ProxyPre;
 
 use crate::{
-    guest::{Guest, P1Guest},
-    sockets,
+    error::LoadError,
+    instance::{InstanceState, ModuleState},
+    interfaces::{Export, select_export},
+    linker::Linkers,
 };
 
-const HTTP_EXPORT: &str = "wasi:http/incoming-handler@0.2";
-const RUN_EXPORT: &str = "wasi:cli/run@0.2";
+const WASM_PAGE_BYTES: u64 = 64 << 10;
 
-/// Why a program cannot be run.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// Its code file cannot be read.
-    #[error("load {path}: {problem}")]
-    Code {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        problem: String,
-    },
-    /// It wants something of its host that this host does not have.
-    #[error("the program cannot be linked: {0}")]
-    Link(String),
-    /// It has no way to be started.
-    #[error("the program has nothing to start: {0}")]
-    NoEntry(String),
+/// A program that is ready to be instantiated.
+pub(crate) struct LinkedProgram {
+    pub kind: ProgramKind,
+    /// A component's imported interfaces and functions, or a module's imports as `module::name`.
+    pub imports: Vec<String>,
+    /// The size of the largest linear memory at instantiation.
+    pub initial_memory_bytes: u64,
 }
 
-/// A program, linked.
-pub(crate) struct Linked {
-    pub kind: Kind,
-    /// Whether it can ask for files at all.
-    pub wants_files: bool,
+pub(crate) enum ProgramKind {
+    Command(Arc<CommandPre>),
+    Http(Arc<ProxyPre<InstanceState>>),
 }
 
-/// How it is started.
-pub(crate) enum Kind {
-    /// A core module with `_start`.
-    Module(InstancePre<P1Guest>),
-    /// A component with `wasi:cli/run`.
-    Command(CommandPre<Guest>),
-    /// A component with `wasi:http/incoming-handler`.
-    Http(ProxyPre<Guest>),
+/// A linked command, by WASI version.
+pub(crate) enum CommandPre {
+    P1(InstancePre<ModuleState>),
+    P2(p2::bindings::CommandPre<InstanceState>),
+    P3(p3::bindings::CommandPre<InstanceState>),
 }
 
-/// The programs in use.
+impl LinkedProgram {
+    /// Returns whether the program can open files at all.
+    pub fn uses_files(&self) -> bool {
+        let is_file_api = |name: &String| name.starts_with("wasi:filesystem/") || name.contains("::path_") || name.ends_with("::fd_readdir");
+        self.imports.iter().any(is_file_api)
+    }
+
+    pub fn command(&self) -> Result<Arc<CommandPre>, LoadError> {
+        match &self.kind {
+            ProgramKind::Command(command) => Ok(command.clone()),
+            ProgramKind::Http(_) => Err(LoadError::NotACommand),
+        }
+    }
+}
+
+/// A cache of the programs that are in use.
 pub(crate) struct Loader {
     engine: Engine,
-    modules: wasmtime::Linker<P1Guest>,
-    components: Linker<Guest>,
-    loaded: Mutex<HashMap<Program, Weak<Linked>>>,
+    linkers: Linkers,
+    cache: Mutex<HashMap<Program, Weak<LinkedProgram>>>,
 }
 
 impl Loader {
     pub fn new(engine: &Engine) -> wasmtime::Result<Self> {
-        let mut modules = wasmtime::Linker::new(engine);
-        wasmtime_wasi::p1::add_to_linker_async(&mut modules, |guest: &mut P1Guest| &mut guest.wasi)?;
-        let mut components = Linker::new(engine);
-        wasmtime_wasi::p2::add_to_linker_async(&mut components)?;
-        wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut components)?;
-        sockets::shadow(&mut components)?;
-        Ok(Self { engine: engine.clone(), modules, components, loaded: Mutex::default() })
+        Ok(Self { engine: engine.clone(), linkers: Linkers::new(engine)?, cache: Mutex::default() })
     }
 
-    /// The program of that code file, loaded now if nobody runs it.
-    pub fn load(&self, program: &Program) -> Result<Arc<Linked>, LoadError> {
-        let mut loaded = self.loaded.lock();
-        if let Some(linked) = loaded.get(program).and_then(Weak::upgrade) {
+    pub fn load(&self, program: &Program) -> Result<Arc<LinkedProgram>, LoadError> {
+        let mut cache = self.cache.lock();
+        if let Some(linked) = cache.get(program).and_then(Weak::upgrade) {
             return Ok(linked);
         }
+
         let linked = Arc::new(match program {
             Program::Module(path) => self.load_module(path)?,
             Program::Component(path) => self.load_component(path)?,
         });
-        loaded.retain(|_, other| other.strong_count() > 0);
-        loaded.insert(program.clone(), Arc::downgrade(&linked));
+        cache.retain(|_, other| other.strong_count() > 0);
+        cache.insert(program.clone(), Arc::downgrade(&linked));
         Ok(linked)
     }
 
-    fn load_module(&self, path: &Path) -> Result<Linked, LoadError> {
-        check_readable(path)?;
-        // SAFETY: `images::Program` is made only by the image store, of files that it wrote into a folder of its own
-        // from its own compiler's output, and that it never changes in place.
+    fn load_module(&self, path: &Path) -> Result<LinkedProgram, LoadError> {
+        // SAFETY: only the image store creates a `Program`. The file is its compiler's output, in its own directory, and
+        // is never modified.
         let module = unsafe { Module::deserialize_file(&self.engine, path) };
-        let module = module.map_err(|error| broken(path, &error))?;
-        if module.get_export("_start").is_none() {
-            return Err(LoadError::NoEntry("the module does not export _start, so it is no WASI command".to_owned()));
-        }
+        let module = module.map_err(|cause| LoadError::Code { path: path.to_owned(), cause })?;
 
-        let wants_files =
-            module.imports().any(|import| import.name().starts_with("path_") || import.name() == "fd_readdir");
-        let linked = self.modules.instantiate_pre(&module).map_err(|error| LoadError::Link(format!("{error:#}")))?;
-        Ok(Linked { kind: Kind::Module(linked), wants_files })
+        let exports: Vec<_> = module.exports().map(|export| export.name().to_owned()).collect();
+        select_export(&exports)?;
+        let command = CommandPre::P1(self.linkers.link_module(&module).map_err(LoadError::Link)?);
+
+        Ok(LinkedProgram {
+            kind: ProgramKind::Command(Arc::new(command)),
+            imports: module.imports().map(|import| format!("{}::{}", import.module(), import.name())).collect(),
+            initial_memory_bytes: initial_memory_bytes(Some(module.resources_required())),
+        })
     }
 
-    fn load_component(&self, path: &Path) -> Result<Linked, LoadError> {
-        check_readable(path)?;
-        // SAFETY: as in `load_module`.
+    fn load_component(&self, path: &Path) -> Result<LinkedProgram, LoadError> {
+        // SAFETY: see `load_module`.
         let component = unsafe { Component::deserialize_file(&self.engine, path) };
-        let component = component.map_err(|error| broken(path, &error))?;
-        let kind = component.component_type();
-        let exports: Vec<String> = kind.exports(&self.engine).map(|(name, _)| name.to_owned()).collect();
-        let has = |prefix: &str| exports.iter().any(|export| export.starts_with(prefix));
-        let wants_files = kind.imports(&self.engine).any(|(name, _)| name.starts_with("wasi:filesystem/"));
-        let link = |error: wasmtime::Error| LoadError::Link(format!("{error:#}"));
+        let component = component.map_err(|cause| LoadError::Code { path: path.to_owned(), cause })?;
 
-        if !has(HTTP_EXPORT) && !has(RUN_EXPORT) {
-            return Err(LoadError::NoEntry(format!(
-                "the component exports neither {RUN_EXPORT} nor {HTTP_EXPORT}; it exports {}",
-                if exports.is_empty() { "nothing".to_owned() } else { exports.join(", ") }
-            )));
-        }
+        let component_type = component.component_type();
+        let exports: Vec<_> = component_type.exports(&self.engine).map(|(name, _)| name.to_owned()).collect();
+        let export = select_export(&exports)?;
+        let imports = component_type.imports(&self.engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
 
-        let linked = self.components.instantiate_pre(&component).map_err(link)?;
-        let kind = if has(HTTP_EXPORT) {
-            Kind::Http(ProxyPre::new(linked).map_err(link)?)
-        } else {
-            Kind::Command(CommandPre::new(linked).map_err(link)?)
-        };
-        Ok(Linked { kind, wants_files })
+        Ok(LinkedProgram {
+            kind: self.link_component(&component, export).map_err(LoadError::Link)?,
+            imports: imports.map(|(name, _)| name.to_owned()).collect(),
+            initial_memory_bytes: initial_memory_bytes(component.resources_required()),
+        })
+    }
+
+    fn link_component(&self, component: &Component, export: Export) -> wasmtime::Result<ProgramKind> {
+        use wasmtime_wasi_http::{p2::bindings::ProxyPre as ProxyPreP2, p3::bindings::ServicePre};
+
+        let pre = self.linkers.link_component(component)?;
+        Ok(match export {
+            Export::HttpP3 => ProgramKind::Http(Arc::new(ProxyPre::P3(ServicePre::new(pre)?))),
+            Export::HttpP2 => ProgramKind::Http(Arc::new(ProxyPre::P2(ProxyPreP2::new(pre)?))),
+            Export::RunP3 => ProgramKind::Command(Arc::new(CommandPre::P3(p3::bindings::CommandPre::new(pre)?))),
+            // `_start` is not a valid name in a component.
+            Export::RunP2 | Export::Start => {
+                ProgramKind::Command(Arc::new(CommandPre::P2(p2::bindings::CommandPre::new(pre)?)))
+            }
+        })
     }
 }
 
-/// Wasmtime's own words for a missing file do not say which.
-fn check_readable(path: &Path) -> Result<(), LoadError> {
-    let failed = |error: io::Error| LoadError::Code { path: path.to_owned(), problem: error.to_string() };
-    fs::File::open(path).map(|_| ()).map_err(failed)
-}
-
-fn broken(path: &Path, error: &wasmtime::Error) -> LoadError {
-    LoadError::Code { path: path.to_owned(), problem: format!("{error:#}") }
+fn initial_memory_bytes(required: Option<ResourcesRequired>) -> u64 {
+    let pages = required.and_then(|required| required.max_initial_memory_size).unwrap_or(0);
+    pages.max(1).saturating_mul(WASM_PAGE_BYTES)
 }

@@ -1,0 +1,51 @@
+//! Gives host capabilities access to their container.
+
+use std::{io, os::fd::OwnedFd, path::Path, sync::Arc};
+
+use async_trait::async_trait;
+use cri::log::Stream;
+use spin_app::AllowedHosts;
+use tokio::net::TcpStream;
+use wasm_capabilities::{Host, OutOfMemory, Reservation};
+
+use crate::{environment::ContainerResources, filesystem::Filesystem};
+
+/// The [`Host`] of one component.
+pub(crate) struct CapabilityHost {
+    container: Arc<ContainerResources>,
+    filesystem: Arc<Filesystem>,
+    allowed_hosts: Option<Arc<AllowedHosts>>,
+}
+
+impl CapabilityHost {
+    pub fn new(container: Arc<ContainerResources>, filesystem: Arc<Filesystem>, allowed_hosts: Option<Arc<AllowedHosts>>) -> Self {
+        Self { container, filesystem, allowed_hosts }
+    }
+}
+
+#[async_trait]
+impl Host for CapabilityHost {
+    async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        self.container.network.connect(host, port).await
+    }
+
+    fn allows_outbound(&self, scheme: &str, host: &str, port: u16) -> bool {
+        self.allowed_hosts.as_ref().is_none_or(|allowed| allowed.allows_url(scheme, host, port))
+    }
+
+    fn tls_config(&self) -> Arc<rustls::ClientConfig> {
+        self.container.network.tls_config()
+    }
+
+    fn open_dir(&self, path: &Path) -> io::Result<OwnedFd> {
+        self.filesystem.open_dir(path)
+    }
+
+    fn log(&self, line: &str) {
+        self.container.log.write(Stream::Stderr, format!("{line}\n").as_bytes());
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory> {
+        Ok(Box::new(self.container.memory.reserve(bytes)?))
+    }
+}

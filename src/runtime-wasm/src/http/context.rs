@@ -1,0 +1,111 @@
+//! The state that all handlers of a container share, and the queue in front of each.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::{
+    sync::CancellationToken,
+    task::{TaskTracker, task_tracker::TaskTrackerToken},
+};
+
+use super::failures::{FailureReason, Failures};
+use crate::{
+    environment::ContainerResources,
+    exit::ExitStatus,
+    memory::{GrowError, Limiter, Policy},
+    spec::HttpOptions,
+};
+
+/// Maximum running requests per component. Further requests queue.
+const CONCURRENCY_MAX: usize = 256;
+/// Maximum queued and running requests per container. Further requests get 503.
+const IN_FLIGHT_MAX: usize = 8192;
+/// A request that has not started by then gets 503.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Counts a request as in flight until its last clone is dropped.
+pub(super) type InFlight = Arc<TaskTrackerToken>;
+
+/// The state of a container's HTTP server.
+pub(super) struct ServerContext {
+    pub container: Arc<ContainerResources>,
+    pub options: HttpOptions,
+    pub failures: Failures,
+    pub in_flight: TaskTracker,
+    /// Stops accepting connections. It is a child of `kill`.
+    pub drain: CancellationToken,
+    /// Terminates all instances.
+    pub kill: CancellationToken,
+    /// The container's exit status, if a component cannot be instantiated.
+    pub fatal: OnceLock<ExitStatus>,
+}
+
+impl ServerContext {
+    pub fn new(container: Arc<ContainerResources>, options: HttpOptions, kill: &CancellationToken) -> Arc<Self> {
+        Arc::new(Self {
+            failures: Failures::new(container.clone()),
+            container,
+            options,
+            in_flight: TaskTracker::new(),
+            drain: kill.child_token(),
+            kill: kill.clone(),
+            fatal: OnceLock::new(),
+        })
+    }
+
+    /// Registers a new request, unless the queue is full.
+    pub fn begin_request(&self) -> Result<InFlight, FailureReason> {
+        if self.in_flight.len() >= IN_FLIGHT_MAX {
+            let cause = format_args!("{IN_FLIGHT_MAX} requests are already in flight");
+            return Err(self.failures.record(FailureReason::Overloaded, cause));
+        }
+        Ok(Arc::new(self.in_flight.token()))
+    }
+
+    /// Bounds the time that a request spends in `queue`.
+    pub async fn wait_in_queue<T>(&self, queue: impl Future<Output = Result<T, FailureReason>>) -> Result<T, FailureReason> {
+        match self.kill.run_until_cancelled(tokio::time::timeout(QUEUE_TIMEOUT, queue)).await {
+            Some(Ok(result)) => result,
+            Some(Err(_)) => {
+                let cause = format_args!("no memory or instance became free within {QUEUE_TIMEOUT:?}");
+                Err(self.failures.record(FailureReason::Overloaded, cause))
+            }
+            None => Err(FailureReason::Cancelled),
+        }
+    }
+
+    /// Bounds the time until the guest starts its response.
+    pub async fn wait_for_guest<T>(&self, response: impl Future<Output = T>) -> Result<T, FailureReason> {
+        let Some(timeout) = self.options.request_timeout else { return Ok(response.await) };
+        let timed_out = |_| self.failures.record(FailureReason::Timeout, format_args!("no response within {timeout:?}"));
+        tokio::time::timeout(timeout, response).await.map_err(timed_out)
+    }
+
+    /// Waits for the memory of a new instance, and then for a slot of the node.
+    pub async fn admit_instance(&self, policy: Policy, initial_bytes: u64) -> wasmtime::Result<(Limiter, OwnedSemaphorePermit)> {
+        let account = self.container.memory.open_account(policy);
+        let limiter = Limiter::admit(account, initial_bytes).await.map_err(GrowError::into_trap)?;
+        Ok((limiter, self.container.runtime.slots.clone().acquire_owned().await?))
+    }
+}
+
+/// Limits the running requests of one component.
+pub(super) struct ConcurrencyLimit {
+    external: Arc<Semaphore>,
+    /// Calls from other components have their own permits, since their callers hold one each.
+    nested: Arc<Semaphore>,
+}
+
+impl ConcurrencyLimit {
+    pub fn new() -> Self {
+        Self { external: Arc::new(Semaphore::new(CONCURRENCY_MAX)), nested: Arc::new(Semaphore::new(CONCURRENCY_MAX)) }
+    }
+
+    pub async fn acquire(&self, is_nested: bool) -> Result<OwnedSemaphorePermit, FailureReason> {
+        let permits = if is_nested { &self.nested } else { &self.external };
+        permits.clone().acquire_owned().await.map_err(|_closed| FailureReason::Overloaded)
+    }
+}

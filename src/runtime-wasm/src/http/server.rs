@@ -1,0 +1,118 @@
+//! The HTTP server of a container: its accept loop and its shutdown.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use images::SpinImage;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+use wasmtime_wasi_http::handler::ProxyPre;
+
+use super::{FailureReason, Request, Response, connection, context::ServerContext, handler::Handler, spin::SpinApp};
+use crate::{
+    environment::Environment,
+    error::RuntimeError,
+    exit::{self, ExitStatus},
+    instance::InstanceState,
+    loader::LinkedProgram,
+    spec::{ContainerSpec, HttpOptions},
+};
+
+/// The pause after a failed `accept`, which typically means that the process is out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
+
+/// Request statistics of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HttpStats {
+    /// Requests that are queued or running, including any work that the guest does after its response.
+    pub in_flight: u64,
+    /// The number of failed requests since the container started.
+    pub failures: [(FailureReason, u64); FailureReason::ALL.len()],
+}
+
+/// The HTTP server of one container.
+pub(crate) struct HttpServer {
+    pub(super) context: Arc<ServerContext>,
+    app: App,
+}
+
+enum App {
+    Component(Arc<Handler>),
+    Spin(Arc<SpinApp>),
+}
+
+impl HttpServer {
+    pub fn for_component(
+        environment: &Arc<Environment>,
+        pre: Arc<ProxyPre<InstanceState>>,
+        program: &LinkedProgram,
+        options: HttpOptions,
+        kill: &CancellationToken,
+    ) -> Arc<Self> {
+        let context = ServerContext::new(environment.container.clone(), options, kill);
+        let handler = Handler::new(context.clone(), environment.clone(), pre, program.initial_memory_bytes);
+        Arc::new(Self { context, app: App::Component(handler) })
+    }
+
+    /// Links all components of a Spin application, and returns their programs too.
+    pub fn for_spin(
+        environment: &Environment,
+        image: &SpinImage,
+        spec: &ContainerSpec,
+        kill: &CancellationToken,
+    ) -> Result<(Arc<Self>, Vec<Arc<LinkedProgram>>), RuntimeError> {
+        let context = ServerContext::new(environment.container.clone(), spec.http, kill);
+        let (app, programs) = SpinApp::new(&context, environment, image, spec)?;
+        Ok((Arc::new(Self { context, app: App::Spin(app) }), programs))
+    }
+
+    pub fn stats(&self) -> HttpStats {
+        HttpStats { in_flight: self.context.in_flight.len() as u64, failures: self.context.failures.counts() }
+    }
+
+    /// Stops accepting connections. [`Self::serve`] returns once the requests in flight have finished.
+    pub fn drain(&self) {
+        self.context.drain.cancel();
+    }
+
+    pub fn is_accepting(&self) -> bool {
+        !self.context.drain.is_cancelled()
+    }
+
+    /// Serves until the server is drained or killed, or a component turns out not to be instantiable.
+    pub async fn serve(self: Arc<Self>, listener: TcpListener) -> ExitStatus {
+        let context = &self.context;
+        while let Some(accepted) = context.drain.run_until_cancelled(listener.accept()).await {
+            match accepted {
+                Ok((stream, _)) => self.spawn_connection(stream),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection to a container");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                }
+            }
+        }
+
+        // Free the address before the exit is published, so that the next container can bind it.
+        drop(listener);
+        if let Some(status) = context.fatal.get() {
+            return status.clone();
+        }
+
+        context.in_flight.close();
+        match context.kill.run_until_cancelled(context.in_flight.wait()).await {
+            Some(()) => ExitStatus::new(0, ""),
+            None => ExitStatus::new(exit::KILLED, "killed at the end of its grace period"),
+        }
+    }
+
+    pub fn spawn_connection(self: &Arc<Self>, stream: TcpStream) {
+        tokio::spawn(connection::serve(self.clone(), stream));
+    }
+
+    /// Handles a request with an absolute URI.
+    pub(super) async fn handle(&self, request: Request, client: SocketAddr) -> Response {
+        match &self.app {
+            App::Component(handler) => handler.handle(request, None).await,
+            App::Spin(app) => app.handle(request, client).await,
+        }
+    }
+}

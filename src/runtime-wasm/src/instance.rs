@@ -1,0 +1,127 @@
+//! The stores of instances, and the host state in them.
+
+use wasm_capabilities::{CapabilitiesCtxView, CapabilitiesState, CapabilitiesView};
+use wasmtime::{Store, UpdateDeadline, component::ResourceTable};
+use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx};
+use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
+
+use crate::{
+    environment::Environment,
+    host_resources::HostResources,
+    http::{Chain, HttpHooks},
+    memory::Limiter,
+    network::NetworkState,
+};
+
+/// Overrides parts of an instance's WASI context, such as its stdio.
+pub(crate) type ConfigureWasi = Box<dyn FnOnce(&mut WasiCtxBuilder) + Send>;
+
+/// The settings that differ between the instances of one component.
+pub(crate) struct InstanceOptions {
+    pub limiter: Limiter,
+    /// Replaces the container's arguments.
+    pub args: Option<Vec<String>>,
+    pub configure_wasi: Option<ConfigureWasi>,
+    /// Lets the instance call the other components of its Spin application.
+    pub chain: Option<Chain>,
+}
+
+impl InstanceOptions {
+    pub fn new(limiter: Limiter) -> Self {
+        Self { limiter, args: None, configure_wasi: None, chain: None }
+    }
+
+    fn wasi_builder(&mut self, environment: &Environment, is_module: bool) -> wasmtime::Result<WasiCtxBuilder> {
+        let mut builder = WasiCtxBuilder::new();
+        builder.args(self.args.as_ref().unwrap_or(&environment.args)).envs(&environment.env);
+        environment.container.console.configure_wasi(&mut builder);
+        environment.filesystem.configure_wasi(&mut builder, is_module)?;
+
+        if let Some(configure) = self.configure_wasi.take() {
+            configure(&mut builder);
+        }
+        Ok(builder)
+    }
+}
+
+/// The host state of a component instance.
+pub(crate) struct InstanceState {
+    pub wasi: WasiCtx,
+    pub table: ResourceTable,
+    pub network: NetworkState,
+    pub http_hooks: HttpHooks,
+    http: WasiHttpCtx,
+    capabilities: CapabilitiesState,
+    host_resources: HostResources,
+    limiter: Limiter,
+}
+
+impl InstanceState {
+    pub fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
+        let container = &environment.container;
+        let network = NetworkState::new(container.network.clone(), environment.allowed_hosts.clone());
+        let mut wasi = options.wasi_builder(environment, false)?;
+        network.configure_wasi(&mut wasi);
+
+        let state = Self {
+            wasi: wasi.build(),
+            table: ResourceTable::new(),
+            network,
+            http_hooks: HttpHooks::new(environment, options.chain),
+            http: WasiHttpCtx::new(),
+            capabilities: environment.capabilities.instance_state(),
+            host_resources: HostResources::new(container.memory.clone()),
+            limiter: options.limiter,
+        };
+        let mut store = Store::new(&container.runtime.engine, state);
+        store.limiter_async(|state| &mut state.limiter);
+        yield_at_every_tick(&mut store, |state| state.host_resources.on_tick(&mut state.table));
+        Ok(store)
+    }
+}
+
+impl WasiView for InstanceState {
+    fn ctx(&mut self) -> WasiCtxView<'_> {
+        WasiCtxView { ctx: &mut self.wasi, table: &mut self.table }
+    }
+}
+
+impl WasiHttpView for InstanceState {
+    fn http(&mut self) -> WasiHttpCtxView<'_> {
+        WasiHttpCtxView { hooks: &mut self.http_hooks, table: &mut self.table, ctx: &mut self.http }
+    }
+}
+
+impl CapabilitiesView for InstanceState {
+    fn capabilities(&mut self) -> CapabilitiesCtxView<'_> {
+        CapabilitiesCtxView { state: &mut self.capabilities, table: &mut self.table }
+    }
+}
+
+/// The host state of a core module's instance.
+pub(crate) struct ModuleState {
+    pub wasi: WasiP1Ctx,
+    host_resources: HostResources,
+    limiter: Limiter,
+}
+
+impl ModuleState {
+    pub fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
+        let container = &environment.container;
+        let state = Self {
+            wasi: options.wasi_builder(environment, true)?.build_p1(),
+            host_resources: HostResources::new(container.memory.clone()),
+            limiter: options.limiter,
+        };
+
+        let mut store = Store::new(&container.runtime.engine, state);
+        store.limiter_async(|state| &mut state.limiter);
+        yield_at_every_tick(&mut store, |state| state.host_resources.on_tick(state.wasi.ctx().table));
+        Ok(store)
+    }
+}
+
+fn yield_at_every_tick<T: 'static>(store: &mut Store<T>, on_tick: fn(&mut T) -> wasmtime::Result<()>) {
+    store.epoch_deadline_callback(move |mut store| on_tick(store.data_mut()).map(|()| UpdateDeadline::Yield(1)));
+    store.set_epoch_deadline(1);
+}

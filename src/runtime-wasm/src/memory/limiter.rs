@@ -1,0 +1,46 @@
+//! Charges the growth of an instance's linear memories and GC heap to its account.
+//!
+//! A denied growth traps. The guest would otherwise see a failed allocation and abort, which looks like any other trap.
+
+use async_trait::async_trait;
+use wasmtime::ResourceLimiterAsync;
+
+use super::{Account, GrowError};
+
+/// The resource limiter of one store.
+#[derive(Debug)]
+pub(crate) struct Limiter {
+    account: Account,
+    /// Bytes that are charged but not allocated yet.
+    prepaid: u64,
+}
+
+impl Limiter {
+    /// Charges `initial_bytes` up front, so that an instance waits for memory before it occupies a slot of the pool.
+    pub async fn admit(account: Account, initial_bytes: u64) -> Result<Self, GrowError> {
+        account.grow(initial_bytes).await?;
+        Ok(Self { account, prepaid: initial_bytes })
+    }
+}
+
+#[async_trait]
+impl ResourceLimiterAsync for Limiter {
+    async fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
+        // The module declared this maximum, so it expects `memory.grow` to fail.
+        if maximum.is_some_and(|maximum| desired > maximum) {
+            return Ok(false);
+        }
+
+        let bytes = desired.saturating_sub(current) as u64;
+        if bytes > self.prepaid {
+            self.account.grow(bytes - self.prepaid).await.map_err(GrowError::into_trap)?;
+        }
+        self.prepaid = self.prepaid.saturating_sub(bytes);
+        Ok(true)
+    }
+
+    async fn table_growing(&mut self, _current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
+        // The pool bounds a table at less than 1 MiB.
+        Ok(maximum.is_none_or(|maximum| desired <= maximum))
+    }
+}

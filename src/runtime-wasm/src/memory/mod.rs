@@ -1,0 +1,141 @@
+//! Enforces `limits.memory` across all instances of a container and the host resources that they hold.
+//!
+//! Each instance has an [`Account`]. A command that exceeds the limit traps with [`OutOfMemory`] at once. The instances
+//! of HTTP requests wait for each other instead, by the rules in [`ledger`].
+
+mod ledger;
+mod limiter;
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::Instant};
+use wasm_capabilities::OutOfMemory;
+
+use self::ledger::{AccountId, Ledger};
+pub(crate) use self::{
+    ledger::{Evictable, GrowError, Policy},
+    limiter::Limiter,
+};
+
+/// How long an instance waits for memory that others hold.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the largest instance, which blocks all others, waits for more than half of the limit.
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The memory of one container.
+#[derive(Debug)]
+pub(crate) struct MemoryBudget {
+    ledger: Mutex<Ledger>,
+    has_waiters: watch::Sender<bool>,
+}
+
+impl MemoryBudget {
+    pub fn new(limit: Option<u64>) -> Arc<Self> {
+        Arc::new(Self { ledger: Mutex::new(Ledger::new(limit)), has_waiters: watch::Sender::new(false) })
+    }
+
+    /// Changes the limit. Memory that is in use stays in use.
+    pub fn set_limit(&self, limit: Option<u64>) {
+        self.update(|ledger| ledger.set_limit(limit));
+    }
+
+    /// Returns the bytes in use.
+    pub fn used(&self) -> u64 {
+        self.ledger.lock().used()
+    }
+
+    /// Charges host memory until the reservation is dropped.
+    pub fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, OutOfMemory> {
+        let mut reservation = Reservation { budget: self.clone(), bytes: 0 };
+        reservation.resize(bytes)?;
+        Ok(reservation)
+    }
+
+    /// Opens an empty account for a new instance.
+    pub fn open_account(self: &Arc<Self>, policy: Policy) -> Account {
+        Account { id: self.ledger.lock().open(policy), budget: self.clone() }
+    }
+
+    /// Resolves while any instance is waiting for memory.
+    pub async fn contended(&self) {
+        // The sender is a field of `self`, so the channel is never closed.
+        let _ = self.has_waiters.subscribe().wait_for(|has_waiters| *has_waiters).await;
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut ledger = self.ledger.lock();
+        let output = change(&mut ledger);
+
+        let has_waiters = ledger.has_waiters();
+        self.has_waiters.send_if_modified(|published| std::mem::replace(published, has_waiters) != has_waiters);
+        output
+    }
+}
+
+/// Host memory that is charged to a container.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    budget: Arc<MemoryBudget>,
+    bytes: u64,
+}
+
+impl Reservation {
+    /// Changes the size. On failure the old size remains.
+    pub fn resize(&mut self, bytes: usize) -> Result<(), OutOfMemory> {
+        let bytes = bytes as u64;
+        if bytes != self.bytes {
+            self.budget.update(|ledger| ledger.resize_host(self.bytes, bytes))?;
+            self.bytes = bytes;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        // Shrinking cannot fail.
+        let _ = self.resize(0);
+    }
+}
+
+/// The linear memory of one instance. Dropping the account releases it.
+#[derive(Debug)]
+pub(crate) struct Account {
+    budget: Arc<MemoryBudget>,
+    id: AccountId,
+}
+
+impl Account {
+    /// Charges `bytes` more, waiting for them if the account's policy allows.
+    pub async fn grow(&self, bytes: u64) -> Result<(), GrowError> {
+        let Some(mut decision) = self.budget.update(|ledger| ledger.request(self.id, bytes))? else { return Ok(()) };
+
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let (progress, is_oversized) = self.budget.update(|ledger| (ledger.progress(), ledger.is_oversized(self.id)));
+            let check_at = if is_oversized { deadline.min(Instant::now() + STALL_TIMEOUT) } else { deadline };
+            if let Ok(result) = tokio::time::timeout_at(check_at, &mut decision).await {
+                return result.unwrap_or(Err(GrowError::Timeout));
+            }
+
+            // The ledger sends the outcome either way, so a grant that races with the timer is not lost.
+            self.budget.update(|ledger| {
+                if check_at == deadline {
+                    ledger.time_out(self.id);
+                } else {
+                    ledger.fail_if_stalled(self.id, progress);
+                }
+            });
+        }
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.budget.update(|ledger| ledger.close(self.id));
+    }
+}
+
+#[cfg(test)]
+mod tests;

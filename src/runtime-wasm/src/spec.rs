@@ -1,0 +1,93 @@
+//! The configuration of a Wasm container.
+
+use std::{collections::HashMap, net::IpAddr, num::NonZeroU32, path::PathBuf, sync::Arc, time::Duration};
+
+use cni::Namespace;
+use images::{Modules, Program, SpinImage};
+
+use crate::{filesystem::Mount, network::DnsConfig};
+
+/// The configuration of a container.
+#[derive(Debug, Clone)]
+pub struct ContainerSpec {
+    /// The CRI container ID.
+    pub id: String,
+    /// The Pod that the container belongs to.
+    pub pod: PodInfo,
+    /// The code to run.
+    pub entrypoint: Entrypoint,
+    /// The image's Wasm binaries, for exec.
+    pub modules: Modules,
+    /// The directory with the image's files, if it has any.
+    pub image_files: Option<PathBuf>,
+    /// A directory that is private to the container. It is created on demand.
+    pub dir: PathBuf,
+    /// The arguments, including `argv[0]`.
+    pub args: Vec<String>,
+    /// The environment variables.
+    pub env: Vec<(String, String)>,
+    /// The working directory. Empty means `/`.
+    pub working_dir: String,
+    /// Host directories and files that the guest can access.
+    pub mounts: Vec<Mount>,
+    /// Whether only mounts are writable.
+    pub read_only_root: bool,
+    /// The initial resource limits.
+    pub limits: Limits,
+    /// Applies if the entrypoint handles HTTP.
+    pub http: HttpOptions,
+    /// The CRI log file. Without one, output is discarded.
+    pub log_path: Option<PathBuf>,
+    /// Whether attached clients can write to the guest's stdin.
+    pub stdin: bool,
+    /// Whether stdin closes when the first client detaches.
+    pub stdin_once: bool,
+}
+
+/// The properties of a Pod that its containers depend on.
+#[derive(Debug, Clone)]
+pub struct PodInfo {
+    /// The Pod's name.
+    pub name: String,
+    /// The Pod's Kubernetes namespace.
+    pub namespace: String,
+    /// The Pod's annotations, which configure capabilities.
+    pub annotations: HashMap<String, String>,
+    /// The Pod IP. It is unspecified for a `hostNetwork` Pod.
+    pub ip: IpAddr,
+    /// The Pod's network namespace, if it has Linux containers.
+    pub network_namespace: Option<Arc<Namespace>>,
+    /// The Pod's resolver configuration.
+    pub dns: DnsConfig,
+}
+
+/// The code that a container runs.
+#[derive(Debug, Clone)]
+pub enum Entrypoint {
+    /// A command or an HTTP component.
+    Program(Program),
+    /// A Spin application.
+    Spin(SpinImage),
+}
+
+/// Resource limits. `None` means unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Limits {
+    /// Memory in bytes.
+    pub memory_bytes: Option<u64>,
+    /// The CPU quota and its period, as in the cgroup's `cpu.max`.
+    pub cpu: Option<(Duration, Duration)>,
+}
+
+/// Settings of a container's HTTP server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HttpOptions {
+    /// The port on the Pod IP.
+    pub port: u16,
+    /// How many requests one instance serves in total. With 1, no request sees the state of another.
+    pub requests_per_instance: NonZeroU32,
+    /// How many of them a WASI 0.3 instance serves at once.
+    pub concurrent_requests_per_instance: NonZeroU32,
+    /// The limit on the time until the response head, and again on work after the response.
+    pub request_timeout: Option<Duration>,
+}
