@@ -1,4 +1,4 @@
-//! A container's log as a guest's standard output and error.
+//! A [`Console`]'s stdout or stderr as a WASI stream.
 
 use std::{
     io,
@@ -8,42 +8,29 @@ use std::{
 };
 
 use bytes::Bytes;
-use cri::log::{CriLog, Stream, WRITE_BYTES_MAX};
+use cri::log::{Stream, WRITE_BYTES_MAX};
 use tokio::io::AsyncWrite;
 use wasmtime_wasi::{
     cli::{IsTerminal, StdoutStream},
     p2::{OutputStream, Pollable, StreamResult},
 };
 
-use crate::console::Console;
+use super::Console;
 
-/// One stream of a log, as a guest's standard output or error.
+/// Writes complete at once, so nothing is buffered or lost when the instance is dropped.
 #[derive(Debug, Clone)]
-pub struct LogStream {
-    log: Arc<CriLog>,
-    console: Arc<Console>,
-    stream: Stream,
+pub(super) struct ConsoleOutput {
+    pub console: Arc<Console>,
+    pub stream: Stream,
 }
 
-impl LogStream {
-    /// The stream `stream` of `log`, which those at `console` hear too.
-    pub fn new(log: Arc<CriLog>, console: Arc<Console>, stream: Stream) -> Self {
-        Self { log, console, stream }
-    }
-
-    fn say(&self, bytes: &[u8]) {
-        self.log.write(self.stream, bytes);
-        self.console.hear(self.stream, bytes);
-    }
-}
-
-impl IsTerminal for LogStream {
+impl IsTerminal for ConsoleOutput {
     fn is_terminal(&self) -> bool {
         false
     }
 }
 
-impl StdoutStream for LogStream {
+impl StdoutStream for ConsoleOutput {
     fn async_stream(&self) -> Box<dyn AsyncWrite + Send + Sync> {
         Box::new(self.clone())
     }
@@ -53,9 +40,10 @@ impl StdoutStream for LogStream {
     }
 }
 
-impl OutputStream for LogStream {
+impl OutputStream for ConsoleOutput {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
-        self.say(&bytes);
+        // wasmtime does not enforce the size that `check_write` returned.
+        bytes.chunks(WRITE_BYTES_MAX).for_each(|chunk| self.console.write(self.stream, chunk));
         Ok(())
     }
 
@@ -69,14 +57,16 @@ impl OutputStream for LogStream {
 }
 
 #[async_trait::async_trait]
-impl Pollable for LogStream {
+impl Pollable for ConsoleOutput {
     async fn ready(&mut self) {}
 }
 
-impl AsyncWrite for LogStream {
+impl AsyncWrite for ConsoleOutput {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.say(bytes);
-        Poll::Ready(Ok(bytes.len()))
+        // WASI 0.3 passes the guest's whole buffer, which can be as large as its memory.
+        let chunk = &bytes[..bytes.len().min(WRITE_BYTES_MAX)];
+        self.console.write(self.stream, chunk);
+        Poll::Ready(Ok(chunk.len()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

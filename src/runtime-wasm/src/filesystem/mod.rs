@@ -1,0 +1,352 @@
+//! A container's file system, as WASI preopens.
+//!
+//! WASI has no mount table. A guest gets a list of open directories with their names, and its libc resolves a path in
+//! the preopen with the longest matching name. So the root and each mounted directory are preopens, and a mounted
+//! *file* is linked or copied into the container's private root (see [`rootfs`]).
+//!
+//! Paths that the host resolves for a guest follow the same rule, and a symlink never leaves its preopen.
+
+mod rootfs;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fs, io,
+    os::fd::OwnedFd,
+    path::{Component, Path, PathBuf},
+};
+
+use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file};
+use mount_utils::subpath::open_subpath;
+use parking_lot::Mutex;
+use rustix::fs::OFlags;
+use wasmtime::error::Context as _;
+use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
+
+/// The kubelet mounts this file into every container.
+pub(crate) const HOSTS: &str = "/etc/hosts";
+/// Writable in a Linux container whatever its root is, and the default location of the termination log.
+const DEV: &str = "/dev";
+const TMP: &str = "/tmp";
+
+/// A host directory or file that is mounted into a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mount {
+    /// The source on the host.
+    pub host: PathBuf,
+    /// The absolute mount point in the container.
+    pub container: String,
+    /// Whether writes are denied.
+    pub read_only: bool,
+}
+
+/// An error in setting up a container's file system.
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    /// The mount's source is missing or inaccessible.
+    #[error("failed to mount {host} at {container}: {source}")]
+    Source {
+        /// The source on the host.
+        host: PathBuf,
+        /// The mount point.
+        container: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The mount point is relative or contains `..`.
+    #[error("mount path {container:?} is not an absolute path without ..")]
+    Path {
+        /// The mount point.
+        container: String,
+    },
+    /// A file is mounted inside a mounted directory, which preopens cannot express.
+    #[error("mount {container}: a single file cannot be mounted into the mount {parent} of a WebAssembly container")]
+    FileInMount {
+        /// The file's mount point.
+        container: String,
+        /// The directory's mount point.
+        parent: String,
+    },
+    /// The container's private directory cannot be written.
+    #[error("failed to {action} {path}: {source}")]
+    Prepare {
+        /// The operation.
+        action: &'static str,
+        /// The path on the host.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+/// The inputs of a [`Filesystem`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FilesystemSpec<'a> {
+    /// The container's private directory, created on demand.
+    pub dir: &'a Path,
+    pub image_files: Option<&'a Path>,
+    pub read_only_root: bool,
+    pub mounts: &'a [Mount],
+    /// Empty for `/`.
+    pub working_dir: &'a str,
+    /// Whether the program imports a file API. If not, nothing is created until exec or a host capability needs it.
+    pub eager: bool,
+}
+
+/// A container's file system. It holds paths only, and no file descriptor.
+#[derive(Debug)]
+pub(crate) struct Filesystem {
+    image_files: Option<PathBuf>,
+    /// Sorted by name, so `/` is first and parents precede their children.
+    preopens: Vec<Preopen>,
+    file_mounts: Vec<Mount>,
+    working_dir: PathBuf,
+    eager: bool,
+    /// Whether the private directories have been created and populated.
+    prepared: Mutex<bool>,
+}
+
+#[derive(Debug)]
+struct Preopen {
+    mount: Mount,
+    /// Whether the directory belongs to the container and is not a volume.
+    private: bool,
+}
+
+/// A guest path, split into its preopen and the rest.
+#[derive(Debug)]
+pub(crate) struct ResolvedPath {
+    pub preopen: ConfinedDir,
+    /// Empty for the preopen itself.
+    pub relative: PathBuf,
+    pub read_only: bool,
+}
+
+impl Filesystem {
+    /// Validates the mounts and, if `spec.eager`, populates the container's root.
+    pub fn new(spec: FilesystemSpec<'_>) -> Result<Self, MountError> {
+        let private = |name: &str, container: &str, read_only| Preopen {
+            mount: Mount { host: spec.dir.join(name), container: container.to_owned(), read_only },
+            private: true,
+        };
+        let mut filesystem = Self {
+            image_files: spec.image_files.map(Path::to_owned),
+            preopens: vec![private("root", "/", spec.read_only_root)],
+            file_mounts: Vec::new(),
+            working_dir: normalize(Path::new("/"), Path::new(spec.working_dir)),
+            eager: spec.eager,
+            prepared: Mutex::new(false),
+        };
+
+        for mount in spec.mounts {
+            let mount = Mount { container: mount_point(&mount.container)?, ..mount.clone() };
+            match fs::metadata(&mount.host) {
+                Ok(metadata) if metadata.is_dir() => filesystem.add_preopen(Preopen { mount, private: false }),
+                Ok(_) => filesystem.file_mounts.push(mount),
+                Err(source) => return Err(MountError::Source { host: mount.host, container: mount.container, source }),
+            }
+        }
+
+        let (above_dev, _) = filesystem.preopen_of(Path::new(DEV));
+        let is_usable = above_dev.mount.container == DEV || (above_dev.private && !above_dev.mount.read_only);
+        if !is_usable && filesystem.file_mounts.iter().any(|mount| Path::new(&mount.container).starts_with(DEV)) {
+            filesystem.add_preopen(private("dev", DEV, false));
+        }
+
+        if spec.eager {
+            filesystem.prepare()?;
+        }
+        Ok(filesystem)
+    }
+
+    /// Gives a new instance of the container's program its preopens and working directory.
+    pub fn configure_wasi(&self, builder: &mut WasiCtxBuilder, is_module: bool) -> wasmtime::Result<()> {
+        if self.eager { self.configure_wasi_in(builder, is_module, &self.working_dir) } else { Ok(()) }
+    }
+
+    /// Like [`Self::configure_wasi`], for any program and working directory.
+    pub fn configure_wasi_in(
+        &self,
+        builder: &mut WasiCtxBuilder,
+        is_module: bool,
+        working_dir: &Path,
+    ) -> wasmtime::Result<()> {
+        self.prepare()?;
+
+        for Preopen { mount, .. } in &self.preopens {
+            with_source(&mount.host, |host| {
+                builder.preopened_dir(host, &mount.container, permissions(mount.read_only)).map(drop)
+            })
+            .with_context(|| format!("failed to open {} for {}", mount.host.display(), mount.container))?;
+        }
+
+        if working_dir.parent().is_some() {
+            builder.initial_cwd(working_dir.to_string_lossy());
+            if is_module {
+                self.preopen_working_dir(builder, working_dir)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads up to `max_bytes` of a regular file. A relative path starts at the working directory.
+    pub fn read(&self, guest_path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+        let path = normalize(&self.working_dir, guest_path);
+        if let Some(mount) = self.file_mount(&path) {
+            return with_source(&mount.host, |host| read_regular_file(host, max_bytes));
+        }
+
+        let (preopen, relative) = self.preopen_of(&path);
+        let file = if preopen.private && !*self.prepared.lock() {
+            self.open_in_image(&path)?
+        } else {
+            preopen.open(Symlinks::Beneath)?.open_at(relative, OFlags::PATH)?
+        };
+        read_regular_file(&proc_fd_path(&file), max_bytes)
+    }
+
+    /// Opens a directory for reading. Its entries are untrusted, and a caller that writes to it must check
+    /// [`Self::is_read_only`] first.
+    pub fn open_dir(&self, guest_path: &Path) -> io::Result<OwnedFd> {
+        let path = normalize(&self.working_dir, guest_path);
+
+        // Probing for an optional directory must not populate the root of every container.
+        let is_created = self.created_paths().any(|created| created.starts_with(&path));
+        if self.preopen_of(&path).0.private && !is_created && !*self.prepared.lock() {
+            self.open_in_image(&path)?;
+        }
+
+        let ResolvedPath { preopen, relative, .. } = self.resolve(&path)?;
+        Ok(preopen.open_at(&relative, OFlags::RDONLY | OFlags::DIRECTORY)?)
+    }
+
+    /// Whether the guest is denied writes at `guest_path`.
+    pub fn is_read_only(&self, guest_path: &Path) -> bool {
+        let path = normalize(&self.working_dir, guest_path);
+        self.preopen_of(&path).0.mount.read_only || self.file_mount(&path).is_some_and(|mount| mount.read_only)
+    }
+
+    /// Opens the preopen in which the guest would resolve `guest_path`.
+    pub fn resolve(&self, guest_path: &Path) -> io::Result<ResolvedPath> {
+        let path = normalize(&self.working_dir, guest_path);
+        let (preopen, relative) = self.preopen_of(&path);
+        if preopen.private {
+            self.prepare().map_err(io::Error::other)?;
+        }
+
+        Ok(ResolvedPath {
+            preopen: preopen.open(Symlinks::Beneath)?,
+            relative: relative.to_owned(),
+            read_only: self.is_read_only(&path),
+        })
+    }
+
+    /// The absolute working directory of the container.
+    pub fn working_dir(&self) -> &Path {
+        &self.working_dir
+    }
+
+    /// Preview 1 has no working directory, so its libc resolves relative paths in a preopen named `.`. That preopen
+    /// also shadows `/`, so the directories that guests commonly address by absolute path get preopens of their own.
+    fn preopen_working_dir(&self, builder: &mut WasiCtxBuilder, working_dir: &Path) -> wasmtime::Result<()> {
+        let open = |path: &Path| {
+            let (preopen, relative) = self.preopen_of(path);
+            let dir = preopen.open(Symlinks::InRoot).ok()?.open_at(relative, OFlags::PATH | OFlags::DIRECTORY).ok()?;
+            Some((dir, permissions(preopen.mount.read_only)))
+        };
+        let Some((dir, permissions)) = open(working_dir) else { return Ok(()) };
+        builder.preopened_dir(proc_fd_path(&dir), ".", permissions)?;
+
+        for path in [working_dir, Path::new(TMP), Path::new(DEV)] {
+            let is_preopen = self.preopen_of(path).1.as_os_str().is_empty();
+            let is_ambiguous = open(&working_dir.join(path.strip_prefix("/")?)).is_some();
+            if let Some((dir, permissions)) = open(path).filter(|_| !is_preopen && !is_ambiguous) {
+                builder.preopened_dir(proc_fd_path(&dir), path.to_string_lossy(), permissions)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A later mount replaces an earlier one at the same path.
+    fn add_preopen(&mut self, preopen: Preopen) {
+        match self.preopens.binary_search_by(|other| other.mount.container.cmp(&preopen.mount.container)) {
+            Ok(index) => self.preopens[index] = preopen,
+            Err(index) => self.preopens.insert(index, preopen),
+        }
+    }
+
+    /// Returns the preopen with the longest name that matches the normalized `path`, and the rest of the path.
+    fn preopen_of<'p>(&self, path: &'p Path) -> (&Preopen, &'p Path) {
+        let matching = |preopen| Some((preopen, path.strip_prefix(Preopen::name(preopen)).ok()?));
+        self.preopens.iter().rev().find_map(matching).unwrap_or((&self.preopens[0], path))
+    }
+
+    fn file_mount(&self, path: &Path) -> Option<&Mount> {
+        self.file_mounts.iter().rfind(|mount| Path::new(&mount.container) == path)
+    }
+
+    /// The paths that exist in the container even if the image lacks them.
+    fn created_paths(&self) -> impl Iterator<Item = &Path> {
+        let files = self.file_mounts.iter().map(|mount| Path::new(&mount.container));
+        self.preopens.iter().map(Preopen::name).chain(files).chain([Path::new(TMP), &self.working_dir])
+    }
+
+    fn open_in_image(&self, path: &Path) -> io::Result<OwnedFd> {
+        let image = self.image_files.as_deref().ok_or(rustix::io::Errno::NOENT)?;
+        let relative = path.strip_prefix("/").unwrap_or(path);
+        Ok(ConfinedDir::open(image, Symlinks::Beneath)?.open_at(relative, OFlags::PATH)?)
+    }
+
+    fn prepare(&self) -> Result<(), MountError> {
+        let mut prepared = self.prepared.lock();
+        if !*prepared {
+            rootfs::populate(self)?;
+            *prepared = true;
+        }
+        Ok(())
+    }
+}
+
+impl Preopen {
+    fn name(&self) -> &Path {
+        Path::new(&self.mount.container)
+    }
+
+    fn open(&self, symlinks: Symlinks) -> io::Result<ConfinedDir> {
+        with_source(&self.mount.host, |host| ConfinedDir::open(host, symlinks))
+    }
+}
+
+/// Calls `use_source` with a path that is safe to open. A subPath is resolved again on every use, since a container
+/// may have replaced it with a symlink to the host's files.
+fn with_source<T, E: From<io::Error>>(host: &Path, use_source: impl FnOnce(&Path) -> Result<T, E>) -> Result<T, E> {
+    match open_subpath(host).transpose()? {
+        Some(subpath) => use_source(&proc_fd_path(&subpath)),
+        None => use_source(host),
+    }
+}
+
+fn permissions(read_only: bool) -> FsPerms {
+    if read_only { FsPerms::ReadOnly } else { FsPerms::ReadWrite }
+}
+
+/// Joins `path` to the absolute `base` and removes `.` and `..` lexically.
+fn normalize(base: &Path, path: &Path) -> PathBuf {
+    let mut normalized = base.to_owned();
+    for component in path.components() {
+        match component {
+            Component::ParentDir => _ = normalized.pop(),
+            Component::CurDir => {}
+            component => normalized.push(component),
+        }
+    }
+    normalized
+}
+
+fn mount_point(container: &str) -> Result<String, MountError> {
+    let path = Path::new(container);
+    if !path.is_absolute() || path.components().any(|component| component == Component::ParentDir) {
+        return Err(MountError::Path { container: container.to_owned() });
+    }
+    Ok(normalize(Path::new("/"), path).to_string_lossy().into_owned())
+}
