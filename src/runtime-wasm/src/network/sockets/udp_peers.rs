@@ -7,7 +7,7 @@ use std::{collections::HashMap, net::SocketAddr, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::address_policy::is_localhost;
+use crate::network::address_policy::is_localhost;
 
 /// How long after a client's last datagram the guest may reply; conntrack's default for UDP streams.
 const REPLY_WINDOW: Duration = Duration::from_secs(120);

@@ -1,0 +1,225 @@
+//! Opens HTTP/1.1 and HTTP/2 connections, directly or through a proxy, and sends requests on them.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{
+    HeaderValue, Request, Response, Uri,
+    header::{HOST, PROXY_AUTHORIZATION},
+};
+use hyper::{
+    body::Incoming,
+    client::conn::{http1, http2},
+};
+use hyper_util::{
+    client::proxy::matcher::Intercept,
+    rt::{TokioExecutor, TokioIo},
+};
+use rustls::{ClientConfig, pki_types::ServerName};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::task::AbortOnDropHandle;
+use wasmtime_wasi_http::{Error, WasiBody};
+
+use super::{error, proxy};
+use crate::network::{PodNetwork, socket_limit::SocketPermit};
+
+/// Flow-control windows, which bound the response data that is buffered for a guest that does not read.
+const HTTP2_STREAM_WINDOW_BYTES: u32 = 256 << 10;
+const HTTP2_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+
+pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+pub(super) type Stream = Box<dyn Io>;
+
+/// Requests with the same origin can share a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Origin {
+    transport: Transport,
+    pub host: String,
+    port: u16,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Http1,
+    H2c,
+    Tls,
+}
+
+impl Origin {
+    pub fn new(uri: &Uri, requires_http2: bool) -> Result<Self, Error> {
+        let (transport, default_port) = match uri.scheme_str() {
+            Some("https") => (Transport::Tls, 443),
+            Some("http") if requires_http2 => (Transport::H2c, 80),
+            Some("http") => (Transport::Http1, 80),
+            _ => return Err(Error::HttpRequestUriInvalid),
+        };
+        let host = uri.host().ok_or(Error::HttpRequestUriInvalid)?.to_ascii_lowercase();
+        Ok(Self { transport, host, port: uri.port_u16().unwrap_or(default_port) })
+    }
+
+    pub fn uri(&self) -> Result<Uri, Error> {
+        let scheme = if self.transport == Transport::Tls { "https" } else { "http" };
+        format!("{scheme}://{}:{}/", self.host, self.port).parse().map_err(|_| Error::HttpRequestUriInvalid)
+    }
+}
+
+pub(super) enum Connection {
+    Http1 {
+        sender: http1::SendRequest<WasiBody>,
+        /// Set if the peer is a forward proxy and not the origin.
+        proxy: Option<Box<Intercept>>,
+        _driver: AbortOnDropHandle<()>,
+    },
+    /// The connection closes when all senders and streams are dropped.
+    Http2(http2::SendRequest<WasiBody>),
+}
+
+pub(super) struct SendError {
+    pub error: Error,
+    /// The request, if none of it was written.
+    pub unsent: Option<Request<WasiBody>>,
+}
+
+impl Connection {
+    pub async fn open(network: &PodNetwork, origin: &Origin) -> Result<Self, Error> {
+        let permit = network.socket_limit.acquire().map_err(|_| Error::ConnectionLimitReached)?;
+
+        let stream = match network.http.proxies.select(origin)? {
+            None => connect_tcp(network, origin).await?,
+            Some(proxy) => {
+                let stream = connect_to_proxy(network, &proxy).await?;
+                if origin.transport == Transport::Http1 {
+                    return Self::http1(stream, permit, Some(Box::new(proxy))).await;
+                }
+                proxy::tunnel(stream, &proxy, origin).await?
+            }
+        };
+
+        match origin.transport {
+            Transport::Http1 => Self::http1(stream, permit, None).await,
+            Transport::H2c => Self::http2(stream, permit).await,
+            Transport::Tls => {
+                let stream = connect_tls(stream, origin, tls_config_with_alpn(network)).await?;
+                if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+                    Self::http2(Box::new(stream), permit).await
+                } else {
+                    Self::http1(Box::new(stream), permit, None).await
+                }
+            }
+        }
+    }
+
+    async fn http1(stream: Stream, permit: SocketPermit, proxy: Option<Box<Intercept>>) -> Result<Self, Error> {
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(error::from_hyper)?;
+        let driver = tokio::spawn(async move {
+            let _permit = permit;
+            // Errors are reported through the response or its body.
+            _ = connection.await;
+        });
+        Ok(Self::Http1 { sender, proxy, _driver: AbortOnDropHandle::new(driver) })
+    }
+
+    async fn http2(stream: Stream, permit: SocketPermit) -> Result<Self, Error> {
+        // hyper moves the stream to a task of its own, so the stream has to own the permit.
+        let stream = tokio_util::io::InspectReader::new(stream, move |_: &[u8]| {
+            let _permit = &permit;
+        });
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
+            .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES);
+
+        let stream: Stream = Box::new(stream);
+        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(error::from_hyper)?;
+        tokio::spawn(connection);
+        Ok(Self::Http2(sender))
+    }
+
+    /// Returns another handle to a multiplexed connection.
+    pub fn share(&self) -> Option<Self> {
+        match self {
+            Self::Http1 { .. } => None,
+            Self::Http2(sender) => Some(Self::Http2(sender.clone())),
+        }
+    }
+
+    pub fn is_closed(&self) -> bool {
+        match self {
+            Self::Http1 { sender, .. } => sender.is_closed(),
+            Self::Http2(sender) => sender.is_closed(),
+        }
+    }
+
+    /// Sends a request with an absolute URI, and waits up to `timeout` for the response head.
+    pub async fn send(
+        &mut self,
+        mut request: Request<WasiBody>,
+        timeout: Duration,
+    ) -> Result<Response<Incoming>, Box<SendError>> {
+        let uri = request.uri().clone();
+        let result = match self {
+            Self::Http1 { sender, proxy, .. } => {
+                set_http1_target(&mut request, proxy.as_deref());
+                tokio::time::timeout(timeout, sender.try_send_request(request)).await
+            }
+            Self::Http2(sender) => {
+                // `:authority` replaces it, and some servers reject a request that has both.
+                request.headers_mut().remove(HOST);
+                tokio::time::timeout(timeout, sender.try_send_request(request)).await
+            }
+        };
+
+        let result = result.map_err(|_| Box::new(SendError { error: Error::ConnectionReadTimeout, unsent: None }))?;
+        result.map_err(|mut failure| {
+            let mut unsent = failure.take_message();
+            if let Some(request) = &mut unsent {
+                *request.uri_mut() = uri;
+            }
+            Box::new(SendError { error: error::from_hyper(failure.into_error()), unsent })
+        })
+    }
+}
+
+/// Sets `Host` and the request target: absolute-form for a proxy, and origin-form otherwise (RFC 9112, section 3.2).
+fn set_http1_target(request: &mut Request<WasiBody>, proxy: Option<&Intercept>) {
+    if let Some(Ok(host)) = request.uri().authority().map(|authority| HeaderValue::from_str(authority.as_str())) {
+        request.headers_mut().entry(HOST).or_insert(host);
+    }
+
+    match proxy {
+        Some(proxy) => {
+            request.headers_mut().extend(proxy.basic_auth().map(|value| (PROXY_AUTHORIZATION, value.clone())))
+        }
+        None => *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default(),
+    }
+}
+
+async fn connect_tcp(network: &PodNetwork, origin: &Origin) -> Result<Stream, Error> {
+    Ok(Box::new(network.resolve_and_connect(&origin.host, origin.port).await.map_err(error::from_connect)?))
+}
+
+async fn connect_to_proxy(network: &PodNetwork, proxy: &Intercept) -> Result<Stream, Error> {
+    let origin = Origin::new(proxy.uri(), false)?;
+    let stream = connect_tcp(network, &origin).await?;
+    if origin.transport != Transport::Tls {
+        return Ok(stream);
+    }
+    Ok(Box::new(connect_tls(stream, &origin, network.tls_config()).await?))
+}
+
+async fn connect_tls(stream: Stream, origin: &Origin, config: Arc<ClientConfig>) -> Result<TlsStream<Stream>, Error> {
+    let host = origin.host.trim_matches(['[', ']']).to_owned();
+    let name = ServerName::try_from(host).map_err(|_| Error::HttpRequestUriInvalid)?;
+    TlsConnector::from(config).connect(name, stream).await.map_err(|error| error::from_io(&error))
+}
+
+fn tls_config_with_alpn(network: &PodNetwork) -> Arc<ClientConfig> {
+    let build = || {
+        let mut config = ClientConfig::clone(&network.tls_config());
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Arc::new(config)
+    };
+    network.http.tls_config.get_or_init(build).clone()
+}

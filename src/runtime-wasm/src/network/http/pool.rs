@@ -1,0 +1,97 @@
+//! The connection pool of one container.
+//!
+//! hyper-util's pool does not fit here: it has no bound across origins, no per-request connect timeout, and keeps a timer running
+//! when it is empty.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::connection::{Connection, Origin};
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum pooled connections over all origins. The least recently used one is evicted.
+const CONNECTIONS_MAX: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Pool(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Ordered by expiry.
+    entries: VecDeque<Entry>,
+    has_reaper: bool,
+}
+
+struct Entry {
+    origin: Origin,
+    connection: Connection,
+    expiry: Instant,
+}
+
+impl Pool {
+    /// Returns the most recently used connection to `origin`. An HTTP/2 connection also stays in the pool.
+    pub fn checkout(&self, origin: &Origin) -> Option<Connection> {
+        let entries = &mut self.0.lock().entries;
+        entries.retain(|entry| !entry.connection.is_closed());
+
+        let index = entries.iter().rposition(|entry| entry.origin == *origin)?;
+        entries[index].connection.share().or_else(|| entries.remove(index).map(|entry| entry.connection))
+    }
+
+    /// Makes a connection available for reuse: HTTP/2 at once, and HTTP/1.1 when its current exchange is complete.
+    pub fn checkin(self: &Arc<Self>, origin: &Origin, mut connection: Connection) {
+        let origin = origin.clone();
+        if matches!(connection, Connection::Http2(_)) {
+            return self.insert(origin, connection);
+        }
+
+        let pool = Arc::downgrade(self);
+        tokio::spawn(async move {
+            if let Connection::Http1 { sender, .. } = &mut connection
+                && sender.ready().await.is_ok()
+                && let Some(pool) = pool.upgrade()
+            {
+                pool.insert(origin, connection);
+            }
+        });
+    }
+
+    fn insert(self: &Arc<Self>, origin: Origin, connection: Connection) {
+        let mut state = self.0.lock();
+        if matches!(connection, Connection::Http2(_)) {
+            state.entries.retain(|entry| entry.origin != origin);
+        }
+        if state.entries.len() == CONNECTIONS_MAX {
+            state.entries.pop_front();
+        }
+        state.entries.push_back(Entry { origin, connection, expiry: Instant::now() + IDLE_TIMEOUT });
+
+        if !std::mem::replace(&mut state.has_reaper, true) {
+            tokio::spawn(reap(Arc::downgrade(self)));
+        }
+    }
+
+    /// Closes expired connections and returns the next expiry. The reaper must exit if there is none.
+    fn remove_expired(&self) -> Option<Instant> {
+        let (mut state, now) = (self.0.lock(), Instant::now());
+        state.entries.retain(|entry| entry.expiry > now);
+
+        let next = state.entries.front().map(|entry| entry.expiry);
+        if next.is_none() {
+            *state = State::default();
+        }
+        next
+    }
+}
+
+async fn reap(pool: Weak<Pool>) {
+    while let Some(expiry) = pool.upgrade().and_then(|pool| pool.remove_expired()) {
+        tokio::time::sleep_until(expiry).await;
+    }
+}

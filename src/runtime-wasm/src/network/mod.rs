@@ -1,0 +1,193 @@
+//! Networking of Wasm guests: `wasi:sockets`, DNS and outgoing HTTP.
+//!
+//! [`PodNetwork`] is shared by all instances of a container, and [`NetworkState`] belongs to one instance. Every socket is subject to
+//! the container's [`AddressPolicy`] and is created in the Pod's network namespace, if it has one. Files, connections and timers
+//! are set up on first use, so a container that does not use the network holds none.
+
+mod address_policy;
+mod dns_config;
+mod http;
+mod namespace;
+mod resolver;
+mod socket_limit;
+mod sockets;
+mod spin_http;
+mod tls;
+
+use std::{
+    fmt, io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::Path,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use component_base::SharedEntropy;
+use rustls::ClientConfig;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use wasmtime::component::Linker;
+
+pub use self::dns_config::DnsConfig;
+use self::{
+    address_policy::AddressPolicy,
+    http::HttpClient,
+    namespace::NetworkNamespace,
+    resolver::{LookupError, Resolver},
+    socket_limit::SocketLimit,
+    sockets::UdpPeers,
+    tls::CaPaths,
+};
+pub(crate) use self::{sockets::NetworkState, spin_http::INTERFACES};
+use crate::{filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget};
+
+const LISTEN_BACKLOG: u32 = 1024;
+/// Connect timeout for an address of a host that has further addresses to try.
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Shadows wasmtime's `wasi:sockets`, which must be in `linker` already, and adds [`INTERFACES`].
+pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
+    sockets::add_to_linker(linker)?;
+    spin_http::add_to_linker(linker)
+}
+
+/// The inputs of a [`PodNetwork`].
+pub(crate) struct NetworkSpec<'a> {
+    /// Unspecified for a Pod with `hostNetwork`.
+    pub pod_ip: IpAddr,
+    pub namespace: Option<Arc<cni::Namespace>>,
+    pub dns: DnsConfig,
+    /// The container's environment, for the proxy and CA variables.
+    pub env: &'a [(String, String)],
+    /// The source of `/etc/hosts` and of CA bundles.
+    pub filesystem: Arc<Filesystem>,
+    pub budget: Arc<MemoryBudget>,
+    /// The agent's socket for [`runtime_ipc::mesh`].
+    pub mesh_socket: Arc<Path>,
+    pub entropy: SharedEntropy,
+}
+
+/// The network of one container.
+pub(crate) struct PodNetwork {
+    policy: AddressPolicy,
+    namespace: NetworkNamespace,
+    mesh_socket: Arc<Path>,
+    resolver: Resolver,
+    socket_limit: SocketLimit,
+    udp_peers: UdpPeers,
+    budget: Arc<MemoryBudget>,
+    filesystem: Arc<Filesystem>,
+    ca_paths: CaPaths,
+    tls_config: OnceLock<Arc<ClientConfig>>,
+    http: HttpClient,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    Lookup(#[from] LookupError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl PodNetwork {
+    pub fn new(spec: NetworkSpec<'_>) -> Arc<Self> {
+        let policy = if spec.namespace.is_some() || spec.pod_ip.is_unspecified() {
+            AddressPolicy::Unconfined
+        } else {
+            AddressPolicy::Confined(spec.pod_ip)
+        };
+
+        Arc::new(Self {
+            policy,
+            namespace: NetworkNamespace::new(spec.namespace),
+            mesh_socket: spec.mesh_socket,
+            resolver: Resolver::new(spec.dns, spec.filesystem.clone(), spec.entropy),
+            socket_limit: SocketLimit::new(spec.budget.clone()),
+            udp_peers: UdpPeers::default(),
+            budget: spec.budget,
+            filesystem: spec.filesystem,
+            ca_paths: CaPaths::from_env(spec.env),
+            tls_config: OnceLock::new(),
+            http: HttpClient::from_env(spec.env),
+        })
+    }
+
+    /// Listens on the Pod's `port`. Must be called on the tokio runtime that will accept the connections.
+    pub fn listen(&self, port: u16) -> io::Result<TcpListener> {
+        let wildcard = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
+        let address = self.policy.bind_address(wildcard).unwrap_or(wildcard);
+
+        let listen = || {
+            let socket = self.tcp_socket(address)?;
+            // Connections of the previous container may still be in TIME_WAIT.
+            socket.set_reuseaddr(true)?;
+            socket.bind(address)?;
+            socket.listen(LISTEN_BACKLOG)
+        };
+        listen().map_err(|error| io::Error::new(error.kind(), format!("failed to listen on {address}: {error}")))
+    }
+
+    /// Connects as the guest would. The caller sets the timeout and bounds the number of its connections.
+    pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        self.resolve_and_connect(host, port).await.map_err(|error| match error {
+            ConnectError::Lookup(error) => io::Error::other(format!("failed to resolve {host}: {error}")),
+            ConnectError::Io(error) => error,
+        })
+    }
+
+    /// A TLS client configuration without ALPN that trusts the node's CAs and the container's.
+    pub fn tls_config(&self) -> Arc<ClientConfig> {
+        self.tls_config.get_or_init(|| Arc::new(tls::client_config(&self.filesystem, &self.ca_paths))).clone()
+    }
+
+    /// Tries the addresses of `host` in order.
+    async fn resolve_and_connect(&self, host: &str, port: u16) -> Result<TcpStream, ConnectError> {
+        let ips = self.resolver.lookup(host).await?;
+        let (last, others) = ips.split_last().ok_or(LookupError::NotFound)?;
+
+        let mut first_error = None;
+        for ip in others {
+            match tokio::time::timeout(FALLBACK_TIMEOUT, self.connect_to(SocketAddr::new(*ip, port))).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => first_error = first_error.or(Some(error)),
+                Err(elapsed) => first_error = first_error.or(Some(elapsed.into())),
+            }
+        }
+        Ok(self.connect_to(SocketAddr::new(*last, port)).await.map_err(|error| first_error.unwrap_or(error))?)
+    }
+
+    async fn connect_to(&self, requested: SocketAddr) -> io::Result<TcpStream> {
+        self.prepare_route(requested).await;
+        let destination = self.policy.destination(requested);
+
+        let socket = self.tcp_socket(destination)?;
+        if let Some(source) = self.policy.source_address(destination) {
+            socket.bind(source)?;
+        }
+        socket.set_nodelay(true)?;
+        socket.connect(destination).await
+    }
+
+    /// Has the agent set up the route to a Pod on another node. Traffic from a Pod's own namespace is routed by the kernel.
+    async fn prepare_route(&self, requested: SocketAddr) {
+        let address = SocketAddr::new(requested.ip().to_canonical(), requested.port());
+        if self.namespace.is_host() && cni::is_cluster_address(address.ip()) {
+            runtime_ipc::mesh::prepare(&self.mesh_socket, address).await;
+        }
+    }
+
+    fn tcp_socket(&self, address: SocketAddr) -> io::Result<TcpSocket> {
+        self.namespace.enter(|| if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })?
+    }
+}
+
+impl fmt::Debug for PodNetwork {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("PodNetwork").field("policy", &self.policy).finish_non_exhaustive()
+    }
+}
+
+/// Returns the value of a container's environment variable, unless it is empty.
+fn env_var<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    env.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+}
