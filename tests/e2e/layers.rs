@@ -39,6 +39,8 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "runtime-wasm",
         &[
+            "spin-app",
+            "wasm-capabilities",
             "cri",
             "images",
             "cni",

@@ -18,7 +18,11 @@ pub(crate) struct CapabilityHost {
 }
 
 impl CapabilityHost {
-    pub fn new(container: Arc<ContainerResources>, filesystem: Arc<Filesystem>, allowed_hosts: Option<Arc<AllowedHosts>>) -> Self {
+    pub fn new(
+        container: Arc<ContainerResources>,
+        filesystem: Arc<Filesystem>,
+        allowed_hosts: Option<Arc<AllowedHosts>>,
+    ) -> Self {
         Self { container, filesystem, allowed_hosts }
     }
 }

@@ -8,7 +8,11 @@ use crate::{
 use wasmtime_wasi::I32Exit;
 
 /// Instantiates and runs `command` under the container's CPU quota, and returns its exit code. Dropping the future kills it.
-pub(crate) async fn run(command: &CommandPre, environment: &Environment, options: InstanceOptions) -> wasmtime::Result<i32> {
+pub(crate) async fn run(
+    command: &CommandPre,
+    environment: &Environment,
+    options: InstanceOptions,
+) -> wasmtime::Result<i32> {
     match environment.container.cpu.run(call(command, environment, options)).await {
         Ok(Ok(())) => Ok(0),
         Ok(Err(())) => Ok(1),
@@ -16,7 +20,11 @@ pub(crate) async fn run(command: &CommandPre, environment: &Environment, options
     }
 }
 
-async fn call(command: &CommandPre, environment: &Environment, options: InstanceOptions) -> wasmtime::Result<Result<(), ()>> {
+async fn call(
+    command: &CommandPre,
+    environment: &Environment,
+    options: InstanceOptions,
+) -> wasmtime::Result<Result<(), ()>> {
     match command {
         CommandPre::P1(pre) => {
             let mut store = ModuleState::new_store(environment, options)?;

@@ -127,9 +127,13 @@ impl Container {
 
     fn start_events(&self) -> Vec<StartEvent> {
         let event = |is_warning, reason: &str, message| StartEvent { is_warning, reason: reason.to_owned(), message };
-        let listening = self.http.as_ref().map(|(address, _)| event(false, "Listening", format!("Serving HTTP on port {}", address.port())));
+        let listening = self
+            .http
+            .as_ref()
+            .map(|(address, _)| event(false, "Listening", format!("Serving HTTP on port {}", address.port())));
 
-        let stubbed: BTreeSet<_> = self.programs.iter().flat_map(|program| unsupported_imports(&program.imports)).collect();
+        let stubbed: BTreeSet<_> =
+            self.programs.iter().flat_map(|program| unsupported_imports(&program.imports)).collect();
         let stubbed = (!stubbed.is_empty()).then(|| {
             let names = Vec::from_iter(stubbed).join(", ");
             event(true, "UnsupportedImports", format!("Calls to these imports will trap: {names}"))
@@ -152,7 +156,8 @@ impl Container {
             let _slot = slot;
             let run = async {
                 let account = environment.container.memory.open_account(Policy::Command);
-                let limiter = Limiter::admit(account, program.initial_memory_bytes).await.map_err(GrowError::into_trap)?;
+                let limiter =
+                    Limiter::admit(account, program.initial_memory_bytes).await.map_err(GrowError::into_trap)?;
                 command::run(&pre, &environment, InstanceOptions { limiter, args, configure_wasi, chain: None }).await
             };
 
@@ -275,7 +280,8 @@ impl Container {
     /// # Errors
     /// Fails if the container is not serving HTTP.
     pub fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
-        let server = self.http.as_ref().map(|(_, server)| server).filter(|server| *self.started.lock() && server.is_accepting());
+        let server =
+            self.http.as_ref().map(|(_, server)| server).filter(|server| *self.started.lock() && server.is_accepting());
         let server = server.ok_or_else(|| io::Error::other("the container is not serving HTTP"))?;
 
         let _executor = self.resources().runtime.http_executor.enter();

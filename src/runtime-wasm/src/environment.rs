@@ -33,7 +33,11 @@ pub(crate) struct ContainerResources {
 }
 
 impl ContainerResources {
-    fn new(runtime: Arc<RuntimeState>, spec: &ContainerSpec, filesystem: Arc<Filesystem>) -> Result<Self, RuntimeError> {
+    fn new(
+        runtime: Arc<RuntimeState>,
+        spec: &ContainerSpec,
+        filesystem: Arc<Filesystem>,
+    ) -> Result<Self, RuntimeError> {
         let log = CriLog::open(spec.log_path.as_deref(), runtime.config.clock.clone())
             .map_err(|source| RuntimeError::Log { path: spec.log_path.clone().unwrap_or_default(), source })?;
         let log = Arc::new(log);
@@ -76,7 +80,11 @@ pub(crate) struct Environment {
 
 impl Environment {
     /// Creates the container's own environment. `program` is its entrypoint, unless that is a Spin application.
-    pub fn new(runtime: Arc<RuntimeState>, spec: &ContainerSpec, program: Option<&LinkedProgram>) -> Result<Self, RuntimeError> {
+    pub fn new(
+        runtime: Arc<RuntimeState>,
+        spec: &ContainerSpec,
+        program: Option<&LinkedProgram>,
+    ) -> Result<Self, RuntimeError> {
         let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
             dir: &spec.dir,
             image_files: spec.image_files.as_deref(),
@@ -89,9 +97,17 @@ impl Environment {
 
         let imports = program.map_or(&[][..], |program| &program.imports);
         let host = Arc::new(CapabilityHost::new(container.clone(), filesystem.clone(), None));
-        let capabilities = with_context(&container, spec, None, |context| Capabilities::configure(imports, context, host))?;
+        let capabilities =
+            with_context(&container, spec, None, |context| Capabilities::configure(imports, context, host))?;
 
-        Ok(Self { container, args: spec.args.clone(), env: spec.env.clone(), filesystem, capabilities, allowed_hosts: None })
+        Ok(Self {
+            container,
+            args: spec.args.clone(),
+            env: spec.env.clone(),
+            filesystem,
+            capabilities,
+            allowed_hosts: None,
+        })
     }
 
     /// Derives the environment of one component of a Spin application. `dir` is private to the component.
@@ -120,7 +136,8 @@ impl Environment {
             key_value_stores: component.key_value_stores.clone(),
             sqlite_databases: component.sqlite_databases.clone(),
         };
-        let host = |allowed_hosts| Arc::new(CapabilityHost::new(container.clone(), self.filesystem.clone(), allowed_hosts));
+        let host =
+            |allowed_hosts| Arc::new(CapabilityHost::new(container.clone(), self.filesystem.clone(), allowed_hosts));
         let (capabilities, allowed_hosts) = with_context(&container, spec, Some(&spin), |context| {
             let resolve = |template: &String| wasm_capabilities::resolve_template(template, context, host(None));
             let patterns: Vec<_> = component.allowed_outbound_hosts.iter().map(resolve).collect::<Result<_, _>>()?;

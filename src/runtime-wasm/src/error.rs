@@ -67,7 +67,9 @@ pub enum LoadError {
     #[error("failed to link the program: {0:#}")]
     Link(wasmtime::Error),
     /// The program exports no entry point.
-    #[error("the program exports none of _start, wasi:cli/run, wasi:http/incoming-handler and wasi:http/handler; it exports {0}")]
+    #[error(
+        "the program exports none of _start, wasi:cli/run, wasi:http/incoming-handler and wasi:http/handler; it exports {0}"
+    )]
     NoEntrypoint(String),
     /// The entry point is from an interface version that was never stable.
     #[error("the program exports {export}, which is not supported; rebuild it with {toolchain}")]

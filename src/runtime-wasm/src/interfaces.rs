@@ -21,7 +21,8 @@ const WASI: &[(&str, &[&str], &str)] = &[
 /// The import modules of WASI preview 1 and of its predecessor.
 pub(crate) const WASI_MODULES: [&str; 2] = ["wasi_snapshot_preview1", "wasi_unstable"];
 
-const REBUILD_FOR_0_3: &str = "a toolchain for WASI 0.3.0, such as spin-sdk 7 or wasip3 0.10 for Rust, or with one for WASI 0.2";
+const REBUILD_FOR_0_3: &str =
+    "a toolchain for WASI 0.3.0, such as spin-sdk 7 or wasip3 0.10 for Rust, or with one for WASI 0.2";
 const REBUILD_FOR_0_2: &str = "a toolchain for WASI 0.2 or later, such as Spin SDK 3 or later";
 
 /// The export through which the host runs a program.
@@ -59,7 +60,9 @@ pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
 
     reject("wasi:http/handler@0.3.0-", REBUILD_FOR_0_3)?;
     reject("wasi:cli/run@0.3.0-", REBUILD_FOR_0_3)?;
-    for prefix in ["wasi:http/incoming-handler@0.2.0-", "wasi:cli/run@0.2.0-", "fermyon:spin/inbound-http", "handle-http-request"] {
+    for prefix in
+        ["wasi:http/incoming-handler@0.2.0-", "wasi:cli/run@0.2.0-", "fermyon:spin/inbound-http", "handle-http-request"]
+    {
         reject(prefix, REBUILD_FOR_0_2)?;
     }
 
@@ -94,11 +97,12 @@ pub(crate) fn is_provided(name: &str) -> bool {
     }
 
     let (interface, track) = split_version(name);
-    let is_wasi = interface.strip_prefix("wasi:").and_then(|path| path.split_once('/')).is_some_and(|(package, item)| {
-        WASI.iter().any(|(known, tracks, items)| {
-            *known == package && tracks.contains(&track) && items.split(' ').any(|known| known == item)
-        })
-    });
+    let is_wasi =
+        interface.strip_prefix("wasi:").and_then(|path| path.split_once('/')).is_some_and(|(package, item)| {
+            WASI.iter().any(|(known, tracks, items)| {
+                *known == package && tracks.contains(&track) && items.split(' ').any(|known| known == item)
+            })
+        });
     let mut others = wasm_capabilities::interfaces().chain(network::INTERFACES.iter().copied());
     is_wasi || others.any(|provided| split_version(provided) == (interface, track))
 }
@@ -153,7 +157,8 @@ mod tests {
     #[test]
     fn imports_match_by_compatible_version() {
         let provided = "wasi:io/poll@0.2.0 wasi:http/client@0.3.1 wasi_snapshot_preview1::fd_write";
-        let missing = "wasi:io/poll@0.2.0-rc-2023-10-18 wasi:io/poll@0.20.0 wasi:io/poll wasi:http/client@0.2.0 env::f a@";
+        let missing =
+            "wasi:io/poll@0.2.0-rc-2023-10-18 wasi:io/poll@0.20.0 wasi:io/poll wasi:http/client@0.2.0 env::f a@";
 
         assert_eq!(unsupported_imports(&names(&format!("{provided} {missing}"))), names(missing));
     }

@@ -30,7 +30,9 @@ impl Linkers {
         modules.allow_shadowing(true);
         for module in WASI_MODULES {
             // wasmtime turns codes above 125 into traps. A process keeps the low eight bits.
-            modules.func_wrap(module, "proc_exit", |code: i32| -> wasmtime::Result<()> { Err(I32Exit(code & 0xff).into()) })?;
+            modules.func_wrap(module, "proc_exit", |code: i32| -> wasmtime::Result<()> {
+                Err(I32Exit(code & 0xff).into())
+            })?;
         }
 
         let mut components = component::Linker::new(engine);
@@ -94,9 +96,10 @@ impl Stubs<'_> {
     ) -> wasmtime::Result<()> {
         let message = format!("the guest called {path}, which this host does not provide");
         match item {
-            ComponentItem::ComponentFunc(function) if function.async_() => {
-                linker.func_new_concurrent(name, move |_, _, _, _| Box::pin(std::future::ready(Err(format_err!("{message}")))))
-            }
+            ComponentItem::ComponentFunc(function) if function.async_() => linker
+                .func_new_concurrent(name, move |_, _, _, _| {
+                    Box::pin(std::future::ready(Err(format_err!("{message}"))))
+                }),
             ComponentItem::ComponentFunc(_) => linker.func_new(name, move |_, _, _, _| Err(format_err!("{message}"))),
             ComponentItem::Resource(resource) if !self.resources.contains(resource) => {
                 self.resources.push(*resource);
@@ -104,9 +107,9 @@ impl Stubs<'_> {
             }
             ComponentItem::ComponentInstance(instance) => {
                 let mut linker = linker.instance(name)?;
-                instance
-                    .exports(self.engine)
-                    .try_for_each(|(name, export)| self.define(&mut linker, name, &format!("{path}#{name}"), &export.ty))
+                instance.exports(self.engine).try_for_each(|(name, export)| {
+                    self.define(&mut linker, name, &format!("{path}#{name}"), &export.ty)
+                })
             }
             _ => Ok(()),
         }

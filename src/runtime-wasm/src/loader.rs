@@ -48,7 +48,9 @@ pub(crate) enum CommandPre {
 impl LinkedProgram {
     /// Returns whether the program can open files at all.
     pub fn uses_files(&self) -> bool {
-        let is_file_api = |name: &String| name.starts_with("wasi:filesystem/") || name.contains("::path_") || name.ends_with("::fd_readdir");
+        let is_file_api = |name: &String| {
+            name.starts_with("wasi:filesystem/") || name.contains("::path_") || name.ends_with("::fd_readdir")
+        };
         self.imports.iter().any(is_file_api)
     }
 
@@ -112,7 +114,8 @@ impl Loader {
         let component_type = component.component_type();
         let exports: Vec<_> = component_type.exports(&self.engine).map(|(name, _)| name.to_owned()).collect();
         let export = select_export(&exports)?;
-        let imports = component_type.imports(&self.engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
+        let imports =
+            component_type.imports(&self.engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
 
         Ok(LinkedProgram {
             kind: self.link_component(&component, export).map_err(LoadError::Link)?,

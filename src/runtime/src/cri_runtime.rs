@@ -127,8 +127,10 @@ impl RuntimeService for CriRuntime {
         &self,
         request: Request<v1::StartContainerRequest>,
     ) -> RpcResult<v1::StartContainerResponse> {
-        self.pods.start_container(&request.into_inner().container_id).await?;
-        respond(v1::StartContainerResponse {})
+        let events = self.pods.start_container(&request.into_inner().container_id).await?;
+        let mut response = Response::new(v1::StartContainerResponse {});
+        cri::start_events::encode(&events, response.metadata_mut());
+        Ok(response)
     }
 
     async fn stop_container(&self, request: Request<v1::StopContainerRequest>) -> RpcResult<v1::StopContainerResponse> {

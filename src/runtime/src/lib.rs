@@ -22,6 +22,7 @@
 mod cri_images;
 mod cri_runtime;
 mod events;
+mod http_options;
 mod pods;
 mod records;
 mod service;
@@ -34,4 +35,5 @@ mod workload;
 
 pub use cni::plugins::Plugins;
 pub use runtime_oci::{ShimError, run_zygote as run_shim_zygote};
+pub use runtime_wasm::{LoadError, check_exports, unsupported_imports};
 pub use service::{Config, Error, Runtime};

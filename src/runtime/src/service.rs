@@ -109,7 +109,7 @@ impl Runtime {
             clock: config.clock.clone(),
             entropy: config.entropy.clone(),
             guests_max: config.guests_max,
-            mesh_socket: config.root.join(runtime_ipc::mesh::SOCKET).into(),
+            socket_dir: config.root.clone(),
         })?;
 
         let (shim, arguments) = config.shim_command;

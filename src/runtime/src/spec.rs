@@ -3,13 +3,11 @@
 use std::{collections::HashMap, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use cni::Namespace;
-use cri::{labels, v1};
-use images::{Entry, ImageRecord, LinuxConfig, WasmImage};
-use runtime_wasm::{ContainerSpec, Limits, Mount, names::DnsConfig};
-use serde::Deserialize;
+use cri::v1;
+use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage};
+use runtime_wasm::{ContainerSpec, DnsConfig, Entrypoint, Limits, Mount, PodInfo};
 
-/// The port of an HTTP component whose container declares none.
-const HTTP_PORT_DEFAULT: u16 = 8080;
+use crate::http_options::http_options;
 
 /// The sandbox state and paths that a container's spec depends on.
 #[derive(Debug)]
@@ -29,49 +27,80 @@ pub struct SandboxContext<'a> {
 /// Builds the Wasm runtime's spec for the container `id`.
 ///
 /// # Errors
-/// Fails if an annotation of the container or Pod is invalid.
+/// Fails if an annotation of the container or Pod is invalid, or the command is not in the image.
 pub fn wasm_spec(
     id: &str,
     config: v1::ContainerConfig,
     image: WasmImage,
     context: SandboxContext<'_>,
 ) -> Result<ContainerSpec, String> {
-    let http_port = http_port(&config)?;
-    let requests_per_instance = requests_per_instance(&context.sandbox.annotations)?;
+    let WasmImage { record, entry, files, modules } = image;
+    let http = http_options(&config, &context.sandbox.annotations, matches!(entry, Entry::Spin(_)))?;
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
+
+    let args = arguments(&config.command, &config.args, &record);
+    let env = environment(&record.env, config.envs);
+    let working_dir = if config.working_dir.is_empty() { record.working_dir } else { config.working_dir };
+    let path = env.iter().find(|(name, _)| name == "PATH").map(|(_, value)| value.as_str());
+    let selected = args.first().and_then(|name| modules.find(name, &working_dir, path));
+    let entrypoint = entrypoint(entry, selected, config.command.first(), &modules)?;
+
+    let metadata = context.sandbox.metadata.clone().unwrap_or_default();
     let dns = context.sandbox.dns_config.clone().unwrap_or_default();
-    let WasmImage { record, entry: Entry::Program(program), files, .. } = image else {
-        return Err("the image has no single Wasm binary to run".to_owned());
+    let mount = |mount: v1::Mount| Mount {
+        host: mount.host_path.into(),
+        container: mount.container_path,
+        read_only: mount.readonly,
     };
     Ok(ContainerSpec {
         id: id.to_owned(),
-        program,
-        files,
-        folder: context.dir,
-        args: arguments(&config.command, &config.args, &record),
-        env: environment(&record.env, config.envs),
-        working_dir: if config.working_dir.is_empty() { record.working_dir } else { config.working_dir },
-        mounts: config
-            .mounts
-            .into_iter()
-            .map(|mount| Mount {
-                host: mount.host_path.into(),
-                container: mount.container_path,
-                read_only: mount.readonly,
-            })
-            .collect(),
-        root_read_only: security.is_some_and(|security| security.readonly_rootfs),
+        pod: PodInfo {
+            name: metadata.name,
+            namespace: metadata.namespace,
+            annotations: context.sandbox.annotations.clone(),
+            ip: context.pod_ip,
+            network_namespace: context.network,
+            dns: DnsConfig::new(&dns.servers, &dns.searches, &dns.options),
+        },
+        entrypoint,
+        modules,
+        image_files: files,
+        dir: context.dir,
+        args,
+        env,
+        working_dir,
+        mounts: config.mounts.into_iter().map(mount).collect(),
+        read_only_root: security.is_some_and(|security| security.readonly_rootfs),
         limits,
-        pod_ip: context.pod_ip,
-        network: context.network,
-        http_port,
-        requests_per_instance,
-        dns: DnsConfig::new(&dns.servers, &dns.searches, &dns.options),
+        http,
         log_path: context.log_path,
         stdin: config.stdin,
         stdin_once: config.stdin_once,
     })
+}
+
+/// Chooses the code to run. `selected` is the binary of the image that `argv[0]` names.
+///
+/// With a single binary, `command` need not name a file: Wasm artifacts have no paths, and SpinKube's manifests use `/`.
+fn entrypoint(
+    entry: Entry,
+    selected: Option<Program>,
+    command: Option<&String>,
+    modules: &Modules,
+) -> Result<Entrypoint, String> {
+    let binaries = modules.paths();
+    match (entry, selected, command) {
+        (Entry::Spin(app), ..) => Ok(Entrypoint::Spin(app)),
+        (_, Some(program), _) | (Entry::Program(program), None, None) => Ok(Entrypoint::Program(program)),
+        (Entry::Program(program), None, Some(_)) if binaries.len() <= 1 => Ok(Entrypoint::Program(program)),
+        (_, None, Some(command)) => {
+            Err(format!("exec: {command:?}: executable file not found; the image has {}", binaries.join(", ")))
+        }
+        (Entry::Unspecified, None, None) => {
+            Err(format!("no command specified; set command to one of {}", binaries.join(", ")))
+        }
+    }
 }
 
 /// Converts an image's container defaults for the Linux runtime.
@@ -131,32 +160,6 @@ fn environment(image: &[String], own: Vec<v1::KeyValue>) -> Vec<(String, String)
     all
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Port {
-    #[serde(default)]
-    name: String,
-    container_port: u16,
-    #[serde(default)]
-    protocol: String,
-}
-
-fn requests_per_instance(annotations: &HashMap<String, String>) -> Result<u32, String> {
-    let Some(text) = annotations.get(labels::REQUESTS_PER_INSTANCE) else { return Ok(1) };
-    let count = text.parse().ok().filter(|count| *count > 0);
-    count.ok_or_else(|| format!("annotation {}: {text:?} is not a positive integer", labels::REQUESTS_PER_INSTANCE))
-}
-
-/// Returns the container's port named `http`, or else its first TCP port.
-fn http_port(config: &v1::ContainerConfig) -> Result<u16, String> {
-    let Some(text) = config.annotations.get(labels::CONTAINER_PORTS) else { return Ok(HTTP_PORT_DEFAULT) };
-    let ports: Vec<Port> =
-        serde_json::from_str(text).map_err(|error| format!("annotation {}: {error}", labels::CONTAINER_PORTS))?;
-    let mut tcp = ports.iter().filter(|port| port.protocol.is_empty() || port.protocol == "TCP");
-    let named = tcp.clone().find(|port| port.name == "http");
-    Ok(named.or_else(|| tcp.next()).map_or(HTTP_PORT_DEFAULT, |port| port.container_port))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -202,19 +205,6 @@ mod tests {
         let found = environment(&words("A=1 P=x=y EMPTY"), own.to_vec());
         let pairs: Vec<String> = found.iter().map(|(name, value)| format!("{name}:{value}")).collect();
         assert_eq!(pairs, ["A:2", "P:x=y", "EMPTY:", "B:3"]);
-    }
-
-    #[test]
-    fn http_port_is_named_port_or_first_tcp_port() {
-        let port = |ports: Option<&str>| {
-            let annotations = ports.map(|ports| (labels::CONTAINER_PORTS.to_owned(), ports.to_owned()));
-            http_port(&v1::ContainerConfig { annotations: annotations.into_iter().collect(), ..Default::default() })
-        };
-        assert_eq!(port(None), Ok(8080));
-        assert_eq!(port(Some(r#"[{"containerPort":53,"protocol":"UDP"},{"containerPort":80}]"#)), Ok(80));
-        let named = r#"[{"containerPort":9000,"name":"metrics"},{"containerPort":80,"name":"http","protocol":"TCP"}]"#;
-        assert_eq!(port(Some(named)), Ok(80));
-        assert!(port(Some("nonsense")).is_err());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use cri::v1;
+use cri::{start_events::StartEvent, v1};
 use cri_streaming::Streams;
 use futures::{FutureExt, future::BoxFuture};
 use runtime_oci::LinuxError;
@@ -37,14 +37,14 @@ pub struct Usage {
 }
 
 impl Workload {
-    /// Starts the container. Starting it twice is an error.
+    /// Starts the container and returns the Events to record for it. Starting it twice is an error.
     ///
     /// # Errors
     /// Fails if the container cannot be started.
-    pub async fn start(&self) -> Result<(), Status> {
+    pub async fn start(&self) -> Result<Vec<StartEvent>, Status> {
         match self {
             Self::Wasm(container) => container.start().map_err(wasm_status),
-            Self::Linux(container) => container.start().await.map_err(linux_status),
+            Self::Linux(container) => container.start().await.map(|()| Vec::new()).map_err(linux_status),
         }
     }
 
@@ -64,9 +64,9 @@ impl Workload {
     /// not keep the workload alive.
     pub fn wait_for_exit(&self) -> BoxFuture<'static, Option<ExitRecord>> {
         match self {
-            Self::Wasm(container) => {
-                wait_for_exit_record(container.exited(), |exit| record(exit.code, exit.reason, exit.message, exit.at))
-            }
+            Self::Wasm(container) => wait_for_exit_record(container.exited(), |runtime_wasm::Exit { status, at }| {
+                record(status.code, status.reason, status.message, at)
+            }),
             Self::Linux(container) => wait_for_exit_record(container.exited(), ExitRecord::from),
         }
     }
@@ -80,7 +80,7 @@ impl Workload {
     pub fn usage(&self) -> Usage {
         match self {
             Self::Wasm(container) => {
-                let runtime_wasm::Stats { cpu_ns, memory_bytes, .. } = container.stats();
+                let runtime_wasm::Stats { cpu_ns, memory_bytes } = container.stats();
                 let (working_set_bytes, rss_bytes) = (memory_bytes, memory_bytes);
                 Usage { cpu_ns, memory_bytes, working_set_bytes, rss_bytes, page_faults: [0; 2] }
             }
@@ -151,7 +151,7 @@ impl Workload {
     /// Fails if the container is not a running HTTP component.
     pub fn serve_connection(&self, connection: std::net::TcpStream) -> Result<(), String> {
         match self {
-            Self::Wasm(container) => container.serve_connection(connection),
+            Self::Wasm(container) => container.serve_connection(connection).map_err(|error| error.to_string()),
             Self::Linux(_) => Err("connections cannot be handed off to a Linux container".to_owned()),
         }
     }
@@ -184,7 +184,9 @@ impl Workload {
     /// Fails if the container is not running or the client reads too slowly.
     pub async fn attach(&self, streams: Streams) -> Result<(), Status> {
         match self {
-            Self::Wasm(container) => container.attach(streams).await.map_err(|slow| Status::aborted(slow.to_string())),
+            Self::Wasm(container) => {
+                container.attach(streams).await.map_err(|error| Status::aborted(error.to_string()))
+            }
             Self::Linux(container) => container.attach(streams).await.map_err(linux_status),
         }
     }
@@ -222,10 +224,12 @@ fn record(code: i32, reason: &str, message: String, at: jiff::Timestamp) -> Exit
 pub fn wasm_status(error: RuntimeError) -> Status {
     let message = error.to_string();
     match error {
-        RuntimeError::Load(_) | RuntimeError::AlreadyStarted | RuntimeError::Listen { .. } => {
+        RuntimeError::Load(_) | RuntimeError::AlreadyStarted | RuntimeError::Listen(_) => {
             Status::failed_precondition(message)
         }
-        RuntimeError::Mount(_) => Status::invalid_argument(message),
+        RuntimeError::Mount(_) | RuntimeError::Capability(_) | RuntimeError::SpinComponent { .. } => {
+            Status::invalid_argument(message)
+        }
         RuntimeError::NoSlot { .. } => Status::resource_exhausted(message),
         RuntimeError::Engine(_) | RuntimeError::Thread(_) | RuntimeError::Log { .. } => Status::internal(message),
     }

@@ -80,7 +80,8 @@ async fn call_p2(
         let request = http.new_incoming_request(p2::bindings::http::types::Scheme::Http, request)?;
 
         let responder = responder.clone();
-        let response = http.new_response_outparam_from_callback(move |result| responder.send(result.map_err(describe)))?;
+        let response =
+            http.new_response_outparam_from_callback(move |result| responder.send(result.map_err(describe)))?;
         wasmtime::error::Ok((request, response))
     })?;
 
@@ -94,7 +95,8 @@ async fn call_p3(
     service: &p3::bindings::Service,
     request: Request,
 ) -> wasmtime::Result<GuestResult> {
-    let (request, body_result) = accessor.with(|mut store| p3::Request::from_http(&mut store.get().http_hooks, request));
+    let (request, body_result) =
+        accessor.with(|mut store| p3::Request::from_http(&mut store.get().http_hooks, request));
 
     match service.handle(accessor, request).await? {
         Ok(response) => accessor.with(|store| response.into_http(store, body_result)).map(Ok),

@@ -36,7 +36,8 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     let _ = stream.set_nodelay(true);
     let unspecified = |_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    let (local, client) = (stream.local_addr().unwrap_or_else(unspecified), stream.peer_addr().unwrap_or_else(unspecified));
+    let (local, client) =
+        (stream.local_addr().unwrap_or_else(unspecified), stream.peer_addr().unwrap_or_else(unspecified));
     let stream = Arc::new(stream);
     let context = server.context.clone();
 
@@ -75,7 +76,12 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     }
 }
 
-async fn respond(server: &HttpServer, request: http::Request<Incoming>, local: SocketAddr, client: SocketAddr) -> Response {
+async fn respond(
+    server: &HttpServer,
+    request: http::Request<Incoming>,
+    local: SocketAddr,
+    client: SocketAddr,
+) -> Response {
     let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
     let Some(uri) = absolute_uri(&request, local) else {
         return text_response(StatusCode::BAD_REQUEST, "invalid Host header\n");
@@ -135,7 +141,11 @@ impl AsyncWrite for SharedStream {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
-    fn poll_write_vectored(self: Pin<&mut Self>, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         poll_io(|| self.0.poll_write_ready(context), || self.0.try_write_vectored(slices))
     }
 

@@ -66,7 +66,10 @@ impl ServerContext {
     }
 
     /// Bounds the time that a request spends in `queue`.
-    pub async fn wait_in_queue<T>(&self, queue: impl Future<Output = Result<T, FailureReason>>) -> Result<T, FailureReason> {
+    pub async fn wait_in_queue<T>(
+        &self,
+        queue: impl Future<Output = Result<T, FailureReason>>,
+    ) -> Result<T, FailureReason> {
         match self.kill.run_until_cancelled(tokio::time::timeout(QUEUE_TIMEOUT, queue)).await {
             Some(Ok(result)) => result,
             Some(Err(_)) => {
@@ -80,12 +83,17 @@ impl ServerContext {
     /// Bounds the time until the guest starts its response.
     pub async fn wait_for_guest<T>(&self, response: impl Future<Output = T>) -> Result<T, FailureReason> {
         let Some(timeout) = self.options.request_timeout else { return Ok(response.await) };
-        let timed_out = |_| self.failures.record(FailureReason::Timeout, format_args!("no response within {timeout:?}"));
+        let timed_out =
+            |_| self.failures.record(FailureReason::Timeout, format_args!("no response within {timeout:?}"));
         tokio::time::timeout(timeout, response).await.map_err(timed_out)
     }
 
     /// Waits for the memory of a new instance, and then for a slot of the node.
-    pub async fn admit_instance(&self, policy: Policy, initial_bytes: u64) -> wasmtime::Result<(Limiter, OwnedSemaphorePermit)> {
+    pub async fn admit_instance(
+        &self,
+        policy: Policy,
+        initial_bytes: u64,
+    ) -> wasmtime::Result<(Limiter, OwnedSemaphorePermit)> {
         let account = self.container.memory.open_account(policy);
         let limiter = Limiter::admit(account, initial_bytes).await.map_err(GrowError::into_trap)?;
         Ok((limiter, self.container.runtime.slots.clone().acquire_owned().await?))

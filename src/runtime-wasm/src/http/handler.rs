@@ -72,7 +72,10 @@ impl Admitted {
         let (responder, result) = Responder::new(evictable);
         let (in_flight, permit) = (self.in_flight.clone(), self.permit.clone());
 
-        (Job { request: self.request.issue(), responder, released, in_flight, permit }, Attempt { lease, result, is_reuse })
+        (
+            Job { request: self.request.issue(), responder, released, in_flight, permit },
+            Attempt { lease, result, is_reuse },
+        )
     }
 }
 
@@ -152,7 +155,8 @@ impl Handler {
                 Err(_) => Err(lease.termination().await),
             }
         };
-        let result = self.context.wait_for_guest(response).await.unwrap_or_else(|reason| Err(Termination::Failed(reason)));
+        let result =
+            self.context.wait_for_guest(response).await.unwrap_or_else(|reason| Err(Termination::Failed(reason)));
 
         match result {
             Ok(response) => Ok(lease.attach(response, matches!(*self.pre, ProxyPre::P3(_)))),
@@ -189,7 +193,9 @@ impl Handler {
 
         let worker = Worker { handler: self.clone(), leases: Leases::new(), is_reusable, _slot: slot };
         let (job, attempt) = admitted.attempt(&worker.leases, evictable, false);
-        tokio::spawn(worker.run(InstanceOptions { chain: admitted.chain.clone(), ..InstanceOptions::new(limiter) }, job));
+        tokio::spawn(
+            worker.run(InstanceOptions { chain: admitted.chain.clone(), ..InstanceOptions::new(limiter) }, job),
+        );
         Ok(attempt)
     }
 

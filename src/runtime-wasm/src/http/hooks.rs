@@ -27,7 +27,12 @@ pub(crate) struct HttpHooks {
 
 impl HttpHooks {
     pub fn new(environment: &Environment, chain: Option<Chain>) -> Self {
-        Self { container: environment.container.clone(), allowed_hosts: environment.allowed_hosts.clone(), chain, bodies: 0 }
+        Self {
+            container: environment.container.clone(),
+            allowed_hosts: environment.allowed_hosts.clone(),
+            chain,
+            bodies: 0,
+        }
     }
 
     pub(super) fn begin_request(&mut self) {

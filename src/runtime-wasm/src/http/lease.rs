@@ -63,7 +63,10 @@ impl Leases {
     pub fn acquire(&self, in_flight: InFlight) -> (Lease, oneshot::Receiver<()>) {
         self.0.send_modify(|state| state.leases += 1);
         let (released, on_release) = oneshot::channel();
-        (Lease { leases: self.clone(), outcome: Outcome::Abandoned, _released: released, _in_flight: in_flight }, on_release)
+        (
+            Lease { leases: self.clone(), outcome: Outcome::Abandoned, _released: released, _in_flight: in_flight },
+            on_release,
+        )
     }
 
     pub fn is_reusable(&self) -> bool {
@@ -157,7 +160,9 @@ impl Body for LeasedBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         match frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
-            Some(Ok(Some(data))) => self.remaining = self.remaining.map(|bytes| bytes.saturating_sub(data.len() as u64)),
+            Some(Ok(Some(data))) => {
+                self.remaining = self.remaining.map(|bytes| bytes.saturating_sub(data.len() as u64))
+            }
             None if self.ends_with_instance && self.lease.has_instance_failed() => {
                 return Poll::Ready(Some(Err(Error::HttpResponseIncomplete)));
             }

@@ -61,13 +61,21 @@ impl SpinApp {
                 Component::new(context.clone(), environment, &program, &manifest.executor).map(|it| (it, program))
             };
 
-            let failed = |error: Box<dyn Error>| RuntimeError::SpinComponent { id: manifest.id.clone(), message: error.to_string() };
+            let failed = |error: Box<dyn Error>| RuntimeError::SpinComponent {
+                id: manifest.id.clone(),
+                message: error.to_string(),
+            };
             let (component, program) = load().map_err(failed)?;
             components.insert(manifest.id.clone(), component);
             programs.push(program);
         }
 
-        let app = Self { context: context.clone(), app: image.app.clone(), components, has_reported_denial: AtomicBool::new(false) };
+        let app = Self {
+            context: context.clone(),
+            app: image.app.clone(),
+            components,
+            has_reported_denial: AtomicBool::new(false),
+        };
         Ok((Arc::new(app), programs))
     }
 
@@ -80,7 +88,13 @@ impl SpinApp {
         self.dispatch(route, request, client, 0).await
     }
 
-    async fn dispatch(self: &Arc<Self>, route: Option<RouteMatch>, mut request: Request, client: SocketAddr, depth: u32) -> Response {
+    async fn dispatch(
+        self: &Arc<Self>,
+        route: Option<RouteMatch>,
+        mut request: Request,
+        client: SocketAddr,
+        depth: u32,
+    ) -> Response {
         let not_found = || text_response(StatusCode::NOT_FOUND, "");
         let Some(route) = route else { return not_found() };
         let component = match route.target() {
@@ -95,7 +109,9 @@ impl SpinApp {
                 set_headers(request.headers_mut(), &route.headers(&url, client));
                 handler.handle(request, Some(chain)).await
             }
-            Some(Component::Wagi(handler)) => handler.handle(request, route.cgi_variables(&url, client), client, chain).await,
+            Some(Component::Wagi(handler)) => {
+                handler.handle(request, route.cgi_variables(&url, client), client, chain).await
+            }
             None => not_found(),
         }
     }
@@ -174,7 +190,11 @@ impl Chain {
     }
 
     /// Calls a component in this process. The future is boxed because it is recursive.
-    pub(super) fn call(self, target: LocalTarget, request: Request) -> BoxFuture<'static, Result<Response, wasmtime_wasi_http::Error>> {
+    pub(super) fn call(
+        self,
+        target: LocalTarget,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Response, wasmtime_wasi_http::Error>> {
         async move {
             if self.depth >= CHAIN_DEPTH_MAX {
                 return Err(wasmtime_wasi_http::Error::LoopDetected);
@@ -193,7 +213,10 @@ impl Chain {
     /// Explains the first denied request in the log. The guest sees only an error code.
     pub(super) fn report_denied(&self, origin: &str) {
         if !self.app.has_reported_denial.swap(true, Ordering::Relaxed) {
-            self.app.context.container.report(format_args!("denied a request to {origin}; add it to allowed_outbound_hosts"));
+            self.app
+                .context
+                .container
+                .report(format_args!("denied a request to {origin}; add it to allowed_outbound_hosts"));
         }
     }
 }

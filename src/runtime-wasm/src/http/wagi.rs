@@ -46,7 +46,13 @@ impl WagiHandler {
     }
 
     /// `route_variables` are the variables that depend on the matched route.
-    pub async fn handle(&self, request: Request, route_variables: Vec<(String, String)>, client: SocketAddr, chain: Chain) -> Response {
+    pub async fn handle(
+        &self,
+        request: Request,
+        route_variables: Vec<(String, String)>,
+        client: SocketAddr,
+        chain: Chain,
+    ) -> Response {
         let (head, body) = request.into_parts();
         let respond = async {
             let _in_flight = self.context.begin_request()?;
@@ -87,7 +93,13 @@ impl WagiHandler {
     }
 
     /// Runs the command and returns its stdout.
-    async fn run(&self, args: Vec<String>, variables: Vec<(String, String)>, stdin: Vec<u8>, chain: Chain) -> Result<bytes::Bytes, FailureReason> {
+    async fn run(
+        &self,
+        args: Vec<String>,
+        variables: Vec<(String, String)>,
+        stdin: Vec<u8>,
+        chain: Chain,
+    ) -> Result<bytes::Bytes, FailureReason> {
         let (context, failures) = (&self.context, &self.context.failures);
         let queue = async {
             let permit = self.concurrency.acquire(chain.is_nested()).await?;
@@ -135,8 +147,10 @@ fn cgi_variables(head: &Parts, content_length: usize, client: SocketAddr) -> Vec
     ];
 
     // RFC 3875 withholds credentials, and `HTTP_PROXY` would let a client redirect the guest's own requests.
-    let headers = head.headers.iter().filter(|(name, _)| !matches!(name.as_str(), "authorization" | "connection" | "proxy"));
-    let headers = headers.map(|(name, value)| (format!("HTTP_{}", name.as_str().to_uppercase().replace('-', "_")), text(value)));
+    let headers =
+        head.headers.iter().filter(|(name, _)| !matches!(name.as_str(), "authorization" | "connection" | "proxy"));
+    let headers =
+        headers.map(|(name, value)| (format!("HTTP_{}", name.as_str().to_uppercase().replace('-', "_")), text(value)));
     fixed.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(headers).collect()
 }
 
@@ -158,7 +172,10 @@ fn parse_response(output: &bytes::Bytes) -> Result<Response, &'static str> {
             status = Some(value.split_whitespace().next().and_then(|code| code.parse().ok()).ok_or(INVALID)?);
         } else {
             let (name, value) = (HeaderName::try_from(name), HeaderValue::try_from(value.trim()));
-            response.headers_mut().try_append(name.map_err(|_| INVALID)?, value.map_err(|_| INVALID)?).map_err(|_| INVALID)?;
+            response
+                .headers_mut()
+                .try_append(name.map_err(|_| INVALID)?, value.map_err(|_| INVALID)?)
+                .map_err(|_| INVALID)?;
         }
     }
 

@@ -79,9 +79,15 @@ impl Worker {
     }
 
     /// Serves `first`, and further requests while the instance may be reused.
-    async fn serve_requests(&self, accessor: &Accessor<InstanceState>, proxy: &Proxy, first: Job) -> wasmtime::Result<()> {
+    async fn serve_requests(
+        &self,
+        accessor: &Accessor<InstanceState>,
+        proxy: &Proxy,
+        first: Job,
+    ) -> wasmtime::Result<()> {
         let options = &self.handler.context.options;
-        let concurrency = if matches!(proxy, Proxy::P3(_)) { options.concurrent_requests_per_instance.get() } else { 1 };
+        let concurrency =
+            if matches!(proxy, Proxy::P3(_)) { options.concurrent_requests_per_instance.get() } else { 1 };
         let mut remaining = if self.is_reusable { options.requests_per_instance.get() - 1 } else { 0 };
 
         let mut calls = FuturesUnordered::from_iter([call(accessor, proxy, first)]);

@@ -195,7 +195,8 @@ impl Ledger {
         }
 
         let waiting = self.accounts.iter().filter(|(_, entry)| entry.pending.is_some());
-        let (running, new): (Vec<_>, Vec<_>) = waiting.map(|(id, _)| *id).partition(|id| self.accounts[id].is_running());
+        let (running, new): (Vec<_>, Vec<_>) =
+            waiting.map(|(id, _)| *id).partition(|id| self.accounts[id].is_running());
         for id in &running {
             self.try_grant(*id);
         }
@@ -264,7 +265,8 @@ impl Ledger {
         let (total, half) = (self.guest_bytes.saturating_add(bytes), self.limit / 2);
         let within_share = || total <= half || total - self.largest().max(entry.held + bytes) <= half;
 
-        total.saturating_add(self.host_bytes) <= self.limit && (!matches!(entry.policy, Policy::Request(_)) || within_share())
+        total.saturating_add(self.host_bytes) <= self.limit
+            && (!matches!(entry.policy, Policy::Request(_)) || within_share())
     }
 
     fn largest(&self) -> u64 {

@@ -25,7 +25,12 @@ impl Limiter {
 
 #[async_trait]
 impl ResourceLimiterAsync for Limiter {
-    async fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
+    async fn memory_growing(
+        &mut self,
+        current: usize,
+        desired: usize,
+        maximum: Option<usize>,
+    ) -> wasmtime::Result<bool> {
         // The module declared this maximum, so it expects `memory.grow` to fail.
         if maximum.is_some_and(|maximum| desired > maximum) {
             return Ok(false);
@@ -39,7 +44,12 @@ impl ResourceLimiterAsync for Limiter {
         Ok(true)
     }
 
-    async fn table_growing(&mut self, _current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
+    async fn table_growing(
+        &mut self,
+        _current: usize,
+        desired: usize,
+        maximum: Option<usize>,
+    ) -> wasmtime::Result<bool> {
         // The pool bounds a table at less than 1 MiB.
         Ok(maximum.is_none_or(|maximum| desired <= maximum))
     }

@@ -113,7 +113,8 @@ impl Account {
 
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let (progress, is_oversized) = self.budget.update(|ledger| (ledger.progress(), ledger.is_oversized(self.id)));
+            let (progress, is_oversized) =
+                self.budget.update(|ledger| (ledger.progress(), ledger.is_oversized(self.id)));
             let check_at = if is_oversized { deadline.min(Instant::now() + STALL_TIMEOUT) } else { deadline };
             if let Ok(result) = tokio::time::timeout_at(check_at, &mut decision).await {
                 return result.unwrap_or(Err(GrowError::Timeout));

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cri::v1::{self, ContainerEventType as Event};
+use cri::{
+    start_events::StartEvent,
+    v1::{self, ContainerEventType as Event},
+};
 use futures::FutureExt;
 use images::Store;
 use tonic::Status;
@@ -22,14 +25,14 @@ impl Pods {
     /// # Errors
     /// Fails if the container was started before, its port is in use, its command cannot run, or the node is at
     /// capacity.
-    pub async fn start_container(self: &Arc<Self>, id: &str) -> Result<(), Status> {
+    pub async fn start_container(self: &Arc<Self>, id: &str) -> Result<Vec<StartEvent>, Status> {
         self.check_serving()?;
         let container = self.container(id)?;
         let pods = self.clone();
         self.run_detached(async move { pods.start(container).await }).await
     }
 
-    async fn start(self: &Arc<Self>, container: Arc<Container>) -> Result<(), Status> {
+    async fn start(self: &Arc<Self>, container: Arc<Container>) -> Result<Vec<StartEvent>, Status> {
         let starting = container.starting.lock().await;
         let (sandbox, id) = (&container.sandbox, container.id());
         let workload = match &*container.state.lock() {
@@ -48,7 +51,7 @@ impl Pods {
         // Record the start first, so that after a crash the container is known to have run.
         self.records.mark_started(sandbox.id(), id, started_at).map_err(failed)?;
 
-        if let Err(error) = workload.start().await {
+        let events = workload.start().await.inspect_err(|error| {
             if matches!(*workload, Workload::Linux(_)) {
                 // As in other runtimes, the container is now exited and its status has the reason.
                 let (code, reason) = (EXIT_NOT_STARTED, "StartError".to_owned());
@@ -58,8 +61,7 @@ impl Pods {
                 // If this fails, the next runtime assumes that the container ran, which is harmless.
                 let _ = self.records.unmark_started(sandbox.id(), id);
             }
-            return Err(error);
-        }
+        })?;
 
         *container.state.lock() = Lifecycle::Running { workload: workload.clone(), started_at };
         drop(starting);
@@ -69,7 +71,7 @@ impl Pods {
 
         self.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
         self.watch_exit(container, &workload);
-        Ok(())
+        Ok(events)
     }
 
     /// Spawns a task that records the exit of a running container.
@@ -104,10 +106,10 @@ impl Pods {
     }
 
     /// Runs `work` in its own task, so that it completes even if the request is cancelled.
-    pub(super) async fn run_detached(
+    pub(super) async fn run_detached<T: Send + 'static>(
         &self,
-        work: impl Future<Output = Result<(), Status>> + Send + 'static,
-    ) -> Result<(), Status> {
+        work: impl Future<Output = Result<T, Status>> + Send + 'static,
+    ) -> Result<T, Status> {
         let outcome = self.tasks.spawn(work).await;
         outcome.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
     }

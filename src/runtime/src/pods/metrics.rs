@@ -19,11 +19,7 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
     };
 
     vec![
-        descriptor(
-            FAILURES,
-            "Requests that failed because the guest trapped, exited or ran out of memory.",
-            Some("reason"),
-        ),
+        descriptor(FAILURES, "Requests that failed, by reason.", Some("reason")),
         descriptor(IN_FLIGHT, "Requests that are queued or running.", None),
     ]
 }
@@ -60,11 +56,8 @@ fn container_metrics(container: &Container, timestamp: i64) -> Option<v1::Contai
         value: Some(v1::UInt64Value { value }),
     };
 
-    let metrics = vec![
-        metric(FAILURES, MetricType::Counter, Some("trap"), stats.failures.trap),
-        metric(FAILURES, MetricType::Counter, Some("exit"), stats.failures.exit),
-        metric(FAILURES, MetricType::Counter, Some("out_of_memory"), stats.failures.out_of_memory),
-        metric(IN_FLIGHT, MetricType::Gauge, None, stats.in_flight),
-    ];
+    let failures =
+        stats.failures.map(|(reason, count)| metric(FAILURES, MetricType::Counter, Some(reason.label()), count));
+    let metrics = failures.into_iter().chain([metric(IN_FLIGHT, MetricType::Gauge, None, stats.in_flight)]).collect();
     Some(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics })
 }

@@ -15,7 +15,7 @@ async fn exceeding_memory_limit_kills_only_that_container() {
     for (name, image) in [("hog", &probe), ("hog-p1", &p1)] {
         let status = node.run_to_completion(&sandbox, limited(name, image, &["hog", "64"])).await;
         assert_eq!((status.exit_code, status.reason.as_str()), (137, "OOMKilled"), "{name}");
-        assert!(status.message.contains("limit 33554432"), "{}", status.message);
+        assert!(status.message.contains("limit of 33554432"), "{}", status.message);
         assert_eq!(node.log(&status)[0], "stdout holding 16 MiB");
     }
 
