@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use wasmtime::component::Accessor;
@@ -95,8 +96,10 @@ async fn call_p3(
     service: &p3::bindings::Service,
     request: Request,
 ) -> wasmtime::Result<GuestResult> {
-    let (request, body_result) =
-        accessor.with(|mut store| p3::Request::from_http(&mut store.get().http_hooks, request));
+    let (request, body_result) = accessor.with(|mut store| {
+        let (request, body_result) = p3::Request::from_http(&mut store.get().http_hooks, request);
+        (request, body_result.boxed())
+    });
 
     match service.handle(accessor, request).await? {
         Ok(response) => accessor.with(|store| response.into_http(store, body_result)).map(Ok),

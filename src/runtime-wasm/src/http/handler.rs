@@ -115,17 +115,17 @@ impl Handler {
             let reused = if is_nested { None } else { self.reuse_instance(&admitted) };
             match reused {
                 Some(attempt) => Ok((admitted, attempt)),
-                None => self.start_instance(&admitted).await.map(|attempt| (admitted, attempt)),
+                None => self.start_instance(&admitted, true).await.map(|attempt| (admitted, attempt)),
             }
         };
         let (admitted, mut attempt) = context.wait_in_queue(queue).await?;
 
-        let mut reuse_failed = false;
+        let (was_reuse, mut reuse_failed) = (attempt.is_reuse, false);
         loop {
-            let is_reuse = attempt.is_reuse;
+            let (is_reuse, leases) = (attempt.is_reuse, attempt.lease.leases().clone());
             let reason = match self.finish(attempt).await {
                 Ok(response) => {
-                    self.update_reuse(is_reuse, reuse_failed);
+                    self.update_reuse(is_reuse, reuse_failed && was_reuse);
                     return Ok(response);
                 }
                 Err(Termination::Failed(reason)) => Some(reason),
@@ -134,12 +134,13 @@ impl Handler {
             };
 
             if let Some(reason) = reason {
-                if !is_reuse || !self.may_retry_after_reuse(reason, &admitted.request) {
+                // The retry gets an instance of its own, so a request that traps affects others only once.
+                if !leases.was_shared() || !self.may_retry_alone(reason, &admitted.request, is_reuse) {
                     return Err(reason);
                 }
                 reuse_failed = true;
             }
-            attempt = context.wait_in_queue(self.start_instance(&admitted)).await?;
+            attempt = context.wait_in_queue(self.start_instance(&admitted, !reuse_failed)).await?;
         }
     }
 
@@ -181,9 +182,9 @@ impl Handler {
         }
     }
 
-    async fn start_instance(self: &Arc<Self>, admitted: &Admitted) -> Result<Attempt, FailureReason> {
+    async fn start_instance(self: &Arc<Self>, admitted: &Admitted, may_share: bool) -> Result<Attempt, FailureReason> {
         let is_nested = admitted.chain.as_ref().is_some_and(Chain::is_nested);
-        let is_reusable = !is_nested && *self.reuse.lock() != Reuse::Off;
+        let is_reusable = may_share && !is_nested && *self.reuse.lock() != Reuse::Off;
         let evictable = Evictable::default();
         evictable.set(!is_reusable && admitted.request.is_retriable());
 
@@ -199,13 +200,13 @@ impl Handler {
         Ok(attempt)
     }
 
-    /// Decides whether to retry in a new instance after a reused one failed, which an earlier or concurrent request may
+    /// Decides whether to retry in a new instance after a shared one failed, which an earlier or concurrent request may
     /// have caused.
-    fn may_retry_after_reuse(&self, reason: FailureReason, request: &ReplayableRequest) -> bool {
+    fn may_retry_alone(&self, reason: FailureReason, request: &ReplayableRequest, is_reuse: bool) -> bool {
         if matches!(reason, FailureReason::Timeout | FailureReason::Cancelled) {
             return false;
         }
-        if *self.reuse.lock() == Reuse::Works {
+        if !is_reuse || *self.reuse.lock() == Reuse::Works {
             return request.is_retriable();
         }
 

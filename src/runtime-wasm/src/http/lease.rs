@@ -46,6 +46,8 @@ pub(super) enum Termination {
 #[derive(Debug, Clone, Copy, Default)]
 struct State {
     leases: usize,
+    /// The number of leases ever taken.
+    total: usize,
     worst: Outcome,
     termination: Option<Termination>,
 }
@@ -61,12 +63,17 @@ impl Leases {
 
     /// Takes a lease. The receiver resolves when it is dropped.
     pub fn acquire(&self, in_flight: InFlight) -> (Lease, oneshot::Receiver<()>) {
-        self.0.send_modify(|state| state.leases += 1);
+        self.0.send_modify(|state| (state.leases, state.total) = (state.leases + 1, state.total + 1));
         let (released, on_release) = oneshot::channel();
         (
             Lease { leases: self.clone(), outcome: Outcome::Abandoned, _released: released, _in_flight: in_flight },
             on_release,
         )
+    }
+
+    /// Returns whether the instance has been given more than one request.
+    pub fn was_shared(&self) -> bool {
+        self.0.borrow().total > 1
     }
 
     pub fn is_reusable(&self) -> bool {
@@ -113,6 +120,10 @@ pub(super) struct Lease {
 }
 
 impl Lease {
+    pub fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
     /// Waits until the instance has been dropped.
     pub async fn termination(&self) -> Termination {
         let mut receiver = self.leases.0.subscribe();

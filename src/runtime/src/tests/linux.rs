@@ -2,9 +2,7 @@
 
 use std::{ffi::OsString, fs, os::unix::fs::symlink};
 
-use sha2::{Digest, Sha256};
-
-use super::*;
+use super::{archives::import_root, *};
 
 const ZYGOTE_ARG: &str = "run-shim-zygote";
 
@@ -44,35 +42,7 @@ async fn image_with_config(node: &Node, name: &str, defaults: serde_json::Value)
         symlink("busybox", bin.join(applet)).expect("a link");
     }
 
-    let mut layer = tar::Builder::new(Vec::new());
-    layer.follow_symlinks(false);
-    layer.append_dir_all(".", dir.join("root")).expect("archived");
-
-    let layer = layer.into_inner().expect("an archive");
-    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    let config = serde_json::json!({
-        "architecture": architecture, "os": "linux",
-        "config": defaults,
-        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", hex::encode(Sha256::digest(&layer)))]},
-    });
-    let manifest = serde_json::json!([{"Config": "config.json", "RepoTags": null, "Layers": ["layer.tar"]}]);
-    let file = dir.join("image.tar");
-    let mut archive = tar::Builder::new(fs::File::create(&file).expect("a file"));
-    for (path, content) in [
-        ("config.json", config.to_string().into_bytes()),
-        ("manifest.json", manifest.to_string().into_bytes()),
-        ("layer.tar", layer),
-    ] {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(content.len() as u64);
-        header.set_mode(0o644);
-        archive.append_data(&mut header, path, content.as_slice()).expect("archived");
-    }
-
-    archive.finish().expect("an archive");
-    let name = format!("test.local/{name}:v1");
-    node.import(&file, &name).await.expect("import succeeds");
-    name
+    import_root(node, name, if cfg!(target_arch = "aarch64") { "linux/arm64" } else { "linux/amd64" }, defaults).await
 }
 
 fn host_network() -> v1::NamespaceOption {

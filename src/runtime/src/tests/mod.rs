@@ -2,17 +2,22 @@
 //! from `wasm-examples` and are built by `scripts/guests.sh`. Linux containers use busybox and require root.
 
 mod address_policy;
+mod archives;
 mod bad_input;
 mod commands;
 mod density;
 mod http;
 mod limits;
+mod linking;
 mod linux;
 mod network;
 mod pod_network;
 mod request_isolation;
+mod request_limits;
 mod restart;
+mod spin;
 mod users;
+mod wasi_p3;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,6 +34,7 @@ use std::{
 use component_base::{OsEntropy, SystemClock};
 use cri::{
     Clients, labels,
+    start_events::StartEvent,
     v1::{self, ContainerEventType, ContainerState},
 };
 use images::{Compiler, Registries, Registry};
@@ -201,9 +207,10 @@ impl Node {
         Ok(self.cri.runtime.clone().create_container(request).await?.into_inner().container_id)
     }
 
-    async fn start_container(&self, id: &str) -> Result<(), Status> {
+    async fn start_container(&self, id: &str) -> Result<Vec<StartEvent>, Status> {
         let request = v1::StartContainerRequest { container_id: id.to_owned() };
-        self.cri.runtime.clone().start_container(request).await.map(|_| ())
+        let response = self.cri.runtime.clone().start_container(request).await?;
+        Ok(cri::start_events::decode(response.metadata()))
     }
 
     /// Creates and starts a container.

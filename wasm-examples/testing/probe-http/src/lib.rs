@@ -53,6 +53,28 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
                 let held = black_box(vec![1_u8; rest.parse::<usize>().unwrap_or(0) << 20]);
                 (200, format!("held {} bytes\n", held.len()).into_bytes())
             }
+            "hold" => {
+                let held = black_box(vec![1_u8; rest.parse::<usize>().unwrap_or(0) << 20]);
+                thread::sleep(Duration::from_millis(10));
+                (200, format!("held {} bytes\n", held.len()).into_bytes())
+            }
+            "leak" => loop {
+                black_box(vec![1_u8; 1 << 20]).leak();
+            },
+            "leak-headers" => loop {
+                let headers = Fields::from_list(&[("x-large".to_owned(), vec![b'x'; 60_000])]);
+                std::mem::forget(headers);
+            },
+            "leak-files" => loop {
+                std::mem::forget(fs::File::open("/").expect("the root can be opened"));
+            },
+            // Like some JavaScript engines, this works only in a new instance.
+            "once" if count() > 1 => return,
+            "once" => (200, request.consume().map(read).unwrap_or_default()),
+            "spin-after" => {
+                respond(response, 200, b"early\n");
+                return spin(Duration::MAX);
+            }
             "bytes" => (200, vec![b'x'; rest.parse().unwrap_or(0)]),
             "echo" => (200, request.consume().map(read).unwrap_or_default()),
             "count" => (200, format!("{}\n", count()).into_bytes()),

@@ -100,7 +100,7 @@ fn listener_key(host_address: SocketAddr) -> (bool, u16) {
 }
 
 fn access<'a>(store: &'a mut Store<'_>) -> Access<'a, InstanceState, WasiSockets> {
-    Access::new(store.as_context_mut(), InstanceState::sockets)
+    Access::<InstanceState, WasiSockets>::new(store.as_context_mut(), |state| state.sockets())
 }
 
 fn create(state: &mut InstanceState, requested: IpAddressFamily) -> SocketResult<Socket> {
