@@ -27,6 +27,7 @@ publish "$p2/probe_keyvalue.wasm" probe-keyvalue.wasm
 
 cargo build --locked --release --target wasm32-wasip2 -p probe-spin
 publish "$p2/probe_spin.wasm" probe-spin.wasm
+
 cargo build --locked --release --target wasm32-wasip2 -p probe-p3 -p probe-http-p3
 publish "$p2/probe_p3.wasm" probe-p3.wasm
 publish "$p2/probe_http_p3.wasm" probe-http-p3.wasm

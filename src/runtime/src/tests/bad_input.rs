@@ -10,7 +10,7 @@ async fn unknown_ids_are_not_found_and_removal_is_idempotent() {
     let code = |outcome: Result<(), Status>| outcome.expect_err("must be rejected").code();
     assert_eq!(code(node.status("none").await.map(|_| ())), Code::NotFound);
     assert_eq!(code(node.sandbox_status("none").await.map(|_| ())), Code::NotFound);
-    assert_eq!(code(node.start_container("none").await), Code::NotFound);
+    assert_eq!(code(node.start_container("none").await.map(drop)), Code::NotFound);
     assert_eq!(code(node.create("none", container("c", &image, &[])).await.map(|_| ())), Code::NotFound);
 
     let missing = node.create(&sandbox, container("c", "test.local/none:v1", &[])).await.expect_err("no such image");

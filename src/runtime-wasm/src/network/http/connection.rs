@@ -93,7 +93,7 @@ impl Connection {
                 if origin.transport == Transport::Http1 {
                     return Self::http1(stream, permit, Some(Box::new(proxy))).await;
                 }
-                proxy::tunnel(stream, &proxy, origin).await?
+                proxy::tunnel(stream, &proxy, origin.uri()?).await?
             }
         };
 

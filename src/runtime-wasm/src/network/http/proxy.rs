@@ -2,6 +2,7 @@
 
 use std::{future::ready, io};
 
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use http::Uri;
 use hyper_util::{
     client::{
@@ -57,7 +58,7 @@ fn is_valid(url: &str) -> bool {
 }
 
 /// Turns a connection to `proxy` into a CONNECT tunnel to `origin`.
-pub(super) async fn tunnel(stream: Stream, proxy: &Intercept, origin: &Origin) -> Result<Stream, Error> {
+pub(super) fn tunnel(stream: Stream, proxy: &Intercept, target: Uri) -> BoxFuture<'static, Result<Stream, Error>> {
     let mut stream = Some(TokioIo::new(stream));
     let connector =
         tower::service_fn(move |_: Uri| ready(stream.take().ok_or(io::Error::from(io::ErrorKind::NotConnected))));
@@ -67,10 +68,9 @@ pub(super) async fn tunnel(stream: Stream, proxy: &Intercept, origin: &Origin) -
         tunnel = tunnel.with_auth(credentials.clone());
     }
 
-    match tunnel.oneshot(origin.uri()?).await {
-        Ok(stream) => Ok(stream.into_inner()),
-        Err(error) => Err(Error::InternalError(Some(format!("failed to connect through {}: {error}", proxy.uri())))),
-    }
+    let proxy = proxy.uri().clone();
+    let failed = move |error| Error::InternalError(Some(format!("failed to connect through {proxy}: {error}")));
+    tunnel.oneshot(target).map_ok(TokioIo::into_inner).map_err(failed).boxed()
 }
 
 #[cfg(test)]
