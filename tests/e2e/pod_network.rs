@@ -45,8 +45,10 @@ fn service_balances_across_linux_and_wasm_pods_and_resolves_by_name() {
     // From a Wasm guest, by Service name.
     let guest = cluster.kubectl(&["get", "pod", "-l", "kind=wasm", "-o", "jsonpath={.items[0].status.podIP}"]);
     let guest: SocketAddr = format!("{guest}:8080").parse().expect("valid address");
-    let seen: BTreeSet<String> =
-        (0..8).map(|_| http::get(guest, "/fetch/http/web/").expect("get response").body).collect();
+    // Services balance connections, and the guest's pool opens one per host name.
+    let names = ["web", "web.default", "web.default.svc", "web.default.svc.cluster.local"];
+    let seen =
+        BTreeSet::from(names.map(|name| http::get(guest, &format!("/fetch/http/{name}/")).expect("get response").body));
     assert_eq!(seen, BTreeSet::from(["linux\n".to_owned(), "probe\n".to_owned()]));
 
     // From the node, through the host port.

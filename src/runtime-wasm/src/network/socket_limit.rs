@@ -35,3 +35,22 @@ impl SocketLimit {
         Ok(SocketPermit { _slot: slot, _memory: memory })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sockets_are_bounded_without_a_memory_limit() {
+        let budget = MemoryBudget::new(None);
+        let limit = SocketLimit::new(budget.clone());
+        let mut permits: Vec<_> = (0..SOCKETS_MAX).map(|_| limit.acquire().expect("a permit")).collect();
+
+        assert_eq!(limit.acquire().err().and_then(|error| Errno::from_io_error(&error)), Some(Errno::MFILE));
+        assert_eq!(budget.used(), (SOCKETS_MAX * SOCKET_BYTES) as u64);
+
+        permits.clear();
+        assert_eq!(budget.used(), 0);
+        assert!(limit.acquire().is_ok());
+    }
+}

@@ -4,6 +4,8 @@ use std::net::{TcpListener, UdpSocket};
 
 use super::*;
 
+/// Guests with the same socket subcommands, for WASI 0.2 and 0.3.
+const GUESTS: [&str; 2] = ["probe", "probe-sockets"];
 /// Spellings of the node's loopback that a socket address can have.
 const LOOPBACK_IPS: [&str; 7] =
     ["127.0.0.1", "0.0.0.0", "[::1]", "[::]", "[::ffff:127.0.0.1]", "[::ffff:7f00:1]", "[::ffff:0.0.0.0]"];
@@ -42,11 +44,11 @@ impl LoopbackServers {
 }
 
 impl Node {
-    /// Runs a socket subcommand of `probe` on every address, and returns its output.
-    async fn probe_addresses(&self, sandbox: &str, subcommand: &str, addresses: &[String]) -> Vec<String> {
-        let image = self.image("probe").await;
+    /// Runs a socket subcommand of `guest` on every address, and returns its output.
+    async fn probe_addresses(&self, guest: &str, sandbox: &str, subcommand: &str, addresses: &[String]) -> Vec<String> {
+        let image = self.image(guest).await;
         let args: Vec<&str> = [subcommand].into_iter().chain(addresses.iter().map(String::as_str)).collect();
-        let status = self.run_to_completion(sandbox, container(subcommand, &image, &args)).await;
+        let status = self.run_to_completion(sandbox, container(&format!("{guest}-{subcommand}"), &image, &args)).await;
 
         let log = self.log(&status);
         assert_eq!((status.exit_code, log.len()), (0, addresses.len()), "{log:?}");
@@ -60,11 +62,13 @@ async fn sockets_cannot_reach_the_nodes_loopback() {
     let (sandbox, _) = node.sandbox("guest").await;
     let addresses = LOOPBACK_IPS.map(|ip| format!("{ip}:{}", servers.port));
 
-    let tcp = node.probe_addresses(&sandbox, "send-tcp", &addresses).await;
-    node.probe_addresses(&sandbox, "send-udp", &addresses).await;
+    for guest in GUESTS {
+        let tcp = node.probe_addresses(guest, &sandbox, "send-tcp", &addresses).await;
+        node.probe_addresses(guest, &sandbox, "send-udp", &addresses).await;
 
-    assert_eq!(servers.reached(), ([false; 2], [false; 2]));
-    assert!(tcp.iter().all(|line| !line.ends_with(" ok")), "{tcp:?}");
+        assert_eq!(servers.reached(), ([false; 2], [false; 2]));
+        assert!(tcp.iter().all(|line| !line.ends_with(" ok")), "{tcp:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,10 +102,12 @@ async fn host_network_pods_reach_the_nodes_loopback() {
     let sandbox = sandbox.expect("a sandbox");
     let addresses = ["127.0.0.1", "[::1]"].map(|ip| format!("{ip}:{}", servers.port));
 
-    node.probe_addresses(&sandbox, "send-tcp", &addresses).await;
-    node.probe_addresses(&sandbox, "send-udp", &addresses).await;
+    for guest in GUESTS {
+        node.probe_addresses(guest, &sandbox, "send-tcp", &addresses).await;
+        node.probe_addresses(guest, &sandbox, "send-udp", &addresses).await;
 
-    assert_eq!(servers.reached(), ([true; 2], [true; 2]));
+        assert_eq!(servers.reached(), ([true; 2], [true; 2]));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,16 +115,48 @@ async fn guest_cannot_bind_the_ip_of_another_pod() {
     let node = Node::start().await;
     let ((sandbox, own), (_, other)) = (node.sandbox("guest").await, node.sandbox("other").await);
 
-    let log = node.probe_addresses(&sandbox, "bind", &[own, other].map(|ip| format!("{ip}:7000"))).await;
+    for (guest, error) in GUESTS.into_iter().zip(["AddrNotAvailable", "ErrorCode::AddressNotBindable"]) {
+        let log = node.probe_addresses(guest, &sandbox, "bind", &[own, other].map(|ip| format!("{ip}:7000"))).await;
 
-    assert_eq!(log, [format!("stdout {own}:7000 ok"), format!("stdout {other}:7000 AddrNotAvailable")]);
+        assert_eq!(log, [format!("stdout {own}:7000 ok"), format!("stdout {other}:7000 {error}")]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sockets_on_localhost_report_localhost() {
+    let node = Node::start().await;
+    let (sandbox, ip) = node.sandbox("guest").await;
+    let addresses =
+        ["127.0.0.1:0".to_owned(), "[::1]:0".to_owned(), format!("{ip}:0"), "[::ffff:127.0.0.1]:0".to_owned()];
+
+    let log = node.probe_addresses("probe-sockets", &sandbox, "loopback", &addresses).await;
+
+    let reported: Vec<_> = log.iter().filter_map(|line| line.splitn(3, ' ').nth(2)).collect();
+    assert_eq!(reported, ["127.0.0.1", "::1", &ip.to_string(), "ErrorCode::InvalidArgument"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listening_without_a_bind_uses_the_pod_ip() {
+    let node = Node::start().await;
+    let (sandbox, ip) = node.sandbox("guest").await;
+
+    let log =
+        node.probe_addresses("probe-sockets", &sandbox, "listen-unbound", &["0.0.0.0:0".into(), "[::]:0".into()]).await;
+
+    assert_eq!(log, [format!("stdout 0.0.0.0:0 {ip}"), format!("stdout [::]:0 ::ffff:{ip}")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_that_listens_on_the_ipv6_wildcard_is_reachable_only_at_its_pod_ip() {
     let node = Node::start().await;
-    let image = node.image("probe").await;
-    let (sandbox, ip) = node.sandbox("server").await;
+    for guest in GUESTS {
+        check_echo_on_both_wildcards(&node, guest).await;
+    }
+}
+
+async fn check_echo_on_both_wildcards(node: &Node, guest: &str) {
+    let image = node.image(guest).await;
+    let (sandbox, ip) = node.sandbox(guest).await;
     let port = LoopbackServers::start().port;
     let (ipv6, ipv4) = (format!("[::]:{port}"), format!("0.0.0.0:{port}"));
     let id = node.run(&sandbox, container("server", &image, &["echo-once", &ipv6, &ipv4])).await;

@@ -11,6 +11,7 @@ mod limits;
 mod linking;
 mod linux;
 mod network;
+mod outgoing_http;
 mod pod_network;
 mod request_isolation;
 mod request_limits;

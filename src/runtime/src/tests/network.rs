@@ -57,6 +57,29 @@ async fn guest_resolves_and_reaches_service_name() {
 
     let (code, output) = get(client, "/fetch/http/web:81/").await.expect("a response");
     assert!(code == 502 && output.contains("ConnectionRefused"), "{output}");
+
+    let config = container("wasi-0-3", &node.image("probe-sockets").await, &["resolve", "web", "none", "web:80"]);
+    let log = node.log(&node.run_to_completion(&sandbox, config).await);
+    assert_eq!(log[0], format!("stdout web {server}"));
+    assert!(log[1].contains("NameUnresolvable") && log[2].contains("InvalidArgument"), "{log:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sockets_count_against_the_memory_limit_until_closed() {
+    let node = Node::start().await;
+    let (sandbox, _) = node.sandbox("guest").await;
+    let cases: [(&str, &[&str]); 2] =
+        [("probe", &["tcp", "udp"]), ("probe-sockets", &["tcp", "udp", "listen-streams", "receive-streams"])];
+
+    for (guest, kinds) in cases {
+        let config = container(guest, &node.image(guest).await, &[&["exhaust"], kinds].concat());
+        let resources = v1::LinuxContainerResources { memory_limit_in_bytes: 4 << 20, ..Default::default() };
+
+        let log = node.log(&node.run_to_completion(&sandbox, with_resources(config, resources)).await);
+
+        assert_eq!(log.len(), kinds.len(), "{log:?}");
+        assert!(log.iter().all(|line| line.ends_with("OutOfMemory, then ok")), "{log:?}");
+    }
 }
 
 /// Serves DNS for `web.default.svc.cluster.local` only.

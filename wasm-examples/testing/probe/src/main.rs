@@ -47,6 +47,7 @@ fn main() {
         ["send-udp", addresses @ ..] => sockets::try_each(addresses, sockets::send_udp),
         ["bind", addresses @ ..] => sockets::try_each(addresses, sockets::bind),
         ["echo-once", addresses @ ..] => sockets::echo_once(addresses).unwrap_or_else(|error| fail("echo", &error)),
+        ["exhaust", kinds @ ..] => sockets::exhaust(kinds),
         ["now"] => println!("{:?}", std::time::SystemTime::now()),
         _ => {
             eprintln!("unknown words: {words:?}");

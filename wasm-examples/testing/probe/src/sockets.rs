@@ -51,3 +51,21 @@ pub fn echo_once(addresses: &[&str]) -> io::Result<()> {
     let (length, peer) = udp[0].recv_from(&mut buffer)?;
     udp[0].send_to(&buffer[..length], peer).map(drop)
 }
+
+/// Opens sockets of each kind (`tcp` or `udp`) until that fails. After closing them, a socket must open again.
+pub fn exhaust(kinds: &[&str]) {
+    // The heap cannot grow while sockets use up the memory limit.
+    drop(std::hint::black_box(vec![1_u8; 1 << 20]));
+
+    for kind in kinds {
+        let open = |_| match *kind {
+            "udp" => UdpSocket::bind("127.0.0.1:0").map(|socket| (None, Some(socket))),
+            _ => TcpListener::bind("127.0.0.1:0").map(|socket| (Some(socket), None)),
+        };
+        let error = (0..900).map(open).collect::<io::Result<Vec<_>>>().err().map(|error| error.kind());
+        match (error, open(0)) {
+            (Some(error), Ok(_)) => println!("{kind} {error:?}, then ok"),
+            other => println!("{kind} {other:?}"),
+        }
+    }
+}

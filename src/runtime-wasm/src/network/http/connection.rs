@@ -192,7 +192,11 @@ fn set_http1_target(request: &mut Request<WasiBody>, proxy: Option<&Intercept>) 
         Some(proxy) => {
             request.headers_mut().extend(proxy.basic_auth().map(|value| (PROXY_AUTHORIZATION, value.clone())))
         }
-        None => *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default(),
+        None => {
+            // An empty path displays as `/` only while the URI has a scheme.
+            let target = request.uri().path_and_query().filter(|target| target.as_str() != "/");
+            *request.uri_mut() = target.cloned().map(Uri::from).unwrap_or_default();
+        }
     }
 }
 

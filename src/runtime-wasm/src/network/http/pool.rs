@@ -95,3 +95,52 @@ async fn reap(pool: Weak<Pool>) {
         tokio::time::sleep_until(expiry).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use hyper::client::conn::http1;
+    use hyper_util::rt::TokioIo;
+    use tokio::io::{AsyncReadExt, DuplexStream};
+    use tokio_util::task::AbortOnDropHandle;
+
+    use super::*;
+
+    fn origin(number: usize) -> Origin {
+        Origin::new(&format!("http://host-{number}/").parse().expect("a URI"), false).expect("an origin")
+    }
+
+    /// Adds a connection to the pool and returns the server's end.
+    async fn insert(pool: &Arc<Pool>, origin: Origin) -> DuplexStream {
+        let (client, server) = tokio::io::duplex(64);
+        let (sender, connection) = http1::handshake(TokioIo::new(client)).await.expect("a connection");
+        let driver = AbortOnDropHandle::new(tokio::spawn(async move { _ = connection.await }));
+
+        pool.insert(origin, Connection::Http1 { sender, proxy: None, _driver: driver });
+        server
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connections_close_and_leave_no_timer() {
+        let pool = Arc::new(Pool::default());
+
+        for _ in 0..2 {
+            let (mut server, start) = (insert(&pool, origin(0)).await, Instant::now());
+
+            assert_eq!(server.read(&mut [0]).await.expect("end of stream"), 0);
+            assert_eq!(start.elapsed().as_secs(), IDLE_TIMEOUT.as_secs());
+            assert_eq!(Arc::weak_count(&pool), 0, "the reaper is still running");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_pool_evicts_the_oldest_connection() {
+        let (pool, mut servers) = (Arc::new(Pool::default()), Vec::new());
+
+        for number in 0..=CONNECTIONS_MAX {
+            servers.push(insert(&pool, origin(number)).await);
+        }
+
+        assert!(pool.checkout(&origin(0)).is_none());
+        assert!((1..=CONNECTIONS_MAX).all(|number| pool.checkout(&origin(number)).is_some()));
+    }
+}

@@ -50,3 +50,25 @@ impl Allowlist {
                 .any(|(known, name)| *known == ip && self.hosts.allows_url(scheme, name, port))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ips_are_allowed_by_rule_or_by_the_name_that_resolved_to_them() {
+        let rules = ["tcp://db.example.test:5432".to_owned(), "udp://192.0.2.9:53".to_owned()];
+        let allowlist = Allowlist::new(Arc::new(AllowedHosts::parse(&rules).expect("valid rules")));
+        let [db, other, dns] = [1, 2, 9].map(|host| IpAddr::from([192, 0, 2, host]));
+        assert!(!allowlist.allows(Protocol::Tcp, (db, 5432).into()));
+
+        allowlist.record_lookup("DB.example.test.", &[db]);
+        allowlist.record_lookup("other.example.test", &[other]);
+
+        assert!(allowlist.allows(Protocol::Tcp, (db, 5432).into()));
+        assert!(allowlist.allows(Protocol::Udp, (dns, 53).into()));
+        assert!(!allowlist.allows(Protocol::Tcp, (db, 22).into()));
+        assert!(!allowlist.allows(Protocol::Udp, (db, 5432).into()));
+        assert!(!allowlist.allows(Protocol::Tcp, (other, 5432).into()));
+    }
+}

@@ -38,6 +38,7 @@ type Socket = Resource<TcpSocket>;
 type AddressParams = (Socket, IpSocketAddress);
 /// Resolves when a send or receive stream has closed.
 type StreamResult = FutureReader<Result<(), ErrorCode>>;
+type ResultSender = oneshot::Sender<Result<(), ErrorCode>>;
 
 pub(super) fn add_to_linker(types: &mut LinkerInstance<'_, InstanceState>) -> wasmtime::Result<()> {
     types.resource("tcp-socket", ResourceType::host::<TcpSocket>(), |mut store, socket| {
@@ -222,7 +223,7 @@ fn hold_permit(mut store: Store<'_>, socket: &Socket, result: StreamResult) -> w
     FutureReader::new(&mut store, receiver)
 }
 
-struct ResultForwarder(Option<(oneshot::Sender<Result<(), ErrorCode>>, Arc<SocketPermit>)>);
+struct ResultForwarder(Option<(ResultSender, Arc<SocketPermit>)>);
 
 impl FutureConsumer<InstanceState> for ResultForwarder {
     type Item = Result<(), ErrorCode>;
