@@ -52,6 +52,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "mount-utils",
         ],
     ),
+    ("wasm-shell", &["fs-utils"]),
     ("runtime-oci", &["cri", "cni", "component-base", "apimachinery", "cri-streaming", "fs-utils", "mount-utils"]),
     (
         "runtime",
