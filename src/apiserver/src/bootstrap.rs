@@ -1,5 +1,5 @@
-//! Creates the objects that every cluster starts with: system namespaces, RBAC roles, priority classes and the
-//! `kubernetes` Service.
+//! Creates the objects that every cluster starts with: system namespaces, RBAC roles, priority classes,
+//! RuntimeClasses and the `kubernetes` Service.
 
 use std::{
     collections::BTreeMap,
@@ -62,6 +62,7 @@ async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
     desired.extend(auth::bootstrap::objects());
     desired.extend(apiserver_objects(core));
     desired.extend(api_services(core));
+    desired.extend(runtime_classes());
     for batch in desired.chunks(BATCH_SIZE) {
         create_missing(core, batch).await?;
     }
@@ -140,6 +141,16 @@ fn namespaces() -> Vec<Value> {
             })
         })
         .to_vec()
+}
+
+/// Returns the RuntimeClasses that manifests for SpinKube, runwasi and k3s name. A handler is immutable, so each is the
+/// one that those projects' own RuntimeClass manifests set, and applying them succeeds.
+fn runtime_classes() -> Vec<Value> {
+    let class = |name: &str| {
+        let handler = if name.contains("spin") { "spin" } else { name };
+        json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": handler})
+    };
+    ["spin", "wamr", "wasm", "wasmedge", "wasmer", "wasmtime", "wasmtime-spin", "wasmtime-spin-v2"].map(class).to_vec()
 }
 
 fn apiserver_objects(core: &Core) -> Vec<Value> {
