@@ -185,6 +185,24 @@ mod tests {
     }
 
     #[test]
+    fn default_proposals_of_wasmtime_compile() {
+        let engine = Engine::new(&engine_config()).expect("an engine");
+        for (proposal, text) in [
+            ("atomics", "(module (memory 1) (func (drop (i32.atomic.load (i32.const 0)))))"),
+            ("exceptions", "(module (tag) (func (try_table (catch_all 0) (throw 0))))"),
+            ("gc", "(module (type (struct (field i32))) (func (drop (struct.new_default 0))))"),
+            ("memory64 and multi-memory", "(module (memory i64 1) (memory 1))"),
+            ("tail calls", "(module (func (return_call 0)))"),
+            ("relaxed SIMD", "(module (func (param v128) (drop (i32x4.relaxed_trunc_f32x4_s (local.get 0)))))"),
+        ] {
+            engine.precompile_module(&wat::parse_str(text).expect(proposal)).expect(proposal);
+        }
+
+        let streams = wat::parse_str("(component (type (stream u8)) (type (future)))").expect("valid text");
+        engine.precompile_component(&streams).expect("the async component model");
+    }
+
+    #[test]
     fn engine_key_is_stable() {
         assert_eq!(engine_key().expect("a key"), engine_key().expect("a key"));
     }

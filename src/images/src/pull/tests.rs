@@ -254,3 +254,15 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
     }
     assert_eq!(store.progress(&large), None, "the pull was cancelled");
 }
+
+#[tokio::test]
+async fn layer_missing_from_the_registry_is_named() {
+    let dir = dir();
+    let (store, complete, registry) = (store(dir.path()), wasm_registry(MODULE), FakeRegistry::start());
+    registry.put("/v2/app/manifests/v1", OCI_MANIFEST, complete.get("/v2/app/manifests/v1"));
+    put_blob(&registry, &Digest::of(b"{}"), b"{}");
+
+    let host = registry.host();
+    let error = store.pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect_err("a layer is missing");
+    assert!(error.to_string().contains(&format!("layer {} is missing", Digest::of(MODULE))), "{error}");
+}

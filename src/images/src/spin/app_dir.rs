@@ -57,11 +57,8 @@ impl<'a> AppDir<'a> {
         let missing = || problem(format!("source {source:?} does not exist; {hint}"));
 
         let path = self.host_path(Path::new(source)).ok().filter(|path| path.is_file()).ok_or_else(missing)?;
-        match image_root::read_format(&path) {
-            Ok(Some(_)) => Ok(path),
-            Ok(None) => Err(problem(format!("source {source:?} is not a WebAssembly binary"))),
-            Err(error) => Err(problem(format!("failed to read source {source:?}: {error}"))),
-        }
+        super::check_format(component, &path)?;
+        Ok(path)
     }
 
     /// Returns the host paths of a component's files, by their path below the guest's root.

@@ -3,6 +3,12 @@
 mod app_dir;
 mod roots;
 
+use std::path::Path;
+
+use spin_app::{Component, Executor};
+
+use crate::{Format, image_root::read_format};
+
 pub use app_dir::AppDir;
 pub use roots::{LayerContent, RootWriter};
 
@@ -35,9 +41,23 @@ pub enum SpinError {
     },
 }
 
+/// Checks that the file `binary` has a format that the executor of `component` can run.
+pub fn check_format(component: &Component, binary: &Path) -> Result<(), SpinError> {
+    let problem = match (read_format(binary), &component.executor) {
+        (Ok(Some(Format::Component)), _) | (Ok(Some(Format::Module)), Executor::Wagi { .. }) => return Ok(()),
+        (Ok(Some(Format::Module)), Executor::Http) => "its source is a core module, but an HTTP handler must be a \
+             component; build it with `--target wasm32-wasip2`, or publish it with a current `spin registry push`, \
+             which converts it"
+            .to_owned(),
+        (Ok(None), _) => "its source is not a WebAssembly binary".to_owned(),
+        (Err(error), _) => format!("failed to read its source: {error}"),
+    };
+    Err(SpinError::content(component)(problem))
+}
+
 impl SpinError {
     /// Returns a `map_err` closure for problems with the content of `component`.
-    pub(crate) fn content(component: &spin_app::Component) -> impl Fn(String) -> Self + Copy {
+    pub(crate) fn content(component: &Component) -> impl Fn(String) -> Self + Copy {
         move |problem| Self::Content { component: component.id.clone(), problem }
     }
 }

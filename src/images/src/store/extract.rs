@@ -151,7 +151,8 @@ impl Extractor<'_, '_> {
 
         let app = App::from_locked(&locked).map_err(|error| invalid(error.into()))?;
         for component in &app.components {
-            content.source(component).map_err(invalid)?;
+            let binary = content.source(component).map_err(invalid)?;
+            spin::check_format(component, &blobs.path(&binary)).map_err(invalid)?;
             content.write_files(component, &roots.path().join(&component.id), &mut writer).map_err(invalid)?;
         }
         Ok(Extracted { spin: Some(application.clone()), component_roots: Some(roots), ..Extracted::default() })
