@@ -63,12 +63,13 @@ pub(crate) struct ReadMeter {
 struct MeterState {
     charge: Charge,
     error: Option<ChargeError>,
+    total: usize,
 }
 
 impl ReadMeter {
     /// `cost` estimates the memory that the library needs for the received bytes.
     pub(crate) fn new(host: &Arc<dyn Host>, cost: fn(&[u8]) -> usize) -> Self {
-        Self { state: Arc::new(Mutex::new(MeterState { charge: Charge::new(host), error: None })), cost }
+        Self { state: Arc::new(Mutex::new(MeterState { charge: Charge::new(host), error: None, total: 0 })), cost }
     }
 
     /// Returns a stream whose reads fail when the charge does.
@@ -79,6 +80,11 @@ impl ReadMeter {
     /// Records that the library delivered a message, and so reuses its buffer. The peak stays reserved.
     pub(crate) fn message_received(&self) {
         self.state.lock().charge.shrink(usize::MAX);
+    }
+
+    /// Returns the cost of everything that was received. It wraps around.
+    pub(crate) fn total(&self) -> usize {
+        self.state.lock().total
     }
 
     /// Returns the reason if the meter failed a read. The libraries only report a closed connection.
@@ -104,6 +110,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
 
         let cost = (self.meter.cost)(&buf.filled()[start..]);
         let mut state = self.meter.state.lock();
+        state.total = state.total.wrapping_add(cost);
         if let Some(error) = state.error.or_else(|| state.charge.grow(cost).err()) {
             state.error = Some(error);
             buf.set_filled(start);

@@ -44,6 +44,9 @@ pub(super) struct StreamedRows {
     pub(super) result: BoxFuture<'static, Result<(), Error>>,
 }
 
+/// The end of a stream, and the charge for an error's messages until the guest reads it.
+type Outcome = (Result<(), Error>, Option<Charge>);
+
 impl Connection {
     pub(super) fn new(lease: Lease<Session>) -> Self {
         Self { session: Arc::new(lease), waiters: watch::Sender::new(0) }
@@ -77,7 +80,8 @@ impl Connection {
         tokio::spawn(query.forward(batch_sender, result_sender));
         let result = async move {
             let _waiter = Waiter::new(waiters);
-            result.await.unwrap_or_else(|_| Err(Error::QueryFailed(QueryError::Text("query cancelled".to_owned()))))
+            let cancelled = || Error::QueryFailed(QueryError::Text("query cancelled".to_owned()));
+            result.await.map_or_else(|_| Err(cancelled()), |(result, _charge)| result)
         };
         Ok(StreamedRows { columns, batches, result: result.boxed() })
     }
@@ -139,9 +143,10 @@ impl Query {
         let _charge = Charge::of(&connection.session.host, size)?;
 
         let call = Call::new(connection);
-        let statement = call.received(call.session.client.prepare(&sql).await)?;
+        let Session { client, meter, preparer, .. } = &**call.session;
+        let statement = call.received(preparer.prepare(client, meter, &sql).await?)?;
         Parameter::check(&parameters, statement.params()).inspect_err(|_| call.finish())?;
-        let rows = call.received(call.session.client.query_raw(&statement, parameters).await)?;
+        let rows = call.received(client.query_raw(&statement, parameters).await)?;
         Ok(Self { rows: Box::pin(rows), statement, call })
     }
 
@@ -172,7 +177,7 @@ impl Query {
     ///
     /// A slow reader applies backpressure to the server. That would deadlock a guest that waits for another query or for
     /// the outcome before it has read all rows, so from then on the rest is buffered.
-    async fn forward(mut self, batches: mpsc::Sender<Batch<v4::Row>>, mut outcome: oneshot::Sender<Result<(), Error>>) {
+    async fn forward(mut self, batches: mpsc::Sender<Batch<v4::Row>>, mut outcome: oneshot::Sender<Outcome>) {
         let mut waiters = self.call.waiter.0.subscribe();
         let mut backpressure = true;
         let mut batch = self.new_batch();
@@ -201,8 +206,10 @@ impl Query {
             }
         };
 
+        let size = result.as_ref().err().map_or(0, |error| format!("{error:?}").len());
+        let charge = Charge::of(&self.call.session.host, size);
         drop(self);
-        let _ = outcome.send(result);
+        let _ = outcome.send(charge.map_or_else(|error| (Err(error.into()), None), |charge| (result, Some(charge))));
         let _ = batches.send(batch).await;
     }
 }

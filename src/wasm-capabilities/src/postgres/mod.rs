@@ -9,6 +9,7 @@ mod connection;
 mod decode;
 mod encode;
 mod legacy;
+mod prepare;
 mod session;
 mod target;
 #[cfg(test)]

@@ -19,6 +19,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::{
     Error, QueryError,
+    prepare::Preparer,
     target::{Server, Target},
     with_causes,
 };
@@ -45,6 +46,7 @@ pub(super) struct Session {
     pub(super) host: Arc<dyn Host>,
     pub(super) client: Client,
     pub(super) meter: ReadMeter,
+    pub(super) preparer: Preparer,
     /// Calls that have not finished, including those that were dropped.
     pub(super) unfinished: AtomicUsize,
     target: Target,
@@ -94,6 +96,7 @@ impl Session {
             host: host.clone(),
             client,
             meter,
+            preparer: Preparer::default(),
             unfinished: AtomicUsize::new(0),
             target: target.clone(),
             server: server.clone(),

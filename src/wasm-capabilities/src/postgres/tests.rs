@@ -222,6 +222,22 @@ async fn connection_with_a_transaction_or_prepared_statement_is_closed() {
 }
 
 #[tokio::test]
+async fn deeply_nested_types_fail_only_their_statement() {
+    let fixture = Fixture::new();
+    let connection = fixture.open().await;
+    let nest = "DO $$ BEGIN
+        CREATE DOMAIN d0 AS bytea;
+        FOR n IN 1..1000 LOOP EXECUTE format('CREATE DOMAIN d%s AS d%s', n, n - 1); END LOOP;
+    END $$";
+    execute(&connection, nest).await;
+
+    let result = select(&connection, "$1::d1000", vec![Value::DbNull]).await;
+    assert!(matches!(&result, Err(Error::QueryFailed(QueryError::Text(text))) if text.contains("nested too deeply")));
+    let result = select(&connection, "$1::d50", vec![Value::Binary(vec![1])]).await;
+    assert!(matches!(&result, Ok(DbValue::Binary(bytes)) if bytes == &[1]), "{result:?}");
+}
+
+#[tokio::test]
 async fn dropped_query_is_cancelled_on_the_server() {
     let fixture = Fixture::new();
     let (connection, observer) = (fixture.open().await, fixture.open().await);

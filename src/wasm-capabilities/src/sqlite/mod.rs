@@ -40,6 +40,7 @@ const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
 const MAX_READER_THREADS: usize = 4;
 
 const MAX_NAME_BYTES: usize = 128;
+const MAX_MESSAGE_BYTES: usize = 512;
 
 /// The containers' shared state, by scratch directory.
 static CONTAINERS: Registry<PathBuf, Shared> = Registry::new();
@@ -80,7 +81,7 @@ enum Error {
     InvalidName,
     #[error("failed to open the database directory: {0}")]
     OpenDir(io::Error),
-    #[error("failed to open the database: it must be a regular file, and not in WAL mode")]
+    #[error("failed to open the database: it must be a regular file in a writable directory, and not in WAL mode")]
     OpenFile,
     #[error("failed to read {}: {source}", .path.display())]
     ReadSchema { path: PathBuf, source: io::Error },
@@ -102,12 +103,14 @@ enum Error {
     Sqlite(#[from] rusqlite::Error),
 }
 
-/// Formats an error without the SQL text, which can be a whole schema file.
+/// Formats an error without the SQL text, which can be a whole schema file. The message is truncated, because the guest
+/// controls its length and can leave it in host memory as an unread future.
 fn message(error: &rusqlite::Error) -> String {
-    match error {
-        rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
-        error => error.to_string(),
-    }
+    let message = match error {
+        rusqlite::Error::SqlInputError { msg, .. } => msg,
+        error => &error.to_string(),
+    };
+    message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned()
 }
 
 impl Error {

@@ -139,6 +139,30 @@ async fn database_that_is_a_symlink_is_rejected() {
 }
 
 #[tokio::test]
+async fn database_in_wal_mode_is_rejected_and_left_unchanged() {
+    let container = on_volume();
+    let sqlite = configure(&container);
+    run(&open(&sqlite).await, "CREATE TABLE t (x)").await;
+
+    // These two bytes of the header select the WAL.
+    let path = container.host.path("/data/default.db");
+    let mut bytes = fs::read(&path).expect("read database");
+    bytes[18..20].fill(2);
+    fs::write(&path, &bytes).expect("write database");
+
+    assert!(error(&open(&sqlite).await, "INSERT INTO t VALUES (1)").await.contains("not in WAL mode"));
+    assert_eq!(fs::read(&path).expect("read database"), bytes);
+}
+
+#[tokio::test]
+async fn long_error_message_is_truncated() {
+    let container = TestContainer::new();
+    let connection = open(&configure(&container)).await;
+    let error = error(&connection, &format!("SELECT * FROM x{}", "é".repeat(1000))).await;
+    assert!(error.starts_with("no such table: xé") && error.len() <= MAX_MESSAGE_BYTES, "{error}");
+}
+
+#[tokio::test]
 async fn call_takes_exactly_one_statement() {
     let container = TestContainer::new();
     let connection = open(&configure(&container)).await;
