@@ -5,6 +5,7 @@ mod address_policy;
 mod archives;
 mod bad_input;
 mod commands;
+mod databases;
 mod density;
 mod http;
 mod limits;
