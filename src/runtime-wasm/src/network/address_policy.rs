@@ -1,4 +1,4 @@
-//! Which addresses a guest may bind and reach. `wasi:sockets` and `wasi:http` share this one policy.
+//! The policy for the addresses that a guest binds and reaches, shared by `wasi:sockets` and `wasi:http`.
 //!
 //! Most guests run in the node's network namespace, so this policy stands in for a namespace of their own: the Pod IP is their only
 //! address, and `localhost` in any spelling means the Pod. Privileged ports are shifted by [`cni::ports`].
@@ -9,7 +9,7 @@ use wasmtime_wasi::sockets::SocketAddrUse;
 
 /// The address policy of one container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AddressPolicy {
+pub(super) enum AddressPolicy {
     /// The guest shares the node's network namespace and is confined to this Pod IP.
     Confined(IpAddr),
     /// The Pod has `hostNetwork`, or a network namespace of its own that confines it.
@@ -67,7 +67,7 @@ impl AddressPolicy {
 }
 
 /// Whether the kernel would deliver to the node's own loopback. Pod and Service IPs in 127.0.0.0/8 do not count.
-pub(crate) fn is_localhost(ip: IpAddr) -> bool {
+pub(super) fn is_localhost(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     ip.is_unspecified() || ip.is_loopback() && !cni::is_cluster_address(ip)
 }

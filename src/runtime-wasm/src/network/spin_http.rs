@@ -81,18 +81,17 @@ fn to_http_request(request: Request) -> Result<http::Request<WasiBody>, HttpErro
 }
 
 async fn read_body(mut body: WasiBody, budget: &Arc<MemoryBudget>) -> Result<Vec<u8>, HttpError> {
-    let (mut bytes, mut reservations) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut reservation = budget.reserve(0).map_err(|_| HttpError::RuntimeError)?;
+
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(to_spin_error)?.into_data() else { continue };
         if bytes.len() + data.len() > BODY_BYTES_MAX {
             return Err(HttpError::RuntimeError);
         }
 
-        let capacity = bytes.capacity();
+        reservation.resize(bytes.len() + data.len()).map_err(|_| HttpError::RuntimeError)?;
         bytes.extend_from_slice(&data);
-        if bytes.capacity() > capacity {
-            reservations.push(budget.reserve(bytes.capacity() - capacity).map_err(|_| HttpError::RuntimeError)?);
-        }
     }
     Ok(bytes)
 }

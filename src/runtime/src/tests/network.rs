@@ -58,10 +58,16 @@ async fn guest_resolves_and_reaches_service_name() {
     let (code, output) = get(client, "/fetch/http/web:81/").await.expect("a response");
     assert!(code == 502 && output.contains("ConnectionRefused"), "{output}");
 
-    let config = container("wasi-0-3", &node.image("probe-sockets").await, &["resolve", "web", "none", "web:80"]);
+    let names = ["resolve", "web", "none", "web:80", "ALIAS"];
+    let mut config = container("wasi-0-3", &node.image("probe-sockets").await, &names);
+    std::fs::write(node.path("hosts"), "192.0.2.1 alias\n").expect("a hosts file");
+    let host_path = node.path("hosts").to_string_lossy().into_owned();
+    config.mounts.push(v1::Mount { container_path: "/etc/hosts".to_owned(), host_path, ..Default::default() });
+
     let log = node.log(&node.run_to_completion(&sandbox, config).await);
     assert_eq!(log[0], format!("stdout web {server}"));
     assert!(log[1].contains("NameUnresolvable") && log[2].contains("InvalidArgument"), "{log:?}");
+    assert_eq!(log[3], "stdout ALIAS 192.0.2.1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

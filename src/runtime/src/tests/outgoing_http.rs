@@ -120,7 +120,7 @@ async fn respond(
 struct Client(SocketAddr);
 
 impl Client {
-    /// `certificate` is a directory to mount and the PEM of `ca.pem` in it.
+    /// `certificate` is a mount path and a PEM. Unless the path ends in `.crt`, it is a directory that contains `ca.pem`.
     async fn start(node: &Node, name: &str, env: &[(&str, &str)], certificate: Option<(&str, &str)>) -> Self {
         let mut config = container(name, &node.image("probe-client").await, &[]);
         config.envs =
@@ -129,7 +129,8 @@ impl Client {
         if let Some((container_path, pem)) = certificate {
             let volume = node.path(name);
             std::fs::create_dir(&volume).and_then(|()| std::fs::write(volume.join("ca.pem"), pem)).expect("a volume");
-            let (container_path, host_path) = (container_path.to_owned(), volume.to_string_lossy().into_owned());
+            let source = if container_path.ends_with(".crt") { volume.join("ca.pem") } else { volume };
+            let (container_path, host_path) = (container_path.to_owned(), source.to_string_lossy().into_owned());
             config.mounts.push(v1::Mount { container_path, host_path, readonly: true, ..Default::default() });
         }
 
@@ -209,6 +210,7 @@ async fn https_trusts_only_the_containers_own_cas() {
     let server = Server::start(&node, &["http/1.1"]).await;
     let cases = [
         ("default", ("UNRELATED", "1"), "/etc/ssl/certs", "HTTP/1.1 GET /"),
+        ("sub-path", ("UNRELATED", "1"), "/etc/ssl/certs/company.crt", "HTTP/1.1 GET /"),
         ("file", ("SSL_CERT_FILE", "/trust/ca.pem"), "/trust", "HTTP/1.1 GET /"),
         ("directory", ("SSL_CERT_DIR", "/missing:/trust"), "/trust", "HTTP/1.1 GET /"),
         ("untrusted", ("SSL_CERT_FILE", "/missing.pem"), "/trust", "TlsCertificateError"),

@@ -28,6 +28,32 @@ async fn sandbox_with_images(node: &Node, name: &str, images: &[&str]) -> (Strin
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn guest_sockets_are_in_the_pods_network_namespace() {
+    test_support::require_root!();
+    let node = Node::start().await;
+    let linux = image(&node, "sidecar", SERVE).await;
+    let (sandbox, _) = sandbox_with_images(&node, "mixed", &[&linux]).await;
+    node.run(&sandbox, container("linux", &linux, &[])).await;
+
+    // The guests can bind both protocols of this port only if they are not in the node's namespace.
+    let bind_both = || {
+        let tcp = TcpListener::bind("127.0.0.1:0").ok()?;
+        Some((std::net::UdpSocket::bind(tcp.local_addr().ok()?).ok()?, tcp))
+    };
+    let (udp, _tcp) = (0..10).find_map(|_| bind_both()).expect("a free port");
+    let address = udp.local_addr().expect("an address").to_string();
+
+    for (guest, subcommand, expected) in [("probe", "bind", "ok"), ("probe-sockets", "loopback", "127.0.0.1")] {
+        let config = container(guest, &node.image(guest).await, &[subcommand, &address]);
+
+        let status = node.run_to_completion(&sandbox, config).await;
+
+        assert_eq!(node.log(&status), [format!("stdout {address} {expected}")]);
+    }
+    node.remove_sandbox(&sandbox).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn wasm_and_linux_containers_share_pod_ip_and_localhost() {
     test_support::require_root!();
     let node = Node::start().await;

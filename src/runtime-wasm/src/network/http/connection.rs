@@ -10,18 +10,15 @@ use hyper::{
     body::Incoming,
     client::conn::{http1, http2},
 };
-use hyper_util::{
-    client::proxy::matcher::Intercept,
-    rt::{TokioExecutor, TokioIo},
-};
+use hyper_util::{client::proxy::matcher::Intercept, rt::TokioIo};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 use wasmtime_wasi_http::{Error, WasiBody};
 
-use super::{error, proxy};
-use crate::network::{PodNetwork, socket_limit::SocketPermit};
+use super::{error, executor::ConnectionExecutor, proxy};
+use crate::network::PodNetwork;
 
 /// Flow-control windows, which bound the response data that is buffered for a guest that does not read.
 const HTTP2_STREAM_WINDOW_BYTES: u32 = 256 << 10;
@@ -85,55 +82,46 @@ pub(super) struct SendError {
 impl Connection {
     pub async fn open(network: &PodNetwork, origin: &Origin) -> Result<Self, Error> {
         let permit = network.socket_limit.acquire().map_err(|_| Error::ConnectionLimitReached)?;
+        let executor = ConnectionExecutor::new(permit, network.http.shutdown.clone());
 
         let stream = match network.http.proxies.select(origin)? {
             None => connect_tcp(network, origin).await?,
             Some(proxy) => {
                 let stream = connect_to_proxy(network, &proxy).await?;
                 if origin.transport == Transport::Http1 {
-                    return Self::http1(stream, permit, Some(Box::new(proxy))).await;
+                    return Self::http1(stream, executor, Some(Box::new(proxy))).await;
                 }
                 proxy::tunnel(stream, &proxy, origin.uri()?).await?
             }
         };
 
         match origin.transport {
-            Transport::Http1 => Self::http1(stream, permit, None).await,
-            Transport::H2c => Self::http2(stream, permit).await,
+            Transport::Http1 => Self::http1(stream, executor, None).await,
+            Transport::H2c => Self::http2(stream, executor).await,
             Transport::Tls => {
                 let stream = connect_tls(stream, origin, tls_config_with_alpn(network)).await?;
                 if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
-                    Self::http2(Box::new(stream), permit).await
+                    Self::http2(Box::new(stream), executor).await
                 } else {
-                    Self::http1(Box::new(stream), permit, None).await
+                    Self::http1(Box::new(stream), executor, None).await
                 }
             }
         }
     }
 
-    async fn http1(stream: Stream, permit: SocketPermit, proxy: Option<Box<Intercept>>) -> Result<Self, Error> {
+    async fn http1(stream: Stream, executor: ConnectionExecutor, proxy: Option<Box<Intercept>>) -> Result<Self, Error> {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(error::from_hyper)?;
-        let driver = tokio::spawn(async move {
-            let _permit = permit;
-            // Errors are reported through the response or its body.
-            _ = connection.await;
-        });
-        Ok(Self::Http1 { sender, proxy, _driver: AbortOnDropHandle::new(driver) })
+        Ok(Self::Http1 { sender, proxy, _driver: AbortOnDropHandle::new(executor.spawn(connection)) })
     }
 
-    async fn http2(stream: Stream, permit: SocketPermit) -> Result<Self, Error> {
-        // hyper moves the stream to a task of its own, so the stream has to own the permit.
-        let stream = tokio_util::io::InspectReader::new(stream, move |_: &[u8]| {
-            let _permit = &permit;
-        });
-        let mut builder = http2::Builder::new(TokioExecutor::new());
+    async fn http2(stream: Stream, executor: ConnectionExecutor) -> Result<Self, Error> {
+        let mut builder = http2::Builder::new(executor.clone());
         builder
             .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
             .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES);
 
-        let stream: Stream = Box::new(stream);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(error::from_hyper)?;
-        tokio::spawn(connection);
+        executor.spawn(connection);
         Ok(Self::Http2(sender))
     }
 

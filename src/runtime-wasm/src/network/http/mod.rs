@@ -8,6 +8,7 @@
 mod body;
 mod connection;
 mod error;
+mod executor;
 mod pool;
 mod proxy;
 
@@ -25,6 +26,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use rustls::ClientConfig;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody};
 
 use self::{
@@ -46,11 +48,24 @@ pub(super) struct HttpClient {
     pool: Arc<Pool>,
     /// The container's TLS configuration with ALPN.
     tls_config: OnceLock<Arc<ClientConfig>>,
+    /// Closes all connections.
+    shutdown: CancellationToken,
 }
 
 impl HttpClient {
     pub fn from_env(env: &[(String, String)]) -> Self {
-        Self { proxies: Proxies::from_env(env), pool: Arc::default(), tls_config: OnceLock::new() }
+        Self {
+            proxies: Proxies::from_env(env),
+            pool: Arc::default(),
+            tls_config: OnceLock::new(),
+            shutdown: CancellationToken::new(),
+        }
+    }
+}
+
+impl Drop for HttpClient {
+    fn drop(&mut self) {
+        self.shutdown.cancel();
     }
 }
 

@@ -57,7 +57,7 @@ fn is_valid(url: &str) -> bool {
     Matcher::builder().all(url).build().intercept(&Uri::from_static("http://example/")).is_some()
 }
 
-/// Turns a connection to `proxy` into a CONNECT tunnel to `origin`.
+/// Turns a connection to `proxy` into a CONNECT tunnel to `target`.
 pub(super) fn tunnel(stream: Stream, proxy: &Intercept, target: Uri) -> BoxFuture<'static, Result<Stream, Error>> {
     let mut stream = Some(TokioIo::new(stream));
     let connector =
