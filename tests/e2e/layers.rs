@@ -39,6 +39,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "runtime-wasm",
         &[
+            "wasm-shell",
             "spin-app",
             "wasm-capabilities",
             "cri",

@@ -43,3 +43,4 @@ mod smoke;
 mod static_pods;
 mod streams;
 mod tolerant_decoding;
+mod wasm_exec;

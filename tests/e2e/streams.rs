@@ -199,7 +199,7 @@ pub fn attach_connects_to_the_main_process() {
 }
 
 #[test]
-fn wasm_container_supports_attach_but_not_exec() {
+fn wasm_container_supports_attach() {
     let cluster = Cluster::up();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     cluster.apply(
@@ -207,8 +207,6 @@ fn wasm_container_supports_attach_but_not_exec() {
          - {name: c, image: 'coracle.local/probe:v1', args: [stdin], stdin: true, stdinOnce: true}\n",
     );
     cluster.wait_for("condition=Ready", "pod/p");
-    let (_, err) = stdout_and_stderr(&cluster.try_kubectl(&["exec", "p", "--", "sh"]));
-    assert!(err.contains("a WebAssembly container has no other executables"), "{err}");
 
     let long = "x".repeat(200_000);
     let (out, err) = stdout_and_stderr(&cluster.try_kubectl_with(&["attach", "-i", "p"], &long));

@@ -10,18 +10,16 @@ use std::{
 
 use cri::start_events::StartEvent;
 use cri_streaming::Streams;
-use images::{Modules, Program};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use wasmtime_wasi::WasiCtxBuilder;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     command,
     environment::{ContainerResources, Environment},
     error::RuntimeError,
+    exec::ExecState,
     exit::{self, Exit, ExitStatus},
-    filesystem::Filesystem,
     http::{HttpServer, HttpStats},
     instance::{ConfigureWasi, InstanceOptions},
     interfaces::unsupported_imports,
@@ -44,12 +42,12 @@ pub struct Stats {
 /// A Wasm container. Dropping it kills it.
 pub struct Container {
     id: String,
-    environment: Arc<Environment>,
+    pub(crate) environment: Arc<Environment>,
     /// The entrypoint's programs. Holding them keeps them in the loader's cache.
     programs: Vec<Arc<LinkedProgram>>,
     /// `None` for a command.
     http: Option<(SocketAddr, Arc<HttpServer>)>,
-    pub(crate) modules: Modules,
+    pub(crate) exec: ExecState,
     kill: CancellationToken,
     /// The exit code of a killed command. It is set before `kill` is cancelled.
     kill_code: Arc<OnceLock<i32>>,
@@ -83,8 +81,8 @@ impl Container {
             id: spec.id.clone(),
             environment,
             programs,
+            exec: ExecState::new(spec, server.is_none()),
             http: server.map(|server| (SocketAddr::new(spec.pod.ip, spec.http.port), server)),
-            modules: spec.modules.clone(),
             kill,
             kill_code: Arc::default(),
             started: Mutex::new(false),
@@ -120,7 +118,7 @@ impl Container {
     }
 
     fn start_command(&self) -> Result<(), RuntimeError> {
-        let run = self.command(self.programs[0].clone(), None, None)?;
+        let run = self.command(self.programs[0].clone(), self.environment.clone(), None)?;
         self.resources().runtime.command_executor.spawn(self.publish_exit(run));
         Ok(())
     }
@@ -142,15 +140,16 @@ impl Container {
         listening.into_iter().chain(stubbed).collect()
     }
 
-    /// Returns a future that runs `program` until it exits or the container is killed.
-    fn command(
+    /// Returns a future that runs `program` until it exits or the container is killed. Unless `configure_wasi`
+    /// replaces its stdio, a trap is reported in the container's log.
+    pub(crate) fn command(
         &self,
         program: Arc<LinkedProgram>,
-        args: Option<Vec<String>>,
+        environment: Arc<Environment>,
         configure_wasi: Option<ConfigureWasi>,
     ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
         let (pre, slot) = (program.command()?, self.acquire_slot()?);
-        let (environment, kill, kill_code) = (self.environment.clone(), self.kill.clone(), self.kill_code.clone());
+        let (kill, kill_code, is_logged) = (self.kill.clone(), self.kill_code.clone(), configure_wasi.is_none());
 
         Ok(async move {
             let _slot = slot;
@@ -158,13 +157,16 @@ impl Container {
                 let account = environment.container.memory.open_account(Policy::Command);
                 let limiter =
                     Limiter::admit(account, program.initial_memory_bytes).await.map_err(GrowError::into_trap)?;
-                command::run(&pre, &environment, InstanceOptions { limiter, args, configure_wasi, chain: None }).await
+                command::run(&pre, &environment, InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) })
+                    .await
             };
 
             match kill.run_until_cancelled(run).await {
                 Some(Ok(code)) => ExitStatus::new(code, ""),
                 Some(Err(error)) => {
-                    environment.container.report(format_args!("the guest was terminated: {error:?}"));
+                    if is_logged {
+                        environment.container.report(format_args!("the guest was terminated: {error:?}"));
+                    }
                     ExitStatus::from_error(&error)
                 }
                 None => ExitStatus::new(kill_code.get().copied().unwrap_or(exit::KILLED), "the container was stopped"),
@@ -188,28 +190,6 @@ impl Container {
         }
     }
 
-    /// Runs another command in the container and resolves to its exit code. Dropping the future kills the command.
-    pub(crate) fn run_program<F: FnOnce(&mut WasiCtxBuilder) + Send + 'static>(
-        &self,
-        program: &Program,
-        args: Vec<String>,
-        configure: F,
-    ) -> Result<impl Future<Output = i32> + Send + use<F>, RuntimeError> {
-        let runtime = &self.resources().runtime;
-        let run = self.command(runtime.loader.load(program)?, Some(args), Some(Box::new(configure)))?;
-
-        let task = AbortOnDropHandle::new(runtime.command_executor.spawn(run));
-        Ok(async { task.await.map_or(exit::KILLED, |status| status.code) })
-    }
-
-    pub(crate) fn filesystem(&self) -> &Arc<Filesystem> {
-        &self.environment.filesystem
-    }
-
-    pub(crate) fn env(&self) -> &[(String, String)] {
-        &self.environment.env
-    }
-
     /// Stops the container and waits for its exit.
     ///
     /// An HTTP server stops accepting and has `grace` to finish its requests. WASI has no signals, so a command is
@@ -228,7 +208,7 @@ impl Container {
         self.wait().await;
     }
 
-    async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         // The sender is a field of `self`, so the channel is never closed.
         let _ = self.exited().wait_for(Option::is_some).await;
     }

@@ -110,6 +110,23 @@ impl Environment {
         })
     }
 
+    /// Derives the environment of a program that exec runs.
+    pub fn for_exec(
+        &self,
+        spec: &ContainerSpec,
+        program: &LinkedProgram,
+        command: &wasm_shell::Command,
+    ) -> Result<Self, RuntimeError> {
+        let container = self.container.clone();
+        let host = Arc::new(CapabilityHost::new(container.clone(), self.filesystem.clone(), None));
+        let capabilities =
+            with_context(&container, spec, None, |context| Capabilities::configure(&program.imports, context, host))?;
+
+        let filesystem = Arc::new(self.filesystem.with_working_dir(&command.working_dir)?);
+        let (args, env) = (command.args.clone(), command.env.clone());
+        Ok(Self { container, args, env, filesystem, capabilities, allowed_hosts: None })
+    }
+
     /// Derives the environment of one component of a Spin application. `dir` is private to the component.
     pub fn for_spin_component(
         &self,

@@ -24,6 +24,7 @@ mod engine;
 mod environment;
 mod epoch;
 mod error;
+mod exec;
 mod exit;
 mod filesystem;
 mod host_resources;
@@ -41,6 +42,7 @@ mod stdio;
 pub use self::{
     container::{Container, Stats},
     error::{LoadError, RuntimeError},
+    exec::{ExecError, ExecOutput},
     exit::{Exit, ExitStatus},
     filesystem::{Mount, MountError},
     http::{FailureReason, HttpStats},

@@ -19,7 +19,7 @@ use wasmtime::Engine;
 use crate::{container::Container, engine, epoch::Ticker, error::RuntimeError, loader::Loader, spec::ContainerSpec};
 
 const HTTP_NICE: i32 = 5;
-const COMMAND_NICE: i32 = 10;
+pub(crate) const COMMAND_NICE: i32 = 10;
 
 /// The configuration of a [`WasmRuntime`].
 #[derive(Debug, Clone)]
@@ -108,6 +108,11 @@ impl fmt::Debug for WasmRuntime {
     }
 }
 
+pub(crate) fn lower_thread_priority(nice: i32) {
+    // Linux applies this to the calling thread. If it fails, guests merely compete with the runtime.
+    let _ = rustix::process::setpriority_process(None, nice);
+}
+
 fn executor(name: &str, nice: i32) -> io::Result<Runtime> {
     Builder::new_multi_thread()
         .thread_name(name)
@@ -115,9 +120,6 @@ fn executor(name: &str, nice: i32) -> io::Result<Runtime> {
         // A task is a whole time slice, so poll for I/O after each one.
         .event_interval(1)
         .global_queue_interval(1)
-        .on_thread_start(move || {
-            // Linux applies this to the calling thread. If it fails, guests merely compete with the runtime.
-            let _ = rustix::process::setpriority_process(None, nice);
-        })
+        .on_thread_start(move || lower_thread_priority(nice))
         .build()
 }

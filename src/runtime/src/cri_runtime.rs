@@ -193,13 +193,13 @@ impl RuntimeService for CriRuntime {
 
     async fn exec(&self, request: Request<v1::ExecRequest>) -> RpcResult<v1::ExecResponse> {
         let request = request.into_inner();
-        self.pods.check_streams(&request.container_id, true)?;
+        self.pods.check_streams(&request.container_id)?;
         self.streams.exec(request).and_then(respond)
     }
 
     async fn attach(&self, request: Request<v1::AttachRequest>) -> RpcResult<v1::AttachResponse> {
         let request = request.into_inner();
-        self.pods.check_streams(&request.container_id, false)?;
+        self.pods.check_streams(&request.container_id)?;
         self.streams.attach(request).and_then(respond)
     }
 

@@ -1,12 +1,12 @@
 //! A common interface to Wasm and Linux containers.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use cri::{start_events::StartEvent, v1};
 use cri_streaming::Streams;
 use futures::{FutureExt, future::BoxFuture};
 use runtime_oci::LinuxError;
-use runtime_wasm::RuntimeError;
+use runtime_wasm::{ExecError, ExecOutput, RuntimeError};
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -16,7 +16,7 @@ use crate::{records::ExitRecord, spec::limits, validation::check_resources};
 #[derive(Debug)]
 pub enum Workload {
     /// A WebAssembly container.
-    Wasm(runtime_wasm::Container),
+    Wasm(Arc<runtime_wasm::Container>),
     /// A Linux container.
     Linux(runtime_oci::Container),
 }
@@ -162,7 +162,11 @@ impl Workload {
     /// Fails if the command cannot be executed or times out.
     pub async fn exec(&self, command: Vec<String>, limit: Option<Duration>) -> Result<runtime_oci::Output, Status> {
         match self {
-            Self::Wasm(_) => Err(exec_unsupported()),
+            Self::Wasm(container) => {
+                let ExecOutput { stdout, stderr, code } =
+                    container.exec_sync(command, limit).await.map_err(exec_status)?;
+                Ok(runtime_oci::Output { stdout, stderr, code })
+            }
             Self::Linux(container) => container.exec(command, limit).await.map_err(linux_status),
         }
     }
@@ -173,7 +177,7 @@ impl Workload {
     /// Fails if the command cannot be executed.
     pub async fn exec_streaming(&self, command: Vec<String>, tty: bool, streams: Streams) -> Result<i32, Status> {
         match self {
-            Self::Wasm(_) => Err(exec_unsupported()),
+            Self::Wasm(container) => container.exec(command, tty, streams).await.map_err(exec_status),
             Self::Linux(container) => container.exec_streaming(command, tty, streams).await.map_err(linux_status),
         }
     }
@@ -192,11 +196,13 @@ impl Workload {
     }
 }
 
-/// Returns the error for exec in a Wasm container.
-pub fn exec_unsupported() -> Status {
-    Status::unimplemented(
-        "a WebAssembly container has no other executables: exec and cp need one, such as a shell or tar",
-    )
+fn exec_status(error: ExecError) -> Status {
+    let message = error.to_string();
+    match error {
+        ExecError::Lookup(_) | ExecError::Thread(_) => Status::internal(message),
+        ExecError::TooManySessions => Status::resource_exhausted(message),
+        ExecError::Timeout(_) => Status::deadline_exceeded(message),
+    }
 }
 
 fn wait_for_exit_record<E: Clone + Send + Sync + 'static>(

@@ -116,10 +116,12 @@ impl Process {
         Self { session, command, fs, failed: Cell::new(false) }
     }
 
-    /// Runs the command to its end. A program of the image takes precedence over a tool of the same name.
+    /// Runs the command to its end. The bare name of a tool always selects it, so that an image with, say,
+    /// `/test.wasm` does not break `kubectl cp`.
     pub fn run(mut self) -> LocalBoxFuture<'static, Result<i32, LookupError>> {
         async move {
-            let tool = if self.session.host.has_program(&self.command) {
+            let is_bare_tool = tools::names().any(|name| name == self.command.name());
+            let tool = if !is_bare_tool && self.session.host.has_program(&self.command) {
                 None
             } else if let Some(tool) = tools::find(self.command.name()) {
                 Some(tool)

@@ -20,6 +20,7 @@ use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_f
 use mount_utils::subpath::open_subpath;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
+use wasm_shell::ResolvedPath;
 use wasmtime::error::Context as _;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 
@@ -106,20 +107,11 @@ pub(crate) struct Filesystem {
     prepared: Mutex<bool>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Preopen {
     mount: Mount,
     /// Whether the directory belongs to the container and is not a volume.
     private: bool,
-}
-
-/// A guest path, split into its preopen and the rest.
-#[derive(Debug)]
-pub(crate) struct ResolvedPath {
-    pub preopen: ConfinedDir,
-    /// Empty for the preopen itself.
-    pub relative: PathBuf,
-    pub read_only: bool,
 }
 
 impl Filesystem {
@@ -159,19 +151,24 @@ impl Filesystem {
         Ok(filesystem)
     }
 
-    /// Gives a new instance of the container's program its preopens and working directory.
-    pub fn configure_wasi(&self, builder: &mut WasiCtxBuilder, is_module: bool) -> wasmtime::Result<()> {
-        if self.eager { self.configure_wasi_in(builder, is_module, &self.working_dir) } else { Ok(()) }
+    /// Returns the same files for a program that exec runs in the absolute `working_dir`.
+    pub fn with_working_dir(&self, working_dir: &Path) -> Result<Self, MountError> {
+        self.prepare()?;
+        Ok(Self {
+            image_files: None,
+            preopens: self.preopens.clone(),
+            file_mounts: self.file_mounts.clone(),
+            working_dir: working_dir.to_owned(),
+            eager: true,
+            prepared: Mutex::new(true),
+        })
     }
 
-    /// Like [`Self::configure_wasi`], for any program and working directory.
-    pub fn configure_wasi_in(
-        &self,
-        builder: &mut WasiCtxBuilder,
-        is_module: bool,
-        working_dir: &Path,
-    ) -> wasmtime::Result<()> {
-        self.prepare()?;
+    /// Gives a new instance its preopens and working directory.
+    pub fn configure_wasi(&self, builder: &mut WasiCtxBuilder, is_module: bool) -> wasmtime::Result<()> {
+        if !self.eager {
+            return Ok(());
+        }
 
         for Preopen { mount, .. } in &self.preopens {
             with_source(&mount.host, |host| {
@@ -180,10 +177,10 @@ impl Filesystem {
             .with_context(|| format!("failed to open {} for {}", mount.host.display(), mount.container))?;
         }
 
-        if working_dir.parent().is_some() {
-            builder.initial_cwd(working_dir.to_string_lossy());
+        if self.working_dir.parent().is_some() {
+            builder.initial_cwd(self.working_dir.to_string_lossy());
             if is_module {
-                self.preopen_working_dir(builder, working_dir)?;
+                self.preopen_working_dir(builder)?;
             }
         }
         Ok(())
@@ -205,8 +202,7 @@ impl Filesystem {
         read_regular_file(&proc_fd_path(&file), max_bytes)
     }
 
-    /// Opens a directory for reading. Its entries are untrusted, and a caller that writes to it must check
-    /// [`Self::is_read_only`] first.
+    /// Opens a directory for reading. Its entries are untrusted, and the descriptor does not enforce a read-only mount.
     pub fn open_dir(&self, guest_path: &Path) -> io::Result<OwnedFd> {
         let path = normalize(&self.working_dir, guest_path);
 
@@ -216,14 +212,8 @@ impl Filesystem {
             self.open_in_image(&path)?;
         }
 
-        let ResolvedPath { preopen, relative, .. } = self.resolve(&path)?;
-        Ok(preopen.open_at(&relative, OFlags::RDONLY | OFlags::DIRECTORY)?)
-    }
-
-    /// Whether the guest is denied writes at `guest_path`.
-    pub fn is_read_only(&self, guest_path: &Path) -> bool {
-        let path = normalize(&self.working_dir, guest_path);
-        self.preopen_of(&path).0.mount.read_only || self.file_mount(&path).is_some_and(|mount| mount.read_only)
+        let ResolvedPath { root, relative, .. } = self.resolve(&path)?;
+        Ok(root.open_at(&relative, OFlags::RDONLY | OFlags::DIRECTORY)?)
     }
 
     /// Opens the preopen in which the guest would resolve `guest_path`.
@@ -234,10 +224,12 @@ impl Filesystem {
             self.prepare().map_err(io::Error::other)?;
         }
 
+        let file_mount = self.file_mount(&path).filter(|_| preopen.private);
         Ok(ResolvedPath {
-            preopen: preopen.open(Symlinks::Beneath)?,
+            root: preopen.open(Symlinks::Beneath)?,
             relative: relative.to_owned(),
-            read_only: self.is_read_only(&path),
+            read_only: preopen.mount.read_only || file_mount.is_some_and(|mount| mount.read_only),
+            is_mount_point: file_mount.is_some() || relative.as_os_str().is_empty(),
         })
     }
 
@@ -248,7 +240,8 @@ impl Filesystem {
 
     /// Preview 1 has no working directory, so its libc resolves relative paths in a preopen named `.`. That preopen
     /// also shadows `/`, so the directories that guests commonly address by absolute path get preopens of their own.
-    fn preopen_working_dir(&self, builder: &mut WasiCtxBuilder, working_dir: &Path) -> wasmtime::Result<()> {
+    fn preopen_working_dir(&self, builder: &mut WasiCtxBuilder) -> wasmtime::Result<()> {
+        let working_dir = self.working_dir.as_path();
         let open = |path: &Path| {
             let (preopen, relative) = self.preopen_of(path);
             let dir = preopen.open(Symlinks::InRoot).ok()?.open_at(relative, OFlags::PATH | OFlags::DIRECTORY).ok()?;

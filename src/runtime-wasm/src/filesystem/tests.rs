@@ -112,8 +112,9 @@ fn read_only_root_covers_tmp_but_not_the_termination_log() {
     let mounts = [writable(host.file("message", ""), "/dev/termination-log")];
     let filesystem = host.filesystem(&mounts, true, true).expect("a file system");
 
-    assert!(filesystem.is_read_only(Path::new("/tmp/x")));
-    assert!(!filesystem.is_read_only(Path::new("/dev/termination-log")));
+    let is_read_only = |path| filesystem.resolve(Path::new(path)).expect(path).read_only;
+    assert!(is_read_only("/tmp/x"));
+    assert!(!is_read_only("/dev/termination-log"));
 }
 
 #[test]

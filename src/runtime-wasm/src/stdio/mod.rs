@@ -1,5 +1,6 @@
 //! A container's standard streams. Output goes to the CRI log and to attached clients, and input comes from them.
 
+mod session;
 mod stdin;
 mod stdout;
 
@@ -15,6 +16,7 @@ use tokio::{
 };
 use wasmtime_wasi::WasiCtxBuilder;
 
+pub(crate) use self::session::connect_session;
 use self::{stdin::Stdin, stdout::ConsoleOutput};
 
 /// Maximum output queued for one client. A guest never waits for a client, so a slower one is disconnected.
@@ -58,7 +60,13 @@ impl Console {
     /// `stdin` and `stdin_once` are the container's fields of the same names.
     pub fn new(log: Arc<CriLog>, stdin: bool, stdin_once: bool) -> Self {
         let (reader, writer) = stdin.then(|| duplex(STDIN_BUFFER_BYTES)).unzip();
-        Self { log, clients: Mutex::default(), stdin: reader.map(Stdin::new), stdin_writer: writer.into(), stdin_once }
+        Self {
+            log,
+            clients: Mutex::default(),
+            stdin: reader.map(|reader| Stdin::new(reader, false)),
+            stdin_writer: writer.into(),
+            stdin_once,
+        }
     }
 
     /// Connects a new instance's stdin, stdout and stderr.

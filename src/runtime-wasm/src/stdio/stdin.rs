@@ -8,29 +8,50 @@ use std::{
     io,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, Waker},
+    task::{Context, Poll, Waker, ready},
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufRead, AsyncRead, BufReader, DuplexStream, ReadBuf};
+use tokio::io::{AsyncBufRead, AsyncRead, BufReader, ReadBuf};
 use wasmtime_wasi::{
     cli::{IsTerminal, StdinStream},
     p2::{InputStream, Pollable, StreamError, StreamResult},
 };
 
-#[derive(Debug, Clone)]
-pub(super) struct Stdin(Arc<Mutex<BufReader<DuplexStream>>>);
+#[derive(Clone)]
+pub(super) struct Stdin {
+    reader: Arc<Mutex<Reader>>,
+    is_terminal: bool,
+}
+
+struct Reader {
+    buffered: BufReader<Box<dyn AsyncRead + Send + Unpin>>,
+    /// A terminal reports EOF only once, whereas a WASI stream stays closed.
+    is_closed: bool,
+}
 
 impl Stdin {
-    pub fn new(reader: DuplexStream) -> Self {
-        Self(Arc::new(Mutex::new(BufReader::new(reader))))
+    pub fn new(reader: impl AsyncRead + Send + Unpin + 'static, is_terminal: bool) -> Self {
+        let reader = Reader { buffered: BufReader::new(Box::new(reader)), is_closed: false };
+        Self { reader: Arc::new(Mutex::new(reader)), is_terminal }
+    }
+
+    /// Consumes up to `max_bytes`. Returns `None` at EOF.
+    fn poll_take(&self, context: &mut Context<'_>, max_bytes: usize) -> Poll<io::Result<Option<Bytes>>> {
+        let Reader { buffered, is_closed } = &mut *self.reader.lock();
+        let available = if *is_closed { &[] } else { ready!(Pin::new(&mut *buffered).poll_fill_buf(context))? };
+        *is_closed = available.is_empty();
+
+        let bytes = Bytes::copy_from_slice(&available[..available.len().min(max_bytes)]);
+        Pin::new(buffered).consume(bytes.len());
+        Poll::Ready(Ok((!*is_closed).then_some(bytes)))
     }
 }
 
 impl IsTerminal for Stdin {
     fn is_terminal(&self) -> bool {
-        false
+        self.is_terminal
     }
 }
 
@@ -46,27 +67,23 @@ impl StdinStream for Stdin {
 
 impl InputStream for Stdin {
     fn read(&mut self, size: usize) -> StreamResult<Bytes> {
-        let mut reader = self.0.lock();
-        let bytes = match Pin::new(&mut *reader).poll_fill_buf(&mut Context::from_waker(Waker::noop())) {
-            Poll::Pending => Bytes::new(),
-            Poll::Ready(Ok([])) => return Err(StreamError::Closed),
-            Poll::Ready(Ok(bytes)) => Bytes::copy_from_slice(&bytes[..bytes.len().min(size)]),
-            Poll::Ready(Err(error)) => return Err(StreamError::LastOperationFailed(error.into())),
-        };
-        Pin::new(&mut *reader).consume(bytes.len());
-        Ok(bytes)
+        match self.poll_take(&mut Context::from_waker(Waker::noop()), size) {
+            Poll::Pending => Ok(Bytes::new()),
+            Poll::Ready(Ok(bytes)) => bytes.ok_or(StreamError::Closed),
+            Poll::Ready(Err(error)) => Err(StreamError::LastOperationFailed(error.into())),
+        }
     }
 }
 
 #[async_trait::async_trait]
 impl Pollable for Stdin {
     async fn ready(&mut self) {
-        poll_fn(|context| Pin::new(&mut *self.0.lock()).poll_fill_buf(context).map(drop)).await;
+        poll_fn(|context| self.poll_take(context, 0).map(drop)).await;
     }
 }
 
 impl AsyncRead for Stdin {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.lock()).poll_read(context, buffer)
+        self.poll_take(context, buffer.remaining()).map_ok(|bytes| buffer.put_slice(&bytes.unwrap_or_default()))
     }
 }

@@ -13,18 +13,14 @@ use tokio::net::{TcpSocket, TcpStream};
 use tonic::Status;
 
 use super::{Pods, containers::running, network::NetworkMode};
-use crate::workload::{Workload, exec_unsupported};
 
 impl Pods {
-    /// Checks that a container can be attached to or, with `is_command`, exec'd into.
+    /// Checks that a container can be attached to or exec'd into.
     ///
     /// # Errors
-    /// Fails if the container is not running, or on exec into a Wasm container.
-    pub fn check_streams(&self, id: &str, is_command: bool) -> Result<(), Status> {
-        match &*running(&*self.container(id)?)? {
-            Workload::Wasm(_) if is_command => Err(exec_unsupported()),
-            _ => Ok(()),
-        }
+    /// Fails if the container is not running.
+    pub fn check_streams(&self, id: &str) -> Result<(), Status> {
+        running(&*self.container(id)?).map(drop)
     }
 
     /// Checks that a sandbox can be port-forwarded to.

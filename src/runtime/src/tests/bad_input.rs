@@ -52,10 +52,27 @@ async fn unsupported_wasm_fields_are_rejected_by_name() {
     assert_eq!(error.message(), "failed to get sandbox runtime: no runtime for \"kata\" is configured");
 
     let container_id = node.run(&sandbox, container("sleeps", &image, &["sleep", "60000"])).await;
-    let request = v1::ExecSyncRequest { container_id, cmd: vec!["true".to_owned()], timeout: 1 };
+    let request = v1::ExecSyncRequest { container_id, cmd: vec!["fly".to_owned()], timeout: 0 };
     let error = runtime.exec_sync(request).await.expect_err("must be rejected");
-    assert_eq!(error.code(), Code::Unimplemented);
-    assert!(error.message().starts_with("a WebAssembly container has no other executables"), "{error}");
+    assert_eq!(error.message(), r#"exec: "fly": executable file not found in $PATH"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wasm_exec_sync_limits_output_and_time() {
+    let node = Node::start().await;
+    let image = node.image("probe").await;
+    let (sandbox, _) = node.sandbox("pod").await;
+    let config =
+        v1::ContainerConfig { command: vec!["probe".to_owned()], ..container("c", &image, &["sleep", "600000"]) };
+    let id = node.run(&sandbox, config).await;
+    let exec = async |script: &str, timeout| {
+        let cmd = ["sh", "-c", script].map(str::to_owned).to_vec();
+        node.cri.runtime.clone().exec_sync(v1::ExecSyncRequest { container_id: id.clone(), cmd, timeout }).await
+    };
+
+    let output = exec("probe long 3000000; echo done >&2; exit 3", 0).await.expect("the command runs").into_inner();
+    assert_eq!((output.stdout.len(), &output.stderr[..], output.exit_code), (1 << 20, &b"done\n"[..], 3));
+    assert_eq!(exec("probe spin", 1).await.expect_err("it times out").code(), Code::DeadlineExceeded);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -119,7 +119,7 @@ pub(super) fn is_name(text: &str) -> bool {
     !text.is_empty() && name_prefix(text) == text
 }
 
-/// Returns the `NAME` of a text that starts with `NAME=`.
+/// Returns the `NAME` of a string that starts with `NAME=`.
 pub(super) fn assigned_name(text: &str) -> Option<&str> {
     Some(name_prefix(text)).filter(|name| !name.is_empty() && text[name.len()..].starts_with('='))
 }

@@ -17,7 +17,8 @@ use tempfile::TempDir;
 
 use crate::{Command, Host, Input, LookupError, ResolvedPath, Stdio, stdio::pipe};
 
-/// A container with a writable `root`, a read-only mount at `/ro`, and a program `upper` that upper-cases its input.
+/// A container with a writable `root`, a read-only mount at `/ro`, and a program that upper-cases its input.
+/// The program is named `upper`, and also like the tool `test`.
 struct Container(TempDir);
 
 impl Host for Container {
@@ -33,7 +34,7 @@ impl Host for Container {
     }
 
     fn has_program(&self, command: &Command) -> bool {
-        command.name() == "upper"
+        matches!(command.name(), "upper" | "test" | "/bin/test")
     }
 
     fn run_program(&self, command: Command) -> LocalBoxFuture<'_, io::Result<i32>> {

@@ -116,6 +116,11 @@ fn programs_take_part_in_pipelines() {
 }
 
 #[test]
+fn program_shadows_a_tool_only_by_path() {
+    Container::new().check("echo a | test -d /; echo b | /bin/test", "B\n");
+}
+
+#[test]
 fn scripts_run_from_files_and_stdin() {
     let container = Container::new();
     for (name, text) in [("hook", "#!/bin/sh -e\necho $0 $1\nfalse\necho b"), ("python", "#!/usr/bin/python\n")] {
