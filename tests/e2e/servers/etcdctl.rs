@@ -72,6 +72,8 @@ fn kubernetes_keys_are_read_only_and_other_keys_are_writable() {
     let error =
         cluster.etcdctl(&["del", "/registry/core/namespaces/default"]).expect_err("Kubernetes keys are read-only");
     assert!(error.contains("PermissionDenied"), "{error}");
+    let error = cluster.etcdctl(&["put", "/coracle/keyvalue/x", "y"]).expect_err("guests' keys are read-only");
+    assert!(error.contains("PermissionDenied"), "{error}");
     cluster.etcdctl(&["put", "mine", "yours"]).expect("put key");
     assert_eq!(cluster.etcdctl(&["get", "--print-value-only", "mine"]).expect("get key"), "yours\n");
     let members = cluster.etcdctl(&["member", "list"]).expect("list members");
