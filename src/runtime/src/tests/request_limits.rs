@@ -118,10 +118,10 @@ async fn half_closed_client_gets_its_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn head_does_not_trap_a_framework() {
-    let web = Web::start("probe-axum", 0, &[]).await;
+async fn body_of_a_head_response_is_discarded_without_a_write_error() {
+    let web = Web::start("probe-http", 0, &[]).await;
 
-    let response = web.exchange("HEAD / HTTP/1.1\r\nhost: pod\r\nconnection: close\r\n\r\n").await;
+    let response = web.exchange("HEAD /write-or-trap HTTP/1.1\r\nhost: pod\r\nconnection: close\r\n\r\n").await;
 
     assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\n"), "{response}");
     web.wait_for_in_flight(0).await;

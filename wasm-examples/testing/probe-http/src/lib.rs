@@ -30,6 +30,7 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
             "" => (200, b"probe\n".to_vec()),
             "trap" => process::abort(),
             "trap-in-body" => trap_in_body(response),
+            "write-or-trap" => return write_or_trap(response),
             "exit" => process::exit(rest.parse().unwrap_or(1)),
             "status" => (rest.parse().unwrap_or(500), b"as told\n".to_vec()),
             "env" => (200, env::var(rest).unwrap_or_default().into_bytes()),
@@ -103,6 +104,16 @@ fn trap_in_body(out: ResponseOutparam) -> ! {
     let mut stream = body.write().expect("the first call returns the stream");
     let _ = stream.write_all(b"partial");
     process::abort()
+}
+
+/// Writes more than the host buffers, and traps if that fails, as many frameworks do.
+fn write_or_trap(out: ResponseOutparam) {
+    let response = OutgoingResponse::new(Fields::new());
+    let body = response.body().expect("the first call returns the body");
+    ResponseOutparam::set(out, Ok(response));
+
+    body.write().expect("the first call returns the stream").write_all(&[b'x'; 1 << 16]).expect("the host reads");
+    OutgoingBody::finish(body, None).expect("the body is complete");
 }
 
 /// Increments and returns this instance's counter, which shows whether instances are reused.
