@@ -7,9 +7,6 @@ use std::sync::Arc;
 
 use crate::{AppError, RouteMatch};
 
-/// Spin answers this path itself, and SpinKube's probes rely on it.
-const HEALTH_PATH: &str = "/.well-known/spin/health";
-
 /// The HTTP routes of an application.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Router {
@@ -68,11 +65,9 @@ enum Rank {
 
 impl Router {
     pub(crate) fn new(base: &str, triggers: Vec<(Option<String>, RouteTarget)>) -> Result<Self, AppError> {
-        let healthy = RouteTarget::Static { status: 200, headers: Vec::new(), body: "OK".to_owned() };
-        let health = Route::parse("/", HEALTH_PATH, healthy);
         let public = triggers.iter().rev().filter_map(|(pattern, target)| Some((pattern.as_ref()?, target)));
         let public = public.map(|(pattern, target)| Route::parse(base, pattern, target.clone()));
-        let mut routes = std::iter::once(health).chain(public).collect::<Result<Vec<_>, _>>()?;
+        let mut routes = public.collect::<Result<Vec<_>, _>>()?;
 
         // The sort is stable, so the last of equivalent routes stays first.
         routes.sort_by_cached_key(Route::rank);
@@ -226,15 +221,6 @@ mod tests {
     fn private_endpoint_has_no_route() {
         let router = Router::new("/", vec![(None, RouteTarget::Component("a".to_owned()))]).expect("valid routes");
         assert!(router.route("/").is_none());
-    }
-
-    #[test]
-    fn health_check_beats_application_routes() {
-        let router = router("/", &["/...", HEALTH_PATH]).expect("valid routes");
-        assert!(matches!(
-            router.route(HEALTH_PATH).expect("a match").target(),
-            RouteTarget::Static { status: 200, .. }
-        ));
     }
 
     #[test]
