@@ -59,6 +59,9 @@ pub struct ImageRecord {
     /// Whether the image was imported from a file, in which case no registry may have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub imported: bool,
+    /// The tags that an import, and not a pull, gave to this image.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub imported_tags: BTreeSet<String>,
 }
 
 impl ImageRecord {

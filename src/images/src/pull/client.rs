@@ -72,6 +72,13 @@ impl Store {
             }
         }
 
+        // For `latest`, the pull policy defaults to `Always`, but no registry may have an imported image.
+        let name = image.whole();
+        let is_imported = |record: &ImageRecord| name.ends_with(":latest") && record.imported_tags.contains(&name);
+        if let Some(record) = self.status(&name).filter(is_imported) {
+            return Ok(Source::Local(Box::new(record)));
+        }
+
         let settings = registries.for_host(image.registry());
         let config = ClientConfig {
             protocol: if settings.plain_http { ClientProtocol::Http } else { ClientProtocol::Https },

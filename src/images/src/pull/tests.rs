@@ -266,3 +266,38 @@ async fn layer_missing_from_the_registry_is_named() {
     let error = store.pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect_err("a layer is missing");
     assert!(error.to_string().contains(&format!("layer {} is missing", Digest::of(MODULE))), "{error}");
 }
+
+#[tokio::test]
+async fn imported_latest_tag_satisfies_a_pull() {
+    let dir = dir();
+    let (store, registry) = (store(dir.path()), FakeRegistry::start());
+    let (file, host) = (dir.path().join("app.wasm"), registry.host());
+    std::fs::write(&file, MODULE).expect("write succeeds");
+
+    let (untagged, versioned) = (format!("{host}/app"), format!("{host}/app:v2"));
+    store.import(&file, Some(&versioned)).await.expect("import succeeds");
+    let imported = store.import(&file, Some(&untagged)).await.expect("import succeeds");
+    let pulled = store.pull(&format!("{untagged}:latest"), None, &plain(host)).await.expect("it is imported");
+    assert_eq!((pulled.id, registry.take_requests()), (imported[0].id.clone(), Vec::new()));
+    store.pull(&versioned, None, &plain(host)).await.expect_err("`Always` was not a default for this tag");
+}
+
+#[tokio::test]
+async fn pulled_latest_tag_of_an_imported_image_still_follows_the_registry() {
+    let dir = dir();
+    let (store, registry) = (store(dir.path()), wasm_registry(MODULE));
+    let (file, host) = (dir.path().join("app.wasm"), registry.host());
+    std::fs::write(&file, MODULE).expect("write succeeds");
+    let imported = store.import(&file, Some(&format!("{host}/app:v0"))).await.expect("import succeeds");
+
+    let artifact = crate::package::Artifact::from_path(&file).expect("a valid binary");
+    put_blob(&registry, &artifact.config.digest, &artifact.config.content);
+    let latest = format!("{host}/app");
+    for (manifest, is_imported) in
+        [(artifact.manifest.content.to_vec(), true), (registry.get("/v2/app/manifests/v1"), false)]
+    {
+        registry.put("/v2/app/manifests/latest", OCI_MANIFEST, manifest);
+        let pulled = store.pull(&latest, None, &plain(host)).await.expect("pull succeeds");
+        assert_eq!(pulled.id == imported[0].id, is_imported);
+    }
+}

@@ -79,6 +79,10 @@ impl Index {
         }
 
         let entry = self.images.entry(id).or_insert(record);
+        entry.imported_tags.retain(|tag| !names.tags.contains(tag));
+        if names.imported {
+            entry.imported_tags.extend(names.tags.iter().cloned());
+        }
         entry.tags.extend(names.tags);
         entry.digests.extend(names.digests);
         entry.imported |= names.imported;

@@ -109,6 +109,7 @@ impl Store {
             user: start.user.unwrap_or_default(),
             since: self.config.clock.now().as_second(),
             imported: names.imported,
+            imported_tags: Default::default(),
         };
         self.change(|index| index.insert(record, names))
     }

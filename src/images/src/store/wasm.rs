@@ -64,6 +64,7 @@ impl Store {
             user: plan.user,
             since: self.config.clock.now().as_second(),
             imported: names.imported,
+            imported_tags: BTreeSet::new(),
         };
         run_blocking(|| {
             move_into_place(extracted.files, &self.files_dir(&id))?;
