@@ -1,5 +1,8 @@
 //! `coracle image`: manages a node's images through the CRI image service.
 
+mod inspect;
+mod progress;
+
 use std::{
     collections::HashMap,
     fs,
@@ -8,7 +11,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use cri::v1::{
-    Image as RuntimeImage, ImageSpec, ListImagesRequest, PullImageRequest, RemoveImageRequest,
+    Image as RuntimeImage, ImageSpec, ImageStatusRequest, ListImagesRequest, PullImageRequest, RemoveImageRequest,
     image_service_client::ImageServiceClient,
 };
 use tonic::transport::Channel;
@@ -17,7 +20,7 @@ use crate::{
     CliError,
     cluster::ClusterOptions,
     config::{self, Role},
-    context::print_line,
+    context::{print_hint, print_line},
     push,
 };
 
@@ -26,7 +29,7 @@ use crate::{
 pub enum Image {
     /// Push an image to the cluster registry, and print the reference to use in a Pod
     Push(push::Push),
-    /// Import a .wasm file or an OCI archive on this host's node, and make it available on all nodes under any name
+    /// Import a .wasm file, a spin.toml or an OCI archive on this host's node, and make it available on all nodes under any name
     Import {
         /// File to import
         file: PathBuf,
@@ -42,6 +45,8 @@ pub enum Image {
         #[command(flatten)]
         node: NodeSocket,
     },
+    /// Show the imports and exports of a Wasm file or image, and what this host cannot provide
+    Inspect(inspect::Inspect),
     /// List images
     List {
         /// Output format. Defaults to a table
@@ -131,6 +136,7 @@ impl Image {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         match self {
             Self::Push(command) => command.run().await,
+            Self::Inspect(command) => command.run().await,
             Self::Import { file, name, local, kubeconfig, node } => {
                 import(&file, &name, &node).await?;
                 if !local {
@@ -165,9 +171,27 @@ async fn import(file: &Path, name: &str, node: &NodeSocket) -> Result<(), CliErr
     let annotations = HashMap::from([(cri::labels::IMPORT_FILE.to_owned(), path.to_string_lossy().into_owned())]);
     let image = ImageSpec { image: name.to_owned(), annotations, ..ImageSpec::default() };
     let request = PullImageRequest { image: Some(image), ..PullImageRequest::default() };
-    let imported = node.images().await?.pull_image(request).await.map_err(runtime_error)?.into_inner();
+    let mut images = node.images().await?;
+    let progress = progress::show(images.clone(), name);
+    let imported = tokio::select! {
+        imported = images.pull_image(request) => imported.map_err(runtime_error)?.into_inner(),
+        never = progress => match never {},
+    };
     print_line(&format!("imported {name} as {}", imported.image_ref));
+
+    // The import has succeeded, whether or not the runtime can describe the image.
+    let reports = inspect::Report::of_image(&mut images, &imported.image_ref).await.ok().flatten();
+    reports.iter().flatten().flat_map(inspect::Report::warnings).for_each(|warning| print_hint(&warning));
     Ok(())
+}
+
+/// Returns the verbose info of an image, or of its running pull.
+async fn verbose_status(
+    images: &mut ImageServiceClient<Channel>,
+    name: &str,
+) -> Result<HashMap<String, String>, tonic::Status> {
+    let image = Some(ImageSpec { image: name.to_owned(), ..ImageSpec::default() });
+    Ok(images.image_status(ImageStatusRequest { image, verbose: true }).await?.into_inner().info)
 }
 
 async fn list(json: bool, node: &NodeSocket) -> Result<(), CliError> {
