@@ -40,6 +40,7 @@ mod registry;
 mod request_isolation;
 mod servers;
 mod smoke;
+mod spin_images;
 mod static_pods;
 mod streams;
 mod tolerant_decoding;

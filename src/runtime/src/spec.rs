@@ -14,6 +14,8 @@ use crate::http_options::http_options;
 pub struct SandboxContext<'a> {
     /// The sandbox's configuration.
     pub sandbox: &'a v1::PodSandboxConfig,
+    /// The handler of the Pod's RuntimeClass.
+    pub runtime_handler: &'a str,
     /// The Pod IP.
     pub pod_ip: IpAddr,
     /// The Pod's network namespace, if it has one.
@@ -35,7 +37,9 @@ pub fn wasm_spec(
     context: SandboxContext<'_>,
 ) -> Result<ContainerSpec, String> {
     let WasmImage { record, entry, files, modules } = image;
-    let http = http_options(&config, &context.sandbox.annotations, matches!(entry, Entry::Spin(_)))?;
+    // SpinKube's shim also serves a bare component as an application.
+    let is_spin = matches!(entry, Entry::Spin(_)) || context.runtime_handler.contains("spin");
+    let http = http_options(&config, &context.sandbox.annotations, is_spin)?;
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
 

@@ -126,6 +126,7 @@ impl Pods {
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let context = SandboxContext {
             sandbox: &sandbox.record.config,
+            runtime_handler: &sandbox.record.runtime_handler,
             pod_ip: sandbox.record.ip,
             network,
             dir: self.records.container_dir(sandbox.id(), id),
