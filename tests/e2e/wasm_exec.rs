@@ -211,10 +211,10 @@ spec:
 #[test]
 fn volume_at_the_root_keeps_the_termination_log() {
     let cluster = cluster();
-    let extra = "    volumeMounts: [{name: root, mountPath: /}]\n  volumes: [{name: root, emptyDir: {}}]\n";
+    let volume = "    terminationMessagePath: /message\n    volumeMounts: [{name: root, mountPath: /}]\n  volumes: [{name: root, emptyDir: {}}]\n";
     let read_only = "    securityContext: {readOnlyRootFilesystem: true}\n";
-    for (name, extra) in [("volume", extra), ("read-only", read_only)] {
-        cluster.apply(&probe(name, "Never", &["write", "/dev/termination-log", "bye"], extra));
+    for (name, path, extra) in [("volume", "/message", volume), ("read-only", "/dev/termination-log", read_only)] {
+        cluster.apply(&probe(name, "Never", &["write", path, "bye"], extra));
         let message = "jsonpath={.status.containerStatuses[0].state.terminated.message}=bye";
         cluster.wait_for(message, &format!("pod/{name}"));
     }

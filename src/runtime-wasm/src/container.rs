@@ -20,6 +20,7 @@ use crate::{
     error::RuntimeError,
     exec::ExecState,
     exit::{self, Exit, ExitStatus},
+    filesystem::TerminationLog,
     http::{HttpServer, HttpStats},
     instance::{ConfigureWasi, InstanceOptions},
     interfaces::unsupported_imports,
@@ -48,6 +49,7 @@ pub struct Container {
     /// `None` for a command.
     http: Option<(SocketAddr, Arc<HttpServer>)>,
     pub(crate) exec: ExecState,
+    termination_log: Option<TerminationLog>,
     kill: CancellationToken,
     /// The exit code of a killed command. It is set before `kill` is cancelled.
     kill_code: Arc<OnceLock<i32>>,
@@ -56,7 +58,9 @@ pub struct Container {
 }
 
 impl Container {
-    pub(crate) fn new(runtime: Arc<RuntimeState>, spec: &ContainerSpec) -> Result<Self, RuntimeError> {
+    pub(crate) fn new(runtime: Arc<RuntimeState>, mut spec: ContainerSpec) -> Result<Self, RuntimeError> {
+        let termination_log = TerminationLog::take(&mut spec.mounts, &spec.termination_message_path);
+        let spec = &spec;
         let kill = CancellationToken::new();
         let (environment, programs, server) = match &spec.entrypoint {
             Entrypoint::Program(program) => {
@@ -83,6 +87,7 @@ impl Container {
             programs,
             exec: ExecState::new(spec, server.is_none()),
             http: server.map(|server| (SocketAddr::new(spec.pod.ip, spec.http.port), server)),
+            termination_log,
             kill,
             kill_code: Arc::default(),
             started: Mutex::new(false),
@@ -181,11 +186,17 @@ impl Container {
 
     /// Wraps the container's main task so that its result becomes the container's exit.
     fn publish_exit<F: Future<Output = ExitStatus>>(&self, main: F) -> impl Future<Output = ()> + use<F> {
-        let (exit, resources, kill) = (self.exit.clone(), self.environment.container.clone(), self.kill.clone());
+        let (exit, environment, kill) = (self.exit.clone(), self.environment.clone(), self.kill.clone());
+        let termination_log = self.termination_log.clone();
         async move {
             let status = main.await;
             kill.cancel();
+
+            let resources = &environment.container;
             resources.log.finish();
+            if let Some(termination_log) = termination_log {
+                termination_log.publish(&environment.filesystem);
+            }
             exit.send_replace(Some(Exit { status, at: resources.runtime.config.clock.now() }));
         }
     }

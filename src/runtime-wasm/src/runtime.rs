@@ -85,7 +85,7 @@ impl WasmRuntime {
     ///
     /// # Errors
     /// Fails if one of these steps fails, or if a capability's configuration is invalid.
-    pub fn create(&self, spec: &ContainerSpec) -> Result<Container, RuntimeError> {
+    pub fn create(&self, spec: ContainerSpec) -> Result<Container, RuntimeError> {
         Container::new(self.state.clone(), spec)
     }
 

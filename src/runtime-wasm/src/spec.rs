@@ -30,6 +30,8 @@ pub struct ContainerSpec {
     pub working_dir: String,
     /// Host directories and files that the guest can access.
     pub mounts: Vec<Mount>,
+    /// The container path of the mount that receives the termination message.
+    pub termination_message_path: String,
     /// Whether only mounts are writable.
     pub read_only_root: bool,
     /// The initial resource limits.

@@ -75,6 +75,11 @@ pub fn wasm_spec(
         env,
         working_dir,
         mounts: config.mounts.into_iter().map(mount).collect(),
+        termination_message_path: config
+            .annotations
+            .get(cri::labels::CONTAINER_TERMINATION_MESSAGE_PATH)
+            .cloned()
+            .unwrap_or_default(),
         read_only_root: security.is_some_and(|security| security.readonly_rootfs),
         limits,
         http,

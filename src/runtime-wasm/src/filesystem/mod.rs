@@ -7,6 +7,7 @@
 //! Paths that the host resolves for a guest follow the same rule, and a symlink never leaves its preopen.
 
 mod rootfs;
+mod termination_log;
 #[cfg(test)]
 mod tests;
 
@@ -23,6 +24,8 @@ use rustix::fs::OFlags;
 use wasm_shell::ResolvedPath;
 use wasmtime::error::Context as _;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
+
+pub(crate) use self::termination_log::TerminationLog;
 
 /// The kubelet mounts this file into every container.
 pub(crate) const HOSTS: &str = "/etc/hosts";

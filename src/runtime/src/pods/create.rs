@@ -133,7 +133,7 @@ impl Pods {
             log_path,
         };
         let spec = wasm_spec(id, config, image, context).map_err(Status::invalid_argument)?;
-        self.wasm.create(&spec).map(|container| Workload::Wasm(container.into())).map_err(wasm_status)
+        self.wasm.create(spec).map(|container| Workload::Wasm(container.into())).map_err(wasm_status)
     }
 
     fn create_linux(
