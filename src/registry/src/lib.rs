@@ -39,7 +39,10 @@ use raft::{Connect, Member, PeerStream};
 use storage::SharedStore;
 use tokio::sync::watch;
 
-pub use self::access::{AccessControl, AccessError};
+pub use self::{
+    access::{AccessControl, AccessError},
+    metadata::PREFIX,
+};
 use self::{blobs::BlobStore, metadata::Metadata, replication::Replicator, uploads::Uploads};
 
 /// The path under which the distribution API is served.

@@ -25,7 +25,8 @@ use crate::{
     repository::Repository,
 };
 
-const PREFIX: &str = "/coracle/registry/v1/";
+/// The prefix of the registry's keys in the store.
+pub const PREFIX: &str = "/coracle/registry/v1/";
 /// The limit on all records together, about 25,000 small images. It protects the store's quota.
 const BYTES_MAX: usize = 16 << 20;
 /// Attempts at a change that conflicts with other servers' changes.

@@ -55,7 +55,7 @@ pub async fn serve(
         store.keyspace().clone(),
         members,
         config.entropy.clone(),
-        &[apiserver::keys::ROOT, keyvalue::PREFIX],
+        &[apiserver::keys::ROOT, keyvalue::PREFIX, registry::PREFIX],
         tasks.clone(),
     );
     tasks.spawn_graceful("etcd", etcd::serve(listener, Arc::new(tls), etcd_server, tasks.clone()));
