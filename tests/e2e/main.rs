@@ -7,6 +7,7 @@
 mod bad_containers;
 mod bad_input;
 mod cluster;
+mod cluster_registry;
 mod configuration;
 mod conformance;
 mod containerd;

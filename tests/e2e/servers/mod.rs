@@ -3,6 +3,7 @@
 mod etcdctl;
 mod formats;
 mod membership;
+mod registry;
 mod shutdown;
 mod with_nodes;
 

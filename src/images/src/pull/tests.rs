@@ -301,3 +301,37 @@ async fn pulled_latest_tag_of_an_imported_image_still_follows_the_registry() {
         assert_eq!(pulled.id == imported[0].id, is_imported);
     }
 }
+
+#[tokio::test]
+async fn mirrored_image_is_not_replaced_while_the_cluster_registry_is_unavailable() {
+    let dir = dir();
+    let store = store(dir.path());
+    let (upstream, cluster) = (wasm_registry(MODULE), FakeRegistry::start());
+    let (host, socket) = (upstream.host(), dir.path().join("relay.sock"));
+    let registries = Registries { cluster_socket: Some(socket.clone()), ..plain(host) };
+
+    // The cluster mirrors `app:mirrored`, and has no `app:v1`.
+    let mirror = format!("/v2/{}/app", host.replace(':', "_"));
+    cluster.put(format!("{mirror}/manifests/mirrored"), OCI_MANIFEST, upstream.get("/v2/app/manifests/v1"));
+    for content in [MODULE, b"{}"] {
+        cluster.put(format!("{mirror}/blobs/{}", Digest::of(content)), "application/octet-stream", content.to_vec());
+    }
+    let (listener, address) = (tokio::net::UnixListener::bind(&socket).expect("bind"), cluster.host().to_owned());
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            let mut far = tokio::net::TcpStream::connect(&address).await.expect("connect");
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+
+    let (mirrored, public) = (format!("{host}/app:mirrored"), format!("{host}/app:v1"));
+    store.pull(&mirrored, None, &registries).await.expect("pull from the mirror");
+    assert_eq!(upstream.take_requests(), [""; 0]);
+
+    std::fs::remove_file(&socket).expect("stop the relay");
+    store.pull(&mirrored, None, &registries).await.expect("keep the local image");
+    assert_eq!(upstream.take_requests(), [""; 0]);
+
+    store.pull(&public, None, &registries).await.expect("other images are still pulled");
+    assert_ne!(upstream.take_requests(), [""; 0]);
+}

@@ -1,0 +1,183 @@
+//! The registry inside the cluster. `servers::registry` tests it with several servers.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Output},
+};
+
+use crate::{
+    cluster::{Cluster, coracle, guest, root},
+    registry::Registry,
+};
+
+/// Returns a Pod that runs `counter-cli` once, which logs `run 1`.
+pub fn counter_pod(name: &str, image: &str) -> String {
+    format!(
+        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  restartPolicy: Never\n  \
+         volumes: [{{name: data, emptyDir: {{}}}}]\n  containers:\n  - name: c\n    image: {image}\n    \
+         args: [/data]\n    volumeMounts: [{{name: data, mountPath: /data}}]\n"
+    )
+}
+
+/// Returns the trimmed stdout and the stderr of a command that must succeed.
+#[track_caller]
+pub fn succeeded(output: Output) -> (String, String) {
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+    assert!(output.status.success(), "{stdout}{stderr}");
+    (stdout.trim().to_owned(), stderr)
+}
+
+#[track_caller]
+fn assert_fails(output: Output, message: &str) {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains(message), "expected {message:?}: {stderr}");
+}
+
+/// Runs `coracle image` in the directory of the guests.
+fn image(cluster: &Cluster, arguments: &[&str]) -> Output {
+    let mut command = coracle();
+    command.current_dir(guest("")).env("HOME", cluster.data()).env_remove("KUBECONFIG");
+    command.arg("image").args(arguments).arg("--data-dir").arg(cluster.data()).output().expect("run command")
+}
+
+fn run_counter(cluster: &Cluster, name: &str, image: &str) {
+    cluster.apply(&counter_pod(name, image));
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", &format!("pod/{name}"));
+    assert_eq!(cluster.kubectl(&["logs", name]), "run 1\n");
+}
+
+#[test]
+fn pushed_and_imported_images_run_on_a_node_that_joins_later() {
+    let upstream = Registry::start();
+    let mut cluster = Cluster::split();
+    let (pinned, report) = succeeded(image(&cluster, &["push", "counter-cli.wasm"]));
+    assert!(pinned.starts_with("registry.coracle.internal/counter-cli@sha256:"), "{pinned}");
+    assert!(report.contains("2 of 2 blobs"), "{report}");
+    let (_, report) = succeeded(image(&cluster, &["push", "counter-cli.wasm", "counter-cli:v2"]));
+    assert!(report.contains("0 of 2 blobs"), "{report}");
+
+    // The second name shadows a Linux image in another registry.
+    for name in ["app", &upstream.image()] {
+        let (_, report) = succeeded(image(&cluster, &["import", "counter-cli.wasm", "--name", name]));
+        assert!(report.contains("available on all nodes"), "{report}");
+    }
+    succeeded(image(&cluster, &["import", "counter-cli.wasm", "--name", "private", "--local"]));
+    let (listed, _) = succeeded(image(&cluster, &["list", "--cluster"]));
+    assert!(listed.contains("/docker.io/library/app:latest ") && !listed.contains("private"), "{listed}");
+
+    cluster.shut_down_node();
+    cluster.kubectl(&["delete", "node", "node"]);
+    fs::remove_dir_all(cluster.data().join("agent")).expect("remove directory");
+    let token = coracle().args(["token", "create", "--role", "agent", "--data-dir"]).arg(cluster.data()).output();
+    fs::write(cluster.data().join("token"), succeeded(token.expect("run command")).0).expect("write data");
+    let mut agent = cluster.agent_command();
+    agent.args(["--node-name", "later", "--join", &cluster.url(), "--token-file"]).arg(cluster.data().join("token"));
+    cluster.run_agent(agent);
+
+    run_counter(&cluster, "by-digest", &pinned);
+    run_counter(&cluster, "by-tag", "registry.coracle.internal/counter-cli:v2");
+    run_counter(&cluster, "imported", "app");
+    run_counter(&cluster, "shadowing", &upstream.image());
+
+    succeeded(image(&cluster, &["rm", "--cluster", "app"]));
+    assert_fails(image(&cluster, &["rm", "--cluster", "app"]), "manifest not found");
+    cluster.apply(&counter_pod("absent", "registry.coracle.internal/docker.io/library/app"));
+    cluster.wait_for_events(&["registry.coracle.internal/docker.io/library/app:latest: not found"]);
+}
+
+#[test]
+fn import_succeeds_on_the_node_when_it_cannot_be_published() {
+    let (mut cluster, other) = (Cluster::split(), Cluster::server());
+    cluster.kill();
+    let (_, report) = succeeded(image(&cluster, &["import", "counter-cli.wasm", "--name", "offline:v1"]));
+    assert!(report.contains("on this node only: failed to reach"), "{report}");
+
+    // The user's kubeconfig is not used if it belongs to another cluster.
+    fs::remove_file(cluster.data().join("admin.kubeconfig")).expect("remove file");
+    let mut import = coracle();
+    import.env("KUBECONFIG", other.data().join("admin.kubeconfig")).args(["image", "import", "--name", "other:v1"]);
+    let output = import.arg(guest("counter-cli.wasm")).arg("--data-dir").arg(cluster.data()).output();
+    let (_, report) = succeeded(output.expect("run command"));
+    assert!(report.contains("found no kubeconfig for this node's cluster"), "{report}");
+    assert_eq!(succeeded(image(&other, &["list", "--cluster", "-o", "json"])).0, "[]");
+
+    let (listed, _) = succeeded(image(&cluster, &["list", "-o", "json"]));
+    assert!(listed.contains("offline:v1") && listed.contains("other:v1"), "{listed}");
+}
+
+/// The real `oras`, configured for a cluster.
+struct Oras<'a> {
+    cluster: &'a Cluster,
+    binary: PathBuf,
+}
+
+impl Oras<'_> {
+    /// Runs `oras` in the directory of the guests. `HOST` in `arguments` stands for the server's address.
+    fn run(&self, arguments: &str, credentials: &[&str]) -> Output {
+        let (data, url) = (self.cluster.data(), self.cluster.url());
+        let mut command = Command::new(&self.binary);
+        command.args(arguments.replace("HOST", url.trim_start_matches("https://")).split(' ')).args(credentials);
+        command.env("SSL_CERT_FILE", data.join("server/pki/ca.crt")).env("HOME", data);
+        command.current_dir(guest("")).output().expect("run oras")
+    }
+
+    fn push(&self, image: &str, file: &str, credentials: &[&str]) -> Output {
+        self.run(&format!("push HOST/{image} {file}:application/wasm"), credentials)
+    }
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("valid string")
+}
+
+#[test]
+fn oras_pushes_and_pulls_with_the_clusters_credentials_and_rbac() {
+    let binary = root().join(".tools/bin/oras");
+    test_support::skip_unless!(binary.exists(), "oras is missing: `scripts/setup.sh test` installs it with micromamba");
+    let cluster = Cluster::up();
+    let oras = Oras { cluster: &cluster, binary };
+
+    cluster.kubectl(&["create", "serviceaccount", "ci"]);
+    let token = cluster.kubectl(&["create", "token", "ci"]);
+    let password = ["--username", "ci", "--password", token.trim()];
+    let bearer = ["--header", &format!("Authorization: Bearer {}", token.trim())];
+    assert_fails(oras.push("default/app:v1", "counter-cli.wasm", &[]), "credential not found");
+    assert_fails(oras.push("default/app:v1", "counter-cli.wasm", &["--username", "ci", "--password", "x"]), "401");
+    assert_fails(oras.push("default/app:v1", "counter-cli.wasm", &password), "403");
+
+    // A namespace's editor may push under that namespace, and nowhere else.
+    cluster.kubectl(&["create", "rolebinding", "ci", "--clusterrole=edit", "--serviceaccount=default:ci"]);
+    cluster.poll(|| {
+        let output = oras.push("default/app:v1", "hello-http.wasm", &password);
+        if output.status.success() { Ok(()) } else { Err(format!("the role is not aggregated yet: {output:?}")) }
+    });
+    succeeded(oras.push("default/app:v1", "counter-cli.wasm", &bearer));
+    assert_fails(oras.push("kube-system/app:v1", "counter-cli.wasm", &password), "403");
+    assert_fails(oras.push("app:v1", "counter-cli.wasm", &password), "403");
+    run_counter(&cluster, "pushed", "registry.coracle.internal/default/app:v1");
+
+    // Not even an editor of all namespaces may shadow a public image.
+    cluster.kubectl(&["create", "clusterrolebinding", "ci", "--clusterrole=edit", "--serviceaccount=default:ci"]);
+    succeeded(oras.push("app:v1", "counter-cli.wasm", &password));
+    assert_fails(oras.push("docker.io/library/nginx:latest", "counter-cli.wasm", &password), "403");
+    assert_eq!(succeeded(oras.run("repo ls HOST", &password)).0, "app\ndefault/app");
+
+    // A node's client certificate may only pull.
+    let (pem, pulled) = (cluster.data().join("agent/identity/kubelet-client.pem"), cluster.data().join("pulled"));
+    let node = ["--cert-file", text(&pem), "--key-file", text(&pem)];
+    succeeded(oras.run(&format!("pull HOST/app:v1 --output {}", text(&pulled)), &node));
+    let read = |path: PathBuf| fs::read(path).expect("read file");
+    assert!(read(pulled.join("counter-cli.wasm")) == read(guest("counter-cli.wasm")));
+    assert_fails(oras.push("app:v1", "hello-http.wasm", &node), "denied");
+    assert_fails(oras.run("manifest delete --force HOST/app:v1", &node), "denied");
+
+    // An OCI layout keeps its digest when it is pushed.
+    let layout = cluster.data().join("layout");
+    succeeded(oras.run(&format!("push --oci-layout {}:v1 counter-cli.wasm:application/wasm", text(&layout)), &[]));
+    let (digest, _) = succeeded(oras.run(&format!("resolve --oci-layout {}:v1", text(&layout)), &[]));
+    let (pinned, _) = succeeded(image(&cluster, &["push", text(&layout)]));
+    assert_eq!(pinned, format!("registry.coracle.internal/layout@{digest}"));
+    succeeded(oras.run(&format!("manifest delete --force HOST/layout@{digest}"), &password));
+    assert_eq!(succeeded(oras.run("repo ls HOST", &password)).0, "app\ndefault/app");
+}
