@@ -11,6 +11,7 @@ use wasmtime::{
 use wasmtime_wasi::I32Exit;
 
 use crate::{
+    http,
     instance::{InstanceState, ModuleState},
     interfaces::{WASI_MODULES, is_provided},
     network,
@@ -42,6 +43,7 @@ impl Linkers {
         wasmtime_wasi_http::p3::add_to_linker(&mut components)?;
         wasm_capabilities::add_to_linker(&mut components)?;
         network::add_to_linker(&mut components)?;
+        http::add_to_linker(&mut components)?;
 
         Ok(Self { modules, components })
     }

@@ -129,6 +129,14 @@ async fn body_of_a_head_response_is_discarded_without_a_write_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn content_length_may_be_repeated_but_not_contradicted() {
+    let web = Web::start("probe-http", 0, &[]).await;
+
+    assert_eq!(get(web.address, "/append-length/5").await, Some((200, "[true, true] 1".to_owned())));
+    assert_eq!(get(web.address, "/append-length/6").await, Some((200, "[true, false] 1".to_owned())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invalid_host_header_gets_400() {
     let web = Web::start("probe-http", 0, &[]).await;
 

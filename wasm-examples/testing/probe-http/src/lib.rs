@@ -76,6 +76,11 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
                 respond(response, 200, b"early\n");
                 return spin(Duration::MAX);
             }
+            "append-length" => {
+                let headers = Fields::new();
+                let accepted = ["5", rest].map(|length| headers.append("content-length", length.as_bytes()).is_ok());
+                (200, format!("{accepted:?} {}", headers.entries().len()).into_bytes())
+            }
             "bytes" => (200, vec![b'x'; rest.parse().unwrap_or(0)]),
             "echo" => (200, request.consume().map(read).unwrap_or_default()),
             "count" => (200, format!("{}\n", count()).into_bytes()),
