@@ -35,6 +35,10 @@ impl HttpHooks {
         }
     }
 
+    pub(super) fn is_spin(&self) -> bool {
+        self.chain.is_some()
+    }
+
     pub(super) fn begin_request(&mut self) {
         self.bodies = 0;
     }

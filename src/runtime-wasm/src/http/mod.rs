@@ -14,12 +14,12 @@ mod call;
 mod connection;
 mod context;
 mod failures;
-mod fields;
 mod handler;
 mod hooks;
 mod lease;
 mod replay;
 mod server;
+mod shims;
 mod spin;
 mod wagi;
 mod worker;
@@ -33,7 +33,7 @@ use wasmtime_wasi_http::{
 };
 
 pub use self::{failures::FailureReason, server::HttpStats};
-pub(crate) use self::{fields::add_to_linker, hooks::HttpHooks, server::HttpServer, spin::Chain};
+pub(crate) use self::{hooks::HttpHooks, server::HttpServer, shims::add_to_linker, spin::Chain};
 
 fn full_body(bytes: impl Into<Bytes>) -> WasiBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()

@@ -27,6 +27,8 @@ use crate::{
 const HEALTH_PATH: &str = "/.well-known/spin/health";
 /// The client address that Spin reports for a call from another component.
 const CHAINED_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+/// The host name under which a component reaches its own application.
+pub(super) const SELF_HOST: &str = "self.alt";
 /// Deeper calls between components are treated as a loop.
 const CHAIN_DEPTH_MAX: u32 = 16;
 
@@ -170,7 +172,7 @@ pub(super) enum LocalTarget {
 impl LocalTarget {
     pub fn of(uri: &Uri) -> Option<Self> {
         match uri.host() {
-            None | Some("" | "self.alt") => Some(Self::Router),
+            None | Some("" | SELF_HOST) => Some(Self::Router),
             Some(host) => spin_app::service_chaining_target(host).map(|id| Self::Component(id.to_owned())),
         }
     }

@@ -110,6 +110,7 @@ async fn components_reach_only_their_allowed_hosts() {
         ("/fetch/http/back.spin.internal/env/ROLE", 200, "back"),
         ("/fetch/http/back.spin.internal/cat/index.html", 404, ""),
         ("/fetch/http/self.alt/env/ROUTED", 200, "to back"),
+        ("/fetch/http//env/ROUTED", 200, "to back"),
         ("/fetch/http/secret.spin.internal/", 502, "HttpRequestDenied"),
         (&format!("/fetch/http/{}/", address.ip()), 502, "HttpRequestDenied"),
         ("/fetch/http/back.spin.internal/fetch/http/front.spin.internal/", 502, "HttpRequestDenied"),
