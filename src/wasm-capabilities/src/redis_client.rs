@@ -3,7 +3,7 @@
 use std::{fmt, io, sync::Arc, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, RedisResult,
+    AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, RedisResult, Value,
     aio::MultiplexedConnection,
 };
 use rustls::pki_types::ServerName;
@@ -62,6 +62,13 @@ impl RedisAddress {
         })
     }
 
+    /// Returns a meter for one connection. It allows for each line of a few bytes becoming a [`Value`].
+    pub(crate) fn reply_meter(host: &Arc<dyn Host>) -> ReadMeter {
+        ReadMeter::new(host, |received| {
+            received.len() + received.iter().filter(|&&byte| byte == b'\r').count() * size_of::<Value>()
+        })
+    }
+
     /// Connects and authenticates. Also returns the task that owns the socket, which finishes when the server closes it or
     /// the last clone of the connection is dropped. Replies are charged to `meter`.
     ///
@@ -70,14 +77,10 @@ impl RedisAddress {
         &self,
         host: &dyn Host,
         response_timeout: Duration,
-        meter: Option<&ReadMeter>,
+        meter: &ReadMeter,
     ) -> RedisResult<(MultiplexedConnection, JoinHandle<()>)> {
         let connect = async {
-            let stream = self.open_stream(host).await?;
-            let stream: Box<dyn Stream> = match meter {
-                Some(meter) => Box::new(meter.wrap(stream)),
-                None => stream,
-            };
+            let stream = meter.wrap(self.open_stream(host).await?);
             let config = AsyncConnectionConfig::new().set_response_timeout(Some(response_timeout));
             let (connection, driver) = MultiplexedConnection::new_with_config(&self.settings, stream, config).await?;
             Ok((connection, tokio::spawn(driver)))

@@ -75,9 +75,9 @@ impl Files {
     /// Returns the object names in order, and the charge for them.
     pub(super) fn list(&self, container: &Name) -> Result<(Vec<String>, Charge), Error> {
         let mut names = Vec::new();
-        let mut charge = Charge::default();
+        let mut charge = Charge::new(&self.host);
         for_each_object(&self.open_container(container)?, |object| {
-            charge.add_string(&*self.host, &object.name)?;
+            charge.add_string(&object.name)?;
             names.push(object.name);
             Ok(())
         })?;

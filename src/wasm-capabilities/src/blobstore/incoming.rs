@@ -8,6 +8,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use wasmtime_wasi::p2::{DynInputStream, InputStream, Pollable, StreamError, StreamResult};
 
 use super::{Blobstore, CHUNK_BYTES, Error, Transfer, names::Name};
+use crate::charge::Charge;
 
 /// A byte range of an open object. Replacing or deleting the object does not affect it.
 pub struct IncomingValue {
@@ -39,10 +40,7 @@ impl IncomingValue {
 
     pub(super) async fn read_all(mut self, blobstore: &Blobstore) -> Result<Vec<u8>, Error> {
         let size = usize::try_from(self.size()).unwrap_or(usize::MAX);
-        if size > READ_ALL_BYTES_MAX {
-            return Err(Error::TooLargeToBuffer(self.size()));
-        }
-        let _reservation = blobstore.host.reserve(size)?;
+        let _charge = Charge::of(&blobstore.host, size)?;
         blobstore.run(move |_| Ok(self.read(size)?)).await
     }
 
@@ -58,9 +56,6 @@ impl IncomingValue {
         Ok(bytes)
     }
 }
-
-/// Maximum size of a value that is read into a list instead of a stream.
-pub(super) const READ_ALL_BYTES_MAX: usize = 128 << 20;
 
 struct Download {
     value: IncomingValue,

@@ -13,9 +13,11 @@ use std::{io, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::Linker;
 
-use self::{bindings::wasi::blobstore as wit, files::Files, incoming::READ_ALL_BYTES_MAX, names::FILE_NAME_BYTES_MAX};
+use self::{bindings::wasi::blobstore as wit, files::Files, names::FILE_NAME_BYTES_MAX};
 use crate::{
-    CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host, OutOfMemory, Reservation, data_dir::DataDir,
+    CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host,
+    charge::{Charge, ChargeError},
+    data_dir::DataDir,
 };
 
 mod bindings {
@@ -65,8 +67,6 @@ enum Error {
     NoSuchObject(String),
     #[error("invalid range: start {first} is after end {last}")]
     InvalidRange { first: u64, last: u64 },
-    #[error("a value of {0} bytes exceeds the limit of {READ_ALL_BYTES_MAX} bytes; read it as a stream")]
-    TooLargeToBuffer(u64),
     #[error("the outgoing value was already written to an object")]
     AlreadyWritten,
     #[error("the outgoing value for object {0:?} was dropped without finish")]
@@ -74,7 +74,7 @@ enum Error {
     #[error("the limit of {TRANSFERS_MAX} open objects is reached")]
     TooManyTransfers,
     #[error(transparent)]
-    OutOfMemory(#[from] OutOfMemory),
+    Memory(#[from] ChargeError),
     #[error("failed to access the blobstore's directory: {0}")]
     Io(#[from] io::Error),
 }
@@ -102,7 +102,7 @@ pub(crate) struct Blobstore {
 /// Accounts for an open object and its chunk buffer.
 struct Transfer {
     _permit: OwnedSemaphorePermit,
-    _buffer: Reservation,
+    _buffer: Charge,
 }
 
 impl Blobstore {
@@ -129,6 +129,6 @@ impl Blobstore {
 
     fn start_transfer(&self) -> Result<Transfer, Error> {
         let _permit = self.transfers.clone().try_acquire_owned().map_err(|_| Error::TooManyTransfers)?;
-        Ok(Transfer { _permit, _buffer: self.host.reserve(CHUNK_BYTES)? })
+        Ok(Transfer { _permit, _buffer: Charge::of(&self.host, CHUNK_BYTES)? })
     }
 }

@@ -25,7 +25,7 @@ impl Fixture {
     }
 
     fn replica(container: &TestContainer) -> Blobstore {
-        Blobstore::configure(&container.context(), &(container.host.clone() as Arc<dyn Host>)).expect("valid config")
+        Blobstore::configure(&container.context(), &container.dyn_host()).expect("valid config")
     }
 
     /// Names the object and then writes its body, without finishing.
@@ -63,7 +63,7 @@ async fn object_larger_than_the_memory_limit_streams_in_both_directions() {
     fixture.container.host.set_memory_limit(2 * CHUNK_BYTES);
     let content: Vec<u8> = (0..1_000_003_u32).map(|index| (index % 251) as u8).collect();
     fixture.put("large", &content).await;
-    assert!(matches!(fixture.get("large").await, Err(Error::OutOfMemory(_))));
+    assert!(matches!(fixture.get("large").await, Err(Error::Memory(_))));
 
     let mut stream = fixture.open("large", 0, u64::MAX).await.expect("open object").into_stream();
     let mut read = Vec::new();
@@ -127,7 +127,7 @@ async fn failed_write_fails_the_stream_and_the_commit() {
     let (value, mut body) = fixture.start("object", b"").await;
 
     assert!(matches!(body.blocking_write_and_flush("x".into()).await, Err(StreamError::LastOperationFailed(_))));
-    assert!(matches!(value.finish().await, Err(Error::OutOfMemory(_))));
+    assert!(matches!(value.finish().await, Err(Error::Memory(_))));
     assert!(fixture.files("/data/c").is_empty());
 }
 

@@ -12,7 +12,7 @@ use spin_app::TemplateError;
 use wasmtime::component::Linker;
 
 use self::{sources::Sources, variables::Variables};
-use crate::{CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host, OutOfMemory, charge::Charge};
+use crate::{CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host, charge::ChargeError};
 
 mod bindings {
     wasmtime::component::bindgen!({ path: "wit/config", world: "imports", imports: { default: async | trappable } });
@@ -71,7 +71,7 @@ enum Error {
     #[error("failed to read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error(transparent)]
-    OutOfMemory(#[from] OutOfMemory),
+    Memory(#[from] ChargeError),
 }
 
 /// The config capability of one component.
@@ -109,11 +109,11 @@ impl Config {
     fn get_all(&self) -> Result<Vec<(String, String)>, Error> {
         let Some(spin) = &self.spin else { return Ok(self.sources.all()?.into_iter().collect()) };
 
-        let mut charge = Charge::default();
+        let mut charge = self.sources.new_charge();
         let mut values = Vec::new();
         for (name, template) in &spin.templates {
             let value = spin.resolve(template, &self.sources)?;
-            charge.add_string(self.sources.host(), &value)?;
+            charge.add_string(&value)?;
             values.push((name.clone(), value));
         }
         Ok(values)

@@ -55,8 +55,8 @@ impl Sources {
         !self.dirs.is_empty()
     }
 
-    pub(super) fn host(&self) -> &dyn Host {
-        &*self.host
+    pub(super) fn new_charge(&self) -> Charge {
+        Charge::new(&self.host)
     }
 
     pub(super) fn env(&self, name: &str) -> Option<String> {
@@ -69,7 +69,7 @@ impl Sources {
         }
         for path in &self.dirs {
             let failed = |source| Error::Read { path: path.join(key), source };
-            let dir = self.open(path).map_err(failed)?;
+            let Some(dir) = self.open(path).map_err(failed)? else { continue };
             if let Some(value) = read_value(&dir, key).map_err(failed)? {
                 return Ok(Some(value));
             }
@@ -80,15 +80,15 @@ impl Sources {
     /// Returns every key and value. Files that cannot be strings, such as a Secret's keystore, are left out.
     pub(super) fn all(&self) -> Result<BTreeMap<String, String>, Error> {
         let mut values = self.env.clone();
-        let mut charge = Charge::default();
+        let mut charge = self.new_charge();
         for path in self.dirs.iter().rev() {
             let failed = |source| Error::Read { path: path.clone(), source };
-            let dir = self.open(path).map_err(failed)?;
+            let Some(dir) = self.open(path).map_err(failed)? else { continue };
             for key in file_keys(&dir).map_err(failed)? {
                 let key = key.map_err(failed)?;
                 match read_value(&dir, &key) {
                     Ok(Some(value)) => {
-                        charge.add(self.host(), size_of::<(String, String)>() + key.len() + value.len())?;
+                        charge.grow(size_of::<(String, String)>() + key.len() + value.len())?;
                         values.insert(key, value);
                     }
                     Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(failed(error)),
@@ -99,8 +99,12 @@ impl Sources {
         Ok(values)
     }
 
-    fn open(&self, path: &Path) -> io::Result<ConfinedDir> {
-        ConfinedDir::open(&proc_fd_path(&self.host.open_dir(path)?), Symlinks::Beneath)
+    /// Returns `None` for a single file that is mounted with `subPath`, which has no keys.
+    fn open(&self, path: &Path) -> io::Result<Option<ConfinedDir>> {
+        match self.host.open_dir(path).and_then(|dir| ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)) {
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(None),
+            result => result.map(Some),
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use crate::{SpinContext, testing::TestContainer};
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 fn configure(container: &TestContainer) -> Result<Arc<Config>, ConfigError> {
-    Config::configure(&container.context(), &(container.host.clone() as Arc<dyn Host>))
+    Config::configure(&container.context(), &container.dyn_host())
 }
 
 fn write(container: &TestContainer, path: &str, content: impl AsRef<[u8]>) {
@@ -80,6 +80,16 @@ fn files_outside_the_config_directories_are_not_keys() {
 }
 
 #[test]
+fn file_mounted_below_the_default_directory_does_not_hide_other_keys() {
+    let mut container = TestContainer::new().volume("/etc/config/app", true);
+    write(&container, "/etc/config/app/a", "1");
+    write(&container, "/etc/config/settings.yaml", "");
+    container.volumes.push(crate::Volume { path: "/etc/config/settings.yaml".into(), read_only: true });
+
+    assert_eq!(get(&configure(&container).expect("valid config"), "a").as_deref(), Some("1"));
+}
+
+#[test]
 fn annotation_replaces_the_default_directories() {
     let container = TestContainer::new().volume("/etc/config", true).volume("/settings", true);
     write(&container, "/etc/config/a", "1");
@@ -112,7 +122,7 @@ fn get_all_is_bounded_by_the_memory_limit() {
     let container = TestContainer::new().volume("/etc/config", true);
     write(&container, "/etc/config/large", "x".repeat(100_000));
     container.host.set_memory_limit(50_000);
-    assert!(matches!(configure(&container).expect("valid config").get_all(), Err(Error::OutOfMemory(_))));
+    assert!(matches!(configure(&container).expect("valid config").get_all(), Err(Error::Memory(_))));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! The parts that the SQLite, Redis and PostgreSQL capabilities share.
 
-mod charge;
 mod pool;
 mod registry;
 mod row_stream;
@@ -9,7 +8,6 @@ mod socket;
 use wasmtime::component::{Accessor, Resource};
 
 pub(crate) use self::{
-    charge::{Charge, ChargeError},
     pool::{ACQUIRE_TIMEOUT, Lease, MAX_CONNECTIONS, Pool, Poolable, TooManyConnections},
     registry::Registry,
     row_stream::{Batch, row_stream},

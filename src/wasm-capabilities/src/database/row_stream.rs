@@ -12,7 +12,7 @@ use wasmtime::{
     component::{Destination, StreamProducer, StreamResult, VecBuffer},
 };
 
-use super::Charge;
+use crate::charge::Charge;
 
 /// Rows, and the charge for their memory.
 pub(crate) struct Batch<R> {

@@ -15,8 +15,10 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{Charge, ChargeError};
-use crate::Host;
+use crate::{
+    Host,
+    charge::{Charge, ChargeError},
+};
 
 /// A connection whose read buffer grew beyond this is not reused, because the buffer never shrinks.
 const MAX_IDLE_BUFFER_BYTES: usize = 1 << 20;

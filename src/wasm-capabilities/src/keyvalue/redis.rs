@@ -3,7 +3,11 @@
 //! A container's instances share one multiplexed connection. A failed command is not retried, because it may have been
 //! applied; the next command reconnects.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -11,7 +15,7 @@ use redis::{Cmd, FromRedisValue, RedisError, RedisResult, aio::MultiplexedConnec
 use tokio::{task::JoinHandle, time::Instant};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KeyPage};
-use crate::{Host, redis_client::RedisAddress};
+use crate::{Host, database::ReadMeter, redis_client::RedisAddress};
 
 /// Bounds an operation, including any wait for a connection.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,6 +47,7 @@ pub(super) struct RedisBackend {
 /// An open connection.
 struct Session {
     connection: MultiplexedConnection,
+    meter: ReadMeter,
     last_used: Instant,
     /// Removes the session when it is idle or the server closes it.
     watcher: JoinHandle<()>,
@@ -60,10 +65,15 @@ impl RedisBackend {
     }
 
     async fn query<R: FromRedisValue>(&self, command: &Cmd) -> Result<R, BackendError> {
-        let query = async { command.query_async(&mut self.connection().await?).await };
+        let query = async {
+            let (mut connection, meter) = self.connection().await?;
+            let reply = command.query_async(&mut connection).await;
+            meter.message_received();
+            reply.map_err(|error| meter.error().map_or(error, |error| io::Error::other(error).into()))
+        };
         let result: RedisResult<R> = match tokio::time::timeout(TIMEOUT, query).await {
             Ok(result) => result,
-            Err(_) => Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()),
+            Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
         };
 
         result.map_err(|error| {
@@ -83,22 +93,24 @@ impl RedisBackend {
         }
     }
 
-    async fn connection(&self) -> RedisResult<MultiplexedConnection> {
+    async fn connection(&self) -> RedisResult<(MultiplexedConnection, ReadMeter)> {
         let _connecting = self.connecting.lock().await;
         if let Some(session) = &mut *self.session.lock() {
             session.last_used = Instant::now();
-            return Ok(session.connection.clone());
+            return Ok((session.connection.clone(), session.meter.clone()));
         }
 
-        let (connection, closed) = self.address.connect(&*self.host, TIMEOUT, None).await?;
+        let meter = RedisAddress::reply_meter(&self.host);
+        let (connection, closed) = self.address.connect(&*self.host, TIMEOUT, &meter).await?;
         let mut slot = self.session.lock();
         let watcher = tokio::spawn(watch(Arc::downgrade(&self.session), closed));
-        *slot = Some(Session { connection: connection.clone(), last_used: Instant::now(), watcher });
-        Ok(connection)
+        *slot =
+            Some(Session { connection: connection.clone(), meter: meter.clone(), last_used: Instant::now(), watcher });
+        Ok((connection, meter))
     }
 }
 
-async fn watch(slot: std::sync::Weak<Mutex<Option<Session>>>, closed: JoinHandle<()>) {
+async fn watch(slot: Weak<Mutex<Option<Session>>>, closed: JoinHandle<()>) {
     let idle_at = || slot.upgrade()?.lock().as_ref().map(|session| session.last_used + IDLE_TIMEOUT);
     let idle = async {
         while let Some(deadline) = idle_at().filter(|&deadline| deadline > Instant::now()) {

@@ -194,7 +194,7 @@ impl<T: 'static> v3::HostStoreWithStore<T> for HasCapabilities {
         this: Resource<Store>,
     ) -> wasmtime::Result<(StreamReader<String>, FutureReader<Result<(), v3::Error>>)> {
         let (keys, result) = match store_of(accessor, &this)?.all_keys().await {
-            Ok((keys, _charge)) => (KeyProducer { keys, _charge }, Ok(())),
+            Ok((keys, charge)) => (KeyProducer { keys, _charge: Some(charge) }, Ok(())),
             Err(error) => (KeyProducer::default(), Err(v3::Error::from(error))),
         };
         accessor.with(|mut access| {
@@ -212,7 +212,7 @@ fn store_of<T: 'static>(accessor: &Accessor<T, HasCapabilities>, this: &Resource
 #[derive(Default)]
 struct KeyProducer {
     keys: Vec<String>,
-    _charge: Charge,
+    _charge: Option<Charge>,
 }
 
 impl<D> StreamProducer<D> for KeyProducer {

@@ -6,7 +6,10 @@ use super::backend::{
     BATCH_BYTES_MAX, BATCH_KEYS_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage, STORE_NAME_BYTES_MAX,
     VALUE_BYTES_MAX,
 };
-use crate::{Host, OutOfMemory, Reservation, charge::Charge};
+use crate::{
+    Host,
+    charge::{Charge, ChargeError},
+};
 
 /// No backend issues a longer cursor.
 const CURSOR_BYTES_MAX: usize = 4 * KEY_BYTES_MAX;
@@ -27,7 +30,7 @@ pub(super) enum Error {
     #[error("the counter is negative, which wasi:keyvalue@0.2.0-draft cannot represent")]
     NegativeCounter,
     #[error(transparent)]
-    OutOfMemory(#[from] OutOfMemory),
+    Memory(#[from] ChargeError),
     #[error(transparent)]
     Backend(#[from] BackendError),
 }
@@ -52,7 +55,7 @@ impl Store {
 
     pub(super) async fn set(&self, key: &str, value: Vec<u8>) -> Result<(), Error> {
         check_entry(key, &value)?;
-        let _reservation = self.host.reserve(value.len())?;
+        let _charge = Charge::of(&self.host, value.len())?;
         Ok(self.backend.set(&self.name, key, value).await?)
     }
 
@@ -76,12 +79,12 @@ impl Store {
     /// Returns all keys in order, and the charge for them.
     pub(super) async fn all_keys(&self) -> Result<(Vec<String>, Charge), Error> {
         let mut keys = BTreeSet::new();
-        let mut charge = Charge::default();
+        let mut charge = Charge::new(&self.host);
         let mut cursor = None;
         loop {
             let page = self.list_keys(cursor.as_deref()).await?;
             for key in page.keys {
-                charge.add_string(&*self.host, &key)?;
+                charge.add_string(&key)?;
                 keys.insert(key);
             }
 
@@ -100,13 +103,13 @@ impl Store {
     /// Starts a compare-and-swap by reading the key.
     pub(super) async fn snapshot(&self, key: &str) -> Result<Snapshot, Error> {
         let value = self.get(key).await?;
-        let _reservation = self.host.reserve(key.len() + value.as_ref().map_or(0, Vec::len))?;
-        Ok(Snapshot { store: self.clone(), key: key.to_owned(), value, _reservation })
+        let _charge = Charge::of(&self.host, key.len() + value.as_ref().map_or(0, Vec::len))?;
+        Ok(Snapshot { store: self.clone(), key: key.to_owned(), value, _charge })
     }
 
     /// Returns one value per key, in order.
     pub(super) async fn get_many(&self, keys: &[String]) -> Result<Vec<Option<Vec<u8>>>, Error> {
-        let _reservation = self.admit_keys(keys)?;
+        let _charge = self.admit_keys(keys)?;
         if keys.is_empty() {
             return Ok(Vec::new());
         }
@@ -123,22 +126,22 @@ impl Store {
             return Ok(());
         }
 
-        let _reservation = self.host.reserve(entries.iter().map(|(key, value)| key.len() + value.len()).sum())?;
+        let _charge = Charge::of(&self.host, entries.iter().map(|(key, value)| key.len() + value.len()).sum())?;
         Ok(self.backend.set_many(&self.name, entries).await?)
     }
 
     pub(super) async fn delete_many(&self, keys: &[String]) -> Result<(), Error> {
-        let _reservation = self.admit_keys(keys)?;
+        let _charge = self.admit_keys(keys)?;
         if keys.is_empty() {
             return Ok(());
         }
         Ok(self.backend.delete_many(&self.name, keys).await?)
     }
 
-    fn admit_keys(&self, keys: &[String]) -> Result<Reservation, Error> {
+    fn admit_keys(&self, keys: &[String]) -> Result<Charge, Error> {
         check_batch_len(keys.len())?;
         keys.iter().try_for_each(|key| check_key(key))?;
-        Ok(self.host.reserve(keys.iter().map(String::len).sum())?)
+        Ok(Charge::of(&self.host, keys.iter().map(String::len).sum())?)
     }
 }
 
@@ -147,7 +150,7 @@ pub struct Snapshot {
     store: Store,
     key: String,
     pub(super) value: Option<Vec<u8>>,
-    _reservation: Reservation,
+    _charge: Charge,
 }
 
 /// The outcome of [`Snapshot::swap`].
@@ -159,9 +162,9 @@ pub(super) enum Swap {
 
 impl Snapshot {
     pub(super) async fn swap(self, value: Vec<u8>) -> Result<Swap, Error> {
-        let Self { store, key, value: expected, _reservation } = self;
+        let Self { store, key, value: expected, _charge } = self;
         check_entry(&key, &value)?;
-        let _new_value = store.host.reserve(value.len())?;
+        let _new_value = Charge::of(&store.host, value.len())?;
 
         if store.backend.compare_and_swap(&store.name, &key, expected.as_deref(), value).await? {
             return Ok(Swap::Done);

@@ -18,7 +18,8 @@ use super::{
 };
 use crate::{
     Host,
-    database::{Charge, Lease, Poolable, ReadMeter},
+    charge::Charge,
+    database::{Lease, Poolable, ReadMeter},
     redis_client::RedisAddress,
 };
 
@@ -55,8 +56,8 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) async fn connect(host: &Arc<dyn Host>, url: &str, address: &RedisAddress) -> Result<Self, Error> {
-        let meter = ReadMeter::new(host, parsed_size);
-        let connect = address.connect(&**host, Duration::MAX, Some(&meter));
+        let meter = RedisAddress::reply_meter(host);
+        let connect = address.connect(&**host, Duration::MAX, &meter);
         let (client, driver) =
             connect.await.map_err(|source| Error::Connect { address: address.to_string(), source })?;
         Ok(Self {
@@ -69,11 +70,6 @@ impl Session {
             dirty: AtomicBool::new(false),
         })
     }
-}
-
-/// Estimates the memory of parsed replies. Each line of a few bytes can become a [`Value`].
-fn parsed_size(received: &[u8]) -> usize {
-    received.len() + received.iter().filter(|&&byte| byte == b'\r').count() * size_of::<Value>()
 }
 
 impl Poolable for Session {

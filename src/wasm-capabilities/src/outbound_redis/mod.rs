@@ -14,7 +14,8 @@ pub(crate) use self::bindings::{INTERFACES, add_to_linker};
 use self::connection::{Connection, Session};
 use crate::{
     ContainerContext, Host,
-    database::{ChargeError, MAX_ADDRESS_BYTES, Pool, Registry, TooManyConnections},
+    charge::ChargeError,
+    database::{MAX_ADDRESS_BYTES, Pool, Registry, TooManyConnections},
     redis_client::{InvalidRedisUrl, RedisAddress},
 };
 

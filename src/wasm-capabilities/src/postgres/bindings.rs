@@ -16,8 +16,10 @@ use super::{
     target::Target,
 };
 use crate::{
-    CapabilitiesCtxView, CapabilitiesView, HasCapabilities, configured,
-    database::{Charge, cloned_resource, row_stream},
+    CapabilitiesCtxView, CapabilitiesView, HasCapabilities,
+    charge::Charge,
+    configured,
+    database::{cloned_resource, row_stream},
 };
 
 mod generated {

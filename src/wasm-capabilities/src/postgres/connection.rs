@@ -21,7 +21,10 @@ use super::{
     session::Session,
     v4::{self, Column, ParameterValue, RowSet},
 };
-use crate::database::{Batch, Charge, Lease};
+use crate::{
+    charge::Charge,
+    database::{Batch, Lease},
+};
 
 /// A stream stops reading from the server when a batch of this size waits for the guest.
 const MAX_BATCH_BYTES: usize = 256 << 10;

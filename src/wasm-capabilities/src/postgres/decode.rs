@@ -20,7 +20,7 @@ use super::{
     encode::Range,
     v4::{self, Column, DbDataType, DbValue, Interval, RangeBoundKind},
 };
-use crate::database::{Charge, ChargeError};
+use crate::charge::{Charge, ChargeError};
 
 /// Dates and times count from this instant.
 const EPOCH: DateTime = civil::datetime(2000, 1, 1, 0, 0, 0, 0);

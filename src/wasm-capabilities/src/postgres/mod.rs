@@ -28,7 +28,8 @@ use self::{
 };
 use crate::{
     ContainerContext, Host,
-    database::{ChargeError, Pool, Registry, TooManyConnections},
+    charge::ChargeError,
+    database::{Pool, Registry, TooManyConnections},
 };
 
 /// The containers' pools, by scratch directory.

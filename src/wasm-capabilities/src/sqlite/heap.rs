@@ -14,7 +14,7 @@ use std::{
 use rusqlite::ffi;
 
 use super::Error;
-use crate::{Host, database::Charge};
+use crate::{Host, charge::Charge};
 
 /// Half of a thread's default stack. The rest is for the callers, and for recursion between two allocations.
 const MAX_STACK_BYTES: usize = 1 << 20;

@@ -26,8 +26,9 @@ use tokio::sync::Semaphore;
 pub(crate) use self::bindings::{INTERFACES, add_to_linker};
 use crate::{
     ConfigError, ContainerContext, Host,
+    charge::ChargeError,
     data_dir::DataDir,
-    database::{ChargeError, MAX_CONNECTIONS, Registry, TooManyConnections},
+    database::{MAX_CONNECTIONS, Registry, TooManyConnections},
 };
 
 /// Names the directory of the database files.

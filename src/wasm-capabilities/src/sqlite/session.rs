@@ -22,11 +22,7 @@ use super::{
     heap::{Heap, with_overdraft},
     schema::Schema,
 };
-use crate::{
-    Host,
-    database::{Batch, Charge},
-    sqlite_file::SqliteFile,
-};
+use crate::{Host, charge::Charge, database::Batch, sqlite_file::SqliteFile};
 
 /// How long a statement waits for a lock.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -21,7 +21,7 @@ fn with_backend(annotation: &str) -> TestContainer {
 }
 
 fn configure(container: &TestContainer) -> Result<KeyValue, ConfigError> {
-    KeyValue::configure(&container.context(), &(container.host.clone() as Arc<dyn Host>))
+    KeyValue::configure(&container.context(), &container.dyn_host())
 }
 
 fn open(container: &TestContainer, name: &str) -> Store {
@@ -62,7 +62,6 @@ async fn store_behind_listener() -> (Arc<TcpListener>, Store) {
 async fn check_contract(container: TestContainer) {
     let [first, second] = [(); 2].map(|()| configure(&container).expect("valid config"));
     contract::check(&first, &second).await;
-    assert_eq!(container.host.reserved(), 0);
 }
 
 #[tokio::test]
@@ -137,12 +136,13 @@ async fn buffers_are_charged_to_the_container() {
 
     let snapshot = store.snapshot("k").await.expect("read");
     assert_eq!(container.host.reserved(), 10_001);
-    container.host.set_memory_limit(11_000);
-    assert!(matches!(store.set("k", vec![0; 10_000]).await, Err(Error::OutOfMemory(_))));
-    assert!(matches!(store.all_keys().await, Err(Error::OutOfMemory(_))));
+    container.host.set_memory_limit(10_010);
+    assert!(matches!(store.set("k", vec![0; 10_000]).await, Err(Error::Memory(_))));
+    assert!(matches!(store.all_keys().await, Err(Error::Memory(_))));
 
     drop(snapshot);
     assert_eq!(keys(&store).await, ["k"]);
+    assert_eq!(container.host.reserved(), 0);
 }
 
 #[tokio::test]
@@ -193,12 +193,25 @@ async fn redis_backend_reconnects_after_an_outage() {
 async fn wrong_password_and_untrusted_certificate_are_reported() {
     let server = redis_with_password("secret");
     for (url, reason) in [
-        (format!("redis://:hunter2@127.0.0.1:{}", server.port), "authentication"),
+        (format!("redis://:hunter2@127.0.0.1:{}", server.port), "password"),
         (format!("rediss://:hunter2@127.0.0.1:{}", server.tls_port), "certificate"),
     ] {
         let error = open(&with_backend(&url), "").get("k").await.expect_err(reason).to_string();
         assert!(error.to_lowercase().contains(reason) && !error.contains("hunter2"), "{error}");
     }
+}
+
+#[tokio::test]
+async fn redis_reply_is_bounded_by_the_memory_limit() {
+    let server = RedisServer::start();
+    let container = with_backend(&server.url());
+    let store = open(&container, "");
+    store.set("large", vec![0; VALUE_BYTES_MAX]).await.expect("set");
+    container.host.set_memory_limit(VALUE_BYTES_MAX / 2);
+
+    let error = store.get("large").await.expect_err("the reply exceeds the limit").to_string();
+    assert!(error.contains("out of memory"), "{error}");
+    assert_eq!(store.exists("large").await, Ok(true));
 }
 
 #[tokio::test(start_paused = true)]
