@@ -33,6 +33,8 @@ publish "$p2/probe_p3.wasm" probe-p3.wasm
 publish "$p2/probe_http_p3.wasm" probe-http-p3.wasm
 cargo build --locked --release --target wasm32-wasip2 -p probe-client -p probe-sockets
 for guest in probe-client probe-sockets; do publish "$p2/${guest/-/_}.wasm" "$guest.wasm"; done
+cargo build --locked --release --target wasm32-wasip2 -p probe-capabilities
+publish "$p2/probe_capabilities.wasm" probe-capabilities.wasm
 
 cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe
 publish "$p1/probe.wasm" probe-p1.wasm

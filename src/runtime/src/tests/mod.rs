@@ -4,6 +4,7 @@
 mod address_policy;
 mod archives;
 mod bad_input;
+mod capabilities;
 mod commands;
 mod databases;
 mod density;
