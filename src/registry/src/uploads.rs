@@ -41,9 +41,14 @@ impl Uploads {
         Self { idle: Mutex::default(), permits: Arc::new(Semaphore::new(UPLOADS_MAX)), entropy }
     }
 
-    pub async fn start(&self, blobs: &Arc<BlobStore>, repository: &Name, user: &str) -> Result<Upload, Error> {
+    /// Counts one upload against the limit until the permit is dropped.
+    pub fn acquire(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.expire(Instant::now());
-        let permit = self.permits.clone().try_acquire_owned().map_err(|_| Error::TooManyUploads)?;
+        self.permits.clone().try_acquire_owned().map_err(|_| Error::TooManyUploads)
+    }
+
+    pub async fn start(&self, blobs: &Arc<BlobStore>, repository: &Name, user: &str) -> Result<Upload, Error> {
+        let permit = self.acquire()?;
         let (id, writer) = (self.entropy.uuid(), blobs.writer().await?);
         Ok(Upload { id, writer, repository: repository.clone(), user: user.to_owned(), _permit: permit })
     }

@@ -31,6 +31,8 @@ pub async fn get(context: &Context<'_>, name: &Name, reference: &Reference) -> R
 
 pub async fn put(context: &Context<'_>, name: &Name, reference: &Reference, body: Body) -> Result<Response, Error> {
     let registry = context.registry;
+    // Manifests are buffered, so this bounds their memory.
+    let _permit = registry.uploads.acquire()?;
     let bytes = read_manifest(body).await?;
     let digest = Digest::of(&bytes);
     let tag = match reference {

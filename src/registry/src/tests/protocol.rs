@@ -202,6 +202,7 @@ async fn open_uploads_are_limited() {
     }
 
     server.put_blob("app", b"x").await.expect_error(429, "TOOMANYREQUESTS");
+    server.put_manifest("app", "v1", &image(b"x")).await.expect_error(429, "TOOMANYREQUESTS");
     server.call("DELETE", &upload).await.expect(204);
     server.put_blob("app", b"x").await.expect(201);
 }
