@@ -1,6 +1,6 @@
 //! Relays the runtime's image pulls to the cluster registry, with the node's identity and through any healthy server.
 //!
-//! The runtime speaks plain HTTP/1.1 on a Unix socket that only the agent's user can open, and never sees the node's key.
+//! The runtime sends plain HTTP/1.1 on a Unix socket that only the agent's user can open, and never sees the node's key.
 //! Only reads under `/v2/` are relayed, so a compromised runtime gains no other access to the API.
 
 use std::{

@@ -52,7 +52,7 @@ async fn moving_a_tag_needs_update() {
 #[tokio::test]
 async fn repository_name_selects_resource_and_namespace() {
     let cluster = Cluster::new(1).await;
-    let nobody = cluster.servers[0].with_token(Some("nothing"));
+    let unprivileged = cluster.servers[0].with_token(Some("nothing"));
     for (name, permission) in [
         ("app", "create:repositories:"),
         ("app.v2", "create:repositories:"),
@@ -61,7 +61,7 @@ async fn repository_name_selects_resource_and_namespace() {
         ("localhost/app", "create:mirrors:"),
         ("host_5000/app", "create:mirrors:"),
     ] {
-        assert_eq!(nobody.put_blob(name, b"x").await.expect(403).json()["errors"][0]["message"], permission);
+        assert_eq!(unprivileged.put_blob(name, b"x").await.expect(403).json()["errors"][0]["message"], permission);
     }
 }
 
