@@ -163,7 +163,7 @@ const EDGES: &[(&str, &[&str])] = &[
 const BELONGS_TO: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("rocksdb", &["storage", "raft"]),
-    ("wasmtime", &["runtime-wasm", "images"]),
+    ("wasmtime", &["runtime-wasm", "wasm-capabilities", "images"]),
     ("wasmtime-wasi", &["runtime-wasm"]),
     ("wasmtime-wasi-http", &["runtime-wasm"]),
     ("libcontainer", &["runtime-oci"]),

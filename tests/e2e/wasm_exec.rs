@@ -7,7 +7,13 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use crate::{cluster::Cluster, pods::probe};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use crate::{
+    cluster::{Cluster, coracle, guest},
+    pods::probe,
+};
 
 const VOLUMES: &str = "    env: [{name: GREETING, value: hello}]
     volumeMounts: [{name: data, mountPath: /data}, {name: config, mountPath: /config}]
@@ -56,7 +62,7 @@ fn exec_runs_tools_and_programs_with_the_guests_files() {
     let cluster = cluster_with_pod();
     assert_eq!(cluster.kubectl(&["exec", "p", "--", "/bin/cat", "/config/key"]), "value");
     assert_eq!(
-        sh(&cluster, "echo $GREETING > /tmp/a; cd /tmp; probe cat a; probe write /data/b c; ls /data"),
+        sh(&cluster, "echo $GREETING > /tmp/a; probe cat /tmp/a; probe write /data/b c; ls /data"),
         "hello\nb\n"
     );
     assert_eq!(
@@ -79,6 +85,48 @@ fn exec_runs_tools_and_programs_with_the_guests_files() {
         assert!(actual == Some(code) && stderr.contains(message), "{command:?}: {actual:?} {stderr}");
     }
     assert_eq!(cluster.field("pod/p", ".status.phase"), "Running");
+}
+
+#[test]
+fn exec_runs_other_programs_of_the_image() {
+    let mut layer = tar::Builder::new(Vec::new());
+    for (name, path) in [("hello-http.wasm", "web.wasm"), ("probe-p1.wasm", "bin/p1"), ("probe-p3.wasm", "p3.wasm")] {
+        layer.append_path_with_name(guest(name), path).expect("append a guest");
+    }
+    let layer = layer.into_inner().expect("finish the layer");
+    let config = json!({
+        "architecture": "wasm", "os": "wasip1", "config": {"Entrypoint": ["/web.wasm"]},
+        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", hex::encode(Sha256::digest(&layer)))]},
+    });
+    let manifest = json!([{"Config": "config.json", "RepoTags": [], "Layers": ["layer.tar"]}]);
+
+    let file = tempfile::NamedTempFile::new().expect("create a file");
+    let mut archive = tar::Builder::new(file.as_file());
+    for (name, data) in [
+        ("layer.tar", layer),
+        ("config.json", config.to_string().into()),
+        ("manifest.json", manifest.to_string().into()),
+    ] {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(data.len() as u64);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, name, &data[..]).expect("append a file");
+    }
+    archive.finish().expect("finish the archive");
+
+    let cluster = Cluster::up();
+    let mut import = coracle();
+    import.args(["image", "import", "--name", "coracle.local/multi:v1", "--data-dir"]).arg(cluster.data());
+    let output = import.arg(file.path()).output().expect("run coracle");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    cluster.kubectl(&["run", "p", "--image=coracle.local/multi:v1"]);
+    cluster.wait_for("condition=Ready", "pod/p");
+
+    assert_eq!(cluster.kubectl(&["exec", "p", "--", "/p3.wasm", "hello", "0"]), "hello\n");
+    assert_eq!(sh(&cluster, "mkdir d; cd d; p1 write a 1; p1 write /tmp/b 2; p1 cat /d/a; cat /d/a /tmp/b"), "112");
+    assert_eq!(sh(&cluster, "{ p1 flood 1000000; echo $? > code; } | grep -q line; cat code"), "141\n");
+    let (code, stderr) = failure(&cluster, &["exec", "p", "--", "/web.wasm"]);
+    assert!(code == Some(126) && stderr.contains("is an HTTP component"), "{stderr}");
 }
 
 #[test]

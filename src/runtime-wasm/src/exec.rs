@@ -9,13 +9,14 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex},
     sync::{Semaphore, oneshot},
 };
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use wasm_shell::{Command, Host, Input, LookupError, Output, ResolvedPath, Stdio};
 
 use crate::{
     container::Container,
     error::RuntimeError,
     exit::{self, ExitStatus},
+    instance::ConfigureWasi,
     runtime::{COMMAND_NICE, lower_thread_priority},
     spec::{ContainerSpec, Entrypoint},
     stdio::connect_session,
@@ -169,7 +170,14 @@ impl ExecHost {
         let program = runtime.loader.load(program)?;
         let environment = Arc::new(self.0.environment.for_exec(spec, &program, &command)?);
 
-        let run = self.0.command(program, environment, Some(Box::new(|wasi| connect_session(wasi, command.stdio))))?;
+        let broken_pipe = CancellationToken::new();
+        let configure_wasi: ConfigureWasi = {
+            let broken_pipe = broken_pipe.clone();
+            Box::new(move |wasi| connect_session(wasi, command.stdio, &broken_pipe))
+        };
+        let run = self.0.command(program, environment, Some(configure_wasi))?;
+        let run =
+            async move { broken_pipe.run_until_cancelled(run).await.unwrap_or(ExitStatus::new(exit::BROKEN_PIPE, "")) };
         Ok(AbortOnDropHandle::new(runtime.command_executor.spawn(run)))
     }
 }

@@ -8,6 +8,8 @@ use wasmtime::Trap;
 const ABORTED: i32 = 134;
 /// 128 + SIGKILL.
 pub(crate) const KILLED: i32 = 137;
+/// 128 + SIGPIPE.
+pub(crate) const BROKEN_PIPE: i32 = 141;
 /// 128 + SIGTERM.
 pub(crate) const TERMINATED: i32 = 143;
 /// The message ends up in the Pod's status.

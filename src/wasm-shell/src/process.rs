@@ -116,8 +116,8 @@ impl Process {
         Self { session, command, fs, failed: Cell::new(false) }
     }
 
-    /// Runs the command to its end. The bare name of a tool always selects it, so that an image with, say,
-    /// `/test.wasm` does not break `kubectl cp`.
+    /// Runs the command to its end. The bare name of a tool always selects it, so that an image with a
+    /// program named `test` does not break `kubectl cp`.
     pub fn run(mut self) -> LocalBoxFuture<'static, Result<i32, LookupError>> {
         async move {
             let is_bare_tool = tools::names().any(|name| name == self.command.name());

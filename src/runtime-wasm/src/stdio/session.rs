@@ -1,6 +1,13 @@
 //! The streams of an exec session as a guest's stdio.
 
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
 use tokio::io::AsyncWrite;
+use tokio_util::sync::CancellationToken;
 use wasm_shell::{Output, Stdio};
 use wasmtime_wasi::{
     WasiCtxBuilder,
@@ -9,21 +16,48 @@ use wasmtime_wasi::{
 
 use super::stdin::Stdin;
 
-pub(crate) fn connect_session(builder: &mut WasiCtxBuilder, Stdio { stdin, stdout, stderr }: Stdio) {
-    let is_terminal = stdin.is_terminal;
-    builder.stdin(Stdin::new(stdin, is_terminal)).stdout(SessionOutput(stdout)).stderr(SessionOutput(stderr));
+/// A write to a closed pipe cancels `broken_pipe` and never completes. The caller then kills the guest, as SIGPIPE would.
+pub(crate) fn connect_session(builder: &mut WasiCtxBuilder, stdio: Stdio, broken_pipe: &CancellationToken) {
+    let is_terminal = stdio.stdin.is_terminal;
+    let [stdout, stderr] =
+        [stdio.stdout, stdio.stderr].map(|output| SessionOutput { output, broken_pipe: broken_pipe.clone() });
+    builder.stdin(Stdin::new(stdio.stdin, is_terminal)).stdout(stdout).stderr(stderr);
 }
 
-struct SessionOutput(Output);
+#[derive(Clone)]
+struct SessionOutput {
+    output: Output,
+    broken_pipe: CancellationToken,
+}
 
 impl IsTerminal for SessionOutput {
     fn is_terminal(&self) -> bool {
-        self.0.is_terminal
+        self.output.is_terminal
     }
 }
 
 impl StdoutStream for SessionOutput {
     fn async_stream(&self) -> Box<dyn AsyncWrite + Send + Sync> {
-        Box::new(self.0.clone())
+        Box::new(self.clone())
+    }
+}
+
+impl AsyncWrite for SessionOutput {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match Pin::new(&mut self.output).poll_write(context, bytes) {
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+                self.broken_pipe.cancel();
+                Poll::Pending
+            }
+            result => result,
+        }
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.output).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.output).poll_shutdown(context)
     }
 }
