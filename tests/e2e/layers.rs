@@ -164,7 +164,7 @@ const BELONGS_TO: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("rocksdb", &["storage", "raft"]),
     ("wasmtime", &["runtime-wasm", "wasm-capabilities", "images"]),
-    ("wasmtime-wasi", &["runtime-wasm"]),
+    ("wasmtime-wasi", &["runtime-wasm", "wasm-capabilities"]),
     ("wasmtime-wasi-http", &["runtime-wasm"]),
     ("libcontainer", &["runtime-oci"]),
 ];
