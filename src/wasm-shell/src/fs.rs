@@ -21,6 +21,8 @@ use tokio::task::coop::consume_budget;
 
 use crate::{Host, ResolvedPath};
 
+/// Linux's `PATH_MAX`.
+pub(crate) const PATH_BYTES_MAX: usize = 4096;
 /// Maximum entries of a directory that is sorted in memory.
 const SORTED_ENTRIES_MAX: usize = 100_000;
 /// Maximum depth of a [`Walk`], which holds one descriptor per level.
@@ -178,10 +180,11 @@ impl Fs {
     }
 
     fn resolve(&self, path: impl AsRef<Path>) -> io::Result<ResolvedPath> {
-        if path.as_ref().as_os_str().is_empty() {
-            return Err(Errno::NOENT.into());
+        match path.as_ref().as_os_str().len() {
+            0 => Err(Errno::NOENT.into()),
+            PATH_BYTES_MAX.. => Err(Errno::NAMETOOLONG.into()),
+            _ => self.host.resolve(&self.absolute(path)),
         }
-        self.host.resolve(&self.absolute(path))
     }
 
     fn resolve_writable(&self, path: impl AsRef<Path>) -> io::Result<ResolvedPath> {

@@ -4,14 +4,12 @@ use glob::{MatchOptions, Pattern};
 use tokio::task::coop::consume_budget;
 
 use super::Unwind;
-use crate::fs::Fs;
+use crate::fs::{Fs, PATH_BYTES_MAX};
 
 /// Maximum size of a command's expanded arguments.
 pub(super) const EXPANSION_BYTES_MAX: usize = 1 << 20;
 /// The memory that a field takes in addition to its text.
 const FIELD_OVERHEAD_BYTES: usize = 32;
-/// Linux's `PATH_MAX`. A longer field is not a pattern.
-const PATTERN_BYTES_MAX: usize = 4096;
 
 /// The result of expanding words, with a bounded size.
 #[derive(Default)]
@@ -35,7 +33,7 @@ impl Fields {
         charge(&mut self.bytes, text.len() + if self.current.is_none() { FIELD_OVERHEAD_BYTES } else { 0 })?;
         let field = self.current.get_or_insert_default();
         field.text.push_str(text);
-        if field.text.len() <= PATTERN_BYTES_MAX {
+        if field.text.len() <= PATH_BYTES_MAX {
             field.pattern.push_str(&if quoted { Pattern::escape(text) } else { text.to_owned() });
             field.has_wildcard |= !quoted && text.contains(['*', '?', '[']);
         } else {

@@ -13,6 +13,7 @@ fn file_tools_create_list_and_remove() {
 
     container.check_error("mkdir a", 1, "mkdir: a: File exists");
     container.check_error("mkdir x/y", 1, "No such file or directory");
+    container.check_error(&format!("mkdir -p {}", "x/".repeat(50_000)), 1, "File name too long");
     container.check_error("rm a", 1, "rm: a: Is a directory");
     container.check_error("rm -rf . a/.. /", 1, "refusing to remove");
     container.check_error("ls missing", 2, "ls: missing: No such file or directory");

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::ToolResult;
 use crate::{
-    fs::{Fs, Visit},
+    fs::{Fs, PATH_BYTES_MAX, Visit},
     options::Options,
     process::Process,
 };
@@ -25,8 +25,9 @@ pub(super) async fn mkdir(process: &Process) -> ToolResult {
 
 fn create_dir_all(fs: &Fs, path: &str) -> io::Result<()> {
     let is_dir = |path: &Path| fs.metadata(path).is_ok_and(|metadata| metadata.is_dir());
-    if path.is_empty() {
-        return Err(Errno::NOENT.into());
+    if path.is_empty() || path.len() >= PATH_BYTES_MAX {
+        // This fails with the appropriate error.
+        return fs.create_dir(path, 0o777);
     }
     let path = fs.absolute(path);
 

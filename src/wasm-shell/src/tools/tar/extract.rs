@@ -9,10 +9,7 @@ use rustix::io::Errno;
 use tar::EntryType;
 
 use super::reader::{Member, Reader};
-use crate::fs::Fs;
-
-/// Linux's `PATH_MAX`.
-const PATH_BYTES_MAX: usize = 4096;
+use crate::fs::{Fs, PATH_BYTES_MAX};
 
 /// Extracts into the working directory of `fs`. The outer error is the archive's, and ends the extraction.
 pub(super) async fn extract(
