@@ -208,7 +208,7 @@ impl Drop for UploadFile {
     }
 }
 
-/// Removes the uploads that a crash left behind, which are those that nobody has locked.
+/// Removes the uploads that a crash left behind, which are the unlocked ones.
 fn remove_stale_uploads(dir: &OwnedFd) -> Result<(), Error> {
     for_each_file(dir, |name| {
         let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
