@@ -25,6 +25,7 @@ async fn connect(address: SocketAddr) -> io::Result<Connection> {
 
 async fn send(connection: &mut Connection, address: SocketAddr, path: &str) -> io::Result<u16> {
     let request = Request::get(path).header("host", address.to_string()).body(Empty::new());
+    connection.ready().await.map_err(io::Error::other)?;
     let response = connection.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
     let code = response.status().as_u16();
     response.into_body().collect().await.map_err(io::Error::other)?;
