@@ -14,7 +14,7 @@ pub(crate) const KEY_COST: u64 = 256;
 /// A full bucket holds the tokens of this much time.
 const BURST: Duration = Duration::from_secs(8);
 /// The rate of all namespaces together, as a multiple of the rate of one.
-const TOTAL_RATE_FACTOR: u64 = 4;
+const TOTAL_RATE_FACTOR: u32 = 4;
 
 /// A token bucket, represented by the time at which it is full again (GCRA).
 #[derive(Debug, Clone, Copy)]
@@ -32,9 +32,9 @@ impl Bucket {
         self.full_at.saturating_duration_since(now).saturating_sub(burst)
     }
 
-    /// Removes `cost` tokens from a bucket that gains `rate` per second. `rate` must not be 0.
-    pub fn charge(&mut self, cost: u64, rate: u64, now: Instant) {
-        self.full_at = self.full_at.max(now) + Duration::from_nanos(cost.saturating_mul(1_000_000_000) / rate);
+    /// Removes the tokens that the bucket gains in `time`.
+    pub fn charge(&mut self, time: Duration, now: Instant) {
+        self.full_at = self.full_at.max(now) + time;
     }
 }
 
@@ -71,9 +71,10 @@ impl RateLimiter {
         }
 
         let (mut state, now) = (self.state.lock(), Instant::now());
-        state.total.charge(cost, self.rate.saturating_mul(TOTAL_RATE_FACTOR), now);
+        let time = Duration::from_nanos(cost.saturating_mul(1_000_000_000) / self.rate);
+        state.total.charge(time / TOTAL_RATE_FACTOR, now);
         state.namespaces.retain(|_, bucket| bucket.full_at > now);
-        state.namespaces.entry(namespace.to_owned()).or_insert(Bucket::full(now)).charge(cost, self.rate, now);
+        state.namespaces.entry(namespace.to_owned()).or_insert(Bucket::full(now)).charge(time, now);
     }
 }
 

@@ -20,11 +20,15 @@ use crate::{
     rate_limit::Bucket,
 };
 
-/// Maximum sustained transactions per second. Each costs an fsync on every server and a revision. At this rate guests
-/// use at most half of the revisions that the store retains, so they do not shorten the history for API watches.
-const COMMIT_RATE: u64 = 200;
-/// Time for which the commit rate may be exceeded.
-const COMMIT_BURST: Duration = Duration::from_millis(500);
+/// Minimum sustained interval between transactions. Each costs an fsync on every server and a revision. At this rate
+/// guests use at most half of the revisions that the store retains, so they do not shorten the history for API watches.
+const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// The interval is this multiple of a round's duration, so that a slow disk or CPU is also mostly free for the API.
+const COMMIT_INTERVAL_FACTOR: u32 = 4;
+/// Maximum interval, for rounds that are slow because the servers are far apart.
+const COMMIT_INTERVAL_MAX: Duration = Duration::from_millis(100);
+/// Intervals that an idle writer may save up.
+const COMMIT_BURST: Duration = Duration::from_millis(250);
 /// Maximum operations per transaction, which bounds how long an API write waits behind it.
 const ROUND_OPERATIONS_MAX: usize = 256;
 /// Delay after a store error.
@@ -123,6 +127,7 @@ impl Writer {
     }
 
     async fn commit(&mut self, requests: Vec<Request>, collect: bool) -> Result<(Vec<Reply>, bool), StoreError> {
+        let started = Instant::now();
         // Planning changes the planner's state, so it is put back only once the transaction has committed.
         let mut planner = match self.planner.take() {
             Some(planner) => planner,
@@ -132,9 +137,10 @@ impl Writer {
             blocking(move || Ok((planner.plan(&requests, collect)?, planner))).await?;
 
         if !operations.is_empty() {
-            self.commits.charge(1, COMMIT_RATE, Instant::now());
             self.store.txn(Txn { success: operations, ..Txn::default() }).await?;
             self.service.metrics.commits.inc();
+            let interval = started.elapsed() * COMMIT_INTERVAL_FACTOR;
+            self.commits.charge(interval.clamp(COMMIT_INTERVAL_MIN, COMMIT_INTERVAL_MAX), started);
         }
         self.service.metrics.set_usage(planner.total());
         self.planner = Some(planner);
