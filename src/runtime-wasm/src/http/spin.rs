@@ -111,9 +111,7 @@ impl SpinApp {
                 set_headers(request.headers_mut(), &route.headers(&url, client));
                 handler.handle(request, Some(chain)).await
             }
-            Some(Component::Wagi(handler)) => {
-                handler.handle(request, route.cgi_variables(&url, client), client, chain).await
-            }
+            Some(Component::Wagi(handler)) => handler.handle(request, route.cgi_variables(&url, client), chain).await,
             None => not_found(),
         }
     }

@@ -1,6 +1,6 @@
 //! Spin's Wagi executor, which runs a WASI command as a CGI program (RFC 3875).
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use http::{HeaderName, HeaderValue, StatusCode, header, request::Parts};
 use http_body_util::BodyExt;
@@ -46,13 +46,7 @@ impl WagiHandler {
     }
 
     /// `route_variables` are the variables that depend on the matched route.
-    pub async fn handle(
-        &self,
-        request: Request,
-        route_variables: Vec<(String, String)>,
-        client: SocketAddr,
-        chain: Chain,
-    ) -> Response {
+    pub async fn handle(&self, request: Request, route_variables: Vec<(String, String)>, chain: Chain) -> Response {
         let (head, body) = request.into_parts();
         let respond = async {
             let _in_flight = self.context.begin_request()?;
@@ -60,7 +54,7 @@ impl WagiHandler {
                 return Ok(text_response(StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large\n"));
             };
 
-            let variables = [cgi_variables(&head, body.len(), client), route_variables].concat();
+            let variables = [cgi_variables(&head, body.len()), route_variables].concat();
             let output = self.run(self.arguments(&head), variables, body, chain).await?;
             parse_response(&output).map_err(|cause| self.context.failures.record(FailureReason::NoResponse, cause))
         };
@@ -128,22 +122,14 @@ impl WagiHandler {
     }
 }
 
-/// Returns the variables that describe the request.
-fn cgi_variables(head: &Parts, content_length: usize, client: SocketAddr) -> Vec<(String, String)> {
+/// Returns the variables that describe the request, except those that depend on its URL and route.
+fn cgi_variables(head: &Parts, content_length: usize) -> Vec<(String, String)> {
     let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     let fixed = [
         ("CONTENT_LENGTH", content_length.to_string()),
         ("CONTENT_TYPE", head.headers.get(header::CONTENT_TYPE).map(text).unwrap_or_default()),
-        ("GATEWAY_INTERFACE", "CGI/1.1".to_owned()),
-        ("QUERY_STRING", head.uri.query().unwrap_or_default().to_owned()),
-        ("REMOTE_ADDR", client.ip().to_string()),
-        ("REMOTE_HOST", client.ip().to_string()),
         ("REQUEST_METHOD", head.method.to_string()),
-        ("SCRIPT_NAME", head.uri.path().to_owned()),
-        ("SERVER_NAME", head.uri.host().unwrap_or_default().to_owned()),
-        ("SERVER_PORT", head.uri.port_u16().unwrap_or(80).to_string()),
         ("SERVER_PROTOCOL", format!("{:?}", head.version)),
-        ("SERVER_SOFTWARE", "WAGI/1".to_owned()),
     ];
 
     // RFC 3875 withholds credentials, and `HTTP_PROXY` would let a client redirect the guest's own requests.
