@@ -47,6 +47,7 @@ verify: toolchain
 	@cargo fmt --all --check --manifest-path wasm-examples/Cargo.toml
 	@PATH="$(CARGO_TARGET_DIR)/tools/bin:$$PATH" cargo deny --locked --log-level error check licenses bans sources
 	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/*
+	@scripts/lint-examples.sh
 	@cargo clippy --locked --workspace --all-targets -- -D warnings
 	@scripts/check-docs.sh "$(CARGO_TARGET_DIR)"
 

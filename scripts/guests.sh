@@ -35,6 +35,8 @@ cargo build --locked --release --target wasm32-wasip2 -p probe-client -p probe-s
 for guest in probe-client probe-sockets; do publish "$p2/${guest/-/_}.wasm" "$guest.wasm"; done
 cargo build --locked --release --target wasm32-wasip2 -p probe-capabilities
 publish "$p2/probe_capabilities.wasm" probe-capabilities.wasm
+cargo build --locked --release --target wasm32-wasip2 -p hello-p3 -p key-value -p spin-notes
+for guest in hello-p3 key-value spin-notes; do publish "$p2/${guest//-/_}.wasm" "$guest.wasm"; done
 
 cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe
 publish "$p1/probe.wasm" probe-p1.wasm

@@ -4,8 +4,8 @@
 #   setup.sh build   compilers for RocksDB and CRI, and Rust's Wasm targets
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also containerd, runc, etcd, oras, Redis and Python's Kubernetes and gRPC clients
-#   setup.sh verify  cargo-deny and shellcheck
+#   setup.sh test    also containerd, runc, etcd, oras, Redis, Go and Python's Kubernetes and gRPC clients
+#   setup.sh verify  cargo-deny, shellcheck and the examples' linters
 #
 # Tools that are not system packages go to .tools, which git ignores.
 set -euo pipefail
@@ -42,6 +42,12 @@ packages() {
         command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
     elif [ "$1" = verify ]; then
         command -v shellcheck >/dev/null || missing+=(shellcheck)
+    fi
+
+    # The toolchains of the JavaScript and Python examples.
+    if [ "$1" != build ]; then
+        command -v npm >/dev/null || missing+=(npm)
+        python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     fi
 
     [ ${#missing[@]} -eq 0 ] && return
@@ -135,6 +141,30 @@ cargo_deny() {
     cargo install --locked --debug --root "$prefix" "cargo-deny@$version"
 }
 
+# Debian 12 has Go 1.19, which cannot target wasip1.
+go_toolchain() {
+    [ -x .tools/go/bin/go ] && return
+    go tool dist list 2>/dev/null | grep -x wasip1/wasm >/dev/null && return
+    command -v micromamba >/dev/null || fail "please install Go 1.22 or later"
+    log "installing Go from conda-forge"
+    micromamba create -y -q -p "$PWD/.tools/go" -c conda-forge go-nocgo
+}
+
+# The tools of lint-examples.sh. mypy also needs the Python example's SDK.
+example_linters() {
+    go_toolchain
+    if [ ! -x .tools/node/node_modules/.bin/tsc ]; then
+        log "fetching Biome and TypeScript from npm"
+        npm install --silent --no-audit --no-fund --prefix .tools/node @biomejs/biome@2.6.11 typescript@7.1.2
+    fi
+    if [ ! -x .tools/venv/bin/mypy ]; then
+        log "fetching Ruff and mypy from PyPI"
+        python3 -m venv .tools/venv
+        .tools/venv/bin/pip install -qq --disable-pip-version-check ruff==0.17.8 mypy==2.5.0 \
+            "$(grep '^spin-sdk' wasm-examples/hello-python/requirements.txt)"
+    fi
+}
+
 case ${1:-} in
     build) packages build; wasm_targets ;;
     guests) packages build; wasm_targets; python_package ziglang ;;
@@ -146,7 +176,8 @@ case ${1:-} in
         kubernetes_clients
         etcd_tools
         oras_client
+        go_toolchain
         ;;
-    verify) packages verify; cargo_deny ;;
+    verify) packages verify; cargo_deny; example_linters ;;
     *) fail "usage: setup.sh build|guests|client|test|verify" ;;
 esac
