@@ -148,6 +148,8 @@ const EDGES: &[(&str, &[&str])] = &[
             "component-base",
             "bootstrap-token",
             "fs-utils",
+            "api-client",
+            "spin-app",
         ],
     ),
     ("coracle", &["cli"]),

@@ -21,6 +21,7 @@ use serde_yaml_ng::Value;
 use crate::{
     CliError,
     config::{self, Role},
+    local_cluster::LocalCluster,
 };
 
 /// The `User-Agent` of admin subcommands.
@@ -51,14 +52,48 @@ impl ClusterOptions {
     /// Fails if the kubeconfig is missing or invalid.
     pub fn client(&self) -> Result<Client, CliError> {
         let (path, text) = self.read()?;
-        client_from(&text).map_err(|error| match error {
-            CliError::Kubeconfig { reason, .. } => invalid(&path, reason),
-            other => other,
-        })
+        match ConnectionSettings::from_kubeconfig(&text).filter(|settings| settings.servers.len() > 1) {
+            Some(settings) => settings.client().map_err(|error| invalid(&path, error)),
+            None => self.direct_client(),
+        }
+    }
+
+    /// Builds a client of the current context's server. It does not fail over, but it supports protocol upgrades.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is missing or invalid.
+    pub fn direct_client(&self) -> Result<Client, CliError> {
+        let (path, _) = self.read()?;
+        // Unlike parsing the text, this resolves relative certificate paths against the kubeconfig's directory.
+        let kubeconfig = Kubeconfig::read_from(&path).map_err(|error| invalid(&path, error))?;
+        let options = KubeConfigOptions::default();
+        // This does no network I/O, so blocking on it is fine.
+        let config = futures::executor::block_on(Config::from_custom_kubeconfig(kubeconfig, &options));
+        Ok(Client::try_from(config.map_err(|error| invalid(&path, error))?)?)
+    }
+
+    /// Returns the namespace of the current context, or `default` if there is none.
+    pub fn default_namespace(&self) -> String {
+        let configured = || {
+            let kubeconfig = Kubeconfig::read_from(self.path().ok()?).ok()?;
+            let current = kubeconfig.current_context?;
+            kubeconfig.contexts.into_iter().find(|named| named.name == current)?.context?.namespace
+        };
+        configured().filter(|namespace| !namespace.is_empty()).unwrap_or_else(|| "default".to_owned())
+    }
+
+    /// Returns the local cluster if these options select it, whether or not it exists yet.
+    ///
+    /// # Errors
+    /// Fails if no kubeconfig path can be determined.
+    pub fn local_cluster(&self) -> Result<Option<LocalCluster>, CliError> {
+        let path = self.path()?;
+        Ok(LocalCluster::locate().ok().filter(|local| local.kubeconfig() == path))
     }
 
     /// Returns the path and content of the kubeconfig. In order of precedence: `--kubeconfig`, `--data-dir`,
-    /// `KUBECONFIG`, a local server in the configured or default data directory, `~/.kube/config`.
+    /// `KUBECONFIG`, a local server in the configured or default data directory, `~/.kube/config` if it has a current
+    /// context, and the [`LocalCluster`].
     ///
     /// # Errors
     /// Fails if the file is missing or unreadable.
@@ -84,8 +119,19 @@ impl ClusterOptions {
         if std::env::var_os("KUBECONFIG").is_some_and(|paths| !paths.is_empty()) {
             return user_kubeconfig();
         }
-        local_kubeconfig()?.map_or_else(user_kubeconfig, Ok)
+        if let Some(path) = local_kubeconfig()? {
+            return Ok(path);
+        }
+
+        let user = user_kubeconfig()?;
+        Ok(if is_configured(&user) { user } else { LocalCluster::locate()?.kubeconfig() })
     }
+}
+
+/// Whether a kubeconfig selects a cluster. An invalid one counts, so that its error is reported.
+fn is_configured(path: &Path) -> bool {
+    let has_context = |kubeconfig: Kubeconfig| kubeconfig.current_context.is_some_and(|name| !name.is_empty());
+    path.exists() && Kubeconfig::read_from(path).map_or(true, has_context)
 }
 
 /// Finds the admin kubeconfig of a local server, in the configured or default data directory.
@@ -132,19 +178,6 @@ pub fn admin_kubeconfig(data_dir: &Path) -> Result<PathBuf, CliError> {
 /// Builds the error for an unusable kubeconfig.
 pub fn invalid(path: &Path, reason: impl ToString) -> CliError {
     CliError::Kubeconfig { path: path.to_owned(), reason: reason.to_string() }
-}
-
-/// Builds an API client from the content of a kubeconfig.
-fn client_from(text: &str) -> Result<Client, CliError> {
-    let path = Path::new("(generated)");
-    if let Some(settings) = ConnectionSettings::from_kubeconfig(text).filter(|settings| settings.servers.len() > 1) {
-        return settings.client().map_err(|error| invalid(path, error));
-    }
-    let kubeconfig = Kubeconfig::from_yaml(text).map_err(|error| invalid(path, error))?;
-    // This does no network I/O, so blocking on it is fine.
-    let config = futures::executor::block_on(Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()))
-        .map_err(|error| invalid(path, error))?;
-    Ok(Client::try_from(config)?)
 }
 
 /// Returns the path of the user's kubeconfig: the first entry of `KUBECONFIG`, or `~/.kube/config`.

@@ -33,6 +33,12 @@ pub enum CliError {
     /// An image operation failed.
     #[error(transparent)]
     Images(#[from] ::images::ImageError),
+    /// A project failed to build.
+    #[error(transparent)]
+    Build(#[from] crate::run::BuildError),
+    /// The process exits with this code. The cause has been printed, or needs no message.
+    #[error("exit code {0}")]
+    Exit(u8),
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {

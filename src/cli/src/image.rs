@@ -21,6 +21,7 @@ use crate::{
     cluster::ClusterOptions,
     config::{self, Role},
     context::{print_hint, print_line},
+    local_cluster::LocalCluster,
     push,
 };
 
@@ -121,6 +122,7 @@ impl NodeSocket {
             None => {
                 let mut dirs = config::data_dirs(&[Role::Up, Role::Agent])?;
                 dirs.extend(["coracle-data", "coracle-agent"].map(PathBuf::from));
+                dirs.extend(LocalCluster::locate().map(|local| local.data_dir().to_owned()));
                 dirs.dedup();
                 dirs
             }

@@ -9,9 +9,12 @@ mod eviction;
 mod image;
 mod keyvalue;
 mod kubeconfig;
+mod local_cluster;
 mod member;
+mod new;
 mod node;
 mod push;
+mod run;
 mod runtime;
 mod server;
 mod systemd;
@@ -50,6 +53,12 @@ enum LogFormat {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Create a project from a template
+    New(new::New),
+    /// Build and deploy a Wasm app, print its URL and follow its logs. Starts a local cluster if none is configured
+    Run(run::Run),
+    /// Stop the local cluster that `coracle run` started
+    Down,
     /// Run a single-node cluster: server and agent in this process, and the container runtime in a child process
     Up(up::Up),
     /// Run a control-plane server: API server, store, controllers and scheduler
@@ -100,14 +109,14 @@ pub fn main() -> ExitCode {
 
 /// Exits without running C++ static destructors. RocksDB has static mutexes, and a background thread that drops the
 /// last database handle would abort on finding one destroyed.
-fn exit(code: ExitCode) -> ! {
+fn exit(code: u8) -> ! {
     // Nothing can be done about a closed stdout.
     let _ = std::io::stdout().flush();
     // SAFETY: `_exit` takes no pointers and does not return.
-    unsafe { nix::libc::_exit(i32::from(code != ExitCode::SUCCESS)) }
+    unsafe { nix::libc::_exit(code.into()) }
 }
 
-fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+fn run(arguments: impl IntoIterator<Item = OsString>) -> u8 {
     let (arguments, effective) = match parse(arguments) {
         Ok(parsed) => parsed,
         Err(error) => return report_failure(&error),
@@ -121,7 +130,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let result =
         logs::init(format, &arguments.log).map_err(CliError::from).and_then(|()| arguments.command.run(&effective));
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => 0,
         Err(error) => report_failure(&error),
     }
 }
@@ -140,14 +149,20 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<(Arguments, co
     })
 }
 
-fn report_failure(error: &CliError) -> ExitCode {
+fn report_failure(error: &CliError) -> u8 {
+    if let CliError::Exit(code) = error {
+        return *code;
+    }
     context::print_error(error);
-    ExitCode::FAILURE
+    1
 }
 
 impl Command {
     fn run(self, effective: &config::EffectiveOptions) -> Result<(), CliError> {
         match self {
+            Self::New(command) => command.run(),
+            Self::Run(command) => context::block_on(command.run()),
+            Self::Down => context::block_on(local_cluster::LocalCluster::locate()?.stop()),
             Self::Config(command) => command.run(effective),
             Self::Up(command) => context::block_on(command.run()),
             Self::Server(command) => context::block_on(command.run()),

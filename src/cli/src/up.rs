@@ -12,6 +12,9 @@ use crate::{
     systemd,
 };
 
+/// The start of the line on stdout that reports a completed start-up.
+pub const READY_MESSAGE: &str = "Coracle is up";
+
 /// Arguments of `coracle up`.
 #[derive(Debug, Args)]
 pub struct Up {
@@ -53,7 +56,7 @@ impl Up {
         };
 
         progress.done();
-        print_line(&format!("Coracle is up at {}", server.url()));
+        print_line(&format!("{READY_MESSAGE} at {}", server.url()));
         print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
         systemd::ready();
         let failed = tokio::select! {

@@ -47,10 +47,36 @@ fn cidr(text: &str, last: u32) -> Result<String, String> {
 /// # Errors
 /// Returns Kubernetes' validation messages.
 pub fn name(text: &str) -> Result<String, String> {
-    match names::is_dns1123_subdomain(text).as_slice() {
-        [] => Ok(text.to_owned()),
-        errors => Err(errors.join("; ")),
-    }
+    validated(text, &names::is_dns1123_subdomain(text))
+}
+
+/// Validates a namespace as an RFC 1123 label.
+///
+/// # Errors
+/// Returns Kubernetes' validation messages.
+pub fn namespace(text: &str) -> Result<String, String> {
+    validated(text, &names::is_dns1123_label(text))
+}
+
+/// Validates an app's name as an RFC 1035 label, which every kind of object accepts.
+///
+/// # Errors
+/// Returns Kubernetes' validation messages.
+pub fn app_name(text: &str) -> Result<String, String> {
+    validated(text, &names::is_dns1035_label(text))
+}
+
+fn validated(text: &str, errors: &[String]) -> Result<String, String> {
+    if errors.is_empty() { Ok(text.to_owned()) } else { Err(errors.join("; ")) }
+}
+
+/// Parses `NAME=VALUE`.
+///
+/// # Errors
+/// Fails if the `=` or the name is missing.
+pub fn assignment(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 /// Validates a host name, which may start with `*.`, or an IP.
