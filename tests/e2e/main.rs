@@ -14,6 +14,7 @@ mod containerd;
 mod control_plane;
 mod crashes;
 mod cri_client;
+mod developer_loop;
 mod fault_injection;
 mod features;
 mod full_disk;

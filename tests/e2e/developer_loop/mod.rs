@@ -1,0 +1,121 @@
+//! `coracle new` and `coracle run`, the examples and the tutorial.
+
+mod examples;
+mod run;
+mod tutorial;
+mod watch;
+
+use std::{
+    fs,
+    io::{self, BufRead, BufReader},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::{Child, Command, Output, Stdio},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
+
+use crate::{
+    cluster::{Cluster, coracle},
+    http,
+    ports::free_node_port,
+};
+
+/// How long a step that may include a cold build can stay silent. Only a hang should reach it.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Returns `coracle run PATH` against `cluster`.
+fn run(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
+    let mut command = coracle();
+    command.env("KUBECONFIG", cluster.data().join("admin.kubeconfig")).stdin(Stdio::null());
+    command.arg("run").arg(path).args(arguments);
+    command
+}
+
+/// Like [`run`], with a node port that no other test cluster uses.
+fn serve(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
+    run(cluster, path, &[&["--node-port", &free_node_port().to_string()], arguments].concat())
+}
+
+/// Asserts the exit code, and returns stdout and stderr.
+fn expect_exit(code: i32, command: &mut Command) -> (String, String) {
+    let Output { status, stdout, stderr } = command.output().expect("run command");
+    let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    assert_eq!(status.code(), Some(code), "{command:?}\n{stdout}{stderr}");
+    (stdout, stderr)
+}
+
+/// Runs with `--detach` and returns the address in the URL, which is all of stdout.
+fn deploy(cluster: &Cluster, path: &Path, arguments: &[&str]) -> SocketAddr {
+    address(&expect_exit(0, &mut serve(cluster, path, &[&["--detach"], arguments].concat())).0)
+}
+
+fn address(url: &str) -> SocketAddr {
+    let address = url.trim_end().split_once("://").and_then(|(_, address)| address.parse().ok());
+    address.unwrap_or_else(|| panic!("expected a URL, got {url:?}"))
+}
+
+/// Sends one GET and returns the body. There are no retries, because a printed URL must work at once.
+fn get(address: SocketAddr, path: &str) -> String {
+    let response = http::get(address, path).expect("get response");
+    assert_eq!(response.code, 200, "{response:?}");
+    response.body
+}
+
+/// Returns a directory that outlives the test run, locked against other tests and clones.
+fn cache_dir(name: &str) -> (PathBuf, fs::File) {
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    fs::create_dir_all(&dir).expect("create directory");
+    let lock = fs::File::create(dir.join("lock")).expect("create lock file");
+    lock.lock().expect("lock file");
+    (dir, lock)
+}
+
+/// A running process whose stdout and stderr are read by line. Dropping it kills the process.
+struct Process {
+    child: Child,
+    lines: mpsc::Receiver<String>,
+}
+
+impl Process {
+    fn spawn(mut command: Command) -> Self {
+        let (reader, writer) = io::pipe().expect("create pipe");
+        let child = command.stdout(writer.try_clone().expect("clone pipe")).stderr(writer).spawn();
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || BufReader::new(reader).lines().map_while(Result::ok).try_for_each(|it| sender.send(it)));
+        Self { child: child.expect("spawn process"), lines }
+    }
+
+    /// Returns the lines up to and including the next one that matches.
+    fn read_until(&self, matches: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut seen = Vec::new();
+        while let Ok(line) = self.lines.recv_timeout(BUILD_TIMEOUT) {
+            let found = matches(&line);
+            seen.push(line);
+            if found {
+                return seen;
+            }
+        }
+        panic!("the expected line is missing from:\n{}", seen.join("\n"));
+    }
+
+    /// Returns the next line that contains `part`.
+    fn wait_for(&self, part: &str) -> String {
+        self.read_until(|line| line.contains(part)).pop().expect("the matching line")
+    }
+
+    /// Sends SIGINT and returns the exit code.
+    fn interrupt(mut self) -> Option<i32> {
+        assert!(Command::new("kill").args(["-INT", &self.child.id().to_string()]).status().expect("kill").success());
+        self.child.wait().expect("wait for process").code()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // The process may already have exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
