@@ -13,4 +13,4 @@ trap 'stop_cluster; rm -rf "$data"' EXIT
 for guest in hello-http probe-http probe-server probe-keyvalue; do
     "$bin/coracle" image import "wasm-examples/target/guests/$guest.wasm" --name "coracle.local/$guest:v1" --data-dir "$data"
 done
-"$bin/bench" "${@:2}" --kubeconfig "$data/admin.kubeconfig"
+"$bin/bench" "${@:2}" --coracle "$bin/coracle" --kubeconfig "$data/admin.kubeconfig"

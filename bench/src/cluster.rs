@@ -21,7 +21,8 @@ use crate::{Arguments, error::BenchError};
 
 /// Generous timeout for any single step; reaching it means that something hangs.
 pub const DEADLINE: Duration = Duration::from_secs(300);
-const NAMESPACE: &str = "bench";
+/// The namespace of all benchmark workloads.
+pub const NAMESPACE: &str = "bench";
 
 /// A connection to the cluster under test.
 pub struct Cluster {

@@ -1,7 +1,7 @@
 //! End-to-end benchmarks of a cluster: latency, density and throughput as a client sees them.
 //!
 //! ```text
-//! bench first-answer crash pods requests api keyvalue idle --kubeconfig data/admin.kubeconfig
+//! bench first-answer crash watch pods requests api keyvalue idle --kubeconfig data/admin.kubeconfig
 //! bench start failover --coracle PATH
 //! bench store --etcd-binary PATH [--members 3 --coracle PATH]
 //! bench containers --coracle PATH                          # as root
@@ -27,6 +27,7 @@ mod report;
 mod requests;
 mod start;
 mod store;
+mod watch;
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -41,6 +42,8 @@ enum Benchmark {
     FirstAnswer,
     /// Time from a Wasm guest's crash to its next 200
     Crash,
+    /// Time from the end of a Rust build under `coracle run --watch` to the new version's first response
+    Watch,
     /// Time for many Pods to become Ready, and memory per Pod
     Pods,
     /// Requests per second through a Service, compared with `wasmtime serve`
@@ -107,7 +110,7 @@ struct Arguments {
     /// Path to `wasmtime`, for `requests`
     #[arg(long, default_value = "wasmtime", value_name = "FILE")]
     wasmtime: PathBuf,
-    /// Path to `coracle`, for `start`, `failover`, `containers`, and `store` with several members
+    /// Path to `coracle`, for `watch`, `start`, `failover`, `containers`, and `store` with several members
     #[arg(long, default_value = "coracle", value_name = "FILE")]
     coracle: PathBuf,
     /// Path to `etcd`, for `store`
@@ -169,6 +172,7 @@ async fn run(arguments: &Arguments) -> Result<(), BenchError> {
         match measure {
             Benchmark::FirstAnswer => first_answer::measure(arguments, &cluster, &mut report).await?,
             Benchmark::Crash => crash::measure(arguments, &cluster, &mut report).await?,
+            Benchmark::Watch => watch::measure(arguments, &mut report).await?,
             Benchmark::Pods => pods::measure(arguments, &cluster, &mut report).await?,
             Benchmark::Requests => requests::measure(arguments, &cluster, &mut report).await?,
             Benchmark::Api => api::measure(arguments, &cluster, &mut report).await?,
