@@ -31,7 +31,7 @@ pub enum BuildError {
     MissingTool {
         /// The missing part.
         tool: String,
-        /// What to install.
+        /// Installation instructions.
         fix: &'static str,
     },
     /// A command could not be started.
@@ -213,7 +213,7 @@ struct Step {
     /// The command line as it is shown.
     line: String,
     program: &'static str,
-    /// What to do if the program does not exist.
+    /// Installation instructions for a missing program.
     fix: &'static str,
 }
 

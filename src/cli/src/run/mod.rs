@@ -157,8 +157,11 @@ impl Run {
             }
         };
 
-        let client = self.connect().await?;
-        let session = Session::start(self, target, client.clone()).await?;
+        let (client, started) = self.connect().await?;
+        let mut session = Session::start(self, target, client.clone()).await?;
+        if started {
+            session.replace_existing_pods();
+        }
         *connected = Some(client);
         session.run(first, builds).await
     }
@@ -193,8 +196,8 @@ impl Run {
         Ok(Build { output, artifact, kind: self.workload.kind(serves_http)?, finished })
     }
 
-    /// Returns a client, after starting the local cluster if that is the one selected.
-    async fn connect(&self) -> Result<Client, CliError> {
+    /// Starts the local cluster if it is selected and not running. Returns a client, and whether it was started.
+    async fn connect(&self) -> Result<(Client, bool), CliError> {
         let started = match self.cluster.local_cluster()? {
             Some(local) => local.start().await?,
             None => false,
@@ -204,7 +207,7 @@ impl Run {
         if started {
             local_cluster::wait_for_node(&client).await?;
         }
-        Ok(client)
+        Ok((client, started))
     }
 
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), CliError> {

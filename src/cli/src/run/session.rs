@@ -4,7 +4,7 @@ use std::{collections::HashSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt, api::DeleteParams};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until, timeout},
@@ -36,6 +36,8 @@ pub struct Session<'a> {
     client: Client,
     observer: Observer,
     logs: Logs,
+    /// The names of Pods whose status is out of date.
+    stale_pods: HashSet<String>,
     backends: watch::Sender<Vec<Backend>>,
     port_forward: Option<PortForward>,
     /// The last URL that was printed.
@@ -74,12 +76,19 @@ impl<'a> Session<'a> {
             target,
             observer: Observer::start(&client, &target.namespace, &target.name).await?,
             logs: Logs::new(Api::namespaced(client.clone(), &target.namespace)),
+            stale_pods: HashSet::new(),
             client,
             backends: watch::Sender::default(),
             port_forward: None,
             url: None,
             current: None,
         })
+    }
+
+    /// Makes the rollout replace the app's existing Pods. After a cluster restart they are still marked Ready, although
+    /// their containers are not running yet.
+    pub fn replace_existing_pods(&mut self) {
+        self.stale_pods = self.observer.pods().iter().map(|pod| pod.name_any()).collect();
     }
 
     /// Deploys `first` and then each of `builds`, until the Job has exited, `--detach` is satisfied or something fails.
@@ -127,6 +136,7 @@ impl<'a> Session<'a> {
         let image = push(&self.client, &build.artifact, &self.target.repository()).await?;
         let workload = self.options.workload.workload(build.kind, namespace, name, &image);
         let applied = Objects::new(self.client.clone(), namespace, name).apply(&workload).await?;
+        self.delete_stale_pods().await?;
 
         print_hint(&format!("Starting {image}"));
         if workload.replicas > FOLLOWED_PODS_MAX && !self.options.detach {
@@ -144,10 +154,23 @@ impl<'a> Session<'a> {
         self.report().await
     }
 
+    async fn delete_stale_pods(&mut self) -> Result<(), CliError> {
+        let api = Api::<Pod>::namespaced(self.client.clone(), &self.target.namespace);
+        let names: Vec<_> = self.observer.pods().iter().map(|pod| pod.name_any()).collect();
+        for name in names.iter().filter(|name| self.stale_pods.contains(*name)) {
+            match api.delete(name, &DeleteParams::default()).await {
+                Err(kube::Error::Api(status)) if status.code == 404 => {}
+                result => drop(result?),
+            }
+        }
+        Ok(())
+    }
+
     /// Reports what has changed in the cache.
     async fn report(&mut self) -> Result<Flow, CliError> {
         let Some(current) = &mut self.current else { return Ok(Flow::Continue) };
-        let pods = current.rollout.select(self.observer.pods());
+        let mut pods = current.rollout.select(self.observer.pods());
+        pods.retain(|pod| !self.stale_pods.contains(&pod.name_any()));
         let backends = rollout::backends(&self.observer.slices());
         let mut status = current.rollout.status(&pods, &backends);
         self.backends.send_replace(backends);
