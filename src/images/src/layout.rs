@@ -240,7 +240,10 @@ fn starts_wasm(config: &ImageConfig, start: &ContainerDefaults) -> bool {
     match [&start.entrypoint, &start.cmd].into_iter().flatten().flatten().next() {
         Some(word) => word.ends_with(".wasm") || word.ends_with(spin::MANIFEST),
         // A `FROM scratch` Spin image has no command. Its build steps are the only hint before the download.
-        None => config.history.iter().flatten().any(|step| step.created_by.contains(spin::MANIFEST)),
+        None => {
+            let mut steps = config.history.iter().flatten().filter_map(|step| step.created_by.as_deref());
+            steps.any(|step| step.contains(spin::MANIFEST))
+        }
     }
 }
 
@@ -330,8 +333,8 @@ mod tests {
     #[test]
     fn scratch_image_that_copies_a_spin_manifest_is_wasm() {
         let layers = [("application/vnd.oci.image.layer.v1.tar+gzip", "files")];
-        let config =
-            br#"{"os":"linux","architecture":"amd64","history":[{"created_by":"COPY spin.toml . # buildkit"}]}"#;
+        let config = br#"{"os":"linux","architecture":"amd64","history":[{"created_by":null},
+            {"created_by":"COPY spin.toml . # buildkit"}]}"#;
         assert_eq!(plan(&manifest(OCI_CONFIG, &layers), config).expect("a plan").layout, Layout::Compat);
     }
 

@@ -119,8 +119,7 @@ pub struct ImageConfig {
 /// An entry of an image's build history.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct BuildStep {
-    #[serde(default)]
-    pub created_by: String,
+    pub created_by: Option<String>,
 }
 
 /// The diff IDs of an image's layers.

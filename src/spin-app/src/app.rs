@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AllowedHosts, AppError, RouteTarget, Router, Template, trigger::HttpTrigger};
 
+/// Bounds the work of compiling and linking one application.
+pub(crate) const COMPONENTS_MAX: usize = 256;
+
 /// A validated Spin application.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct App {
@@ -149,6 +152,9 @@ impl App {
     ) -> Result<Self, AppError> {
         if triggers.is_empty() {
             return Err(AppError::NoTriggers);
+        }
+        if components.len() > COMPONENTS_MAX {
+            return Err(AppError::TooManyComponents);
         }
         for name in variables.keys() {
             validate_variable_name(name).map_err(|problem| AppError::invalid("variable", name, problem))?;

@@ -23,6 +23,9 @@ pub enum AppError {
     /// The application has no trigger.
     #[error("the application has no trigger; add a [[trigger.http]] with a route and a component")]
     NoTriggers,
+    /// The application exceeds the limit on components.
+    #[error("the application has more than {} components; split it", crate::app::COMPONENTS_MAX)]
+    TooManyComponents,
     /// The locked application requires features that this host lacks.
     #[error("the application requires host features that are not supported: {}", .0.join(", "))]
     HostRequirements(Vec<String>),

@@ -111,8 +111,13 @@ impl Extractor<'_, '_> {
 
         let roots = self.store.blobs.scratch_dir()?;
         let mut writer = RootWriter::default();
+        let mut stored: BTreeMap<_, _> =
+            extracted.modules.iter().map(|(path, binary)| (host_path(root, path), binary.clone())).collect();
         for component in &mut app.components {
-            let binary = self.store_file(&dir.source(component).map_err(invalid)?)?;
+            let source = dir.source(component).map_err(invalid)?;
+            let binary = stored.get(&source).cloned().map_or_else(|| self.store_file(&source), Ok)?;
+            stored.insert(source, binary.clone());
+
             let component_root = roots.path().join(&component.id);
             for (guest, host) in dir.files(component).map_err(invalid)? {
                 writer.link(&component_root, &guest, &host).map_err(SpinError::content(component)).map_err(invalid)?;

@@ -89,3 +89,12 @@ fn errors_name_the_fault() {
         assert!(error.contains(message) && !error.contains('\n'), "{error}");
     }
 }
+
+#[test]
+fn number_of_components_is_limited() {
+    let with_extra = |count: usize| {
+        let extra: String = (0..count).map(|index| format!("[component.c{index}]\nsource = 'c.wasm'\n")).collect();
+        App::from_manifest(&format!("{V2}{extra}")).map(|app| app.components.len())
+    };
+    assert_eq!((with_extra(254), with_extra(255)), (Ok(256), Err(crate::AppError::TooManyComponents)));
+}
