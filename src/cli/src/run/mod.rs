@@ -160,7 +160,7 @@ impl Run {
         let (client, started) = self.connect().await?;
         let mut session = Session::start(self, target, client.clone()).await?;
         if started {
-            session.replace_existing_pods();
+            session.expect_cluster_start_up();
         }
         *connected = Some(client);
         session.run(first, builds).await

@@ -36,6 +36,8 @@ pub struct Session<'a> {
     client: Client,
     observer: Observer,
     logs: Logs,
+    /// Whether this command started the cluster.
+    is_cluster_new: bool,
     /// The names of Pods whose status is out of date.
     stale_pods: HashSet<String>,
     backends: watch::Sender<Vec<Backend>>,
@@ -76,6 +78,7 @@ impl<'a> Session<'a> {
             target,
             observer: Observer::start(&client, &target.namespace, &target.name).await?,
             logs: Logs::new(Api::namespaced(client.clone(), &target.namespace)),
+            is_cluster_new: false,
             stale_pods: HashSet::new(),
             client,
             backends: watch::Sender::default(),
@@ -85,9 +88,10 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Makes the rollout replace the app's existing Pods. After a cluster restart they are still marked Ready, although
-    /// their containers are not running yet.
-    pub fn replace_existing_pods(&mut self) {
+    /// Allows for the state of a cluster that has just started. Existing Pods are replaced, because they are still
+    /// marked Ready although their containers are not running. The node's `not-ready` taint is waited out.
+    pub fn expect_cluster_start_up(&mut self) {
+        self.is_cluster_new = true;
         self.stale_pods = self.observer.pods().iter().map(|pod| pod.name_any()).collect();
     }
 
@@ -178,10 +182,15 @@ impl<'a> Session<'a> {
             self.logs.follow(&current.rollout.workload, &pods);
         }
 
+        let is_transient = |message: &str| self.is_cluster_new && message.contains("untolerated taint");
+        if matches!(&status, Status::Failed(cause) if is_transient(cause)) {
+            status = Status::Progressing;
+        }
         for event in self.observer.take_events(&pods) {
             if let Some(cause) = rollout::creation_failure(&event) {
                 status = Status::Failed(format!("failed to start: {cause}"));
             } else if let Some(line) = rollout::describe_event(&event)
+                && !is_transient(&line)
                 && current.printed.insert(line.clone())
             {
                 print_hint(&line);
