@@ -38,7 +38,8 @@ publish "$p2/probe_capabilities.wasm" probe-capabilities.wasm
 cargo build --locked --release --target wasm32-wasip2 -p hello-p3 -p key-value -p spin-notes
 for guest in hello-p3 key-value spin-notes; do publish "$p2/${guest//-/_}.wasm" "$guest.wasm"; done
 
-cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe
+cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe -p probe-http
+publish "$p1/probe_http.wasm" probe-http-p1.wasm
 publish "$p1/probe.wasm" probe-p1.wasm
 publish "$p1/counter-cli.wasm" counter-cli.wasm
 

@@ -121,9 +121,11 @@ fn spinkube_manifests_serve_both_image_forms_and_report_broken_ones() {
     let registry = FakeRegistry::start();
     let cluster = Cluster::up_with(&["--insecure-registry", registry.host()]);
     let binary = read_guest("probe-http.wasm");
+    // `spin registry push` converts a core module, but `docker build` copies it as it is.
+    let module = read_guest("probe-http-p1.wasm");
     let locked = locked(&binary);
     let scratch = |manifest: &str| {
-        archive(&[("spin.toml", manifest.as_bytes()), ("app.wasm", &binary), ("static/index.html", b"home")])
+        archive(&[("spin.toml", manifest.as_bytes()), ("app.wasm", &module), ("static/index.html", b"home")])
     };
 
     let deploy = |name: &str, class: &str, layers: &[(&str, &[u8])]| {

@@ -18,7 +18,11 @@ use std::{
 use tokio::process::Command;
 use wasmtime::{Config, Engine};
 
-use crate::layout::{Format, detect_format};
+use crate::{
+    componentize::{componentize, is_handler_module},
+    inspect::read_sections,
+    layout::{Format, detect_format},
+};
 
 /// The largest known guest (Python, 18 MB) takes 9 s on an idle core. The margin is for busy nodes.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -130,6 +134,9 @@ fn compile_file(input: &Path, output: &Path) -> Result<(), CompileError> {
     let engine = Engine::new(&engine_config()).map_err(|error| CompileError::Failed(format!("engine: {error:#}")))?;
     let invalid = |error: wasmtime::Error| CompileError::Invalid(format!("{error:#}"));
     let code = match detect_format(&program) {
+        Some(Format::Module) if read_sections(&program).is_ok_and(|interface| is_handler_module(&interface)) => {
+            engine.precompile_component(&componentize(&program).map_err(CompileError::Invalid)?).map_err(invalid)?
+        }
         Some(Format::Module) => engine.precompile_module(&program).map_err(invalid)?,
         Some(Format::Component) => engine.precompile_component(&program).map_err(invalid)?,
         None => return Err(CompileError::Invalid("missing WebAssembly header".to_owned())),

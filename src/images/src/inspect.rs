@@ -3,7 +3,10 @@
 use serde::{Deserialize, Serialize};
 use wasmparser::{ComponentTypeRef, Parser, Payload, TypeBounds};
 
-use crate::layout::{Format, detect_format};
+use crate::{
+    componentize::{component_interface, is_handler_module},
+    layout::{Format, detect_format},
+};
 
 const HTTP_EXPORTS: [&str; 3] = ["wasi:http/incoming-handler", "wasi:http/handler", "fermyon:spin/inbound-http"];
 const COMMAND_EXPORTS: [&str; 2] = ["wasi:cli/run", "_start"];
@@ -53,11 +56,18 @@ impl Interface {
     }
 }
 
-/// Lists the imports and exports of `binary`. Function bodies are not validated.
+/// Lists the imports and exports of `binary`. Function bodies are not validated. A core module that implements an HTTP
+/// handler is described as the component that it runs as.
 ///
 /// # Errors
 /// Fails if `binary` is not a well-formed module or component.
 pub fn inspect(binary: &[u8]) -> Result<Interface, InspectError> {
+    let interface = read_sections(binary)?;
+    Ok(if is_handler_module(&interface) { component_interface(&interface) } else { interface })
+}
+
+/// Returns the interface as the binary declares it.
+pub(crate) fn read_sections(binary: &[u8]) -> Result<Interface, InspectError> {
     let format = detect_format(binary).ok_or(InspectError::Header)?;
     let (mut imports, mut exports) = (Vec::new(), Vec::new());
     let mut depth = 0_usize;

@@ -18,6 +18,7 @@ mod archive;
 pub mod blobs;
 pub mod cluster;
 pub mod compile;
+mod componentize;
 mod error;
 mod files;
 mod image_root;

@@ -85,7 +85,8 @@ impl Artifact {
             return Err(format!("the directory has no {}; name a .wasm file instead", spin::MANIFEST));
         }
         let (layer, interface) = read_binary(path, WASM_LAYER)?;
-        let (config, manifest) = wrap_binary(interface.format, layer.descriptor());
+        let (config, manifest) =
+            wrap_binary(detect_format(&layer.content).unwrap_or(interface.format), layer.descriptor());
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         Ok(Self { manifest, config, layers: vec![layer], interfaces: BTreeMap::from([(name, interface)]), app: None })
     }

@@ -5,9 +5,9 @@ mod roots;
 
 use std::path::Path;
 
-use spin_app::{Component, Executor};
+use spin_app::Component;
 
-use crate::{Format, image_root::read_format};
+use crate::image_root::read_format;
 
 pub use app_dir::AppDir;
 pub use roots::{LayerContent, RootWriter};
@@ -41,16 +41,12 @@ pub enum SpinError {
     },
 }
 
-/// Checks that the file `binary` has a format that the executor of `component` can run.
+/// Checks that the file `binary` is WebAssembly.
 pub fn check_format(component: &Component, binary: &Path) -> Result<(), SpinError> {
-    let problem = match (read_format(binary), &component.executor) {
-        (Ok(Some(Format::Component)), _) | (Ok(Some(Format::Module)), Executor::Wagi { .. }) => return Ok(()),
-        (Ok(Some(Format::Module)), Executor::Http) => "its source is a core module, but an HTTP handler must be a \
-             component; build it with `--target wasm32-wasip2`, or publish it with a current `spin registry push`, \
-             which converts it"
-            .to_owned(),
-        (Ok(None), _) => "its source is not a WebAssembly binary".to_owned(),
-        (Err(error), _) => format!("failed to read its source: {error}"),
+    let problem = match read_format(binary) {
+        Ok(Some(_)) => return Ok(()),
+        Ok(None) => "its source is not a WebAssembly binary".to_owned(),
+        Err(error) => format!("failed to read its source: {error}"),
     };
     Err(SpinError::content(component)(problem))
 }

@@ -9,6 +9,7 @@ use std::{
 
 use futures::future::join_all;
 use tokio::sync::Semaphore;
+use wasmtime::{Engine, Precompiled};
 
 use super::Store;
 use crate::{
@@ -64,10 +65,10 @@ impl Store {
             compiled?;
         }
 
-        Ok(match format {
-            Format::Module => Program::Module(code),
-            Format::Component => Program::Component(code),
-        })
+        // The compiler converts some modules to components.
+        let is_component = format == Format::Component
+            || matches!(Engine::detect_precompiled_file(&code), Ok(Some(Precompiled::Component)));
+        Ok(if is_component { Program::Component(code) } else { Program::Module(code) })
     }
 
     async fn compile(&self, image: &str, input: &Path, code: &Path) -> Result<(), ImageError> {

@@ -234,7 +234,7 @@ async fn faults_of_a_spin_scratch_image_are_named() {
     for (index, file, message) in [
         (0, ("spin.toml", "[application"), "line 1 of the manifest"),
         (1, ("other.wasm", COMPONENT), "component \"web\": source \"web.wasm\" does not exist"),
-        (1, ("web.wasm", MODULE), "--target wasm32-wasip2"),
+        (1, ("web.wasm", "text"), "its source is not a WebAssembly binary"),
         (2, ("out/api.wasm", "\0asm\x0d\0\x01\0\x7f\x7f"), "(component \"api\") is not a valid WebAssembly"),
     ] {
         let mut files = SPIN_FILES;
