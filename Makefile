@@ -49,6 +49,7 @@ verify: toolchain
 	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/*
 	@scripts/lint-examples.sh
 	@cargo clippy --locked --workspace --all-targets -- -D warnings
+	@cd wasm-examples && CARGO_TARGET_DIR="$(GUEST_TARGET_DIR)" cargo clippy --locked --release --target wasm32-wasip2 -- -D warnings
 	@scripts/check-docs.sh "$(CARGO_TARGET_DIR)"
 
 fix: toolchain

@@ -18,25 +18,11 @@ cargo build --locked --release --target wasm32-wasip2 -p hello-http
 publish "$p2/hello_http.wasm" hello-http.wasm
 [ "${1:-}" != demo ] || exit 0
 
-cargo build --locked --release --target wasm32-wasip2 -p tcp-echo -p probe -p probe-http -p probe-axum -p probe-server
-publish "$p2/probe_http.wasm" probe-http.wasm
-for guest in tcp-echo probe probe-axum probe-server; do publish "$p2/$guest.wasm" "$guest.wasm"; done
-
-cargo build --locked --release --target wasm32-wasip2 -p probe-keyvalue
-publish "$p2/probe_keyvalue.wasm" probe-keyvalue.wasm
-
-cargo build --locked --release --target wasm32-wasip2 -p probe-spin
-publish "$p2/probe_spin.wasm" probe-spin.wasm
-
-cargo build --locked --release --target wasm32-wasip2 -p probe-p3 -p probe-http-p3
-publish "$p2/probe_p3.wasm" probe-p3.wasm
-publish "$p2/probe_http_p3.wasm" probe-http-p3.wasm
-cargo build --locked --release --target wasm32-wasip2 -p probe-client -p probe-sockets
-for guest in probe-client probe-sockets; do publish "$p2/${guest/-/_}.wasm" "$guest.wasm"; done
-cargo build --locked --release --target wasm32-wasip2 -p probe-capabilities
-publish "$p2/probe_capabilities.wasm" probe-capabilities.wasm
-cargo build --locked --release --target wasm32-wasip2 -p hello-p3 -p key-value -p spin-notes
-for guest in hello-p3 key-value spin-notes; do publish "$p2/${guest//-/_}.wasm" "$guest.wasm"; done
+cargo build --locked --release --target wasm32-wasip2 --workspace --exclude counter-cli
+for file in "$p2"/*.wasm; do
+    name=${file##*/}
+    publish "$file" "${name//_/-}"
+done
 
 cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe -p probe-http
 publish "$p1/probe_http.wasm" probe-http-p1.wasm
