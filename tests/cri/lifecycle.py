@@ -267,8 +267,8 @@ def wasm(runtime, images, image, events):
     pod = Pod(runtime, "wasm")
     check_sandbox(runtime, pod)
     counter = pod.run("counter", image, args=["stdin"], stdin=True, stdin_once=True)
-    assert_error("UNIMPLEMENTED", "a WebAssembly container has no other executables", runtime.ExecSync,
-                 container_id=counter, cmd=["true"])  # fmt: skip
+    response = runtime.ExecSync(container_id=counter, cmd=["sh", "-c", "echo out; exit 3"])
+    assert (response.stdout, response.exit_code) == (b"out\n", 3), response
     wait_until("memory usage is reported", lambda: runtime.ContainerStats(
         container_id=counter).stats.memory.working_set_bytes.value > 0)  # fmt: skip
     limits = {"memory_limit_in_bytes": 96 << 20, "cpu_period": 100_000, "cpu_quota": 50_000}
