@@ -7,6 +7,8 @@
 //! 2. Running instances get memory before new ones, and new ones are admitted in order of arrival.
 //! 3. An instance that needs more than half is *oversized*. Among several, the oldest evicts the youngest if their requests
 //!    can be retried. If it still stalls, it is out of memory.
+//! 4. If the largest instance hangs while others wait, it becomes *dormant*: until it allocates again, rule 1 disregards it
+//!    for instances that are already running.
 
 use std::{
     collections::BTreeMap,
@@ -75,6 +77,7 @@ struct Entry {
     policy: Policy,
     held: u64,
     pending: Option<(u64, oneshot::Sender<Decision>)>,
+    is_dormant: bool,
 }
 
 impl Entry {
@@ -96,8 +99,16 @@ pub(super) struct Ledger {
     accounts: BTreeMap<AccountId, Entry>,
     next_id: AccountId,
     waiters: usize,
-    /// Counts the closed accounts that held more than half of the limit.
-    progress: u64,
+    progress: Progress,
+}
+
+/// Counters that reveal a stall by staying the same.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Progress {
+    /// Grants to running instances.
+    grants: u64,
+    /// Closed accounts that held more than half of the limit.
+    oversized_closes: u64,
 }
 
 impl Ledger {
@@ -113,7 +124,7 @@ impl Ledger {
         self.waiters > 0
     }
 
-    pub fn progress(&self) -> u64 {
+    pub fn progress(&self) -> Progress {
         self.progress
     }
 
@@ -135,7 +146,7 @@ impl Ledger {
 
     pub fn open(&mut self, policy: Policy) -> AccountId {
         self.next_id += 1;
-        self.accounts.insert(self.next_id, Entry { policy, held: 0, pending: None });
+        self.accounts.insert(self.next_id, Entry { policy, held: 0, pending: None, is_dormant: false });
         self.next_id
     }
 
@@ -143,13 +154,14 @@ impl Ledger {
         let Some(entry) = self.accounts.remove(&id) else { return };
         self.guest_bytes = self.guest_bytes.saturating_sub(entry.held);
         self.waiters -= usize::from(entry.pending.is_some());
-        self.progress += u64::from(entry.held > self.limit / 2);
+        self.progress.oversized_closes += u64::from(entry.held > self.limit / 2);
         self.settle();
     }
 
     /// Requests `bytes` more for an account. Returns `None` if they were granted, or else a receiver for the decision.
     pub fn request(&mut self, id: AccountId, bytes: u64) -> Result<Option<oneshot::Receiver<Decision>>, GrowError> {
-        let Some(entry) = self.accounts.get(&id) else { return Err(GrowError::Evicted) };
+        self.accounts.get_mut(&id).ok_or(GrowError::Evicted)?.is_dormant = false;
+        let entry = &self.accounts[&id];
         let is_command = matches!(entry.policy, Policy::Command);
 
         if (is_command || !self.has_waiters()) && self.fits(entry, bytes) {
@@ -168,19 +180,34 @@ impl Ledger {
     }
 
     /// Returns whether a running instance is waiting to hold more than half of the limit.
-    pub fn is_oversized(&self, id: AccountId) -> bool {
+    fn is_oversized(&self, id: AccountId) -> bool {
         self.accounts.get(&id).is_some_and(|entry| {
             entry.held > 0 && entry.pending.as_ref().is_some_and(|(bytes, _)| entry.held + bytes > self.limit / 2)
         })
     }
 
-    /// Fails an oversized request if no larger instance is running, and none has finished since `progress` was read.
-    pub fn fail_if_stalled(&mut self, id: AccountId, progress: u64) {
-        let Some(Entry { held, pending: Some((bytes, _)), .. }) = self.accounts.get(&id) else { return };
-        if progress == self.progress && *held == self.largest() {
-            self.decide(id, Err(self.out_of_memory(*bytes).into()));
-            self.settle();
+    /// Returns whether the account belongs to an instance that has started.
+    pub fn is_running(&self, id: AccountId) -> bool {
+        self.accounts.get(&id).is_some_and(|entry| entry.held > 0)
+    }
+
+    /// Applies rules 3 and 4 for a running instance that has been waiting since `before` was read.
+    pub fn resolve_stall(&mut self, id: AccountId, before: Progress) {
+        let Some(&Entry { held, pending: Some((bytes, _)), .. }) = self.accounts.get(&id) else { return };
+
+        if self.is_oversized(id) && held == self.largest() && before.oversized_closes == self.progress.oversized_closes
+        {
+            self.decide(id, Err(self.out_of_memory(bytes).into()));
+        } else if before.grants == self.progress.grants
+            && let Some(largest) = self
+                .accounts
+                .values_mut()
+                .filter(|entry| !entry.is_dormant)
+                .max_by_key(|entry| (entry.held, entry.pending.is_none()))
+        {
+            largest.is_dormant = largest.held > 0 && largest.pending.is_none();
         }
+        self.settle();
     }
 
     pub fn time_out(&mut self, id: AccountId) {
@@ -256,6 +283,7 @@ impl Ledger {
 
     fn charge(&mut self, id: AccountId, bytes: u64) {
         if let Some(entry) = self.accounts.get_mut(&id) {
+            self.progress.grants += u64::from(entry.held > 0);
             entry.held = entry.held.saturating_add(bytes);
             self.guest_bytes = self.guest_bytes.saturating_add(bytes);
         }
@@ -263,7 +291,11 @@ impl Ledger {
 
     fn fits(&self, entry: &Entry, bytes: u64) -> bool {
         let (total, half) = (self.guest_bytes.saturating_add(bytes), self.limit / 2);
-        let within_share = || total <= half || total - self.largest().max(entry.held + bytes) <= half;
+        let within_share = || {
+            let counted =
+                || self.accounts.values().filter(|other| entry.held == 0 || !other.is_dormant).map(|other| other.held);
+            total <= half || counted().sum::<u64>() + bytes - counted().fold(entry.held + bytes, u64::max) <= half
+        };
 
         total.saturating_add(self.host_bytes) <= self.limit
             && (!matches!(entry.policy, Policy::Request(_)) || within_share())

@@ -20,7 +20,7 @@ pub(crate) use self::{
 
 /// How long an instance waits for memory that others hold.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the largest instance, which blocks all others, waits for more than half of the limit.
+/// How long a running instance waits without any progress before the ledger treats that as a stall.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The memory of one container.
@@ -113,9 +113,8 @@ impl Account {
 
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let (progress, is_oversized) =
-                self.budget.update(|ledger| (ledger.progress(), ledger.is_oversized(self.id)));
-            let check_at = if is_oversized { deadline.min(Instant::now() + STALL_TIMEOUT) } else { deadline };
+            let (progress, is_running) = self.budget.update(|ledger| (ledger.progress(), ledger.is_running(self.id)));
+            let check_at = if is_running { deadline.min(Instant::now() + STALL_TIMEOUT) } else { deadline };
             if let Ok(result) = tokio::time::timeout_at(check_at, &mut decision).await {
                 return result.unwrap_or(Err(GrowError::Timeout));
             }
@@ -125,7 +124,7 @@ impl Account {
                 if check_at == deadline {
                     ledger.time_out(self.id);
                 } else {
-                    ledger.fail_if_stalled(self.id, progress);
+                    ledger.resolve_stall(self.id, progress);
                 }
             });
         }

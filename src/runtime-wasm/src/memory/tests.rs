@@ -75,6 +75,17 @@ async fn runaway_request_fails_soon_although_another_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn burst_succeeds_while_the_largest_instance_hangs() {
+    let budget = MemoryBudget::new(Some(32));
+    let hanging = request(&budget, false);
+    hanging.grow(6).await.expect("fits");
+
+    let results = join_all((0..100).map(|_| serve(&budget, 32, &[1, 2, 2], false))).await;
+
+    assert_eq!(results, [Ok(()); 100]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_ends_after_the_timeout() {
     let budget = MemoryBudget::new(Some(10));
     let holder = request(&budget, false);
