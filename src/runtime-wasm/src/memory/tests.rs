@@ -71,7 +71,8 @@ async fn runaway_request_fails_soon_although_another_hangs() {
 
     assert!(matches!(runaway, Err(GrowError::OutOfMemory(_))), "{runaway:?}");
     assert_eq!(others, [Ok(()); 50]);
-    assert!(start.elapsed() < 2 * STALL_TIMEOUT);
+    // One stall for the runaway request, and one for the hanging one.
+    assert!(start.elapsed() < 3 * STALL_TIMEOUT, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
