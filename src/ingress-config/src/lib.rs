@@ -1,0 +1,1 @@
+//! The routing configuration that the ingress controller sends to the ingress proxies.

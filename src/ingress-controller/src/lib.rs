@@ -1,0 +1,1 @@
+//! Translates Ingress and Gateway API objects into routing configuration.

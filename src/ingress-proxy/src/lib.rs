@@ -1,0 +1,1 @@
+//! The HTTP proxy behind Ingress and Gateway API.

@@ -1,0 +1,1 @@
+//! Declarative nftables tables with incremental updates.

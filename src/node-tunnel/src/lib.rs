@@ -1,0 +1,1 @@
+//! The mutual TLS tunnel between nodes.
