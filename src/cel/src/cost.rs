@@ -1,4 +1,7 @@
 //! Static cost estimation and runtime cost accounting, in kube-apiserver's units of roughly 50 nanoseconds.
+//!
+//! The estimate decides whether a CRD is accepted, and published CRDs are tuned to kube-apiserver's estimator. This one
+//! therefore reproduces it even where it is not a true upper bound. The runtime limit bounds the actual cost.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -17,6 +20,11 @@ pub(crate) const MAP_CREATE_COST: u64 = 30;
 pub(crate) const MESSAGE_CREATE_COST: u64 = 40;
 /// Cost of an authorizer check.
 pub(crate) const AUTHORIZER_CHECK_COST: u64 = 350_000;
+
+/// Assumed length of the pattern of a named format, which is not known statically.
+const FORMAT_PATTERN_LENGTH: u64 = 128;
+/// Assumed size of a named format in a comparison.
+const FORMAT_SIZE: u64 = 64;
 
 /// Inclusive lower and upper bounds of a cost or size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,11 +73,11 @@ pub(crate) fn scaled(value: u64, factor: f64) -> u64 {
     (value as f64 * factor).ceil() as u64
 }
 
-/// Estimates the cost of a checked expression. `sizes` gives the schemas that bound its variables.
-pub(crate) fn estimate(expr: &Expr, type_info: &TypeInfo, sizes: &[(&str, &Decl)]) -> Bounds {
+/// Estimates the cost of a checked expression. `root` is the schema of `self` and `oldSelf`.
+pub(crate) fn estimate(expr: &Expr, type_info: &TypeInfo, root: &Decl) -> Bounds {
     Estimator {
         type_info,
-        sizes,
+        root,
         paths: HashMap::new(),
         locals: HashMap::new(),
         node_sizes: HashMap::new(),
@@ -119,7 +127,7 @@ impl Estimate {
 
 struct Estimator<'e> {
     type_info: &'e TypeInfo,
-    sizes: &'e [(&'e str, &'e Decl)],
+    root: &'e Decl,
     paths: HashMap<u32, Path>,
     locals: HashMap<Arc<str>, Vec<Local>>,
     node_sizes: HashMap<u32, Bounds>,
@@ -201,10 +209,12 @@ impl Estimator<'_> {
     }
 
     /// Returns the size bound that the schema gives the value at `path`.
+    ///
+    /// As upstream, the first segment stands for the root whatever its name. An element of a computed list, such as the
+    /// result of `split` or `filter`, has the path `@items` and so gets the size of the root.
     fn declared_size(&self, path: &[Arc<str>]) -> Option<Bounds> {
-        let (root, rest) = path.split_first()?;
-        let (_, decl) = self.sizes.iter().find(|(name, _)| *name == &**root)?;
-        decl.size_at(rest).map(Bounds::up_to)
+        let (_, rest) = path.split_first()?;
+        self.root.size_at(rest).map(Bounds::up_to)
     }
 
     fn size(&mut self, expr: &Expr) -> Option<Bounds> {
@@ -215,6 +225,8 @@ impl Estimator<'_> {
         match &expr.kind {
             Kind::Literal(Value::String(text)) => return Some(Bounds::fixed(text.chars().count() as u64)),
             Kind::Literal(Value::Bytes(bytes)) => return Some(Bounds::fixed(bytes.len() as u64)),
+            // Upstream parses a type name as an identifier, which resolves to the root.
+            Kind::Literal(Value::Type(_)) => return Some(Bounds::up_to(self.root.max)),
             Kind::Literal(_) => return Some(ONE),
             Kind::List(elements) => return Some(Bounds::fixed(elements.len() as u64)),
             Kind::Map(entries) => return Some(Bounds::fixed(entries.len() as u64)),
@@ -506,7 +518,12 @@ impl Estimator<'_> {
                     None => Estimate::cost(target_size.scale(STRING_TRAVERSAL_FACTOR)),
                 }
             }
-            ("url" | "semver" | "isSemver", _, [size, ..]) => Estimate::cost(size.scale(STRING_TRAVERSAL_FACTOR)),
+            ("url", _, [size]) => Estimate::sized(size.scale(STRING_TRAVERSAL_FACTOR), *size),
+            ("semver" | "isSemver" | "quantity" | "isQuantity" | "ip" | "isIP" | "cidr" | "isCIDR", _, [size, ..]) => {
+                Estimate::cost(size.scale(STRING_TRAVERSAL_FACTOR))
+            }
+            ("ip.isCanonical", _, [size]) => Estimate::cost(size.scale(2.0 * STRING_TRAVERSAL_FACTOR)),
+            (operators::EQUALS, ..) => Estimate::cost(self.library_equality(call)?),
             ("lowerAscii" | "upperAscii" | "substring" | "trim", Some(target_size), _) => {
                 Estimate::sized(target_size.scale(STRING_TRAVERSAL_FACTOR), target_size)
             }
@@ -529,9 +546,8 @@ impl Estimator<'_> {
                 Estimate::sized(text.times(pattern.scale(REGEX_LENGTH_FACTOR)), Bounds::up_to(target_size.max))
             }
             ("validate", _, [size]) => {
-                // The format is not known statically, so assume the longest pattern.
-                let text = size.plus(ONE).scale(STRING_TRAVERSAL_FACTOR);
-                Estimate::cost(text.times(Bounds::fixed(4156).scale(REGEX_LENGTH_FACTOR)))
+                let pattern = Bounds::fixed(FORMAT_PATTERN_LENGTH).scale(REGEX_LENGTH_FACTOR);
+                Estimate::cost(size.scale(STRING_TRAVERSAL_FACTOR).times(pattern))
             }
             ("containsIP" | "containsCIDR", Some(_), [size]) => {
                 let address = Bounds { min: 4, max: 16 };
@@ -546,6 +562,23 @@ impl Estimator<'_> {
             }
             _ => return None,
         })
+    }
+
+    /// Estimates `==` on two values of a Kubernetes library type. Returns `None` for other types.
+    fn library_equality(&mut self, call: &Call) -> Option<Bounds> {
+        let [left, right] = call.args.as_slice() else { return None };
+        let ty = self.type_info.type_of(left);
+        if !ty.is_exactly(self.type_info.type_of(right)) {
+            return None;
+        }
+
+        let size = match ty.name() {
+            "net.IP" | "net.CIDR" | "kubernetes.Quantity" | "kubernetes.Semver" => return Some(ONE),
+            "kubernetes.NamedFormat" => FORMAT_SIZE,
+            "kubernetes.URL" => self.size(right).unwrap_or(ONE).max,
+            _ => return None,
+        };
+        Some(Bounds { min: 1, max: size }.scale(STRING_TRAVERSAL_FACTOR))
     }
 }
 

@@ -86,9 +86,9 @@ impl Program {
         eval::evaluate(&self.expr, activation, limit)
     }
 
-    /// Estimates the worst-case cost. `sizes` gives the schemas that bound the variables.
-    pub fn cost(&self, sizes: &[(&str, &Decl)]) -> u64 {
-        cost::estimate(&self.expr, &self.type_info, sizes).max
+    /// Estimates the cost of a validation rule. `root` is the schema of `self` and `oldSelf`.
+    pub fn cost(&self, root: &Decl) -> u64 {
+        cost::estimate(&self.expr, &self.type_info, root).max
     }
 
     /// Whether the expression uses the variable `name`.

@@ -15,6 +15,8 @@ use crate::{
 
 /// Maximum request size in bytes, which bounds values that have no limit in the schema.
 const REQUEST_BYTES_MAX: u64 = 3 * 1024 * 1024;
+/// Maximum length of `metadata.name`.
+const NAME_LENGTH_MAX: u64 = 253;
 const RESERVED: &[&str] = &[
     "true",
     "false",
@@ -44,7 +46,7 @@ const RESERVED: &[&str] = &[
 pub struct Decl {
     /// The CEL type.
     pub ty: Type,
-    /// Maximum number of characters, elements or entries.
+    /// Maximum number of characters, elements or entries. As upstream, it is 0 for an object.
     pub max: u64,
     /// Minimum size of the serialized value, in bytes.
     min_bytes: u64,
@@ -100,7 +102,7 @@ impl Decl {
     /// implicitly has `apiVersion`, `kind`, `metadata.name` and `metadata.generateName`.
     pub fn from_schema(schema: &Json, root: bool, name: &str) -> Option<Self> {
         if flag(schema, "x-kubernetes-int-or-string") {
-            let max = limit(schema, "maxLength").map_or(REQUEST_BYTES_MAX - 2, |max| max * 4);
+            let max = limit(schema, "maxLength").map_or(REQUEST_BYTES_MAX - 2, |max| max.saturating_mul(4));
             return Some(Self::scalar(Type::Dyn, max, 1));
         }
 
@@ -166,10 +168,14 @@ impl Decl {
 
         if root {
             for field in ["apiVersion", "kind"] {
-                add_field(field, Some(Self::from_string(&Json::Null)), false);
+                let max = Self::from_string(&schema["properties"][field]).max;
+                add_field(field, Some(Self::scalar(Type::String, max, 2)), false);
             }
             let metadata = ["name", "generateName"].map(|field| {
-                (field.to_owned(), DeclField { name: field.to_owned(), decl: Arc::new(Self::from_string(&Json::Null)) })
+                let declared = limit(&schema["properties"]["metadata"]["properties"][field], "maxLength");
+                let max = declared.unwrap_or(NAME_LENGTH_MAX).min(NAME_LENGTH_MAX) * 4;
+                let decl = Arc::new(Self::scalar(Type::String, max, 2));
+                (field.to_owned(), DeclField { name: field.to_owned(), decl })
             });
             add_field("metadata", Some(Self::object(&format!("{name}.metadata"), metadata.into(), 2)), false);
         }
@@ -179,7 +185,7 @@ impl Decl {
     fn object(name: &str, fields: BTreeMap<String, DeclField>, min_bytes: u64) -> Self {
         let types = fields.iter().map(|(field, decl_field)| (field.clone(), decl_field.decl.ty.clone())).collect();
         let ty = Type::Struct(Arc::new(Struct { name: name.to_owned(), fields: types, open: false }));
-        Self { ty, max: fields.len() as u64, min_bytes, is_date: false, shape: Shape::Object(fields) }
+        Self { ty, max: 0, min_bytes, is_date: false, shape: Shape::Object(fields) }
     }
 
     fn from_string(schema: &Json) -> Self {
@@ -194,7 +200,7 @@ impl Decl {
                     let values = schema.get("enum").and_then(Json::as_array).filter(|values| !values.is_empty())?;
                     values.iter().filter_map(Json::as_str).map(|value| value.len() as u64).max()
                 };
-                let max = limit(schema, "maxLength").map(|max| max * 4).or_else(longest).unwrap_or(any);
+                let max = limit(schema, "maxLength").map(|max| max.saturating_mul(4)).or_else(longest).unwrap_or(any);
                 Self::scalar(Type::String, max, 2)
             }
         }
@@ -227,8 +233,8 @@ impl Decl {
         for (index, part) in path.iter().enumerate() {
             node = match (&**part, &node.shape) {
                 ("@items", Shape::List(element, _)) | ("@values", Shape::Map(element)) => element,
-                // Map keys are unbounded strings.
-                ("@keys", Shape::Map(_)) => return (index + 1 == path.len()).then_some(REQUEST_BYTES_MAX),
+                // A schema cannot limit the length of keys, and upstream counts them as empty.
+                ("@keys", Shape::Map(_)) => return (index + 1 == path.len()).then_some(0),
                 (field, Shape::Object(fields)) => &fields.get(field)?.decl,
                 _ => return None,
             };

@@ -236,7 +236,7 @@ fn schema_determines_types_values_and_cost() {
             .starts_with("ERROR: <input>:1:10: undefined field 'nope'")
     );
 
-    let cost = |text: &str| Program::compile(text, &env).unwrap().cost(&[("self", &decl)]);
+    let cost = |text: &str| Program::compile(text, &env).unwrap().cost(&decl);
     assert_eq!(cost("self.spec.a__dash__b > 1"), 4);
     assert_eq!(cost("self.spec.name.startsWith('abc')"), 4);
     assert_eq!(cost("self.spec.name == 'abc'"), 4);
@@ -245,6 +245,80 @@ fn schema_determines_types_values_and_cost() {
     assert_eq!(cost("self.spec.tags.all(t, t == 'a')"), 3 + 4 * 5 + 1);
     assert!(cost("self.spec.free.all(t, t == 'a')") > PER_CALL_LIMIT);
     assert!(cost("self.spec.free.all(t, self.spec.free.all(u, t != u))") > 100 * PER_CALL_LIMIT);
+}
+
+fn estimated_cost(schema: &Json, rule: &str) -> u64 {
+    let decl = Decl::from_schema(schema, false, "selfType").unwrap();
+    let env = Environment::new([("self", decl.ty.clone()), ("oldSelf", decl.ty.clone())]);
+    Program::compile(rule, &env).unwrap().cost(&decl)
+}
+
+#[test]
+fn map_keys_count_as_empty_strings() {
+    let labels = json!({"type": "object", "maxProperties": 64,
+        "additionalProperties": {"type": "string", "maxLength": 25}});
+
+    // An iteration costs 2 for the loop condition, 1 for the accumulator, and the predicate.
+    for (rule, predicate) in [
+        ("self.all(k, !k.contains('*'))", 2),
+        ("self.all(k, k.matches('^[a-z]+$'))", 1 + 2),
+        ("self.all(k, k.split('/')[0].size() < 253)", 4),
+        ("self.all(k, v, k.contains('*'))", 1),
+        ("self.all(k, v, v.contains('*'))", 1 + 10),
+        ("self.all(k, self[k].contains('*'))", 3 + 10),
+    ] {
+        assert_eq!(estimated_cost(&labels, rule), 2 + 64 * (3 + predicate), "{rule}");
+    }
+}
+
+#[test]
+fn elements_of_computed_lists_have_the_size_of_the_root() {
+    let text = json!({"type": "string", "maxLength": 25});
+
+    assert_eq!(estimated_cost(&text, "self.split('.')[0].contains('*')"), 1 + 20 + 1 + 10);
+    assert_eq!(estimated_cost(&text, "self.split('.').all(part, part.contains('*'))"), 1 + 20 + 100 * (3 + 11) + 1);
+    assert_eq!(estimated_cost(&text, "type(self) == string"), 3 + 10);
+}
+
+#[test]
+fn library_calls_are_estimated_by_argument_size() {
+    let text = json!({"type": "string", "maxLength": 25});
+
+    for (rule, cost) in [
+        ("isIP(self)", 11),
+        ("isCIDR(self)", 11),
+        ("isQuantity(self)", 11),
+        ("ip.isCanonical(self)", 21),
+        ("cidr(self).ip().family() == 4", 11 + 3),
+        ("ip(self) == ip(oldSelf)", 22 + 1),
+        ("cidr(self) == cidr(oldSelf)", 22 + 1),
+        ("quantity(self) == quantity(oldSelf)", 22 + 1),
+        ("semver(self) == semver(oldSelf)", 22 + 1),
+        ("url(self) == url(oldSelf)", 22 + 10),
+        ("format.dns1123Label().validate(self).hasValue()", 1 + 1 + 10 * 32 + 1),
+    ] {
+        assert_eq!(estimated_cost(&text, rule), cost, "{rule}");
+    }
+}
+
+#[test]
+fn comparing_objects_costs_only_the_operands() {
+    let object = json!({"type": "object", "properties": {"a": {"type": "string"}}});
+
+    assert_eq!(estimated_cost(&object, "self == oldSelf"), 2);
+}
+
+#[test]
+fn object_name_is_bounded() {
+    let cost = |schema: Json| {
+        let decl = Decl::from_schema(&schema, true, "selfType").unwrap();
+        let env = Environment::new([("self", decl.ty.clone())]);
+        Program::compile("self.metadata.name.contains('*')", &env).unwrap().cost(&decl)
+    };
+    let metadata = json!({"type": "object", "properties": {"name": {"type": "string", "maxLength": 25}}});
+
+    assert_eq!(cost(json!({"type": "object"})), 3 + 102);
+    assert_eq!(cost(json!({"type": "object", "properties": {"metadata": metadata}})), 3 + 10);
 }
 
 proptest! {

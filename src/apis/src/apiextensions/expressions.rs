@@ -94,7 +94,6 @@ fn compile(rule: &Value, context: &CelContext<'_>, decl: &Decl, path: &Path, err
     let reject = |errors: &mut ErrorList, name: &str, detail: &str| {
         errors.push(checks::rendered_error(ErrorKind::Invalid, &path.child(name), &RULE.render(rule), detail));
     };
-    let sizes = [("self", decl), ("oldSelf", decl)];
     let uses_old = match Program::compile(text(rule, "rule"), &env) {
         Err(error) => {
             reject(errors, "rule", &format!("compilation failed: {error}"));
@@ -106,7 +105,7 @@ fn compile(rule: &Value, context: &CelContext<'_>, decl: &Decl, path: &Path, err
         }
         Ok(program) => {
             let cost =
-                program.cost(&sizes).saturating_mul(context.max_cardinality.unwrap_or_else(|| decl.max_cardinality()));
+                program.cost(decl).saturating_mul(context.max_cardinality.unwrap_or_else(|| decl.max_cardinality()));
             context.budget.charge(cost, "rule", path.child("rule"), errors);
             program.refers_to("oldSelf")
         }
@@ -125,7 +124,7 @@ fn compile(rule: &Value, context: &CelContext<'_>, decl: &Decl, path: &Path, err
         // Unlike the rule's cost, this is not multiplied by the cardinality.
         Ok(program) => {
             let path = path.child("messageExpression");
-            context.budget.charge(program.cost(&sizes), "messageExpression", path, errors);
+            context.budget.charge(program.cost(decl), "messageExpression", path, errors);
         }
     }
     uses_old
