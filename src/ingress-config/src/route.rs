@@ -1,0 +1,100 @@
+//! Routes and their request matches.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Backend, HeaderModifier, Redirect, UrlRewrite, is_default};
+
+/// One match and its action. An HTTPRoute rule with several matches becomes several routes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub struct Route {
+    /// The requests that the route applies to.
+    #[serde(rename = "match")]
+    pub matches: Match,
+    /// Applied before the backend's modifier.
+    #[serde(skip_serializing_if = "is_default")]
+    pub request_headers: HeaderModifier,
+    /// Applied after the backend's modifier, and to redirects.
+    #[serde(skip_serializing_if = "is_default")]
+    pub response_headers: HeaderModifier,
+    /// If set, the proxy responds itself and does not use the backends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redirect: Option<Redirect>,
+    /// Changes to the forwarded request's host and path.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rewrite: UrlRewrite,
+    /// Exceeding one gives 504.
+    #[serde(skip_serializing_if = "is_default")]
+    pub timeouts: Timeouts,
+    /// Requests get 500 if no backend has a positive weight.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub backends: Vec<Backend>,
+}
+
+/// Conditions that must all hold. The default matches every request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub struct Match {
+    /// Matched against the normalized path, without the query.
+    pub path: PathMatch,
+    /// In upper case.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    /// Names are case-insensitive. The values of a repeated header are joined with commas.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<FieldMatch>,
+    /// Matched against the decoded first value of each parameter.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub query: Vec<FieldMatch>,
+}
+
+/// A case-sensitive condition on the path.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum PathMatch {
+    /// The whole path.
+    Exact(String),
+    /// Leading path elements: `/a` and `/a/` both match `/a`, `/a/` and `/a/b`, but not `/ab`.
+    Prefix(String),
+    /// A regular expression that matches the whole path.
+    Regex(String),
+}
+
+impl Default for PathMatch {
+    fn default() -> Self {
+        Self::Prefix("/".to_owned())
+    }
+}
+
+/// A condition on a header or a query parameter, which must be present.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct FieldMatch {
+    /// The name of the header or parameter.
+    pub name: String,
+    /// The condition on its value.
+    pub value: ValueMatch,
+}
+
+/// A case-sensitive condition on a whole value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ValueMatch {
+    /// Equality.
+    Exact(String),
+    /// A regular expression.
+    Regex(String),
+}
+
+/// Timeouts in milliseconds, which run until the response is complete. Zero disables one. If neither is set, the proxy's default
+/// timeout for response headers applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub struct Timeouts {
+    /// For the whole request, including retries and waiting for an endpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_millis: Option<u64>,
+    /// For one attempt on one endpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backend_request_millis: Option<u64>,
+}
