@@ -6,6 +6,7 @@ pub mod files;
 pub mod identity;
 mod keyvalue;
 mod mesh;
+mod network;
 mod offline_cache;
 pub mod pool;
 mod registry_relay;
@@ -20,6 +21,7 @@ use std::{
 };
 
 use apimachinery::load_balancer::{Offer, port_name};
+use cluster_network::ClusterNetwork;
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use futures::{FutureExt, future::BoxFuture};
 use tokio::sync::watch;
@@ -48,8 +50,8 @@ pub struct Config {
     pub pod_cidr: Option<String>,
     /// The IP on which NodePorts listen.
     pub node_ip: IpAddr,
-    /// The Service CIDR, if known.
-    pub service_cidr: Option<String>,
+    /// The cluster's CIDRs and network backend.
+    pub network: ClusterNetwork,
     /// The IP of the cluster DNS.
     pub dns_address: IpAddr,
     /// The cluster domain.
@@ -141,6 +143,7 @@ impl Agent {
         let offer = watch::Sender::new(offer(&config));
         let mesh = Mesh::new(node_name.clone(), config.identity.tls()?);
         config.identity.clone().spawn_maintenance(tasks);
+        let network = network::Context::start(&config, client.clone(), tasks);
         let runtime_root = config.data_dir.path().join("runtime");
         mesh.run(client.clone(), runtime_root.join(runtime_ipc::mesh::SOCKET), tasks);
         keyvalue::spawn(uncached_client, &runtime_root, tasks);
@@ -170,7 +173,7 @@ impl Agent {
         };
 
         // The proxy and DNS listen on Service IPs.
-        if let Some(range) = config.service_cidr.as_deref().and_then(cni::Range::parse)
+        if let Some(range) = cni::Range::parse(&network.network.services.ipv4.to_string())
             && let Err(error) = cni::network::own(range)
         {
             tracing::error!(%error, "failed to route the Service CIDR to this node: run as root, or use a --service-cidr in 127.64.0.0/10");

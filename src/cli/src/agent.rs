@@ -9,6 +9,7 @@ use std::{
 use ::agent::{AgentError, Credentials, DataDir, Identity, JoinConfig, pool::Address};
 use bootstrap_token::JoinToken;
 use clap::{ArgAction, Args};
+use cluster_network::{Backend, ClusterNetwork};
 use component_base::{OsEntropy, SystemClock};
 
 use crate::{
@@ -206,6 +207,19 @@ pub fn local_ip_towards(servers: &[Address]) -> IpAddr {
     servers.iter().find_map(local_ip).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
+/// Parses the cluster's CIDRs. A server that publishes none uses the loopback defaults.
+pub fn cluster_network(pods: Option<&str>, services: Option<&str>) -> Result<ClusterNetwork, CliError> {
+    let parse = |cidr: &str| {
+        let parsed = apimachinery::cidr::parse_v4(cidr);
+        parsed.map(Into::into).ok_or_else(|| CliError::Usage(format!("the cluster's CIDR {cidr:?} is invalid")))
+    };
+    Ok(ClusterNetwork {
+        pods: parse(pods.unwrap_or("127.64.0.0/12"))?,
+        services: parse(services.unwrap_or("127.96.0.0/16"))?,
+        backend: Backend::default(),
+    })
+}
+
 /// Builds the agent configuration for `coracle up`, from credentials that the in-process server issued.
 pub async fn in_process_config(
     options: &AgentOptions,
@@ -248,7 +262,7 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
         executable: current_executable()?,
         pod_cidr: None,
         node_ip,
-        service_cidr: cluster_info.service_cidr,
+        network: cluster_network(cluster_info.cidr.as_deref(), cluster_info.service_cidr.as_deref())?,
         dns_address: cluster_info.dns,
         cluster_domain: cluster_info.domain,
         upstream_dns: resolvers(),

@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::{
     CliError,
-    agent::{AgentOptions, in_process_config},
+    agent::{AgentOptions, cluster_network, in_process_config},
     config::ConfigFile,
     context::{host_name, print_line, shutdown_signal},
     kubeconfig,
@@ -41,7 +41,7 @@ impl Up {
         let name = self.agent.node_name.clone().unwrap_or_else(host_name);
         let credentials = server.node_credentials(&name)?;
         let mut config = in_process_config(&self.agent, &self.server.data_dir.join("agent"), &credentials).await?;
-        config.service_cidr = Some(self.server.service_cidr.clone());
+        config.network = cluster_network(Some(&self.server.cluster_cidr), Some(&self.server.service_cidr))?;
         config.dns_address = dns_address(&self.server.service_cidr)?;
         config.cluster_domain = self.server.cluster_domain.clone();
         config.pod_cidr = server.pod_cidr_of_first_node()?;
