@@ -37,6 +37,9 @@ packages() {
         command -v runc >/dev/null || missing+=(runc)
         # Multi-node tests connect network namespaces.
         command -v ip >/dev/null || missing+=(iproute2)
+        # The network tests inspect Coracle's rules and set up host firewalls.
+        command -v nft >/dev/null || missing+=(nftables)
+        command -v iptables-legacy >/dev/null || missing+=(iptables)
         # The backends of the Wasm host capabilities.
         command -v valkey-server >/dev/null || command -v redis-server >/dev/null || missing+=(redis-server)
         command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)

@@ -45,7 +45,7 @@ pub fn coracle() -> Command {
 
 /// Ignores the host's config file, and disables disk-based eviction and image GC so that a full host disk has no
 /// effect.
-fn isolate_from_host(mut command: Command) -> Command {
+pub fn isolate_from_host(mut command: Command) -> Command {
     command.env("CORACLE_CONFIG", "/dev/null");
     command.env("CORACLE_EVICTION_HARD", "memory.available<100Mi").env("CORACLE_IMAGE_GC_HIGH_THRESHOLD", "100");
     command

@@ -27,6 +27,7 @@ mod linux;
 mod load_balancer;
 mod local_volumes;
 mod mesh;
+mod network;
 mod node_join;
 mod offline_cache;
 mod pod_files;

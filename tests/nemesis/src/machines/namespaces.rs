@@ -74,6 +74,14 @@ impl Network {
         Ok(Self(File::open("/proc/self/ns/net")?.into()))
     }
 
+    /// Opens another process's network namespace.
+    ///
+    /// # Errors
+    /// Fails if the process has exited.
+    pub fn of_process(pid: u32) -> io::Result<Self> {
+        Ok(Self(File::open(format!("/proc/{pid}/ns/net"))?.into()))
+    }
+
     /// Creates a network namespace that has only a loopback device, which is down.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! A WASI 0.3 command for tests of `wasi:sockets`. The first argument selects a behaviour; see `run`.
 
+mod peer;
+
 use std::{
     any::Any,
     env,
@@ -31,6 +33,10 @@ impl wasip3::exports::cli::run::Guest for Probe {
     async fn run() -> Result<(), ()> {
         let args: Vec<String> = env::args().skip(1).collect();
         let (subcommand, operands) = args.split_first().ok_or(())?;
+        if subcommand == "peer" {
+            let (name, ports) = operands.split_first().ok_or(())?;
+            return peer::serve(name, ports).await.map_err(|error| eprintln!("{error:?}"));
+        }
         if subcommand == "echo-once" {
             let addresses: Vec<SocketAddr> = operands.iter().map(|operand| parse(operand)).collect();
             return echo_once(&addresses).await.map_err(|error| eprintln!("{error:?}"));

@@ -1,0 +1,5 @@
+//! Tests of the kernel datapath. They run in a [`lab`] of network namespaces and require root.
+
+#[allow(dead_code, unused_imports, reason = "the tests that use the rest are being added")]
+mod lab;
+mod reachability;
