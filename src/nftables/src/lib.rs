@@ -25,6 +25,7 @@
 //! ```
 
 mod chain;
+pub mod conntrack;
 mod error;
 mod expression;
 mod field;

@@ -17,12 +17,12 @@ const SOURCE: [Field; 1] = [Field::Saddr(V4)];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Moves the test's thread, and the processes that it starts, to a new network namespace.
-fn enter_new_namespace() {
+pub fn enter_new_namespace() {
     unshare(CloneFlags::CLONE_NEWNET).expect("create a network namespace");
     run("ip", "link set lo up");
 }
 
-fn run(program: &str, arguments: &str) -> String {
+pub fn run(program: &str, arguments: &str) -> String {
     let output = Command::new(program).args(arguments.split(' ')).output().expect("run the program");
     assert!(output.status.success(), "{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("UTF-8 output")
