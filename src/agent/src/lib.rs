@@ -228,6 +228,7 @@ impl Agent {
             taints: Vec::new(),
             listen_port: cni::listen_port,
             dial_pod: Arc::new(move |pod, client| mesh.clone().connect(pod, client).boxed()),
+            network_policy: None,
             version: apimachinery::VERSION.to_owned(),
             log_bytes_max: kubelet::config::LOG_BYTES_MAX,
             log_files_max: kubelet::config::LOG_FILES_MAX,

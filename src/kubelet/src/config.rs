@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Taint;
 use tokio::{net::TcpStream, sync::watch};
 
-use crate::{eviction::EvictionSettings, image_gc::ImageGcPolicy, server::ServingCertificate};
+use crate::{NetworkPolicyHook, eviction::EvictionSettings, image_gc::ImageGcPolicy, server::ServingCertificate};
 
 /// Kubelet configuration. The caller resolves flags and environment variables beforehand.
 #[derive(Clone)]
@@ -62,6 +62,8 @@ pub struct Config {
     pub listen_port: fn(u16) -> u16,
     /// Connects to local Pods on behalf of Pods on other nodes.
     pub dial_pod: DialPod,
+    /// `None` if the node does not enforce NetworkPolicy.
+    pub network_policy: Option<Arc<dyn NetworkPolicyHook>>,
     /// The reported kubelet version, such as `v1.36.0+coracle.1`.
     pub version: String,
     /// The size in bytes above which a container log is rotated.

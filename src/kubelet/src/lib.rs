@@ -25,6 +25,7 @@ mod fs_watch;
 mod image_gc;
 mod images;
 mod logs;
+mod network_policy;
 mod node;
 mod object_cache;
 mod pod;
@@ -53,6 +54,7 @@ use tokio::sync::watch;
 pub use config::{Config, ConfigError, DialPod, TlsFiles};
 pub use eviction::{EvictionSettings, parse_duration};
 pub use image_gc::ImageGcPolicy;
+pub use network_policy::NetworkPolicyHook;
 pub use pod::objects::required_objects;
 pub use server::{ServingCertificate, TlsError};
 

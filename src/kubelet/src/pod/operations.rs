@@ -36,6 +36,8 @@ use crate::{
 pub enum OperationResult {
     /// Sandbox creation finished.
     Sandbox(Result<ObservedSandbox, tonic::Status>),
+    /// The wait for the network policies of the sandbox with this ID finished.
+    NetworkPolicy(String, Result<(), String>),
     /// The Pod's ConfigMaps and Secrets were read and its volumes set up.
     Volumes(Arc<PodObjects>, Result<Arc<PodVolumes>, VolumeError>),
     /// The image pull for the named container finished.

@@ -15,6 +15,7 @@ mod admission;
 mod disk;
 mod hooks;
 mod mailbox;
+mod network_policy;
 mod probes;
 mod resize;
 mod status;
@@ -39,7 +40,7 @@ use tracing::{Instrument, Span};
 pub use admission::AdmissionResult;
 pub use mailbox::{Eviction, Mailbox, RuntimeUpdate};
 
-use self::{disk::Disk, probes::ProbeTask, resize::Resize, termination::Stage};
+use self::{disk::Disk, network_policy::Enforcement, probes::ProbeTask, resize::Resize, termination::Stage};
 use super::{
     objects::{PodObjects, References},
     observed_pod::{ObservedPod, Phase},
@@ -80,6 +81,7 @@ pub struct Worker {
     operations: JoinSet<OperationResult>,
     stage: Stage,
     sandbox: Sandbox,
+    enforcement: Option<Enforcement>,
     volumes: Volumes,
     disk: Disk,
     objects: Arc<PodObjects>,
@@ -188,6 +190,7 @@ impl Worker {
             operations: JoinSet::new(),
             stage: Stage::Running,
             sandbox: Sandbox::default(),
+            enforcement: None,
             volumes: Volumes::default(),
             disk: Disk::default(),
             objects: Arc::default(),
@@ -227,7 +230,7 @@ impl Worker {
         loop {
             let next_sync = self.sync_span().in_scope(|| self.sync());
             if matches!(self.stage, Stage::Removed) {
-                return;
+                return self.release_ips();
             }
 
             let sleeping = async {
@@ -264,6 +267,7 @@ impl Worker {
         let mut next_sync = NextSync::default();
         self.take_mail();
         self.read_termination_messages();
+        self.sync_network_policy(&mut next_sync);
         match self.stage {
             Stage::Running => self.sync_running(&mut next_sync),
             _ => self.sync_terminating(&mut next_sync),
@@ -320,10 +324,13 @@ impl Worker {
         }
 
         let pod = self.with_allocated_resources(pod);
-        let metadata_changed = pod.metadata.labels != self.pod.metadata.labels
-            || pod.metadata.annotations != self.pod.metadata.annotations;
+        let labels_changed = pod.metadata.labels != self.pod.metadata.labels;
+        let metadata_changed = labels_changed || pod.metadata.annotations != self.pod.metadata.annotations;
         let spec_changed = pod.spec != self.pod.spec;
         self.pod = pod;
+        if labels_changed {
+            self.report_labels();
+        }
         if spec_changed {
             self.watch_references();
             self.resize.record_allocation(&self.pod);
@@ -396,6 +403,7 @@ impl Worker {
                     }
                 }
             }
+            OperationResult::NetworkPolicy(sandbox_id, outcome) => self.on_network_policy_enforced(&sandbox_id, outcome),
             OperationResult::Volumes(objects, outcome) => self.on_volumes_prepared(objects, outcome),
             OperationResult::Image(name, outcome) => self.on_image_pulled(name, outcome),
             OperationResult::Started(name, outcome) => self.on_container_started(name, outcome),

@@ -272,7 +272,7 @@ impl Worker {
         let image = self.ensure_image(container, next_sync);
         let sandbox = self.observed.sandbox().filter(|sandbox| sandbox.ready).cloned();
         let (Some(image), Some(sandbox), Some(volumes)) = (image, sandbox, self.volumes.ready.clone()) else { return };
-        if self.volumes.busy && self.volumes.stale {
+        if self.volumes.busy && self.volumes.stale || !self.is_network_policy_in_force() {
             return;
         }
         if let Some(finished) = finished {
