@@ -13,6 +13,9 @@ use serde_json::Value;
 /// `services//` for all Services.
 pub type CacheKey = String;
 
+/// The key of all Pods of the cluster, which NetworkPolicy selects from. Keys that start with `pods/` hold only the node's own.
+pub const POLICY_PEERS: &str = "peers//";
+
 /// A request that the offline cache can record or serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CacheableRequest {
@@ -66,11 +69,16 @@ impl CacheableRequest {
         let subject = match (resource, fields.split_once('=')) {
             _ if find("labelSelector").is_some() => return None,
             ("services" | "endpointslices" | "nodes", None) if namespace.is_empty() && fields.is_empty() => "",
+            ("networkpolicies" | "namespaces", None) if namespace.is_empty() && fields.is_empty() => "",
+            ("pods", None) if namespace.is_empty() && fields.is_empty() => "",
             ("pods", Some(("spec.nodeName", node))) if namespace.is_empty() => node,
             ("nodes" | "configmaps" | "secrets", Some(("metadata.name", name))) => name,
             _ => return None,
         };
-        let key = format!("{resource}/{namespace}/{subject}");
+        let key = match (resource, subject) {
+            ("pods", "") => POLICY_PEERS.to_owned(),
+            _ => format!("{resource}/{namespace}/{subject}"),
+        };
         Some(match find("watch") {
             Some(_) => Self::Watch { key, since: find("resourceVersion")?.into_owned() },
             None => Self::List { key, after: find("continue").map(Cow::into_owned) },
@@ -101,6 +109,9 @@ mod tests {
         assert_eq!(get("/api/v1/pods?&fieldSelector=spec.nodeName%3Dn&limit=500"), list("pods//n", None));
         assert_eq!(get("/api/v1/services?&limit=500&continue=a%3D"), list("services//", Some("a=")));
         assert_eq!(get("/apis/discovery.k8s.io/v1/endpointslices?&limit=500"), list("endpointslices//", None));
+        assert_eq!(get("/apis/networking.k8s.io/v1/networkpolicies?&limit=500"), list("networkpolicies//", None));
+        assert_eq!(get("/api/v1/namespaces?&limit=500"), list("namespaces//", None));
+        assert_eq!(get("/api/v1/pods?&limit=500"), list(POLICY_PEERS, None));
 
         let secret = "/api/v1/namespaces/default/secrets?&fieldSelector=metadata.name%3Dapp";
         assert_eq!(get(secret), list("secrets/default/app", None));
@@ -111,7 +122,8 @@ mod tests {
 
         for other in [
             "/api/v1/namespaces/default/secrets?&limit=500",
-            "/api/v1/pods?&limit=500",
+            "/api/v1/namespaces/default/pods?&limit=500",
+            "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies?",
             "/apis/discovery.k8s.io/v1/endpointslices?&labelSelector=a%3Db",
             "/api/v1/namespaces/default",
             "/version",

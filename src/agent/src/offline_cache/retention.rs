@@ -6,6 +6,8 @@
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value};
 
+use super::request::POLICY_PEERS;
+
 /// Pod conditions that the kubelet determines itself.
 const KUBELET_CONDITIONS: [&str; 5] =
     ["Ready", "ContainersReady", "Initialized", "PodReadyToStartContainers", "PodScheduled"];
@@ -25,6 +27,7 @@ pub fn strip(key: &str, object: &mut Value) {
             remove_fields(status, &["conditions", "images", "nodeInfo", "volumesInUse", "volumesAttached"])
         }
         ("pods", Some(status)) => strip_pod_status(status),
+        ("peers", _) => strip_peer(fields),
         ("endpointslices", _) => strip_endpoints(fields),
         _ => {}
     }
@@ -46,6 +49,23 @@ fn strip_pod_status(status: &mut Map<String, Value>) {
     remove_fields(status, &["ephemeralContainerStatuses", "observedGeneration"]);
     if let Some(conditions) = status.get_mut("conditions").and_then(Value::as_array_mut) {
         conditions.retain(|condition| !KUBELET_CONDITIONS.iter().any(|own| condition["type"] == *own));
+    }
+}
+
+/// Retains the fields that NetworkPolicy reads. Other nodes' Pod specs, which may hold credentials, stay off the disk.
+fn strip_peer(pod: &mut Map<String, Value>) {
+    let retain = |object: Option<&mut Value>, names: &[&str]| {
+        if let Some(fields) = object.and_then(Value::as_object_mut) {
+            fields.retain(|name, _| names.contains(&name.as_str()));
+        }
+    };
+
+    retain(pod.get_mut("metadata"), &["namespace", "name", "labels", "creationTimestamp", "deletionTimestamp"]);
+    retain(pod.get_mut("status"), &["phase", "podIPs"]);
+    retain(pod.get_mut("spec"), &["nodeName", "hostNetwork", "containers", "initContainers"]);
+    let lists = pod.get_mut("spec").and_then(Value::as_object_mut).into_iter().flat_map(Map::values_mut);
+    for container in lists.filter_map(Value::as_array_mut).flatten() {
+        retain(Some(container), &["name", "ports", "restartPolicy"]);
     }
 }
 
@@ -75,13 +95,14 @@ pub fn dependencies(key: &str, object: &Value) -> Vec<String> {
             needed.chain([format!("tokens/{namespace}/{uid}")]).collect()
         }
         "persistentvolumeclaims" => vec![format!("persistentvolumes//{}", of("/spec/volumeName"))],
+        "networkpolicies" if object.is_object() => vec![POLICY_PEERS.to_owned(), "namespaces//".to_owned()],
         _ => Vec::new(),
     }
 }
 
-/// Whether the key is cached only while a Pod depends on it.
+/// Whether the key is cached only while a Pod or a NetworkPolicy depends on it.
 pub fn is_pod_dependency(key: &str) -> bool {
-    !matches!(resource(key), "pods" | "nodes" | "services" | "endpointslices")
+    !matches!(resource(key), "pods" | "nodes" | "services" | "endpointslices" | "networkpolicies")
 }
 
 /// Whether old values must be erased from the disk.
@@ -135,6 +156,28 @@ mod tests {
 
         let node = |beat: &str| stripped("nodes//n", json!({"status": {"conditions": [{"lastHeartbeatTime": beat}]}}));
         assert_eq!(node("1"), node("2"));
+    }
+
+    #[test]
+    fn peer_keeps_only_the_fields_that_network_policy_reads() {
+        let ports = json!([{"name": "http", "containerPort": 80}]);
+        let mut pod = json!({"metadata": {"name": "p", "labels": {"a": "b"}, "annotations": {"c": "d"}},
+            "spec": {"nodeName": "n", "volumes": [], "containers": [{"name": "c", "ports": ports, "env": [{"name": "KEY"}]}]},
+            "status": {"phase": "Running", "podIPs": [{"ip": "10.32.0.2"}], "conditions": []}});
+
+        strip(POLICY_PEERS, &mut pod);
+
+        let expected = json!({"metadata": {"name": "p", "labels": {"a": "b"}},
+            "spec": {"nodeName": "n", "containers": [{"name": "c", "ports": ports}]},
+            "status": {"phase": "Running", "podIPs": [{"ip": "10.32.0.2"}]}});
+        assert_eq!(pod, expected);
+    }
+
+    #[test]
+    fn peers_are_cached_only_while_a_network_policy_exists() {
+        assert!(is_pod_dependency(POLICY_PEERS) && !is_pod_dependency("networkpolicies//"));
+        assert_eq!(dependencies("networkpolicies//", &json!({"spec": {}})), [POLICY_PEERS, "namespaces//"]);
+        assert_eq!(dependencies("networkpolicies//", &json!(true)), [""; 0], "the marker of an empty list");
     }
 
     #[test]
