@@ -203,6 +203,9 @@ impl Agent {
         };
         kube_proxy::run(proxy, tasks).await;
 
+        let has_listed_pods = Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods()));
+        let network_policy = network::policy::start(&network, config.dns_address, has_listed_pods.clone(), tasks);
+
         let kubelet = kubelet::Config {
             node_name,
             node_ip: config.node_ip,
@@ -210,7 +213,7 @@ impl Agent {
             volumes_dir: config.data_dir.path().join("volumes"),
             local_volumes: config.local_volumes,
             client,
-            has_listed_pods: Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods())),
+            has_listed_pods,
             cri_socket,
             listen: config.kubelet_address,
             tls: serving,
@@ -228,7 +231,7 @@ impl Agent {
             taints: Vec::new(),
             listen_port: cni::listen_port,
             dial_pod: Arc::new(move |pod, client| mesh.clone().connect(pod, client).boxed()),
-            network_policy: None,
+            network_policy,
             version: apimachinery::VERSION.to_owned(),
             log_bytes_max: kubelet::config::LOG_BYTES_MAX,
             log_files_max: kubelet::config::LOG_FILES_MAX,

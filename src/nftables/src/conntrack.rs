@@ -6,7 +6,10 @@
 //! The functions act on the calling thread's network namespace, and block while the kernel scans its table, which takes
 //! milliseconds.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use netlink::{Connection, NETLINK_NETFILTER, RequestError};
 use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, Nla};
@@ -74,6 +77,16 @@ pub fn delete_flows_of_ip(ip: IpAddr) -> Result<usize, Error> {
     let delete_from =
         |direction| delete(Family::Ipv4, filter(direction, CTA_FILTER_FLAG_CTA_IP_SRC, source.clone()), has_ip);
     Ok(delete_from(CTA_TUPLE_ORIG)? + delete_from(CTA_TUPLE_REPLY)?)
+}
+
+/// Like [`delete_flows_of_ip`], but scans the table only once per IP family however many `ips` there are.
+///
+/// # Errors
+/// Fails without `CAP_NET_ADMIN` or `CONFIG_NF_CT_NETLINK`.
+pub fn delete_flows_of_ips(ips: &BTreeSet<IpAddr>) -> Result<usize, Error> {
+    let has_ip = |_, flow: &Flow| ips.contains(&flow.original.source.ip()) || ips.contains(&flow.reply.source.ip());
+    let families: BTreeSet<Family> = ips.iter().copied().map(Family::of).collect();
+    families.into_iter().map(|family| delete(family, Vec::new(), has_ip)).sum()
 }
 
 /// `filter` only shortens the dump, and kernels before 5.8 ignore it. `matches` also receives the protocol number.

@@ -105,6 +105,16 @@ pub fn load(field: Field, register: u32) -> Expressions {
     }
 }
 
+pub fn load_icmp_type() -> Expressions {
+    let register = Payload::DestinationRegister(FIRST_REGISTER.into());
+    Expressions::Payload(vec![
+        register,
+        Payload::Base(NFT_PAYLOAD_TRANSPORT_HEADER),
+        Payload::Offset(0),
+        Payload::Len(1),
+    ])
+}
+
 pub fn load_family() -> Expressions {
     meta(MetaKey::Nfproto, FIRST_REGISTER)
 }

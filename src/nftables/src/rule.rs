@@ -14,6 +14,10 @@ use crate::{
 const NF_DROP: u32 = 0;
 const NF_ACCEPT: u32 = 1;
 
+const IPPROTO_ICMPV6: u8 = 58;
+const ND_NEIGHBOR_SOLICIT: u8 = 135;
+const ND_NEIGHBOR_ADVERT: u8 = 136;
+
 /// The outcome of a rule, or the data of an element in a verdict map.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Verdict {
@@ -122,6 +126,16 @@ impl Rule {
     /// `FIELD . FIELD != @SET`.
     pub fn not_in_set(self, key: &[Field], set: &str) -> Self {
         self.load(key).push(expression::set_lacks(set))
+    }
+
+    /// `icmpv6 type nd-neighbor-solicit-nd-neighbor-advert`. Unlike ARP, IPv6 address resolution passes the IP hooks.
+    pub fn is_neighbor_discovery(self) -> Self {
+        self.family(Family::Ipv6)
+            .load(&[Field::Protocol])
+            .compare(Operator::Equal, vec![IPPROTO_ICMPV6])
+            .push(expression::load_icmp_type())
+            .compare(Operator::GreatherThanEqual, vec![ND_NEIGHBOR_SOLICIT])
+            .compare(Operator::LessThanEqual, vec![ND_NEIGHBOR_ADVERT])
     }
 
     /// `fib saddr . iif oif missing`: the source is not routed through the input link. Only for prerouting, and on newer kernels

@@ -3,8 +3,10 @@
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
 //! - [`RedisServer`] and [`PostgresServer`] run real database servers.
+//! - [`network_policy`] generates NetworkPolicies and evaluates them with a reference model.
 
 mod databases;
+pub mod network_policy;
 mod registry;
 mod skip;
 

@@ -1,6 +1,7 @@
 //! Starts the node's network components, with the inputs that they share.
 
 mod conditions;
+pub mod policy;
 
 use std::{net::IpAddr, sync::Arc};
 

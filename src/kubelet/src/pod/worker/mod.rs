@@ -403,7 +403,9 @@ impl Worker {
                     }
                 }
             }
-            OperationResult::NetworkPolicy(sandbox_id, outcome) => self.on_network_policy_enforced(&sandbox_id, outcome),
+            OperationResult::NetworkPolicy(sandbox_id, outcome) => {
+                self.on_network_policy_enforced(&sandbox_id, outcome)
+            }
             OperationResult::Volumes(objects, outcome) => self.on_volumes_prepared(objects, outcome),
             OperationResult::Image(name, outcome) => self.on_image_pulled(name, outcome),
             OperationResult::Started(name, outcome) => self.on_container_started(name, outcome),

@@ -43,7 +43,8 @@ impl Worker {
             // An earlier kubelet has waited for the policies of a sandbox in which it started containers.
             let in_force = self.observed.containers.iter().any(|container| container.sandbox_id == sandbox.id);
             let sandbox_id = sandbox.id.clone();
-            self.enforcement = Some(Enforcement { sandbox_id, ips, in_force, busy: false, not_before: None, failures: 0 });
+            self.enforcement =
+                Some(Enforcement { sandbox_id, ips, in_force, busy: false, not_before: None, failures: 0 });
         }
 
         let Some(enforcement) = &mut self.enforcement else { return };
