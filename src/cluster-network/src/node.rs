@@ -20,5 +20,11 @@ pub const LINK_LOCAL_IPV4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// The Pods' IPv6 default gateway.
 pub const LINK_LOCAL_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
+/// The InternalIP of a node without any network. It is assigned to [`HOST_LINK`].
+pub const FALLBACK_NODE_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 255, 254);
+
+/// The Node annotation with the IP of the kubelet API, if it listens only on a loopback IP and not on the InternalIP.
+pub const KUBELET_IP_ANNOTATION: &str = "coracle.dev/kubelet-ip";
+
 /// The packet mark bit that requests masquerading. kube-proxy uses the same bit.
 pub const MASQUERADE_MARK: u32 = 0x4000;
