@@ -105,7 +105,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("ingress-config", &[]),
     ("ingress-controller", &["api-client", "apimachinery", "component-base", "event-recorder", "ingress-config"]),
     ("ingress-proxy", &["api-client", "cluster-network", "component-base", "ingress-config", "net-utils"]),
-    ("dns", &["api-client", "apimachinery", "component-base"]),
+    ("dns", &["api-client", "component-base", "net-utils"]),
     (
         "server",
         &[

@@ -56,8 +56,6 @@ pub struct Config {
     pub dns_address: IpAddr,
     /// The cluster domain.
     pub cluster_domain: String,
-    /// Upstream DNS servers for names outside the cluster.
-    pub upstream_dns: Vec<SocketAddr>,
     /// The CRI socket of an external runtime, used instead of the built-in one.
     pub runtime_endpoint: Option<PathBuf>,
     /// Additional arguments for the built-in runtime.
@@ -82,8 +80,8 @@ pub struct Config {
     pub image_gc: kubelet::ImageGcPolicy,
     /// Whether stopping the agent also stops the runtime and all Pods.
     pub end_runtime: bool,
-    /// The content of the host's `resolv.conf`.
-    pub resolv_conf: String,
+    /// The host's `resolv.conf`.
+    pub resolv_conf: PathBuf,
     /// The wall clock.
     pub clock: SharedClock,
     /// The source of randomness.
@@ -102,6 +100,12 @@ pub enum AgentError {
     /// The runtime does not start.
     #[error(transparent)]
     Runtime(#[from] RuntimeProcessError),
+    /// The cluster domain is invalid.
+    #[error(transparent)]
+    ClusterDomain(#[from] dns::InvalidDomain),
+    /// The DNS server cannot be bound.
+    #[error("failed to listen for cluster DNS: {0}")]
+    DnsListen(#[source] std::io::Error),
     /// The kubelet does not start.
     #[error(transparent)]
     Kubelet(#[from] kubelet::KubeletError),
@@ -179,17 +183,7 @@ impl Agent {
             tracing::error!(%error, "failed to route the Service CIDR to this node: run as root, or use a --service-cidr in 127.64.0.0/10");
         }
 
-        let dns = dns::Config {
-            client: client.clone(),
-            listen: cni::dial_address(SocketAddr::new(config.dns_address, 53)),
-            domain: config.cluster_domain.clone(),
-            upstream: config.upstream_dns.clone(),
-        };
-
-        // If several agents share a host, as in tests, the first one serves DNS for all.
-        if let Err(error) = dns::run(dns, tasks).await {
-            tracing::warn!(%error, "failed to start DNS; relying on another agent on this host");
-        }
+        let _dns = network::cluster_dns::start(&network, &config, tasks)?;
 
         let load_balancer = config.load_balancer.then(|| offer.subscribe());
         let proxy = kube_proxy::Config {
@@ -219,7 +213,7 @@ impl Agent {
             tls: serving,
             cluster_dns: vec![config.dns_address],
             cluster_domain: config.cluster_domain,
-            resolv_conf: config.resolv_conf,
+            host_dns: network::cluster_dns::host_dns(config.resolv_conf),
             max_pods: config.max_pods,
             pod_pids_max: config.pod_pids_max,
             allowed_unsafe_sysctls: config.allowed_unsafe_sysctls,

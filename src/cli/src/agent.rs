@@ -16,7 +16,7 @@ use crate::{
     CliError,
     cluster::ConnectionSettings,
     config::ConfigFile,
-    context::{current_executable, host_name, print_line, resolv_conf, resolvers, shutdown_signal},
+    context::{current_executable, host_name, print_line, shutdown_signal},
     eviction::EvictionOptions,
     systemd, values,
 };
@@ -265,7 +265,6 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
         network: cluster_network(cluster_info.cidr.as_deref(), cluster_info.service_cidr.as_deref())?,
         dns_address: cluster_info.dns,
         cluster_domain: cluster_info.domain,
-        upstream_dns: resolvers(),
         runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),
         runtime_arguments,
         max_pods: options.max_pods,
@@ -284,7 +283,7 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
         eviction,
         image_gc,
         end_runtime: false,
-        resolv_conf: resolv_conf(),
+        resolv_conf: PathBuf::from("/etc/resolv.conf"),
         clock: Arc::new(SystemClock),
         entropy: Arc::new(OsEntropy),
     })

@@ -3,7 +3,6 @@
 use std::{
     future::Future,
     io::{self, Write},
-    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
 
@@ -158,24 +157,6 @@ pub fn default_route_ip() -> Option<String> {
     // A documentation address (RFC 5737), used only for the route lookup.
     socket.connect(("192.0.2.1", 9)).ok()?;
     Some(socket.local_addr().ok()?.ip().to_string())
-}
-
-/// Returns the host's `resolv.conf`, or an empty string. If it names a loopback resolver, systemd-resolved's upstream
-/// configuration is preferred, because Pods in their own network namespace cannot reach the stub.
-pub fn resolv_conf() -> String {
-    let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    if !text.contains("nameserver 127.") {
-        return text;
-    }
-    std::fs::read_to_string("/run/systemd/resolve/resolv.conf").unwrap_or(text)
-}
-
-/// Returns the host's upstream DNS servers.
-pub fn resolvers() -> Vec<SocketAddr> {
-    let text = resolv_conf();
-    let addresses =
-        text.lines().filter_map(|line| line.trim().strip_prefix("nameserver")?.trim().parse::<IpAddr>().ok());
-    addresses.map(|address| SocketAddr::new(address, 53)).collect()
 }
 
 /// Returns the path of this executable, which the agent runs again as the runtime.

@@ -1,61 +1,53 @@
-//! Cluster DNS: names of Services and pods as the "DNS-Based Service Discovery" specification of Kubernetes gives
-//! them; all other names are asked of the node's own resolvers.
+//! Cluster DNS, with the behaviour of CoreDNS in its default Kubernetes configuration.
 //!
-//! [`zone`] answers from what the API server last told of Services and EndpointSlices; `server` is the wire.
+//! Names in the cluster domain follow the Kubernetes DNS-Based Service Discovery specification (`zone`). All other queries are
+//! forwarded to the DNS servers in the host's `resolv.conf` (`forwarder`) and cached.
 
+mod cache;
+mod forwarder;
+mod index;
+mod resolv_conf;
+mod resolver;
 mod server;
-pub mod zone;
+#[cfg(test)]
+mod tests;
+mod wire;
+mod zone;
 
-use std::net::SocketAddr;
+use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
-use component_base::Tasks;
-use futures::StreamExt;
-use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, reflector, watcher},
-};
+use component_base::{SharedEntropy, Tasks};
+use kube::Client;
 
-pub use server::DnsError;
-use zone::Zone;
+use crate::{forwarder::Forwarder, index::SharedIndex, resolver::Resolver, zone::Zone};
+pub use crate::{resolv_conf::ResolvConf, server::Server, zone::InvalidDomain};
 
-/// What the name server of one node needs to know.
-#[derive(Clone)]
+/// The configuration of one node's DNS server.
 pub struct Config {
-    /// How it sees Services and EndpointSlices.
+    /// Watches Services and EndpointSlices.
     pub client: Client,
-    /// Where it answers, UDP and TCP.
-    pub listen: SocketAddr,
-    /// The cluster's domain, usually `cluster.local`.
+    /// The cluster domain, usually `cluster.local`.
     pub domain: String,
-    /// Who is asked for names outside the cluster's domain, in order.
-    pub upstream: Vec<SocketAddr>,
+    /// The IP to which clients send their queries. It is never used as an upstream server, even if the host names it.
+    pub cluster_ip: IpAddr,
+    /// The host's `resolv.conf`.
+    pub resolv_conf: PathBuf,
+    /// The source of the IDs of forwarded queries.
+    pub entropy: SharedEntropy,
 }
 
-/// Serves DNS until `tasks` stops.
+/// Starts the watches, and returns a server that has no sockets yet.
 ///
 /// # Errors
-/// When the domain is no name or the address cannot be bound.
-pub async fn run(config: Config, tasks: &Tasks) -> Result<(), DnsError> {
-    let (services, services_writer) = reflector::store();
-    let (slices, slices_writer) = reflector::store();
-    let zone = Zone::new(&config.domain, services, slices)?;
-    let server = server::Server::bind(config.listen, zone, config.upstream).await?;
-    let services = api_client::watcher(Api::<Service>::all(config.client.clone()), watcher::Config::default())
-        .default_backoff()
-        .reflect(services_writer);
-    let slices = api_client::watcher(Api::<EndpointSlice>::all(config.client), watcher::Config::default())
-        .default_backoff()
-        .reflect(slices_writer);
-    tasks.spawn("dns-services", services.for_each(|event| async { note(event.err()) }));
-    tasks.spawn("dns-endpoints", slices.for_each(|event| async { note(event.err()) }));
-    tasks.spawn("dns", server.serve());
-    Ok(())
-}
+/// Fails if the cluster domain is invalid.
+pub fn start(config: Config, tasks: &Tasks) -> Result<Server, InvalidDomain> {
+    let index = Arc::new(SharedIndex::default());
+    let zone = Zone::new(&config.domain, index.clone())?;
+    tasks.spawn("dns-watches", index.watch(config.client));
 
-/// A watch that fails is resumed by itself; the log says that answers may be old meanwhile.
-fn note(error: Option<watcher::Error>) {
-    if let Some(error) = error {
-        tracing::warn!(%error, "watch failed; answers stay as last known until it is resumed");
-    }
+    let upstreams = move || {
+        let servers = ResolvConf::read(&config.resolv_conf).nameservers.into_iter();
+        servers.filter(|server| server.ip() != config.cluster_ip).collect()
+    };
+    Ok(Server::new(Resolver::new(zone, Forwarder::new(upstreams, config.entropy))))
 }

@@ -8,7 +8,9 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Taint;
 use tokio::{net::TcpStream, sync::watch};
 
-use crate::{NetworkPolicyHook, eviction::EvictionSettings, image_gc::ImageGcPolicy, server::ServingCertificate};
+use crate::{
+    HostDnsSource, NetworkPolicyHook, eviction::EvictionSettings, image_gc::ImageGcPolicy, server::ServingCertificate,
+};
 
 /// Kubelet configuration. The caller resolves flags and environment variables beforehand.
 #[derive(Clone)]
@@ -38,8 +40,8 @@ pub struct Config {
     pub cluster_dns: Vec<IpAddr>,
     /// The cluster's DNS domain.
     pub cluster_domain: String,
-    /// The contents of the node's `resolv.conf`.
-    pub resolv_conf: String,
+    /// The host's DNS settings.
+    pub host_dns: HostDnsSource,
     /// Maximum number of Pods on the node.
     pub max_pods: u32,
     /// Maximum number of processes per Pod.

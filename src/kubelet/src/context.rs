@@ -16,7 +16,7 @@ use crate::{
     images::Images,
     logs::rotation::Rotation,
     object_cache::ObjectCache,
-    pod::{admission::Admission, config::DnsSettings, fields::NodeInfo},
+    pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo},
     probes::Prober,
     services::Services,
     static_pods::Mirrors,

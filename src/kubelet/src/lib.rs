@@ -55,7 +55,10 @@ pub use config::{Config, ConfigError, DialPod, TlsFiles};
 pub use eviction::{EvictionSettings, parse_duration};
 pub use image_gc::ImageGcPolicy;
 pub use network_policy::NetworkPolicyHook;
-pub use pod::objects::required_objects;
+pub use pod::{
+    dns::{HostDns, HostDnsSource},
+    objects::required_objects,
+};
 pub use server::{ServingCertificate, TlsError};
 
 use crate::{
@@ -69,7 +72,7 @@ use crate::{
     logs::rotation::Rotation,
     node::{Capacity, NodeManager, RuntimeLink, node_labels},
     object_cache::ObjectCache,
-    pod::{admission::Admission, config::DnsSettings, fields::NodeInfo, predicates::NodeView},
+    pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo, predicates::NodeView},
     pods::Pods,
     probes::Prober,
     server::{Api, Usage},
@@ -186,7 +189,6 @@ fn build_context(
         ..NodeView::default()
     };
 
-    let (host_servers, host_searches) = resolv_conf(&config.resolv_conf);
     Ok(Context {
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
         images: Images::new(cri.clone(), recorder.clone(), clock.clone()),
@@ -204,8 +206,7 @@ fn build_context(
         dns: DnsSettings {
             servers: config.cluster_dns.clone(),
             domain: config.cluster_domain.clone(),
-            host_servers,
-            host_searches,
+            host: config.host_dns.clone(),
         },
         memory_capacity: i64::try_from(capacity.memory).unwrap_or(i64::MAX),
         admission,
@@ -260,22 +261,6 @@ fn register_metrics(context: &Context, pods: &Pods) {
     });
 }
 
-/// Parses the DNS servers and search domains of a `resolv.conf`.
-fn resolv_conf(text: &str) -> (Vec<String>, Vec<String>) {
-    let mut servers = Vec::new();
-    let mut searches = Vec::new();
-    for line in text.lines() {
-        let mut words = line.split_whitespace();
-        match words.next() {
-            Some("nameserver") => servers.extend(words.next().map(str::to_owned)),
-            // The last `search` or `domain` line wins.
-            Some("search" | "domain") => searches = words.map(str::to_owned).collect(),
-            _ => {}
-        }
-    }
-    (servers, searches)
-}
-
 /// Formats a gRPC error like grpc-go, which is the form that users search for.
 fn rpc_error(status: &tonic::Status) -> String {
     let code = match status.code() {
@@ -303,12 +288,6 @@ fn rpc_error(status: &tonic::Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn host_resolv_conf_is_parsed() {
-        let text = "# c\nnameserver 10.0.0.1\nsearch a b\nnameserver 10.0.0.2\nsearch c\noptions x\n";
-        assert_eq!(resolv_conf(text), (vec!["10.0.0.1".to_owned(), "10.0.0.2".to_owned()], vec!["c".to_owned()]));
-    }
 
     #[test]
     fn rpc_errors_are_formatted_like_grpc_go() {

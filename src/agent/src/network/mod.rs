@@ -1,5 +1,6 @@
 //! Starts the node's network components, with the inputs that they share.
 
+pub mod cluster_dns;
 mod conditions;
 pub mod policy;
 

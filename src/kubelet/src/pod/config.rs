@@ -1,32 +1,17 @@
 //! Translates a Pod into CRI sandbox and container configurations.
 
-use std::{
-    net::IpAddr,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use cri::{labels, v1};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Capabilities, Container, Pod, SeccompProfile, SecurityContext};
 use sha2::{Digest, Sha256};
 
 use super::{
+    dns::{DnsSettings, dns_config},
     resources,
     traits::{API_SOURCE, PodExt},
 };
 use crate::expansion::expand;
-
-/// The DNS settings from which a Pod's `resolv.conf` is built.
-#[derive(Debug, Clone, Default)]
-pub struct DnsSettings {
-    /// The cluster DNS servers.
-    pub servers: Vec<IpAddr>,
-    /// The cluster domain.
-    pub domain: String,
-    /// The host's DNS servers.
-    pub host_servers: Vec<String>,
-    /// The host's search domains.
-    pub host_searches: Vec<String>,
-}
 
 /// Hashes the container's name and image. A change to the hash restarts the container.
 pub fn container_hash(container: &Container) -> String {
@@ -251,58 +236,6 @@ pub fn fqdn(pod: &Pod, domain: &str) -> Option<String> {
 fn kernel_hostname(pod: &Pod, domain: &str) -> String {
     let as_fqdn = pod.pod_spec().is_some_and(|spec| spec.set_hostname_as_fqdn == Some(true));
     fqdn(pod, domain).filter(|_| as_fqdn).unwrap_or_else(|| hostname(pod))
-}
-
-fn dns_config(pod: &Pod, dns: &DnsSettings) -> v1::DnsConfig {
-    let spec = pod.pod_spec();
-    let policy = spec.and_then(|spec| spec.dns_policy.as_deref()).unwrap_or("ClusterFirst");
-    let cluster_first = match policy {
-        "ClusterFirst" => !pod.is_host_network(),
-        "ClusterFirstWithHostNet" => true,
-        _ => false,
-    };
-
-    let mut config = match policy {
-        "None" => v1::DnsConfig::default(),
-        _ if cluster_first && !dns.servers.is_empty() => {
-            let domain = &dns.domain;
-            let searches = [format!("{}.svc.{domain}", pod.namespace()), format!("svc.{domain}"), domain.clone()];
-            v1::DnsConfig {
-                servers: dns.servers.iter().map(ToString::to_string).collect(),
-                searches: searches.into_iter().chain(dns.host_searches.iter().cloned()).collect(),
-                options: vec!["ndots:5".to_owned()],
-            }
-        }
-        _ => v1::DnsConfig {
-            servers: dns.host_servers.clone(),
-            searches: dns.host_searches.clone(),
-            options: Vec::new(),
-        },
-    };
-
-    if let Some(extra) = spec.and_then(|spec| spec.dns_config.as_ref()) {
-        append_missing(&mut config.servers, extra.nameservers.iter().flatten().cloned());
-        append_missing(&mut config.searches, extra.searches.iter().flatten().cloned());
-        for option in extra.options.iter().flatten() {
-            let Some(name) = option.name.as_deref() else { continue };
-            let same_name = |known: &String| known.split(':').next() == Some(name);
-            config.options.retain(|known| !same_name(known));
-            config.options.push(match option.value.as_deref() {
-                Some(value) if !value.is_empty() => format!("{name}:{value}"),
-                _ => name.to_owned(),
-            });
-        }
-    }
-
-    config
-}
-
-fn append_missing(list: &mut Vec<String>, more: impl Iterator<Item = String>) {
-    for item in more {
-        if !list.contains(&item) {
-            list.push(item);
-        }
-    }
 }
 
 fn is_privileged(container: &Container) -> bool {

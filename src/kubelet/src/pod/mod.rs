@@ -3,6 +3,7 @@
 pub mod actions;
 pub mod admission;
 pub mod config;
+pub mod dns;
 pub mod environment;
 pub mod fields;
 mod hosts;
