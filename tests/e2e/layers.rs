@@ -100,7 +100,10 @@ const EDGES: &[(&str, &[&str])] = &[
     ("netlink", &[]),
     ("nftables", &["netlink"]),
     ("node-network", &["api-client", "cluster-network", "component-base", "netlink", "nftables"]),
-    ("node-tunnel", &["api-client", "cluster-network", "cni", "component-base", "net-utils", "runtime-ipc"]),
+    (
+        "node-tunnel",
+        &["api-client", "cluster-network", "cni", "component-base", "net-utils", "netlink", "nftables", "runtime-ipc"],
+    ),
     ("network-policy", &["api-client", "apimachinery", "cluster-network", "component-base", "nftables"]),
     ("ingress-config", &[]),
     ("ingress-controller", &["api-client", "apimachinery", "component-base", "event-recorder", "ingress-config"]),

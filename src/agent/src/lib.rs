@@ -1,11 +1,10 @@
 //! The agent role. It starts, in order: the node's [`identity`] and its connection [`pool`] to the servers, the offline
-//! cache, the mesh to other nodes, the key-value relay, the runtime process, DNS, the service proxy and the kubelet.
+//! cache, the tunnel to other nodes, the key-value relay, the runtime process, DNS, the service proxy and the kubelet.
 
 mod data_dir;
 pub mod files;
 pub mod identity;
 mod keyvalue;
-mod mesh;
 mod network;
 mod offline_cache;
 pub mod pool;
@@ -28,7 +27,6 @@ use tokio::sync::watch;
 
 pub use data_dir::{DataDir, DataDirError};
 pub use identity::{Credentials, Identity, JoinConfig, JoinError};
-use mesh::Mesh;
 use offline_cache::OfflineCache;
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
@@ -145,11 +143,10 @@ impl Agent {
         let uncached_client = config.identity.client();
         let serving = config.identity.serving();
         let offer = watch::Sender::new(offer(&config));
-        let mesh = Mesh::new(node_name.clone(), config.identity.tls()?);
         config.identity.clone().spawn_maintenance(tasks);
         let network = network::Context::start(&config, client.clone(), tasks);
         let runtime_root = config.data_dir.path().join("runtime");
-        mesh.run(client.clone(), runtime_root.join(runtime_ipc::mesh::SOCKET), tasks);
+        let tunnel = network::tunnel::start(&network, &config, tasks)?;
         keyvalue::spawn(uncached_client, &runtime_root, tasks);
 
         let (cri_socket, handoff_socket) = match config.runtime_endpoint.clone() {
@@ -192,7 +189,7 @@ impl Agent {
             node_ip: config.node_ip,
             offer,
             handoff_socket,
-            mesh: mesh.clone(),
+            mesh: network::tunnel::proxy_mesh(&tunnel),
             hold: CONNECTION_HOLD_TIMEOUT,
         };
         kube_proxy::run(proxy, tasks).await;
@@ -224,7 +221,7 @@ impl Agent {
             labels: BTreeMap::new(),
             taints: Vec::new(),
             listen_port: cni::listen_port,
-            dial_pod: Arc::new(move |pod, client| mesh.clone().connect(pod, client).boxed()),
+            tunnel: network::tunnel::kubelet_handler(tunnel),
             network_policy,
             version: apimachinery::VERSION.to_owned(),
             log_bytes_max: kubelet::config::LOG_BYTES_MAX,

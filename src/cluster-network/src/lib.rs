@@ -5,6 +5,7 @@ pub mod blocks;
 mod config;
 pub mod node;
 pub mod problems;
+pub mod relays;
 
 pub use config::{Backend, ClusterNetwork, Datapath, DualStack, InvalidBackend};
 pub use problems::{Problem, ProblemKind, Problems};

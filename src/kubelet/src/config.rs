@@ -1,12 +1,18 @@
 //! Kubelet configuration.
 
-use std::{collections::BTreeMap, io, net::IpAddr, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+};
 
 use apimachinery::load_balancer::Offer;
+use axum::http::{Request, Response};
 use component_base::{SharedClock, SharedEntropy, metrics::Metrics};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Taint;
-use tokio::{net::TcpStream, sync::watch};
+use tokio::sync::watch;
 
 use crate::{
     HostDnsSource, NetworkPolicyHook, eviction::EvictionSettings, image_gc::ImageGcPolicy, server::ServingCertificate,
@@ -62,8 +68,8 @@ pub struct Config {
     pub taints: Vec<Taint>,
     /// Maps a container port to the port that is actually bound, which can differ below 1024.
     pub listen_port: fn(u16) -> u16,
-    /// Connects to local Pods on behalf of Pods on other nodes.
-    pub dial_pod: DialPod,
+    /// Serves the requests of the tunnel between nodes.
+    pub tunnel: TunnelHandler,
     /// `None` if the node does not enforce NetworkPolicy.
     pub network_policy: Option<Arc<dyn NetworkPolicyHook>>,
     /// The reported kubelet version, such as `v1.36.0+coracle.1`.
@@ -80,8 +86,8 @@ pub struct Config {
     pub metrics: Metrics,
 }
 
-/// Connects to a local Pod, optionally on behalf of the client with the given IP.
-pub type DialPod = Arc<dyn Fn(SocketAddr, Option<IpAddr>) -> BoxFuture<'static, io::Result<TcpStream>> + Send + Sync>;
+/// Handles an authorized tunnel request from the named node or, for `None`, from the API server or an administrator.
+pub type TunnelHandler = Arc<dyn Fn(Option<String>, Request<()>) -> BoxFuture<'static, Response<String>> + Send + Sync>;
 
 /// The certificates of the kubelet API.
 #[derive(Clone)]

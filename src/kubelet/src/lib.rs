@@ -51,7 +51,7 @@ use net_utils::{ListenError, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use config::{Config, ConfigError, DialPod, TlsFiles};
+pub use config::{Config, ConfigError, TlsFiles, TunnelHandler};
 pub use eviction::{EvictionSettings, parse_duration};
 pub use image_gc::ImageGcPolicy;
 pub use network_policy::NetworkPolicyHook;

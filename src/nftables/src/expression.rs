@@ -57,6 +57,10 @@ const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
 const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 const NFT_NAT_DNAT: u32 = 1;
 
+const NFTA_TPROXY_FAMILY: u16 = 1;
+const NFTA_TPROXY_REG_ADDR: u16 = 2;
+const NFTA_TPROXY_REG_PORT: u16 = 3;
+
 const NFTA_MASQ_FLAGS: u16 = 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
@@ -185,6 +189,17 @@ pub fn dnat(family: Family, port_register: u32) -> Expressions {
             integer(NFTA_NAT_FAMILY, family as u32),
             integer(NFTA_NAT_REG_ADDR_MIN, FIRST_REGISTER),
             integer(NFTA_NAT_REG_PROTO_MIN, port_register),
+        ],
+    )
+}
+
+pub fn tproxy(family: Family, port_register: u32) -> Expressions {
+    other(
+        "tproxy",
+        [
+            integer(NFTA_TPROXY_FAMILY, family as u32),
+            integer(NFTA_TPROXY_REG_ADDR, FIRST_REGISTER),
+            integer(NFTA_TPROXY_REG_PORT, port_register),
         ],
     )
 }

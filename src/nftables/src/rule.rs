@@ -197,6 +197,16 @@ impl Rule {
             .push(expression::dnat(family, register_after(&[Field::Daddr(family)])))
     }
 
+    /// `tproxy to IP:PORT`: delivers the unchanged packet to the `IP_TRANSPARENT` socket at `target`. Only for prerouting.
+    pub fn tproxy(self, target: SocketAddr) -> Self {
+        let family = Family::of(target.ip());
+        let port_register = register_after(&[Field::Daddr(family)]);
+        self.family(family)
+            .push(expression::load_constant(Value::from(target.ip()).0, FIRST_REGISTER))
+            .push(expression::load_constant(Value::port(target.port()).0, port_register))
+            .push(expression::tproxy(family, port_register))
+    }
+
     /// `masquerade fully-random`.
     pub fn masquerade(self) -> Self {
         self.push(expression::masquerade())

@@ -76,6 +76,7 @@ async fn nft_lists_rules_as_they_were_built() {
         (Rule::new().not_in_set(&[Field::Iifname], "links"), "iifname != @links"),
         (Rule::new().update("recent", &SOURCE, &[Field::Daddr(V4)]), "update @recent { ip saddr : ip daddr }"),
         (Rule::new().reject_with_tcp_reset(), "reject with tcp reset"),
+        (Rule::new().equal(Field::Protocol, Protocol::Udp).tproxy((ip(1), 53).into()), "tproxy ip to 10.0.0.1:53"),
     ];
 
     let mut table = Table::new("test");

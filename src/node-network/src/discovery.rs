@@ -60,8 +60,7 @@ pub(crate) fn mtu(host: &Snapshot, node_ip: IpAddr, backend: Backend) -> u32 {
     match backend {
         // A node that needs VXLAN can join at any time, and a running Pod's MTU cannot change.
         Backend::Auto | Backend::Vxlan => uplink.map_or(ETHERNET_MTU, |link| link.mtu).saturating_sub(VXLAN_OVERHEAD),
-        // The tunnel is a byte stream, so the uplink does not limit its packets.
-        Backend::Tls => ETHERNET_MTU,
+        Backend::Tls => cluster_network::node::TUNNEL_MTU,
     }
 }
 

@@ -3,6 +3,7 @@
 pub mod cluster_dns;
 mod conditions;
 pub mod policy;
+pub mod tunnel;
 
 use std::{net::IpAddr, sync::Arc};
 

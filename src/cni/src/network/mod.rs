@@ -31,7 +31,6 @@ mod link;
 mod namespace;
 mod netlink;
 mod nft;
-mod redirect;
 
 use std::{
     fs, io,
@@ -42,7 +41,6 @@ use std::{
 
 use crate::Range;
 pub use namespace::Namespace;
-pub use redirect::Redirect;
 
 /// With an address behind it this is as long as a link's name can be.
 const LINK_PREFIX: &str = "coracle";

@@ -1,7 +1,7 @@
 //! The kubelet's HTTPS API: logs and streams for the API server, and stats and metrics for monitoring.
 //!
 //! Administrators and the API server are admitted by client certificates from the cluster CA. All other callers are
-//! subject to RBAC ([`access`]). Other nodes may [`connect`] to Pods.
+//! subject to RBAC ([`access`]). Other nodes may open tunnels ([`connect`]).
 
 mod access;
 mod connect;
@@ -17,7 +17,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use axum::Router;
 use futures::future::Either;
 use hyper::{
-    Method, Request,
+    Request,
     body::Incoming,
     service::{Service, service_fn},
 };
@@ -34,7 +34,7 @@ pub use handlers::Api;
 pub use stats::Usage;
 pub use tls::{ServingCertificate, TlsError, acceptor};
 
-use crate::config::DialPod;
+use crate::config::TunnelHandler;
 
 /// The TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,12 +47,12 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves the API until the task is cancelled.
 pub async fn serve(listener: TcpListener, acceptor: TlsAcceptor, api: Arc<Api>) {
-    let dial_pod = api.context.config.dial_pod.clone();
+    let tunnel = api.context.config.tunnel.clone();
     let router = handlers::router(api);
     accept(listener, |stream, peer| {
-        let (acceptor, router, dial_pod) = (acceptor.clone(), router.clone(), dial_pod.clone());
+        let (acceptor, router, tunnel) = (acceptor.clone(), router.clone(), tunnel.clone());
         tokio::spawn(async move {
-            if let Err(error) = connection(stream, acceptor, router, dial_pod).await {
+            if let Err(error) = connection(stream, acceptor, router, tunnel).await {
                 tracing::debug!(%error, %peer, "kubelet API connection failed");
             }
         });
@@ -66,7 +66,7 @@ async fn connection(
     stream: tokio::net::TcpStream,
     acceptor: TlsAcceptor,
     router: Router,
-    dial_pod: DialPod,
+    tunnel: TunnelHandler,
 ) -> Result<(), BoxError> {
     // Send log lines without delay.
     stream.set_nodelay(true)?;
@@ -75,16 +75,17 @@ async fn connection(
     let caller = tls::caller(&stream);
     let router = TowerToHyperService::new(router.layer(axum::Extension(caller.clone())));
     let service = service_fn(move |request: Request<Incoming>| {
-        if request.method() != Method::CONNECT {
+        if !connect::is_tunnel_request(&request) {
             return Either::Left(router.call(request));
         }
-        let (dial_pod, caller) = (dial_pod.clone(), caller.clone());
-        Either::Right(async move { Ok::<_, Infallible>(connect::connect(&dial_pod, &caller, request).await) })
+        let (tunnel, caller) = (tunnel.clone(), caller.clone());
+        Either::Right(async move { Ok::<_, Infallible>(connect::connect(&tunnel, &caller, request.map(drop)).await) })
     });
 
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
         .http2()
+        .enable_connect_protocol()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(STREAM_BYTES)

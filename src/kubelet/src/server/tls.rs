@@ -103,9 +103,9 @@ impl Caller {
         self.name == "kube-apiserver-kubelet-client" || self.is_in("system:masters")
     }
 
-    /// Returns whether the caller is the kubelet or agent of a cluster node.
-    pub fn is_node(&self) -> bool {
-        self.name.starts_with("system:node:") && self.is_in("system:nodes")
+    /// Returns the node's name if the caller is the kubelet or agent of a cluster node.
+    pub fn node_name(&self) -> Option<&str> {
+        self.name.strip_prefix("system:node:").filter(|_| self.is_in("system:nodes"))
     }
 
     fn is_in(&self, group: &str) -> bool {

@@ -1,0 +1,69 @@
+//! Both ends of a tunnelled TCP connection.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use futures::FutureExt;
+use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
+use runtime_ipc::mesh::Protocol;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpSocket, TcpStream},
+};
+
+use super::StreamTunnel;
+use crate::server::{Rejection, Session};
+
+impl StreamTunnel {
+    /// Forwards `client` to a remote Pod until the connection ends.
+    ///
+    /// # Errors
+    /// If the Pod is unreachable, returns the unread connection, so that the caller can try another endpoint.
+    pub async fn forward_tcp(&self, mut client: TcpStream, pod: SocketAddr) -> Result<(), (TcpStream, io::Error)> {
+        let opened = async { self.open_stream(Protocol::Tcp, pod, client.peer_addr()?.ip()).await }.await;
+        let mut stream = match opened {
+            Ok(stream) => stream,
+            Err(error) => return Err((client, error)),
+        };
+
+        if copy_bidirectional(&mut client, &mut stream).await.is_err() {
+            // Reset the connection, so that the client does not mistake the failure for the end of the data.
+            let _ = client.set_zero_linger();
+        }
+        Ok(())
+    }
+
+    /// Forwards `client` in the background, and resets it if the Pod is unreachable.
+    pub(super) fn spawn_forward_tcp(self: &Arc<Self>, client: TcpStream, pod: SocketAddr) {
+        let tunnel = self.clone();
+        tokio::spawn(async move {
+            let _ = client.set_nodelay(true);
+            if let Err((client, error)) = tunnel.forward_tcp(client, pod).await {
+                tracing::debug!(%pod, %error, "failed to reach a Pod on another node");
+                let _ = client.set_zero_linger();
+            }
+        });
+    }
+
+    /// Connects to a local Pod for a remote `client`.
+    pub(crate) async fn accept_tcp(&self, pod: SocketAddr, client: Option<IpAddr>) -> Result<Session, Rejection> {
+        let mut pod = connect(self.source_address(pod, client)?, cni::dial_address(pod)).await?;
+
+        Ok(Box::new(|mut stream| async move { drop(copy_bidirectional(&mut stream, &mut pod).await) }.boxed()))
+    }
+}
+
+async fn connect(source: Option<SocketAddr>, pod: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if pod.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(source) = source {
+        // Defers the choice of the port to `connect`, which can reuse it for different destinations.
+        setsockopt(&socket, IpBindAddressNoPort, &true)?;
+        socket.bind(source)?;
+    }
+
+    socket.set_nodelay(true)?;
+    socket.connect(pod).await
+}
