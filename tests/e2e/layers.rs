@@ -60,6 +60,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "cri",
             "images",
+            "cluster-network",
             "runtime-wasm",
             "runtime-oci",
             "cni",

@@ -164,6 +164,7 @@ impl Agent {
                     registry_socket,
                     root: runtime_root,
                     pod_cidr: config.pod_cidr.clone(),
+                    kernel_pod_mtu: network.kernel_pod_mtu(),
                     arguments: config.runtime_arguments.iter().cloned().chain(end_containers).collect(),
                 };
                 let (socket, handoff) = (command.socket.clone(), command.handoff_socket.clone());
@@ -174,9 +175,7 @@ impl Agent {
         };
 
         // The proxy and DNS listen on Service IPs.
-        if let Some(range) = cni::Range::parse(&network.network.services.ipv4.to_string())
-            && let Err(error) = cni::network::own(range)
-        {
+        if let Err(error) = cni::userspace::add_local_route(network.network.services.ipv4) {
             tracing::error!(%error, "failed to route the Service CIDR to this node: run as root, or use a --service-cidr in 127.64.0.0/10");
         }
 

@@ -29,6 +29,7 @@ const STABLE_UPTIME: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// A larger log is rotated when the runtime starts.
 const LOG_BYTES_MAX: u64 = 10 << 20;
+const POD_MTU_FLAG: &str = "--pod-mtu";
 
 /// The runtime's command line.
 #[derive(Debug, Clone)]
@@ -45,6 +46,8 @@ pub struct RuntimeCommand {
     pub registry_socket: PathBuf,
     /// The Pod CIDR. If `None`, the kubelet sets it over CRI.
     pub pod_cidr: Option<String>,
+    /// The MTU of Pod links, which selects the kernel datapath.
+    pub kernel_pod_mtu: Option<u32>,
     /// Additional arguments, such as registry options.
     pub arguments: Vec<String>,
 }
@@ -84,7 +87,8 @@ pub struct RuntimeProcess {
 }
 
 impl RuntimeProcess {
-    /// Adopts the runtime that serves `command.socket`, or starts one and waits until it serves.
+    /// Adopts the runtime that serves `command.socket`, or starts one and waits until it serves. A runtime with other datapath
+    /// settings, such as one of an earlier release, is replaced.
     ///
     /// # Errors
     /// If it fails to start or does not become ready.
@@ -92,8 +96,16 @@ impl RuntimeProcess {
         let started_at = Instant::now();
         loop {
             if let Some((process, pid)) = adopt(&command) {
-                tracing::info!(pid, "adopted the running runtime");
-                return Ok(Self { command, process, pid, since: Instant::now() });
+                let runtime = Self { command: command.clone(), process, pid, since: Instant::now() };
+                // An unreadable command line is no reason to restart the Wasm Pods.
+                let command_line = fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|line| !line.is_empty());
+                if command_line.is_none_or(|line| kernel_pod_mtu(&line) == command.kernel_pod_mtu) {
+                    tracing::info!(pid, "adopted the running runtime");
+                    return Ok(runtime);
+                }
+
+                tracing::info!(pid, "restarting the runtime with new datapath settings");
+                runtime.terminate().await;
             }
 
             // A runtime that a previous agent was starting is about to become ready or exit.
@@ -191,6 +203,13 @@ fn adopt(command: &RuntimeCommand) -> Option<(AsyncFd<OwnedFd>, i32)> {
     (serving() == Some(pid)).then_some((process, pid))
 }
 
+/// Finds [`RuntimeCommand::kernel_pod_mtu`] in the NUL-separated command line of a runtime.
+fn kernel_pod_mtu(command_line: &[u8]) -> Option<u32> {
+    let value =
+        command_line.split(|byte| *byte == 0).skip_while(|argument| *argument != POD_MTU_FLAG.as_bytes()).nth(1)?;
+    str::from_utf8(value).ok()?.parse().ok()
+}
+
 /// Whether a runtime holds the directory's lock, ready or not.
 fn has_runtime(root: &Path) -> bool {
     PidFile::is_locked(&root.join("runtime.pid"))
@@ -227,6 +246,9 @@ fn spawn(command: &RuntimeCommand, log: File, ready_fd: &OwnedFd) -> io::Result<
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);
+    if let Some(mtu) = command.kernel_pod_mtu {
+        process.args(["--datapath", "kernel", POD_MTU_FLAG, &mtu.to_string()]);
+    }
 
     let inherit = ready_fd.as_raw_fd();
 
@@ -253,6 +275,12 @@ fn spawn(command: &RuntimeCommand, log: File, ready_fd: &OwnedFd) -> io::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn datapath_settings_are_read_from_a_command_line() {
+        assert_eq!(kernel_pod_mtu(b"coracle\0runtime\0serve\0--datapath\0kernel\0--pod-mtu\x001450\0"), Some(1450));
+        assert_eq!(kernel_pod_mtu(b"coracle\0runtime\0serve\0--root\0/var/lib/coracle\0"), None);
+    }
 
     #[test]
     fn large_log_is_rotated_once() {

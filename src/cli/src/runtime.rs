@@ -10,7 +10,8 @@ use std::{
     sync::Arc,
 };
 
-use clap::{Args, Subcommand};
+use ::runtime::{NetworkConfig, Plugins};
+use clap::{Args, Subcommand, ValueEnum};
 use component_base::{OsEntropy, SystemClock};
 use images::{Compiler, Registries, Registry};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -53,9 +54,15 @@ pub struct Serve {
     /// Path of the socket on which the agent relays pulls to the cluster registry
     #[arg(long, value_name = "SOCKET")]
     registry_socket: Option<PathBuf>,
-    /// CIDR for Pod IPs, used until the kubelet sets one
+    /// CIDRs for Pod IPs, comma-separated, used until the kubelet sets them
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
+    /// How Pods are connected without CNI plugins
+    #[arg(long, value_enum, default_value_t = Datapath::Userspace, conflicts_with = "network_plugin_dir")]
+    datapath: Datapath,
+    /// MTU of Pod links in the kernel datapath
+    #[arg(long, value_name = "BYTES", default_value_t = 1500, value_parser = clap::value_parser!(u32).range(68..=65535))]
+    pod_mtu: u32,
     /// File descriptor to write one byte to once the sockets are listening
     #[arg(long, hide = true, value_name = "NUMBER", value_parser = clap::value_parser!(RawFd).range(3..))]
     ready_fd: Option<RawFd>,
@@ -80,6 +87,14 @@ pub struct Serve {
     /// Maximum number of concurrent Wasm instances. Defaults to what this host allows
     #[arg(long, value_name = "COUNT")]
     max_guests: Option<u32>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Datapath {
+    /// Pod IPs are local addresses of the node
+    Userspace,
+    /// Pod IPs are routed. Requires root, and the Coracle agent for Services and masquerading
+    Kernel,
 }
 
 /// Runs the Pod shim and returns its exit code if the command line asks for it.
@@ -113,6 +128,11 @@ impl Serve {
     async fn run(self) -> Result<(), CliError> {
         raise_descriptor_limit();
         let registries = self.registries()?;
+        let network = match (self.network_plugin_dir, self.datapath) {
+            (Some(bin_dir), _) => NetworkConfig::Plugins(Plugins::new(bin_dir, self.network_plugin_conf_dir)),
+            (None, Datapath::Userspace) => NetworkConfig::Userspace,
+            (None, Datapath::Kernel) => NetworkConfig::Kernel { mtu: self.pod_mtu },
+        };
         let runtime = ::runtime::Runtime::open(::runtime::Config {
             // Absolute, because it is passed to shims, which have a different working directory.
             root: std::path::absolute(&self.root).unwrap_or(self.root),
@@ -122,9 +142,7 @@ impl Serve {
             registries,
             compiler: Compiler::child(SELF_EXE.into()),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
-            network_plugins: self
-                .network_plugin_dir
-                .map(|bin_dir| ::runtime::Plugins::new(bin_dir, self.network_plugin_conf_dir)),
+            network,
             end_containers: self.end_containers,
             registry_idle_timeout: None,
             guests_max: self.max_guests,

@@ -1,379 +1,343 @@
-//! Addresses of pod sandboxes: given out in order, taken back, and remembered across a restart.
+//! Allocates Pod IPs from a node's blocks.
 //!
-//! The table is a bitmap over the node's pod CIDR and a cursor that only moves on, so that an address that was just
-//! given back is the last to be given out again: whoever still dials it meets nobody rather than a stranger. Finding a
-//! free address looks at 64 of them at a time.
-//!
-//! What is given out is a journal of one line an event beside a snapshot, appended without waiting for the disk: a
-//! killed process loses nothing that the kernel has, and after a power cut no pod that had an address is left.
+//! Addresses are allocated round-robin, and recently released ones only when no other is free, so that a client with a stale IP
+//! does not reach another Pod. The state is in memory: after a restart, the runtime claims the IPs of the sandboxes that it
+//! recovers.
 
 use std::{
-    collections::HashMap,
-    fs::{self, File, OpenOptions},
-    io::{self, Write},
-    net::{IpAddr, Ipv4Addr},
-    path::{Path, PathBuf},
+    collections::{HashMap, HashSet, VecDeque},
+    iter,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    ops::RangeInclusive,
 };
 
-use crate::Range;
+use cluster_network::blocks::RESERVED;
+use ipnet::IpNet;
 
-/// After so many journal lines the snapshot is written anew.
-const JOURNAL_LINES_MAX: usize = 10_000;
+/// The number of released addresses per IP family that are reused last.
+const RECENTLY_RELEASED_MAX: usize = 256;
 
-/// Why an address could not be given out or remembered.
-#[derive(Debug, thiserror::Error)]
-pub enum IpamError {
-    /// Every address of the range is in use.
-    #[error("no address of {0} is free")]
-    Exhausted(String),
-    /// The range is not a usable IPv4 network.
-    #[error("pod CIDR {0:?} is not an IPv4 network of /8 to /30")]
-    InvalidCidr(String),
-    /// The record could not be read or written.
-    #[error("{action} address record {path}: {source}")]
-    Record {
-        /// What was being done.
-        action: &'static str,
-        /// The record's path.
-        path: PathBuf,
-        /// The operating system's answer.
-        source: io::Error,
-    },
-    /// The record holds a line that this code did not write.
-    #[error("address record {path} is damaged at line {line}")]
-    Damaged {
-        /// The record's path.
-        path: PathBuf,
-        /// The line, counted from one.
-        line: usize,
-    },
+/// The IPs of one Pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PodIps {
+    /// The primary IP.
+    pub ipv4: Ipv4Addr,
+    /// `None` on a single-stack node.
+    pub ipv6: Option<Ipv6Addr>,
 }
 
-/// The addresses of one node's pods.
-#[derive(Debug)]
+impl PodIps {
+    /// The IPs, IPv4 first.
+    pub fn iter(self) -> impl Iterator<Item = IpAddr> {
+        iter::once(self.ipv4.into()).chain(self.ipv6.map(IpAddr::V6))
+    }
+}
+
+impl From<Ipv4Addr> for PodIps {
+    fn from(ipv4: Ipv4Addr) -> Self {
+        Self { ipv4, ipv6: None }
+    }
+}
+
+/// An invalid list of blocks, or a failed allocation.
+#[derive(Debug, thiserror::Error)]
+pub enum IpamError {
+    /// A block is malformed, too small or too large.
+    #[error("invalid Pod CIDR {0:?}: expected an IPv4 CIDR of /8 to /30 or an IPv6 CIDR of /8 to /126")]
+    InvalidCidr(String),
+    /// The list has only IPv6 blocks.
+    #[error("invalid Pod CIDR {0:?}: an IPv4 CIDR is required")]
+    NoIpv4Block(String),
+    /// The node has no blocks yet.
+    #[error("the Pod CIDR is not known yet")]
+    NoBlocks,
+    /// Every address of one IP family is in use.
+    #[error("failed to allocate a Pod IP: no address is free in {0}")]
+    Exhausted(String),
+}
+
+/// Parses a comma-separated list of blocks, and clears their host bits.
+///
+/// # Errors
+/// Fails if a block is invalid or none is IPv4.
+pub fn parse_blocks(list: &str) -> Result<Vec<IpNet>, IpamError> {
+    let parse = |cidr: &str| {
+        let block = apimachinery::cidr::parse(cidr.trim());
+        let block = block.filter(|block| (8..=block.max_prefix_len() - 2).contains(&block.prefix_len()));
+        block.map(|block| block.trunc()).ok_or_else(|| IpamError::InvalidCidr(cidr.to_owned()))
+    };
+
+    let blocks: Vec<IpNet> = list.split(',').map(parse).collect::<Result<_, _>>()?;
+    if blocks.iter().any(|block| block.addr().is_ipv4()) {
+        Ok(blocks)
+    } else {
+        Err(IpamError::NoIpv4Block(list.to_owned()))
+    }
+}
+
+/// The inverse of [`parse_blocks`].
+pub fn format_blocks<'a>(blocks: impl IntoIterator<Item = &'a IpNet>) -> String {
+    blocks.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// The Pod IPs of one node, by sandbox ID.
+#[derive(Debug, Default)]
 pub struct Ipam {
-    cidr: String,
-    range: Range,
-    first: u32,
-    count: u32,
-    used: Vec<u64>,
-    cursor: u32,
-    owners: HashMap<String, u32>,
-    journal: File,
-    journal_lines: usize,
-    path: PathBuf,
+    blocks: Vec<IpNet>,
+    ipv4: Pool,
+    ipv6: Pool,
+    owners: HashMap<String, PodIps>,
 }
 
 impl Ipam {
-    /// The table of `cidr` (for example `127.64.0.0/18`) whose record is the file `path`; the record of an earlier
-    /// process is taken over, but for addresses outside of `cidr`.
-    ///
-    /// # Errors
-    /// When `cidr` is not a network or the record cannot be read or written.
-    pub fn open(cidr: &str, path: &Path) -> Result<Self, IpamError> {
-        let range = Range::parse(cidr).filter(|range| (8..=30).contains(&range.bits));
-        let range = range.ok_or_else(|| IpamError::InvalidCidr(cidr.to_owned()))?;
+    /// The blocks, in the order in which they were set.
+    pub fn blocks(&self) -> &[IpNet] {
+        &self.blocks
+    }
 
-        // The network's own address, its first (the node's) and the broadcast address are no pod's.
-        let (first, count) = (u32::from(range.first) + 2, range.size() - 3);
-        let owners = read_record(path)?;
-        let mut ipam = Self {
-            cidr: cidr.to_owned(),
-            range,
-            first,
-            count,
-            used: vec![0; (count as usize).div_ceil(64)],
-            cursor: 0,
-            owners: HashMap::with_capacity(owners.len()),
-            journal: append(path)?,
-            journal_lines: 0,
-            path: path.to_owned(),
-        };
-
-        for (owner, address) in owners {
-            if let Some(index) = ipam.index_of(address) {
-                ipam.mark(index);
-                ipam.cursor = ipam.cursor.max(index + 1);
-                ipam.owners.insert(owner, index);
+    /// Replaces the blocks, which must come from [`parse_blocks`]. Owners keep their IPs, even outside the new blocks.
+    pub fn set_blocks(&mut self, blocks: Vec<IpNet>) {
+        self.ipv4.ranges.clear();
+        self.ipv6.ranges.clear();
+        for block in &blocks {
+            let first = bits(block.network()) + u128::from(RESERVED);
+            match block {
+                IpNet::V4(_) => self.ipv4.ranges.push(first..=bits(block.broadcast()) - 1),
+                IpNet::V6(_) => self.ipv6.ranges.push(first..=bits(block.broadcast())),
             }
         }
-
-        ipam.rewrite()?;
-        Ok(ipam)
+        self.blocks = blocks;
     }
 
-    /// The address of `owner`: the one it has, or a free one.
+    /// Returns the IPs of `owner`, allocating one per IP family if it has none.
     ///
     /// # Errors
-    /// When none is free or the record cannot be written.
-    pub fn allocate(&mut self, owner: &str) -> Result<IpAddr, IpamError> {
-        if let Some(index) = self.owners.get(owner) {
-            return Ok(self.address(*index));
+    /// Fails if there are no blocks, or one family has no free address. Nothing is allocated then.
+    pub fn allocate(&mut self, owner: &str) -> Result<PodIps, IpamError> {
+        if let Some(ips) = self.owners.get(owner) {
+            return Ok(*ips);
         }
-        let index = self.next_free().ok_or_else(|| IpamError::Exhausted(self.cidr.clone()))?;
-        self.record('+', owner, index)?;
-        self.mark(index);
-        self.cursor = index + 1;
-        self.owners.insert(owner.to_owned(), index);
-        Ok(self.address(index))
-    }
+        if self.blocks.is_empty() {
+            return Err(IpamError::NoBlocks);
+        }
 
-    /// Gives `owner` the very address it had, and says whether it could: not when another has it. An address outside
-    /// of the range is nobody's here, and is left to its owner.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
-    pub fn claim(&mut self, owner: &str, address: IpAddr) -> Result<bool, IpamError> {
-        let index = match address {
-            IpAddr::V4(address) => self.index_of(address),
-            IpAddr::V6(_) => None,
+        let exhausted = |is_ipv6: bool| {
+            IpamError::Exhausted(format_blocks(self.blocks.iter().filter(|block| block.addr().is_ipv6() == is_ipv6)))
         };
-        let Some(index) = index else { return Ok(true) };
+        let ipv4 = self.ipv4.next_free().and_then(|bits| u32::try_from(bits).ok()).ok_or_else(|| exhausted(false))?;
+        let is_dual_stack = !self.ipv6.ranges.is_empty();
+        let ipv6 = is_dual_stack.then(|| self.ipv6.next_free().ok_or_else(|| exhausted(true))).transpose()?;
+
+        let ips = PodIps { ipv4: ipv4.into(), ipv6: ipv6.map(Ipv6Addr::from) };
+        self.insert(owner, ips);
+        Ok(ips)
+    }
+
+    /// Assigns the IPs that `owner` had before a restart, and continues allocating after them. Returns `false` if one of them has
+    /// another owner.
+    pub fn claim(&mut self, owner: &str, ips: PodIps) -> bool {
         if let Some(own) = self.owners.get(owner) {
-            return Ok(*own == index);
-        }
-        if self.used[index as usize / 64] & (1 << (index % 64)) != 0 {
-            return Ok(false);
+            return *own == ips;
         }
 
-        self.record('+', owner, index)?;
-        self.mark(index);
-        self.owners.insert(owner.to_owned(), index);
-        Ok(true)
+        let is_free = ips.iter().all(|ip| !self.pool(ip).used.contains(&bits(ip)));
+        if is_free {
+            self.insert(owner, ips);
+        }
+        is_free
     }
 
-    /// The range, as it was given.
-    pub fn cidr(&self) -> &str {
-        &self.cidr
+    /// The IPs of `owner`, if it has any.
+    pub fn get(&self, owner: &str) -> Option<PodIps> {
+        self.owners.get(owner).copied()
     }
 
-    /// The range.
-    pub fn range(&self) -> Range {
-        self.range
+    /// Releases the IPs of `owner`, if it has any.
+    pub fn release(&mut self, owner: &str) {
+        for ip in self.owners.remove(owner).into_iter().flat_map(PodIps::iter) {
+            self.pool(ip).release(bits(ip));
+        }
     }
 
-    /// Takes back what `owner` has; an owner without an address is no error.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
-    pub fn release(&mut self, owner: &str) -> Result<(), IpamError> {
-        let Some(index) = self.owners.remove(owner) else { return Ok(()) };
-        self.used[index as usize / 64] &= !(1 << (index % 64));
-        self.record('-', owner, index)
-    }
-
-    /// Takes back the addresses of all owners that `keep` does not know.
-    ///
-    /// # Errors
-    /// When the record cannot be written.
-    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) -> Result<(), IpamError> {
-        let gone: Vec<String> = self.owners.keys().filter(|owner| !keep(owner)).cloned().collect();
-        gone.iter().try_for_each(|owner| self.release(owner))
-    }
-
-    /// How many addresses are given out.
+    /// The number of owners.
     pub fn in_use(&self) -> usize {
         self.owners.len()
     }
 
-    fn address(&self, index: u32) -> IpAddr {
-        IpAddr::V4(Ipv4Addr::from(self.first + index))
+    /// The IPs that are in use but in none of the blocks, because those have changed.
+    pub fn outside_blocks(&self) -> Vec<IpAddr> {
+        let ips = self.owners.values().flat_map(|ips| ips.iter());
+        ips.filter(|ip| !self.blocks.iter().any(|block| block.contains(ip))).collect()
     }
 
-    fn index_of(&self, address: Ipv4Addr) -> Option<u32> {
-        u32::from(address).checked_sub(self.first).filter(|index| *index < self.count)
-    }
-
-    fn mark(&mut self, index: u32) {
-        self.used[index as usize / 64] |= 1 << (index % 64);
-    }
-
-    /// The first free index at or after the cursor, then before it.
-    fn next_free(&self) -> Option<u32> {
-        let start = if self.cursor < self.count { self.cursor } else { 0 };
-        self.free_in(start, self.count).or_else(|| self.free_in(0, start))
-    }
-
-    fn free_in(&self, from: u32, until: u32) -> Option<u32> {
-        let mut index = from;
-        while index < until {
-            let word = self.used[index as usize / 64] >> (index % 64);
-            let skip = word.trailing_ones().min(64 - index % 64);
-            if skip < 64 - index % 64 {
-                return Some(index + skip).filter(|found| *found < until);
-            }
-            index += skip;
+    fn insert(&mut self, owner: &str, ips: PodIps) {
+        for ip in ips.iter() {
+            self.pool(ip).take(bits(ip));
         }
-        None
+        self.owners.insert(owner.to_owned(), ips);
     }
 
-    fn record(&mut self, sign: char, owner: &str, index: u32) -> Result<(), IpamError> {
-        let line = format!("{sign} {} {owner}\n", self.address(index));
-        self.journal.write_all(line.as_bytes()).map_err(|source| self.failed("append to", source))?;
-        self.journal_lines += 1;
-        if self.journal_lines > JOURNAL_LINES_MAX + self.owners.len() { self.rewrite() } else { Ok(()) }
-    }
-
-    /// Replaces the record by one line an address in use.
-    fn rewrite(&mut self) -> Result<(), IpamError> {
-        let mut text = String::new();
-        for (owner, index) in &self.owners {
-            text.push_str(&format!("+ {} {owner}\n", self.address(*index)));
-        }
-        let fresh = self.path.with_extension("new");
-        fs::write(&fresh, text)
-            .and_then(|()| fs::rename(&fresh, &self.path))
-            .map_err(|source| self.failed("rewrite", source))?;
-        self.journal = append(&self.path)?;
-        self.journal_lines = self.owners.len();
-        Ok(())
-    }
-
-    fn failed(&self, action: &'static str, source: io::Error) -> IpamError {
-        IpamError::Record { action, path: self.path.clone(), source }
+    fn pool(&mut self, ip: IpAddr) -> &mut Pool {
+        if ip.is_ipv4() { &mut self.ipv4 } else { &mut self.ipv6 }
     }
 }
 
-fn append(path: &Path) -> Result<File, IpamError> {
-    OpenOptions::new().create(true).append(true).open(path).map_err(|source| IpamError::Record {
-        action: "open",
-        path: path.to_owned(),
-        source,
-    })
+/// The addresses of one IP family, as integers.
+#[derive(Debug, Default)]
+struct Pool {
+    ranges: Vec<RangeInclusive<u128>>,
+    used: HashSet<u128>,
+    last_taken: u128,
+    /// Oldest first.
+    recently_released: VecDeque<u128>,
 }
 
-/// Who has which address, by the record at `path`. A last line without its end is a torn write and does not count.
-fn read_record(path: &Path) -> Result<HashMap<String, Ipv4Addr>, IpamError> {
-    let text = match fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(HashMap::new()),
-        Err(source) => return Err(IpamError::Record { action: "read", path: path.to_owned(), source }),
-    };
+impl Pool {
+    /// Takes time in proportion to the number of used addresses, not to the size of the ranges.
+    fn next_free(&self) -> Option<u128> {
+        let current = self.ranges.iter().position(|range| range.contains(&self.last_taken));
+        let rest_of_current = current.map(|index| (self.last_taken..=*self.ranges[index].end()).skip(1));
+        let (before, after) = self.ranges.split_at(current.map_or(0, |index| index + 1));
+        let mut candidates = rest_of_current.into_iter().flatten().chain(after.iter().chain(before).cloned().flatten());
 
-    let mut owners = HashMap::new();
-    let whole = text.rfind('\n').map_or(0, |end| end + 1);
-    for (number, line) in text[..whole].lines().enumerate() {
-        let damaged = || IpamError::Damaged { path: path.to_owned(), line: number + 1 };
-        let mut words = line.splitn(3, ' ');
-        let (sign, address, owner) = (words.next(), words.next(), words.next().ok_or_else(damaged)?);
-        let address: Ipv4Addr = address.and_then(|address| address.parse().ok()).ok_or_else(damaged)?;
-        match sign {
-            Some("+") => _ = owners.insert(owner.to_owned(), address),
-            Some("-") => _ = owners.remove(owner),
-            _ => return Err(damaged()),
-        }
+        let is_in_range = |address: &u128| self.ranges.iter().any(|range| range.contains(address));
+        candidates
+            .find(|address| !self.used.contains(address) && !self.recently_released.contains(address))
+            .or_else(|| self.recently_released.iter().copied().find(is_in_range))
     }
 
-    Ok(owners)
+    fn take(&mut self, address: u128) {
+        self.used.insert(address);
+        self.recently_released.retain(|released| *released != address);
+        self.last_taken = address;
+    }
+
+    fn release(&mut self, address: u128) {
+        self.used.remove(&address);
+        if self.recently_released.len() == RECENTLY_RELEASED_MAX {
+            self.recently_released.pop_front();
+        }
+        self.recently_released.push_back(address);
+    }
+}
+
+fn bits(ip: IpAddr) -> u128 {
+    match ip {
+        IpAddr::V4(ip) => ip.to_bits().into(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use proptest::prelude::*;
 
     use super::*;
 
-    fn open(folder: &tempfile::TempDir, cidr: &str) -> Ipam {
-        Ipam::open(cidr, &folder.path().join("addresses")).expect("a table")
+    fn ipam(blocks: &str) -> Ipam {
+        let mut ipam = Ipam::default();
+        ipam.set_blocks(parse_blocks(blocks).expect("valid blocks"));
+        ipam
     }
 
-    fn folder() -> tempfile::TempDir {
-        tempfile::tempdir().expect("a temporary folder")
+    fn allocate(ipam: &mut Ipam, owner: &str) -> String {
+        let ips = ipam.allocate(owner).expect("a free address");
+        ips.iter().map(|ip| ip.to_string()).collect::<Vec<_>>().join(" ")
     }
 
-    #[test]
-    fn addresses_start_after_the_networks_own_and_the_nodes() {
-        let folder = folder();
-        let mut ipam = open(&folder, "127.64.0.0/18");
-        assert_eq!(ipam.allocate("a").expect("an address").to_string(), "127.64.0.2");
-        assert_eq!(ipam.allocate("b").expect("an address").to_string(), "127.64.0.3");
-        assert_eq!(ipam.allocate("a").expect("the same again").to_string(), "127.64.0.2");
-    }
-
-    #[test]
-    fn a_restart_keeps_what_was_given_out_and_does_not_reuse_at_once() {
-        let folder = folder();
-        let mut ipam = open(&folder, "127.64.0.0/18");
-        let kept = ipam.allocate("kept").expect("an address");
-        let gone = ipam.allocate("gone").expect("an address");
-        ipam.release("gone").expect("released");
-        assert_ne!(ipam.allocate("next").expect("an address"), gone);
-        drop(ipam);
-        let mut ipam = open(&folder, "127.64.0.0/18");
-        assert_eq!(ipam.allocate("kept").expect("the same"), kept);
-        assert_eq!(ipam.in_use(), 2);
+    fn ipv4(text: &str) -> PodIps {
+        text.parse::<Ipv4Addr>().expect("an IPv4 address").into()
     }
 
     #[test]
-    fn a_full_range_says_so_and_serves_again_after_a_release() {
-        let folder = folder();
-        let mut ipam = open(&folder, "127.64.0.0/29");
-        let owners: Vec<String> = (0..5).map(|number| number.to_string()).collect();
-        for owner in &owners {
-            ipam.allocate(owner).expect("an address");
+    fn reserved_and_broadcast_addresses_are_skipped_in_every_block() {
+        let mut ipam = ipam("10.32.4.0/30,fd00::/64,10.32.1.0/30");
+
+        assert_eq!(allocate(&mut ipam, "a"), "10.32.4.2 fd00::2");
+        assert_eq!(allocate(&mut ipam, "b"), "10.32.1.2 fd00::3");
+        assert_eq!(allocate(&mut ipam, "a"), "10.32.4.2 fd00::2");
+        let error = ipam.allocate("c").expect_err("exhausted").to_string();
+        assert_eq!(error, "failed to allocate a Pod IP: no address is free in 10.32.4.0/30,10.32.1.0/30");
+    }
+
+    #[test]
+    fn exhausted_ipv6_block_allocates_no_ipv4_address() {
+        let mut ipam = ipam("10.32.0.0/24,fd00::/126");
+        allocate(&mut ipam, "a");
+        allocate(&mut ipam, "b");
+
+        assert!(matches!(ipam.allocate("c"), Err(IpamError::Exhausted(blocks)) if blocks == "fd00::/126"));
+
+        ipam.release("a");
+        assert_eq!(allocate(&mut ipam, "c"), "10.32.0.4 fd00::2");
+    }
+
+    #[test]
+    fn released_addresses_are_reused_last_and_oldest_first() {
+        let mut ipam = ipam("10.32.0.0/29");
+        for owner in ["2", "3", "4", "5"] {
+            allocate(&mut ipam, owner);
         }
-        assert!(matches!(ipam.allocate("more"), Err(IpamError::Exhausted(_))));
-        ipam.release("2").expect("released");
-        assert_eq!(ipam.allocate("more").expect("the freed one").to_string(), "127.64.0.4");
+
+        ipam.release("4");
+        ipam.release("2");
+
+        assert_eq!(["a", "b", "c"].map(|owner| allocate(&mut ipam, owner)), ["10.32.0.6", "10.32.0.4", "10.32.0.2"]);
     }
 
     #[test]
-    fn a_torn_last_line_is_dropped_and_a_damaged_one_is_named() {
-        let folder = folder();
-        let path = folder.path().join("addresses");
-        fs::write(&path, "+ 127.64.0.2 a\n+ 127.64.0.3 b").expect("written");
-        assert_eq!(Ipam::open("127.64.0.0/24", &path).expect("a table").in_use(), 1);
-        fs::write(&path, "+ 127.64.0.2 a\n* x y\n").expect("written");
-        assert!(matches!(Ipam::open("127.64.0.0/24", &path), Err(IpamError::Damaged { line: 2, .. })));
+    fn claimed_address_has_one_owner_and_allocation_continues_after_it() {
+        let mut ipam = ipam("10.32.0.0/24");
+
+        assert!(ipam.claim("a", ipv4("10.32.0.9")) && ipam.claim("a", ipv4("10.32.0.9")));
+        assert!(!ipam.claim("a", ipv4("10.32.0.10")));
+        assert!(!ipam.claim("b", ipv4("10.32.0.9")));
+        assert_eq!(allocate(&mut ipam, "b"), "10.32.0.10");
     }
 
     #[test]
-    fn an_address_is_claimed_by_who_had_it_and_by_nobody_else() {
-        let folder = folder();
-        let mut ipam = open(&folder, "127.64.0.0/24");
-        let address = |text: &str| text.parse::<IpAddr>().expect("an address");
-        assert!(ipam.claim("a", address("127.64.0.9")).expect("recorded"));
-        assert!(ipam.claim("a", address("127.64.0.9")).expect("recorded"));
-        assert!(!ipam.claim("a", address("127.64.0.10")).expect("recorded"));
-        assert!(!ipam.claim("b", address("127.64.0.9")).expect("recorded"));
-        assert!(ipam.claim("b", address("127.65.0.9")).expect("not of this range"));
-        drop(ipam);
-        assert_eq!(open(&folder, "127.64.0.0/24").allocate("a").expect("the same"), address("127.64.0.9"));
+    fn address_claimed_before_its_block_is_known_stays_in_use() {
+        let mut ipam = Ipam::default();
+        assert!(matches!(ipam.allocate("b"), Err(IpamError::NoBlocks)));
+        assert!(ipam.claim("a", ipv4("10.32.7.2")));
+        assert_eq!(ipam.outside_blocks(), [IpAddr::from([10, 32, 7, 2])]);
+
+        ipam.set_blocks(parse_blocks("10.32.7.0/30").expect("a valid block"));
+
+        assert!(ipam.outside_blocks().is_empty());
+        assert!(matches!(ipam.allocate("b"), Err(IpamError::Exhausted(_))));
     }
 
     #[test]
-    fn a_cidr_that_is_none_is_refused() {
-        let folder = folder();
-        for cidr in ["", "127.64.0.0", "127.64.0.0/33", "x/18", "127.64.0.0/31"] {
-            assert!(matches!(Ipam::open(cidr, &folder.path().join("addresses")), Err(IpamError::InvalidCidr(_))));
+    fn invalid_blocks_are_rejected() {
+        for list in ["", "10.0.0.0", "10.0.0.0/33", "x/18", "10.0.0.0/31", "10.0.0.0/7", "10.0.0.0/24,", "fd00::/127"] {
+            assert!(matches!(parse_blocks(list), Err(IpamError::InvalidCidr(_))), "{list}");
         }
+        assert!(matches!(parse_blocks("fd00::/64"), Err(IpamError::NoIpv4Block(_))));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn no_two_owners_ever_share_an_address(steps in prop::collection::vec((0u8..40, any::<bool>()), 1..200)) {
-            let folder = folder();
-            let mut ipam = open(&folder, "127.64.0.0/27");
-            for (owner, take) in steps {
-                let owner = owner.to_string();
-                if take {
-                    let full = ipam.in_use() == 29;
-                    let known = ipam.owners.contains_key(&owner);
-                    prop_assert_eq!(ipam.allocate(&owner).is_ok(), !full || known);
-                } else {
-                    ipam.release(&owner).expect("released");
-                }
-                let distinct: HashSet<u32> = ipam.owners.values().copied().collect();
-                prop_assert_eq!(distinct.len(), ipam.owners.len());
-                prop_assert!(distinct.iter().all(|index| *index < ipam.count));
-            }
+        fn allocation_fails_only_when_full_and_never_shares_an_ip(
+            steps in prop::collection::vec((0_u8..30, prop::bool::weighted(0.7)), 1..300),
+        ) {
+            const CAPACITY: usize = 13 + 5;
+            let mut ipam = ipam("10.32.9.0/28,fd00::/123,10.32.1.0/29");
 
-            let before = ipam.owners.clone();
-            drop(ipam);
-            prop_assert_eq!(&open(&folder, "127.64.0.0/27").owners, &before);
+            for (owner, is_allocation) in steps {
+                let owner = owner.to_string();
+                if is_allocation {
+                    let must_succeed = ipam.in_use() < CAPACITY || ipam.get(&owner).is_some();
+                    prop_assert_eq!(ipam.allocate(&owner).is_ok(), must_succeed);
+                } else {
+                    ipam.release(&owner);
+                }
+
+                let distinct: HashSet<IpAddr> = ipam.owners.values().flat_map(|ips| ips.iter()).collect();
+                prop_assert_eq!(distinct.len(), 2 * ipam.in_use());
+                prop_assert!(ipam.outside_blocks().is_empty());
+            }
         }
     }
 }

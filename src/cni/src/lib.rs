@@ -1,19 +1,31 @@
-//! Pod addresses and links.
+//! The runtime's side of the Pod network: Pod IPs, network namespaces, veth pairs and hostPort rules.
 //!
-//! Every pod has an address of its own. Without privileges these are addresses of 127.0.0.0/8, which Linux lets every
-//! process bind: [`ipam`] gives them out, and [`ports`] says where a port below 1024 really listens when this process
-//! may not bind it. The same rule is used by whoever listens for a pod or a Service and by whoever dials one, so both
-//! meet without speaking to each other. A pod with Linux containers has the same address in a [`network`] of its own, from
-//! where, as from the node, connections to pods of other machines can be led elsewhere ([`network::Redirect`]). Where
-//! [`plugins`] make the networks they also give the addresses.
+//! [`Ipam`] allocates Pod IPs from the node's blocks, and one of two datapaths connects them:
+//!
+//! | | Wasm-only Pod | Pod with Linux containers | hostPort |
+//! |---|---|---|---|
+//! | [`kernel`] | one namespace for all such Pods | own namespace, routed | DNAT ([`host_ports`]) |
+//! | [`userspace`] | the node's namespace, with shifted [`ports`] | own namespace, with a loopback IP | relayed by the runtime |
+//!
+//! With external CNI [`plugins`], every Pod has its own namespace, and the plugins allocate its IPs.
+//!
+//! Functions act on the calling thread's network namespace, which must be the node's. Those that are not `async` block, for tens
+//! of milliseconds if they delete a link.
 
-pub mod ipam;
-pub mod network;
+mod error;
+pub mod host_ports;
+mod ipam;
+pub mod kernel;
+mod namespace;
 pub mod plugins;
 pub mod ports;
-mod range;
+mod rtnetlink;
+#[cfg(test)]
+mod testing;
+pub mod userspace;
+mod veth;
 
-pub use ipam::{Ipam, IpamError};
-pub use network::{Namespace, NetworkError};
-pub use ports::{dial_address, is_cluster_address, listen_port, shown_port};
-pub use range::Range;
+pub use error::NetworkError;
+pub use ipam::{Ipam, IpamError, PodIps, format_blocks, parse_blocks};
+pub use namespace::Namespace;
+pub use ports::{dial_address, is_cluster_address, listen_port, unshifted_port};

@@ -116,9 +116,9 @@ impl Container {
     fn start_server(&self, port: u16, server: Arc<HttpServer>) -> Result<(), RuntimeError> {
         let executor = &self.resources().runtime.http_executor;
         let _executor = executor.enter();
-        let listener = self.resources().network.listen(port).map_err(RuntimeError::Listen)?;
+        let listeners = self.resources().network.listen(port).map_err(RuntimeError::Listen)?;
 
-        executor.spawn(self.publish_exit(server.serve(listener)));
+        executor.spawn(self.publish_exit(server.serve(listeners)));
         Ok(())
     }
 

@@ -47,9 +47,7 @@ impl ContainerResources {
         cpu.set_quota(spec.limits.cpu);
 
         let network = PodNetwork::new(NetworkSpec {
-            pod_ip: spec.pod.ip,
-            namespace: spec.pod.network_namespace.clone(),
-            dns: spec.pod.dns.clone(),
+            pod: &spec.pod,
             env: &spec.env,
             filesystem,
             budget: memory.clone(),

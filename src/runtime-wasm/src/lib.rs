@@ -47,7 +47,7 @@ pub use self::{
     filesystem::{Mount, MountError},
     http::{FailureReason, HttpStats},
     interfaces::{check_exports, unsupported_imports},
-    network::DnsConfig,
+    network::{DnsConfig, NetworkNamespace},
     runtime::{Config, WasmRuntime},
     spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},
     stdio::AttachError,

@@ -1,11 +1,19 @@
 //! The configuration of a Wasm container.
 
-use std::{collections::HashMap, net::IpAddr, num::NonZeroU32, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    net::{IpAddr, Ipv6Addr},
+    num::NonZeroU32,
+    path::PathBuf,
+    time::Duration,
+};
 
-use cni::Namespace;
 use images::{Modules, Program, SpinImage};
 
-use crate::{filesystem::Mount, network::DnsConfig};
+use crate::{
+    filesystem::Mount,
+    network::{DnsConfig, NetworkNamespace},
+};
 
 /// The configuration of a container.
 #[derive(Debug, Clone)]
@@ -57,8 +65,10 @@ pub struct PodInfo {
     pub annotations: HashMap<String, String>,
     /// The Pod IP. It is unspecified for a `hostNetwork` Pod.
     pub ip: IpAddr,
-    /// The Pod's network namespace, if it has Linux containers.
-    pub network_namespace: Option<Arc<Namespace>>,
+    /// The additional IP of a dual-stack Pod.
+    pub ipv6: Option<Ipv6Addr>,
+    /// The network namespace of the Pod's sockets.
+    pub network_namespace: NetworkNamespace,
     /// The Pod's resolver configuration.
     pub dns: DnsConfig,
 }

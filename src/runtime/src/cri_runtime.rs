@@ -249,9 +249,7 @@ impl RuntimeService for CriRuntime {
     ) -> RpcResult<v1::UpdateRuntimeConfigResponse> {
         let network = request.into_inner().runtime_config.and_then(|config| config.network_config);
         if let Some(network) = network.filter(|network| !network.pod_cidr.is_empty()) {
-            // A dual-stack node has two CIDRs. This runtime assigns Pod IPs from the first.
-            let cidr = network.pod_cidr.split(',').next().unwrap_or_default().trim();
-            self.pods.set_pod_cidr(cidr).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            self.pods.set_pod_cidr(&network.pod_cidr).map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
         respond(v1::UpdateRuntimeConfigResponse {})
     }

@@ -4,13 +4,12 @@
 //!   kubelet ──── CRI ────► cri_runtime ─► pods ─┬─► runtime_wasm (instances)
 //!                                               ├─► runtime_oci  (processes)
 //!                          cri_images ──────────┼─► images      (store, compiler)
-//!   kube-proxy ─ fd ─────► handoff ─────────────┘   cni::Ipam   (Pod IPs)
+//!   kube-proxy ─ fd ─────► handoff ─────────────┘   cni         (Pod IPs, links)
 //!                                               └─► records     (on-disk state)
 //! ```
 //!
 //! As in CRI, a sandbox holds a Pod's IP and whatever its containers share. A container's image decides whether it runs
 //! as WebAssembly or as Linux processes (`workload`).
-//! *guest* is the running program of a container, whose image decides what runs it (`workload`).
 //!
 //! **Guarantees.** A sandbox keeps its IP until it is stopped, even across a restart of the runtime. Linux containers
 //! survive a restart too. A Wasm container that was running is reported as exited by the next runtime, so that the
@@ -34,6 +33,7 @@ mod validation;
 mod workload;
 
 pub use cni::plugins::Plugins;
+pub use pods::NetworkConfig;
 pub use runtime_oci::{ShimError, run_zygote as run_shim_zygote};
 pub use runtime_wasm::{LoadError, check_exports, unsupported_imports};
 pub use service::{Config, Error, Runtime};

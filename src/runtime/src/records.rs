@@ -15,10 +15,12 @@
 
 use std::{
     fs::{self, File},
-    io,
+    io, iter,
+    net::{IpAddr, Ipv6Addr},
     path::{Path, PathBuf},
 };
 
+use cni::PodIps;
 use cri::v1;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -36,10 +38,26 @@ pub struct SandboxRecord {
     /// The creation time in Unix nanoseconds.
     pub created_at: i64,
     /// The Pod IP. Unspecified on the host network.
-    pub ip: std::net::IpAddr,
+    pub ip: IpAddr,
+    /// The additional IP of a dual-stack Pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6: Option<Ipv6Addr>,
 }
 
 impl SandboxRecord {
+    /// Returns the Pod's IPs, the primary one first.
+    pub fn ips(&self) -> impl Iterator<Item = IpAddr> {
+        iter::once(self.ip).chain(self.ipv6.map(IpAddr::V6))
+    }
+
+    /// Returns the Pod's IPs, unless it uses the host network or CNI plugins gave it only an IPv6 address.
+    pub fn pod_ips(&self) -> Option<PodIps> {
+        match self.ip {
+            IpAddr::V4(ipv4) if !self.uses_host_network() => Some(PodIps { ipv4, ipv6: self.ipv6 }),
+            _ => None,
+        }
+    }
+
     /// Returns whether the sandbox uses the host network and so has no Pod IP.
     pub fn uses_host_network(&self) -> bool {
         uses_host_network(&self.config)
@@ -311,6 +329,7 @@ mod tests {
             runtime_handler: String::new(),
             created_at: 1,
             ip: "127.64.0.2".parse().expect("an address"),
+            ipv6: None,
         }
     }
 
@@ -365,6 +384,19 @@ mod tests {
         records.remove_sandbox("s").expect("removal succeeds");
         records.remove_sandbox("s").expect("removed already");
         assert!(records.read().expect("read succeeds").is_empty());
+    }
+
+    #[test]
+    fn only_dual_stack_records_have_the_ipv6_field() {
+        let single_stack = serde_json::to_value(sandbox("s")).expect("JSON");
+        let mut dual_stack = single_stack.clone();
+        dual_stack["ipv6"] = "fd00::2".into();
+        let ips =
+            |json| Vec::from_iter(SandboxRecord::deserialize(json).expect("a record").ips().map(|ip| ip.to_string()));
+
+        assert_eq!(single_stack.get("ipv6"), None);
+        assert_eq!(ips(&single_stack), ["127.64.0.2"]);
+        assert_eq!(ips(&dual_stack), ["127.64.0.2", "fd00::2"]);
     }
 
     #[test]

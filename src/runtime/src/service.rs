@@ -14,11 +14,12 @@ use runtime_ipc::handoff::HandoffListener;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;
 use tokio::net::{TcpListener, UnixListener};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     cri_images::CriImages,
     cri_runtime::CriRuntime,
-    pods::{Pods, PodsConfig, PodsError},
+    pods::{NetworkConfig, Pods, PodsConfig, PodsError},
     state_dir::{StateDirError, lock_root},
 };
 
@@ -42,8 +43,8 @@ pub struct Config {
     pub compiler: Compiler,
     /// The binary and arguments that run [`crate::run_shim_zygote`].
     pub shim_command: (PathBuf, Vec<OsString>),
-    /// The CNI plugins that set up Pod networks. `None` selects the built-in networking.
-    pub network_plugins: Option<cni::plugins::Plugins>,
+    /// How Pods are connected.
+    pub network: NetworkConfig,
     /// Whether to stop Linux containers at shutdown. Otherwise they keep running and the next runtime adopts them.
     pub end_containers: bool,
     /// A pull fails if the registry sends nothing for this long. `None` selects the default.
@@ -123,7 +124,7 @@ impl Runtime {
             images,
             wasm,
             linux,
-            network_plugins: config.network_plugins,
+            network: config.network,
             end_containers: config.end_containers,
             clock: config.clock,
             entropy: config.entropy,
@@ -145,6 +146,7 @@ impl Runtime {
         let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone() };
         let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
         let cri = tokio::spawn(cri);
+        let _network = AbortOnDropHandle::new(tokio::spawn(pods.clone().maintain_network()));
 
         let handoff_server = {
             let pods = pods.clone();
@@ -164,6 +166,7 @@ impl Runtime {
         };
         shutdown.cancel();
         pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
+        pods.shut_down_network().await;
 
         // Calls still in flight may be waiting for something that has stopped.
         match tokio::time::timeout(DRAIN_TIMEOUT, cri).await {

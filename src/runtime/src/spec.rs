@@ -1,11 +1,15 @@
 //! Builds the spec of a Wasm container from its CRI config and image.
 
-use std::{collections::HashMap, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    net::{IpAddr, Ipv6Addr},
+    path::PathBuf,
+    time::Duration,
+};
 
-use cni::Namespace;
 use cri::v1;
 use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage};
-use runtime_wasm::{ContainerSpec, DnsConfig, Entrypoint, Limits, Mount, PodInfo};
+use runtime_wasm::{ContainerSpec, DnsConfig, Entrypoint, Limits, Mount, NetworkNamespace, PodInfo};
 
 use crate::http_options::http_options;
 
@@ -18,8 +22,10 @@ pub struct SandboxContext<'a> {
     pub runtime_handler: &'a str,
     /// The Pod IP.
     pub pod_ip: IpAddr,
-    /// The Pod's network namespace, if it has one.
-    pub network: Option<Arc<Namespace>>,
+    /// The additional IP of a dual-stack Pod.
+    pub pod_ipv6: Option<Ipv6Addr>,
+    /// The network namespace of the Pod's sockets.
+    pub network: NetworkNamespace,
     /// The container's directory.
     pub dir: PathBuf,
     /// The path of the container's log.
@@ -64,6 +70,7 @@ pub fn wasm_spec(
             namespace: metadata.namespace,
             annotations: context.sandbox.annotations.clone(),
             ip: context.pod_ip,
+            ipv6: context.pod_ipv6,
             network_namespace: context.network,
             dns: DnsConfig::new(&dns.servers, &dns.searches, &dns.options),
         },

@@ -3,8 +3,7 @@
 //! ```text
 //!   ROOT/format        the layout version
 //!   ROOT/runtime.pid   the PID of the running runtime, which holds a lock on this file
-//!   ROOT/addresses     the IPAM state: Pod IPs by sandbox
-//!   ROOT/pod-cidr      the last Pod CIDR received from the kubelet
+//!   ROOT/pod-cidr      the node's blocks as last received from the kubelet, comma-separated
 //!   ROOT/sandboxes/    see `records`
 //!   ROOT/images/       see `images`
 //! ```
@@ -19,6 +18,8 @@ use fs_utils::pid_file::{Holder, PidFile, PidFileError};
 
 /// The layout version that this code reads and writes.
 const FORMAT: u32 = 1;
+/// The name of the file that a running runtime keeps locked.
+pub const PID_FILE: &str = "runtime.pid";
 
 /// A failure to use the runtime's root directory.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +66,7 @@ pub fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> 
 /// Fails if another process holds the lock or the layout version is unknown.
 pub fn lock_root(root: &Path) -> Result<PidFile, StateDirError> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(io_error("create", root))?;
-    let path = root.join("runtime.pid");
+    let path = root.join(PID_FILE);
     let lock = PidFile::acquire(&path).map_err(|error| match error {
         PidFileError::Locked(holder) => StateDirError::InUse { path: root.to_owned(), holder },
         PidFileError::Io(source) => io_error("lock", &path)(source),

@@ -64,12 +64,14 @@ type ValidationResult = Result<(), UnsupportedField>;
 ///
 /// # Errors
 /// Returns the first unsupported field.
-pub fn check_sandbox(config: &v1::PodSandboxConfig) -> ValidationResult {
+pub fn check_sandbox(config: &v1::PodSandboxConfig, forwards_sctp: bool) -> ValidationResult {
     let reject = |field, reason: &str| Err(UnsupportedField { field, subject: "pods", reason: reason.to_owned() });
     let mut host_ports = config.port_mappings.iter().filter(|port| port.host_port > 0);
     // On the host network a host port needs no forwarding.
-    if let Some(port) = host_ports.find(|port| port.protocol() == v1::Protocol::Sctp && !uses_host_network(config)) {
-        let reason = format!("port {} uses SCTP, which is not forwarded", port.host_port);
+    if let Some(port) =
+        host_ports.find(|port| port.protocol() == v1::Protocol::Sctp && !forwards_sctp && !uses_host_network(config))
+    {
+        let reason = format!("port {} uses SCTP, which only the kernel datapath forwards", port.host_port);
         return reject("containers[].ports[].hostPort", &reason);
     }
 
@@ -223,7 +225,7 @@ mod tests {
             ("seLinux", with(LinuxSandboxSecurityContext { selinux_options: Some(label), ..Default::default() })),
         ];
         for (field, config) in cases {
-            let message = check_sandbox(&config).err().map(|error| error.to_string()).unwrap_or_default();
+            let message = check_sandbox(&config, false).err().map(|error| error.to_string()).unwrap_or_default();
             assert!(message.contains(field) && message.is_empty() == field.is_empty(), "{field}: {message}");
         }
     }

@@ -2,6 +2,7 @@
 
 pub mod cluster_dns;
 mod conditions;
+mod pod_links;
 pub mod policy;
 pub mod tunnel;
 

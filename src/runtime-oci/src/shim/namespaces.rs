@@ -31,7 +31,7 @@ use crate::message::Settings;
 /// # Errors
 /// Fails if a syscall fails.
 pub fn user_namespace() -> io::Result<OwnedFd> {
-    Namespace::of_process(getpid().as_raw())?.users()
+    Namespace::of_process(getpid().as_raw())?.user_namespace()
 }
 
 /// Makes this process root of the user namespace `users`. The process must be single-threaded.

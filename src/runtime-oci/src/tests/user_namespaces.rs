@@ -24,7 +24,7 @@ fn pod(users: &Range<u32>, pid: v1::NamespaceMode) -> v1::PodSandboxConfig {
 
 fn node(users: &Range<u32>, pid: v1::NamespaceMode) -> Node {
     let node = Node::with(pod(users, pid));
-    let network = Namespace::of_users(users).expect("a network");
+    let network = Namespace::with_user_namespace(users).expect("a network");
     node.pod.set_network(Arc::new(network), [127, 64, 0, 5].into());
     node
 }

@@ -79,20 +79,10 @@ impl HttpServer {
     }
 
     /// Serves until the server is drained or killed, or a component turns out not to be instantiable.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener) -> ExitStatus {
+    pub async fn serve(self: Arc<Self>, listeners: Vec<TcpListener>) -> ExitStatus {
         let context = &self.context;
-        while let Some(accepted) = context.drain.run_until_cancelled(listener.accept()).await {
-            match accepted {
-                Ok((stream, _)) => self.spawn_connection(stream),
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection to a container");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
-            }
-        }
-
-        // Free the address before the exit is published, so that the next container can bind it.
-        drop(listener);
+        // The listeners are closed before the exit is published, so that the next container can bind their addresses.
+        futures::future::join_all(listeners.into_iter().map(|listener| self.accept(listener))).await;
         if let Some(status) = context.fatal.get() {
             return status.clone();
         }
@@ -101,6 +91,18 @@ impl HttpServer {
         match context.kill.run_until_cancelled(context.in_flight.wait()).await {
             Some(()) => ExitStatus::new(0, ""),
             None => ExitStatus::new(exit::KILLED, "killed at the end of its grace period"),
+        }
+    }
+
+    async fn accept(self: &Arc<Self>, listener: TcpListener) {
+        while let Some(accepted) = self.context.drain.run_until_cancelled(listener.accept()).await {
+            match accepted {
+                Ok((stream, _)) => self.spawn_connection(stream),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection to a container");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                }
+            }
         }
     }
 

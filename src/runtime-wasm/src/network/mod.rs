@@ -1,10 +1,11 @@
 //! Networking of Wasm guests: `wasi:sockets`, DNS and outgoing HTTP.
 //!
 //! [`PodNetwork`] is shared by all instances of a container, and [`NetworkState`] belongs to one instance. Every socket is subject to
-//! the container's [`AddressPolicy`] and is created in the Pod's network namespace, if it has one. Files, connections and timers
+//! the container's [`AddressPolicy`] and is created in the Pod's [`NetworkNamespace`]. Files, connections and timers
 //! are set up on first use, so a container that does not use the network holds none.
 
 mod address_policy;
+mod dialer;
 mod dns_config;
 mod http;
 mod namespace;
@@ -16,7 +17,7 @@ mod tls;
 
 use std::{
     fmt, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -24,21 +25,21 @@ use std::{
 
 use component_base::SharedEntropy;
 use rustls::ClientConfig;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpStream};
 use wasmtime::component::Linker;
 
-pub use self::dns_config::DnsConfig;
 use self::{
     address_policy::AddressPolicy,
+    dialer::Dialer,
     http::HttpClient,
-    namespace::NetworkNamespace,
     resolver::{LookupError, Resolver},
     socket_limit::SocketLimit,
     sockets::UdpPeers,
     tls::CaPaths,
 };
+pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
 pub(crate) use self::{sockets::NetworkState, spin_http::INTERFACES};
-use crate::{filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget};
+use crate::{filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget, spec::PodInfo};
 
 const LISTEN_BACKLOG: u32 = 1024;
 /// Connect timeout for an address of a host that has further addresses to try.
@@ -52,10 +53,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
 
 /// The inputs of a [`PodNetwork`].
 pub(crate) struct NetworkSpec<'a> {
-    /// Unspecified for a Pod with `hostNetwork`.
-    pub pod_ip: IpAddr,
-    pub namespace: Option<Arc<cni::Namespace>>,
-    pub dns: DnsConfig,
+    pub pod: &'a PodInfo,
     /// The container's environment, for the proxy and CA variables.
     pub env: &'a [(String, String)],
     /// The source of `/etc/hosts` and of CA bundles.
@@ -68,8 +66,8 @@ pub(crate) struct NetworkSpec<'a> {
 
 /// The network of one container.
 pub(crate) struct PodNetwork {
-    policy: AddressPolicy,
-    namespace: NetworkNamespace,
+    dialer: Dialer,
+    is_dual_stack: bool,
     mesh_socket: Arc<Path>,
     resolver: Resolver,
     socket_limit: SocketLimit,
@@ -91,17 +89,23 @@ enum ConnectError {
 
 impl PodNetwork {
     pub fn new(spec: NetworkSpec<'_>) -> Arc<Self> {
-        let policy = if spec.namespace.is_some() || spec.pod_ip.is_unspecified() {
-            AddressPolicy::Unconfined
-        } else {
-            AddressPolicy::Confined(spec.pod_ip)
+        let PodInfo { ip, ipv6, network_namespace, dns, .. } = spec.pod;
+        let policy = match network_namespace {
+            NetworkNamespace::Node if !ip.is_unspecified() => AddressPolicy::NodeNamespace(*ip),
+            NetworkNamespace::Shared(_) => AddressPolicy::SharedNamespace { ipv4: *ip, ipv6: *ipv6 },
+            NetworkNamespace::Node | NetworkNamespace::Pod(_) => AddressPolicy::Unconfined,
         };
+        let dialer = Dialer { policy, namespace: network_namespace.clone() };
+
+        // In the userspace datapath, DNS servers may be on the node's loopback.
+        let is_userspace = matches!(network_namespace, NetworkNamespace::Node) || ip.is_loopback();
+        let dns_dialer = if is_userspace { Dialer::NODE } else { dialer.clone() };
 
         Arc::new(Self {
-            policy,
-            namespace: NetworkNamespace::new(spec.namespace),
+            dialer,
+            is_dual_stack: ipv6.is_some(),
             mesh_socket: spec.mesh_socket,
-            resolver: Resolver::new(spec.dns, spec.filesystem.clone(), spec.entropy),
+            resolver: Resolver::new(dns.clone(), dns_dialer, spec.filesystem.clone(), spec.entropy),
             socket_limit: SocketLimit::new(spec.budget.clone()),
             udp_peers: UdpPeers::default(),
             budget: spec.budget,
@@ -112,13 +116,23 @@ impl PodNetwork {
         })
     }
 
-    /// Listens on the Pod's `port`. Must be called on the tokio runtime that will accept the connections.
-    pub fn listen(&self, port: u16) -> io::Result<TcpListener> {
-        let wildcard = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
-        let address = self.policy.bind_address(wildcard).unwrap_or(wildcard);
+    /// Listens on the Pod's `port` in each of its IP families. Must be called on the tokio runtime that will accept the connections.
+    pub fn listen(&self, port: u16) -> io::Result<Vec<TcpListener>> {
+        let mut listeners = vec![self.listen_on((Ipv4Addr::UNSPECIFIED, port).into())?];
+        if self.is_dual_stack {
+            listeners.push(self.listen_on((Ipv6Addr::UNSPECIFIED, port).into())?);
+        }
+        Ok(listeners)
+    }
+
+    fn listen_on(&self, wildcard: SocketAddr) -> io::Result<TcpListener> {
+        let address = self.dialer.policy.bind_address(wildcard).unwrap_or(wildcard);
 
         let listen = || {
-            let socket = self.tcp_socket(address)?;
+            let socket = self.dialer.tcp_socket(address.ip())?;
+            if address.is_ipv6() {
+                rustix::net::sockopt::set_ipv6_v6only(&socket, true)?;
+            }
             // Connections of the previous container may still be in TIME_WAIT.
             socket.set_reuseaddr(true)?;
             socket.bind(address)?;
@@ -158,32 +172,21 @@ impl PodNetwork {
 
     async fn connect_to(&self, requested: SocketAddr) -> io::Result<TcpStream> {
         self.prepare_route(requested).await;
-        let destination = self.policy.destination(requested);
-
-        let socket = self.tcp_socket(destination)?;
-        if let Some(source) = self.policy.source_address(destination) {
-            socket.bind(source)?;
-        }
-        socket.set_nodelay(true)?;
-        socket.connect(destination).await
+        self.dialer.connect_tcp(requested).await
     }
 
     /// Has the agent set up the route to a Pod on another node. Traffic from a Pod's own namespace is routed by the kernel.
     async fn prepare_route(&self, requested: SocketAddr) {
         let address = SocketAddr::new(requested.ip().to_canonical(), requested.port());
-        if self.namespace.is_host() && cni::is_cluster_address(address.ip()) {
+        if matches!(self.dialer.namespace, NetworkNamespace::Node) && cni::is_cluster_address(address.ip()) {
             runtime_ipc::mesh::prepare(&self.mesh_socket, address).await;
         }
-    }
-
-    fn tcp_socket(&self, address: SocketAddr) -> io::Result<TcpSocket> {
-        self.namespace.enter(|| if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })?
     }
 }
 
 impl fmt::Debug for PodNetwork {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("PodNetwork").field("policy", &self.policy).finish_non_exhaustive()
+        formatter.debug_struct("PodNetwork").field("policy", &self.dialer.policy).finish_non_exhaustive()
     }
 }
 

@@ -5,7 +5,7 @@
 use std::{
     collections::HashMap,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::Path,
     sync::{Arc, OnceLock},
 };
@@ -21,7 +21,7 @@ use tokio::{
 };
 use url::Host;
 
-use super::DnsConfig;
+use super::{DnsConfig, dialer::Dialer};
 use crate::filesystem::Filesystem;
 
 const DNS_PORT: u16 = 53;
@@ -44,14 +44,15 @@ pub(super) enum LookupError {
 
 pub(super) struct Resolver {
     config: DnsConfig,
+    dialer: Dialer,
     filesystem: Arc<Filesystem>,
     hosts: OnceLock<Hosts>,
     entropy: SharedEntropy,
 }
 
 impl Resolver {
-    pub fn new(config: DnsConfig, filesystem: Arc<Filesystem>, entropy: SharedEntropy) -> Self {
-        Self { config, filesystem, hosts: OnceLock::new(), entropy }
+    pub fn new(config: DnsConfig, dialer: Dialer, filesystem: Arc<Filesystem>, entropy: SharedEntropy) -> Self {
+        Self { config, dialer, filesystem, hosts: OnceLock::new(), entropy }
     }
 
     /// Returns at least one address for a host name or IP literal. Holds at most one socket at a time.
@@ -106,7 +107,7 @@ impl Resolver {
     async fn query(&self, name: &Name, record_type: RecordType) -> Result<Vec<IpAddr>, LookupError> {
         for _ in 0..self.config.attempts {
             for server in &self.config.servers {
-                let server = cni::dial_address(SocketAddr::new(*server, DNS_PORT));
+                let server = SocketAddr::new(*server, DNS_PORT);
                 match tokio::time::timeout(self.config.timeout, self.exchange(server, name, record_type)).await {
                     Ok(Ok(response)) => match response.metadata.response_code {
                         ResponseCode::NoError => return Ok(addresses(&response)),
@@ -129,8 +130,12 @@ impl Resolver {
         query.metadata.recursion_desired = true;
         query.add_query(Query::query(name.clone(), record_type));
 
-        let response = exchange_udp(server, &query).await?;
-        if response.metadata.truncation { exchange_tcp(server, &query).await } else { Ok(response) }
+        let response = exchange_udp(self.dialer.connect_udp(server).await?, &query).await?;
+        if response.metadata.truncation {
+            exchange_tcp(self.dialer.connect_tcp(server).await?, &query).await
+        } else {
+            Ok(response)
+        }
     }
 }
 
@@ -142,10 +147,7 @@ pub(super) fn parse_host(host: &str) -> Result<Host, LookupError> {
     host.parse().map(Host::Ipv6).or_else(|_| Host::parse(host)).map_err(|_| LookupError::InvalidName)
 }
 
-async fn exchange_udp(server: SocketAddr, query: &Message) -> io::Result<Message> {
-    let local = if server.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((local, 0)).await?;
-    socket.connect(server).await?;
+async fn exchange_udp(socket: UdpSocket, query: &Message) -> io::Result<Message> {
     socket.send(&query.to_vec().map_err(io::Error::other)?).await?;
 
     let mut buffer = vec![0; UDP_RESPONSE_BYTES_MAX];
@@ -161,9 +163,8 @@ async fn exchange_udp(server: SocketAddr, query: &Message) -> io::Result<Message
     }
 }
 
-async fn exchange_tcp(server: SocketAddr, query: &Message) -> io::Result<Message> {
+async fn exchange_tcp(mut stream: TcpStream, query: &Message) -> io::Result<Message> {
     let query = query.to_vec().map_err(io::Error::other)?;
-    let mut stream = TcpStream::connect(server).await?;
     stream.write_u16(u16::try_from(query.len()).map_err(io::Error::other)?).await?;
     stream.write_all(&query).await?;
 
@@ -188,7 +189,7 @@ async fn lookup_on_node(name: &str) -> Result<Vec<IpAddr>, LookupError> {
     if ips.is_empty() { Err(LookupError::NotFound) } else { Ok(ips) }
 }
 
-/// Parses `hosts(5)`. IPv4 addresses are sorted first, because Pod IPs are IPv4.
+/// Parses `hosts(5)`. IPv4 addresses are sorted first, because every Pod has one.
 fn parse_hosts(contents: &str) -> Hosts {
     let mut hosts = Hosts::new();
     for line in contents.lines() {
@@ -205,6 +206,8 @@ fn parse_hosts(contents: &str) -> Hosts {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     #[test]

@@ -1,6 +1,6 @@
 //! The container lifecycle: start, stop and remove.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use cri::{
     start_events::StartEvent,
@@ -65,7 +65,7 @@ impl Pods {
 
         *container.state.lock() = Lifecycle::Running { workload: workload.clone(), started_at };
         drop(starting);
-        if let Some(address) = workload.http_address() {
+        for address in http_addresses(&container, &workload) {
             self.table.lock().serving.insert(address, container.clone());
         }
 
@@ -182,7 +182,7 @@ impl Pods {
             workload
         };
 
-        if let Some(address) = workload.http_address() {
+        for address in http_addresses(container, &workload) {
             let mut table = self.table.lock();
             // Another container may already be serving this address.
             if table.serving.get(&address).is_some_and(|serving| serving.id() == container.id()) {
@@ -296,4 +296,10 @@ fn merge(old: v1::LinuxContainerResources, new: v1::LinuxContainerResources) -> 
 /// Converts a system error to an `Internal` status.
 pub(super) fn failed(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
+}
+
+/// Returns the addresses at which a container serves HTTP.
+fn http_addresses(container: &Container, workload: &Workload) -> Vec<SocketAddr> {
+    let Some(address) = workload.http_address() else { return Vec::new() };
+    container.sandbox.record.ips().map(|ip| SocketAddr::new(ip, address.port())).collect()
 }

@@ -128,7 +128,8 @@ impl Pods {
             sandbox: &sandbox.record.config,
             runtime_handler: &sandbox.record.runtime_handler,
             pod_ip: sandbox.record.ip,
-            network,
+            pod_ipv6: sandbox.record.ipv6,
+            network: self.guest_namespace(sandbox, network),
             dir: self.records.container_dir(sandbox.id(), id),
             log_path,
         };
@@ -223,7 +224,7 @@ fn open_user_namespace(
 ) -> Result<Option<PodUserNamespace>, Status> {
     let (Some(range), Some(network)) = (user_range(config)?, network) else { return Ok(None) };
     let users = network
-        .users()
+        .user_namespace()
         .map_err(|error| Status::internal(format!("failed to open the Pod's user namespace: {error}")))?;
     Ok(Some(PodUserNamespace { users, root: range.start }))
 }

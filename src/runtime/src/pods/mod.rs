@@ -4,11 +4,9 @@
 //! written to disk before it is reported, so responses stay true across a restart. The table lock is held only for
 //! lookups, and a transition locks just its container.
 
-mod cni_networks;
 mod containers;
 mod create;
 mod filter;
-mod host_ports;
 mod image_usage;
 mod image_volumes;
 mod metrics;
@@ -21,6 +19,7 @@ mod views;
 
 pub(crate) use create::image_status_error;
 pub(crate) use metrics::metric_descriptors;
+pub use network::NetworkConfig;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,12 +31,9 @@ use std::{
     },
 };
 
-use cni::{Ipam, plugins::Plugins};
-use cni_networks::CniNetworks;
 use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
 use cri::{labels, v1};
-use host_ports::HostPorts;
-use network::NetworkMode;
+use network::{Datapath, HostPortListeners, IpAllocator, NetworkMode};
 use parking_lot::Mutex;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;
@@ -47,7 +43,7 @@ use tonic::Status;
 use crate::{
     events::Events,
     records::{ContainerRecord, ExitRecord, Records, SandboxRecord},
-    state_dir::{StateDirError, io_error},
+    state_dir::StateDirError,
     workload::Workload,
 };
 
@@ -67,8 +63,8 @@ pub struct PodsConfig {
     pub wasm: WasmRuntime,
     /// The Linux container runtime.
     pub linux: LinuxRuntime,
-    /// The CNI plugins that set up Pod networks. `None` selects the built-in networking.
-    pub network_plugins: Option<Plugins>,
+    /// How Pods are connected.
+    pub network: NetworkConfig,
     /// Whether to stop Linux containers when the runtime shuts down.
     pub end_containers: bool,
     /// The clock for timestamps.
@@ -83,12 +79,12 @@ pub struct Pods {
     pub(crate) images: Arc<images::Store>,
     wasm: WasmRuntime,
     linux: LinuxRuntime,
-    cni_networks: Option<CniNetworks>,
+    datapath: Datapath,
     end_containers: bool,
     clock: SharedClock,
     entropy: SharedEntropy,
     records: Records,
-    ipam: Mutex<Option<Ipam>>,
+    ips: IpAllocator,
     table: Mutex<Table>,
     /// The image IDs of containers that are being created and are not in the table yet.
     creating: Mutex<HashMap<String, Vec<String>>>,
@@ -121,7 +117,7 @@ struct Sandbox {
     linux: OnceLock<Arc<runtime_oci::Pod>>,
     network: tokio::sync::Mutex<NetworkMode>,
     /// The host port listeners, closed when the sandbox stops.
-    host_ports: Mutex<HostPorts>,
+    host_ports: Mutex<HostPortListeners>,
 }
 
 struct Container {
@@ -243,20 +239,20 @@ impl Pods {
     /// Wasm containers that were running are marked as exited.
     ///
     /// # Errors
-    /// Fails if the root directory cannot be read or written, or the IPAM state is corrupt.
+    /// Fails if the root directory cannot be read or written, or the datapath cannot be set up.
     pub fn open(parts: PodsConfig) -> Result<Arc<Self>, PodsError> {
-        let PodsConfig { root, pod_cidr, images, wasm, linux, network_plugins, end_containers, clock, entropy } = parts;
+        let PodsConfig { root, pod_cidr, images, wasm, linux, network, end_containers, clock, entropy } = parts;
         let records = Records::open(&root)?;
         let pods = Self {
             images,
             wasm,
             linux,
-            cni_networks: network_plugins.map(|plugins| CniNetworks::new(plugins, &root)),
+            datapath: Datapath::open(network, &root)?,
             end_containers,
             clock,
             entropy,
             records,
-            ipam: Mutex::default(),
+            ips: IpAllocator::default(),
             table: Mutex::default(),
             creating: Mutex::default(),
             events: Events::default(),
@@ -265,52 +261,16 @@ impl Pods {
             root,
         };
         let recovered = pods.records.read()?;
-        if let Some(cidr) = read_cidr(&pods.root)?.or(pod_cidr) {
-            let mut ipam = Ipam::open(&cidr, &pods.ipam_path())?;
-            route_locally(&ipam);
-            ipam.retain(|id| recovered.iter().any(|recovered| recovered.sandbox.id == id && !recovered.stopped))?;
-            *pods.ipam.lock() = Some(ipam);
-        }
+        let lost_ips = pods.recover_ips(pod_cidr.as_deref(), &recovered)?;
 
         pods.linux.remove_orphans(&|id| recovered.iter().any(|recovered| recovered.sandbox.id == id));
         let pods = Arc::new(pods);
-        recovered.into_iter().try_for_each(|recovered| pods.adopt(recovered))?;
+        for recovered in recovered {
+            let has_lost_ip = lost_ips.contains(&recovered.sandbox.id);
+            pods.adopt(recovered, has_lost_ip)?;
+        }
         pods.remove_orphaned_cni_networks();
-        if let Err(error) = cni::network::clear() {
-            // Without the privilege to remove rules, none can have been installed.
-            tracing::debug!(%error, "failed to clear the rules of Pod network namespaces");
-        }
         Ok(pods)
-    }
-
-    /// Sets the Pod CIDR received from the kubelet and persists it. Existing sandboxes keep their IPs.
-    ///
-    /// # Errors
-    /// Fails if `cidr` is invalid or cannot be persisted.
-    pub fn set_pod_cidr(&self, cidr: &str) -> Result<(), PodsError> {
-        let mut ipam = self.ipam.lock();
-        if ipam.as_ref().is_some_and(|ipam| ipam.cidr() == cidr) {
-            return Ok(());
-        }
-
-        let mut fresh = Ipam::open(cidr, &self.ipam_path())?;
-        route_locally(&fresh);
-        let ready: Vec<_> = self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect();
-        let has_address = |sandbox: &&Arc<Sandbox>| sandbox.is_ready() && !sandbox.record.uses_host_network();
-        for sandbox in ready.iter().filter(has_address) {
-            fresh.claim(sandbox.id(), sandbox.record.ip)?;
-        }
-
-        let path = cidr_path(&self.root);
-        std::fs::write(&path, cidr).map_err(io_error("write", &path))?;
-        tracing::info!(cidr, "received the Pod CIDR from the kubelet");
-        *ipam = Some(fresh);
-        Ok(())
-    }
-
-    /// Returns the Pod CIDR, if it is known.
-    pub fn pod_cidr(&self) -> Option<String> {
-        self.ipam.lock().as_ref().map(|ipam| ipam.cidr().to_owned())
     }
 
     /// Returns the sandboxes directory, which holds everything that containers write outside of volumes.
@@ -329,10 +289,6 @@ impl Pods {
             Lifecycle::Created(_) | Lifecycle::Exited { .. } => None,
         });
         workload.ok_or_else(|| format!("no HTTP component serves at {address}"))?.serve_connection(connection)
-    }
-
-    fn ipam_path(&self) -> PathBuf {
-        self.root.join("addresses")
     }
 
     pub(crate) fn now(&self) -> i64 {
@@ -377,9 +333,20 @@ pub enum PodsError {
     /// The root directory is unusable.
     #[error(transparent)]
     StateDir(#[from] StateDirError),
-    /// IPAM failed.
+    /// The Pod CIDR is invalid.
     #[error(transparent)]
-    Addresses(#[from] cni::IpamError),
+    Ipam(#[from] cni::IpamError),
+    /// The kernel datapath was given a loopback Pod CIDR.
+    #[error("invalid Pod CIDR {0:?}: the kernel datapath cannot route loopback addresses")]
+    LoopbackCidr(String),
+    /// A link or route cannot be set up.
+    #[error(transparent)]
+    Network(#[from] cni::NetworkError),
+    /// The runtime with this root directory has the node's Pod links.
+    #[error(
+        "failed to set up the kernel datapath: the runtime in {0} uses it; stop that cluster, or use loopback CIDRs"
+    )]
+    DatapathInUse(String),
 }
 
 /// Formats containerd's not-found message verbatim.
@@ -390,27 +357,6 @@ fn not_found_message(kind: &str, id: &str) -> String {
 /// Builds containerd's error for a duplicate name.
 fn reserved(kind: &str, name: &str, id: &str) -> Status {
     Status::already_exists(format!("failed to reserve {kind} name {name:?}: name {name:?} is reserved for {id:?}"))
-}
-
-/// Makes the Pod CIDR local to the node's network namespace, so that Wasm guests can bind their Pod IPs.
-fn route_locally(addresses: &Ipam) {
-    if let Err(error) = cni::network::own(addresses.range()) {
-        tracing::error!(%error, "failed to make the Pod CIDR local: run as root, or use a Pod CIDR within 127.64.0.0/10");
-    }
-}
-
-fn cidr_path(root: &Path) -> PathBuf {
-    root.join("pod-cidr")
-}
-
-/// Reads the Pod CIDR that an earlier runtime received from the kubelet.
-fn read_cidr(root: &Path) -> Result<Option<String>, StateDirError> {
-    let path = cidr_path(root);
-    match std::fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text.trim().to_owned()).filter(|cidr| !cidr.is_empty())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io_error("read", &path)(error)),
-    }
 }
 
 /// Formats a sandbox IP for its status. A host-network sandbox reports none, and the kubelet uses the node's IP.

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::{Container, EXIT_KILLED, HostPorts, Lifecycle, Pods, PodsError, Sandbox};
+use super::{Container, EXIT_KILLED, Lifecycle, Pods, PodsError, Sandbox};
 use crate::{
     records::{ExitRecord, RecoveredContainer, RecoveredSandbox},
     workload::Workload,
@@ -12,30 +12,17 @@ use crate::{
 const REASON_UNKNOWN: &str = "ContainerStatusUnknown";
 
 impl Pods {
-    pub(super) fn adopt(self: &Arc<Self>, recovered: RecoveredSandbox) -> Result<(), PodsError> {
+    pub(super) fn adopt(self: &Arc<Self>, recovered: RecoveredSandbox, has_lost_ip: bool) -> Result<(), PodsError> {
         let RecoveredSandbox { sandbox, stopped, containers } = recovered;
-        // A sandbox is unusable if its IP now belongs to another, as after a power loss tore the IPAM state.
-        let has_ip = stopped
-            || sandbox.uses_host_network()
-            || match self.ipam.lock().as_mut() {
-                Some(ipam) => ipam.claim(&sandbox.id, sandbox.ip)?,
-                None => true,
-            };
-        if !has_ip {
+        if has_lost_ip {
+            // The kubelet will create a new sandbox.
             tracing::warn!(sandbox = sandbox.id, ip = %sandbox.ip, "stopping sandbox that lost its IP");
             self.records.mark_stopped(&sandbox.id)?;
         }
 
-        let sandbox = Sandbox::new(sandbox, stopped || !has_ip);
-        if sandbox.is_ready() {
-            match HostPorts::open(&sandbox.record.config, sandbox.record.ip) {
-                Ok(ports) => *sandbox.host_ports.lock() = ports,
-                Err(error) => tracing::warn!(sandbox = sandbox.id(), error, "failed to reopen hostPort"),
-            }
-        }
-
+        let sandbox = Sandbox::new(sandbox, stopped || has_lost_ip);
         if let (Some(cni_networks), true, false) =
-            (&self.cni_networks, sandbox.is_ready(), sandbox.record.uses_host_network())
+            (self.datapath.plugins(), sandbox.is_ready(), sandbox.record.uses_host_network())
         {
             match cni_networks.find(sandbox.id()) {
                 Some(network) => self.adopt_network(&sandbox, network),
@@ -53,6 +40,12 @@ impl Pods {
             if let Some(network) = pod.reconnect() {
                 self.adopt_network(&sandbox, network);
             }
+        }
+
+        if sandbox.is_ready()
+            && let Err(error) = self.open_host_ports(&sandbox)
+        {
+            tracing::warn!(sandbox = sandbox.id(), error, "failed to reopen hostPort");
         }
 
         for recovered in containers {

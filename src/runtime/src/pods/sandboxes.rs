@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cri::v1::{self, ContainerEventType as Event};
 use tonic::Status;
 
-use super::{HostPorts, Pods, Sandbox, containers::failed, reserved};
+use super::{Pods, Sandbox, containers::failed, reserved};
 use crate::{
     records::SandboxRecord,
     validation::{RUNTIME_HANDLERS, check_sandbox},
@@ -17,8 +17,17 @@ impl Pods {
     ///
     /// # Errors
     /// Fails if the config is unsupported, the name is taken, or no IP is available.
-    pub async fn run_sandbox(&self, config: v1::PodSandboxConfig, runtime_handler: String) -> Result<String, Status> {
+    pub async fn run_sandbox(
+        self: &Arc<Self>,
+        config: v1::PodSandboxConfig,
+        runtime_handler: String,
+    ) -> Result<String, Status> {
         self.check_serving()?;
+        let pods = self.clone();
+        self.run_detached(async move { pods.create_sandbox(config, runtime_handler).await }).await
+    }
+
+    async fn create_sandbox(&self, config: v1::PodSandboxConfig, runtime_handler: String) -> Result<String, Status> {
         let Some(metadata) = &config.metadata else {
             return Err(Status::invalid_argument("the sandbox has no metadata"));
         };
@@ -27,7 +36,8 @@ impl Pods {
             return Err(Status::invalid_argument(message));
         }
 
-        check_sandbox(&config).map_err(|error| Status::failed_precondition(error.to_string()))?;
+        check_sandbox(&config, self.datapath.kernel().is_some())
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         if let Some(existing) = self.find_sandbox(metadata) {
             // The kubelet retries if it missed the first response.
             return if existing.is_ready() && existing.record.config == config {
@@ -39,23 +49,23 @@ impl Pods {
         }
 
         let id = self.generate_id();
-        let (ip, network) = self.allocate_ip(&id, &config).await?;
-        let record = SandboxRecord { id: id.clone(), config, runtime_handler, created_at: self.now(), ip };
-        let recorded = HostPorts::open(&record.config, ip)
-            .map_err(Status::failed_precondition)
-            .and_then(|ports| self.records.create_sandbox(&record).map(|()| ports).map_err(failed));
-        let host_ports = match recorded {
-            Ok(ports) => ports,
-            Err(status) => {
-                // Report the original error. Leftovers are removed at the next startup.
-                let _ = self.release_network(&id).await;
-                return Err(status);
-            }
-        };
-
+        let (ip, ipv6, network) = self.create_network(&id, &config).await?;
+        let record = SandboxRecord { id: id.clone(), config, runtime_handler, created_at: self.now(), ip, ipv6 };
         let sandbox = Sandbox::new(record, false);
         *sandbox.network.lock().await = network;
-        *sandbox.host_ports.lock() = host_ports;
+
+        let recorded = async {
+            self.open_host_ports(&sandbox).map_err(Status::failed_precondition)?;
+            self.flush_host_ports(&sandbox).await.map_err(Status::failed_precondition)?;
+            self.records.create_sandbox(&sandbox.record).map_err(failed)
+        };
+        if let Err(status) = recorded.await {
+            // Report the original error. Leftovers are removed at the next startup.
+            self.close_host_ports(&sandbox).await;
+            let _ = self.release_network(&id).await;
+            return Err(status);
+        }
+
         self.table.lock().insert_sandbox(sandbox.clone());
         self.publish(&id, &sandbox, Event::ContainerCreatedEvent);
         self.publish(&id, &sandbox, Event::ContainerStartedEvent);
@@ -95,7 +105,7 @@ impl Pods {
     pub(super) async fn stop(&self, sandbox: &Arc<Sandbox>) -> Result<(), Status> {
         // No container can start from here on.
         let first = self.close(sandbox);
-        *sandbox.host_ports.lock() = HostPorts::default();
+        self.close_host_ports(sandbox).await;
         self.kill_containers_in(sandbox).await;
         self.shut_down_linux_pod(sandbox).await?;
         self.records.mark_stopped(sandbox.id()).map_err(failed)?;
@@ -122,14 +132,5 @@ impl Pods {
             .map(|pod| &pod.sandbox)
             .find(|sandbox| sandbox.record.config.metadata.as_ref() == Some(metadata))
             .cloned()
-    }
-
-    /// Releases a sandbox's IP. If that cannot be persisted, the next startup releases it.
-    pub(super) fn release(&self, id: &str) {
-        if let Some(ipam) = self.ipam.lock().as_mut()
-            && let Err(error) = ipam.release(id)
-        {
-            tracing::warn!(%error, sandbox = id, "failed to release Pod IP; retrying at next startup");
-        }
     }
 }

@@ -41,7 +41,7 @@ impl Pods {
         let sandbox = self.sandbox(sandbox_id).map_err(io::Error::other)?;
         let namespace = match &*sandbox.network.lock().await {
             NetworkMode::Namespace(network) => Some(network.clone()),
-            NetworkMode::Node | NetworkMode::Undecided => None,
+            NetworkMode::Shared | NetworkMode::Undecided => None,
         };
 
         let localhost = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);

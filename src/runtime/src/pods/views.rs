@@ -69,7 +69,7 @@ impl Pods {
     /// Returns the verbose `info` of the CRI `Status` call.
     pub fn info(&self) -> Vec<(String, String)> {
         let table = self.table.lock();
-        let addresses = self.ipam.lock().as_ref().map_or(0, |ipam| ipam.in_use());
+        let addresses = self.ips.in_use();
         let info = serde_json::json!({
             "sandboxes": table.pods.len(),
             "containers": table.containers.len(),
@@ -113,7 +113,10 @@ fn sandbox_status(sandbox: &Sandbox) -> v1::PodSandboxStatus {
         metadata: record.config.metadata.clone(),
         state: state(sandbox) as i32,
         created_at: record.created_at,
-        network: Some(v1::PodSandboxNetworkStatus { ip: status_ip(record.ip), ..Default::default() }),
+        network: Some(v1::PodSandboxNetworkStatus {
+            ip: status_ip(record.ip),
+            additional_ips: Vec::from_iter(record.ipv6.map(|ip| v1::PodIp { ip: ip.to_string() })),
+        }),
         linux: Some(v1::LinuxPodSandboxStatus { namespaces }),
         labels: record.config.labels.clone(),
         annotations: record.config.annotations.clone(),

@@ -44,7 +44,7 @@ use images::{Compiler, Registries, Registry};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::{Config, Runtime};
+use crate::{Config, NetworkConfig, Runtime};
 
 /// The timeout for every wait. Nothing takes this long on a healthy host.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -88,7 +88,7 @@ impl Node {
             registries: Registries::default(),
             compiler: Compiler::InProcess,
             shim_command: linux::shim_command(),
-            network_plugins: None,
+            network: NetworkConfig::Userspace,
             end_containers: false,
             registry_idle_timeout: Some(Duration::from_millis(300)),
             guests_max: Some(400),

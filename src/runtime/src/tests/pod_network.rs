@@ -8,8 +8,8 @@ const SERVE: &str = "busybox mkdir /www; echo linux > /www/index.html; exec busy
 
 /// Counts this node's Pods that have a network namespace. Other tests run concurrently on the same host.
 fn links(cidr: &str) -> usize {
-    let range = cni::Range::parse(cidr).expect("a range");
-    let link = format!("coracle{:06x}", u32::from(range.first) >> 8);
+    let block: ipnet::Ipv4Net = cidr.parse().expect("a CIDR");
+    let link = format!("coracle{:06x}", block.network().to_bits() >> 8);
     std::fs::read_to_string("/proc/self/net/dev").expect("a table").matches(&link).count()
 }
 
@@ -205,7 +205,7 @@ fn with_plugins(config: Config) -> Config {
         ],
     });
     std::fs::write(dir.join("10-test.conflist"), list.to_string()).expect("write succeeds");
-    Config { network_plugins: Some(crate::Plugins::new("/usr/lib/cni".into(), dir)), ..config }
+    Config { network: NetworkConfig::Plugins(crate::Plugins::new("/usr/lib/cni".into(), dir)), ..config }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -108,7 +108,7 @@ async fn second_runtime_on_same_root_is_rejected() {
         handoff_socket: None,
         root,
         pod_cidr: None,
-        network_plugins: None,
+        network: NetworkConfig::Userspace,
         registries: Registries::default(),
         compiler: Compiler::InProcess,
         shim_command: linux::shim_command(),

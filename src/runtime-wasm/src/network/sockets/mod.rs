@@ -12,7 +12,7 @@ mod view;
 use std::{
     collections::HashMap,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -98,20 +98,20 @@ impl NetworkState {
                 }
                 SocketAddrUse::TcpListen if !may_listen => false,
                 SocketAddrUse::UdpSend if pod.udp_peers.contains(address) => true,
-                _ => pod.policy.allows(address, usage),
+                _ => pod.dialer.policy.allows(address, usage),
             };
             Box::pin(std::future::ready(is_allowed))
         });
     }
 
     fn is_confined(&self) -> bool {
-        self.pod.policy != AddressPolicy::Unconfined
+        self.pod.dialer.policy != AddressPolicy::Unconfined
     }
 
     /// Returns the record for a new socket. The host socket must have the family [`SocketView::host_is_ipv6`].
     fn new_socket(&self, protocol: Protocol, is_ipv6: bool) -> io::Result<Socket> {
         let permit = Arc::new(self.pod.socket_limit.acquire()?);
-        Ok(Socket { protocol, view: SocketView::new(self.pod.policy, is_ipv6), permit })
+        Ok(Socket { protocol, view: SocketView::new(self.pod.dialer.policy, is_ipv6), permit })
     }
 
     /// Records a connection that was accepted by a listener with this view.
@@ -125,7 +125,7 @@ impl NetworkState {
 
     /// Only a socket whose accept failed has no record, and wasmtime rejects every operation on it.
     fn view(&self, socket: u32) -> SocketView {
-        self.sockets.get(&socket).map_or_else(|| SocketView::new(self.pod.policy, false), |socket| socket.view)
+        self.sockets.get(&socket).map_or_else(|| SocketView::new(self.pod.dialer.policy, false), |socket| socket.view)
     }
 
     fn update_view(&mut self, socket: u32, update: impl FnOnce(&mut SocketView)) {
@@ -136,28 +136,28 @@ impl NetworkState {
 
     /// Translates the address of a bind.
     ///
-    /// Servers often bind both `0.0.0.0:PORT` and `[::]:PORT`, which translate to the same address. The first socket receives all
-    /// traffic, and the second is parked on an ephemeral port.
+    /// Servers often bind both `0.0.0.0:PORT` and `[::]:PORT`, which translate to the same address in a single-stack Pod. The first
+    /// socket then receives all traffic, and the second is parked on an ephemeral port.
     fn bind_address(&self, socket: u32, protocol: Protocol, requested: SocketAddr) -> io::Result<SocketAddr> {
         let view = self.view(socket);
         view.check_family(requested)?;
-        let mut address = self.pod.policy.bind_address(requested).ok_or(Errno::ADDRNOTAVAIL)?;
+        let mut address = self.pod.dialer.policy.bind_address(requested).ok_or(Errno::ADDRNOTAVAIL)?;
 
         let is_twin = |other: &Socket| {
             other.protocol == protocol
                 && other.view.is_ipv6 != view.is_ipv6
+                && other.view.host_is_ipv6() == view.host_is_ipv6()
                 && other.view.port == Some(requested.port())
         };
-        if self.is_confined() && requested.port() != 0 && self.sockets.values().any(is_twin) {
+        if requested.port() != 0 && self.sockets.values().any(is_twin) {
             address.set_port(0);
         }
         Ok(address)
     }
 
-    /// The address to bind where the kernel would implicitly bind the node's wildcard address.
-    fn implicit_bind_address(&self) -> Option<SocketAddr> {
-        let wildcard = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
-        self.pod.policy.bind_address(wildcard).filter(|_| self.is_confined())
+    /// The address to bind where the kernel would implicitly bind the wildcard address.
+    fn implicit_bind_address(&self, socket: u32) -> Option<SocketAddr> {
+        self.pod.dialer.policy.pod_ip(self.view(socket).is_ipv6).map(|pod_ip| SocketAddr::new(pod_ip, 0))
     }
 
     /// Checks and translates the destination of a connection or datagram.
@@ -170,9 +170,9 @@ impl NetworkState {
             return Ok(SocketAddr::new(requested.ip().to_canonical(), requested.port()));
         }
 
-        let destination = self.pod.policy.destination(requested);
-        // A confined UDP socket is always bound to the Pod IP, which is IPv4.
-        if protocol == Protocol::Udp && self.is_confined() && destination.is_ipv6() {
+        let destination = self.pod.dialer.policy.destination(requested)?;
+        // A confined UDP socket is always bound to a Pod IP, so it cannot change its family.
+        if protocol == Protocol::Udp && destination.is_ipv6() != self.view(socket).host_is_ipv6() {
             return Err(Errno::NETUNREACH.into());
         }
         Ok(destination)

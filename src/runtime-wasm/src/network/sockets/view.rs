@@ -1,7 +1,7 @@
 //! Translates the addresses of a host socket back to those that the guest used.
 //!
-//! Pod IPs are IPv4, so a confined guest's IPv6 socket is an IPv4 socket on the host. The guest sees `[::1]` where it used `[::1]`,
-//! and IPv4-mapped addresses otherwise, as on a dual-stack socket.
+//! In a single-stack Pod, a confined guest's IPv6 socket is an IPv4 socket on the host. The guest sees `[::1]` where it used
+//! `[::1]`, and IPv4-mapped addresses otherwise, as on a dual-stack socket.
 
 use std::{
     io,
@@ -10,7 +10,7 @@ use std::{
 
 use rustix::io::Errno;
 
-use crate::network::address_policy::{AddressPolicy, is_localhost};
+use crate::network::address_policy::AddressPolicy;
 
 /// How one socket appears to the guest.
 #[derive(Debug, Clone, Copy)]
@@ -33,10 +33,7 @@ impl SocketView {
 
     /// The family in which to create the host socket.
     pub fn host_is_ipv6(self) -> bool {
-        match self.policy {
-            AddressPolicy::Confined(pod_ip) => pod_ip.is_ipv6(),
-            AddressPolicy::Unconfined => self.is_ipv6,
-        }
+        self.policy.pod_ip(self.is_ipv6).map_or(self.is_ipv6, |pod_ip| pod_ip.is_ipv6())
     }
 
     /// The view of a connection that this listener accepted.
@@ -51,19 +48,19 @@ impl SocketView {
 
     pub fn record_bind(&mut self, requested: SocketAddr) {
         self.port = Some(requested.port()).filter(|port| *port != 0);
-        self.local_alias = loopback_alias(requested);
+        self.local_alias = self.loopback_alias(requested);
         self.peer_alias = self.local_alias;
     }
 
     /// Records the bind that a connect or send to `requested` implied.
     pub fn record_implicit_bind(&mut self, requested: SocketAddr) {
-        self.local_alias = loopback_alias(requested);
+        self.local_alias = self.loopback_alias(requested);
     }
 
     /// Records a connect or send, so that a peer in the Pod is reported under the address that the guest used for it.
     pub fn record_peer(&mut self, requested: SocketAddr, actual: SocketAddr) {
-        if self.policy == AddressPolicy::Confined(actual.ip()) {
-            self.peer_alias = loopback_alias(requested);
+        if self.policy.is_pod_ip(actual.ip()) {
+            self.peer_alias = self.loopback_alias(requested);
         }
     }
 
@@ -80,16 +77,16 @@ impl SocketView {
     fn translate(self, actual: SocketAddr, alias: Option<IpAddr>) -> SocketAddr {
         let mut address = self.policy.guest_address(actual);
         match (alias, actual.ip()) {
-            (Some(alias), ip) if self.policy == AddressPolicy::Confined(ip) => address.set_ip(alias),
+            (Some(alias), ip) if self.policy.is_pod_ip(ip) => address.set_ip(alias),
             (_, IpAddr::V4(ip)) if self.is_ipv6 => address.set_ip(ip.to_ipv6_mapped().into()),
             _ => {}
         }
         address
     }
-}
 
-fn loopback_alias(requested: SocketAddr) -> Option<IpAddr> {
-    Some(requested.ip()).filter(|ip| is_localhost(*ip) && !ip.to_canonical().is_unspecified())
+    fn loopback_alias(self, requested: SocketAddr) -> Option<IpAddr> {
+        Some(requested.ip()).filter(|ip| self.policy.is_localhost(*ip) && !ip.to_canonical().is_unspecified())
+    }
 }
 
 #[cfg(test)]
@@ -98,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    const POLICY: AddressPolicy = AddressPolicy::Confined(IpAddr::V4(Ipv4Addr::new(127, 64, 0, 9)));
+    const POLICY: AddressPolicy = AddressPolicy::NodeNamespace(IpAddr::V4(Ipv4Addr::new(127, 64, 0, 9)));
 
     fn address(text: &str) -> SocketAddr {
         text.parse().expect("a socket address")

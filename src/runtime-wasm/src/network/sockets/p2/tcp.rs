@@ -69,7 +69,7 @@ fn create(state: &mut InstanceState, requested: IpAddressFamily) -> SocketResult
 
 fn create_host_socket(state: &mut InstanceState, is_ipv6: bool) -> SocketResult<Socket> {
     let pod = state.network.pod.clone();
-    pod.namespace.enter(|| state.sockets().create_tcp_socket(family(is_ipv6)))?
+    pod.dialer.namespace.enter(|| state.sockets().create_tcp_socket(family(is_ipv6)))?
 }
 
 async fn start_bind(state: &mut InstanceState, (socket, network, requested): AddressParams) -> SocketResult<()> {
@@ -87,16 +87,13 @@ async fn start_connect(state: &mut InstanceState, (socket, network, requested): 
     pod.prepare_route(requested).await;
 
     if state.sockets().local_address(borrow(&socket)).is_err() {
-        if let Some(source) = pod.policy.source_address(destination) {
+        if state.sockets().address_family(borrow(&socket)).is_ok_and(|host| host != family(destination.is_ipv6())) {
+            change_family(state, &socket, destination.is_ipv6())?;
+        }
+        if let Some(source) = pod.dialer.policy.source_address(destination) {
             state.sockets().start_bind(borrow(&socket), borrow(&network), source.into()).await?;
             state.sockets().finish_bind(borrow(&socket))?;
             state.network.update_view(socket.rep(), |view| view.record_implicit_bind(requested));
-        } else if state
-            .sockets()
-            .address_family(borrow(&socket))
-            .is_ok_and(|host| host != family(destination.is_ipv6()))
-        {
-            change_family(state, &socket, destination.is_ipv6())?;
         }
     }
 
@@ -116,7 +113,7 @@ fn accept(
     Ok(accepted)
 }
 
-/// Replaces an unbound host socket, for a connection to another host's IPv6 address. Keep-alive and the hop limit carry over.
+/// Replaces an unbound host socket, for a connection in the other IP family. Keep-alive and the hop limit carry over.
 fn change_family(state: &mut InstanceState, socket: &Socket, is_ipv6: bool) -> SocketResult<()> {
     let mut sockets = state.sockets();
     let enabled = sockets.keep_alive_enabled(borrow(socket))?;

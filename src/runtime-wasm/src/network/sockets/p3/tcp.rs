@@ -124,7 +124,7 @@ fn create_host_socket(
     let mut wasi = builder.build();
 
     let mut sockets = WasiSocketsCtxView { ctx: wasi.sockets(), table: &mut state.table };
-    state.network.pod.namespace.enter(|| sockets.create(family(is_ipv6))).map_err(socket_error)?
+    state.network.pod.dialer.namespace.enter(|| sockets.create(family(is_ipv6))).map_err(socket_error)?
 }
 
 fn bind(state: &mut InstanceState, socket: &Socket, requested: SocketAddr) -> SocketResult<()> {
@@ -161,15 +161,12 @@ fn prepare_connect(state: &mut InstanceState, socket: &Socket, requested: Socket
     let destination = state.network.destination(socket.rep(), Protocol::Tcp, requested).map_err(socket_error)?;
 
     if state.sockets().get_local_address(borrow(socket)).is_err() {
-        if let Some(source) = state.network.pod.policy.source_address(destination) {
+        if state.sockets().get_address_family(borrow(socket)).is_ok_and(|host| host != family(destination.is_ipv6())) {
+            change_family(state, socket, destination.is_ipv6())?;
+        }
+        if let Some(source) = state.network.pod.dialer.policy.source_address(destination) {
             complete(state.sockets().bind(borrow(socket), source.into()))?;
             state.network.update_view(socket.rep(), |view| view.record_implicit_bind(requested));
-        } else if state
-            .sockets()
-            .get_address_family(borrow(socket))
-            .is_ok_and(|host| host != family(destination.is_ipv6()))
-        {
-            change_family(state, socket, destination.is_ipv6())?;
         }
     }
     Ok(destination)
@@ -177,7 +174,7 @@ fn prepare_connect(state: &mut InstanceState, socket: &Socket, requested: Socket
 
 fn listen(mut store: Store<'_>, socket: Socket) -> SocketResult<StreamReader<Socket>> {
     let state = store.data_mut();
-    if let Some(address) = state.network.implicit_bind_address()
+    if let Some(address) = state.network.implicit_bind_address(socket.rep())
         && state.sockets().get_local_address(borrow(&socket)).is_err()
     {
         complete(state.sockets().bind(borrow(&socket), address.into()))?;
@@ -191,7 +188,7 @@ fn listen(mut store: Store<'_>, socket: Socket) -> SocketResult<StreamReader<Soc
     Ok(connections)
 }
 
-/// Replaces an unbound host socket, for a connection to another host's IPv6 address. Keep-alive and the hop limit carry over.
+/// Replaces an unbound host socket, for a connection in the other IP family. Keep-alive and the hop limit carry over.
 fn change_family(state: &mut InstanceState, socket: &Socket, is_ipv6: bool) -> SocketResult<()> {
     let mut sockets = state.sockets();
     let enabled = sockets.get_keep_alive_enabled(borrow(socket))?;

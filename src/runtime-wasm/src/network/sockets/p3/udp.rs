@@ -59,7 +59,8 @@ pub(super) fn add_to_linker(types: &mut LinkerInstance<'_, InstanceState>) -> wa
 async fn create(state: &mut InstanceState, requested: IpAddressFamily) -> SocketResult<Socket> {
     let record = state.network.new_socket(Protocol::Udp, requested == IpAddressFamily::Ipv6).map_err(socket_error)?;
     let (pod, host_family) = (state.network.pod.clone(), family(record.view.host_is_ipv6()));
-    let socket = pod.namespace.enter_async(state.sockets().create(host_family)).await.map_err(socket_error)??;
+    let socket =
+        pod.dialer.namespace.enter_async(state.sockets().create(host_family)).await.map_err(socket_error)??;
 
     state.network.sockets.insert(socket.rep(), record);
     Ok(socket)
@@ -104,7 +105,7 @@ fn prepare_send(state: &mut InstanceState, socket: &Socket, requested: SocketAdd
     }
     let destination = state.network.destination(socket.rep(), Protocol::Udp, requested).map_err(socket_error)?;
 
-    if let Some(address) = state.network.implicit_bind_address()
+    if let Some(address) = state.network.implicit_bind_address(socket.rep())
         && state.sockets().get_local_address(borrow(socket)).is_err()
     {
         complete(state.sockets().bind(borrow(socket), address.into()))?;

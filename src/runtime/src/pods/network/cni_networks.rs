@@ -8,15 +8,16 @@
 use std::{
     fs, io,
     net::IpAddr,
-    ops,
+    ops::Range,
     path::{Path, PathBuf},
 };
 
 use cni::{
-    Namespace, Range,
-    plugins::{Attachment, PluginError, Plugins, PodFacts},
+    Namespace,
+    plugins::{Attachment, PluginError, Plugins, SandboxInfo},
 };
 use cri::v1;
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// The CNI-managed networks of all sandboxes.
@@ -55,7 +56,7 @@ impl CniNetworks {
     }
 
     /// Creates a sandbox's network namespace, owned by a user namespace with the range `users` if given, and runs CNI
-    /// ADD.
+    /// ADD. Returns at least one IP.
     ///
     /// # Errors
     /// Fails if a plugin or a syscall fails.
@@ -63,24 +64,24 @@ impl CniNetworks {
         &self,
         sandbox: &str,
         config: &v1::PodSandboxConfig,
-        users: Option<ops::Range<u32>>,
-        range: Option<Range>,
-    ) -> Result<(Namespace, IpAddr), CniNetworkError> {
+        users: Option<Range<u32>>,
+        blocks: &[IpNet],
+    ) -> Result<(Namespace, Vec<IpAddr>), CniNetworkError> {
         let path = self.dir.join(sandbox);
         let state_error = |source: io::Error| CniNetworkError::State { path: path.clone(), source };
         fs::create_dir_all(&self.dir).map_err(state_error)?;
 
-        let namespace = users.as_ref().map_or_else(Namespace::new, Namespace::of_users);
-        let namespace = namespace.and_then(|own| own.keep(&path).map(|()| own)).map_err(state_error)?;
+        let namespace = users.as_ref().map_or_else(Namespace::new, Namespace::with_user_namespace);
+        let namespace = namespace.and_then(|own| own.mount(&path).map(|()| own)).map_err(state_error)?;
         let v1::PodSandboxMetadata { name, namespace: pod_namespace, uid, .. } =
             config.metadata.clone().unwrap_or_default();
         let names = [name, pod_namespace, uid];
-        let pod = PodFacts { id: sandbox, names: names.each_ref().map(String::as_str), namespace: &path };
-        let result = match self.plugins.add(pod, range).await {
-            Ok((attachment, address)) => {
+        let pod = SandboxInfo { id: sandbox, names: names.each_ref().map(String::as_str), namespace: &path };
+        let result = match self.plugins.add(pod, blocks).await {
+            Ok((attachment, ips)) => {
                 let text =
                     serde_json::to_vec(&AttachmentRecord { names, attachment }).expect("serialization is infallible");
-                fs::write(self.record_path(sandbox), text).map_err(state_error).map(|()| address)
+                fs::write(self.record_path(sandbox), text).map_err(state_error).map(|()| ips)
             }
             Err(error) => Err(error.into()),
         };
@@ -93,7 +94,7 @@ impl CniNetworks {
 
     /// Opens the network namespace that an earlier runtime created. Returns `None` after a reboot.
     pub fn find(&self, sandbox: &str) -> Option<Namespace> {
-        Namespace::kept(&self.dir.join(sandbox)).ok()
+        Namespace::open(&self.dir.join(sandbox)).ok()
     }
 
     /// Lists the sandboxes that still have a network.
@@ -112,12 +113,12 @@ impl CniNetworks {
             .ok()
             .and_then(|text| serde_json::from_slice::<AttachmentRecord>(&text).ok());
         if let Some(AttachmentRecord { names, attachment }) = record {
-            let pod = PodFacts { id: sandbox, names: names.each_ref().map(String::as_str), namespace: &path };
+            let pod = SandboxInfo { id: sandbox, names: names.each_ref().map(String::as_str), namespace: &path };
             self.plugins.remove(pod, &attachment).await?;
         }
 
         for path in [self.record_path(sandbox), path] {
-            Namespace::forget(&path).map_err(|source| CniNetworkError::State { path, source })?;
+            Namespace::unmount(&path).map_err(|source| CniNetworkError::State { path, source })?;
         }
         Ok(())
     }

@@ -1,0 +1,140 @@
+//! The implementations of the Pod network that the runtime can use.
+
+use std::{ops::Range, path::Path, sync::Arc};
+
+use cni::{
+    Ipam, Namespace, NetworkError, PodIps,
+    host_ports::HostPortTable,
+    kernel::{self, LinkConfig, WasmNamespace},
+    plugins::Plugins,
+    userspace,
+};
+use fs_utils::pid_file::PidFile;
+use ipnet::{IpNet, Ipv4Net};
+use parking_lot::Mutex;
+
+use super::cni_networks::CniNetworks;
+use crate::{pods::PodsError, state_dir::PID_FILE};
+
+/// Selects how Pods are connected.
+#[derive(Debug, Clone)]
+pub enum NetworkConfig {
+    /// The userspace datapath. It needs no agent, and no privileges for Wasm-only Pods with loopback IPs.
+    Userspace,
+    /// The kernel datapath. It requires root, and an agent for masquerading and Services.
+    Kernel {
+        /// The MTU of Pod links.
+        mtu: u32,
+    },
+    /// External CNI plugins.
+    Plugins(Plugins),
+}
+
+/// The state of the selected [`NetworkConfig`].
+pub enum Datapath {
+    Userspace,
+    Kernel(KernelDatapath),
+    Plugins(CniNetworks),
+}
+
+pub struct KernelDatapath {
+    mtu: u32,
+    pub wasm: Mutex<WasmNamespace>,
+    pub host_ports: HostPortTable,
+}
+
+impl Datapath {
+    /// For the kernel datapath, creates the namespace of Wasm-only Pods.
+    pub fn open(config: NetworkConfig, root: &Path) -> Result<Self, PodsError> {
+        let mtu = match config {
+            NetworkConfig::Userspace => return Ok(Self::Userspace),
+            NetworkConfig::Plugins(plugins) => return Ok(Self::Plugins(CniNetworks::new(plugins, root))),
+            NetworkConfig::Kernel { mtu } => mtu,
+        };
+
+        let is_running =
+            |other: &String| Path::new(other) != root && PidFile::is_locked(&Path::new(other).join(PID_FILE));
+        if let Some(other) = WasmNamespace::current_owner()?.filter(is_running) {
+            return Err(PodsError::DatapathInUse(other));
+        }
+
+        let wasm = Mutex::new(WasmNamespace::create(mtu, &root.to_string_lossy())?);
+        Ok(Self::Kernel(KernelDatapath { mtu, wasm, host_ports: HostPortTable::default() }))
+    }
+
+    pub fn kernel(&self) -> Option<&KernelDatapath> {
+        if let Self::Kernel(kernel) = self { Some(kernel) } else { None }
+    }
+
+    pub fn plugins(&self) -> Option<&CniNetworks> {
+        if let Self::Plugins(networks) = self { Some(networks) } else { None }
+    }
+
+    /// Updates the routes through which Wasm guests use their Pod IPs.
+    pub fn route(&self, ipam: &Ipam) -> Result<(), NetworkError> {
+        if let Self::Kernel(kernel) = self {
+            // The userspace datapath may have left local routes, which would take precedence.
+            ipv4_blocks(ipam.blocks()).try_for_each(userspace::delete_local_route)?;
+            return kernel.wasm.lock().set_routes(ipam.blocks(), &ipam.outside_blocks());
+        }
+
+        if matches!(self, Self::Userspace)
+            && let Err(error) = ipv4_blocks(ipam.blocks()).try_for_each(userspace::add_local_route)
+        {
+            tracing::error!(%error, "failed to make the Pod CIDR local: run as root, or use a Pod CIDR within 127.64.0.0/10");
+        }
+        Ok(())
+    }
+
+    /// Creates and connects a Pod's own network namespace.
+    pub async fn attach(
+        &self,
+        ips: PodIps,
+        blocks: Vec<IpNet>,
+        host_ids: Option<Range<u32>>,
+    ) -> Result<Arc<Namespace>, NetworkError> {
+        if let Self::Kernel(kernel) = self {
+            let config = kernel.link_config(blocks);
+            return blocking(move || kernel::attach(ips, &config, host_ids.as_ref())).await.map(Arc::new);
+        }
+
+        let block = ipv4_blocks(&blocks).find(|block| block.contains(&ips.ipv4)).or(ipv4_blocks(&blocks).next());
+        let block = block.unwrap_or(ips.ipv4.into());
+        let namespace = blocking(move || userspace::attach(ips.ipv4, block, host_ids.as_ref())).await?;
+        if let Err(error) = userspace::sync_rules().await {
+            // Report the original error, not a cleanup error.
+            let _ = self.detach(ips).await;
+            return Err(error);
+        }
+        Ok(Arc::new(namespace))
+    }
+
+    /// Undoes [`Self::attach`].
+    pub async fn detach(&self, ips: PodIps) -> Result<(), NetworkError> {
+        // A loopback IP in the kernel datapath dates from before the cluster was moved to it.
+        if self.kernel().is_some() && !ips.ipv4.is_loopback() {
+            return blocking(move || kernel::detach(ips.ipv4)).await;
+        }
+
+        blocking(move || userspace::detach(ips.ipv4)).await?;
+        userspace::sync_rules().await
+    }
+}
+
+impl KernelDatapath {
+    pub fn link_config(&self, blocks: Vec<IpNet>) -> LinkConfig {
+        LinkConfig { mtu: self.mtu, blocks }
+    }
+}
+
+fn ipv4_blocks(blocks: &[IpNet]) -> impl Iterator<Item = Ipv4Net> {
+    blocks.iter().filter_map(|block| if let IpNet::V4(block) = block { Some(*block) } else { None })
+}
+
+/// Runs a blocking network operation off the async workers.
+pub async fn blocking<T: Send + 'static>(
+    operation: impl FnOnce() -> Result<T, NetworkError> + Send + 'static,
+) -> Result<T, NetworkError> {
+    let result = tokio::task::spawn_blocking(operation).await;
+    result.map_err(|error| NetworkError::System { action: "configure the network".into(), source: error.into() })?
+}
