@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 bin=$1 data=$(mktemp -d)
 
 . scripts/cluster.sh
-start_cluster "$bin/coracle" "$data"
+start_cluster "$bin/coracle" "$data" --datapath userspace
 trap 'stop_cluster; rm -rf "$data"' EXIT
 
 for guest in hello-http probe-http probe-server probe-keyvalue; do

@@ -8,7 +8,7 @@ coracle=$(realpath "$1")
 cd "$(dirname "$0")/.."
 data=$(mktemp -d)
 trap 'kill "${SERVER_PID:-}" 2>/dev/null || true; rm -rf "$data"' EXIT
-export CORACLE_CONFIG=/dev/null KUBECONFIG=$data/admin.kubeconfig PATH=$PWD/.tools/bin:$PATH
+export CORACLE_CONFIG=/dev/null CORACLE_DATAPATH=userspace KUBECONFIG=$data/admin.kubeconfig PATH=$PWD/.tools/bin:$PATH
 
 start() {
     coproc SERVER { exec "$coracle" server --server-name s0 --listen 127.0.0.1:0 --data-dir "$data"; }

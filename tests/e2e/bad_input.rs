@@ -48,8 +48,8 @@ fn invalid_options_are_rejected_before_any_data_is_written() {
     let data = dir.path().join("data");
     for (args, expected) in [
         (&["server", "--listen", "localhost:6443"][..], "as 10.0.0.1:6443"),
-        (&["server", "--service-cidr", "10.96.0.0"], "expected a value like 127.96.0.0/16"),
-        (&["up", "--cluster-cidr", "10.0.0.0/24"], "is too small"),
+        (&["server", "--service-cidr", "10.96.0.0"], "expected a value like 10.96.0.0/16"),
+        (&["up", "--cluster-cidr", "10.0.0.0/25"], "is too small"),
         (&["up", "--node-name", "My_Node"], "a lowercase RFC 1123 subdomain"),
         (&["server", "--tls-san", "https://api.example.com"], "without https:// and without a port"),
         (&["up", "--insecure-registry", "http://localhost:5000"], "without http://"),

@@ -40,7 +40,13 @@ pub struct Cluster {
 
 /// Returns a command for the binary under test that ignores the host's config file.
 pub fn coracle() -> Command {
-    isolate_from_host(Command::new(env!("CARGO_BIN_EXE_coracle")))
+    in_shared_namespace(Command::new(env!("CARGO_BIN_EXE_coracle")))
+}
+
+/// Selects the userspace datapath, because the kernel datapath would change the host's links, routes and firewall.
+fn in_shared_namespace(mut command: Command) -> Command {
+    command.env("CORACLE_DATAPATH", "userspace");
+    isolate_from_host(command)
 }
 
 /// Ignores the host's config file, and disables disk-based eviction and image GC so that a full host disk has no
@@ -54,7 +60,7 @@ pub fn isolate_from_host(mut command: Command) -> Command {
 fn coracle_after_script(script: &str) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", &format!("{script}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_coracle")]);
-    isolate_from_host(command)
+    in_shared_namespace(command)
 }
 
 /// Returns the path of a Wasm guest from `wasm-examples`, built by `make guests`.

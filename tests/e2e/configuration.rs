@@ -42,7 +42,7 @@ fn precedence_is_flag_then_environment_then_file_then_default() {
     assert_eq!(option(&shown, "listen"), ("127.0.0.1:3".into(), "flag".to_owned()));
     assert_eq!(option(&shown, "server-name"), ("of-the-environment".into(), "env CORACLE_SERVER_NAME".to_owned()));
     assert_eq!(option(&shown, "cluster-domain"), ("file.local".into(), location(3)));
-    assert_eq!(option(&shown, "service-cidr"), ("127.96.0.0/16".into(), "default".to_owned()));
+    assert_eq!(option(&shown, "data-dir"), ("coracle-data".into(), "default".to_owned()));
 
     let shown = show("agent", &[]);
     assert_eq!(option(&shown, "join"), (vec!["https://a:1"].into(), location(5)));

@@ -12,6 +12,7 @@ use std::{
     process::{Child, Command},
 };
 
+use nemesis::machines::namespaces::Network;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -24,7 +25,7 @@ use crate::{
 };
 
 /// The CIDR for CNI IPAM. It equals the Pod CIDR that a cluster assigns to its first node.
-const POD_CIDR: &str = "10.212.0.0/18";
+const POD_CIDR: &str = "10.212.0.0/24";
 const CLUSTER_CIDR: &str = "10.212.0.0/16";
 const SERVICE_CIDR: &str = "10.213.0.0/16";
 const BRIDGE: &str = "coracle-e2e";
@@ -38,8 +39,8 @@ pub fn arguments() -> Vec<String> {
     let socket = ACTIVE_SOCKET.with_borrow(Clone::clone);
     let arguments = socket.map(|socket| {
         let socket = format!("unix://{}", socket.display());
-        ["--container-runtime-endpoint", &socket, "--cluster-cidr", CLUSTER_CIDR, "--service-cidr", SERVICE_CIDR]
-            .map(str::to_owned)
+        let network = ["--datapath", "kernel", "--cluster-cidr", CLUSTER_CIDR, "--service-cidr", SERVICE_CIDR];
+        ["--container-runtime-endpoint", &socket].into_iter().chain(network).map(str::to_owned).collect::<Vec<_>>()
     });
     arguments.into_iter().flatten().collect()
 }
@@ -147,15 +148,16 @@ impl Drop for Containerd {
         // The process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
-        for link in [["link", "delete", BRIDGE].as_slice(), &["route", "delete", "local", SERVICE_CIDR, "dev", "lo"]] {
-            let _ = Command::new("ip").args(link).output();
-        }
     }
 }
 
 #[test]
 fn linux_container_tests_pass_on_containerd() {
     test_support::require_root!();
+    // The CNI bridge and the kernel datapath get a namespace of their own. This thread's children inherit it.
+    Network::new().and_then(|network| network.enter()).expect("enter a new network namespace");
+    assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().expect("run ip").success());
+
     let containerd = Containerd::start();
     // Validate the CRI test suite itself against containerd.
     cri_client::run_lifecycle(&containerd.socket(), "linux", &containerd.registry.image(), &[]);

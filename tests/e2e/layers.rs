@@ -24,12 +24,25 @@ const EDGES: &[(&str, &[&str])] = &[
     ("storage", &["apimachinery", "fs-utils"]),
     ("raft", &["storage", "component-base", "apimachinery"]),
     ("auth", &["apimachinery", "component-base", "bootstrap-token", "fs-utils"]),
-    ("admission", &["auth", "apis", "apimachinery", "component-base"]),
+    ("admission", &["cluster-network", "auth", "apis", "apimachinery", "component-base"]),
     ("cri", &["component-base", "apimachinery", "net-utils"]),
     ("cri-streaming", &["net-utils", "cri", "component-base"]),
     ("runtime-ipc", &["net-utils"]),
     ("cni", &["apimachinery", "cluster-network", "netlink", "nftables"]),
-    ("apiserver", &["storage", "auth", "admission", "apis", "cel", "apimachinery", "component-base", "net-utils"]),
+    (
+        "apiserver",
+        &[
+            "cluster-network",
+            "storage",
+            "auth",
+            "admission",
+            "apis",
+            "cel",
+            "apimachinery",
+            "component-base",
+            "net-utils",
+        ],
+    ),
     ("keyvalue", &["storage", "runtime-ipc", "component-base"]),
     ("etcd", &["storage", "apimachinery", "component-base", "net-utils"]),
     ("registry", &["raft", "storage", "auth", "component-base", "fs-utils"]),
@@ -77,12 +90,21 @@ const EDGES: &[(&str, &[&str])] = &[
     ("component-helpers", &["apimachinery"]),
     (
         "controller-manager",
-        &["api-client", "component-helpers", "event-recorder", "apimachinery", "component-base", "bootstrap-token"],
+        &[
+            "cluster-network",
+            "api-client",
+            "component-helpers",
+            "event-recorder",
+            "apimachinery",
+            "component-base",
+            "bootstrap-token",
+        ],
     ),
     ("scheduler", &["api-client", "component-helpers", "event-recorder", "cel", "apimachinery", "component-base"]),
     (
         "kubelet",
         &[
+            "cluster-network",
             "api-client",
             "cri",
             "component-helpers",
@@ -113,6 +135,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "server",
         &[
+            "cluster-network",
             "raft",
             "etcd",
             "keyvalue",
@@ -157,6 +180,8 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "nftables",
+            "node-network",
             "server",
             "agent",
             "cluster-network",

@@ -8,6 +8,7 @@ use apimachinery::{
     typed_view,
 };
 use auth::{ObjectReader, node::node_name};
+use cluster_network::blocks;
 use k8s_openapi::{
     api::{authentication::v1::TokenRequest, core::v1::Node, resource::v1::ResourceSlice},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -169,13 +170,18 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
     match request.operation {
         Operation::Create => {
             let Some(object) = object else { return Ok(()) };
-            let Node { metadata, spec, .. } = request.decode(object, typed_view::decode)?;
+            let new: Node = request.decode(object, typed_view::decode)?;
+            let claims_blocks = changes_blocks(&new, &Node::default());
+            let Node { metadata, spec, .. } = new;
             let name = metadata.name.as_deref().unwrap_or_default();
             if name != node {
                 return reject(format!("node {node:?} is not allowed to create node {name:?}"));
             }
             if spec.is_some_and(|spec| spec.config_source.is_some()) {
                 return reject(format!("node {node:?} is not allowed to create pods with a non-nil configSource"));
+            }
+            if claims_blocks {
+                return reject(format!("node {node:?} is not allowed to set its Pod CIDRs"));
             }
 
             let labels = forbidden_labels(changed_labels(&metadata, &ObjectMeta::default()));
@@ -194,6 +200,9 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
             let (Some(new), Some(old)) = (object, request.old) else { return Ok(()) };
             let (new, old): (Node, Node) =
                 (request.decode(new, typed_view::decode)?, request.decode(old, typed_view::decode)?);
+            if changes_blocks(&new, &old) {
+                return reject(format!("node {node:?} is not allowed to modify its Pod CIDRs"));
+            }
             let (new_spec, old_spec) = (new.spec.unwrap_or_default(), old.spec.unwrap_or_default());
 
             if new_spec.config_source.is_some() && new_spec.config_source != old_spec.config_source {
@@ -220,6 +229,12 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
         }
         _ => Ok(()),
     }
+}
+
+/// Whether the Node's blocks differ. Other nodes route them to this node, so it could take over any Pod's traffic.
+fn changes_blocks(new: &Node, old: &Node) -> bool {
+    let annotation = |node: &Node| node.metadata.annotations.as_ref()?.get(blocks::ANNOTATION).cloned();
+    annotation(new) != annotation(old) || blocks::primary(new) != blocks::primary(old)
 }
 
 /// Returns the sorted keys of the labels that were added, removed or changed.

@@ -13,7 +13,7 @@ mod runtime_process;
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -32,6 +32,7 @@ pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
 /// How long the proxy holds a connection for an endpoint that is starting.
 const CONNECTION_HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+const OFFLINE_CACHE_DIR: &str = "memory";
 
 /// The agent's configuration.
 #[derive(Clone)]
@@ -42,12 +43,16 @@ pub struct Config {
     pub identity: Arc<Identity>,
     /// The kubelet's listen address; port 0 picks a free port.
     pub kubelet_address: SocketAddr,
+    /// Whether the kubelet also listens on 127.0.0.1.
+    pub kubelet_on_localhost: bool,
     /// The `coracle` binary, which is started again as the runtime.
     pub executable: PathBuf,
     /// Overrides the Node's `spec.podCIDR`.
     pub pod_cidr: Option<String>,
     /// The IP on which NodePorts listen.
     pub node_ip: IpAddr,
+    /// The second IP of a dual-stack node.
+    pub node_ipv6: Option<Ipv6Addr>,
     /// The cluster's CIDRs and network backend.
     pub network: ClusterNetwork,
     /// The IP of the cluster DNS.
@@ -199,6 +204,7 @@ impl Agent {
         let kubelet = kubelet::Config {
             node_name,
             node_ip: config.node_ip,
+            node_ipv6: config.node_ipv6,
             root_dir: config.data_dir.path().join("kubelet"),
             volumes_dir: config.data_dir.path().join("volumes"),
             local_volumes: config.local_volumes,
@@ -206,6 +212,7 @@ impl Agent {
             has_listed_pods,
             cri_socket,
             listen: config.kubelet_address,
+            listen_on_localhost: config.kubelet_on_localhost,
             tls: serving,
             cluster_dns: vec![config.dns_address],
             cluster_domain: config.cluster_domain,
@@ -242,7 +249,7 @@ impl Agent {
 /// The ports that the node can serve for LoadBalancer Services. The cluster's own ports are excluded, because they are
 /// briefly free while a component restarts.
 fn offer(config: &Config) -> Offer {
-    let is_local = |host: &str| host.parse().map_or(true, |ip: IpAddr| ip == config.node_ip);
+    let is_local = |host: &str| host.parse().map_or(true, |ip: IpAddr| ip == config.node_ip || ip.is_loopback());
     let servers =
         config.identity.servers().into_iter().filter(|server| is_local(&server.host)).map(|server| server.port);
     let own = servers.chain([config.kubelet_address.port()]).filter(|port| *port > 0);
@@ -250,10 +257,23 @@ fn offer(config: &Config) -> Offer {
     Offer { first_port: if cni::listen_port(1) == 1 { 1 } else { 1024 }, refused }
 }
 
+/// Deletes what a stopped agent has cached of the cluster's addresses, so that its next start waits for a server and
+/// uses a new network configuration.
+///
+/// # Errors
+/// If a file cannot be deleted.
+pub fn clear_cached_network(data_dir: &DataDir) -> std::io::Result<()> {
+    offline_cache::delete(&data_dir.path().join(OFFLINE_CACHE_DIR))?;
+    match std::fs::remove_file(Identity::cluster_info_file(data_dir.path())) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Opens the offline cache, or deletes it if it is disabled. Without it the node still works while a server is
 /// reachable.
 fn open_offline_cache(config: &Config, tasks: &Tasks) -> Option<Arc<OfflineCache>> {
-    let dir = config.data_dir.path().join("memory");
+    let dir = config.data_dir.path().join(OFFLINE_CACHE_DIR);
     let identity = &config.identity;
     let opened = if config.remember_cluster {
         OfflineCache::open(&dir, identity.client(), identity.node_name(), config.clock.clone(), tasks).map(Some)

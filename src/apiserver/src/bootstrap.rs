@@ -10,6 +10,7 @@ use std::{
 
 use apimachinery::{json::array_field, typed_view::decode_without_metadata};
 use futures::future::select_all;
+use ipnet::IpAdd;
 use k8s_openapi::api::rbac::v1::Role;
 use serde_json::{Value, json};
 use storage::StoreError;
@@ -153,8 +154,13 @@ fn runtime_classes() -> Vec<Value> {
     ["spin", "wamr", "wasm", "wasmedge", "wasmer", "wasmtime", "wasmtime-spin", "wasmtime-spin-v2"].map(class).to_vec()
 }
 
+/// The `spec.cidrs` of the default ServiceCIDR.
+pub fn service_cidrs(core: &Core) -> Vec<String> {
+    core.config.service_cidrs.iter().map(|cidr| cidr.to_string()).collect()
+}
+
 fn apiserver_objects(core: &Core) -> Vec<Value> {
-    let address = core.config.service_range.at(1).to_string();
+    let address = core.config.service_cidrs.ipv4.network().saturating_add(1).to_string();
     vec![
         json!({
             "apiVersion": "v1", "kind": "Service",
@@ -178,7 +184,7 @@ fn apiserver_objects(core: &Core) -> Vec<Value> {
         }),
         json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "kubernetes"},
-            "spec": {"cidrs": [core.config.service_range.to_string()]},
+            "spec": {"cidrs": service_cidrs(core)},
             "status": {"conditions": [{
                 "type": "Ready", "status": "True", "reason": "", "message": "Kubernetes Service CIDR is ready",
                 "lastTransitionTime": meta::time(core.clock.now()),

@@ -11,6 +11,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use axum::Router;
+use cluster_network::DualStack;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use rustls::client::ResolvesClientCert;
 use storage::SharedStore;
@@ -19,7 +20,6 @@ use crate::{
     cacher::Cacher,
     chain::{authorize::Authorizers, inflight::InFlight},
     metrics::ServerMetrics,
-    registry::services::ServiceRange,
     resources::Table,
     subresources::KubeletClient,
 };
@@ -29,8 +29,8 @@ use crate::{
 pub struct Config {
     /// The address that clients connect to; also the endpoint of the `kubernetes` Service.
     pub advertised: SocketAddr,
-    /// CIDR from which Service cluster IPs are allocated.
-    pub service_range: ServiceRange,
+    /// The CIDRs from which Service cluster IPs are allocated.
+    pub service_cidrs: DualStack,
     /// Inclusive NodePort range.
     pub node_ports: (u16, u16),
     /// Issuer (`iss`) of ServiceAccount tokens.
@@ -48,7 +48,7 @@ impl fmt::Debug for Config {
         formatter
             .debug_struct("Config")
             .field("advertised", &self.advertised)
-            .field("service_range", &self.service_range)
+            .field("service_cidrs", &self.service_cidrs)
             .field("node_ports", &self.node_ports)
             .field("issuer", &self.issuer)
             .finish_non_exhaustive()

@@ -35,6 +35,7 @@ pub mod policies;
 mod pretty;
 pub mod query;
 pub mod registry;
+mod renumber;
 pub mod resource_metrics;
 pub mod resources;
 pub mod respond;
@@ -51,6 +52,5 @@ mod webhooks;
 pub use self::{
     core::Config,
     inprocess::InProcess,
-    registry::services::ServiceRange,
     server::{ApiServer, Parts, StartError},
 };

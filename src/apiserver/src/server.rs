@@ -185,6 +185,14 @@ impl ApiServer {
         bootstrap::advertise(&self.core, servers).await
     }
 
+    /// Moves the Services into the configured Service CIDRs, and releases the Nodes' blocks that do not fit `pod_cidrs`.
+    ///
+    /// # Errors
+    /// Fails on a store error, or if a Service CIDR is too small. It can then be repeated.
+    pub async fn renumber(&self, pod_cidrs: cluster_network::DualStack) -> Result<(), StoreError> {
+        crate::renumber::renumber(&self.core, pod_cidrs).await
+    }
+
     /// Returns once an object created by [`Self::advertise`] has been deleted.
     pub async fn wait_for_service_deletion(&self) {
         bootstrap::wait_for_service_deletion(&self.core).await;

@@ -4,6 +4,7 @@ mod aggregation;
 mod claims;
 mod conversion;
 mod crds;
+mod dual_stack;
 mod flow_schemas;
 mod request_span;
 mod subresources;
@@ -22,7 +23,7 @@ use serde_json::{Value, json};
 use storage::{Alarm, Store};
 use tower::ServiceExt;
 
-use crate::{ApiServer, Config, Parts, ServiceRange, cacher::Event};
+use crate::{ApiServer, Config, Parts, cacher::Event};
 
 struct Cluster {
     server: ApiServer,
@@ -38,6 +39,10 @@ impl Cluster {
 
     /// Starts a server on an empty store with `alarms` already raised.
     async fn start_with_alarms(alarms: &[Alarm]) -> Self {
+        Self::start_with(alarms, "127.96.0.0/16".parse::<ipnet::Ipv4Net>().unwrap().into()).await
+    }
+
+    async fn start_with(alarms: &[Alarm], service_cidrs: cluster_network::DualStack) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock: SharedClock = Arc::new(SystemClock);
         let entropy: SharedEntropy = Arc::new(OsEntropy);
@@ -60,7 +65,7 @@ impl Cluster {
         let tasks = Tasks::new();
         let config = Config {
             advertised: "127.0.0.1:6443".parse().unwrap(),
-            service_range: ServiceRange::parse("127.96.0.0/16").unwrap(),
+            service_cidrs,
             node_ports: (30000, 30003),
             issuer: issuer.into(),
             kubelet_tls: None,

@@ -9,7 +9,7 @@ use std::{
 use ::agent::{AgentError, Credentials, DataDir, Identity, JoinConfig, pool::Address};
 use bootstrap_token::JoinToken;
 use clap::{ArgAction, Args};
-use cluster_network::{Backend, ClusterNetwork};
+use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{OsEntropy, SystemClock};
 
 use crate::{
@@ -18,6 +18,7 @@ use crate::{
     config::ConfigFile,
     context::{current_executable, host_name, print_line, shutdown_signal},
     eviction::EvictionOptions,
+    network::host::{self, Host},
     systemd, values,
 };
 
@@ -61,11 +62,12 @@ pub struct AgentOptions {
     /// Name of the node. Defaults to the hostname
     #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", value_parser = values::name)]
     pub node_name: Option<String>,
-    /// IP at which servers and other nodes reach this node. Defaults to the local IP of the route to the servers
-    #[arg(long, env = "CORACLE_NODE_IP", value_name = "IP")]
-    pub node_ip: Option<IpAddr>,
-    /// Address of the kubelet API (logs, exec, metrics). Defaults to port 10250 on the node IP; port 0 picks a free
-    /// port
+    /// IP at which servers and other nodes reach this node; for dual-stack, IPV4,IPV6. Defaults to the local IP of the route
+    /// to the servers or, if that is a loopback IP in the kernel datapath, of the default route
+    #[arg(long, env = "CORACLE_NODE_IP", value_name = "IP", value_delimiter = ',')]
+    pub node_ip: Vec<IpAddr>,
+    /// Address of the kubelet API (logs, exec, metrics). Defaults to port 10250 on the node IP, and in the kernel datapath
+    /// also on 127.0.0.1; port 0 picks a free port
     #[arg(long, env = "CORACLE_KUBELET_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     pub kubelet_listen: Option<SocketAddr>,
     /// Maximum number of Pods on this node
@@ -105,6 +107,21 @@ pub struct AgentOptions {
     pub registry_ca: Vec<PathBuf>,
 }
 
+impl AgentOptions {
+    /// Describes this node to the server that runs beside it.
+    ///
+    /// # Errors
+    /// Fails if `--node-ip` is invalid.
+    pub fn host(&self) -> Result<Host, CliError> {
+        Ok(Host {
+            runs_node: true,
+            uses_cni_plugins: self.container_runtime_endpoint.is_some() || self.network_plugin_dir.is_some(),
+            node_ip: host::split_node_ips(&self.node_ip)?.0,
+            ..Host::default()
+        })
+    }
+}
+
 impl Agent {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let mut shutdown = std::pin::pin!(shutdown_signal());
@@ -123,6 +140,9 @@ impl Agent {
     }
 
     async fn config(&self) -> Result<::agent::Config, CliError> {
+        // Validate before the node joins.
+        host::split_node_ips(&self.options.node_ip)?;
+
         let mut join = default_join_config();
         join.servers.clone_from(&self.join);
         join.node_name.clone_from(&self.options.node_name);
@@ -144,7 +164,7 @@ impl Agent {
             join.credentials = Some(credentials);
         }
 
-        let mut config = config(&self.options, &self.data_dir, join).await?;
+        let mut config = config(&self.options, &self.data_dir, join, None).await?;
         config.pod_cidr.clone_from(&self.pod_cidr);
         config.remember_cluster = self.remember_cluster;
         config.dns_address = self.cluster_dns.unwrap_or(config.dns_address);
@@ -207,36 +227,44 @@ pub fn local_ip_towards(servers: &[Address]) -> IpAddr {
     servers.iter().find_map(local_ip).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
-/// Parses the cluster's CIDRs. A server that publishes none uses the loopback defaults.
-pub fn cluster_network(pods: Option<&str>, services: Option<&str>) -> Result<ClusterNetwork, CliError> {
-    let parse = |cidr: &str| {
-        let parsed = apimachinery::cidr::parse_v4(cidr);
-        parsed.map(Into::into).ok_or_else(|| CliError::Usage(format!("the cluster's CIDR {cidr:?} is invalid")))
-    };
-    Ok(ClusterNetwork {
-        pods: parse(pods.unwrap_or("127.64.0.0/12"))?,
-        services: parse(services.unwrap_or("127.96.0.0/16"))?,
-        backend: Backend::default(),
-    })
-}
-
 /// Builds the agent configuration for `coracle up`, from credentials that the in-process server issued.
 pub async fn in_process_config(
     options: &AgentOptions,
     data_dir: &Path,
     issued: &::server::NodeCredentials,
+    network: ClusterNetwork,
 ) -> Result<::agent::Config, CliError> {
     let join = JoinConfig { credentials: Some(credentials(issued)?), ..default_join_config() };
-    config(options, data_dir, join).await
+    config(options, data_dir, join, Some(network)).await
 }
 
-/// Joins the cluster, or loads the identity of an earlier join, and builds the agent configuration.
-async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Result<::agent::Config, CliError> {
+/// Joins the cluster, or loads the identity of an earlier join, and builds the agent configuration. `network`
+/// overrides the cluster info.
+async fn config(
+    options: &AgentOptions,
+    data_dir: &Path,
+    join: JoinConfig,
+    network: Option<ClusterNetwork>,
+) -> Result<::agent::Config, CliError> {
     let (eviction, image_gc) = options.eviction.read()?;
+    let issuers = join.credentials.as_ref().map(|issued| issued.servers.clone()).filter(|_| network.is_some());
     let data_dir = Arc::new(DataDir::open(data_dir).map_err(AgentError::from)?);
     let identity = Arc::new(Identity::open(&data_dir, join).await.map_err(AgentError::from)?);
-    let node_ip = options.node_ip.unwrap_or_else(|| local_ip_towards(&identity.servers()));
     let cluster_info = identity.cluster_info().clone();
+
+    let network =
+        network.map_or_else(|| cluster_info.network(), Ok).map_err(|error| CliError::Usage(error.to_string()))?;
+    let is_kernel_datapath = network.datapath() == Datapath::Kernel;
+    if is_kernel_datapath {
+        host::check_kernel_datapath().map_err(|reason| {
+            CliError::Usage(format!("failed to start the node: the cluster uses the kernel datapath, but {reason}"))
+        })?;
+    }
+
+    // The known servers of `coracle up` include its node IP of the previous run.
+    let servers = issuers.filter(|_| is_kernel_datapath).unwrap_or_else(|| identity.servers());
+    let (node_ip, node_ipv6) = host::node_ips(&options.node_ip, local_ip_towards(&servers), &network)?;
+
     let mut runtime_arguments = Vec::new();
     for registry in &options.insecure_registry {
         runtime_arguments.extend(["--insecure-registry".to_owned(), registry.clone()]);
@@ -259,10 +287,12 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
         data_dir,
         identity,
         kubelet_address: options.kubelet_listen.unwrap_or(SocketAddr::new(node_ip, kubelet::config::PORT)),
+        kubelet_on_localhost: is_kernel_datapath && options.kubelet_listen.is_none() && !node_ip.is_loopback(),
         executable: current_executable()?,
         pod_cidr: None,
         node_ip,
-        network: cluster_network(cluster_info.cidr.as_deref(), cluster_info.service_cidr.as_deref())?,
+        node_ipv6,
+        network,
         dns_address: cluster_info.dns,
         cluster_domain: cluster_info.domain,
         runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),

@@ -11,6 +11,7 @@ mod keyvalue;
 mod kubeconfig;
 mod local_cluster;
 mod member;
+mod network;
 mod new;
 mod node;
 mod push;
@@ -71,6 +72,9 @@ enum Command {
     /// Issue node credentials
     #[command(subcommand)]
     Node(node::Node),
+    /// Change the cluster's network configuration
+    #[command(subcommand)]
+    Network(network::Network),
     /// List, add and remove the cluster's servers
     #[command(subcommand)]
     Member(member::Member),
@@ -171,6 +175,7 @@ impl Command {
             Self::Token(command) => context::block_on(command.run()),
             Self::Runtime(command) => command.run(),
             Self::Kubeconfig(command) => context::block_on(command.run()),
+            Self::Network(command) => context::block_on(command.run()),
             Self::Member(command) => context::block_on(command.run()),
             Self::Alarm(command) => context::block_on(command.run()),
             Self::Image(command) => context::block_on(command.run()),

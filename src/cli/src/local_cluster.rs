@@ -164,7 +164,7 @@ fn start_failure(log: &Path) -> CliError {
 }
 
 /// Sends SIGTERM to the process that has locked `pid_file`, and waits for it to exit. Returns whether there was one.
-async fn terminate(pid_file: &Path) -> io::Result<bool> {
+pub async fn terminate(pid_file: &Path) -> io::Result<bool> {
     if !PidFile::is_locked(pid_file) {
         return Ok(false);
     }

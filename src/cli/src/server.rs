@@ -1,13 +1,9 @@
 //! `coracle server`: a control-plane server.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    sync::Arc,
-};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use ::agent::pool::Address;
-use ::server::{Config, Join, Network};
+use ::server::{Config, Join};
 use clap::{ArgAction, Args};
 use component_base::{OsEntropy, SystemClock};
 use futures::FutureExt;
@@ -18,6 +14,7 @@ use crate::{
     config::ConfigFile,
     context::{default_route_ip, host_name, print_line, shutdown_signal},
     keyvalue::KeyValueOptions,
+    network::{NetworkOptions, host::Host},
     systemd, values,
 };
 
@@ -39,8 +36,8 @@ pub struct ServerOptions {
     /// Directory for the cluster's state and keys
     #[arg(long, env = "CORACLE_DATA_DIR", default_value = "coracle-data", value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Address for the API and for Raft peers. Defaults to 127.0.0.1:6443 or, with --join, to port 6443 on the local IP
-    /// of the route to those servers
+    /// Address for the API and for Raft peers. Defaults to 127.0.0.1:6443, and in the kernel datapath the API is then also
+    /// served on the node IP. With --join, defaults to port 6443 on the local IP of the route to those servers
     #[arg(long, env = "CORACLE_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     pub listen: Option<SocketAddr>,
     /// Host name or IP at which clients and other servers reach this server, if it differs from --listen
@@ -70,26 +67,19 @@ pub struct ServerOptions {
     /// Additional host names and IPs (subject alternative names) for the API server's certificate
     #[arg(long, env = "CORACLE_TLS_SAN", value_name = "NAME", value_delimiter = ',', value_parser = values::host)]
     pub tls_san: Vec<String>,
-    /// CIDR for Pod IPs
-    #[arg(long, env = "CORACLE_CLUSTER_CIDR", default_value = "127.64.0.0/12", value_name = "CIDR", value_parser = values::cluster_cidr)]
-    pub cluster_cidr: String,
-    /// CIDR for Service cluster IPs
-    #[arg(long, env = "CORACLE_SERVICE_CIDR", default_value = "127.96.0.0/16", value_name = "CIDR", value_parser = values::service_cidr)]
-    pub service_cidr: String,
-    /// DNS domain of the cluster
-    #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", default_value = "cluster.local", value_name = "DOMAIN", value_parser = values::name)]
-    pub cluster_domain: String,
+    #[command(flatten)]
+    pub network: NetworkOptions,
     /// Merge the admin kubeconfig into the user's kubeconfig and make it the current context
     #[arg(long, env = "CORACLE_MERGE_KUBECONFIG", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
     pub merge_kubeconfig: bool,
 }
 
 impl ServerOptions {
-    /// Builds the server configuration.
+    /// Builds the server configuration. `host` describes the node that runs beside the server.
     ///
     /// # Errors
     /// Fails if a server without state is given only one of `--join` and `--token-file`.
-    pub fn config(&self) -> Result<Config, CliError> {
+    pub fn config(&self, host: Host) -> Result<Config, CliError> {
         let join = self.join_config()?;
         let listen = self.listen.unwrap_or_else(|| SocketAddr::new(local_ip_towards(&self.join), PORT));
 
@@ -107,12 +97,8 @@ impl ServerOptions {
             registry_quota: self.registry_quota,
             join,
             tls_sans: self.tls_san.clone(),
-            network: Network {
-                cluster_cidr: self.cluster_cidr.clone(),
-                node_mask: values::NODE_MASK,
-                service_cidr: self.service_cidr.clone(),
-                domain: self.cluster_domain.clone(),
-            },
+            network: (&self.network).into(),
+            host: Arc::new(Host { has_listen_address: self.listen.is_some() || !self.join.is_empty(), ..host }),
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
         })
@@ -143,7 +129,7 @@ impl Server {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         // Also cancel if the signal handlers cannot be installed.
         let cancel = shutdown_signal().map(drop).boxed();
-        let server = match ::server::Server::start_cancellable(self.options.config()?, cancel).await {
+        let server = match ::server::Server::start_cancellable(self.options.config(Host::default())?, cancel).await {
             Err(::server::ServerError::Cancelled) => return Ok(()),
             started => started?,
         };
@@ -164,11 +150,6 @@ impl Server {
     }
 }
 
-/// Returns the cluster DNS IP, which is at offset 10 in the Service CIDR.
-pub fn dns_address(service_cidr: &str) -> Result<IpAddr, CliError> {
-    ::server::nth_address(service_cidr, 10).map_err(|error| ::server::ServerError::from(error).into())
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -182,7 +163,11 @@ mod tests {
     }
 
     fn config(args: &[&str]) -> Result<Config, CliError> {
-        TestCli::try_parse_from([&["coracle"], args].concat()).expect("valid command line").server.options.config()
+        TestCli::try_parse_from([&["coracle"], args].concat())
+            .expect("valid command line")
+            .server
+            .options
+            .config(Host::default())
     }
 
     #[test]

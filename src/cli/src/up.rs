@@ -4,11 +4,11 @@ use clap::Args;
 
 use crate::{
     CliError,
-    agent::{AgentOptions, cluster_network, in_process_config},
+    agent::{AgentOptions, in_process_config},
     config::ConfigFile,
     context::{host_name, print_line, shutdown_signal},
     kubeconfig,
-    server::{ServerOptions, dns_address},
+    server::ServerOptions,
     systemd,
 };
 
@@ -30,28 +30,20 @@ impl Up {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         // Validate before anything is started.
         self.agent.eviction.read()?;
+        let host = self.agent.host()?;
         let progress = Progress::new();
         progress.step("Starting the server");
-        let server = ::server::Server::start(self.server.config()?).await?;
+        let server = ::server::Server::start(self.server.config(host)?).await?;
         if self.server.merge_kubeconfig {
             kubeconfig::merge(server.admin_kubeconfig())?;
         }
 
         progress.step("Starting the node");
-        let name = self.agent.node_name.clone().unwrap_or_else(host_name);
-        let credentials = server.node_credentials(&name)?;
-        let mut config = in_process_config(&self.agent, &self.server.data_dir.join("agent"), &credentials).await?;
-        config.network = cluster_network(Some(&self.server.cluster_cidr), Some(&self.server.service_cidr))?;
-        config.dns_address = dns_address(&self.server.service_cidr)?;
-        config.cluster_domain = self.server.cluster_domain.clone();
-        config.pod_cidr = server.pod_cidr_of_first_node()?;
-        config.end_runtime = true;
-
-        let agent = match ::agent::Agent::start(config).await {
+        let agent = match self.start_node(&server).await {
             Ok(agent) => agent,
             Err(error) => {
                 server.stop().await;
-                return Err(error.into());
+                return Err(error);
             }
         };
 
@@ -68,6 +60,19 @@ impl Up {
         agent.stop().await;
         server.stop().await;
         failed.map_or(Ok(()), Err)
+    }
+
+    async fn start_node(&self, server: &::server::Server) -> Result<::agent::Agent, CliError> {
+        let name = self.agent.node_name.clone().unwrap_or_else(host_name);
+        let (credentials, network) = (server.node_credentials(&name)?, server.network());
+        let data_dir = self.server.data_dir.join("agent");
+
+        let mut config = in_process_config(&self.agent, &data_dir, &credentials, network.cluster).await?;
+        config.dns_address = network.dns_ip();
+        config.cluster_domain.clone_from(&network.domain);
+        config.pod_cidr = server.blocks_of_first_node().map(|blocks| blocks.to_string());
+        config.end_runtime = true;
+        Ok(::agent::Agent::start(config).await?)
     }
 }
 

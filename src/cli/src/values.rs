@@ -2,10 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use apimachinery::{addresses::is_cluster_address, names};
-
-/// The prefix length of each node's Pod CIDR.
-pub const NODE_MASK: u8 = 18;
+use apimachinery::names;
 
 /// Parses `IP:PORT`.
 ///
@@ -14,32 +11,6 @@ pub const NODE_MASK: u8 = 18;
 pub fn address(text: &str) -> Result<SocketAddr, String> {
     text.parse()
         .map_err(|_| "expected IP:PORT, such as 10.0.0.1:6443 or [::1]:6443; use 0.0.0.0 for all interfaces".to_owned())
-}
-
-/// Validates a Service CIDR.
-///
-/// # Errors
-/// Fails if it is malformed, too small for the DNS IP, or in a reserved loopback range.
-pub fn service_cidr(text: &str) -> Result<String, String> {
-    // The DNS IP is at offset 10.
-    cidr(text, 10)
-}
-
-/// Validates a cluster (Pod) CIDR.
-///
-/// # Errors
-/// Fails if it is malformed, too small for one node, or in a reserved loopback range.
-pub fn cluster_cidr(text: &str) -> Result<String, String> {
-    cidr(text, (1 << (32 - NODE_MASK)) - 1)
-}
-
-fn cidr(text: &str, last: u32) -> Result<String, String> {
-    let address = ::server::nth_address(text, last).map_err(|error| error.to_string())?;
-    if address.is_loopback() && !is_cluster_address(address) {
-        // As in Kubernetes, endpoints with other loopback IPs are rejected.
-        return Err("a loopback CIDR must be within 127.64.0.0/10".to_owned());
-    }
-    Ok(text.to_owned())
 }
 
 /// Validates a node or domain name as an RFC 1123 subdomain.
@@ -111,16 +82,13 @@ mod tests {
     #[test]
     fn valid_values_pass_and_errors_show_expected_format() {
         type Parser = fn(&str) -> Result<String, String>;
-        let cases: [(Parser, &[&str], &[&str], &str); 7] = [
+        let cases: [(Parser, &[&str], &[&str], &str); 4] = [
             (
                 |text| address(text).map(|it| it.to_string()),
                 &["10.0.0.1:1", "[::1]:2"],
                 &["6443", "localhost:1", "::1"],
                 ":6443",
             ),
-            (service_cidr, &["127.96.0.0/16"], &["127.96.0.0", "10.0.0.0/29", "x/8"], "127.96.0.0/16"),
-            (cluster_cidr, &["127.64.0.0/12", "10.0.0.0/18"], &["10.0.0.0/19", ""], "too small"),
-            (cluster_cidr, &["127.64.0.0/10"], &["127.140.0.0/16", "127.0.0.0/8", "127.0.0.0/16"], "127.64.0.0/10"),
             (name, &["a", "a.b-1"], &["", "A", "a_b", "-a"], "a lowercase RFC 1123 subdomain"),
             (host, &["a.B", "10.0.0.1", "::1", "*.a.b"], &["", "https://a", "a:1", "a b"], "without a port"),
             (

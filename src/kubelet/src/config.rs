@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,
 };
@@ -25,6 +25,8 @@ pub struct Config {
     pub node_name: String,
     /// The IP at which other nodes and the API server reach this node.
     pub node_ip: IpAddr,
+    /// The second IP of a dual-stack node.
+    pub node_ipv6: Option<Ipv6Addr>,
     /// The directory for Pod volumes, logs and termination messages.
     pub root_dir: PathBuf,
     /// The directory for provisioned local volumes, which outlive their Pods.
@@ -40,6 +42,8 @@ pub struct Config {
     pub cri_socket: PathBuf,
     /// The listen address of the kubelet API. Port 0 selects a free port.
     pub listen: SocketAddr,
+    /// Whether the kubelet API also listens on 127.0.0.1, at the same port.
+    pub listen_on_localhost: bool,
     /// The TLS configuration of the kubelet API.
     pub tls: TlsFiles,
     /// The cluster DNS servers that Pods use.
@@ -111,6 +115,13 @@ pub const PORT: u16 = 10_250;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(pub(crate) String);
+
+impl Config {
+    /// The node's IPs, primary first.
+    pub(crate) fn node_ips(&self) -> Vec<String> {
+        [self.node_ip].into_iter().chain(self.node_ipv6.map(IpAddr::V6)).map(|ip| ip.to_string()).collect()
+    }
+}
 
 impl std::fmt::Debug for Config {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

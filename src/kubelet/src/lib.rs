@@ -43,7 +43,7 @@ mod status;
 mod volumes;
 mod wasm_image;
 
-use std::sync::Arc;
+use std::{net::Ipv4Addr, sync::Arc};
 
 use arc_swap::ArcSwap;
 use component_base::Tasks;
@@ -125,6 +125,10 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     let acceptor = server::acceptor(&config.tls)?;
     let (listener, address) = listen(config.listen, "the kubelet's API", "--kubelet-listen").await?;
     let port = address.port();
+    let mut listeners = vec![listener];
+    if config.listen_on_localhost {
+        listeners.push(listen((Ipv4Addr::LOCALHOST, port).into(), "the kubelet's API", "--kubelet-listen").await?.0);
+    }
     let files = FsWatch::new().map_err(KubeletError::Files)?;
 
     let admission = Admission::new(&config.allowed_unsafe_sysctls).map_err(KubeletError::Sysctls)?;
@@ -151,7 +155,9 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     tasks.spawn("file-changes", files.clone().run());
     tasks.spawn("log-rotation", context.rotation.clone().run());
     tasks.spawn("services", context.services.clone().follow(context.config.client.clone()));
-    tasks.spawn("kubelet-server", server::serve(listener, acceptor, api));
+    for listener in listeners {
+        tasks.spawn("kubelet-server", server::serve(listener, acceptor.clone(), api.clone()));
+    }
     tasks.spawn("node", manager.run(tasks.clone()));
     tasks.spawn("runtime-events", follow_runtime(context.clone(), files.clone(), pods.clone(), link));
     tasks.spawn("clock", pods.clone().follow_clock());
@@ -176,11 +182,7 @@ fn build_context(
     let cri = cri::connect(&config.cri_socket);
     let clock = config.clock.clone();
     let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)?;
-    let node = NodeInfo {
-        name: config.node_name.clone(),
-        ip: config.node_ip.to_string(),
-        allocatable: capacity.allocatable(),
-    };
+    let node = NodeInfo { name: config.node_name.clone(), ips: config.node_ips(), allocatable: capacity.allocatable() };
 
     let as_registered = NodeView {
         name: config.node_name.clone(),

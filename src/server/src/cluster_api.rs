@@ -29,7 +29,7 @@ use storage::{Store, StoreError};
 use tokio::sync::watch;
 
 use crate::{
-    Network,
+    Network, is_loopback,
     join::{self, JoinRequest, JoinResponse},
     peers::Peers,
     single_use_token::{SingleUseToken, TokenError},
@@ -57,6 +57,8 @@ pub struct Cluster {
     /// The PKI directory, whose keys a joining server receives.
     pub keys: PathBuf,
     pub network: Network,
+    /// This server's address, if it is a loopback address although other hosts can reach the API on the node IP.
+    pub loopback_address: Option<String>,
     /// The API server that serves these routes, once it is ready.
     pub api: watch::Receiver<Option<ApiServer>>,
     pub clock: SharedClock,
@@ -90,14 +92,8 @@ async fn join_member(
     request: Result<Json<JoinRequest>, JsonRejection>,
 ) -> ApiResult {
     let Json(request) = request.map_err(|error| status_error(400, "BadRequest", &error.body_text()))?;
-    let JoinRequest { name, address, level, network } = request;
-    if network.is_some_and(|network| network != cluster.network) {
-        let message = format!(
-            "all servers must use the same network configuration; start this one with {}",
-            cluster.network.flags()
-        );
-        return Err(status_error(409, "Conflict", &message));
-    }
+    check_network(cluster, &request).map_err(|message| status_error(409, "Conflict", &message))?;
+    let JoinRequest { name, address, level, network_options, .. } = request;
 
     if address.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
         let message = format!("invalid server address {address:?}: expected HOST:PORT");
@@ -123,7 +119,27 @@ async fn join_member(
         token.spend(id, cluster.clock.now()).await.map_err(|error| token_error(&error))?;
     }
     tracing::info!(id, name = server.name, address = server.api_address, "added server as a learner");
-    Ok(json!(JoinResponse { cluster: cluster.cluster.clone(), id, keys }))
+    let network = network_options.map(|_| cluster.network.clone());
+    Ok(json!(JoinResponse { cluster: cluster.cluster.clone(), id, keys, network }))
+}
+
+/// Rejects a server that would disagree with the cluster's network configuration, or that could not reach this one.
+fn check_network(cluster: &Cluster, request: &JoinRequest) -> Result<(), String> {
+    let (network, options) = (&cluster.network, request.network_options.as_ref());
+    let differs = request.network.as_ref().is_some_and(|theirs| theirs != network);
+    if differs || options.is_some_and(|options| !options.matches(network)) {
+        return Err(format!("all servers must use the same network configuration: {}", network.flags()));
+    }
+    if let Some(error) = options.and_then(|options| options.datapath_error(network)) {
+        return Err(format!("the cluster uses the kernel datapath, which the joining host cannot use: {error}"));
+    }
+
+    match &cluster.loopback_address {
+        Some(own) if !is_loopback(&request.address) => Err(format!(
+            "it advertises the loopback address {own}, which other servers cannot reach; restart it with --listen IP:PORT"
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Adds `server` as a learner under a free member ID. Concurrent joins may pick the same ID, so this retries.

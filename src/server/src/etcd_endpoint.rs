@@ -14,7 +14,7 @@ use raft::RaftStore;
 use storage::StoreError;
 
 use crate::{
-    Config, ServerError,
+    Config, Network, ServerError,
     certificates::{ClockTime, RotatingCert},
     kubeconfig::{EtcdClient, or_keep_existing},
     subject_alt_names,
@@ -30,6 +30,7 @@ pub const CA_DIR: &str = "etcd";
 pub async fn serve(
     address: SocketAddr,
     config: &Config,
+    network: &Network,
     pki_dir: &Path,
     store: &RaftStore,
     cluster: &str,
@@ -37,7 +38,7 @@ pub async fn serve(
 ) -> Result<(), ServerError> {
     let (listener, address) = listen(address, "the etcd API", "--etcd-listen").await?;
     let ca = ClusterCa::open_or_create(&pki_dir.join(CA_DIR), &*config.clock)?;
-    let (ca, sans) = (Arc::new(ca), subject_alt_names(config, address)?);
+    let (ca, sans) = (Arc::new(ca), subject_alt_names(config, network, [address]));
     let (issuer, ca_pem) = (ca.clone(), ca.certificate_pem().to_owned());
     let serving = RotatingCert::new("etcd-server", &config.clock, None, move |now| issuer.server("etcd", &sans, now))?;
     let client = RotatingCert::new("etcd-client", &config.clock, None, move |now| ca.client("etcd-client", &[], now))?;

@@ -17,6 +17,7 @@ use std::{
 use auth::pki;
 use bootstrap_token::{JoinToken, ParseTokenError};
 use bytes::Bytes;
+use cluster_network::Datapath;
 use component_base::Entropy;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
@@ -27,7 +28,10 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::{Network, ServerError, etcd_endpoint, identity::Identity, reachability, tls::der};
+use crate::{
+    Network, NetworkOptions, ServerError, etcd_endpoint, identity::Identity, network::record::Record,
+    parse_cluster_cidr, parse_service_cidr, reachability, tls::der,
+};
 
 /// The route of the join request.
 pub const PATH: &str = "/coracle/v1/join";
@@ -80,8 +84,56 @@ pub struct JoinRequest {
     /// The protocol level that the server supports; see [`raft::LEVEL`].
     #[serde(default)]
     pub level: u32,
-    /// The network configuration that the server would apply as leader. Older versions omit it.
+    /// The network configuration of an older server, which cannot adopt the cluster's.
     pub network: Option<Network>,
+    /// The conditions under which the server adopts the cluster's network configuration. Older versions omit it.
+    pub network_options: Option<JoinNetworkOptions>,
+}
+
+/// The network flags of a joining server, as in [`NetworkOptions`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct JoinNetworkOptions {
+    datapath: Option<String>,
+    backend: Option<String>,
+    cluster_cidr: Option<String>,
+    service_cidr: Option<String>,
+    domain: Option<String>,
+    /// The reason that the node beside the server cannot use the kernel datapath.
+    kernel_datapath_error: Option<String>,
+}
+
+impl JoinNetworkOptions {
+    pub fn new(options: &NetworkOptions, kernel_datapath_error: Option<String>) -> Self {
+        Self {
+            datapath: options.datapath.map(|datapath| datapath.to_string()),
+            backend: options.backend.map(|backend| backend.to_string()),
+            cluster_cidr: options.pods.map(|cidrs| cidrs.to_string()),
+            service_cidr: options.services.map(|cidrs| cidrs.to_string()),
+            domain: options.domain.clone(),
+            kernel_datapath_error,
+        }
+    }
+
+    /// Whether the flags agree with the cluster's configuration. Values that this version cannot parse do not.
+    pub fn matches(&self, network: &Network) -> bool {
+        let parsed = || {
+            Some(NetworkOptions {
+                datapath: None,
+                backend: self.backend.as_deref().map(str::parse).transpose().ok()?,
+                pods: self.cluster_cidr.as_deref().map(parse_cluster_cidr).transpose().ok()?,
+                services: self.service_cidr.as_deref().map(parse_service_cidr).transpose().ok()?,
+                domain: self.domain.clone(),
+            })
+        };
+        self.datapath.as_ref().is_none_or(|datapath| *datapath == network.cluster.datapath().to_string())
+            && parsed().is_some_and(|options| options.matches(network))
+    }
+
+    /// The reason that the joining host cannot run a node of `network`, if there is one.
+    pub fn datapath_error(&self, network: &Network) -> Option<&str> {
+        self.kernel_datapath_error.as_deref().filter(|_| network.cluster.datapath() == Datapath::Kernel)
+    }
 }
 
 /// The body of a successful join response.
@@ -91,6 +143,9 @@ pub struct JoinResponse {
     pub cluster: String,
     pub id: u64,
     pub keys: BTreeMap<String, String>,
+    /// Sent only in response to `network_options`, because older versions reject unknown fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<Network>,
 }
 
 /// The reason a server failed to join.
@@ -144,8 +199,8 @@ pub enum JoinError {
     },
 }
 
-/// Joins the cluster, and writes the keys to `pki_dir` and the identity to `dir`. The identity is written last, so an
-/// interrupted join is repeated on the next start.
+/// Joins the cluster, and writes the keys to `pki_dir`, and the network configuration and the identity to `dir`. The
+/// identity is written last, so an interrupted join is repeated on the next start.
 ///
 /// # Errors
 /// Fails if the token or an address is invalid, or the cluster rejects the request. Unreachable servers are retried
@@ -161,6 +216,10 @@ pub async fn join(
     reachability::check(&request.address, join.servers.iter().filter_map(|server| authority(server)))?;
     let response = retry_servers(&join.servers, entropy, |server| request_join(server, &token, request)).await?;
     write_keys(&response.keys, pki_dir)?;
+    if let Some(network) = response.network {
+        Record::from(network).write(dir)?;
+    }
+
     let identity = Identity { cluster: response.cluster, id: response.id, bootstrapped: false, store_opened: false };
     identity.write(dir)?;
     Ok(identity)

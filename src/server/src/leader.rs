@@ -7,28 +7,28 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use apiserver::ApiServer;
 use auth::{ClusterCa, UserInfo};
+use cluster_network::Datapath;
 use component_base::{SharedClock, Tasks};
 use controller_manager::{CertificateSigner, PodRange, SignError, framework::Clients};
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{
-    Api,
-    api::{Patch, PatchParams},
-};
 use raft::{Member, RaftStore};
-use serde_json::json;
 use tokio::{net::lookup_host, sync::watch};
 
-use crate::{Config, Network, loopback_client, nth_address};
+use crate::{Config, Network, is_loopback, network::cluster_info};
 
-/// The ConfigMap in `kube-public` from which nodes read the cluster's network settings and servers.
-const CLUSTER_INFO: &str = "coracle-cluster";
-/// The offset of the cluster DNS IP in the Service CIDR.
-const DNS_IP_OFFSET: u32 = 10;
 /// Delay before retrying a failed lookup or write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Runs the leader's tasks during each term that this server leads, until `tasks` stop.
-pub async fn run(api: ApiServer, store: RaftStore, config: Config, ca: Arc<ClusterCa>, tasks: Tasks) {
+/// Runs the leader's tasks during each term that this server leads, until `tasks` stop. `node_address` is this
+/// server's second address, if it has one.
+pub async fn run(
+    api: ApiServer,
+    store: RaftStore,
+    config: Config,
+    network: Network,
+    node_address: Option<SocketAddr>,
+    ca: Arc<ClusterCa>,
+    tasks: Tasks,
+) {
     let stopping = tasks.stopping();
     let mut leadership = store.leadership();
     loop {
@@ -42,9 +42,9 @@ pub async fn run(api: ApiServer, store: RaftStore, config: Config, ca: Arc<Clust
         let term_tasks = Tasks::new();
         let fenced = api.with_store(store.fenced(term));
         fenced.spawn_event_expiry(&term_tasks);
-        term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone()));
-        term_tasks.spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), config.network.clone()));
-        start_controllers(&fenced, &config, &ca, &term_tasks).await;
+        term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone(), node_address));
+        term_tasks.spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone()));
+        start_controllers(&fenced, &config, &network, &ca, &term_tasks).await;
         tokio::select! {
             // An error means that the store is closed.
             _ = leadership.wait_for(|now| *now != Some(term)) => tracing::info!(term, "no longer the leader"),
@@ -55,7 +55,7 @@ pub async fn run(api: ApiServer, store: RaftStore, config: Config, ca: Arc<Clust
 }
 
 /// Keeps the endpoints of the `kubernetes` Service pointed at the healthy servers.
-async fn advertise(api: ApiServer, store: RaftStore) {
+async fn advertise(api: ApiServer, store: RaftStore, node_address: Option<SocketAddr>) {
     let (mut changes, mut alarms) = (store.membership(), store.keyspace().alarm_changes());
     loop {
         changes.mark_unchanged();
@@ -63,7 +63,13 @@ async fn advertise(api: ApiServer, store: RaftStore) {
 
         let mut addresses = Vec::new();
         let mut failed = false;
-        for Member { server, .. } in store.members().into_iter().filter(|member| !member.silent && !member.corrupt) {
+        for Member { id, server, .. } in store.members().into_iter().filter(|member| !member.silent && !member.corrupt)
+        {
+            if let Some(address) = node_address.filter(|_| id == store.id() && is_loopback(&server.api_address)) {
+                addresses.push(address);
+                continue;
+            }
+
             // A server may advertise a host name, but endpoints need IPs.
             match lookup_host(&server.api_address).await {
                 Ok(resolved) => addresses.extend(resolved.min_by_key(SocketAddr::is_ipv6)),
@@ -101,30 +107,16 @@ async fn wait_for_change(changes: &mut watch::Receiver<Vec<Member>>, failed: boo
 
 /// Publishes the network settings and server URLs in a ConfigMap that joining hosts may read.
 async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network) {
-    let client = loopback_client(&api);
-    let Ok(dns) = nth_address(&network.service_cidr, DNS_IP_OFFSET) else { return };
-    let config_maps = Api::<ConfigMap>::namespaced(client, "kube-public");
     let mut changes = store.membership();
     let mut published = None;
     loop {
-        let members = changes.borrow_and_update().clone();
-        let servers: Vec<String> =
-            members.iter().map(|member| format!("https://{}", member.server.api_address)).collect();
-        let config_map = json!({
-            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CLUSTER_INFO, "namespace": "kube-public"},
-            "data": {"clusterDNS": dns.to_string(), "clusterDomain": network.domain, "clusterCIDR": network.cluster_cidr,
-                "serviceCIDR": network.service_cidr, "servers": servers.join(",")},
-        });
-
+        let data = cluster_info::data(&network, &changes.borrow_and_update());
         let mut failed = false;
-        if published.as_ref() != Some(&config_map) {
-            match config_maps
-                .patch(CLUSTER_INFO, &PatchParams::apply("coracle").force(), &Patch::Apply(&config_map))
-                .await
-            {
-                Ok(_) => published = Some(config_map),
+        if published.as_ref() != Some(&data) {
+            match cluster_info::publish(&api, &data).await {
+                Ok(()) => published = Some(data),
                 Err(error) => {
-                    tracing::warn!(%error, "failed to write ConfigMap kube-public/{CLUSTER_INFO}");
+                    tracing::warn!(%error, "failed to publish the cluster info");
                     failed = true;
                 }
             }
@@ -137,7 +129,7 @@ async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network
 }
 
 /// Starts the controllers and the scheduler as in-process clients of the API server.
-async fn start_controllers(api: &ApiServer, config: &Config, ca: &Arc<ClusterCa>, tasks: &Tasks) {
+async fn start_controllers(api: &ApiServer, config: &Config, network: &Network, ca: &Arc<ClusterCa>, tasks: &Tasks) {
     let server = api.clone();
     let as_user = move |name: String, groups: Vec<String>| {
         kube::Client::new(server.client_for(UserInfo { name, groups, ..UserInfo::default() }), "default")
@@ -151,8 +143,9 @@ async fn start_controllers(api: &ApiServer, config: &Config, ca: &Arc<ClusterCa>
         entropy: config.entropy.clone(),
         root_ca: ca.certificate_pem().to_owned(),
         pod_range: Some(PodRange {
-            cluster_cidr: config.network.cluster_cidr.clone(),
-            node_bits: config.network.node_mask,
+            cidrs: network.cluster.pods,
+            node_mask: network.node_mask,
+            on_demand: network.cluster.datapath() == Datapath::Kernel,
         }),
         signer: Some(Arc::new(Signer { ca: ca.clone(), clock: config.clock.clone() })),
     };

@@ -4,6 +4,7 @@
 //!  startup           the start-up sequence
 //!  listener          the port shared by API clients and Raft peers
 //!  identity          the persisted cluster ID and member ID
+//!  network           the cluster's CIDRs, and their migration
 //!  join              the joining server's side of a join
 //!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
 //!  alarms            the routes that list and disarm store alarms
@@ -47,6 +48,7 @@ use std::{
 
 use apiserver::ApiServer;
 use auth::{ClusterCa, UserInfo};
+use cluster_network::DualStack;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use futures::{
     FutureExt,
@@ -64,7 +66,10 @@ pub use identity::has_state;
 pub use join::{Join, JoinError};
 pub use keyvalue::Limits as KeyValueLimits;
 pub use kubeconfig::servers_of;
-pub use network::{Network, NetworkError, nth_address};
+pub use network::{
+    HostNetwork, Network, NetworkError, NetworkOptions, migration::migrate_network, parse_cluster_cidr,
+    parse_service_cidr,
+};
 pub use raft::Member;
 pub use reachability::is_loopback;
 pub use reset::{ResetError, reset_members};
@@ -92,8 +97,10 @@ pub struct Config {
     pub join: Option<Join>,
     /// Additional subject alternative names for the serving certificate.
     pub tls_sans: Vec<String>,
-    /// The cluster's CIDRs and DNS domain.
-    pub network: Network,
+    /// The requested network configuration. An existing cluster keeps its own, and rejects options that differ.
+    pub network: NetworkOptions,
+    /// The host's privileges, routes and addresses.
+    pub host: Arc<dyn HostNetwork>,
     /// The wall clock.
     pub clock: SharedClock,
     /// The source of randomness.
@@ -124,6 +131,17 @@ pub enum ServerError {
     /// A CIDR is invalid, or the network configuration has changed.
     #[error(transparent)]
     Network(#[from] NetworkError),
+    /// A migration could not publish the new network configuration.
+    #[error("failed to publish the network configuration: {0}")]
+    ClusterInfo(#[source] Box<kube::Error>),
+    /// The API's second address, on the node IP, could not be bound.
+    #[error("failed to listen on {address} for the API: {source}; choose a single address with --listen")]
+    ListenOnNodeIp {
+        /// The node IP and the API's port.
+        address: SocketAddr,
+        /// The underlying error.
+        source: std::io::Error,
+    },
     /// A port could not be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
@@ -188,8 +206,9 @@ pub struct Server {
     config: Config,
     advertised: String,
     kubeconfig: PathBuf,
-    /// Whether this server bootstrapped the cluster instead of joining it.
-    bootstrapped: bool,
+    network: Network,
+    /// Whether this start created the cluster.
+    is_new_cluster: bool,
     // Keeps the directory locked for as long as the store is open.
     _data_dir: Arc<DataDir>,
 }
@@ -245,13 +264,15 @@ impl Server {
         credentials::issue(&self.ca, &servers, name, self.config.clock.now())
     }
 
-    /// Returns the Pod CIDR of the first node if this server bootstrapped the cluster, so that a co-located node need
-    /// not wait for its allocation.
-    ///
-    /// # Errors
-    /// Fails if the cluster CIDR is invalid.
-    pub fn pod_cidr_of_first_node(&self) -> Result<Option<String>, ServerError> {
-        Ok(self.bootstrapped.then(|| self.config.network.node_range(0)).transpose()?)
+    /// The cluster's network configuration.
+    pub fn network(&self) -> &Network {
+        &self.network
+    }
+
+    /// The blocks of the first node if this start created the cluster, so that a co-located node need not wait for
+    /// their allocation.
+    pub fn blocks_of_first_node(&self) -> Option<DualStack> {
+        self.network.first_blocks().filter(|_| self.is_new_cluster)
     }
 
     /// Resolves with the error if the store fails permanently.
@@ -278,18 +299,22 @@ fn loopback_client(api: &ApiServer) -> kube::Client {
 }
 
 /// The subject alternative names of the server's serving certificates.
-fn subject_alt_names(config: &Config, address: SocketAddr) -> Result<Vec<String>, ServerError> {
+fn subject_alt_names(
+    config: &Config,
+    network: &Network,
+    addresses: impl IntoIterator<Item = SocketAddr>,
+) -> Vec<String> {
     let mut names: Vec<String> =
         ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(str::to_owned).to_vec();
-    names.push(format!("kubernetes.default.svc.{}", config.network.domain));
+    names.push(format!("kubernetes.default.svc.{}", network.domain));
     names.push("127.0.0.1".to_owned());
-    names.push(address.ip().to_string());
+    names.extend(addresses.into_iter().map(|address| address.ip().to_string()));
     names.extend(config.advertise.clone());
-    names.push(nth_address(&config.network.service_cidr, 1)?.to_string());
+    names.push(network.api_ip().to_string());
     names.extend(config.tls_sans.iter().cloned());
     names.sort();
     names.dedup();
-    Ok(names)
+    names
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The server's main port. API clients and Raft peers share it and are distinguished by ALPN.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use apiserver::ApiServer;
 use component_base::Tasks;
@@ -9,7 +9,7 @@ use raft::RaftStore;
 use registry::Registry;
 use rustls::{ServerConfig, server::Acceptor};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
     sync::watch,
 };
 use tokio_rustls::LazyConfigAcceptor;
@@ -20,13 +20,24 @@ use crate::peers::{self, ALPN, REGISTRY_ALPN};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time left for handshakes in progress once shutdown begins.
 const SHUTDOWN_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+const BACKLOG: u32 = 1024;
+
+/// Listens on an address that the host may not have yet. The agent assigns the fallback node IP after the server has
+/// started.
+pub fn listen_freely(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    rustix::net::sockopt::set_ip_freebind(&socket, true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
 
 /// Terminates TLS and hands each connection to the API server, the Raft store or the registry.
 pub struct Dispatcher {
     pub store: RaftStore,
     pub registry: Arc<Registry>,
-    /// The TLS configuration for API clients.
-    pub api_tls: Arc<ServerConfig>,
+    /// The TLS configuration for API clients, once the network configuration is known.
+    pub api_tls: watch::Receiver<Option<Arc<ServerConfig>>>,
     /// The TLS configuration for Raft peers.
     pub peer_tls: Arc<ServerConfig>,
     /// The API server, once it is ready. Peers must be able to connect before then.
@@ -36,13 +47,12 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Accepts connections until the server stops.
-    pub async fn run(self, listener: TcpListener) {
-        let dispatcher = Arc::new(self);
-        let stopping = dispatcher.tasks.stopping();
+    pub async fn run(self: Arc<Self>, listener: TcpListener) {
+        let stopping = self.tasks.stopping();
 
         let on_connection = |stream, from| {
-            let handler = dispatcher.clone();
-            dispatcher.tasks.spawn_graceful("connection", async move {
+            let handler = self.clone();
+            self.tasks.spawn_graceful("connection", async move {
                 if let Err(error) = handler.serve_connection(stream).await {
                     tracing::debug!(%from, %error, "connection failed");
                 }
@@ -54,6 +64,12 @@ impl Dispatcher {
         }
     }
 
+    async fn wait_for_api_tls(&self) -> io::Result<Arc<ServerConfig>> {
+        let mut api_tls = self.api_tls.clone();
+        let config = api_tls.wait_for(Option::is_some).await.ok().and_then(|config| config.clone());
+        config.ok_or_else(|| io::Error::other("the server failed to start"))
+    }
+
     async fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let stopping = self.tasks.stopping();
@@ -62,8 +78,8 @@ impl Dispatcher {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
             let is_peer_protocol = |offer: &[u8]| offer == ALPN || offer == REGISTRY_ALPN;
             let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_peer_protocol));
-            let config = if is_peer { &self.peer_tls } else { &self.api_tls };
-            Ok::<_, io::Error>((is_peer, hello.into_stream(config.clone()).await?))
+            let config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
+            Ok::<_, io::Error>((is_peer, hello.into_stream(config).await?))
         };
         let (is_peer, stream) = tokio::select! {
             result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => result??,

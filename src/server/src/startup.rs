@@ -4,28 +4,34 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use apiserver::{ApiServer, Parts};
 use auth::{ClusterCa, TokenSigner};
+use cluster_network::Datapath;
 use component_base::{Tasks, metrics::Metrics};
 use fs_utils::files;
 use net_utils::listen;
 use raft::RaftStore;
 use registry::Registry;
-use storage::DataDir;
+use rustls::ServerConfig;
+use storage::{DataDir, StoreError};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
-    Config, Server, ServerError, alarms,
+    Config, Network, Server, ServerError, alarms,
     certificates::{ClockTime, RotatingCert},
     cluster_api::{self, Cluster},
     etcd_endpoint,
     identity::{self, Identity},
-    image_registry, join, keyvalue_api,
+    image_registry,
+    join::{self, JoinNetworkOptions},
+    keyvalue_api,
     kubeconfig::{self, AdminKubeconfig},
     leader,
-    listener::Dispatcher,
+    listener::{Dispatcher, listen_freely},
+    network::{cluster_info, migration, record::Record},
     peers::{Peers, RegistryPeers},
     reachability, subject_alt_names, tls,
 };
@@ -36,6 +42,8 @@ const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 const BALLAST_BYTES: u64 = 64 << 20;
 /// The NodePort range, inclusive.
 const NODE_PORTS: (u16, u16) = (30_000, 32_767);
+/// Delay before the cluster info is read again from an unavailable store.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Everything that must be shut down if start-up fails or is cancelled.
 #[derive(Default)]
@@ -60,10 +68,16 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     // Bind first, so that nothing on disk is touched if another process has the port.
     let (listener, addresses) = bind(&config).await?;
 
+    let is_new_cluster = config.join.is_none() && !identity::has_state(&config.data_dir);
+    let new_network = is_new_cluster.then(|| config.network.choose(&*config.host)).transpose()?;
+
     let dirs = Directories::open(&config)?;
-    let mut identity = load_or_create_identity(&config, &dirs, &addresses).await?;
+    let mut identity = load_or_create_identity(&config, &dirs, &addresses, new_network).await?;
     identity.check_store(&dirs.store.database())?;
-    config.network.check_unchanged(&dirs.server)?;
+    let record = Record::read(&dirs.server);
+    if let Some(record) = &record {
+        config.network.adopt(record.network.clone())?;
+    }
     let pki = Pki::load_or_create(&config, &dirs, &identity)?;
 
     let store = open_store(&config, &dirs, &addresses, &identity, &pki).await?;
@@ -76,16 +90,26 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     let startup = Startup { config, addresses, dirs, identity, pki, store, tasks: cleanup.tasks.clone() };
     let (api_ready, pending_api) = watch::channel(None);
     let registry = startup.open_registry();
-    startup.accept_connections(listener, pending_api.clone(), registry.clone())?;
+    let (api_tls, pending_api_tls) = watch::channel(None);
+    let dispatcher = startup.accept_connections(listener, pending_api.clone(), pending_api_tls, registry.clone());
+    let record = match record {
+        Some(record) => record,
+        None => startup.recover_network().await?,
+    };
+    let network = &record.network;
+    let node_address = startup.listen_on_node_ip(network, dispatcher)?;
+    api_tls.send_replace(Some(startup.api_tls(network, node_address)?));
+
     startup.wait_for_leader().await;
-    let api = startup.start_api_server(pending_api).await?;
+    let api = startup.start_api_server(network, node_address, pending_api).await?;
+    migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
     api_ready.send_replace(Some(image_registry::mount(&api, &registry)));
     startup.tasks.spawn("registry", registry.run_maintenance());
 
-    startup.serve_etcd_api().await?;
+    startup.serve_etcd_api(network).await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
-    startup.run_controllers_while_leader(api);
-    Ok(startup.into_server(kubeconfig))
+    startup.run_controllers_while_leader(api, network, node_address);
+    Ok(startup.into_server(kubeconfig, record.network, is_new_cluster))
 }
 
 /// The addresses of the server's main port.
@@ -123,11 +147,12 @@ impl Directories {
     }
 }
 
-/// Loads the stored identity. Without one, joins the configured cluster or bootstraps a new one.
+/// Loads the stored identity. Without one, joins the configured cluster or bootstraps a new one with `new_network`.
 async fn load_or_create_identity(
     config: &Config,
     dirs: &Directories,
     addresses: &Addresses,
+    new_network: Option<Network>,
 ) -> Result<Identity, ServerError> {
     if let Some(identity) = Identity::read(&dirs.server)? {
         // The operator wants to join one cluster, so do not start a member of another.
@@ -143,11 +168,19 @@ async fn load_or_create_identity(
                 name: config.name.clone(),
                 address: addresses.advertised.clone(),
                 level: raft::LEVEL,
-                network: Some(config.network.clone()),
+                network: None,
+                network_options: Some(JoinNetworkOptions::new(
+                    &config.network,
+                    config.host.check_kernel_datapath().err(),
+                )),
             };
             join::join(join, &request, &dirs.server, &dirs.pki, &*config.entropy).await
         }
         None => {
+            // Written first, because an identity without a record is taken for that of an earlier release.
+            if let Some(network) = new_network {
+                Record::from(network).write(&dirs.server)?;
+            }
             let identity = Identity::bootstrap(&*config.entropy);
             identity.write(&dirs.server)?;
             Ok(identity)
@@ -235,31 +268,74 @@ impl Startup {
         })
     }
 
-    /// Starts serving the main port. API clients wait until `api` is set.
+    /// Starts serving the main port. API clients wait until `api_tls` and `api` are set.
     fn accept_connections(
         &self,
         listener: TcpListener,
         api: watch::Receiver<Option<ApiServer>>,
+        api_tls: watch::Receiver<Option<Arc<ServerConfig>>>,
         registry: Arc<Registry>,
-    ) -> Result<(), ServerError> {
-        let (ca_pem, clock) = (self.pki.ca.certificate_pem(), &self.config.clock);
-        let (ca, sans) = (self.pki.ca.clone(), subject_alt_names(&self.config, self.addresses.local)?);
+    ) -> Arc<Dispatcher> {
+        let dispatcher = Arc::new(Dispatcher {
+            store: self.store.clone(),
+            registry,
+            api_tls,
+            peer_tls: self.pki.peers.server.clone(),
+            api,
+            tasks: self.tasks.clone(),
+        });
+        self.tasks.spawn_graceful("listener", dispatcher.clone().run(listener));
+        dispatcher
+    }
+
+    /// Replaces a missing `network.json` with the configuration that the cluster has published.
+    async fn recover_network(&self) -> Result<Record, ServerError> {
+        self.wait_for_leader().await;
+        let data = loop {
+            let read = tokio::select! {
+                read = cluster_info::read(&self.store) => read,
+                error = self.store.failed() => return Err(error.into()),
+            };
+            match read {
+                Err(error @ StoreError::Unavailable(_)) => tracing::warn!(%error, "waiting for the cluster info"),
+                read => break read?,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+
+        let options = &self.config.network;
+        let record =
+            Record::from(cluster_info::network(&data).map_or_else(|| options.legacy(), |it| options.adopt(it))?);
+        record.write_or_warn(&self.dirs.server);
+        Ok(record)
+    }
+
+    /// In the kernel datapath, also serves the API on an IP that Pods can reach, and returns that address.
+    fn listen_on_node_ip(
+        &self,
+        network: &Network,
+        dispatcher: Arc<Dispatcher>,
+    ) -> Result<Option<SocketAddr>, ServerError> {
+        let local = self.addresses.local;
+        let is_needed = network.cluster.datapath() == Datapath::Kernel && local.ip().is_loopback();
+        let ip = is_needed.then(|| self.config.host.api_ip()).flatten();
+        let Some(ip) = ip.filter(|ip| *ip != local.ip()) else { return Ok(None) };
+
+        let address = SocketAddr::new(ip, local.port());
+        let listener = listen_freely(address).map_err(|source| ServerError::ListenOnNodeIp { address, source })?;
+        self.tasks.spawn_graceful("listener", dispatcher.run(listener));
+        Ok(Some(address))
+    }
+
+    fn api_tls(&self, network: &Network, node_address: Option<SocketAddr>) -> Result<Arc<ServerConfig>, ServerError> {
+        let (ca, ca_pem, clock) = (self.pki.ca.clone(), self.pki.ca.certificate_pem(), &self.config.clock);
+        let sans = subject_alt_names(&self.config, network, node_address.into_iter().chain([self.addresses.local]));
         // The chain includes the CA certificate, because joining hosts only know its hash.
         let certificate =
             RotatingCert::new("apiserver", clock, Some(ca_pem), move |now| ca.server("kube-apiserver", &sans, now))?;
         let mut api_tls = apiserver::serve::rotating_server_config(certificate, ca_pem).map_err(tls::TlsError::from)?;
         api_tls.time_provider = Arc::new(ClockTime(clock.clone()));
-
-        let dispatcher = Dispatcher {
-            store: self.store.clone(),
-            registry,
-            api_tls: Arc::new(api_tls),
-            peer_tls: self.pki.peers.server.clone(),
-            api,
-            tasks: self.tasks.clone(),
-        };
-        self.tasks.spawn_graceful("listener", dispatcher.run(listener));
-        Ok(())
+        Ok(Arc::new(api_tls))
     }
 
     /// Waits until Raft has a leader. Nothing can be read before that.
@@ -273,7 +349,12 @@ impl Startup {
     }
 
     /// Starts the API server. Coracle's own routes call back into it through `api` once it is ready.
-    async fn start_api_server(&self, api: watch::Receiver<Option<ApiServer>>) -> Result<ApiServer, ServerError> {
+    async fn start_api_server(
+        &self,
+        network: &Network,
+        node_address: Option<SocketAddr>,
+        api: watch::Receiver<Option<ApiServer>>,
+    ) -> Result<ApiServer, ServerError> {
         let Self { config, pki, store, .. } = self;
         let ca_pem = pki.ca.certificate_pem();
         let kubelet_client =
@@ -290,7 +371,9 @@ impl Startup {
             store: store.clone(),
             cluster: self.identity.cluster.clone(),
             keys: self.dirs.pki.clone(),
-            network: config.network.clone(),
+            network: network.clone(),
+            loopback_address: Some(self.addresses.advertised.clone())
+                .filter(|advertised| node_address.is_some() && reachability::is_loopback(advertised)),
             api,
             clock: config.clock.clone(),
             peers: pki.peers.clone(),
@@ -299,7 +382,7 @@ impl Startup {
         let parts = Parts {
             config: apiserver::Config {
                 advertised: self.addresses.local,
-                service_range: config.network.service_range()?,
+                service_cidrs: network.cluster.services,
                 node_ports: NODE_PORTS,
                 issuer: ISSUER.to_owned(),
                 kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
@@ -324,10 +407,18 @@ impl Startup {
     }
 
     /// Serves the etcd API if `--etcd-listen` is set.
-    async fn serve_etcd_api(&self) -> Result<(), ServerError> {
+    async fn serve_etcd_api(&self, network: &Network) -> Result<(), ServerError> {
         let Some(address) = self.config.etcd_listen else { return Ok(()) };
-        etcd_endpoint::serve(address, &self.config, &self.dirs.pki, &self.store, &self.identity.cluster, &self.tasks)
-            .await
+        etcd_endpoint::serve(
+            address,
+            &self.config,
+            network,
+            &self.dirs.pki,
+            &self.store,
+            &self.identity.cluster,
+            &self.tasks,
+        )
+        .await
     }
 
     /// Writes the admin kubeconfig, spawns the task that keeps it current, and returns its path.
@@ -344,8 +435,9 @@ impl Startup {
         Ok(path)
     }
 
-    fn run_controllers_while_leader(&self, api: ApiServer) {
-        let task = leader::run(api, self.store.clone(), self.config.clone(), self.pki.ca.clone(), self.tasks.clone());
+    fn run_controllers_while_leader(&self, api: ApiServer, network: &Network, node_address: Option<SocketAddr>) {
+        let (store, config, ca) = (self.store.clone(), self.config.clone(), self.pki.ca.clone());
+        let task = leader::run(api, store, config, network.clone(), node_address, ca, self.tasks.clone());
         self.tasks.spawn_graceful("leader", task);
     }
 
@@ -360,7 +452,7 @@ impl Startup {
         Ok(RotatingCert::new(name, &self.config.clock, None, move |now| ca.client(user, groups, now))?)
     }
 
-    fn into_server(self, kubeconfig: PathBuf) -> Server {
+    fn into_server(self, kubeconfig: PathBuf, network: Network, is_new_cluster: bool) -> Server {
         Server {
             tasks: self.tasks,
             store: self.store,
@@ -368,7 +460,8 @@ impl Startup {
             config: self.config,
             advertised: self.addresses.advertised,
             kubeconfig,
-            bootstrapped: self.identity.bootstrapped,
+            network,
+            is_new_cluster,
             _data_dir: self.dirs.store,
         }
     }

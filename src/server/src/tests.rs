@@ -35,12 +35,8 @@ fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>) -> Config 
         registry_quota: 0,
         join: None,
         tls_sans: Vec::new(),
-        network: Network {
-            cluster_cidr: "127.80.0.0/16".to_owned(),
-            node_mask: 18,
-            service_cidr: "127.112.0.0/16".to_owned(),
-            domain: "cluster.local".to_owned(),
-        },
+        network: network::tests::options("pods=127.80.0.0/16 services=127.112.0.0/16"),
+        host: Arc::new(network::tests::TestHost::default()),
         clock,
         entropy: Arc::new(OsEntropy),
     }

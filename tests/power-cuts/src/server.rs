@@ -158,6 +158,7 @@ impl Life<'_> {
         let stderr = fs::File::create(self.dir.path().join("stderr"))?;
         let mut command = Command::new(&self.plan.coracle);
         command.args(["server", "--log", "info", "--server-name", "cut", "--listen", "127.0.0.1:0", "--data-dir"]);
+        command.env("CORACLE_DATAPATH", "userspace");
         command.arg(data).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr).spawn()
     }
 

@@ -2,6 +2,8 @@
 
 use std::{net::IpAddr, path::Path};
 
+use apimachinery::cidr::{self, IpNet};
+use cluster_network::{ClusterNetwork, DualStack};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
@@ -17,6 +19,9 @@ use crate::{
 
 const NAMESPACE: &str = "kube-public";
 const NAME: &str = "coracle-cluster";
+/// The CIDRs of a cluster whose servers are too old to publish them.
+const DEFAULT_CLUSTER_CIDR: &str = "127.64.0.0/12";
+const DEFAULT_SERVICE_CIDR: &str = "127.96.0.0/16";
 
 /// The settings that all nodes of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,9 +38,49 @@ pub struct ClusterInfo {
     /// The Service CIDR.
     #[serde(rename = "serviceCIDR", default, skip_serializing_if = "Option::is_none")]
     pub service_cidr: Option<String>,
+    /// The IPv6 Pod CIDR of a dual-stack cluster.
+    #[serde(rename = "clusterCIDRv6", default, skip_serializing_if = "Option::is_none")]
+    pub cidr_v6: Option<String>,
+    /// The IPv6 Service CIDR of a dual-stack cluster.
+    #[serde(rename = "serviceCIDRv6", default, skip_serializing_if = "Option::is_none")]
+    pub service_cidr_v6: Option<String>,
+    /// The network backend, unless it is `auto`.
+    #[serde(rename = "networkBackend", default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<String>,
 }
 
+/// The cluster info has a value that this version does not support.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to parse {0:?} in the cluster's network configuration; upgrade this node to the servers' version")]
+pub struct InvalidNetwork(String);
+
 impl ClusterInfo {
+    /// Parses the CIDRs and the backend.
+    ///
+    /// # Errors
+    /// If one of them is invalid.
+    pub fn network(&self) -> Result<ClusterNetwork, InvalidNetwork> {
+        let invalid = |text: &str| InvalidNetwork(text.to_owned());
+        let parse_v6 = |text: &str| match cidr::parse(text) {
+            Some(IpNet::V6(cidr)) => Ok(cidr.trunc()),
+            _ => Err(invalid(text)),
+        };
+        let parse = |ipv4: &str, ipv6: Option<&str>| -> Result<DualStack, InvalidNetwork> {
+            let ipv4 = cidr::parse_v4(ipv4).ok_or_else(|| invalid(ipv4))?.trunc();
+            Ok(DualStack { ipv4, ipv6: ipv6.map(parse_v6).transpose()? })
+        };
+
+        let backend = self.backend.as_deref().map(|name| name.parse().map_err(|_| invalid(name)));
+        Ok(ClusterNetwork {
+            pods: parse(self.cidr.as_deref().unwrap_or(DEFAULT_CLUSTER_CIDR), self.cidr_v6.as_deref())?,
+            services: parse(
+                self.service_cidr.as_deref().unwrap_or(DEFAULT_SERVICE_CIDR),
+                self.service_cidr_v6.as_deref(),
+            )?,
+            backend: backend.transpose()?.unwrap_or_default(),
+        })
+    }
+
     fn from_config_map(map: &ConfigMap) -> Result<Self, String> {
         serde_json::to_value(&map.data).and_then(serde_json::from_value).map_err(|error| error.to_string())
     }
@@ -109,6 +154,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn network_is_parsed_with_the_defaults_of_older_servers() {
+        let network = |mut data: serde_json::Value| {
+            (data["clusterDNS"], data["clusterDomain"]) = (json!("10.96.0.10"), json!("c.local"));
+            let network = serde_json::from_value::<ClusterInfo>(data).expect("complete data").network();
+            network.map(|network| format!("{} {} {}", network.pods, network.services, network.backend)).ok()
+        };
+        let dual_stack = json!({"clusterCIDR": "10.32.0.0/12", "clusterCIDRv6": "fd00:32::/48", "networkBackend": "tls",
+            "serviceCIDR": "10.96.0.0/16", "serviceCIDRv6": "fd00:96::/112"});
+
+        assert_eq!(network(json!({})).as_deref(), Some("127.64.0.0/12 127.96.0.0/16 auto"));
+        assert_eq!(network(dual_stack).as_deref(), Some("10.32.0.0/12,fd00:32::/48 10.96.0.0/16,fd00:96::/112 tls"));
+        assert_eq!(network(json!({"networkBackend": "unknown"})), None);
+    }
 
     #[test]
     fn cluster_info_is_parsed_from_the_config_map() {

@@ -28,7 +28,7 @@ use kubelet::ServingCertificate;
 use net_utils::tls::{CaMismatch, pinned_client_config};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-pub use cluster_info::ClusterInfo;
+pub use cluster_info::{ClusterInfo, InvalidNetwork};
 pub use credentials::Credentials;
 pub use request::RequestError;
 
@@ -210,6 +210,11 @@ impl Identity {
         IdentityFiles::of(data_dir).ca()
     }
 
+    /// The path of the cached [`ClusterInfo`]. Without it, the next start waits for a server.
+    pub(crate) fn cluster_info_file(data_dir: &Path) -> PathBuf {
+        IdentityFiles::of(data_dir).cluster_info()
+    }
+
     /// Loads the identity from the data directory, or joins the cluster.
     ///
     /// # Errors
@@ -240,7 +245,13 @@ impl Identity {
             certificate: client_certificate.clone(),
             token: None,
             user_agent: pool::AGENT_USER_AGENT,
-            first: None,
+            // The server of `coracle up` also has an endpoint on the node IP, which may be that of an earlier run.
+            first: config
+                .credentials
+                .iter()
+                .flat_map(|given| given.servers.first())
+                .find(|it| it.is_loopback())
+                .cloned(),
             connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
             entropy: config.entropy.clone(),
         })?;

@@ -34,6 +34,13 @@ pub struct Address {
     pub port: u16,
 }
 
+impl Address {
+    /// Whether the host is a loopback IP.
+    pub fn is_loopback(&self) -> bool {
+        self.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+    }
+}
+
 /// A string that is not a server address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid server address {text:?}: expected https://HOST:PORT")]

@@ -5,6 +5,7 @@ use std::{io::ErrorKind, sync::Arc};
 
 use apimachinery::{addresses::is_cluster_address, status::Status};
 use axum::body::Body;
+use cluster_network::node::KUBELET_IP_ANNOTATION;
 use http::{Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1;
@@ -41,6 +42,8 @@ pub struct Location {
     pub node: String,
     /// The node's IP or host name.
     pub host: String,
+    /// The IP of the kubelet API, if it does not listen on `host`.
+    pub kubelet_ip: Option<String>,
     /// Port of the kubelet API.
     pub port: u16,
 }
@@ -72,7 +75,7 @@ impl KubeletClient {
         let Some(tls) = &self.tls else {
             return Err(fail::unavailable("this API server has no kubelet client certificate").into());
         };
-        let tcp = TcpStream::connect((location.host.as_str(), location.port))
+        let tcp = TcpStream::connect((location.kubelet_ip.as_deref().unwrap_or(&location.host), location.port))
             .await
             .map_err(|error| unreachable(error.to_string()))?;
         let _ = tcp.set_nodelay(true);
@@ -167,7 +170,8 @@ pub fn locate(core: &Core, node: &str) -> Result<Location, Box<Status>> {
     })?;
     let port = object.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
     let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0).unwrap_or(DEFAULT_PORT);
-    Ok(Location { node: node.to_owned(), host: host.to_owned(), port })
+    let kubelet_ip = object["metadata"]["annotations"][KUBELET_IP_ANNOTATION].as_str().map(str::to_owned);
+    Ok(Location { node: node.to_owned(), host: host.to_owned(), kubelet_ip, port })
 }
 
 /// Builds a kubelet request with an empty body.

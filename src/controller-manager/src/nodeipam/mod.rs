@@ -1,85 +1,169 @@
-//! The node IPAM controller. Allocates a Pod CIDR to each node.
+//! The node IPAM controller. Assigns each node its first block of Pod IPs per IP family, and further IPv4 blocks as Pods
+//! are bound to it.
+//!
+//! The Nodes are the only record of the assignments, so deleting a Node frees its blocks. No block is assigned twice: a
+//! single worker assigns them, the writes of an earlier leader are fenced before this one lists the Nodes, and a write
+//! with an unknown outcome keeps its blocks [reserved](Reservation).
 
-pub mod plan;
+mod plan;
 
-use std::net::Ipv4Addr;
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
-use kube::ResourceExt;
+use cluster_network::{DualStack, blocks};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::{Resource, ResourceExt};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::{
-    framework::{CachedApi, Context, Key, Outcome, Queue, Severity, is_not_found, spawn_workers},
+    endpoints,
+    framework::{
+        CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, Severity, SyncError, is_not_found, spawn_workers,
+    },
+    nodelifecycle::{BY_NODE, index_by_node},
     pods,
 };
 
 const NAME: &str = "node-ipam-controller";
 /// This controller runs under the node controller's ServiceAccount.
 const SERVICE_ACCOUNT: &str = "node-controller";
+/// The time over which Pod bindings are batched, because each sync counts all of a node's Pods.
+const BATCH_PERIOD: Duration = Duration::from_millis(20);
 
-/// The cluster CIDR and the size of the Pod CIDRs allocated from it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The cluster's Pod CIDRs and the way they are divided.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PodRange {
-    /// The CIDR of all Pod IPs, such as `127.64.0.0/12`.
-    pub cluster_cidr: String,
-    /// The prefix length of each node's Pod CIDR.
-    pub node_bits: u8,
+    /// The CIDRs of all Pod IPs.
+    pub cidrs: DualStack,
+    /// The prefix length of an IPv4 block.
+    pub node_mask: u8,
+    /// Whether a node gets further IPv4 blocks as it fills up.
+    pub on_demand: bool,
 }
 
 /// Starts the node IPAM controller.
 pub fn start(context: &Context, range: PodRange) {
     let (client, recorder) = context.client_and_recorder_as(SERVICE_ACCOUNT, "cidrAllocator");
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    index_by_node(&pods);
+
     let queue = Queue::new(context.clock.clone());
     let (node_queue, node_cache) = (queue.clone(), nodes.clone());
     nodes.on_change(move |change| match &change.new {
         Some(node) => node_queue.add(Key::of(&**node)),
-        // A deleted node frees a CIDR that other nodes may be waiting for.
+        // A deleted node frees blocks that other nodes may be waiting for.
         None => node_cache.list().iter().for_each(|node| node_queue.add(Key::of(&**node))),
     });
+    if range.on_demand {
+        let pod_queue = queue.clone();
+        pods.on_change(move |change| {
+            let old = change.old.as_deref().map(pods::node_name).unwrap_or_default();
+            if let Some(node) = change.new.as_deref().map(pods::node_name).filter(|node| *node != old) {
+                pod_queue.add_after(Key::new("", node), BATCH_PERIOD);
+            }
+        });
+    }
+
     let nodes = CachedApi::new(client, nodes, context.clock.clone());
-
-    // Use a single worker, because two could allocate the same CIDR.
+    let allocator = Arc::new(Allocator { range, nodes, pods, recorder, reservations: Mutex::default() });
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (nodes, pods, recorder, range) = (nodes.clone(), pods.clone(), recorder.clone(), range.clone());
-        async move {
-            let pod_cidr_of =
-                |node: &Node| node.spec.as_ref().and_then(|spec| spec.pod_cidr.clone()).filter(|cidr| !cidr.is_empty());
-            let Some(node) = nodes.cache().get(&key).filter(|node| pod_cidr_of(node).is_none()) else {
-                return Ok(Outcome::Done);
-            };
-            let taken: Vec<String> = nodes.cache().list().iter().filter_map(|node| pod_cidr_of(node)).collect();
-            let (mut local_ips, mut remote_ips) = (Vec::new(), Vec::new());
-            for pod in pods.list() {
-                let addresses = if pods::node_name(&pod) == &*key.name { &mut local_ips } else { &mut remote_ips };
-                addresses.extend(pod_ip(&pod));
-            }
-
-            let free = plan::choose(&range.cluster_cidr, range.node_bits, &taken, &local_ips, &remote_ips);
-            let Some(cidr) = free else {
-                let object = ObjectReference {
-                    api_version: Some("v1".to_owned()),
-                    kind: Some("Node".to_owned()),
-                    name: node.metadata.name.clone(),
-                    uid: node.uid(),
-                    ..ObjectReference::default()
-                };
-                let message = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
-                recorder.record(object, Severity::Normal, "CIDRNotAvailable", message);
-                return Ok(Outcome::Done);
-            };
-
-            let meta = json!({"resourceVersion": node.metadata.resource_version});
-            match nodes.patch(&key, &json!({"metadata": meta, "spec": {"podCIDR": cidr, "podCIDRs": [cidr]}})).await {
-                Err(error) if !is_not_found(&error) => Err(error.into()),
-                _ => Ok(Outcome::Done),
-            }
-        }
+        let allocator = allocator.clone();
+        async move { allocator.sync(&key).await }
     });
 }
 
-/// Returns the Pod's IP if it occupies one in its node's Pod CIDR.
-fn pod_ip(pod: &Pod) -> Option<Ipv4Addr> {
-    let uses_pod_network = !pods::is_finished(pod) && pod.spec.as_ref()?.host_network != Some(true);
-    pod.status.as_ref()?.pod_ip.as_ref().filter(|_| uses_pod_network)?.parse().ok()
+/// The blocks in a write that may still take effect. The write is conditional on `resource_version`, so its outcome is
+/// in the cache as soon as the cached Node has another one.
+struct Reservation {
+    resource_version: Option<String>,
+    blocks: Vec<IpNet>,
+}
+
+struct Allocator {
+    range: PodRange,
+    nodes: CachedApi<Node>,
+    pods: Informer<Pod>,
+    recorder: Recorder,
+    reservations: Mutex<HashMap<Key, Reservation>>,
+}
+
+impl Allocator {
+    async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
+        let Some(node) = self.nodes.cache().get(key) else { return Ok(Outcome::Done) };
+        let own_pods = self.pods.by_index(BY_NODE, &key.name);
+        let demand = plan::Demand {
+            primary: blocks::primary(&node),
+            current: blocks::all(&node),
+            pods: own_pods.iter().filter(|pod| needs_ip(pod)).count(),
+        };
+        if demand.is_met(&self.range) {
+            return Ok(Outcome::Done);
+        }
+
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.pods.list().into_iter().partition(|pod| pods::node_name(pod) == &*key.name);
+        let usage = plan::Usage { taken: self.taken(key), own_ips: pod_ips(&own), other_ips: pod_ips(&others) };
+        let plan = plan::plan(&self.range, &demand, &usage);
+        if plan.is_exhausted {
+            let message = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
+            self.recorder.record(node.object_ref(&()), Severity::Normal, "CIDRNotAvailable", message);
+        }
+        if plan.primary.is_empty() && plan.additional.is_empty() {
+            return Ok(Outcome::Done);
+        }
+
+        self.reserve(key, &node, plan.primary.iter().chain(&plan.additional).copied());
+        let mut patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}});
+        if let Some(first) = plan.primary.first() {
+            patch["spec"] = json!({"podCIDR": first.to_string(), "podCIDRs": strings(&plan.primary)});
+        }
+        if !plan.additional.is_empty() {
+            let additional = [&demand.current[demand.primary.len()..], &plan.additional[..]].concat();
+            patch["metadata"]["annotations"] = json!({blocks::ANNOTATION: strings(&additional).join(",")});
+        }
+
+        match self.nodes.patch(key, &patch).await {
+            Err(error) if !is_not_found(&error) => Err(error.into()),
+            _ => Ok(Outcome::Done),
+        }
+    }
+
+    /// The blocks that `node` cannot get: all assigned ones, and those that are reserved for other nodes.
+    fn taken(&self, node: &Key) -> Vec<IpNet> {
+        // Expire reservations before listing, so that the list includes the outcome of every expired one.
+        let mut reservations = self.reservations.lock();
+        reservations.retain(|key, reservation| {
+            self.nodes
+                .cache()
+                .get(key)
+                .is_some_and(|node| node.metadata.resource_version == reservation.resource_version)
+        });
+
+        let reserved =
+            reservations.iter().filter(|(key, _)| *key != node).flat_map(|(_, it)| it.blocks.iter().copied());
+        self.nodes.cache().list().iter().flat_map(|node| blocks::all(node)).chain(reserved).collect()
+    }
+
+    fn reserve(&self, key: &Key, node: &Node, blocks: impl Iterator<Item = IpNet>) {
+        let resource_version = node.metadata.resource_version.clone();
+        let mut reservations = self.reservations.lock();
+        let earlier = reservations.remove(key).filter(|earlier| earlier.resource_version == resource_version);
+        let blocks = earlier.into_iter().flat_map(|earlier| earlier.blocks).chain(blocks).collect();
+        reservations.insert(key.clone(), Reservation { resource_version, blocks: IpNet::aggregate(&blocks) });
+    }
+}
+
+/// Whether the Pod has or will have an IP in its node's blocks.
+fn needs_ip(pod: &Pod) -> bool {
+    !pods::is_finished(pod) && pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true))
+}
+
+fn pod_ips(pods: &[Arc<Pod>]) -> Vec<IpAddr> {
+    let addresses = pods.iter().filter(|pod| needs_ip(pod)).flat_map(|pod| endpoints::plan::addresses(pod));
+    addresses.filter_map(|ip| ip.parse().ok()).collect()
+}
+
+fn strings(blocks: &[IpNet]) -> Vec<String> {
+    blocks.iter().map(ToString::to_string).collect()
 }

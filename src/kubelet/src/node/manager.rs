@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use apimachinery::load_balancer;
+use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
 use component_base::Tasks;
 use component_helpers::local_volumes;
 use cri::v1;
@@ -221,7 +222,7 @@ impl NodeManager {
             &status::StatusInputs {
                 capacity: &self.capacity,
                 info: &self.info,
-                address: config.node_ip.to_string(),
+                ips: config.node_ips(),
                 hostname: &config.node_name,
                 port: self.port,
                 images: self.images.as_deref(),
@@ -321,8 +322,12 @@ impl NodeManager {
         };
     }
 
+    /// Sends the node's blocks to the runtime if they have changed. Other runtimes expect one block per IP family.
     async fn update_pod_cidr(&mut self) {
-        let cidr = self.node.as_ref().and_then(|node| node.spec.as_ref()?.pod_cidr.clone());
+        let is_built_in = self.context.runtime_name.load().as_str() == cri::RUNTIME_NAME;
+        let blocks = self.node.iter().flat_map(if is_built_in { blocks::all } else { blocks::primary });
+        let blocks: Vec<String> = blocks.map(|block| block.to_string()).collect();
+        let cidr = Some(blocks.join(",")).filter(|cidr| !cidr.is_empty());
         if cidr.is_none() || cidr == self.pod_cidr || !self.link.borrow().up {
             return;
         }
@@ -390,7 +395,14 @@ pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
 fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
     let load_balancer_ports = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
     let volumes = context.local_volumes.provisioning_dir().map(str::to_owned);
-    [(load_balancer::OFFER, load_balancer_ports), (local_volumes::DIRECTORY, volumes)].into()
+    let listen_ip = context.config.listen.ip();
+    let kubelet_ip = (listen_ip.is_loopback() && !context.config.node_ip.is_loopback()).then(|| listen_ip.to_string());
+    [
+        (load_balancer::OFFER, load_balancer_ports),
+        (local_volumes::DIRECTORY, volumes),
+        (KUBELET_IP_ANNOTATION, kubelet_ip),
+    ]
+    .into()
 }
 
 /// Waits for a change. Returns `None` if there is no receiver or the channel is closed.

@@ -22,7 +22,7 @@ const DECLARED_FEATURES: [&str; 2] = ["ExtendWebSocketsToKubelet", "InPlacePodLe
 pub(super) struct StatusInputs<'a> {
     pub capacity: &'a Capacity,
     pub info: &'a NodeSystemInfo,
-    pub address: String,
+    pub ips: Vec<String>,
     pub hostname: &'a str,
     pub port: u16,
     /// The node's images, or `None` if they have not been listed yet.
@@ -69,10 +69,11 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
         }),
     });
 
+    let internal_ips = inputs.ips.iter().map(|ip| address("InternalIP", ip));
     let features = inputs.runtime.features.as_ref();
     let images = inputs.images.map(<[_]>::to_vec).or_else(|| old?.images.clone());
     NodeStatus {
-        addresses: Some(vec![address("InternalIP", &inputs.address), address("Hostname", inputs.hostname)]),
+        addresses: Some(internal_ips.chain([address("Hostname", inputs.hostname)]).collect()),
         capacity: Some(inputs.capacity.capacity()),
         allocatable: Some(inputs.capacity.allocatable()),
         conditions: Some(timestamped.into()),
@@ -167,7 +168,7 @@ mod tests {
         let at = |second: i64, not_ready: Option<&str>| StatusInputs {
             capacity: &capacity,
             info: &info,
-            address: "127.0.0.1".to_owned(),
+            ips: vec!["127.0.0.1".to_owned()],
             hostname: "node-1",
             port: 10250,
             images: None,

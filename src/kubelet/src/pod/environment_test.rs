@@ -15,7 +15,8 @@ fn check(pod: Value, services: Vec<Value>) -> Result<Vec<(String, String)>, Envi
 
     let services: Vec<_> =
         services.into_iter().map(|service| Arc::new(serde_json::from_value(service).expect("a service"))).collect();
-    let node = NodeInfo { name: "node-1".to_owned(), ip: "127.0.0.1".to_owned(), allocatable: Default::default() };
+    let node =
+        NodeInfo { name: "node-1".to_owned(), ips: vec!["127.0.0.1".to_owned()], allocatable: Default::default() };
     let ips = ["127.64.0.9".to_owned()];
     let sources = EnvSources { objects: &objects, services: &services, node: &node, pod_ips: &ips };
     environment(&pod, &pod.containers()[0], &sources)

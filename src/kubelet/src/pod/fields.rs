@@ -15,8 +15,8 @@ use crate::quantity;
 pub struct NodeInfo {
     /// The node name.
     pub name: String,
-    /// The node IP.
-    pub ip: String,
+    /// The node's IPs, primary first.
+    pub ips: Vec<String>,
     /// The node's allocatable resources, which are the default for unset container limits.
     pub allocatable: BTreeMap<String, Quantity>,
 }
@@ -65,7 +65,8 @@ pub fn field_text_env(pod: &Pod, path: &str, node: &NodeInfo, pod_ips: &[String]
     match path {
         "spec.nodeName" => Ok(node.name.clone()),
         "spec.serviceAccountName" => Ok(spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default()),
-        "status.hostIP" | "status.hostIPs" => Ok(node.ip.clone()),
+        "status.hostIP" => Ok(node.ips.first().cloned().unwrap_or_default()),
+        "status.hostIPs" => Ok(node.ips.join(",")),
         "status.podIP" => Ok(pod_ips.first().cloned().unwrap_or_default()),
         "status.podIPs" => Ok(pod_ips.join(",")),
         _ => field_text(pod, path),
@@ -150,7 +151,7 @@ mod tests {
 
     fn node() -> NodeInfo {
         let allocatable = [("cpu".to_owned(), Quantity("2".to_owned()))].into();
-        NodeInfo { name: "node-1".to_owned(), ip: "127.0.0.1".to_owned(), allocatable }
+        NodeInfo { name: "node-1".to_owned(), ips: vec!["127.0.0.1".to_owned()], allocatable }
     }
 
     #[test]

@@ -235,7 +235,7 @@ async fn configure(
     };
 
     let node = context.node.load_full();
-    let ips = if pod.is_host_network() { vec![node.ip.clone()] } else { start.sandbox.ips.clone() };
+    let ips = if pod.is_host_network() { node.ips.clone() } else { start.sandbox.ips.clone() };
     let sources = EnvSources { objects: &start.objects, services: &services, node: &node, pod_ips: &ips };
     let environment = environment(pod, container, &sources).map_err(|error| error.to_string())?;
     let runtime_name = context.runtime_name.load();

@@ -54,8 +54,8 @@ pub struct StatusInputs<'a> {
     pub disruption: Option<&'a str>,
     /// The runtime name, which prefixes container IDs.
     pub runtime_name: &'a str,
-    /// The node IP.
-    pub node_ip: &'a str,
+    /// The node's IPs, primary first.
+    pub node_ips: &'a [String],
     /// When the kubelet first saw the Pod.
     pub first_seen: Timestamp,
     /// The current time.
@@ -94,7 +94,7 @@ pub fn generate(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
     let conditions = conditions::conditions(&parts);
 
     let ips: Vec<String> = match inputs.observed.sandbox() {
-        _ if pod.is_host_network() => vec![inputs.node_ip.to_owned()],
+        _ if pod.is_host_network() => inputs.node_ips.to_vec(),
         Some(sandbox) if sandbox.ready || inputs.terminated => sandbox.ips.clone(),
         _ => Vec::new(),
     };
@@ -107,8 +107,8 @@ pub fn generate(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
         reason: failure.map(|(reason, _)| reason.to_owned()).or(old.reason),
         message: failure.map(|(_, message)| message.to_owned()).or(old.message),
         conditions: Some(conditions),
-        host_ip: Some(inputs.node_ip.to_owned()),
-        host_ips: Some(vec![HostIP { ip: inputs.node_ip.to_owned() }]),
+        host_ip: inputs.node_ips.first().cloned(),
+        host_ips: Some(inputs.node_ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect()),
         pod_ip: pod_ips.as_ref().and_then(|ips| ips.first()).map(|ip| ip.ip.clone()),
         pod_ips,
         start_time: old.start_time.or(Some(Time(inputs.first_seen))),

@@ -34,7 +34,7 @@ fn status_after(pod: &Pod, observed: &ObservedPod, restarting: &[&str], failure:
         failure,
         disruption: None,
         runtime_name: "coracle",
-        node_ip: "10.0.0.1",
+        node_ips: &["10.0.0.1".to_owned()],
         first_seen: Timestamp::UNIX_EPOCH,
         now: Timestamp::UNIX_EPOCH,
     };

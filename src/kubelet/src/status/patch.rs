@@ -54,11 +54,13 @@ pub fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
         }
     }
 
-    // `podIPs` merges by key, so replace it explicitly to drop old entries.
-    if let Some(Value::Array(ips)) = fields.get_mut("podIPs")
-        && old.contains_key("podIPs")
-    {
-        ips.insert(0, json!({"$patch": "replace"}));
+    // These lists merge by key, so replace them explicitly to drop old entries.
+    for name in ["podIPs", "hostIPs"] {
+        if let Some(Value::Array(ips)) = fields.get_mut(name)
+            && old.contains_key(name)
+        {
+            ips.insert(0, json!({"$patch": "replace"}));
+        }
     }
 
     if fields.is_empty() {
@@ -92,6 +94,15 @@ mod tests {
         let patch = status_patch(&pod, &desired.expect("a status")).expect("a difference");
         let merged = json!([{"type": "Ready", "status": "True", "reason": null, "message": null}]);
         assert_eq!(patch["status"]["conditions"], merged, "a merge would keep omitted fields");
+    }
+
+    #[test]
+    fn changed_host_ip_replaces_the_old_one() {
+        let status = |ip: &str| json!({"hostIP": ip, "hostIPs": [{"ip": ip}]});
+        let pod: Pod = serde_json::from_value(json!({"metadata": {}, "status": status("10.0.0.1")})).expect("a pod");
+        let desired = serde_json::from_value(status("10.0.0.2")).expect("a status");
+        let patch = status_patch(&pod, &desired).expect("a difference");
+        assert_eq!(patch["status"]["hostIPs"], json!([{"$patch": "replace"}, {"ip": "10.0.0.2"}]));
     }
 
     #[test]

@@ -173,6 +173,8 @@ impl Cluster {
 
         command.arg(self.data(server)).args(["--listen", &self.api_address(server).to_string()]);
         command.args(["--etcd-listen", &self.etcd_address(server).to_string()]);
+        // Older versions do not have the flag.
+        command.env("CORACLE_DATAPATH", "userspace");
         let formed = self.kubeconfig.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         if join.is_none() && (formed || server != 0) && !self.data(server).exists() {
             return Err(format!("s{} has no state and would bootstrap a new cluster without a join token", server + 1));

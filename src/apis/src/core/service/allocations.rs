@@ -21,6 +21,7 @@ pub(super) fn preserve_allocations(new: &mut Value, old: &Value) {
         if let Some(policy) = old.get("ipFamilyPolicy") {
             default(new, "ipFamilyPolicy", policy.clone());
         }
+        release_secondary_family(new, old);
     }
 
     if needs_node_ports(new) && needs_node_ports(old) {
@@ -28,6 +29,17 @@ pub(super) fn preserve_allocations(new: &mut Value, old: &Value) {
     }
     if needs_health_check(new) && needs_health_check(old) && int(new, "healthCheckNodePort").unwrap_or_default() == 0 {
         copy_field(new, old, "healthCheckNodePort");
+    }
+}
+
+/// Setting the policy to `SingleStack` is enough to release the secondary cluster IP and family.
+fn release_secondary_family(new: &mut Value, old: &Value) {
+    for name in ["clusterIPs", "ipFamilies"] {
+        if let ([primary, _], "SingleStack") = (list(old, name), text(new, "ipFamilyPolicy"))
+            && list(new, name) == list(old, name)
+        {
+            new[name] = json!([primary]);
+        }
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn infer(spec: &mut Value) {
     }
 }
 
-/// Validates the cluster IPs and IP families, including against the cluster, which is IPv4-only.
+/// Validates the cluster IPs and IP families. The API server's allocator checks them against the cluster's CIDRs.
 pub(super) fn check(spec: &Value, old: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     let path = Path::new("spec");
@@ -58,15 +58,10 @@ pub(super) fn check(spec: &Value, old: &Value) -> ErrorList {
     }
 
     check_syntax(spec, old, &path, &mut errors);
-    if errors.is_empty() && !is_headless_without_selector(spec) {
-        check_cluster_families(spec, &path, &mut errors);
+    if errors.is_empty() {
+        check_single_stack(spec, &path, &mut errors);
     }
     errors
-}
-
-/// Whether the Service is headless and has no selector, so that its endpoints are managed externally.
-fn is_headless_without_selector(spec: &Value) -> bool {
-    is_headless(spec) && spec.get("selector").and_then(Value::as_object).is_none_or(serde_json::Map::is_empty)
 }
 
 fn check_syntax(spec: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
@@ -138,14 +133,16 @@ fn check_syntax(spec: &Value, old: &Value, path: &Path, errors: &mut ErrorList) 
     }
 }
 
-fn check_cluster_families(spec: &Value, path: &Path, errors: &mut ErrorList) {
-    for (index, family) in list(spec, "ipFamilies").iter().enumerate().filter(|(_, family)| *family != "IPv4") {
-        let field_path = path.child("ipFamilies").index(index);
-        errors.push(FieldError::invalid(&field_path, family.clone(), "not configured on this cluster"));
+fn check_single_stack(spec: &Value, path: &Path, errors: &mut ErrorList) {
+    if !matches!(text(spec, "ipFamilyPolicy"), "" | "SingleStack") {
+        return;
     }
-    if text(spec, "ipFamilyPolicy") == "RequireDualStack" {
-        let detail = "this cluster is not configured for dual-stack services";
-        errors.push(FieldError::invalid(&path.child("ipFamilyPolicy"), "RequireDualStack", detail));
+    for (name, plural) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
+        if list(spec, name).len() > 1 {
+            let detail =
+                format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {plural} are specified");
+            errors.push(FieldError::invalid(&path.child("ipFamilyPolicy"), "SingleStack", detail));
+        }
     }
 }
 

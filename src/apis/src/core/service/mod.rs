@@ -293,7 +293,7 @@ mod tests {
                     "spec.ports[1]: Duplicate value",
                 ],
             ),
-            (json!({"ports": [{"port": 80}], "ipFamilies": ["IPv6"]}), &["spec.ipFamilies[0]: Invalid value"]),
+            (json!({"ports": [{"port": 80}], "ipFamilies": ["IPv4", "IPv6"]}), &["spec.ipFamilyPolicy: Invalid value"]),
             (
                 json!({"ports": [{"port": 80}], "sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 86401}}}),
                 &["spec.sessionAffinityConfig.clientIP.timeoutSeconds: Invalid value"],

@@ -19,7 +19,7 @@ impl Worker {
         let results = &self.results;
         let probe = |id: &str, kind| results.get(id, kind);
         let runtime_name = self.context.runtime_name.load();
-        let node_ip = self.context.config.node_ip.to_string();
+        let node = self.context.node.load();
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
         generate(
             &self.pod,
@@ -37,7 +37,7 @@ impl Worker {
                 failure: self.failure.as_ref().map(|(reason, message)| (&**reason, message.as_str())),
                 disruption: self.disruption.as_deref(),
                 runtime_name: &runtime_name,
-                node_ip: &node_ip,
+                node_ips: &node.ips,
                 first_seen: self.first_seen,
                 now: self.context.config.clock.now(),
             },

@@ -4,12 +4,16 @@
 //! transaction that writes the Service also creates these keys and requires that they do not exist. Two servers can
 //! therefore never allocate the same value, and a crash leaves nothing to repair.
 
-use std::net::Ipv4Addr;
+mod cluster_ips;
+mod range;
+
+use std::net::IpAddr;
 
 use apimachinery::status::Status;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
+pub(crate) use self::range::ServiceRange;
 use super::{commit::Mutation, meta};
 use crate::{
     cacher::{Entry, Scope},
@@ -46,25 +50,8 @@ impl Reservations {
         mutation
     }
 
-    fn allocate_ip(&mut self, address: Ipv4Addr, service: &Value, created: &str, uid: String) {
-        let object = json!({
-            "apiVersion": "networking.k8s.io/v1",
-            "kind": "IPAddress",
-            "metadata": {
-                "name": address.to_string(),
-                "uid": uid,
-                "creationTimestamp": created,
-                "labels": {
-                    "ipaddress.kubernetes.io/ip-family": "IPv4",
-                    "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
-                },
-            },
-            "spec": {"parentRef": {
-                "group": "", "resource": "services",
-                "namespace": meta::str_field(service, "namespace"), "name": meta::str_field(service, "name"),
-            }},
-        });
-        self.allocated.push((ip_key(&address.to_string()), encoding::encode(&object).stored().clone()));
+    fn allocate_ip(&mut self, core: &Core, address: IpAddr, service: &Value) {
+        self.allocated.push((ip_key(&address.to_string()), ip_address_object(core, address, service)));
     }
 
     fn allocate_port(&mut self, port: u16, service: &Value) {
@@ -73,7 +60,33 @@ impl Reservations {
     }
 }
 
-fn ip_key(address: &str) -> Bytes {
+/// Encodes the `IPAddress` object that records the allocation of `address` to `service`.
+pub(crate) fn ip_address_object(core: &Core, address: IpAddr, service: &Value) -> Bytes {
+    let object = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "IPAddress",
+        "metadata": {
+            "name": address.to_string(),
+            "uid": core.entropy.uuid(),
+            "creationTimestamp": meta::time(core.clock.now()),
+            "labels": {
+                "ipaddress.kubernetes.io/ip-family": family_of(address),
+                "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
+            },
+        },
+        "spec": {"parentRef": {
+            "group": "", "resource": "services",
+            "namespace": meta::str_field(service, "namespace"), "name": meta::str_field(service, "name"),
+        }},
+    });
+    encoding::encode(&object).stored().clone()
+}
+
+fn family_of(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "IPv4" } else { "IPv6" }
+}
+
+pub(crate) fn ip_key(address: &str) -> Bytes {
     keys::full("networking.k8s.io", "ipaddresses", "", address)
 }
 
@@ -83,40 +96,6 @@ fn port_key(port: u16) -> Bytes {
 
 fn is_service(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.name == "services"
-}
-
-/// The Service CIDR, from which cluster IPs are allocated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ServiceRange {
-    first: u32,
-    size: u32,
-    bits: u8,
-}
-
-impl ServiceRange {
-    /// Parses an IPv4 CIDR; `None` if it is invalid or smaller than a /30.
-    pub fn parse(cidr: &str) -> Option<Self> {
-        let net = apimachinery::cidr::parse_v4(cidr).filter(|net| net.prefix_len() <= 30)?;
-        let size = 1u32.checked_shl((32 - net.prefix_len()).into())?;
-        Some(Self { first: net.network().into(), size, bits: net.prefix_len() })
-    }
-
-    /// Returns the IP at `offset` from the network address.
-    pub fn at(&self, offset: u32) -> Ipv4Addr {
-        Ipv4Addr::from(self.first + offset)
-    }
-
-    fn contains(&self, address: Ipv4Addr) -> bool {
-        let offset = u32::from(address).wrapping_sub(self.first);
-        // Exclude the network and broadcast addresses.
-        offset > 0 && offset < self.size - 1
-    }
-}
-
-impl std::fmt::Display for ServiceRange {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}/{}", Ipv4Addr::from(self.first), self.bits)
-    }
 }
 
 /// Allocates the cluster IP and node ports of a new Service. Does nothing for other kinds.
@@ -184,15 +163,14 @@ pub fn repairs(core: &Core) -> Vec<Mutation> {
         return Vec::new();
     };
 
-    let created = meta::time(core.clock.now());
     let services: Vec<_> = services.list(&Scope::All, None, |_| true).0.iter().map(|entry| entry.object()).collect();
     let mut repairs = Vec::new();
     for service in &services {
         for address in cluster_ips(service) {
-            let Ok(address) = address.parse::<Ipv4Addr>() else { continue };
+            let Ok(address) = address.parse::<IpAddr>() else { continue };
             if ip_addresses.get(&address.to_string()).is_none() {
                 let mut reservations = Reservations::default();
-                reservations.allocate_ip(address, service, &created, core.entropy.uuid());
+                reservations.allocate_ip(core, address, service);
                 repairs.push(reservations.into_mutation());
             }
         }
@@ -218,8 +196,8 @@ fn service_type(service: &Value) -> &str {
     service.pointer("/spec/type").and_then(Value::as_str).unwrap_or("ClusterIP")
 }
 
-/// Returns the Service's cluster IPs.
-fn cluster_ips(service: &Value) -> Vec<String> {
+/// Returns the Service's cluster IPs, in the canonical form that names their `IPAddress` objects.
+pub(crate) fn cluster_ips(service: &Value) -> Vec<String> {
     if service.is_null() || service_type(service) == "ExternalName" {
         return Vec::new();
     }
@@ -237,7 +215,7 @@ fn cluster_ips(service: &Value) -> Vec<String> {
     {
         cluster_ips.push(primary.to_owned());
     }
-    cluster_ips
+    cluster_ips.into_iter().map(|ip| ip.parse().map_or(ip, |ip: IpAddr| ip.to_string())).collect()
 }
 
 /// Returns the Service's node ports, including the health check port.
@@ -265,93 +243,12 @@ fn allocate(core: &Core, service: &mut Value, old: &Value, reservations: &mut Re
         return Ok(());
     }
     if service_type(service) != "ExternalName" {
-        allocate_cluster_ip(core, service, old, reservations)?;
+        cluster_ips::allocate(core, service, old, reservations)?;
     }
     if matches!(service_type(service), "NodePort" | "LoadBalancer") {
         allocate_node_ports(core, service, old, reservations)?;
     }
     Ok(())
-}
-
-fn allocate_cluster_ip(
-    core: &Core,
-    service: &mut Value,
-    old: &Value,
-    reservations: &mut Reservations,
-) -> Result<(), Box<Status>> {
-    let text = |service: &Value, pointer: &str| {
-        service.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
-    };
-    let mut requested = text(service, "/spec/clusterIP");
-    if requested.is_empty() {
-        requested = text(service, "/spec/clusterIPs/0");
-    }
-
-    let current = cluster_ips(old);
-    if requested.is_empty() {
-        // An update that omits the cluster IP keeps the current one.
-        requested = current.first().cloned().unwrap_or_default();
-    }
-
-    if requested != "None" {
-        if requested.is_empty() {
-            let address = pick_free_ip(core)?;
-            reservations.allocate_ip(address, service, &meta::time(core.clock.now()), core.entropy.uuid());
-            requested = address.to_string();
-        } else if !current.contains(&requested) {
-            let address = validate_requested_ip(core, service, &requested)?;
-            reservations.allocate_ip(address, service, &meta::time(core.clock.now()), core.entropy.uuid());
-        }
-    }
-
-    let spec = &mut service["spec"];
-    spec["clusterIPs"] = json!([requested]);
-    spec["clusterIP"] = requested.into();
-    let families = spec.get("ipFamilies").and_then(Value::as_array).is_some_and(|families| !families.is_empty());
-    if !families {
-        spec["ipFamilies"] = json!(["IPv4"]);
-    }
-    if spec.get("ipFamilyPolicy").and_then(Value::as_str).is_none_or(str::is_empty) {
-        spec["ipFamilyPolicy"] = "SingleStack".into();
-    }
-    Ok(())
-}
-
-fn is_ip_allocated(core: &Core, address: Ipv4Addr) -> bool {
-    let cache = core.cacher.resource("networking.k8s.io", "ipaddresses");
-    cache.is_some_and(|cache| cache.get(&address.to_string()).is_some())
-}
-
-fn pick_free_ip(core: &Core) -> Result<Ipv4Addr, Box<Status>> {
-    let range = core.config.service_range;
-    // Like kube-apiserver, leave the lower band to static allocations unless the upper band is full.
-    let reserved = (range.size / 16).clamp(16, 256).min(range.size / 2);
-    let upper = range.size - 1 - reserved;
-    let mut bytes = [0; 4];
-    core.entropy.fill(&mut bytes);
-
-    let start = u32::from_be_bytes(bytes) % upper.max(1);
-    let offsets = (0..upper).map(|step| reserved + (start + step) % upper).chain(1..reserved);
-    for offset in offsets.filter(|offset| *offset > 0) {
-        let address = range.at(offset);
-        if !is_ip_allocated(core, address) {
-            return Ok(address);
-        }
-    }
-
-    Err(fail::internal("failed to allocate a serviceIP: range is full").into())
-}
-
-fn validate_requested_ip(core: &Core, service: &Value, requested: &str) -> Result<Ipv4Addr, Box<Status>> {
-    let range = core.config.service_range;
-    let msg = match requested.parse::<Ipv4Addr>() {
-        Ok(address) if range.contains(address) && !is_ip_allocated(core, address) => return Ok(address),
-        Ok(address) if range.contains(address) => "provided IP is already allocated".to_owned(),
-        _ => format!("provided IP is not in the valid range. The range of valid IPs is {range}"),
-    };
-    let message = format!("Invalid value: [{requested:?}]: failed to allocate IP {requested}: {msg}");
-    let name = meta::str_field(service, "name");
-    Err(fail::invalid_one("", "Service", name, "spec.clusterIPs", "FieldValueInvalid", &message).into())
 }
 
 fn is_port_allocated(core: &Core, port: u16) -> bool {
@@ -471,17 +368,6 @@ fn validate_requested_port(core: &Core, service: &Value, field: &str, port: u16)
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn service_range_excludes_network_and_broadcast() {
-        let range = ServiceRange::parse("127.96.0.0/16").unwrap();
-        assert_eq!(range.at(1), Ipv4Addr::new(127, 96, 0, 1));
-        assert!(range.contains(Ipv4Addr::new(127, 96, 0, 10)));
-        assert!(!range.contains(Ipv4Addr::new(127, 96, 0, 0)) && !range.contains(Ipv4Addr::new(127, 96, 255, 255)));
-        assert!(!range.contains(Ipv4Addr::new(127, 97, 0, 1)));
-        assert_eq!(range.to_string(), "127.96.0.0/16");
-        assert_eq!(ServiceRange::parse("nonsense"), None);
-    }
 
     #[test]
     fn allocations_depend_on_service_type() {
