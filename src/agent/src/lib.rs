@@ -100,6 +100,9 @@ pub enum AgentError {
     /// The node cannot join the cluster.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// The host cannot run the kernel datapath.
+    #[error(transparent)]
+    NodeNetwork(#[from] node_network::Error),
     /// The runtime does not start.
     #[error(transparent)]
     Runtime(#[from] RuntimeProcessError),
@@ -150,6 +153,7 @@ impl Agent {
         let offer = watch::Sender::new(offer(&config));
         config.identity.clone().spawn_maintenance(tasks);
         let network = network::Context::start(&config, client.clone(), tasks);
+        network::host::start(&network, tasks).await?;
         let runtime_root = config.data_dir.path().join("runtime");
         let tunnel = network::tunnel::start(&network, &config, tasks)?;
         keyvalue::spawn(uncached_client, &runtime_root, tasks);
@@ -178,11 +182,6 @@ impl Agent {
                 (socket, Some(handoff))
             }
         };
-
-        // The proxy and DNS listen on Service IPs.
-        if let Err(error) = cni::userspace::add_local_route(network.network.services.ipv4) {
-            tracing::error!(%error, "failed to route the Service CIDR to this node: run as root, or use a --service-cidr in 127.64.0.0/10");
-        }
 
         let _dns = network::cluster_dns::start(&network, &config, tasks)?;
 

@@ -88,6 +88,7 @@ pub fn load(field: Field, register: u32) -> Expressions {
         Field::Daddr(Family::Ipv6) => payload(NFT_PAYLOAD_NETWORK_HEADER, 24),
         Field::Sport => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0),
         Field::Dport => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2),
+        Field::VxlanId => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12),
         Field::Protocol => meta(MetaKey::L4Proto, register),
         Field::Iifname => meta(MetaKey::Iifname, register),
         Field::Oifname => meta(MetaKey::Oifname, register),

@@ -66,6 +66,8 @@ pub enum Field {
     Sport,
     /// `th dport`.
     Dport,
+    /// The VNI of a VXLAN packet, `@th,96,24`. The rule must match the protocol and the port first.
+    VxlanId,
     /// `iifname`.
     Iifname,
     /// `oifname`.
@@ -105,6 +107,7 @@ impl Field {
     pub(crate) fn bytes(self) -> usize {
         match self {
             Self::Protocol => 1,
+            Self::VxlanId => 3,
             Self::Sport | Self::Dport | Self::OriginalDport => 2,
             Self::Iifname | Self::Oifname => IFNAMSIZ,
             _ => self.family().map_or(size_of::<u32>(), Family::address_bytes),
@@ -121,6 +124,7 @@ impl Field {
                     8
                 }
             }
+            Self::VxlanId => 4,
             Self::Protocol => 12,
             Self::Sport | Self::Dport | Self::OriginalDport => 13,
             // `nft` has no other 32-bit integer type that may be part of a concatenation.
@@ -133,6 +137,7 @@ impl Field {
     }
 
     pub(crate) fn is_big_endian(self) -> bool {
-        self.family().is_some() || matches!(self, Self::Protocol | Self::Sport | Self::Dport | Self::OriginalDport)
+        self.family().is_some()
+            || matches!(self, Self::VxlanId | Self::Protocol | Self::Sport | Self::Dport | Self::OriginalDport)
     }
 }

@@ -64,6 +64,7 @@ async fn nft_lists_rules_as_they_were_built() {
             Rule::new().has_prefix(Field::Iifname, "veth").fails_reverse_path(),
             "iifname \"veth*\" fib saddr . iif oif 0",
         ),
+        (Rule::new().equal(Field::VxlanId, Value::vxlan_id(0x0102)), "@th,96,24 0x102"),
         (Rule::new().is_neighbor_discovery(), "icmpv6 type 135-136"),
         (Rule::new().not_equal(Field::Iifname, Value::link_name("lo")), "iifname != \"lo\""),
         (

@@ -31,6 +31,11 @@ impl Value {
         Self(integer.to_ne_bytes().to_vec())
     }
 
+    /// A VXLAN network identifier, which has 24 bits.
+    pub fn vxlan_id(id: u32) -> Self {
+        Self(id.to_be_bytes()[1..].to_vec())
+    }
+
     /// The name of a link.
     pub fn link_name(name: &str) -> Self {
         let mut bytes = name.as_bytes().to_vec();

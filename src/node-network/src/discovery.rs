@@ -64,7 +64,7 @@ pub(crate) fn mtu(host: &Snapshot, node_ip: IpAddr, backend: Backend) -> u32 {
     }
 }
 
-pub(crate) fn used_cidrs(host: &Snapshot) -> Vec<IpNet> {
+fn used_cidrs(host: &Snapshot) -> Vec<IpNet> {
     let routes = host.foreign_routes().filter(|route| !route.is_default()).map(|route| route.destination);
     let addresses = host.addresses.iter().filter(|address| !host.is_own_link(address.link));
     let mut cidrs: Vec<_> = routes.chain(addresses.map(|address| address.cidr.trunc())).collect();

@@ -1,6 +1,85 @@
 //! The host side of the kernel datapath: forwarding, masquerading and routes between nodes.
+//!
+//! [`start`] runs one level-triggered reconciler. It compares a snapshot of the host with the state that the cluster's Nodes
+//! require, and applies the difference whenever a Node, a link, an address, a route, a sysctl or its nftables table changes. A second
+//! task keeps Pod traffic flowing through the host's firewall.
+//!
+//! All state is in the kernel and recognizable as Coracle's. A restarted agent therefore adopts it without interrupting traffic, and
+//! [`teardown`] needs no records.
 
 mod discovery;
+mod error;
+mod events;
+mod firewall;
+mod forwarding;
+mod links;
+mod lock;
+mod nodes;
+mod plan;
+mod reconciler;
+mod report;
+mod requests;
+mod rules;
 mod snapshot;
+mod teardown;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+
+use cluster_network::{ClusterNetwork, Problems};
+use component_base::Tasks;
+use tokio::sync::watch;
 
 pub use discovery::{NodeIps, default_node_ips, host_routes, pod_mtu};
+pub use error::Error;
+pub use teardown::teardown;
+
+/// The settings of a node.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The name of the node's own Node.
+    pub node_name: String,
+    /// The Node's `InternalIP`. An address in the Pod CIDR, as on a host without a network, is added to the host.
+    pub node_ip: IpAddr,
+    /// The cluster's CIDRs and backend.
+    pub network: ClusterNetwork,
+    /// Whether CNI plugins or an external runtime connect the Pods. Their routes then take the place of Coracle's.
+    pub has_external_cni: bool,
+}
+
+/// Sets up the host, and keeps it in line with the cluster until `tasks` stop. The host's state then stays in place.
+///
+/// On return, [`LINK_LOCAL_IPV4`](cluster_network::node::LINK_LOCAL_IPV4) can be bound. This does not wait for the API server.
+///
+/// # Errors
+/// Fails without root or nftables, or if another agent uses this network namespace. Lesser faults are recorded in `problems`.
+pub async fn start(config: Config, client: kube::Client, problems: Problems, tasks: &Tasks) -> Result<(), Error> {
+    nftables::table_names().map_err(Error::Preflight)?;
+    let lock = lock::Lock::acquire()?;
+
+    let (sender, topology) = watch::channel(None);
+    let mut reconciler = reconciler::Reconciler::new(config.clone(), topology, problems.clone())?;
+    reconciler.reconcile().await?;
+    let mut firewall = firewall::Firewall::new(config.clone(), problems)?;
+    firewall.reconcile().await;
+
+    // Neither task is cancelled during a change, which could otherwise outlast the lock and race with a teardown.
+    let stopping = tasks.stopping();
+    tasks.spawn("node-network-nodes", nodes::watch(client, config, sender));
+    tasks.spawn_graceful("node-network", async move {
+        tokio::join!(reconciler.run(stopping.cancelled()), firewall.run(stopping.cancelled()));
+        drop(lock);
+    });
+    Ok(())
+}
+
+/// Runs netlink requests, `/proc` accesses and child processes off the async threads.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down and is about to drop the caller.
+        Err(Err(_cancelled)) => std::future::pending().await,
+    }
+}

@@ -1,17 +1,18 @@
-//! A snapshot of the links, addresses and routes of the calling thread's network namespace.
+//! A snapshot of the links, addresses, routes and neighbours of the calling thread's network namespace.
 
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use cluster_network::node::LINK_PREFIX;
+use cluster_network::node::{LINK_PREFIX, VXLAN_LINK};
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink::{Connection, NETLINK_ROUTE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope},
-    link::{LinkAttribute, LinkMessage},
+    link::{InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage},
+    neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState},
     route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
 };
 
@@ -24,6 +25,8 @@ pub struct Snapshot {
     pub addresses: Vec<Address>,
     /// The IPv4 and IPv6 routes of all tables.
     pub routes: Vec<Route>,
+    /// The permanent entries of the VXLAN link.
+    pub neighbours: Vec<Neighbour>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -31,9 +34,24 @@ pub struct Link {
     pub index: u32,
     pub name: String,
     pub mtu: u32,
+    pub is_up: bool,
+    /// Whether the link is Ethernet with ARP, on which any neighbour can be a next hop. WireGuard and TUN links are not.
+    pub is_ethernet: bool,
+    pub mac: Vec<u8>,
+    /// The outer source address of a VXLAN link.
+    pub vxlan_source: Option<Ipv4Addr>,
 }
 
-#[derive(Debug, Clone)]
+/// An ARP or NDP entry, or an entry of the VXLAN forwarding database, which maps the MAC to the remote host's IP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Neighbour {
+    pub link: u32,
+    pub is_fdb: bool,
+    pub ip: IpAddr,
+    pub mac: [u8; 6],
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Address {
     pub link: u32,
     /// The address with the prefix length of its subnet.
@@ -43,7 +61,7 @@ pub struct Address {
     pub stable: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
     pub destination: IpNet,
     pub kind: RouteType,
@@ -57,32 +75,50 @@ pub struct Route {
 
 impl Snapshot {
     pub fn read() -> io::Result<Self> {
+        let mut connection = Connection::open(NETLINK_ROUTE)?;
         let mut snapshot = Self::default();
-        for request in [
-            RouteNetlinkMessage::GetLink(LinkMessage::default()),
-            RouteNetlinkMessage::GetAddress(AddressMessage::default()),
-            RouteNetlinkMessage::GetRoute(RouteMessage::default()),
-        ] {
-            for message in dump(request)? {
-                match message {
-                    RouteNetlinkMessage::NewLink(link) => snapshot.links.push(Link::parse(&link)),
-                    RouteNetlinkMessage::NewAddress(address) => snapshot.addresses.extend(Address::parse(&address)),
-                    RouteNetlinkMessage::NewRoute(route) => snapshot.routes.extend(Route::parse(&route)),
-                    _ => {}
-                }
+        snapshot.extend(connection.dump(RouteNetlinkMessage::GetLink(LinkMessage::default()))?);
+        snapshot.extend(connection.dump(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?);
+        snapshot.extend(connection.dump(RouteNetlinkMessage::GetRoute(RouteMessage::default()))?);
+
+        if let Some(vxlan) = snapshot.link_named(VXLAN_LINK).map(|link| link.index) {
+            for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
+                let mut request = NeighbourMessage::default();
+                request.header.family = family;
+                snapshot.extend(connection.dump(RouteNetlinkMessage::GetNeighbour(request))?);
+            }
+            snapshot.neighbours.retain(|neighbour| neighbour.link == vxlan);
+        }
+        Ok(snapshot)
+    }
+
+    fn extend(&mut self, messages: Vec<RouteNetlinkMessage>) {
+        for message in messages {
+            match message {
+                RouteNetlinkMessage::NewLink(link) => self.links.push(Link::parse(&link)),
+                RouteNetlinkMessage::NewAddress(address) => self.addresses.extend(Address::parse(&address)),
+                RouteNetlinkMessage::NewRoute(route) => self.routes.extend(Route::parse(&route)),
+                RouteNetlinkMessage::NewNeighbour(neighbour) => self.neighbours.extend(Neighbour::parse(&neighbour)),
+                _ => {}
             }
         }
+    }
 
-        Ok(snapshot)
+    pub fn link_named(&self, name: &str) -> Option<&Link> {
+        self.links.iter().find(|link| link.name == name)
+    }
+
+    /// Finds `ip` on a link that Coracle did not create.
+    pub fn foreign_address(&self, ip: IpAddr) -> Option<&Address> {
+        self.addresses.iter().find(|address| address.cidr.addr() == ip && !self.is_own_link(address.link))
     }
 
     pub fn link(&self, index: u32) -> Option<&Link> {
         self.links.iter().find(|link| link.index == index)
     }
 
-    /// Whether Coracle created the link.
     pub fn is_own_link(&self, index: u32) -> bool {
-        self.link(index).is_some_and(|link| link.name.starts_with(LINK_PREFIX))
+        self.link(index).is_some_and(Link::is_own)
     }
 
     /// The routes that Coracle did not create.
@@ -93,42 +129,58 @@ impl Snapshot {
     }
 }
 
-fn dump(request: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
-    let socket = netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_ROUTE)?;
-    let mut message = NetlinkMessage::from(request);
-    message.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    message.finalize();
-    let mut packet = vec![0; message.buffer_len()];
-    message.serialize(&mut packet);
-    socket.send(&packet, 0)?;
-
-    let mut messages = Vec::new();
-    loop {
-        let (packet, _) = socket.recv_from_full()?;
-        let mut rest = packet.as_slice();
-        while !rest.is_empty() {
-            let response = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest).map_err(io::Error::other)?;
-            rest = rest.get((response.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
-            match response.payload {
-                NetlinkPayload::InnerMessage(message) => messages.push(message),
-                NetlinkPayload::Error(error) => return Err(error.to_io()),
-                _ => return Ok(messages),
-            }
-        }
-    }
-}
-
 impl Link {
-    pub fn parse(message: &LinkMessage) -> Self {
-        let mut link = Self { index: message.header.index, ..Self::default() };
+    /// Whether Coracle created the link.
+    pub fn is_own(&self) -> bool {
+        self.name.starts_with(LINK_PREFIX)
+    }
+
+    fn parse(message: &LinkMessage) -> Self {
+        let header = &message.header;
+        let mut link = Self {
+            index: header.index,
+            is_up: header.flags.contains(LinkFlags::Up),
+            is_ethernet: header.link_layer_type == LinkLayerType::Ether && !header.flags.contains(LinkFlags::Noarp),
+            ..Self::default()
+        };
+
         for attribute in &message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => link.name.clone_from(name),
                 LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+                LinkAttribute::Address(mac) => link.mac.clone_from(mac),
+                LinkAttribute::LinkInfo(infos) => link.vxlan_source = infos.iter().find_map(vxlan_source),
                 _ => {}
             }
         }
         link
+    }
+}
+
+fn vxlan_source(info: &LinkInfo) -> Option<Ipv4Addr> {
+    let LinkInfo::Data(InfoData::Vxlan(options)) = info else { return None };
+    options.iter().find_map(|option| if let InfoVxlan::Local(ip) = option { Some(*ip) } else { None })
+}
+
+impl Neighbour {
+    fn parse(message: &NeighbourMessage) -> Option<Self> {
+        let (mut ip, mut mac) = (None, None);
+        for attribute in &message.attributes {
+            match attribute {
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => ip = Some((*address).into()),
+                NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => ip = Some((*address).into()),
+                NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
+                    ip = <[u8; 4]>::try_from(bytes.as_slice()).ok().map(IpAddr::from);
+                }
+                NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.as_slice().try_into().ok(),
+                _ => {}
+            }
+        }
+
+        let header = &message.header;
+        let neighbour =
+            Self { link: header.ifindex, is_fdb: header.family == AddressFamily::Bridge, ip: ip?, mac: mac? };
+        (header.state == NeighbourState::Permanent).then_some(neighbour)
     }
 }
 
@@ -158,7 +210,7 @@ impl Address {
 
 impl Route {
     /// Returns `None` for families other than IPv4 and IPv6. Of several next hops, the first is used.
-    pub fn parse(message: &RouteMessage) -> Option<Self> {
+    fn parse(message: &RouteMessage) -> Option<Self> {
         let RouteHeader { address_family, destination_prefix_length, kind, table, protocol, .. } = message.header;
         let mut destination: IpAddr = match address_family {
             AddressFamily::Inet => Ipv4Addr::UNSPECIFIED.into(),
@@ -183,7 +235,8 @@ impl Route {
         }
 
         let destination = IpNet::new(destination, destination_prefix_length).ok()?;
-        let link = link.or(first_hop.map(|hop| hop.interface_index));
+        // IPv6 reports the loopback link for an unreachable route, and IPv4 none.
+        let link = link.or(first_hop.map(|hop| hop.interface_index)).filter(|_| kind != RouteType::Unreachable);
         Some(Self { destination, kind, table, protocol, metric, link, gateway, source })
     }
 

@@ -2,6 +2,7 @@
 
 pub mod cluster_dns;
 mod conditions;
+pub mod host;
 mod pod_links;
 pub mod policy;
 pub mod tunnel;

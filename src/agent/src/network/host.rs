@@ -1,0 +1,29 @@
+//! Prepares the host's network for the cluster's datapath.
+
+use cluster_network::Datapath;
+use component_base::Tasks;
+
+use super::Context;
+
+/// Once this returns, cluster DNS and the service proxy can bind their addresses.
+pub async fn start(context: &Context, tasks: &Tasks) -> Result<(), node_network::Error> {
+    if context.network.datapath() == Datapath::Userspace {
+        make_service_cidr_local(context);
+        return Ok(());
+    }
+
+    let config = node_network::Config {
+        node_name: context.node_name.clone(),
+        node_ip: context.node_ip,
+        network: context.network,
+        has_external_cni: context.has_external_cni,
+    };
+    node_network::start(config, context.client.clone(), context.problems.clone(), tasks).await
+}
+
+/// The userspace proxy and DNS listen on cluster IPs.
+fn make_service_cidr_local(context: &Context) {
+    if let Err(error) = cni::userspace::add_local_route(context.network.services.ipv4) {
+        tracing::error!(%error, "failed to route the Service CIDR to this node: run as root, or use a --service-cidr in 127.64.0.0/10");
+    }
+}

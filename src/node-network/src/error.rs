@@ -1,0 +1,38 @@
+//! The crate's error type.
+
+use std::io;
+
+/// The reason why the host's network could not be set up or removed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The process is not root, or the kernel has no nftables.
+    #[error(
+        "failed to start the kernel datapath: {0}; it requires root and nftables, whereas a cluster created with \
+         --cluster-cidr 127.64.0.0/12 --service-cidr 127.96.0.0/16 uses the userspace datapath, which requires neither"
+    )]
+    Preflight(nftables::Error),
+    /// Another process holds the lock of the network namespace.
+    #[error(
+        "another Coracle agent already runs the kernel datapath in this network namespace: stop it first, or use another network \
+         namespace"
+    )]
+    AlreadyRunning,
+    /// The kernel rejected an nftables transaction.
+    #[error(transparent)]
+    Nftables(#[from] nftables::Error),
+    /// A netlink request, a sysctl or a command failed.
+    #[error("failed to {action}: {cause}")]
+    Host {
+        /// A verb phrase, such as `create link coracle-host`.
+        action: String,
+        /// The errno, or the command's output.
+        cause: io::Error,
+    },
+}
+
+impl Error {
+    /// For use with `map_err`.
+    pub(crate) fn host<E: Into<io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> Self {
+        move |cause| Self::Host { action: action.into(), cause: cause.into() }
+    }
+}

@@ -1,0 +1,105 @@
+//! Coexistence with the host's firewall.
+//!
+//! A packet must be accepted by every base chain, so Coracle's own tables cannot override a drop policy of Docker, ufw or
+//! firewalld. In [`iptables`], where programs customarily add their own chains, Coracle adds one too. A [`native`] nftables ruleset
+//! is loaded as a whole from its owner's configuration, so Coracle reports it with the fix instead.
+
+mod iptables;
+mod native;
+
+use std::{pin::pin, time::Duration};
+
+use cluster_network::{Problem, Problems};
+use tokio::time::sleep;
+
+use self::{
+    iptables::{Iptables, Mode},
+    native::{ForeignChain, RulesetEvents},
+};
+use crate::{
+    Config, Error, blocking,
+    report::{Reporter, degraded},
+};
+
+/// iptables-legacy sends no notifications.
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Firewalls load their rules with many commands in a row.
+const SETTLE_DELAY: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub struct Firewall {
+    config: Config,
+    events: RulesetEvents,
+    reporter: Reporter,
+    needs_retry: bool,
+}
+
+impl Firewall {
+    pub fn new(config: Config, problems: Problems) -> Result<Self, Error> {
+        let events = RulesetEvents::open().map_err(Error::host("monitor nftables"))?;
+        Ok(Self { config, events, reporter: Reporter::new(problems), needs_retry: false })
+    }
+
+    /// Reconciles after every change of the host's firewall, until `stop` completes.
+    pub async fn run(mut self, stop: impl Future<Output = ()>) {
+        let mut stop = pin!(stop);
+        loop {
+            tokio::select! {
+                () = &mut stop => return,
+                () = self.events.changed() => sleep(SETTLE_DELAY).await,
+                () = sleep(LEGACY_POLL_INTERVAL) => {
+                    if !self.needs_retry && Iptables::legacy_in_use().next().is_none() {
+                        continue;
+                    }
+                }
+            }
+            self.reconcile().await;
+        }
+    }
+
+    pub async fn reconcile(&mut self) {
+        self.events.discard();
+        let config = self.config.clone();
+        let (problems, errors) = blocking(move || open_firewalls(&config)).await;
+
+        self.needs_retry = !errors.is_empty();
+        let failures = errors.iter().map(|error| {
+            degraded("FirewallUpdateFailed", format!("the host's firewall may drop Pod traffic: {error}"))
+        });
+        self.reporter.replace(problems.into_iter().chain(failures));
+    }
+}
+
+/// Removes Coracle's chains from iptables.
+pub fn remove_rules() -> Result<(), Error> {
+    // Without nftables there is only iptables-legacy.
+    let chains = native::foreign_chains().unwrap_or_default();
+    iptables_in_use(&chains).iter().try_for_each(|iptables| iptables.remove_chains().map(drop))
+}
+
+fn open_firewalls(config: &Config) -> (Vec<Problem>, Vec<Error>) {
+    let mut errors = Vec::new();
+    let mut chains = native::foreign_chains().map_err(|error| errors.push(error)).unwrap_or_default();
+    chains.retain(|chain| chain.filters(config.network.pods));
+
+    for iptables in iptables_in_use(&chains) {
+        match iptables.allow_pod_traffic(config) {
+            Ok(true) if iptables.mode == Mode::Nft => {
+                chains.retain(|chain| chain.iptables_family() != Some(iptables.family))
+            }
+            Ok(_) => {}
+            Err(error) => errors.push(error),
+        }
+    }
+
+    (chains.iter().filter_map(|chain| chain.problem(config)).collect(), errors)
+}
+
+fn iptables_in_use(chains: &[ForeignChain]) -> Vec<Iptables> {
+    let families = chains.iter().filter_map(ForeignChain::iptables_family);
+    let mut in_use: Vec<_> =
+        families.map(|family| Iptables { mode: Mode::Nft, family }).chain(Iptables::legacy_in_use()).collect();
+    in_use.sort();
+    in_use.dedup();
+    in_use
+}
