@@ -16,7 +16,6 @@ use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     sync::Arc,
-    time::Duration,
 };
 
 use apimachinery::load_balancer::{Offer, port_name};
@@ -30,8 +29,6 @@ pub use identity::{Credentials, Identity, JoinConfig, JoinError};
 use offline_cache::OfflineCache;
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
-/// How long the proxy holds a connection for an endpoint that is starting.
-const CONNECTION_HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 const OFFLINE_CACHE_DIR: &str = "memory";
 
 /// The agent's configuration.
@@ -183,19 +180,10 @@ impl Agent {
             }
         };
 
-        let _dns = network::cluster_dns::start(&network, &config, tasks)?;
+        let dns = network::cluster_dns::start(&network, &config, tasks)?;
 
         let load_balancer = config.load_balancer.then(|| offer.subscribe());
-        let proxy = kube_proxy::Config {
-            client: client.clone(),
-            node_name: node_name.clone(),
-            node_ip: config.node_ip,
-            offer,
-            handoff_socket,
-            mesh: network::tunnel::proxy_mesh(&tunnel),
-            hold: CONNECTION_HOLD_TIMEOUT,
-        };
-        kube_proxy::run(proxy, tasks).await;
+        network::services::start(&network, dns, offer, handoff_socket, network::tunnel::proxy_mesh(&tunnel), tasks);
 
         let has_listed_pods = Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods()));
         let network_policy = network::policy::start(&network, config.dns_address, has_listed_pods.clone(), tasks);

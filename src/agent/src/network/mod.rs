@@ -5,6 +5,7 @@ mod conditions;
 pub mod host;
 mod pod_links;
 pub mod policy;
+pub mod services;
 pub mod tunnel;
 
 use std::{net::IpAddr, sync::Arc};

@@ -7,7 +7,7 @@ use std::{
 
 use component_base::Tasks;
 use futures::{FutureExt, future::BoxFuture};
-use kube_proxy::Forwarded;
+use kube_proxy::{DatagramSink, Forwarded, UdpFlow};
 use node_tunnel::{Caller, StreamTunnel, Tunnel};
 use tokio::net::TcpStream;
 
@@ -47,5 +47,10 @@ impl kube_proxy::Mesh for ProxyMesh {
 
     fn forward(&self, client: TcpStream, pod: SocketAddr) -> BoxFuture<'_, Forwarded> {
         self.0.forward_tcp(client, pod).boxed()
+    }
+
+    fn open_udp(&self, client: IpAddr, pod: SocketAddr, receive: DatagramSink) -> Option<UdpFlow> {
+        let (sender, run) = self.0.open_udp(client, pod, receive)?;
+        Some(UdpFlow { send: Box::new(move |datagram| sender.send(datagram)), run: run.boxed() })
     }
 }

@@ -1,0 +1,42 @@
+//! Starts the Service proxy.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use apimachinery::load_balancer::Offer;
+use component_base::Tasks;
+use kube_proxy::{Mesh, NodeLocalEndpoint, Protocol};
+use tokio::sync::watch;
+
+use super::{Context, cluster_dns};
+
+/// How long the proxy holds a connection for an endpoint that is starting.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub fn start(
+    context: &Context,
+    dns: cluster_dns::Addresses,
+    offer: watch::Sender<Offer>,
+    handoff_socket: Option<PathBuf>,
+    mesh: Arc<dyn Mesh>,
+    tasks: &Tasks,
+) {
+    let node_local = [(Protocol::Udp, dns.udp), (Protocol::Tcp, dns.tcp)].map(|(protocol, target)| NodeLocalEndpoint {
+        protocol,
+        service: dns.service,
+        target,
+    });
+
+    let config = kube_proxy::Config {
+        node_name: context.node_name.clone(),
+        node_ip: context.node_ip,
+        network: context.network,
+        node_local: node_local.into(),
+        offer,
+        problems: context.problems.clone(),
+        has_policies: context.has_policies.subscribe(),
+        handoff_socket,
+        mesh: Some(mesh),
+        hold_timeout: HOLD_TIMEOUT,
+    };
+    kube_proxy::spawn(&config, &context.client, tasks);
+}
