@@ -20,6 +20,9 @@ const SLOTS_DEFAULT_MAX: u32 = 5_000;
 const FALLBACK_SLOTS: [u32; 3] = [1000, 100, 10];
 /// Spin's limit. wasmtime's default of 20,000 rejects real programs.
 const TABLE_ELEMENTS_MAX: usize = 100_000;
+/// Resetting dirty pages instead of unmapping them doubles the rate of short requests. Every slot that a large instance has ever
+/// used keeps this much resident, so it covers only what a small request touches.
+const KEEP_RESIDENT_BYTES: usize = 128 << 10;
 
 /// Returns the number of slots that `vm.max_map_count` allows.
 pub(crate) fn default_slots() -> u32 {
@@ -55,8 +58,7 @@ fn with_pool(slots: u32) -> wasmtime::Result<(Engine, u32)> {
         .table_elements(TABLE_ELEMENTS_MAX)
         .max_core_instance_size(4 << 20)
         .max_component_instance_size(4 << 20)
-        // Resetting dirty pages instead of unmapping them doubles the rate of short requests.
-        .linear_memory_keep_resident(2 << 20)
+        .linear_memory_keep_resident(KEEP_RESIDENT_BYTES)
         .table_keep_resident(64 << 10)
         .max_unused_warm_slots(32)
         .pagemap_scan(Enabled::Auto);
@@ -64,4 +66,43 @@ fn with_pool(slots: u32) -> wasmtime::Result<(Engine, u32)> {
     let mut config = images::engine_config();
     config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
     Ok((Engine::new(&config)?, slots))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs::File, os::unix::fs::FileExt};
+
+    use wasmtime::{Instance, Module, Store};
+
+    use super::*;
+
+    fn resident_bytes(start: usize, length: usize) -> usize {
+        const PRESENT: u64 = 1 << 63;
+        let page_size = rustix::param::page_size();
+        let pagemap = File::open("/proc/self/pagemap").expect("open pagemap");
+
+        let is_present = |page: &usize| {
+            let mut entry = [0; size_of::<u64>()];
+            pagemap.read_exact_at(&mut entry, (page * size_of::<u64>()) as u64).expect("read pagemap");
+            u64::from_ne_bytes(entry) & PRESENT != 0
+        };
+        (start / page_size..(start + length) / page_size).filter(is_present).count() * page_size
+    }
+
+    #[test]
+    fn freed_slot_releases_the_memory_of_a_large_instance() {
+        let (engine, _) = with_pool(1).expect("create engine");
+        let wasm = wat::parse_str(r#"(module (memory (export "memory") 64))"#).expect("valid module");
+        let module = Module::new(&engine, wasm).expect("compile");
+        let mut store = Store::new(&engine, ());
+        let instance = Instance::new(&mut store, &module, &[]).expect("instantiate");
+        let memory = instance.get_memory(&mut store, "memory").expect("exported memory").data_mut(&mut store);
+        let (start, length) = (memory.as_ptr().addr(), memory.len());
+        memory.fill(1);
+        assert_eq!(resident_bytes(start, length), 4 << 20);
+
+        drop(store);
+
+        assert!(resident_bytes(start, length) <= 128 << 10);
+    }
 }
