@@ -2,4 +2,5 @@
 
 #[allow(dead_code, unused_imports, reason = "the tests that use the rest are being added")]
 mod lab;
+mod policy;
 mod reachability;
