@@ -9,6 +9,7 @@ use super::{NextSync, Stage, Worker};
 use crate::{
     events::Severity,
     pod::{
+        observed_pod::Phase,
         operations::{self, OperationResult},
         traits::PodExt,
     },
@@ -40,8 +41,11 @@ impl Worker {
         if self.enforcement.as_ref().is_none_or(|enforcement| enforcement.sandbox_id != sandbox.id) {
             let ips: Vec<IpAddr> = sandbox.ips.iter().filter_map(|ip| ip.parse().ok()).collect();
             hook.update_pod(&self.pod, &ips);
-            // An earlier kubelet has waited for the policies of a sandbox in which it started containers.
-            let in_force = self.observed.containers.iter().any(|container| container.sandbox_id == sandbox.id);
+            // An earlier kubelet has waited for the policies of a running container, whose connections must not be reset.
+            let in_force = self
+                .observed
+                .alive()
+                .any(|container| container.sandbox_id == sandbox.id && container.phase == Phase::Running);
             let sandbox_id = sandbox.id.clone();
             self.enforcement =
                 Some(Enforcement { sandbox_id, ips, in_force, busy: false, not_before: None, failures: 0 });
