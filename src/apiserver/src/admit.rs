@@ -5,6 +5,7 @@ use apimachinery::{
     field::ErrorList,
     status::{GroupKind, Status},
 };
+use cluster_network::Datapath;
 use serde_json::{Value, json};
 
 use crate::{
@@ -16,6 +17,9 @@ use crate::{
     resources::Resource,
     webhooks,
 };
+
+const UNENFORCED_NETWORK_POLICY: &str = "this NetworkPolicy is not enforced, because the cluster uses the userspace datapath; \
+    to enforce it, run the cluster as root and move it to the kernel datapath with `coracle network migrate`";
 
 /// Admission for one request: mutating before the object is prepared for storage, validating afterwards.
 #[derive(Debug)]
@@ -77,8 +81,18 @@ impl<'a> Admission<'a> {
         for warning in self.core.admission.validate(&request)? {
             self.context.warnings.add(warning);
         }
+        if self.writes_unenforced_network_policy(operation) {
+            self.context.warnings.add(UNENFORCED_NETWORK_POLICY.to_owned());
+        }
         policies::validate(&self.attributes(operation, &name), object, old)?;
         webhooks::validate(&self.attributes(operation, &name), object, old).await
+    }
+
+    fn writes_unenforced_network_policy(&self, operation: Operation) -> bool {
+        self.core.config.datapath == Datapath::Userspace
+            && matches!(operation, Operation::Create | Operation::Update)
+            && self.resource.group == "networking.k8s.io"
+            && self.resource.name == "networkpolicies"
     }
 
     fn attributes<'r>(&'r self, operation: Operation, name: &'r str) -> webhooks::AdmissionAttributes<'r> {

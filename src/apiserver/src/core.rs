@@ -11,7 +11,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use axum::Router;
-use cluster_network::DualStack;
+use cluster_network::{Datapath, DualStack};
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use rustls::client::ResolvesClientCert;
 use storage::SharedStore;
@@ -31,6 +31,8 @@ pub struct Config {
     pub advertised: SocketAddr,
     /// The CIDRs from which Service cluster IPs are allocated.
     pub service_cidrs: DualStack,
+    /// The datapath of the nodes, which determines whether they enforce NetworkPolicy.
+    pub datapath: Datapath,
     /// Inclusive NodePort range.
     pub node_ports: (u16, u16),
     /// Issuer (`iss`) of ServiceAccount tokens.

@@ -6,6 +6,7 @@ mod conversion;
 mod crds;
 mod dual_stack;
 mod flow_schemas;
+mod network_policy;
 mod request_span;
 mod subresources;
 mod unknown_outcome;
@@ -15,6 +16,7 @@ use std::{sync::Arc, time::Duration};
 
 use auth::UserInfo;
 use axum::body::Body;
+use cluster_network::Datapath;
 use component_base::{Clock, OsEntropy, SharedClock, SharedEntropy, SystemClock, Tasks, metrics::Metrics};
 use futures::StreamExt;
 use http::{Request, StatusCode, header};
@@ -66,6 +68,7 @@ impl Cluster {
         let config = Config {
             advertised: "127.0.0.1:6443".parse().unwrap(),
             service_cidrs,
+            datapath: if service_cidrs.ipv4.addr().is_loopback() { Datapath::Userspace } else { Datapath::Kernel },
             node_ports: (30000, 30003),
             issuer: issuer.into(),
             kubelet_tls: None,

@@ -383,6 +383,7 @@ impl Startup {
             config: apiserver::Config {
                 advertised: self.addresses.local,
                 service_cidrs: network.cluster.services,
+                datapath: network.cluster.datapath(),
                 node_ports: NODE_PORTS,
                 issuer: ISSUER.to_owned(),
                 kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
