@@ -279,7 +279,7 @@ impl Enforcer {
 }
 
 /// Established flows bypass the policies, so a client that kept sending to the previous Pod with one of these IPs would reach
-/// the new one.
+/// the new one. The built-in runtime deletes them when it releases an IP, but not after a crash, and CNI plugins never do.
 async fn delete_flows(ips: BTreeSet<IpAddr>) -> Result<(), Error> {
     if ips.is_empty() {
         return Ok(());
