@@ -5,7 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use super::*;
 
 /// Guests with the same socket subcommands, for WASI 0.2 and 0.3.
-const GUESTS: [&str; 2] = ["probe", "probe-sockets"];
+pub const GUESTS: [&str; 2] = ["probe", "probe-sockets"];
 /// Spellings of the node's loopback that a socket address can have.
 const LOOPBACK_IPS: [&str; 7] =
     ["127.0.0.1", "0.0.0.0", "[::1]", "[::]", "[::ffff:127.0.0.1]", "[::ffff:7f00:1]", "[::ffff:0.0.0.0]"];
@@ -45,7 +45,7 @@ impl LoopbackServers {
 
 impl Node {
     /// Runs a socket subcommand of `guest` on every address, and returns its output.
-    async fn probe_addresses(&self, guest: &str, sandbox: &str, subcommand: &str, addresses: &[String]) -> Vec<String> {
+    pub async fn probe_addresses(&self, guest: &str, sandbox: &str, subcommand: &str, addresses: &[String]) -> Vec<String> {
         let image = self.image(guest).await;
         let args: Vec<&str> = [subcommand].into_iter().chain(addresses.iter().map(String::as_str)).collect();
         let status = self.run_to_completion(sandbox, container(&format!("{guest}-{subcommand}"), &image, &args)).await;

@@ -9,6 +9,7 @@ mod commands;
 mod databases;
 mod density;
 mod http;
+mod kernel_datapath;
 mod limits;
 mod linking;
 mod linux;
@@ -80,21 +81,7 @@ impl Node {
 
     async fn open(dir: Arc<tempfile::TempDir>, cidr: String, adapt: Configure) -> Self {
         let root = dir.path().join("runtime");
-        let config = adapt(Config {
-            root: root.clone(),
-            socket: root.join("cri.sock"),
-            handoff_socket: Some(root.join("handoff.sock")),
-            pod_cidr: Some(cidr.clone()),
-            registries: Registries::default(),
-            compiler: Compiler::InProcess,
-            shim_command: linux::shim_command(),
-            network: NetworkConfig::Userspace,
-            end_containers: false,
-            registry_idle_timeout: Some(Duration::from_millis(300)),
-            guests_max: Some(400),
-            clock: Arc::new(SystemClock),
-            entropy: Arc::new(OsEntropy),
-        });
+        let config = adapt(default_config(&root, &cidr));
 
         let process =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
@@ -180,6 +167,12 @@ impl Node {
             annotations: HashMap::from([(labels::POD_IMAGES.to_owned(), "[]".to_owned())]),
             ..Default::default()
         }
+    }
+
+    async fn set_pod_cidr(&self, list: &str) -> Result<(), Status> {
+        let network_config = Some(v1::NetworkConfig { pod_cidr: list.to_owned() });
+        let request = v1::UpdateRuntimeConfigRequest { runtime_config: Some(v1::RuntimeConfig { network_config }) };
+        self.cri.runtime.clone().update_runtime_config(request).await.map(drop)
     }
 
     async fn run_sandbox(&self, config: v1::PodSandboxConfig) -> Result<String, Status> {
@@ -290,6 +283,24 @@ impl Drop for Node {
             process.shutdown_background();
         }
     }
+}
+
+fn default_config(root: &Path, cidr: &str) -> Config {
+Config {
+            root: root.to_owned(),
+            socket: root.join("cri.sock"),
+            handoff_socket: Some(root.join("handoff.sock")),
+            pod_cidr: Some(cidr.to_owned()),
+            registries: Registries::default(),
+            compiler: Compiler::InProcess,
+            shim_command: linux::shim_command(),
+            network: NetworkConfig::Userspace,
+            end_containers: false,
+            registry_idle_timeout: Some(Duration::from_millis(300)),
+            guests_max: Some(400),
+            clock: Arc::new(SystemClock),
+            entropy: Arc::new(OsEntropy),
+}
 }
 
 /// Returns the path of a guest in `wasm-examples/target/guests`.

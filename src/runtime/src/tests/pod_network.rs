@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use super::{linux::image, *};
 
-const SERVE: &str = "busybox mkdir /www; echo linux > /www/index.html; exec busybox httpd -f -h /www -p 9090";
+pub const SERVE: &str = "busybox mkdir /www; echo linux > /www/index.html; exec busybox httpd -f -h /www -p 9090";
 
 /// Counts this node's Pods that have a network namespace. Other tests run concurrently on the same host.
 fn links(cidr: &str) -> usize {

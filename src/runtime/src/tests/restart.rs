@@ -68,15 +68,9 @@ async fn pod_cidr_from_kubelet_is_persisted() {
     let error = node.run_sandbox(node.sandbox_config("early")).await.expect_err("no range yet");
     assert_eq!(error.code(), Code::Unavailable);
 
-    let set_cidr = |node: &Node, cidr: &str| {
-        let network_config = Some(v1::NetworkConfig { pod_cidr: cidr.to_owned() });
-        let mut runtime = node.cri.runtime.clone();
-        let runtime_config = Some(v1::RuntimeConfig { network_config });
-        async move { runtime.update_runtime_config(v1::UpdateRuntimeConfigRequest { runtime_config }).await }
-    };
-    assert_eq!(set_cidr(&node, "nonsense").await.expect_err("no range").code(), Code::InvalidArgument);
+    assert_eq!(node.set_pod_cidr("nonsense").await.expect_err("no range").code(), Code::InvalidArgument);
 
-    set_cidr(&node, &node.cidr).await.expect("update succeeds");
+    node.set_pod_cidr(&node.cidr).await.expect("update succeeds");
     assert!(ready(&node).await);
 
     let (first, ip) = node.sandbox("first").await;
@@ -87,11 +81,11 @@ async fn pod_cidr_from_kubelet_is_persisted() {
 
     // A new CIDR applies to new Pods. Existing Pods keep their IPs, which are still reserved when the old CIDR returns.
     let other = node.cidr.replace(".0/24", ".128/25");
-    set_cidr(&node, &other).await.expect("update succeeds");
+    node.set_pod_cidr(&other).await.expect("update succeeds");
     let (_, third) = node.sandbox("third").await;
     assert!(third.to_string().ends_with(".130"), "{third}");
 
-    set_cidr(&node, &node.cidr).await.expect("update succeeds");
+    node.set_pod_cidr(&node.cidr).await.expect("update succeeds");
     let (_, fourth) = node.sandbox("fourth").await;
     assert!(![ip, next, third].contains(&fourth), "{fourth}");
 
