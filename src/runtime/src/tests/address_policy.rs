@@ -45,7 +45,13 @@ impl LoopbackServers {
 
 impl Node {
     /// Runs a socket subcommand of `guest` on every address, and returns its output.
-    pub async fn probe_addresses(&self, guest: &str, sandbox: &str, subcommand: &str, addresses: &[String]) -> Vec<String> {
+    pub async fn probe_addresses(
+        &self,
+        guest: &str,
+        sandbox: &str,
+        subcommand: &str,
+        addresses: &[String],
+    ) -> Vec<String> {
         let image = self.image(guest).await;
         let args: Vec<&str> = [subcommand].into_iter().chain(addresses.iter().map(String::as_str)).collect();
         let status = self.run_to_completion(sandbox, container(&format!("{guest}-{subcommand}"), &image, &args)).await;

@@ -104,11 +104,14 @@ fn dual_stack_guests_serve_on_their_ipv6_address() {
     in_namespace(async || {
         let node = Node::start_with(kernel(BLOCKS)).await;
 
-        for (guest, ipv4, ipv6) in [("probe", "10.32.0.2:53", "[fd00::2]:53"), ("probe-sockets", "10.32.0.3:53", "[fd00::3]:53")] {
+        for (guest, ipv4, ipv6) in
+            [("probe", "10.32.0.2:53", "[fd00::2]:53"), ("probe-sockets", "10.32.0.3:53", "[fd00::3]:53")]
+        {
             let ((sandbox, _), image) = (node.sandbox(guest).await, node.image(guest).await);
             let id = node.run(&sandbox, container("server", &image, &["echo-once", "[::]:53", "0.0.0.0:53"])).await;
             let status = node.status(&id).await.expect("a status");
-            let log = until("the guest listens", || async { Some(node.log(&status)).filter(|log| log.len() == 2) }).await;
+            let log =
+                until("the guest listens", || async { Some(node.log(&status)).filter(|log| log.len() == 2) }).await;
             assert_eq!(log, [ipv6, ipv4].map(|address| format!("stdout listening on {address}")));
 
             let (mut tcp, mut echo) = (TcpStream::connect(ipv6).expect("a connection"), [0; 3]);
@@ -135,7 +138,9 @@ fn wasm_and_linux_pods_reach_each_other_and_survive_a_restart() {
 
         // DNS queries come from the Pod IP, or this server would drop them.
         let dns = UdpSocket::bind("10.32.0.1:53").expect("a DNS socket");
-        shell("nft 'table ip test { chain all { type filter hook input priority 0; udp dport 53 ip saddr != 10.32.0.3 drop; }; }'");
+        shell(
+            "nft 'table ip test { chain all { type filter hook input priority 0; udp dport 53 ip saddr != 10.32.0.3 drop; }; }'",
+        );
         std::thread::spawn(move || network::serve_dns(&dns, [10, 32, 0, 2].into()));
         let dns_config = Some(v1::DnsConfig { servers: vec!["10.32.0.1".to_owned()], ..Default::default() });
         let sandbox = node.run_sandbox(v1::PodSandboxConfig { dns_config, ..node.sandbox_config("guest") }).await;
@@ -196,7 +201,8 @@ fn host_ports_are_translated_relayed_on_loopback_and_checked_for_collisions() {
         shell("ip addr add 192.0.2.1/32 dev lo");
         let node = Node::start_with(kernel(BLOCKS)).await;
         let with_port = |name: &str, host_port: i32, protocol: v1::Protocol| {
-            let mapping = v1::PortMapping { container_port: 8080, host_port, protocol: protocol.into(), ..Default::default() };
+            let mapping =
+                v1::PortMapping { container_port: 8080, host_port, protocol: protocol.into(), ..Default::default() };
             v1::PodSandboxConfig { port_mappings: vec![mapping], ..node.sandbox_config(name) }
         };
         assert_eq!(shell("nft list tables"), "");
@@ -217,7 +223,8 @@ fn host_ports_are_translated_relayed_on_loopback_and_checked_for_collisions() {
 
         node.remove_sandbox(&sctp).await;
         let node = node.restart().await;
-        until("the rules are back", || async { shell("nft list ruleset").contains("10.32.0.2:8080").then_some(()) }).await;
+        until("the rules are back", || async { shell("nft list ruleset").contains("10.32.0.2:8080").then_some(()) })
+            .await;
         node.remove_sandbox(&web).await;
         assert_eq!(shell("nft list tables"), "");
     });

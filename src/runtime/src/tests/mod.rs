@@ -286,21 +286,21 @@ impl Drop for Node {
 }
 
 fn default_config(root: &Path, cidr: &str) -> Config {
-Config {
-            root: root.to_owned(),
-            socket: root.join("cri.sock"),
-            handoff_socket: Some(root.join("handoff.sock")),
-            pod_cidr: Some(cidr.to_owned()),
-            registries: Registries::default(),
-            compiler: Compiler::InProcess,
-            shim_command: linux::shim_command(),
-            network: NetworkConfig::Userspace,
-            end_containers: false,
-            registry_idle_timeout: Some(Duration::from_millis(300)),
-            guests_max: Some(400),
-            clock: Arc::new(SystemClock),
-            entropy: Arc::new(OsEntropy),
-}
+    Config {
+        root: root.to_owned(),
+        socket: root.join("cri.sock"),
+        handoff_socket: Some(root.join("handoff.sock")),
+        pod_cidr: Some(cidr.to_owned()),
+        registries: Registries::default(),
+        compiler: Compiler::InProcess,
+        shim_command: linux::shim_command(),
+        network: NetworkConfig::Userspace,
+        end_containers: false,
+        registry_idle_timeout: Some(Duration::from_millis(300)),
+        guests_max: Some(400),
+        clock: Arc::new(SystemClock),
+        entropy: Arc::new(OsEntropy),
+    }
 }
 
 /// Returns the path of a guest in `wasm-examples/target/guests`.
