@@ -21,7 +21,7 @@ fn pod(host: u8) -> Namespace {
 /// Starts a table on a node that has the agent's IPv6 forwarding and masquerade rule.
 fn start(node: &Namespace) -> Arc<HostPortTable> {
     let masquerade = "type nat hook postrouting priority srcnat; meta mark & 0x4000 != 0 masquerade;";
-    shell(node, &format!("nft 'table inet agent {{ chain all {{ {masquerade} }}; }}'"));
+    shell(node, &format!("nft 'table inet agent {{ chain main {{ {masquerade} }}; }}'"));
     shell(node, "echo 1 >/proc/sys/net/ipv6/conf/all/forwarding");
 
     let table = Arc::new(HostPortTable::default());

@@ -62,7 +62,7 @@ fn packets_between_wasm_pods_cross_the_nodes_forward_hook() {
         let redirects = shell(node, "nstat -asz IcmpOutRedirects Icmp6OutRedirects | awk '/Redirects/ {print $2}'");
         assert_eq!(redirects, "0\n0");
 
-        shell(node, "nft 'table inet test { chain all { type filter hook forward priority 0; policy drop; }; }'");
+        shell(node, "nft 'table inet test { chain main { type filter hook forward priority 0; policy drop; }; }'");
         for (server, client, address) in &pairs {
             assert_eq!(udp_source_seen(server, client, address), None);
         }
@@ -125,7 +125,7 @@ fn only_flows_of_released_ips_are_deleted() {
     on_node(async |node| {
         let wasm = wasm_namespace(node);
         let allow_established = "type filter hook forward priority 0; ct state established accept;";
-        shell(node, &format!("nft 'table inet test {{ chain all {{ {allow_established} }}; }}'"));
+        shell(node, &format!("nft 'table inet test {{ chain main {{ {allow_established} }}; }}'"));
         let socket = |host: u8| bind_udp(wasm.namespace(), &format!("10.32.0.{host}:53"));
         let (server, clients) = (socket(2), [10, 20, 30].map(socket));
         let exchange = |client: &std::net::UdpSocket| {
@@ -133,7 +133,7 @@ fn only_flows_of_released_ips_are_deleted() {
             udp_source_seen(&server, client, "10.32.0.2:53").and_then(|_| udp_source_seen(client, &server, &address))
         };
         assert!(clients.iter().all(|client| exchange(client).is_some()));
-        shell(node, "nft add rule inet test all drop");
+        shell(node, "nft add rule inet test main drop");
 
         delete_flows(&[parse("10.32.0.10")]).expect("one IP");
         delete_flows(&Vec::from_iter((20..30).map(|host| IpAddr::from([10, 32, 0, host])))).expect("many IPs");

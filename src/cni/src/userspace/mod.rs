@@ -53,7 +53,7 @@ const ALIASES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 0, 0, 0), 4);
 /// Fails without root, or if the kernel lacks veth.
 pub fn attach(ip: Ipv4Addr, block: Ipv4Net, host_ids: Option<&Range<u32>>) -> Result<Namespace, NetworkError> {
     let namespace = veth::create_pod_namespace(host_ids)?;
-    connect(ip, block, &namespace).inspect_err(|_| {
+    create_link(ip, block, &namespace).inspect_err(|_| {
         // Report the original error, not a cleanup error.
         let _ = detach(ip);
     })?;
@@ -87,7 +87,7 @@ pub fn delete_local_route(cidr: Ipv4Net) -> Result<(), NetworkError> {
     rtnetlink::delete(Route::local(cidr).delete()).map_err(failed(format!("delete the local route for {cidr}")))
 }
 
-fn connect(ip: Ipv4Addr, block: Ipv4Net, namespace: &Namespace) -> Result<(), NetworkError> {
+fn create_link(ip: Ipv4Addr, block: Ipv4Net, namespace: &Namespace) -> Result<(), NetworkError> {
     enable_forwarding()?;
     // The node connects to the Pod from an address in the block.
     add_local_route(block)?;

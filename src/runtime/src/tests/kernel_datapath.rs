@@ -139,7 +139,7 @@ fn wasm_and_linux_pods_reach_each_other_and_survive_a_restart() {
         // DNS queries come from the Pod IP, or this server would drop them.
         let dns = UdpSocket::bind("10.32.0.1:53").expect("a DNS socket");
         shell(
-            "nft 'table ip test { chain all { type filter hook input priority 0; udp dport 53 ip saddr != 10.32.0.3 drop; }; }'",
+            "nft 'table ip test { chain main { type filter hook input priority 0; udp dport 53 ip saddr != 10.32.0.3 drop; }; }'",
         );
         std::thread::spawn(move || network::serve_dns(&dns, [10, 32, 0, 2].into()));
         let dns_config = Some(v1::DnsConfig { servers: vec!["10.32.0.1".to_owned()], ..Default::default() });
