@@ -159,6 +159,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "apiserver",
             "apis",
             "controller-manager",
+            "ingress-controller",
             "scheduler",
             "apimachinery",
             "component-base",

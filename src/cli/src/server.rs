@@ -69,6 +69,10 @@ pub struct ServerOptions {
     pub tls_san: Vec<String>,
     #[command(flatten)]
     pub network: NetworkOptions,
+    /// Implement Ingress and the Gateway API. With false, the built-in classes and all their routes are removed. Use
+    /// the same value on all servers
+    #[arg(long, env = "CORACLE_INGRESS_CONTROLLER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    pub ingress_controller: bool,
     /// Merge the admin kubeconfig into the user's kubeconfig and make it the current context
     #[arg(long, env = "CORACLE_MERGE_KUBECONFIG", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
     pub merge_kubeconfig: bool,
@@ -96,6 +100,7 @@ impl ServerOptions {
             keyvalue: self.keyvalue.limits(),
             registry_quota: self.registry_quota,
             join,
+            ingress_controller: self.ingress_controller,
             tls_sans: self.tls_san.clone(),
             network: (&self.network).into(),
             host: Arc::new(Host { has_listen_address: self.listen.is_some() || !self.join.is_empty(), ..host }),

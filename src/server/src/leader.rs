@@ -135,7 +135,12 @@ async fn start_controllers(api: &ApiServer, config: &Config, network: &Network, 
         kube::Client::new(server.client_for(UserInfo { name, groups, ..UserInfo::default() }), "default")
     };
     let authenticated = vec!["system:authenticated".to_owned()];
-    let client = as_user("system:kube-scheduler".to_owned(), authenticated);
+    let client = as_user("system:kube-scheduler".to_owned(), authenticated.clone());
+    let ingress = ingress_controller::Config {
+        client: as_user(ingress_controller::USER.to_owned(), authenticated),
+        clock: config.clock.clone(),
+        enabled: config.ingress_controller,
+    };
 
     let controllers = controller_manager::Config {
         clients: Clients::new(move |identity| as_user(identity.name, identity.groups)),
@@ -151,6 +156,7 @@ async fn start_controllers(api: &ApiServer, config: &Config, network: &Network, 
     };
     controller_manager::run(controllers, tasks).await;
     scheduler::run(scheduler::Config { client }, tasks).await;
+    ingress_controller::start(ingress, tasks);
 }
 
 /// Signs CSRs with the cluster CA for the certificate controllers.

@@ -101,6 +101,8 @@ pub struct Config {
     pub network: NetworkOptions,
     /// The host's privileges, routes and addresses.
     pub host: Arc<dyn HostNetwork>,
+    /// Whether to run the ingress controller while this server is the leader.
+    pub ingress_controller: bool,
     /// The wall clock.
     pub clock: SharedClock,
     /// The source of randomness.

@@ -37,6 +37,7 @@ fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>) -> Config 
         tls_sans: Vec::new(),
         network: network::tests::options("pods=127.80.0.0/16 services=127.112.0.0/16"),
         host: Arc::new(network::tests::TestHost::default()),
+        ingress_controller: true,
         clock,
         entropy: Arc::new(OsEntropy),
     }

@@ -1,0 +1,108 @@
+//! The reconcile loop.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use event_recorder::{Recorder, Severity};
+use futures::{StreamExt, stream};
+
+use crate::{
+    Config,
+    translate::{Warning, translate},
+    watches::Watches,
+    writes::{self, Write},
+};
+
+/// Bounds of the exponential backoff after a failed write.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const MAX_CONCURRENT_WRITES: usize = 16;
+
+struct Controller {
+    config: Config,
+    recorder: Recorder,
+    watches: Watches,
+    /// The warnings of the previous reconcile, which are not recorded again.
+    warnings: BTreeSet<Warning>,
+}
+
+enum Outcome {
+    /// Nothing had to be written.
+    Converged,
+    /// A watch is about to sync or to deliver a write, which triggers the next reconcile.
+    Pending,
+    Failed,
+}
+
+pub async fn run(config: Config, recorder: Recorder) {
+    let watches = Watches::start(config.client.clone());
+    let mut controller = Controller { config, recorder, watches, warnings: BTreeSet::new() };
+    let mut backoff = INITIAL_BACKOFF;
+    loop {
+        match controller.reconcile().await {
+            Outcome::Converged if !controller.config.enabled => return,
+            Outcome::Converged | Outcome::Pending => {
+                backoff = INITIAL_BACKOFF;
+                controller.watches.changed().await;
+            }
+            Outcome::Failed => {
+                // A change ends the wait, so an object that cannot be written does not delay the others.
+                let _ = tokio::time::timeout(backoff, controller.watches.changed()).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
+            }
+        }
+    }
+}
+
+impl Controller {
+    async fn reconcile(&mut self) -> Outcome {
+        let (Some(snapshot), Some(published)) = (self.watches.snapshot(), self.watches.published()) else {
+            return Outcome::Pending;
+        };
+
+        let (enabled, now) = (self.config.enabled, self.config.clock.now());
+        let translation = match tokio::task::spawn_blocking(move || translate(&snapshot, enabled, now)).await {
+            Ok(translation) => translation,
+            Err(error) => {
+                tracing::error!(%error, "failed to translate Ingresses and Gateways");
+                return Outcome::Failed;
+            }
+        };
+        if self.watches.set_secrets(&translation.secrets) {
+            return Outcome::Pending;
+        }
+
+        self.record(translation.warnings);
+
+        // Additions precede deletions, so that requests do not fall to a less specific host in between. Statuses come
+        // last, because clients take them as the signal to connect.
+        let (upserts, deletions) = writes::diff(&translation.virtual_hosts, &published);
+        let mut outcome = Outcome::Converged;
+        for batch in [upserts, deletions, translation.writes] {
+            if batch.is_empty() {
+                continue;
+            }
+            let has_failed = !self.execute(batch).await || matches!(outcome, Outcome::Failed);
+            outcome = if has_failed { Outcome::Failed } else { Outcome::Pending };
+        }
+        outcome
+    }
+
+    fn record(&mut self, warnings: BTreeSet<Warning>) {
+        for Warning { source, reason, message } in warnings.difference(&self.warnings) {
+            self.recorder.record(source.reference(), Severity::Warning, *reason, message);
+        }
+        self.warnings = warnings;
+    }
+
+    /// Attempts all writes, and returns whether they succeeded.
+    async fn execute(&self, batch: Vec<Write>) -> bool {
+        let client = self.config.client.clone();
+        let results = stream::iter(batch).map(move |write| write.execute(client.clone()));
+        let results: Vec<_> = results.buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
+
+        for error in results.iter().filter_map(|result| result.as_ref().err()) {
+            tracing::warn!("{error}; retrying");
+        }
+        results.iter().all(Result::is_ok)
+    }
+}

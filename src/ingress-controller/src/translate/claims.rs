@@ -1,0 +1,144 @@
+//! Ownership of ports and hosts. All Ingresses and Gateways share the nodes' addresses, and the oldest claim wins.
+//!
+//! - A port has one protocol.
+//! - A host belongs to one Gateway, or to the Ingresses of one namespace.
+//! - A wildcard reserves the hosts that it covers for its namespace.
+//! - The default host reserves nothing. It is shared by all Ingresses and one Gateway.
+//!
+//! An owner admits other namespaces with [`SHARE_ANNOTATION`].
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use ingress_config::{Host, Protocol};
+use jiff::Timestamp;
+use kube::{Resource, ResourceExt};
+
+use super::{Problem, hosts, source::Source};
+
+/// A comma-separated list of namespaces, or `*`.
+const SHARE_ANNOTATION: &str = "coracle.dev/share-hosts-with";
+
+/// An Ingress or a Gateway. A Gateway also owns the hosts of its routes.
+#[derive(Debug)]
+pub struct Owner {
+    pub source: Arc<Source>,
+    shared_with: Vec<String>,
+}
+
+impl Owner {
+    pub fn of<K: Resource<DynamicType = ()>>(object: &K) -> Self {
+        let namespaces = object.annotations().get(SHARE_ANNOTATION).into_iter().flat_map(|list| list.split(','));
+        Self { source: Source::of(object), shared_with: namespaces.map(|name| name.trim().to_owned()).collect() }
+    }
+
+    /// Whether a namespace may use this owner's hosts and certificates.
+    pub fn admits(&self, namespace: &str) -> bool {
+        self.source.namespace() == namespace || self.shared_with.iter().any(|name| name == "*" || name == namespace)
+    }
+
+    pub fn is_gateway(&self) -> bool {
+        self.source.kind == "Gateway"
+    }
+}
+
+/// A request for a host on a port.
+pub struct Claim<'a> {
+    pub owner: &'a Owner,
+    pub port: u16,
+    pub protocol: Protocol,
+    pub host: &'a Host,
+    /// Set if a route makes the claim on behalf of its Gateway.
+    pub route: Option<RouteClaim<'a>>,
+}
+
+pub struct RouteClaim<'a> {
+    pub created: Option<Timestamp>,
+    /// The claim is void unless the Gateway was granted this host.
+    pub listener_host: &'a Host,
+}
+
+/// The resolved claims.
+#[derive(Default)]
+pub struct Claims<'a> {
+    protocols: BTreeMap<u16, (Protocol, &'a Owner)>,
+    holders: BTreeMap<(u16, Host), &'a Owner>,
+    outcomes: BTreeMap<(Arc<Source>, u16, Host), Result<(), Problem>>,
+}
+
+impl<'a> Claims<'a> {
+    pub fn resolve(mut requests: Vec<Claim<'a>>) -> Self {
+        // A route's claim is as young as the younger of route and Gateway, and follows the listener's.
+        requests.sort_by_key(|claim| {
+            let (owner, route): (&'a Source, _) = (&claim.owner.source, claim.route.as_ref());
+            (owner.created.max(route.and_then(|route| route.created)), owner, route.is_some())
+        });
+
+        let mut claims = Self::default();
+        for claim in requests {
+            let Claim { owner, port, protocol, host, .. } = claim;
+            if claim.route.as_ref().is_some_and(|route| !claims.is_granted(owner, port, route.listener_host)) {
+                continue;
+            }
+
+            let outcome = claims.check(&claim);
+            if outcome.is_ok() {
+                claims.protocols.entry(port).or_insert((protocol, owner));
+                if *host != Host::Any || owner.is_gateway() {
+                    claims.holders.entry((port, host.clone())).or_insert(owner);
+                }
+            }
+            claims.outcomes.entry((owner.source.clone(), port, host.clone())).or_insert(outcome);
+        }
+        claims
+    }
+
+    fn check(&self, &Claim { owner, port, protocol, host, .. }: &Claim<'_>) -> Result<(), Problem> {
+        if let Some((_, holder)) = self.protocols.get(&port).filter(|(held, _)| *held != protocol) {
+            let message = format!("port {port} is used with another protocol by {}", holder.source);
+            return Err(Problem::new("ProtocolConflict", message));
+        }
+
+        let closest = hosts::covering(host).find_map(|pattern| Some((self.holder(port, &pattern)?, pattern)));
+        let Some((holder, pattern)) = closest.filter(|(holder, _)| holder.source != owner.source) else {
+            return Ok(());
+        };
+        let is_exclusive = match &pattern {
+            Host::Any if *host == Host::Any && owner.is_gateway() => true,
+            Host::Any => return Ok(()),
+            pattern => pattern == host && (owner.is_gateway() || holder.is_gateway()),
+        };
+        let namespace = owner.source.namespace();
+        if !is_exclusive && holder.admits(namespace) {
+            return Ok(());
+        }
+
+        let mut message = format!("{} on port {port} belongs to {}", hosts::describe(&pattern), holder.source);
+        if !is_exclusive {
+            message += &format!(", whose annotation {SHARE_ANNOTATION} does not list namespace {namespace}");
+        }
+        Err(Problem::new("HostnameConflict", message))
+    }
+
+    pub fn is_granted(&self, owner: &Owner, port: u16, host: &Host) -> bool {
+        self.outcome(owner, port, host).is_some_and(Result::is_ok)
+    }
+
+    /// Returns the reason that a claim was made and not granted.
+    pub fn conflict(&self, owner: &Owner, port: u16, host: &Host) -> Option<&Problem> {
+        self.outcome(owner, port, host)?.as_ref().err()
+    }
+
+    fn outcome(&self, owner: &Owner, port: u16, host: &Host) -> Option<&Result<(), Problem>> {
+        self.outcomes.get(&(owner.source.clone(), port, host.clone()))
+    }
+
+    /// Returns the oldest object that was granted a host. Only a Gateway holds the default host.
+    pub fn holder(&self, port: u16, host: &Host) -> Option<&'a Owner> {
+        self.holders.get(&(port, host.clone())).copied()
+    }
+
+    /// Returns every port and host that has a holder.
+    pub fn held(&self) -> impl Iterator<Item = &(u16, Host)> {
+        self.holders.keys()
+    }
+}

@@ -1,0 +1,164 @@
+//! Validates an HTTPRoute or a GRPCRoute, and computes its status.
+
+use std::{rc::Rc, sync::Arc};
+
+use ingress_config::Route as ProxyRoute;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::{
+    Problem, actions,
+    attachment::{self, Parent},
+    claims::{Claim, Claims},
+    conditions::{self, Condition},
+    gateway::Gateways,
+    matches::RuleMatch,
+    references::References,
+    source::Source,
+    table::{Candidate, Tier},
+};
+use crate::{
+    CONTROLLER_NAME,
+    api::{
+        Object, Spec, items,
+        route::{RouteSpec, Rule},
+    },
+    snapshot::Store,
+    writes::Write,
+};
+
+/// The CRD's limit on `status.parents`.
+const MAX_PARENTS: usize = 32;
+
+pub struct Route<'a> {
+    pub source: Arc<Source>,
+    /// The `parentRefs` that refer to this controller's Gateways.
+    pub parents: Vec<Parent<'a>>,
+    pub candidates: Vec<Rc<Candidate>>,
+    /// The reason that no parent accepts the route.
+    rejection: Option<Problem>,
+    invalid_rules: Vec<Problem>,
+    unresolved: Vec<Problem>,
+    current_status: &'a Value,
+    patch_status: Box<dyn Fn(Value) -> Write + 'a>,
+}
+
+/// Compiles every route of a kind. One without a parent here is included, since it may have a status to withdraw.
+pub fn compile_all<'a, M: RuleMatch>(
+    objects: &'a Store<Object<RouteSpec<M>>>,
+    gateways: &'a Gateways<'a>,
+    references: &References<'_>,
+) -> Vec<Route<'a>>
+where
+    RouteSpec<M>: Spec,
+{
+    let compile = |object: &'a Object<RouteSpec<M>>| {
+        let (source, spec) = (Source::of(object), &object.spec);
+        let mut route = Route {
+            parents: attachment::parents(&source, &spec.parent_refs, &spec.hostnames, gateways, references),
+            source,
+            candidates: Vec::new(),
+            rejection: None,
+            invalid_rules: Vec::new(),
+            unresolved: Vec::new(),
+            current_status: &object.status,
+            patch_status: Box::new(move |status| Write::patch_status(object, status)),
+        };
+        if !route.parents.is_empty() {
+            route.add_rules(spec, references);
+        }
+        route
+    };
+    objects.values().map(|object| compile(object)).collect()
+}
+
+impl<'a> Route<'a> {
+    fn add_rules<M: RuleMatch>(&mut self, spec: &RouteSpec<M>, references: &References<'_>) {
+        for (index, rule) in spec.rules.iter().enumerate() {
+            if let Err(Problem { reason, message }) = self.add_rule(rule, references) {
+                let name = rule.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
+                self.invalid_rules.push(Problem::new(reason, format!("spec.rules[{index}]{name}: {message}")));
+            }
+        }
+
+        self.rejection = spec.unsupported.check("spec").map_err(Problem::unsupported).err();
+        if self.rejection.is_none() && self.invalid_rules.len() == spec.rules.len() {
+            self.rejection = summarize(&self.invalid_rules);
+        }
+    }
+
+    /// Adds a route for each valid match. If the action is invalid, those routes respond with 500: without them,
+    /// requests would reach a broader rule that lacks this rule's filters.
+    fn add_rule<M: RuleMatch>(&mut self, rule: &Rule<M>, references: &References<'_>) -> Result<(), Problem> {
+        let match_all = [M::default()];
+        let entries = if rule.matches.is_empty() { &match_all[..] } else { &rule.matches };
+        let matches: Vec<_> = entries.iter().map(M::compile).collect();
+
+        let action = actions::compile(&self.source, rule, references, &mut self.unresolved).and_then(|mut action| {
+            for entry in &matches {
+                action.matches = entry.clone()?.0;
+                action.validate().map_err(Problem::unsupported)?;
+            }
+            Ok(action)
+        });
+
+        for (matches, rank) in matches.into_iter().flatten() {
+            let route = ProxyRoute { matches, ..action.clone().unwrap_or_default() };
+            self.candidates.push(Candidate::new(&self.source, route, Tier::Rule, rank, self.candidates.len()));
+        }
+        action.map(drop)
+    }
+
+    /// Returns the parents for which the route is valid. It may still lose its hosts to older objects.
+    pub fn valid_parents(&self) -> impl Iterator<Item = &Parent<'a>> {
+        self.parents.iter().filter(|_| self.rejection.is_none())
+    }
+
+    pub fn claims(&self) -> impl Iterator<Item = Claim<'_>> {
+        self.valid_parents().flat_map(|parent| parent.claims(self.source.created))
+    }
+
+    /// Replaces this controller's entries in `status.parents`.
+    pub fn update_status(&self, claims: &Claims<'_>, now: Timestamp) -> Option<Write> {
+        let current = items(&self.current_status["parents"]);
+        let is_own = |entry: &Value| entry["controllerName"] == CONTROLLER_NAME;
+        let capacity = MAX_PARENTS.saturating_sub(current.iter().filter(|entry| !is_own(entry)).count());
+
+        let desired = self.parents.iter().take(capacity).map(|parent| {
+            let reference = json!(parent.reference);
+            let old = current.iter().find(|entry| is_own(entry) && entry["parentRef"] == reference);
+            let old = old.map_or(&Value::Null, |entry| &entry["conditions"]);
+            let conditions = conditions::merge(old, self.conditions(parent, claims), self.source.generation, now);
+            json!({"parentRef": reference, "controllerName": CONTROLLER_NAME, "conditions": conditions})
+        });
+
+        let parents = conditions::replace_own(current, desired.collect(), is_own, "parentRef");
+        (parents != current).then(|| (self.patch_status)(json!({"parents": parents})))
+    }
+
+    fn conditions(&self, parent: &Parent<'_>, claims: &Claims<'_>) -> Vec<Condition> {
+        let rejection = parent.rejection(claims).or(self.rejection.as_ref());
+        let mut conditions = vec![
+            Condition::unless("Accepted", rejection),
+            Condition::unless("ResolvedRefs", summarize(&self.unresolved).as_ref()),
+        ];
+
+        if let Some(Problem { message, .. }) = summarize(&self.invalid_rules).filter(|_| rejection.is_none()) {
+            // The specification prescribes the prefix.
+            let message = format!("Dropped Rule {message}");
+            conditions.push(Condition::new("PartiallyInvalid", true, "UnsupportedValue", message));
+        }
+        conditions
+    }
+}
+
+/// Combines the first reason with all distinct messages.
+fn summarize(problems: &[Problem]) -> Option<Problem> {
+    let mut messages = Vec::new();
+    for problem in problems {
+        if !messages.contains(&problem.message.as_str()) {
+            messages.push(problem.message.as_str());
+        }
+    }
+    Some(Problem::new(problems.first()?.reason, messages.join("; ")))
+}
