@@ -3,7 +3,11 @@
 //! Their writes are fenced by the Raft term in which they started, and are rejected as soon as this server is no longer
 //! the leader in that term. So two instances never act at once, and no leader-election Lease is needed.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use apiserver::ApiServer;
 use auth::{ClusterCa, UserInfo};
@@ -13,7 +17,10 @@ use controller_manager::{CertificateSigner, PodRange, SignError, framework::Clie
 use raft::{Member, RaftStore};
 use tokio::{net::lookup_host, sync::watch};
 
-use crate::{Config, Network, is_loopback, network::cluster_info};
+use crate::{
+    Config, Network, is_loopback,
+    network::{cluster_info, dns_service},
+};
 
 /// Delay before retrying a failed lookup or write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -44,6 +51,7 @@ pub async fn run(
         fenced.spawn_event_expiry(&term_tasks);
         term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone(), node_address));
         term_tasks.spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone()));
+        term_tasks.spawn("dns-service", create_dns_service(fenced.clone(), network.dns_ip()));
         start_controllers(&fenced, &config, &network, &ca, &term_tasks).await;
         tokio::select! {
             // An error means that the store is closed.
@@ -125,6 +133,13 @@ async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network
         if !wait_for_change(&mut changes, failed).await {
             return;
         }
+    }
+}
+
+async fn create_dns_service(api: ApiServer, dns_ip: IpAddr) {
+    while let Err(error) = dns_service::ensure(&api, dns_ip).await {
+        tracing::warn!(%error, "failed to create the kube-dns Service; retrying");
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

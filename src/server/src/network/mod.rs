@@ -5,11 +5,13 @@
 //!  defaults       CIDRs that do not overlap the host's routes
 //!  record         `network.json`, each server's copy
 //!  cluster_info   the ConfigMap from which nodes read it
+//!  dns_service    the Service that holds the DNS IP
 //!  migration      the only way to change it
 //! ```
 
 pub mod cluster_info;
 mod defaults;
+pub mod dns_service;
 pub mod migration;
 mod options;
 pub mod record;
