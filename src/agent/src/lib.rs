@@ -19,7 +19,7 @@ use std::{
 };
 
 use apimachinery::load_balancer::{Offer, port_name};
-use cluster_network::ClusterNetwork;
+use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use futures::{FutureExt, future::BoxFuture};
 use tokio::sync::watch;
@@ -78,7 +78,7 @@ pub struct Config {
     pub eviction: kubelet::EvictionSettings,
     /// Image garbage collection thresholds.
     pub image_gc: kubelet::ImageGcPolicy,
-    /// Whether stopping the agent also stops the runtime and all Pods.
+    /// Whether stopping the agent also stops the runtime and all Pods, and removes the node's network.
     pub end_runtime: bool,
     /// The host's `resolv.conf`.
     pub resolv_conf: PathBuf,
@@ -117,6 +117,8 @@ pub enum AgentError {
 /// A running agent.
 pub struct Agent {
     tasks: Tasks,
+    /// Whether stopping also removes the kernel datapath from the host.
+    tears_down_network: bool,
     _data_dir: Arc<DataDir>,
 }
 
@@ -128,12 +130,15 @@ impl Agent {
     // Boxed, because an `async fn` is recompiled in every crate that awaits it.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, AgentError>> {
         async move {
-            let tasks = Tasks::new();
-            let data_dir = config.data_dir.clone();
-            match Self::start_components(config, &tasks).await {
-                Ok(()) => Ok(Self { tasks, _data_dir: data_dir }),
+            let agent = Self {
+                tasks: Tasks::new(),
+                tears_down_network: config.end_runtime && config.network.datapath() == Datapath::Kernel,
+                _data_dir: config.data_dir.clone(),
+            };
+            match Self::start_components(config, &agent.tasks).await {
+                Ok(()) => Ok(agent),
                 Err(error) => {
-                    tasks.drain().await;
+                    agent.stop().await;
                     Err(error)
                 }
             }
@@ -230,6 +235,15 @@ impl Agent {
     /// Stops all components and waits for them.
     pub async fn stop(self) {
         self.tasks.drain().await;
+        if !self.tears_down_network {
+            return;
+        }
+
+        match node_network::teardown().await {
+            // This agent failed to start because the network belongs to another one.
+            Ok(()) | Err(node_network::Error::AlreadyRunning) => {}
+            Err(error) => tracing::error!(%error, "failed to remove the node's network; run `coracle network reset`"),
+        }
     }
 }
 

@@ -70,6 +70,9 @@ pub struct AgentOptions {
     /// also on 127.0.0.1; port 0 picks a free port
     #[arg(long, env = "CORACLE_KUBELET_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     pub kubelet_listen: Option<SocketAddr>,
+    /// Resolver configuration with the upstream DNS servers and the search domains for Pods
+    #[arg(long, env = "CORACLE_RESOLV_CONF", value_name = "FILE", default_value = "/etc/resolv.conf")]
+    pub resolv_conf: PathBuf,
     /// Maximum number of Pods on this node
     #[arg(long, env = "CORACLE_MAX_PODS", default_value_t = 11_000, value_name = "COUNT")]
     pub max_pods: u32,
@@ -313,7 +316,7 @@ async fn config(
         eviction,
         image_gc,
         end_runtime: false,
-        resolv_conf: PathBuf::from("/etc/resolv.conf"),
+        resolv_conf: options.resolv_conf.clone(),
         clock: Arc::new(SystemClock),
         entropy: Arc::new(OsEntropy),
     })

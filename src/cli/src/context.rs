@@ -26,6 +26,9 @@ pub enum CliError {
     /// The agent failed.
     #[error(transparent)]
     Agent(#[from] ::agent::AgentError),
+    /// `coracle network reset` failed.
+    #[error(transparent)]
+    NodeNetwork(#[from] node_network::Error),
     /// The container runtime failed.
     #[error(transparent)]
     Runtime(#[from] ::runtime::Error),
