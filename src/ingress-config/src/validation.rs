@@ -3,7 +3,7 @@
 use http::{HeaderName, HeaderValue, Method, header, uri::Authority};
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::{HeaderModifier, Match, PathMatch, PathModifier, Redirect, Route, ValueMatch};
+use crate::{HeaderModifier, Match, PathMatch, PathModifier, Redirect, Route, ValueMatch, normalize_path};
 
 /// The limit on a compiled regular expression, and on its DFA cache.
 const MAX_REGEX_BYTES: usize = 256 * 1024;
@@ -100,7 +100,7 @@ fn ensure(valid: bool, field: &'static str, value: &str) -> Result<(), InvalidRo
 
 fn validate_match(matches: &Match) -> Result<(), InvalidRoute> {
     match &matches.path {
-        PathMatch::Exact(path) | PathMatch::Prefix(path) => ensure(path.starts_with('/'), "path", path)?,
+        PathMatch::Exact(path) | PathMatch::Prefix(path) => ensure(normalize_path(path).is_some(), "path", path)?,
         PathMatch::Regex(pattern) => drop(compile_regex(pattern)?),
     }
     if let Some(method) = &matches.method {
