@@ -212,8 +212,11 @@ impl Container {
 
         self.kill_code.get_or_init(|| if grace.is_zero() { exit::KILLED } else { exit::TERMINATED });
         if let Some((_, server)) = self.http.as_ref().filter(|_| !grace.is_zero()) {
-            server.drain();
-            let _ = tokio::time::timeout(grace, self.wait()).await;
+            let drained = async {
+                server.drain(grace).await;
+                self.wait().await;
+            };
+            let _ = tokio::time::timeout(grace, drained).await;
         }
         self.kill.cancel();
         self.wait().await;

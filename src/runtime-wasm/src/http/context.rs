@@ -5,7 +5,11 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
@@ -35,6 +39,8 @@ pub(super) struct ServerContext {
     pub options: HttpOptions,
     pub failures: Failures,
     pub in_flight: TaskTracker,
+    /// When the latest request arrived.
+    pub last_request: Mutex<Option<Instant>>,
     /// Stops accepting connections. It is a child of `kill`.
     pub drain: CancellationToken,
     /// Terminates all instances.
@@ -50,6 +56,7 @@ impl ServerContext {
             container,
             options,
             in_flight: TaskTracker::new(),
+            last_request: Mutex::new(None),
             drain: kill.child_token(),
             kill: kill.clone(),
             fatal: OnceLock::new(),
@@ -58,6 +65,7 @@ impl ServerContext {
 
     /// Registers a new request, unless the queue is full.
     pub fn begin_request(&self) -> Result<InFlight, FailureReason> {
+        *self.last_request.lock() = Some(Instant::now());
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             let cause = format_args!("{IN_FLIGHT_MAX} requests are already in flight");
             return Err(self.failures.record(FailureReason::Overloaded, cause));

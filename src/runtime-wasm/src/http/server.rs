@@ -3,7 +3,10 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use images::SpinImage;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 use wasmtime_wasi_http::handler::ProxyPre;
 
@@ -17,6 +20,10 @@ use crate::{
     spec::{ContainerSpec, HttpOptions},
 };
 
+/// A server that has had no request for this long is drained at once.
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
+/// Maximum time that a stopping server keeps accepting requests.
+const DRAIN_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The pause after a failed `accept`, which typically means that the process is out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 
@@ -70,7 +77,17 @@ impl HttpServer {
     }
 
     /// Stops accepting connections. [`Self::serve`] returns once the requests in flight have finished.
-    pub fn drain(&self) {
+    ///
+    /// Proxies learn of a Pod's termination later than its node, and a request that meets a closing connection is lost. The
+    /// server therefore first waits for a pause in the requests, for at most half of `grace`.
+    pub async fn drain(&self, grace: Duration) {
+        let quiet_at = || self.context.last_request.lock().map(|last| last + QUIET_PERIOD);
+        let pause = async {
+            while let Some(deadline) = quiet_at().filter(|deadline| *deadline > Instant::now()) {
+                tokio::time::sleep_until(deadline).await;
+            }
+        };
+        let _ = tokio::time::timeout(DRAIN_DELAY_MAX.min(grace / 2), pause).await;
         self.context.drain.cancel();
     }
 

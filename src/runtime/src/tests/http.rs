@@ -124,6 +124,26 @@ async fn requests_run_concurrently_and_drain_on_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn server_under_load_keeps_accepting_briefly_after_stop() {
+    let node = Node::start().await;
+    let image = node.image("probe-http").await;
+    let (sandbox, ip) = node.sandbox("web").await;
+    let id = node.run(&sandbox, container("web", &image, &[])).await;
+    let address = SocketAddr::new(ip, 8080);
+    assert!(get(address, "/").await.is_some());
+
+    let stopped_at = Instant::now();
+    let load = async {
+        while get(address, "/").await.is_some() {}
+        stopped_at.elapsed()
+    };
+    let (served_for, ()) = tokio::join!(load, node.stop(&id, 30));
+
+    assert!(served_for >= Duration::from_millis(200), "{served_for:?}");
+    assert_eq!(node.status(&id).await.expect("a status").exit_code, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn request_exceeding_grace_period_is_killed() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
