@@ -1,0 +1,90 @@
+//! The proxy's settings and limits.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    num::NonZeroUsize,
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster_network::Problems;
+use component_base::metrics::Metrics;
+use futures::future::BoxFuture;
+use ingress_config::ProxyStatus;
+use tokio::sync::watch;
+
+use crate::Stream;
+
+/// The limit on the head of a request or a response. A larger request gets 431.
+pub const MAX_HEAD_BYTES: usize = 64 * 1024;
+/// The limit on a request's path and query. A longer one gets 414.
+pub const MAX_TARGET_BYTES: usize = 8 * 1024;
+/// The limit on concurrent streams per HTTP/2 connection, from clients and to backends. RFC 9113 recommends that every server
+/// allows this many.
+pub const MAX_STREAMS: u32 = 100;
+
+/// The configuration of a node's proxy.
+pub struct Config {
+    /// The IP to listen on. `::` means all addresses of both families, also on a host without IPv6.
+    pub listen_ip: IpAddr,
+    /// The host port for listener port 80; 0 picks a free port.
+    pub http_port: u16,
+    /// The host port for listener port 443; 0 picks a free port.
+    pub https_port: u16,
+    /// The number of threads, which start with the first listener.
+    pub threads: NonZeroUsize,
+    /// Timeouts and the connection limit.
+    pub limits: Limits,
+    /// Opens connections to endpoints.
+    pub connector: Arc<dyn Connector>,
+    /// Receives the state of the listeners, for the Node's annotation.
+    pub status: watch::Sender<ProxyStatus>,
+    /// Receives failed binds and invalid configuration.
+    pub problems: Problems,
+    /// The registry for the proxy's metrics.
+    pub metrics: Metrics,
+}
+
+/// Opens connections to endpoints in the node's datapath.
+pub trait Connector: Send + Sync {
+    /// Connects to a Pod IP and port from an EndpointSlice. The proxy applies the timeout.
+    fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>>;
+}
+
+/// Timeouts and the connection limit.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// The limit on client connections, and separately on backend connections. One Service port may use half of the latter.
+    pub max_connections: usize,
+    /// For a client's TLS handshake.
+    pub tls_handshake_timeout: Duration,
+    /// For a request's head, from its first byte or from the start of the connection.
+    pub header_timeout: Duration,
+    /// For a client connection between requests.
+    pub idle_timeout: Duration,
+    /// For a pause in a request's body, for the response headers after it, and for a client that does not read its response.
+    pub stall_timeout: Duration,
+    /// For a connection to one endpoint, including TLS.
+    pub connect_timeout: Duration,
+    /// How long a request waits for a Service's first endpoint to become ready.
+    pub hold_timeout: Duration,
+    /// How long a request keeps trying after all endpoints have failed. EndpointSlices lag behind Pods, and a Pod without a
+    /// readiness probe is ready before it listens.
+    pub retry_timeout: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            max_connections: 10_000,
+            tls_handshake_timeout: Duration::from_secs(10),
+            header_timeout: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(75),
+            stall_timeout: Duration::from_secs(60),
+            connect_timeout: Duration::from_secs(3),
+            hold_timeout: Duration::from_secs(10),
+            retry_timeout: Duration::from_secs(1),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Hop-by-hop and forwarded headers.
+
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Version,
+    header::{CONNECTION, CONTENT_TYPE, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE},
+    request::Parts,
+};
+
+use super::ProxyError;
+use crate::downstream::Client;
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+
+/// Removes the headers that must not reach a backend. An upgrade request keeps `Upgrade`, and gRPC's `TE: trailers` is kept.
+pub fn sanitize_request(request: &mut Parts) -> Result<(), ProxyError> {
+    let headers = &mut request.headers;
+    if request.version == Version::HTTP_2 {
+        join_cookies(headers);
+    }
+
+    // hyper answers `Expect` itself when the body is first read.
+    let is_unwanted = |name: &HeaderName| is_forwarded(name.as_str()) || name == "expect";
+    if !headers.keys().any(|name| is_hop_by_hop(name.as_str()) || is_unwanted(name)) {
+        return Ok(());
+    }
+
+    if tokens(headers, &TRANSFER_ENCODING).enumerate().any(|(index, _)| index > 0) {
+        return Err(ProxyError::TransferCoding);
+    }
+    let accepts_trailers = has_token(headers, &TE, "trailers");
+    let upgrade = headers.get(UPGRADE).filter(|_| is_allowed_upgrade(request.version, headers)).cloned();
+
+    remove_hop_by_hop(headers);
+    remove_if(headers, is_unwanted);
+
+    if accepts_trailers {
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+    }
+    if let Some(protocol) = upgrade {
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(UPGRADE, protocol);
+    }
+    Ok(())
+}
+
+pub fn add_forwarded(headers: &mut HeaderMap, client: &Client, host: Option<&HeaderValue>) {
+    headers.insert(X_FORWARDED_FOR, client.ip.clone());
+    headers.insert(X_REAL_IP, client.ip.clone());
+    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(client.scheme()));
+    if let Some(host) = host {
+        headers.insert(X_FORWARDED_HOST, host.clone());
+    }
+}
+
+/// Removes the standard hop-by-hop headers, and those that `Connection` names.
+pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let named = tokens(headers, &CONNECTION)
+        .filter(|token| !token.eq_ignore_ascii_case(b"keep-alive") && !token.eq_ignore_ascii_case(b"close"))
+        .filter_map(|token| HeaderName::from_bytes(token).ok());
+    for name in named.filter(|name| name != HOST).collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+
+    // These two are common, and removing them first saves the allocation in `remove_if`.
+    headers.remove(CONNECTION);
+    headers.remove(TRANSFER_ENCODING);
+    remove_if(headers, |name| is_hop_by_hop(name.as_str()));
+}
+
+/// Whether a comma-separated header contains `token`, in any case.
+pub fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
+    tokens(headers, name).any(|one| one.eq_ignore_ascii_case(token.as_bytes()))
+}
+
+pub fn is_grpc(request: &Parts) -> bool {
+    let subtype = || request.headers.get(CONTENT_TYPE)?.as_bytes().strip_prefix(b"application/grpc");
+    request.version == Version::HTTP_2 && matches!(subtype(), Some([] | [b'+' | b';', ..]))
+}
+
+fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    headers
+        .get_all(name)
+        .into_iter()
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
+}
+
+fn remove_if(headers: &mut HeaderMap, predicate: impl Fn(&HeaderName) -> bool) {
+    for name in headers.keys().filter(|name| predicate(name)).cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
+fn is_hop_by_hop(name: &str) -> bool {
+    matches!(name, "connection" | "keep-alive" | "te" | "transfer-encoding" | "upgrade" | "http2-settings")
+        || matches!(name, "proxy-connection" | "proxy-authenticate" | "proxy-authorization")
+}
+
+/// Whether a backend could mistake the header for one from the proxy. CGI and WSGI treat `_` as `-`.
+fn is_forwarded(name: &str) -> bool {
+    let is_separator = |character| matches!(character, '-' | '_');
+    let Some(rest) = name.strip_prefix('x').and_then(|rest| rest.strip_prefix(is_separator)) else {
+        return name == "forwarded";
+    };
+    matches!(rest.split_once(is_separator), Some(("forwarded", _) | ("real", "ip")))
+}
+
+/// An upgrade to HTTP/2 or TLS would let the client send requests that bypass the routes.
+fn is_allowed_upgrade(version: Version, headers: &HeaderMap) -> bool {
+    let carries_http = |protocol: &[u8]| {
+        let name = protocol.split(|byte| *byte == b'/').next().unwrap_or_default();
+        ["h2c", "h2", "http", "tls"].iter().any(|http| name.eq_ignore_ascii_case(http.as_bytes()))
+    };
+    version == Version::HTTP_11
+        && has_token(headers, &CONNECTION, "upgrade")
+        && !tokens(headers, &UPGRADE).any(carries_http)
+}
+
+/// HTTP/2 clients send one header per cookie, and HTTP/1 allows only one in total (RFC 9113, 8.2.3).
+fn join_cookies(headers: &mut HeaderMap) {
+    let cookies = || headers.get_all(COOKIE).into_iter().map(HeaderValue::as_bytes);
+    if cookies().nth(1).is_some()
+        && let Ok(joined) = HeaderValue::try_from(cookies().collect::<Vec<_>>().join(b"; ".as_slice()))
+    {
+        headers.insert(COOKIE, joined);
+    }
+}

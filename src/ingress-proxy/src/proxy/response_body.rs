@@ -1,0 +1,83 @@
+//! The body of a response to a client.
+
+use std::{
+    error::Error,
+    mem,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::ProxyError;
+use crate::{
+    downstream::InFlight,
+    upstream::{http1, http2},
+};
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// The source of a response's body.
+pub enum Payload {
+    Empty,
+    Text(Bytes),
+    Http1(http1::Download),
+    Http2(http2::Download),
+}
+
+/// Applies the route's deadline, and keeps the request in flight until it is dropped.
+pub struct ResponseBody {
+    payload: Payload,
+    deadline: Option<Pin<Box<Sleep>>>,
+    in_flight: InFlight,
+}
+
+impl ResponseBody {
+    pub fn new(payload: Payload, deadline: Option<Instant>, mut in_flight: InFlight) -> Self {
+        in_flight.set_sending(true);
+        Self { payload, deadline: deadline.map(|deadline| Box::pin(sleep_until(deadline))), in_flight }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let this = self.get_mut();
+        if this.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
+            return Poll::Ready(Some(Err(ProxyError::BackendTimeout.into())));
+        }
+
+        this.in_flight.set_sending(false);
+        let frame = match &mut this.payload {
+            Payload::Empty => None,
+            Payload::Text(text) => Some(mem::take(text)).filter(|text| !text.is_empty()).map(Frame::data),
+            Payload::Http1(download) => ready!(download.poll_frame(cx))?,
+            // The hyper error is passed on, so that an HTTP/2 client sees the backend's reset code.
+            Payload::Http2(download) => ready!(Pin::new(&mut download.body).poll_frame(cx)).transpose()?,
+        };
+        this.in_flight.set_sending(true);
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.payload {
+            Payload::Empty => true,
+            Payload::Text(text) => text.is_empty(),
+            Payload::Http1(download) => download.remaining() == Some(0),
+            Payload::Http2(download) => download.body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.payload {
+            Payload::Empty => SizeHint::with_exact(0),
+            Payload::Text(text) => SizeHint::with_exact(text.len() as u64),
+            Payload::Http1(download) => download.remaining().map(SizeHint::with_exact).unwrap_or_default(),
+            Payload::Http2(download) => download.body.size_hint(),
+        }
+    }
+}

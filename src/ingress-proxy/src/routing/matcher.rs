@@ -1,0 +1,107 @@
+//! Request matching.
+
+use std::borrow::Cow;
+
+use http::{HeaderMap, HeaderName, HeaderValue, request::Parts};
+use ingress_config::{InvalidRoute, Match, PathMatch, ValueMatch, compile_regex, normalize_path, parse_header_name};
+use regex::bytes::Regex;
+use url::form_urlencoded;
+
+pub struct Matcher {
+    path: PathMatcher,
+    method: Option<String>,
+    headers: Vec<(HeaderName, ValueMatcher)>,
+    query: Vec<(String, ValueMatcher)>,
+}
+
+enum PathMatcher {
+    Whole(ValueMatcher),
+    /// Has no trailing slash, so the root is empty.
+    Prefix(String),
+}
+
+enum ValueMatcher {
+    Exact(String),
+    Regex(Regex),
+}
+
+impl Matcher {
+    pub fn compile(config: &Match) -> Result<Self, InvalidRoute> {
+        let normalize = |path: &str| {
+            let invalid = || InvalidRoute::Value { field: "path", value: path.to_owned() };
+            normalize_path(path).map(Cow::into_owned).ok_or_else(invalid)
+        };
+        let path = match &config.path {
+            PathMatch::Exact(path) => PathMatcher::Whole(ValueMatcher::Exact(normalize(path)?)),
+            PathMatch::Regex(pattern) => PathMatcher::Whole(ValueMatcher::Regex(compile_regex(pattern)?)),
+            PathMatch::Prefix(prefix) => PathMatcher::Prefix(normalize(prefix)?.trim_end_matches('/').to_owned()),
+        };
+
+        let mut matcher = Self { path, method: config.method.clone(), headers: Vec::new(), query: Vec::new() };
+        for header in &config.headers {
+            matcher.headers.push((parse_header_name(&header.name)?, ValueMatcher::compile(&header.value)?));
+        }
+        for parameter in &config.query {
+            matcher.query.push((parameter.name.clone(), ValueMatcher::compile(&parameter.value)?));
+        }
+        Ok(matcher)
+    }
+
+    pub fn matches(&self, request: &Parts) -> bool {
+        let query = || form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
+
+        self.path.matches(request.uri.path())
+            && self.method.as_ref().is_none_or(|method| request.method == method.as_str())
+            && self.headers.iter().all(|(name, expected)| {
+                joined_values(&request.headers, name).is_some_and(|value| expected.matches(&value))
+            })
+            && self.query.iter().all(|(name, expected)| {
+                query().find(|(key, _)| key == name).is_some_and(|(_, value)| expected.matches(value.as_bytes()))
+            })
+    }
+
+    /// The part of a matching path that follows the prefix. It is empty or starts with a slash.
+    pub fn after_prefix<'a>(&self, path: &'a str) -> &'a str {
+        match &self.path {
+            PathMatcher::Prefix(prefix) => path.strip_prefix(prefix).unwrap_or_default(),
+            PathMatcher::Whole(_) => "",
+        }
+    }
+}
+
+impl PathMatcher {
+    fn matches(&self, path: &str) -> bool {
+        match self {
+            Self::Whole(expected) => expected.matches(path.as_bytes()),
+            Self::Prefix(prefix) => {
+                path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            }
+        }
+    }
+}
+
+impl ValueMatcher {
+    fn compile(config: &ValueMatch) -> Result<Self, InvalidRoute> {
+        match config {
+            ValueMatch::Exact(value) => Ok(Self::Exact(value.clone())),
+            ValueMatch::Regex(pattern) => compile_regex(pattern).map(Self::Regex),
+        }
+    }
+
+    fn matches(&self, value: &[u8]) -> bool {
+        match self {
+            Self::Exact(expected) => expected.as_bytes() == value,
+            Self::Regex(regex) => regex.is_match(value),
+        }
+    }
+}
+
+fn joined_values<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, [u8]>> {
+    let mut values = headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
+    let mut joined = Cow::Borrowed(values.next()?);
+    for value in values {
+        joined.to_mut().push(b',');
+        joined.to_mut().extend_from_slice(value);
+    }
+    Some(joined)
+}

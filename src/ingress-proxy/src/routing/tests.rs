@@ -1,0 +1,203 @@
+use std::collections::BTreeSet;
+
+use http::Request;
+use ingress_config::{Backend, Match, PathMatch, ServicePort};
+use proptest::{
+    collection::{btree_map, vec},
+    prelude::*,
+    test_runner::RngSeed,
+};
+use serde_json::{Value, json};
+
+use super::*;
+
+const LISTENER: ListenerKey = (80, Protocol::Http);
+
+fn compile(host: Host, routes: Vec<ingress_config::Route>) -> Arc<VirtualHost> {
+    let config =
+        ingress_config::VirtualHost { port: 80, protocol: Protocol::Http, host, certificates: Vec::new(), routes };
+    Arc::new(
+        VirtualHost::compile(&config, &mut |service| Arc::new(Upstream::new(service.clone(), 1, 1))).expect("valid"),
+    )
+}
+
+fn route(config: Value) -> Arc<Route> {
+    compile(Host::Any, vec![serde_json::from_value(config).expect("a route")]).routes[0].clone()
+}
+
+fn backend(weight: u32, name: String) -> Backend {
+    let service =
+        ServiceBackend { namespace: "ns".into(), name, port: ServicePort::Number(80), protocol: Default::default() };
+    Backend::new(weight, Some(service))
+}
+
+fn picked_service(route: &Route) -> Option<String> {
+    Some(route.pick_backend()?.upstream.as_ref()?.service.name.clone())
+}
+
+fn request(method: &str, target: &str, headers: &[(&str, &str)]) -> Parts {
+    let builder = Request::builder().method(method).uri(target);
+    headers
+        .iter()
+        .fold(builder, |builder, (name, value)| builder.header(*name, *value))
+        .body(())
+        .expect("valid")
+        .into_parts()
+        .0
+}
+
+fn host() -> impl Strategy<Value = Host> {
+    let name = || r"a?b(\.a?b){0,2}";
+    prop_oneof![
+        name().prop_map(Host::Exact),
+        name().prop_map(Host::SingleLabelWildcard),
+        name().prop_map(Host::SuffixWildcard),
+        Just(Host::Any)
+    ]
+}
+
+fn path_match() -> impl Strategy<Value = PathMatch> {
+    let path = || "/|(/a?b){1,2}/?";
+    prop_oneof![path().prop_map(PathMatch::Exact), path().prop_map(PathMatch::Prefix)]
+}
+
+/// The Ingress specification's wording: paths are compared element by element.
+fn model_matches(pattern: &PathMatch, path: &str) -> bool {
+    let elements =
+        |path: &str| path.split('/').filter(|element| !element.is_empty()).map(str::to_owned).collect::<Vec<_>>();
+    match pattern {
+        PathMatch::Prefix(prefix) => elements(path).starts_with(&elements(prefix)),
+        PathMatch::Exact(exact) => exact == path,
+        PathMatch::Regex(_) => unreachable!("not generated"),
+    }
+}
+
+fn specificity(host: &Host) -> (u8, usize) {
+    match host {
+        Host::Exact(_) => (3, 0),
+        Host::SingleLabelWildcard(_) => (2, 0),
+        Host::SuffixWildcard(domain) => (1, domain.len()),
+        Host::Any => (0, 0),
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn request_gets_the_first_matching_route_of_the_most_specific_host(
+        hosts in btree_map(host(), vec(path_match(), 0..5), 1..10),
+        requests in vec((r"\.?a?b(\.a?b){0,3}", "/|(/a?b){1,3}/?"), 30),
+    ) {
+        let virtual_hosts: Vec<_> = hosts.iter().map(|(host, paths)| {
+            let routes = paths.iter().enumerate().map(|(index, path)| ingress_config::Route {
+                matches: Match { path: path.clone(), ..Match::default() },
+                backends: vec![backend(1, format!("{host}/{index}"))],
+                ..Default::default()
+            });
+            compile(host.clone(), routes.collect())
+        }).collect();
+        let table = RoutingTable::new(&virtual_hosts);
+
+        for (name, path) in requests {
+            let best = hosts.iter().filter(|(host, _)| host.matches(&name)).max_by_key(|(host, _)| specificity(host));
+            let expected = best.and_then(|(host, paths)| {
+                paths.iter().position(|pattern| model_matches(pattern, &path)).map(|index| format!("{host}/{index}"))
+            });
+
+            let found = table.hosts(LISTENER).and_then(|hosts| hosts.find(&name)?.route(&request("GET", &path, &[])));
+            prop_assert_eq!(found.and_then(|route| picked_service(route)), expected, "{}{}", name, path);
+        }
+    }
+
+    #[test]
+    fn backends_get_requests_in_proportion_to_their_weights(weights in vec(prop_oneof![0..10_u32, Just(u32::MAX)], 1..6)) {
+        let backends = weights.iter().enumerate().map(|(index, weight)| backend(*weight, index.to_string())).collect();
+        let virtual_host = compile(Host::Any, vec![ingress_config::Route { backends, ..Default::default() }]);
+
+        let picked: Vec<_> = (0..500).filter_map(|_| picked_service(&virtual_host.routes[0])).collect();
+
+        let total = weights.iter().copied().map(f64::from).sum::<f64>().max(1.0);
+        for (index, weight) in weights.iter().enumerate() {
+            let count = picked.iter().filter(|name| **name == index.to_string()).count() as f64;
+            let tolerance = if *weight == 0 { 0.0 } else { 5.0 };
+            prop_assert!((count - 500.0 * f64::from(*weight) / total).abs() <= tolerance, "backend {} got {}", index, count);
+        }
+    }
+}
+
+#[test]
+fn all_conditions_of_a_match_must_hold() {
+    let route = route(json!({"match": {
+        "path": {"regex": "/v[0-9]+"},
+        "method": "POST",
+        "headers": [{"name": "X-Tier", "value": {"exact": "a,b"}}],
+        "query": [{"name": "user name", "value": {"regex": "é|x+"}}],
+    }}));
+    let tiers = [("x-tier", "a"), ("x-tier", "b")];
+    let matches = |method, target, headers| route.matcher.matches(&request(method, target, headers));
+
+    assert!(matches("POST", "/v12?a=1&user+name=%C3%A9", &tiers));
+    assert!(!matches("GET", "/v12?user+name=x", &tiers));
+    assert!(!matches("POST", "/v12/a?user+name=x", &tiers));
+    assert!(!matches("POST", "/v12?user+name=x", &tiers[..1]));
+    assert!(!matches("POST", "/v12?user+name=y&user+name=x", &tiers));
+    assert!(!matches("POST", "/v12", &tiers));
+}
+
+#[test]
+fn prefix_rewrite_replaces_whole_elements_and_keeps_the_query() {
+    for (prefix, replacement, path, expected) in [
+        ("/foo", "/xyz", "/foo/bar", "/xyz/bar"),
+        ("/foo/", "/xyz/", "/foo/bar", "/xyz/bar"),
+        ("/foo", "/xyz", "/foo", "/xyz"),
+        ("/foo", "/xyz", "/foo/", "/xyz/"),
+        ("/foo", "", "/foo/bar", "/bar"),
+        ("/foo", "", "/foo", "/"),
+        ("/foo", "/", "/foo/", "/"),
+        ("/", "/xyz", "/bar", "/xyz/bar"),
+    ] {
+        let rewrite = json!({"path": {"replacePrefixMatch": replacement}});
+        let route =
+            route(json!({"match": {"path": {"prefix": prefix}}, "rewrite": rewrite, "backends": [{"weight": 1}]}));
+        let mut request = request("GET", &format!("{path}?q=1"), &[]);
+
+        route.filter_request(route.pick_backend().expect("a backend"), &mut request).expect("rewrites");
+
+        assert_eq!(request.uri.to_string(), format!("{expected}?q=1"), "{prefix} {replacement} {path}");
+    }
+}
+
+#[test]
+fn redirect_port_defaults_to_the_scheme_and_then_to_the_listener() {
+    for (mut redirect, listener_port, expected) in [
+        (json!({}), 80, "http://a.test/p?q"),
+        (json!({"hostname": "b.test"}), 8080, "http://b.test:8080/p?q"),
+        (json!({"scheme": "https"}), 8080, "https://a.test/p?q"),
+        (json!({"scheme": "https", "port": 80}), 80, "https://a.test:80/p?q"),
+        (json!({"port": 80, "path": {"replaceFullPath": "/new"}}), 8080, "http://a.test/new?q"),
+    ] {
+        redirect["statusCode"] = 308.into();
+        let origin = Origin { scheme: "http", host: "a.test", port: listener_port };
+
+        let response = route(json!({"redirect": redirect})).redirect(&origin, &"/p?q".parse().expect("valid"));
+
+        let response = response.expect("valid").expect("a redirect");
+        assert_eq!(
+            (response.status().as_u16(), response.headers()["location"].to_str().expect("ASCII")),
+            (308, expected)
+        );
+    }
+}
+
+#[test]
+fn round_robin_spreads_a_failed_endpoints_share_evenly() {
+    let upstream = Upstream::new(backend(1, "web".into()).service.expect("valid"), 1, 1);
+    let addresses: BTreeSet<_> = (1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect();
+    let failed = [*addresses.first().expect("three")];
+    upstream.update(&crate::upstream::Addresses { ready: addresses, ..Default::default() });
+
+    let ports: Vec<_> = (0..60).filter_map(|_| Some(upstream.pick(&failed)?.address.port())).collect();
+
+    assert_eq!([1, 2, 3].map(|port| ports.iter().filter(|picked| **picked == port).count()), [0, 30, 30]);
+}

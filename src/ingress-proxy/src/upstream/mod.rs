@@ -1,0 +1,161 @@
+//! Backends: the endpoints of a Service port, load balancing, connection pools, and the HTTP clients.
+
+mod dialer;
+mod endpoint;
+pub mod http1;
+pub mod http2;
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use arc_swap::ArcSwap;
+use http::HeaderValue;
+use ingress_config::ServiceBackend;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, futures::Notified};
+
+pub use dialer::Dialer;
+
+use crate::{downstream::Client, proxy::ProxyError};
+use endpoint::Endpoint;
+
+/// The addresses of a Service port.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Addresses {
+    pub ready: BTreeSet<SocketAddr>,
+    /// Terminating, but still serving.
+    pub terminating: BTreeSet<SocketAddr>,
+    pub availability: Availability,
+}
+
+/// Decides what happens to a request that finds no usable endpoint.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Availability {
+    /// An endpoint is not ready yet, or the Service has not been listed yet.
+    #[default]
+    Starting,
+    /// No further endpoint is expected.
+    Settled,
+    /// The Service or its port does not exist.
+    NoService,
+}
+
+/// A Service port that routes refer to. It outlives changes to the routes, and so do its connections.
+pub struct Upstream {
+    pub service: ServiceBackend,
+    /// The Service's DNS name, for requests without a `Host` header and for SNI.
+    pub host: HeaderValue,
+    endpoints: ArcSwap<Endpoints>,
+    changed: Notify,
+    next: AtomicUsize,
+    /// Limits connections and waiting requests, so that one hanging Service cannot use up the proxy's capacity.
+    capacity: Arc<Semaphore>,
+    threads: usize,
+}
+
+#[derive(Default)]
+struct Endpoints {
+    ready: Vec<Arc<Endpoint>>,
+    terminating: Vec<Arc<Endpoint>>,
+    availability: Availability,
+}
+
+impl Upstream {
+    pub fn new(service: ServiceBackend, threads: usize, capacity: usize) -> Self {
+        let host = HeaderValue::try_from(format!("{}.{}.svc", service.name, service.namespace));
+        Self {
+            host: host.unwrap_or(HeaderValue::from_static("invalid")),
+            service,
+            endpoints: ArcSwap::default(),
+            changed: Notify::new(),
+            next: AtomicUsize::new(0),
+            capacity: Arc::new(Semaphore::new(capacity)),
+            threads,
+        }
+    }
+
+    /// Replaces the endpoints. Those that stay ready keep their pooled connections.
+    pub fn update(&self, addresses: &Addresses) {
+        let current = self.endpoints.load();
+        let known: HashMap<_, _> = current.ready.iter().map(|endpoint| (endpoint.address, endpoint)).collect();
+        let ready = addresses.ready.iter().map(|address| match known.get(address) {
+            Some(endpoint) => Arc::clone(endpoint),
+            None => Endpoint::new(*address, self.threads),
+        });
+        // A terminating endpoint may close an idle connection at any moment, so it gets no pools.
+        let terminating = addresses.terminating.iter().map(|address| Endpoint::new(*address, 0));
+
+        let availability = addresses.availability;
+        self.endpoints.store(Arc::new(Endpoints {
+            ready: ready.collect(),
+            terminating: terminating.collect(),
+            availability,
+        }));
+        self.changed.notify_waiters();
+    }
+
+    /// Picks an endpoint by round robin. Endpoints that recently failed to connect come after healthy ones, and terminating ones
+    /// come last.
+    pub fn pick(&self, excluded: &[SocketAddr]) -> Option<Arc<Endpoint>> {
+        let endpoints = self.endpoints.load();
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        let pick = |from: &[Arc<Endpoint>], allow_ejected: bool| {
+            let is_usable =
+                |one: &&Arc<Endpoint>| (allow_ejected || !one.is_ejected()) && !excluded.contains(&one.address);
+            let candidate = from.get(turn.checked_rem(from.len())?).filter(is_usable);
+            // Taking the next one instead would double its load.
+            let usable = || from.iter().filter(is_usable);
+            candidate.or_else(|| usable().nth((turn / from.len()).checked_rem(usable().count())?)).cloned()
+        };
+
+        pick(&endpoints.ready, false)
+            .or_else(|| pick(&endpoints.ready, true))
+            .or_else(|| pick(&endpoints.terminating, true))
+    }
+
+    pub fn availability(&self) -> Availability {
+        self.endpoints.load().availability
+    }
+
+    /// Resolves at the first update after this call.
+    pub fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Reserves capacity for a connection or a waiting request.
+    pub fn reserve(&self) -> Result<OwnedSemaphorePermit, ProxyError> {
+        self.capacity.clone().try_acquire_owned().map_err(|_| ProxyError::Overloaded)
+    }
+}
+
+/// One try of a request on one endpoint.
+pub struct Attempt<'a> {
+    pub client: &'a Client,
+    pub upstream: &'a Upstream,
+    pub endpoint: Arc<Endpoint>,
+    /// A retry opens a new HTTP/1 connection, since the pooled ones may be as stale as the one that failed.
+    pub is_retry: bool,
+}
+
+#[derive(Debug)]
+pub enum AttemptError {
+    /// No connection could be opened.
+    Connect(ProxyError),
+    /// The backend provably did not process the request.
+    Unprocessed,
+    /// The connection closed before the first byte of a response.
+    Closed,
+    /// Another attempt would not help, or would be unsafe.
+    Fatal(ProxyError),
+}
+
+impl From<ProxyError> for AttemptError {
+    fn from(error: ProxyError) -> Self {
+        Self::Fatal(error)
+    }
+}
