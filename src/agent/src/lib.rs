@@ -26,6 +26,7 @@ use tokio::sync::watch;
 
 pub use data_dir::{DataDir, DataDirError};
 pub use identity::{Credentials, Identity, JoinConfig, JoinError};
+pub use network::ingress::IngressPorts;
 use offline_cache::OfflineCache;
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
@@ -72,6 +73,8 @@ pub struct Config {
     pub remember_cluster: bool,
     /// Whether the node serves Services of type LoadBalancer.
     pub load_balancer: bool,
+    /// The ports of the ingress proxy, or `None` if it is disabled.
+    pub ingress: Option<IngressPorts>,
     /// Whether the node provisions local PersistentVolumes dynamically.
     pub local_volumes: bool,
     /// Node-pressure eviction thresholds.
@@ -190,6 +193,12 @@ impl Agent {
         let load_balancer = config.load_balancer.then(|| offer.subscribe());
         network::services::start(&network, dns, offer, handoff_socket, network::tunnel::proxy_mesh(&tunnel), tasks);
 
+        let metrics = Metrics::new();
+        let ingress = config.ingress.map(|ports| {
+            let services = cache.as_ref().map_or_else(|| config.identity.client(), OfflineCache::read_only_client);
+            network::ingress::start(&network, ports, services, &tunnel, &metrics, tasks)
+        });
+
         let has_listed_pods = Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods()));
         let network_policy = network::policy::start(&network, config.dns_address, has_listed_pods.clone(), tasks);
 
@@ -214,6 +223,7 @@ impl Agent {
             allowed_unsafe_sysctls: config.allowed_unsafe_sysctls,
             static_pod_path: config.static_pod_path,
             load_balancer,
+            ingress,
             eviction: config.eviction,
             image_gc: config.image_gc,
             labels: BTreeMap::new(),
@@ -226,7 +236,7 @@ impl Agent {
             log_files_max: kubelet::config::LOG_FILES_MAX,
             clock: config.clock,
             entropy: config.entropy,
-            metrics: Metrics::new(),
+            metrics,
         };
         kubelet::start(kubelet, tasks).await?;
         Ok(())

@@ -88,6 +88,15 @@ pub struct AgentOptions {
     /// Serve Services of type LoadBalancer on the node IP, at the Service's ports
     #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
     pub load_balancer: bool,
+    /// Serve Ingresses and Gateways on this node. Their ports are bound only while they are needed
+    #[arg(long, env = "CORACLE_INGRESS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    pub ingress: bool,
+    /// Host port for Ingresses and Gateway listeners on port 80; 0 picks a free port
+    #[arg(long, env = "CORACLE_INGRESS_HTTP_PORT", default_value_t = 80, value_name = "PORT")]
+    pub ingress_http_port: u16,
+    /// Host port for Ingresses and Gateway listeners on port 443; 0 picks a free port
+    #[arg(long, env = "CORACLE_INGRESS_HTTPS_PORT", default_value_t = 443, value_name = "PORT")]
+    pub ingress_https_port: u16,
     /// Provision PersistentVolumes for unbound PVCs as directories under --data-dir
     #[arg(long, env = "CORACLE_LOCAL_VOLUMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
     pub local_volumes: bool,
@@ -312,6 +321,9 @@ async fn config(
         // The offline cache is useless when the server runs in the same process.
         remember_cluster: false,
         load_balancer: options.load_balancer,
+        ingress: options
+            .ingress
+            .then_some(::agent::IngressPorts { http: options.ingress_http_port, https: options.ingress_https_port }),
         local_volumes: options.local_volumes,
         eviction,
         image_gc,

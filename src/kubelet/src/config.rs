@@ -66,6 +66,8 @@ pub struct Config {
     pub static_pod_path: Option<PathBuf>,
     /// The ports on which the node serves LoadBalancer Services, if it does. Published as a Node annotation.
     pub load_balancer: Option<watch::Receiver<Offer>>,
+    /// The listeners of the node's ingress proxy, if it runs. Published as a Node annotation.
+    pub ingress: Option<watch::Receiver<ingress_config::ProxyStatus>>,
     /// Node labels in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
     /// Taints that the node is registered with.

@@ -3,6 +3,7 @@
 pub mod cluster_dns;
 mod conditions;
 pub mod host;
+pub mod ingress;
 mod pod_links;
 pub mod policy;
 pub mod services;

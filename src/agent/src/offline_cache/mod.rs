@@ -113,8 +113,18 @@ impl OfflineCache {
 
     /// An API client that goes through the cache.
     pub fn client(self: &Arc<Self>) -> Client {
+        self.client_with(true)
+    }
+
+    /// Like [`Self::client`], but its responses are not recorded. A watch that stops for good must use it if another
+    /// client watches the same objects, because the cache follows only one of them.
+    pub fn read_only_client(self: &Arc<Self>) -> Client {
+        self.client_with(false)
+    }
+
+    fn client_with(self: &Arc<Self>, should_record: bool) -> Client {
         let cache = self.clone();
-        Client::new(tower::service_fn(move |request| cache.clone().handle(request)), "default")
+        Client::new(tower::service_fn(move |request| cache.clone().handle(request, should_record)), "default")
     }
 
     /// Whether a server has listed the node's Pods since start-up.
@@ -146,7 +156,11 @@ impl OfflineCache {
         Ok(response)
     }
 
-    async fn handle(self: Arc<Self>, request: Request<Body>) -> Result<Response<ResponseBody>, kube::Error> {
+    async fn handle(
+        self: Arc<Self>,
+        request: Request<Body>,
+        should_record: bool,
+    ) -> Result<Response<ResponseBody>, kube::Error> {
         let Some(cacheable) = CacheableRequest::parse(&request) else {
             return Ok(self.send(request).await?.map(BodyExt::boxed_unsync));
         };
@@ -160,7 +174,7 @@ impl OfflineCache {
             return Ok(full_response(snapshot::end()));
         }
         let response = self.send(request).await?;
-        Ok(self.record(cacheable, response))
+        Ok(if should_record { self.record(cacheable, response) } else { response.map(BodyExt::boxed_unsync) })
     }
 
     /// The snapshot, unless a server is reached within [`SERVER_WAIT`] of start-up.

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use futures::FutureExt;
 use http::{Method, Request};
+use ingress_config::secret;
 use kube::client::Body;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -15,6 +16,9 @@ pub type CacheKey = String;
 
 /// The key of all Pods of the cluster, which NetworkPolicy selects from. Keys that start with `pods/` hold only the node's own.
 pub const POLICY_PEERS: &str = "peers//";
+
+/// The key of the Secrets that hold the ingress proxy's virtual hosts.
+pub const VIRTUAL_HOSTS: &str = "secrets/coracle-system/";
 
 /// A request that the offline cache can record or serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +71,7 @@ impl CacheableRequest {
         };
         let fields = find("fieldSelector").unwrap_or_default();
         let subject = match (resource, fields.split_once('=')) {
+            ("secrets", None) if namespace == secret::NAMESPACE && find("labelSelector")? == secret::LABEL => "",
             _ if find("labelSelector").is_some() => return None,
             ("services" | "endpointslices" | "nodes", None) if namespace.is_empty() && fields.is_empty() => "",
             ("networkpolicies" | "namespaces", None) if namespace.is_empty() && fields.is_empty() => "",
@@ -112,6 +117,8 @@ mod tests {
         assert_eq!(get("/apis/networking.k8s.io/v1/networkpolicies?&limit=500"), list("networkpolicies//", None));
         assert_eq!(get("/api/v1/namespaces?&limit=500"), list("namespaces//", None));
         assert_eq!(get("/api/v1/pods?&limit=500"), list(POLICY_PEERS, None));
+        let virtual_hosts = "/api/v1/namespaces/coracle-system/secrets?&labelSelector=coracle.dev%2Fvirtual-host";
+        assert_eq!(get(virtual_hosts), list(VIRTUAL_HOSTS, None));
 
         let secret = "/api/v1/namespaces/default/secrets?&fieldSelector=metadata.name%3Dapp";
         assert_eq!(get(secret), list("secrets/default/app", None));

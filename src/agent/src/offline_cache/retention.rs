@@ -6,7 +6,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value};
 
-use super::request::POLICY_PEERS;
+use super::request::{POLICY_PEERS, VIRTUAL_HOSTS};
 
 /// Pod conditions that the kubelet determines itself.
 const KUBELET_CONDITIONS: [&str; 5] =
@@ -102,7 +102,8 @@ pub fn dependencies(key: &str, object: &Value) -> Vec<String> {
 
 /// Whether the key is cached only while a Pod or a NetworkPolicy depends on it.
 pub fn is_pod_dependency(key: &str) -> bool {
-    !matches!(resource(key), "pods" | "nodes" | "services" | "endpointslices" | "networkpolicies")
+    key != VIRTUAL_HOSTS
+        && !matches!(resource(key), "pods" | "nodes" | "services" | "endpointslices" | "networkpolicies")
 }
 
 /// Whether old values must be erased from the disk.

@@ -8,6 +8,7 @@ use component_base::Tasks;
 use component_helpers::local_volumes;
 use cri::v1;
 use futures::{StreamExt, stream::BoxStream};
+use ingress_config::ProxyStatus;
 use k8s_openapi::{
     api::core::v1::{ContainerImage, Node, NodeSpec, NodeStatus, NodeSystemInfo},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
@@ -108,6 +109,7 @@ impl NodeManager {
         self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
         let mut pressures = self.context.pressures.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
+        let mut ingress = self.context.config.ingress.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
         let mut images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
         let mut seen_in_list = true;
@@ -154,6 +156,7 @@ impl NodeManager {
                 Ok(()) = self.link.changed() => self.on_link_change(),
                 Ok(()) = pressures.changed() => {}
                 Some(()) = changed(load_balancer.as_mut()) => {}
+                Some(()) = changed(ingress.as_mut()) => {}
                 () = self.context.images.pulled(), if images_at.is_none() => {
                     images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
                 }
@@ -395,10 +398,12 @@ pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
 fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
     let load_balancer_ports = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
     let volumes = context.local_volumes.provisioning_dir().map(str::to_owned);
+    let ingress = context.config.ingress.as_ref().map(|status| status.borrow().to_string());
     let listen_ip = context.config.listen.ip();
     let kubelet_ip = (listen_ip.is_loopback() && !context.config.node_ip.is_loopback()).then(|| listen_ip.to_string());
     [
         (load_balancer::OFFER, load_balancer_ports),
+        (ProxyStatus::ANNOTATION, ingress),
         (local_volumes::DIRECTORY, volumes),
         (KUBELET_IP_ANNOTATION, kubelet_ip),
     ]

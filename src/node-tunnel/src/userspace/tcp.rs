@@ -10,7 +10,7 @@ use futures::FutureExt;
 use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
 use runtime_ipc::mesh::Protocol;
 use tokio::{
-    io::copy_bidirectional,
+    io::{AsyncRead, AsyncWrite, copy_bidirectional},
     net::{TcpSocket, TcpStream},
 };
 
@@ -18,6 +18,18 @@ use super::StreamTunnel;
 use crate::server::{Rejection, Session};
 
 impl StreamTunnel {
+    /// Opens a connection to a remote Pod on behalf of `client`.
+    ///
+    /// # Errors
+    /// If the Pod is unreachable.
+    pub async fn connect_tcp(
+        &self,
+        pod: SocketAddr,
+        client: IpAddr,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
+        self.open_stream(Protocol::Tcp, pod, client).await
+    }
+
     /// Forwards `client` to a remote Pod until the connection ends.
     ///
     /// # Errors
