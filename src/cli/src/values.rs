@@ -37,6 +37,17 @@ pub fn app_name(text: &str) -> Result<String, String> {
     validated(text, &names::is_dns1035_label(text))
 }
 
+/// Validates the host of an Ingress rule.
+///
+/// # Errors
+/// Fails if it is not a DNS name.
+pub fn ingress_host(text: &str) -> Result<String, String> {
+    if text.parse::<IpAddr>().is_ok() {
+        return Err("expected a DNS name such as app.example.com, not an IP".to_owned());
+    }
+    name(text)
+}
+
 fn validated(text: &str, errors: &[String]) -> Result<String, String> {
     if errors.is_empty() { Ok(text.to_owned()) } else { Err(errors.join("; ")) }
 }

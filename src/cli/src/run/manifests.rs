@@ -35,6 +35,9 @@ pub struct WorkloadOptions {
     /// Forward this port of 127.0.0.1, or a free one, to the app instead of exposing it on the nodes
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with_all = ["node_port", "detach"])]
     pub port_forward: Option<u16>,
+    /// Serve the app at this host name through an Ingress, instead of on a node port
+    #[arg(long, value_name = "NAME", value_parser = values::ingress_host, conflicts_with_all = ["node_port", "port_forward"])]
+    pub host: Option<String>,
     /// Arguments for a command
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -70,13 +73,16 @@ impl WorkloadOptions {
     /// # Errors
     /// Fails if an option does not apply to that kind.
     pub fn kind(&self, serves_http: bool) -> Result<Kind, CliError> {
-        let for_server = self.replicas.is_some() || self.node_port.is_some() || self.port_forward.is_some();
+        let for_server =
+            self.replicas.is_some() || self.node_port.is_some() || self.port_forward.is_some() || self.host.is_some();
         let reason = match (serves_http, self.port) {
             (true, _) if self.arguments.is_empty() => return Ok(Kind::Http),
             (true, _) => "an HTTP component takes no arguments; configure it with --env",
             (false, Some(_)) => return Ok(Kind::TcpServer),
             (false, None) if !for_server => return Ok(Kind::Job),
-            (false, None) => "--replicas, --node-port and --port-forward need a server; give the command's --port",
+            (false, None) => {
+                "--replicas, --node-port, --port-forward and --host need a server; give the command's --port"
+            }
         };
         Err(CliError::Usage(reason.to_owned()))
     }
@@ -104,10 +110,10 @@ impl WorkloadOptions {
                 "strategy": {"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}},
                 "template": template,
             });
-            vec![
-                object("v1", "Service", self.service_spec(kind, &selector)),
-                object("apps/v1", "Deployment", deployment),
-            ]
+            let service = object("v1", "Service", self.service_spec(kind, &selector));
+            let ingress =
+                self.host.iter().map(|host| object("networking.k8s.io/v1", "Ingress", ingress_spec(kind, name, host)));
+            [service].into_iter().chain(ingress).chain([object("apps/v1", "Deployment", deployment)]).collect()
         };
         Workload { kind, replicas: replicas.into(), revision, objects }
     }
@@ -149,7 +155,7 @@ impl WorkloadOptions {
             port["nodePort"] = node_port.into();
         }
 
-        let service_type = if self.port_forward.is_some() { "ClusterIP" } else { "NodePort" };
+        let service_type = if self.port_forward.is_some() || self.host.is_some() { "ClusterIP" } else { "NodePort" };
         json!({"type": service_type, "selector": selector, "ports": [port]})
     }
 }
@@ -159,6 +165,11 @@ impl Kind {
     pub fn scheme(self) -> &'static str {
         if self == Self::Http { "http" } else { "tcp" }
     }
+}
+
+fn ingress_spec(kind: Kind, service: &str, host: &str) -> Value {
+    let backend = json!({"service": {"name": service, "port": {"name": kind.scheme()}}});
+    json!({"rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}]})
 }
 
 /// Prevents the kubelet from expanding `$(NAME)` and `$$`.
@@ -195,6 +206,17 @@ mod tests {
         let server = workload(false, &["--port", "7000"]).unwrap();
         assert_eq!(server.objects[0]["spec"]["ports"][0]["port"], 7000);
         assert_eq!(container(&server)["ports"][0]["containerPort"], 7000);
+    }
+
+    #[test]
+    fn host_replaces_the_node_port_with_an_ingress() {
+        let objects = workload(false, &["--port", "7000", "--host", "cart.example"]).unwrap().objects;
+
+        let (service, rule) = (&objects[0]["spec"], &objects[1]["spec"]["rules"][0]);
+        assert_eq!(service["type"], "ClusterIP");
+        assert_eq!(rule["host"], "cart.example");
+        assert_eq!(rule["http"]["paths"][0]["backend"]["service"]["port"]["name"], service["ports"][0]["name"]);
+        assert!(workload(false, &["--host", "cart.example"]).unwrap_err().to_string().contains("--port"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `coracle run`: from a Wasm binary or a project to a URL.
 //!
 //! ```text
-//!   project ─► build ─► push ─► manifests ─► objects ─► observer ─► rollout ─► node_port or port_forward, logs
+//!   project ─► build ─► push ─► manifests ─► objects ─► observer ─► rollout ─► node_port, port_forward or ingress; logs
 //!      ▲
 //!   sources (--watch)
 //! ```
@@ -9,6 +9,7 @@
 //! `session` drives the steps from `push` on. Stdout carries only the URL and the app's logs.
 
 mod build;
+mod ingress;
 mod logs;
 mod manifests;
 mod node_port;
@@ -132,7 +133,7 @@ impl Run {
             Some(_) if matches!(result, Err(CliError::Exit(INTERRUPTED))) => {
                 let selector = format!("{}={name}", manifests::APP_LABEL);
                 print_hint(&format!(
-                    "\n{name} stays in the cluster. Delete it with\n  kubectl delete deploy,svc,job -n {namespace} -l {selector}"
+                    "\n{name} stays in the cluster. Delete it with\n  kubectl delete deploy,svc,job,ingress -n {namespace} -l {selector}"
                 ));
                 result
             }

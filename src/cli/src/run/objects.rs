@@ -1,7 +1,7 @@
 //! Applies and deletes an app's objects. Objects that `coracle run` did not create are never changed.
 
 use futures::future::try_join_all;
-use k8s_openapi::api::{apps::v1::Deployment, batch::v1::Job, core::v1::Service};
+use k8s_openapi::api::{apps::v1::Deployment, batch::v1::Job, core::v1::Service, networking::v1::Ingress};
 use kube::{
     Api, Client, ResourceExt,
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, Preconditions},
@@ -14,7 +14,7 @@ use crate::CliError;
 /// The field manager, which also marks an object as created by `coracle run`.
 const MANAGER: &str = "coracle-run";
 
-/// The Service, Deployment and Job that have the app's name.
+/// The Service, Ingress, Deployment and Job that have the app's name.
 pub struct Objects {
     client: Client,
     namespace: String,
@@ -30,7 +30,7 @@ pub struct Applied {
     pub node_port: Option<u16>,
 }
 
-/// One of the three objects, as last read.
+/// One of the objects, as last read.
 struct Slot {
     kind: String,
     api: Api<DynamicObject>,
@@ -88,11 +88,20 @@ impl Objects {
     }
 
     async fn read(&self) -> Result<Vec<Slot>, kube::Error> {
-        let resources =
-            [ApiResource::erase::<Service>(&()), ApiResource::erase::<Deployment>(&()), ApiResource::erase::<Job>(&())];
+        let resources = [
+            ApiResource::erase::<Service>(&()),
+            ApiResource::erase::<Ingress>(&()),
+            ApiResource::erase::<Deployment>(&()),
+            ApiResource::erase::<Job>(&()),
+        ];
         try_join_all(resources.map(|resource| async move {
             let api = Api::namespaced_with(self.client.clone(), &self.namespace, &resource);
-            Ok(Slot { existing: api.get_opt(&self.name).await?, kind: resource.kind, api })
+            let existing = match api.get_opt(&self.name).await {
+                // Only `--host` needs access to Ingresses, and then the write reports the error.
+                Err(kube::Error::Api(status)) if status.code == 403 && resource.kind == "Ingress" => None,
+                result => result?,
+            };
+            Ok(Slot { existing, kind: resource.kind, api })
         }))
         .await
     }

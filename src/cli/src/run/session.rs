@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    Build, Run, Target,
+    Build, Run, Target, ingress,
     logs::{FOLLOWED_PODS_MAX, Logs},
     manifests::Kind,
     node_port,
@@ -234,7 +234,10 @@ impl<'a> Session<'a> {
 
         let (scheme, node_port) = (current.rollout.workload.kind.scheme(), current.rollout.applied.node_port);
         print_hint(&format!("{} is ready after {} ms", self.target.name, current.built_at.elapsed().as_millis()));
-        let url = self.address(pods, node_port).await?.map(|address| format!("{scheme}://{address}"));
+        let url = match &self.options.workload.host {
+            Some(host) => Some(ingress::url(&self.client, self.target, host).await?),
+            None => self.address(pods, node_port).await?.map(|address| format!("{scheme}://{address}")),
+        };
         if let Some(url) = url.as_ref().filter(|_| url != self.url) {
             print_line(url);
         }
