@@ -1,0 +1,238 @@
+//! The built-in Ingress, as a client outside the cluster sees it.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{Read, Write},
+    net::{Ipv4Addr, TcpListener, TcpStream},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
+
+use serde_json::{Value, json};
+
+use super::lab::{Lab, has_condition, items};
+use crate::{
+    cluster::{Cluster, coracle, guest},
+    poll::TIMEOUT,
+};
+
+const WASM_IMAGE: &str = "coracle.local/probe-http:v1";
+
+/// One cluster serves all steps, because starting it takes most of the time.
+#[test]
+fn ingress_serves_pods_on_all_nodes() {
+    let Some(lab) = Lab::up(2, &[]) else { return };
+    lab.import("probe-http.wasm", WASM_IMAGE);
+    deploy(&lab);
+
+    port_conflict_is_reported_until_it_ends(&lab);
+    requests_follow_host_and_path_rules(&lab);
+    certificate_is_reloaded(&lab);
+    rolling_update_fails_no_request(&lab);
+
+    lab.kubectl(&["delete", "ingress", "web"]);
+    for node in 0..2 {
+        lab.poll(|| bind(&lab, node, 80).and(bind(&lab, node, 443)));
+    }
+}
+
+/// Uses the userspace datapath, in which Pods and Services share the host's ports with the proxy.
+#[test]
+fn run_with_host_creates_and_removes_an_ingress() {
+    let cluster = Cluster::up_with(&["--ingress-http-port", "0"]);
+    let run = |arguments: &[&str]| {
+        let mut command = coracle();
+        command.env("KUBECONFIG", cluster.data().join("admin.kubeconfig"));
+        let output = command
+            .arg("run")
+            .arg(guest("probe-http.wasm"))
+            .arg("--detach")
+            .args(arguments)
+            .output()
+            .expect("run coracle");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("valid UTF-8")
+    };
+
+    let url = run(&["--host", "app.localhost"]);
+    let port: u16 =
+        url.trim_end().strip_prefix("http://app.localhost:").and_then(|port| port.parse().ok()).expect(&url);
+    assert_eq!(request((Ipv4Addr::LOCALHOST, port), "GET /", "app.localhost"), Ok("probe\n".to_owned()));
+
+    run(&["--node-port", &crate::ports::free_node_port().to_string()]);
+    assert_eq!(cluster.kubectl(&["get", "ingresses", "-o", "name"]), "");
+}
+
+/// Starts two Deployments whose Pods respond with the variable `VERSION`: `wasm` on `n2`, and `linux` on `n1`.
+fn deploy(lab: &Lab) {
+    let script = "mkdir /tmp/env; echo -n $VERSION > /tmp/env/VERSION; exec httpd -f -p 8080 -h /tmp";
+    let probe = json!({"tcpSocket": {"port": 8080}, "periodSeconds": 1});
+    let wasm = json!({"image": WASM_IMAGE});
+    let linux = json!({"image": lab.linux_image(), "command": ["sh", "-c", script], "readinessProbe": probe});
+
+    for (name, node, mut container) in [("wasm", "n2", wasm), ("linux", "n1", linux)] {
+        container["name"] = json!("app");
+        container["env"] = json!([{"name": "VERSION", "value": format!("{name}-1")}]);
+        let pod = json!({"nodeName": node, "terminationGracePeriodSeconds": 3, "containers": [container]});
+        let (metadata, labels) = (json!({"name": name}), json!({"app": name}));
+        let deployment = json!({
+            "replicas": 2, "selector": {"matchLabels": labels},
+            "strategy": {"rollingUpdate": {"maxSurge": 2, "maxUnavailable": 0}},
+            "template": {"metadata": {"labels": labels}, "spec": pod},
+        });
+        let service = json!({"selector": labels, "ports": [{"name": "http", "port": 80, "targetPort": 8080}]});
+        let objects = json!([
+            {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": deployment},
+            {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": service},
+        ]);
+        lab.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string());
+    }
+    lab.wait_for("condition=Available", "deployment/wasm");
+    lab.wait_for("condition=Available", "deployment/linux");
+}
+
+fn ingress(tls: &Value) -> String {
+    let path = |path: &str, kind: &str, service: &str| json!({"path": path, "pathType": kind, "backend": {"service": {"name": service, "port": {"name": "http"}}}});
+    let rules = json!([
+        {"host": "wasm.test", "http": {"paths": [path("/", "Prefix", "wasm")]}},
+        {"host": "linux.test", "http": {"paths": [path("/", "Prefix", "linux")]}},
+        {"host": "*.mixed.test", "http": {"paths": [
+            path("/env", "Prefix", "wasm"), path("/env/VERSION", "Exact", "linux"), path("/missing", "Prefix", "missing"),
+        ]}},
+    ]);
+    let spec = json!({"rules": rules, "tls": tls});
+    json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "web"}, "spec": spec})
+        .to_string()
+}
+
+fn port_conflict_is_reported_until_it_ends(lab: &Lab) {
+    let wait_for_state = |addresses: &str, has_conflict: bool| {
+        lab.poll(|| {
+            let status = lab.field("ingress/web", ".status.loadBalancer.ingress[*].ip");
+            let state = (status.as_str(), has_condition(&lab.get(&["node", "n2"]), "HostPortConflict"));
+            if state == (addresses, has_conflict) { Ok(()) } else { Err(format!("addresses and conflict: {state:?}")) }
+        });
+    };
+
+    let web_server = bind(lab, 1, 80).expect("port 80 is free without an Ingress");
+    lab.apply(&ingress(&json!([])));
+    wait_for_state("192.168.10.1", true);
+
+    drop(web_server);
+    wait_for_state("192.168.10.1 192.168.10.2", false);
+    assert!(bind(lab, 0, 80).is_err());
+    bind(lab, 0, 443).expect("port 443 is free without TLS");
+}
+
+fn requests_follow_host_and_path_rules(lab: &Lab) {
+    for node in 0..2 {
+        let get = |host: &str, path: &str| {
+            lab.client.enter(|| request((lab.node(node).ipv4, 80), &format!("GET {path}"), host))
+        };
+
+        assert_eq!(lab.poll(|| get("wasm.test", "/env/VERSION")), "wasm-1");
+        assert_eq!(lab.poll(|| get("linux.test", "/env/VERSION")), "linux-1");
+        assert_eq!(lab.poll(|| get("a.mixed.test", "/env/VERSION")), "linux-1");
+        assert_eq!(get("a.mixed.test", "/env/UNSET").as_deref(), Ok(""));
+        for (host, path, status) in [
+            ("a.mixed.test", "/environment", "404 Not Found: no route"),
+            ("a.b.mixed.test", "/env/VERSION", "404 Not Found: no route"),
+            ("a.mixed.test", "/missing", "503 Service Unavailable: the backend Service"),
+        ] {
+            let response = get(host, path).expect_err(path);
+            assert!(response.contains(status), "{host}{path}: {response}");
+        }
+
+        let headers = get("wasm.test", "/headers").expect("a response");
+        assert!(headers.contains("x-forwarded-for: 192.168.10.100\n"), "{headers}");
+    }
+}
+
+fn certificate_is_reloaded(lab: &Lab) {
+    lab.apply(&ingress(&json!([{"hosts": ["wasm.test"], "secretName": "tls"}])));
+
+    for _ in 0..2 {
+        let generated = rcgen::generate_simple_self_signed(["wasm.test".to_owned()]).expect("a certificate");
+        let data = json!({"tls.crt": generated.cert.pem(), "tls.key": generated.signing_key.serialize_pem()});
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "tls"}, "type": "kubernetes.io/tls", "stringData": data});
+        lab.apply(&secret.to_string());
+
+        let ca = lab.dir().join("ca.pem");
+        fs::write(&ca, generated.cert.pem()).expect("write certificate");
+        let curl = format!(
+            "curl -fsS --max-time 10 --noproxy '*' --cacert {} --resolve wasm.test:443:{} -w ' %{{http_version}}' https://wasm.test/env/VERSION",
+            ca.display(),
+            lab.node(1).ipv4
+        );
+        assert_eq!(lab.poll(|| lab.client.try_sh(&curl)).trim(), "wasm-1 2");
+    }
+}
+
+/// The Wasm Pods get POST requests, which the proxy must not send twice.
+fn rolling_update_fails_no_request(lab: &Lab) {
+    let is_done = AtomicBool::new(false);
+    let load = |node: usize, request_line: &str, host: &str| {
+        lab.client.enter(|| {
+            let mut responses = BTreeSet::new();
+            while !is_done.load(Ordering::Relaxed) {
+                responses.insert(request((lab.node(node).ipv4, 80), request_line, host));
+            }
+            responses
+        })
+    };
+    let update = || {
+        for name in ["wasm", "linux"] {
+            lab.kubectl(&["set", "env", &format!("deployment/{name}"), &format!("VERSION={name}-2")]);
+        }
+        lab.poll(|| {
+            let pods = lab.get(&["pods"]);
+            let is_new = |pod: &Value| {
+                pod["spec"]["containers"][0]["env"][0]["value"].as_str().is_some_and(|v| v.ends_with('2'))
+            };
+            if items(&pods).iter().all(is_new) { Ok(()) } else { Err("old Pods remain".to_owned()) }
+        });
+    };
+
+    let responses: BTreeSet<_> = thread::scope(|scope| {
+        let targets = [
+            (0, "POST /env/VERSION", "wasm.test"),
+            (1, "POST /env/VERSION", "wasm.test"),
+            (1, "GET /env/VERSION", "linux.test"),
+        ];
+        let clients = targets.map(|(node, request_line, host)| scope.spawn(move || load(node, request_line, host)));
+        // The load also stops if the update panics.
+        let updated = scope.spawn(update).join();
+        is_done.store(true, Ordering::Relaxed);
+        updated.expect("the update completes");
+        clients.into_iter().flat_map(|client| client.join().expect("no panic")).collect()
+    });
+
+    let expected = ["linux-1", "linux-2", "wasm-1", "wasm-2"].map(|version| Ok(version.to_owned()));
+    assert_eq!(responses, BTreeSet::from(expected), "{}", lab.last_logs());
+}
+
+fn bind(lab: &Lab, node: usize, port: u16) -> Result<TcpListener, String> {
+    lab.node(node)
+        .enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))
+        .map_err(|error| format!("port {port}: {error}"))
+}
+
+/// Returns the body of a 200, and otherwise the whole response or the error. HTTP/1.0 avoids chunked encoding.
+fn request(address: (Ipv4Addr, u16), request_line: &str, host: &str) -> Result<String, String> {
+    let exchange = || {
+        let mut stream = TcpStream::connect_timeout(&address.into(), TIMEOUT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(
+            format!("{request_line} HTTP/1.0\r\nHost: {host}\r\nX-Forwarded-For: 10.0.0.1\r\n\r\n").as_bytes(),
+        )?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
+    };
+
+    let response = exchange().map_err(|error| error.to_string())?;
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.starts_with("HTTP/1.0 200") => Ok(body.to_owned()),
+        _ => Err(response),
+    }
+}
