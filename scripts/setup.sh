@@ -5,6 +5,7 @@
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
 #   setup.sh test    also containerd, runc, etcd, oras, Redis, Go and Python's Kubernetes and gRPC clients
+#   setup.sh bench   wrk and nginx, for `bench network`
 #   setup.sh verify  cargo-deny, shellcheck and the examples' linters
 #
 # Tools that are not system packages go to .tools, which git ignores.
@@ -43,12 +44,15 @@ packages() {
         # The backends of the Wasm host capabilities.
         command -v valkey-server >/dev/null || command -v redis-server >/dev/null || missing+=(redis-server)
         command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
+    elif [ "$1" = bench ]; then
+        command -v ip >/dev/null || missing+=(iproute2)
+        command -v wrk >/dev/null || missing+=(wrk)
     elif [ "$1" = verify ]; then
         command -v shellcheck >/dev/null || missing+=(shellcheck)
     fi
 
     # The toolchains of the JavaScript and Python examples.
-    if [ "$1" != build ]; then
+    if [ "$1" != build ] && [ "$1" != bench ]; then
         command -v npm >/dev/null || missing+=(npm)
         python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     fi
@@ -135,6 +139,23 @@ oras_client() {
     fi
 }
 
+# Unpacks Debian's package, because installing it would start a server on port 80.
+nginx_binary() {
+    [ -x .tools/bin/nginx ] && return
+    mkdir -p .tools/bin
+    if command -v nginx >/dev/null; then
+        ln -sf "$(command -v nginx)" .tools/bin/nginx
+        return
+    fi
+    log "fetching nginx"
+    local work
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' RETURN
+    (cd "$work" && apt-get download -qq nginx) || fail "please install nginx"
+    dpkg-deb -x "$work"/nginx_*.deb "$work"
+    install -m 755 "$work/usr/sbin/nginx" .tools/bin/
+}
+
 # Prefers conda-forge's binary, because compiling cargo-deny takes several minutes.
 cargo_deny() {
     local prefix=${CARGO_TARGET_DIR:-target}/tools version=0.19.0
@@ -181,6 +202,7 @@ case ${1:-} in
         oras_client
         go_toolchain
         ;;
+    bench) packages bench; nginx_binary ;;
     verify) packages verify; cargo_deny; example_linters ;;
-    *) fail "usage: setup.sh build|guests|client|test|verify" ;;
+    *) fail "usage: setup.sh build|guests|client|test|bench|verify" ;;
 esac

@@ -54,7 +54,8 @@ pub fn free_address() -> Result<SocketAddr, BenchError> {
     TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).map_err(BenchError::file("127.0.0.1:0"))
 }
 
-fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, BenchError> {
+/// Converts a manifest to its typed object.
+pub fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, BenchError> {
     serde_json::from_value(value).map_err(|error| BenchError::Other(error.to_string()))
 }
 
@@ -73,6 +74,11 @@ impl Cluster {
             .find(|address| address.type_ == "InternalIP")
             .and_then(|address| address.address.parse().ok())
             .ok_or_else(|| BenchError::Other("failed to find a node with an InternalIP".to_owned()))?;
+        Self::prepare(client, node).await
+    }
+
+    /// Re-creates the benchmark namespace.
+    pub async fn prepare(client: Client, node: std::net::IpAddr) -> Result<Self, BenchError> {
         let cluster = Self { client, node };
         cluster.clean_up().await?;
 

@@ -4,7 +4,7 @@
 //! bench first-answer crash watch pods requests api keyvalue idle --kubeconfig data/admin.kubeconfig
 //! bench start failover --coracle PATH
 //! bench store --etcd-binary PATH [--members 3 --coracle PATH]
-//! bench containers --coracle PATH                          # as root
+//! bench containers network --coracle PATH                  # as root
 //! ```
 //!
 //! The benchmarks in the first line work against any cluster with a kubeconfig. Each run prints a table and saves a
@@ -21,6 +21,7 @@ mod idle;
 mod keyvalue;
 mod load;
 mod machine;
+mod network;
 mod pods;
 mod processes;
 mod report;
@@ -62,6 +63,8 @@ enum Benchmark {
     Store,
     /// Linux containers through CRI, compared with containerd and crun (see `docs/performance.md`)
     Containers,
+    /// The kernel datapath and the ingress proxy, compared with nginx (see `docs/performance.md`)
+    Network,
     /// Internal: runs the store and its etcd endpoint as the child process of `store`
     #[value(name = "store-door", hide = true)]
     StoreServer,
@@ -104,15 +107,18 @@ struct Arguments {
     /// Number of Pods that `containers` starts
     #[arg(long, default_value_t = 200, value_name = "COUNT")]
     containers: usize,
-    /// Wasm component that `requests` runs in `wasmtime serve`
+    /// Wasm component that `requests` runs in `wasmtime serve`, and `network` in its Pods
     #[arg(long, default_value = "wasm-examples/target/guests/hello-http.wasm", value_name = "FILE")]
     guest: PathBuf,
     /// Path to `wasmtime`, for `requests`
     #[arg(long, default_value = "wasmtime", value_name = "FILE")]
     wasmtime: PathBuf,
-    /// Path to `coracle`, for `watch`, `start`, `failover`, `containers`, and `store` with several members
+    /// Path to `coracle`, for `watch`, `start`, `failover`, `containers`, `network`, and `store` with several members
     #[arg(long, default_value = "coracle", value_name = "FILE")]
     coracle: PathBuf,
+    /// Path to `nginx`, for `network`
+    #[arg(long, default_value = ".tools/bin/nginx", value_name = "FILE")]
+    nginx: PathBuf,
     /// Path to `etcd`, for `store`
     #[arg(long, default_value = ".tools/bin/etcd", value_name = "FILE")]
     etcd_binary: PathBuf,
@@ -164,6 +170,10 @@ async fn run(arguments: &Arguments) -> Result<(), BenchError> {
                 containers::measure(arguments, &mut report)?;
                 continue;
             }
+            Benchmark::Network => {
+                network::measure(arguments, &mut report)?;
+                continue;
+            }
             Benchmark::StoreServer => return store::serve(&arguments.store_dir).await,
             _ => {}
         }
@@ -182,6 +192,7 @@ async fn run(arguments: &Arguments) -> Result<(), BenchError> {
             | Benchmark::Failover
             | Benchmark::Store
             | Benchmark::Containers
+            | Benchmark::Network
             | Benchmark::StoreServer => {}
         }
 

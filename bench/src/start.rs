@@ -79,7 +79,7 @@ pub async fn spawn_server(mut command: Command, binary: &Path) -> Result<Child, 
 }
 
 /// Sends SIGTERM and waits, so that the server also stops its container runtime.
-async fn terminate(child: &mut Child) -> Result<(), BenchError> {
+pub async fn terminate(child: &mut Child) -> Result<(), BenchError> {
     let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(i32::try_from(pid).ok()?));
     if let Some(pid) = pid {
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)
