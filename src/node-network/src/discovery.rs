@@ -18,7 +18,7 @@ const ETHERNET_MTU: u32 = 1500;
 /// The addresses by which other hosts most likely reach this one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeIps {
-    /// The source address of the IPv4 default route.
+    /// The source address of the IPv4 default route, or else the first global address.
     pub ipv4: Option<Ipv4Addr>,
     /// A stable global address on the link of the IPv6 default route, or else on that of the IPv4 default route.
     pub ipv6: Option<Ipv6Addr>,
@@ -83,6 +83,14 @@ fn node_ips(host: &Snapshot) -> NodeIps {
             None => {}
         }
     }
+
+    // An isolated network has no default route.
+    let global = host.addresses.iter().filter(|it| it.scope == AddressScope::Universe && !host.is_own_link(it.link));
+    let mut on_any_link = global.filter_map(|address| match address.cidr.addr() {
+        IpAddr::V4(ip) => Some(ip),
+        IpAddr::V6(_) => None,
+    });
+    ips.ipv4 = ips.ipv4.or_else(|| on_any_link.next());
     ips
 }
 

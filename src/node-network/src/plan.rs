@@ -20,7 +20,7 @@ use std::{
 
 use cluster_network::{
     Backend, Problem, blocks,
-    node::{HOST_LINK, LINK_LOCAL_IPV4, VXLAN_LINK},
+    node::{FALLBACK_NODE_IP, HOST_LINK, LINK_LOCAL_IPV4, VXLAN_LINK},
 };
 use ipnet::IpNet;
 use netlink_packet_route::{
@@ -211,7 +211,7 @@ impl Desired {
 
         let node_ip = address(host_link, config.node_ip);
         let is_unassigned = host.foreign_address(config.node_ip).is_none() && !self.addresses.contains(&node_ip);
-        if config.network.pods.contains(config.node_ip) && is_unassigned {
+        if (config.node_ip == FALLBACK_NODE_IP || config.network.pods.contains(config.node_ip)) && is_unassigned {
             self.addresses.push(node_ip);
         }
     }
