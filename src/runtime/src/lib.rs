@@ -37,3 +37,4 @@ pub use pods::NetworkConfig;
 pub use runtime_oci::{ShimError, run_zygote as run_shim_zygote};
 pub use runtime_wasm::{LoadError, check_exports, unsupported_imports};
 pub use service::{Config, Error, Runtime};
+pub use state_dir::discard_pod_ips;

@@ -4,6 +4,7 @@
 //!   ROOT/format        the layout version
 //!   ROOT/runtime.pid   the PID of the running runtime, which holds a lock on this file
 //!   ROOT/pod-cidr      the node's blocks as last received from the kubelet, comma-separated
+//!   ROOT/discard-ips   exists from a network migration until the next start, which takes the IPs from all sandboxes
 //!   ROOT/sandboxes/    see `records`
 //!   ROOT/images/       see `images`
 //! ```
@@ -20,6 +21,17 @@ use fs_utils::pid_file::{Holder, PidFile, PidFileError};
 const FORMAT: u32 = 1;
 /// The name of the file that a running runtime keeps locked.
 pub const PID_FILE: &str = "runtime.pid";
+/// The name of the file that [`discard_pod_ips`] creates.
+pub(crate) const DISCARD_IPS_FILE: &str = "discard-ips";
+
+/// Makes the next runtime that starts in `root` drop the node's blocks and stop all sandboxes, so that the kubelet
+/// re-creates them with IPs from new blocks.
+///
+/// # Errors
+/// Fails if `root` is not writable.
+pub fn discard_pod_ips(root: &Path) -> io::Result<()> {
+    fs_utils::files::write_private(&root.join(DISCARD_IPS_FILE), b"")
+}
 
 /// A failure to use the runtime's root directory.
 #[derive(Debug, thiserror::Error)]

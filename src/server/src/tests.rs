@@ -247,3 +247,40 @@ async fn peer_connection_gets_goodbye_when_store_closes() {
     drop(stream);
     stopping.await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_that_missed_a_migration_does_not_start() {
+    use network::tests::{options, root};
+
+    let dir = tempfile::tempdir().unwrap();
+    let first = config(&dir, Arc::new(SystemClock), None);
+    Server::start(first.clone()).await.unwrap().stop().await;
+
+    // A stopped server's files stay locked in this process, so each start gets a copy.
+    let copy = |from: &TempDir| {
+        let to = tempfile::tempdir().unwrap();
+        let copied = std::process::Command::new("cp").arg("-r").arg(from.path().join("server")).arg(to.path()).status();
+        assert!(copied.unwrap().success());
+        to
+    };
+    let start = |dir: &TempDir| {
+        Server::start(Config { data_dir: dir.path().to_owned(), network: options(""), ..first.clone() })
+    };
+    let migrated = copy(&dir);
+    let network = migrate_network(migrated.path(), &options(""), &root(&[])).unwrap();
+    let server = start(&migrated).await.unwrap();
+    assert_eq!((server.network(), network.dns_ip().to_string().as_str()), (&network, "10.96.0.10"));
+    server.stop().await;
+
+    let outdated = copy(&migrated);
+    let record = outdated.path().join("server/network.json");
+    std::fs::copy(dir.path().join("server/network.json"), &record).unwrap();
+    let error = start(&outdated).await.err().expect("an outdated record").to_string();
+    assert!(error.contains("coracle network migrate --cluster-cidr 10.32.0.0/12"), "{error}");
+
+    let recovered = copy(&migrated);
+    std::fs::write(recovered.path().join("server/network.json"), "{").unwrap();
+    let server = start(&recovered).await.unwrap();
+    assert_eq!(server.network(), &network, "a corrupt record is replaced by the cluster info");
+    server.stop().await;
+}

@@ -40,16 +40,24 @@ impl Migrate {
         }
 
         if let Some(node) = node {
-            stop_pods(&node.path().join("runtime")).await?;
+            discard_pod_ips(&node.path().join("runtime")).await?;
             ::agent::clear_cached_network(&node).map_err(CliError::file(node.path()))?;
-            print_line("At its next start, this node takes the network configuration from the servers.");
+            print_line(
+                "At its next start, this node takes the network configuration from the servers and restarts its Pods.",
+            );
         }
         Ok(())
     }
 }
 
-/// Stops the runtime, which outlives `coracle agent`, and its Pods, whose IPs are from the old CIDR.
-async fn stop_pods(runtime_dir: &Path) -> Result<(), CliError> {
+/// Stops the runtime, which outlives `coracle agent`, and makes the next one replace all Pod IPs.
+async fn discard_pod_ips(runtime_dir: &Path) -> Result<(), CliError> {
+    // A node with an external runtime has no images here.
+    if !runtime_dir.join("images").exists() {
+        return Ok(());
+    }
+
     let pid_file = runtime_dir.join("runtime.pid");
-    terminate(&pid_file).await.map(drop).map_err(CliError::file(&pid_file))
+    terminate(&pid_file).await.map_err(CliError::file(&pid_file))?;
+    ::runtime::discard_pod_ips(runtime_dir).map_err(CliError::file(runtime_dir))
 }

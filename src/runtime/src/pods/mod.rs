@@ -270,6 +270,8 @@ impl Pods {
             pods.adopt(recovered, has_lost_ip)?;
         }
         pods.remove_orphaned_cni_networks();
+        // It exists only after a network migration.
+        let _ = std::fs::remove_file(pods.root.join(crate::state_dir::DISCARD_IPS_FILE));
         Ok(pods)
     }
 

@@ -12,7 +12,7 @@ use super::datapath::{Datapath, blocking};
 use crate::{
     pods::{Pods, PodsError},
     records::RecoveredSandbox,
-    state_dir::io_error,
+    state_dir::{DISCARD_IPS_FILE, io_error},
 };
 
 /// How long `RunPodSandbox` waits for another block or a released IP in the kernel datapath.
@@ -82,6 +82,13 @@ impl Pods {
     ) -> Result<HashSet<String>, PodsError> {
         // Earlier releases kept a journal of allocations, which the sandbox records make redundant.
         let _ = std::fs::remove_file(self.root.join("addresses"));
+
+        if self.root.join(DISCARD_IPS_FILE).exists() {
+            let _ = std::fs::remove_file(self.pod_cidr_path());
+            self.datapath.route(&self.ips.ipam.lock())?;
+            let running = recovered.iter().filter(|recovered| !recovered.stopped);
+            return Ok(running.map(|recovered| recovered.sandbox.id.clone()).collect());
+        }
 
         // Blocks that are unusable after a crash or a change of the datapath are sent again by the kubelet.
         let persisted = self.read_pod_cidr()?.and_then(|list| self.usable_blocks(&list).ok());
