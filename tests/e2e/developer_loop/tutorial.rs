@@ -10,6 +10,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use nemesis::machines::namespaces::Network;
 use tempfile::TempDir;
 use test_support::require_root;
 
@@ -26,23 +27,29 @@ const END_MARKER: &str = "@exit-code=";
 #[test]
 fn tutorial_works_as_root() {
     require_root!();
-    follow_tutorial(&[]);
+    // The kernel datapath gets a namespace of its own. This thread's children inherit it.
+    Network::new().and_then(|network| network.enter()).expect("enter a new network namespace");
+    expect_exit(0, Command::new("ip").args(["link", "set", "lo", "up"]));
+    follow_tutorial(&[], true);
 }
 
 #[test]
 fn tutorial_works_without_root() {
     // In this user namespace, root is an ordinary user without capabilities who can still read the Rust toolchain.
     let is_root = expect_exit(0, Command::new("id").arg("-u")).0.trim() == "0";
-    follow_tutorial(if is_root { &["unshare", "--map-user=1000", "--map-group=1000"] } else { &[] });
+    follow_tutorial(if is_root { &["unshare", "--map-user=1000", "--map-group=1000"] } else { &[] }, false);
 }
 
-fn follow_tutorial(wrapper: &[&str]) {
+fn follow_tutorial(wrapper: &[&str], has_own_network: bool) {
     let text = fs::read_to_string(root().join("docs/tutorial.md")).expect("read tutorial");
     let sections: Vec<_> = text.split("\n## ").map(steps).collect();
     assert!(sections.iter().flatten().count() > 10, "the tutorial has too few commands");
 
     let (target_dir, _lock) = cache_dir("tutorial");
-    let home = Home::new(wrapper, target_dir);
+    let mut home = Home::new(wrapper, target_dir);
+    if has_own_network {
+        home.use_default_network();
+    }
     let mut shell = home.bash(&[]);
     shell.stdin(Stdio::piped());
     let mut shell = Process::spawn(shell);
@@ -135,6 +142,12 @@ impl<'a> Home<'a> {
             ("CORACLE_SERVICE_CIDR", format!("127.{}.0.0/16", 96 + slot.number)),
         ];
         Self { dir, wrapper, env, slot }
+    }
+
+    /// Drops the options that keep clusters in one network namespace apart.
+    fn use_default_network(&mut self) {
+        self.env.retain(|(name, _)| !name.starts_with("CORACLE_"));
+        self.env.extend([("CORACLE_DATAPATH", "kernel".to_owned()), ("no_proxy", "*".to_owned())]);
     }
 
     fn bash(&self, arguments: &[&str]) -> Command {

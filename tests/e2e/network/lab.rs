@@ -50,6 +50,8 @@ pub struct Lab {
     pub client: Host,
     /// Extra arguments for every node, whether it runs `coracle up` or `coracle agent`.
     pub node_flags: Vec<String>,
+    /// Whether `n1` gets `--listen` with its IP.
+    pub sets_listen_address: bool,
     nodes: Vec<Node>,
     server_flags: Vec<String>,
     registry: Registry,
@@ -86,6 +88,7 @@ impl Lab {
             registry: router.enter(|| Registry::start_at(router.ipv4)),
             router,
             node_flags: Vec::new(),
+            sets_listen_address: true,
             nodes,
             server_flags: Vec::new(),
             dir: tempfile::tempdir().expect("create directory"),
@@ -117,7 +120,10 @@ impl Lab {
         let mut command = self.coracle_command(node);
         let server = format!("{}:6443", self.node(0).ipv4);
         if node == 0 {
-            command.args(["up", "--listen", &server]).args(&self.server_flags);
+            command.arg("up").args(&self.server_flags);
+            if self.sets_listen_address {
+                command.args(["--listen", &server]);
+            }
         } else {
             command
                 .args(["agent", "--join", &format!("https://{server}"), "--token-file"])
