@@ -24,6 +24,7 @@ use std::{
 };
 
 use component_base::SharedEntropy;
+use runtime_ipc::mesh::UdpRoutes;
 use rustls::ClientConfig;
 use tokio::net::{TcpListener, TcpStream};
 use wasmtime::component::Linker;
@@ -69,6 +70,7 @@ pub(crate) struct PodNetwork {
     dialer: Dialer,
     is_dual_stack: bool,
     mesh_socket: Arc<Path>,
+    udp_routes: UdpRoutes,
     resolver: Resolver,
     socket_limit: SocketLimit,
     udp_peers: UdpPeers,
@@ -105,6 +107,7 @@ impl PodNetwork {
             dialer,
             is_dual_stack: ipv6.is_some(),
             mesh_socket: spec.mesh_socket,
+            udp_routes: UdpRoutes::default(),
             resolver: Resolver::new(dns.clone(), dns_dialer, spec.filesystem.clone(), spec.entropy),
             socket_limit: SocketLimit::new(spec.budget.clone()),
             udp_peers: UdpPeers::default(),
@@ -178,9 +181,21 @@ impl PodNetwork {
     /// Has the agent set up the route to a Pod on another node. Traffic from a Pod's own namespace is routed by the kernel.
     async fn prepare_route(&self, requested: SocketAddr) {
         let address = SocketAddr::new(requested.ip().to_canonical(), requested.port());
-        if matches!(self.dialer.namespace, NetworkNamespace::Node) && cni::is_cluster_address(address.ip()) {
+        if self.may_need_route(address) {
             runtime_ipc::mesh::prepare(&self.mesh_socket, address).await;
         }
+    }
+
+    /// Like [`Self::prepare_route`], for the translated destination of a datagram.
+    async fn prepare_udp_route(&self, actual: SocketAddr) {
+        let address = SocketAddr::new(actual.ip().to_canonical(), cni::unshifted_port(actual.port()));
+        if self.may_need_route(address) {
+            self.udp_routes.prepare(&self.mesh_socket, address).await;
+        }
+    }
+
+    fn may_need_route(&self, address: SocketAddr) -> bool {
+        matches!(self.dialer.namespace, NetworkNamespace::Node) && cni::is_cluster_address(address.ip())
     }
 }
 

@@ -100,7 +100,14 @@ impl NetworkState {
                 SocketAddrUse::UdpSend if pod.udp_peers.contains(address) => true,
                 _ => pod.dialer.policy.allows(address, usage),
             };
-            Box::pin(std::future::ready(is_allowed))
+
+            let pod = pod.clone();
+            Box::pin(async move {
+                if is_allowed && matches!(usage, SocketAddrUse::UdpSend) {
+                    pod.prepare_udp_route(address).await;
+                }
+                is_allowed
+            })
         });
     }
 

@@ -73,7 +73,7 @@ fn check_argument(is_valid: bool) -> SocketResult<()> {
     if is_valid { Ok(()) } else { Err(ErrorCode::InvalidArgument.into()) }
 }
 
-/// Runs one of wasmtime's functions that is async only because of the address check, which is always ready here.
+/// Runs one of wasmtime's functions that is async only because of the address check, which waits only for UDP destinations.
 fn complete<T>(call: impl Future<Output = SocketResult<T>>) -> SocketResult<T> {
     call.now_or_never().unwrap_or_else(|| Err(SocketError::trap(wasmtime::format_err!("socket address check blocked"))))
 }

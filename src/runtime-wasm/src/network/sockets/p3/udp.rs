@@ -31,8 +31,8 @@ pub(super) fn add_to_linker(types: &mut LinkerInstance<'_, InstanceState>) -> wa
     types.func_wrap("[method]udp-socket.bind", |mut store: Store<'_>, (socket, address): AddressParams| {
         to_wit(bind(store.data_mut(), &socket, address.into()))
     })?;
-    types.func_wrap("[method]udp-socket.connect", |mut store: Store<'_>, (socket, address): AddressParams| {
-        to_wit(connect(store.data_mut(), socket, address.into()))
+    types.func_wrap_async("[method]udp-socket.connect", |mut store: Store<'_>, (socket, address): AddressParams| {
+        Box::new(async move { to_wit(connect(store.data_mut(), socket, address.into()).await) })
     })?;
     types.func_wrap_concurrent("[method]udp-socket.send", |accessor, params: SendParams| {
         Box::pin(async move { to_wit(send(accessor, params).await) })
@@ -75,9 +75,9 @@ fn bind(state: &mut InstanceState, socket: &Socket, requested: SocketAddr) -> So
     Ok(())
 }
 
-fn connect(state: &mut InstanceState, socket: Socket, requested: SocketAddr) -> SocketResult<()> {
+async fn connect(state: &mut InstanceState, socket: Socket, requested: SocketAddr) -> SocketResult<()> {
     let destination = prepare_send(state, &socket, requested)?;
-    complete(state.sockets().connect(socket, destination))
+    state.sockets().connect(socket, destination).await
 }
 
 async fn send(accessor: &Accessor<InstanceState>, (socket, data, requested): SendParams) -> SocketResult<()> {
