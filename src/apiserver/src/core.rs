@@ -39,6 +39,8 @@ pub struct Config {
     pub issuer: String,
     /// TLS client configuration for kubelet connections. Without it, logs and streams are unavailable.
     pub kubelet_tls: Option<Arc<rustls::ClientConfig>>,
+    /// Whether kubelets may be behind NAT, and are then reached through the relays of the TLS network backend.
+    pub has_kubelet_relays: bool,
     /// The `front-proxy-client` certificate, presented to extension API servers.
     pub front_proxy: Option<Arc<dyn ResolvesClientCert>>,
     /// The cluster CA certificate in PEM, published to in-cluster clients.

@@ -99,7 +99,7 @@ impl ApiServer {
             authenticator: Arc::new(auth::Authenticator::new(tokens.clone(), reader.clone(), clock.clone(), client_ca)),
             admission: Arc::new(admission::Chain::new(reader, entropy.clone(), authorizers.clone())),
             authorizers,
-            kubelets: KubeletClient::new(config.kubelet_tls.clone()),
+            kubelets: KubeletClient::new(config.kubelet_tls.clone(), config.has_kubelet_relays.then(|| cacher.clone())),
             inflight: InFlight::default(),
             metrics: ServerMetrics::new(metrics),
             extra_routes,

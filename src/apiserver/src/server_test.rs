@@ -72,6 +72,7 @@ impl Cluster {
             node_ports: (30000, 30003),
             issuer: issuer.into(),
             kubelet_tls: None,
+            has_kubelet_relays: false,
             front_proxy: None,
             cluster_ca: String::new(),
         };

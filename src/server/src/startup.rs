@@ -9,7 +9,7 @@ use std::{
 
 use apiserver::{ApiServer, Parts};
 use auth::{ClusterCa, TokenSigner};
-use cluster_network::Datapath;
+use cluster_network::{Backend, Datapath};
 use component_base::{Tasks, metrics::Metrics};
 use fs_utils::files;
 use net_utils::listen;
@@ -387,6 +387,7 @@ impl Startup {
                 node_ports: NODE_PORTS,
                 issuer: ISSUER.to_owned(),
                 kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
+                has_kubelet_relays: network.cluster.backend == Backend::Tls,
                 front_proxy: Some(front_proxy),
                 cluster_ca: ca_pem.to_owned(),
             },
