@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use cluster_network::{
     DualStack,
-    node::{LINK_LOCAL_IPV4, LINK_PREFIX, MASQUERADE_MARK, POD_LINK_PREFIX},
+    node::{LINK_LOCAL_IPV4, LINK_PREFIX, MASQUERADE_MARK, POD_LINK_PREFIX, TUNNEL_LINK},
 };
 use ipnet::{IpNet, Ipv6Net};
 use nftables::{
     Chain, Data, Family, Field, Hook, Key, Protocol, Rule, SetSpec, Table, Value,
     Verdict::{self, Accept, Drop},
-    ct_state, ct_status, priority,
+    address_type, ct_state, ct_status, priority,
 };
 
 use crate::{
@@ -116,6 +116,14 @@ fn postrouting(pods: DualStack) -> Vec<Rule> {
     rules.extend(
         pods.iter().map(|cidr| Rule::new().in_cidr(Field::Saddr, cidr).not_in_cidr(Field::Daddr, cidr).masquerade()),
     );
+    // A Pod's reply to a node IP would bypass the TLS tunnel.
+    rules.extend(pods.iter().map(|cidr| {
+        Rule::new()
+            .equal(Field::Oifname, Value::link_name(TUNNEL_LINK))
+            .not_in_cidr(Field::Saddr, cidr)
+            .equal(Field::SaddrType, Value::integer(address_type::LOCAL))
+            .masquerade()
+    }));
     rules
 }
 
