@@ -87,7 +87,7 @@ impl Tunnel {
         match (datapath, network.backend) {
             (Datapath::Userspace, _) => streams.start(guest_socket),
             (Datapath::Kernel, Backend::Tls) => packets = Some(PacketTunnel::start(context, network, entropy)),
-            (Datapath::Kernel, Backend::Auto | Backend::Vxlan) => {}
+            (Datapath::Kernel, Backend::Auto | Backend::Vxlan) => kernel::delete_unused_device(),
         }
 
         Arc::new(Self { datapath, streams, packets, tasks: tasks.clone() })

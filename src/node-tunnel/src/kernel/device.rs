@@ -183,6 +183,19 @@ impl Device {
     }
 }
 
+/// Deletes the device that an earlier agent left, after the cluster has changed to another backend.
+pub fn delete_unused_device() {
+    let Ok(index) = if_nametoindex(TUNNEL_LINK) else { return };
+    let mut link = LinkMessage::default();
+    link.header.index = index;
+
+    let deleted = Connection::open(NETLINK_ROUTE)
+        .and_then(|mut netlink| netlink.request([(Message::DelLink(link), 0)]).map_err(|error| error.source));
+    if let Err(error) = deleted {
+        tracing::warn!(%error, "failed to delete {TUNNEL_LINK}");
+    }
+}
+
 fn family(ip: IpAddr) -> AddressFamily {
     if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }

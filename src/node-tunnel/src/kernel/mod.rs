@@ -22,6 +22,7 @@ use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+pub use self::device::delete_unused_device;
 use self::{
     connection::WhenIdle,
     device::Device,

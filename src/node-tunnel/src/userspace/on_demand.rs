@@ -6,7 +6,7 @@
 use std::{
     collections::{HashMap, HashSet},
     io,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     sync::{Arc, Weak},
     time::Duration,
@@ -24,6 +24,7 @@ const SWEEP_INTERVAL: Duration = mesh::LISTENER_LIFETIME;
 const LISTENERS_MAX: usize = 4096;
 const CONFLICT_REPORT_DURATION: Duration = Duration::from_secs(300);
 const CONFLICTS_MAX: usize = 16;
+const UNUSED_LOOPBACK_IP: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);
 
 type Key = (Protocol, SocketAddr);
 
@@ -141,9 +142,10 @@ impl Listeners {
     /// Reports a conflict for [`CONFLICT_REPORT_DURATION`]. The next datagram after that reports it again.
     fn report_conflict(self: &Arc<Self>, port: u16) {
         let mut conflicts = self.conflicts.lock();
-        if conflicts.len() >= CONFLICTS_MAX || !conflicts.insert(port) {
+        if conflicts.len() >= CONFLICTS_MAX || conflicts.contains(&port) || !has_wildcard_listener(port) {
             return;
         }
+        conflicts.insert(port);
 
         let message = format!(
             "UDP port {port} of Pods on other nodes is unreachable, because a process on this host listens on 0.0.0.0:{port}: \
@@ -160,6 +162,11 @@ impl Listeners {
             listeners.conflicts.lock().remove(&port);
         });
     }
+}
+
+/// Tells a host process from the tunnel's own sockets, which are bound to Pod IPs.
+fn has_wildcard_listener(port: u16) -> bool {
+    std::net::UdpSocket::bind((UNUSED_LOOPBACK_IP, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 impl Entry {
