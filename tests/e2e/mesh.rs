@@ -1,12 +1,12 @@
-//! Pod networking across two nodes: Linux and Wasm Pods reach each other by IP and by Service, and detect a lost node
-//! quickly.
+//! The userspace datapath across two nodes: Linux and Wasm Pods reach each other over TCP and UDP, by IP and by Service, and
+//! detect a lost node quickly.
 //!
 //! The simulated hosts come from `nemesis`. The first agent has full network privileges. The second lacks
 //! `CAP_NET_ADMIN` and `CAP_NET_BIND_SERVICE`, like an agent run by an unprivileged user.
 
 use std::{
     io::{Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::{IpAddr, SocketAddr, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
     thread,
@@ -15,7 +15,7 @@ use std::{
 
 use nemesis::{
     cluster::{Cluster, STEP_TIMEOUT, agent_port, server_port},
-    machines::{CLIENTS, Machine, address, namespaces, rules::Link},
+    machines::{CLIENTS, Machine, address, namespaces, namespaces::Network, rules::Link},
     process::Process,
 };
 use tokio::runtime::Runtime;
@@ -24,11 +24,16 @@ use crate::{
     cluster::{guest, kubectl_path},
     host_resources::HostResources,
     http,
-    poll::poll,
+    network::lab::{Connection, exchange_datagram},
+    poll::{TIMEOUT, poll},
     registry::Registry,
 };
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
+/// Responds to datagrams with its name and the source IP, and sends datagrams on request.
+const UDP_IMAGE: &str = "coracle.local/probe-sockets:v1";
+/// A privileged port, which the unprivileged node must shift.
+const UDP_PORT: u16 = 500;
 /// Maximum time to detect that a node is unreachable.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -56,7 +61,7 @@ impl Mesh {
     async fn start_agent(&mut self, wrapper: &[&str], token: &Path) {
         let node = format!("n{}", self.agents.len() + 1);
         let machine = self.machine(self.agents.len());
-        let (disk, guest) = (machine.disk().to_str().expect("valid string"), guest("probe-http.wasm"));
+        let disk = machine.disk().to_str().expect("valid string");
         let mut command = machine.command(wrapper[0]);
         command.args(&wrapper[1..]).arg(env!("CARGO_BIN_EXE_coracle"));
         command.args(["agent", "--log", "info", "--node-name", &node, "--data-dir", &format!("{disk}/agent")]);
@@ -66,8 +71,10 @@ impl Mesh {
         let log = self.cluster.dir().join(format!("{node}.log"));
         let agent = Process::start(command, &log, "The agent runs").expect("spawn process");
         agent.ready_within(STEP_TIMEOUT).await.expect("process becomes ready");
-        let import = ["image", "import", guest.to_str().expect("valid string"), "--name", IMAGE, "--data-dir", disk];
-        self.cluster.local(&import).await.expect("import image");
+        for (file, image) in [(guest("probe-http.wasm"), IMAGE), (guest("probe-sockets.wasm"), UDP_IMAGE)] {
+            let import = ["image", "import", file.to_str().expect("valid string"), "--name", image, "--data-dir", disk];
+            self.cluster.local(&import).await.expect("import image");
+        }
         self.agents.push(agent);
     }
 
@@ -93,7 +100,7 @@ impl Mesh {
     /// Sends a GET request to a Pod from the first node.
     fn request(&self, pod: &str, path: &str) -> http::Response {
         let pod: SocketAddr = pod.parse().expect("valid address");
-        let response = in_network_of(self.machine(0), || http::get(pod, path));
+        let response = in_network(self.machine(0).network(), || http::get(pod, path));
         response.unwrap_or_else(|error| panic!("{pod}{path}: {error}{}", self.logs()))
     }
 
@@ -102,6 +109,18 @@ impl Mesh {
         let response = self.request(pod, path);
         assert_eq!(response.code, 200, "{pod}{path}: {}{}", response.body, self.logs());
         response.body
+    }
+
+    /// Sends datagrams from `network` until one gets a response, and returns the responder and the source IP that it saw.
+    fn exchange(&self, network: &Network, target: SocketAddr, request: &[u8]) -> (String, IpAddr) {
+        let exchange = || exchange_datagram(target, request, Duration::from_secs(1));
+        let reply = in_network(network, || poll(TIMEOUT, exchange));
+        let reply = reply.unwrap_or_else(|error| panic!("{target}: {error}{}", self.logs()));
+        (reply.name, reply.source)
+    }
+
+    fn service_field(&self, name: &str, path: &str) -> String {
+        self.kubectl(&["get", "service", name, "-o", &format!("jsonpath={{{path}}}")], "")
     }
 
     fn logs(&self) -> String {
@@ -114,10 +133,9 @@ impl Mesh {
     }
 }
 
-/// Runs `work` in the host's network namespace.
-fn in_network_of<T: Send>(machine: &Machine, work: impl FnOnce() -> T + Send) -> T {
+fn in_network<T: Send>(network: &Network, work: impl FnOnce() -> T + Send) -> T {
     let inside = || {
-        machine.network().enter().expect("enter network namespace");
+        network.enter().expect("enter network namespace");
         work()
     };
     thread::scope(|scope| scope.spawn(inside).join().expect("join thread"))
@@ -144,6 +162,15 @@ fn pods(linux: Option<&str>) -> String {
 
     let wasm = format!("image: '{IMAGE}'");
     let mut all = pod("near", "n1", &wasm, 8080) + &pod("far", "n2", &wasm, 80);
+    for (name, node, port) in [("udp-near", "n1", 5001), ("udp-far", "n2", 5002)] {
+        all += &format!(
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{app: {name}}}}}\nspec:\n  nodeName: {node}\n  \
+             containers:\n  - {{name: c, image: '{UDP_IMAGE}', args: [peer, {name}, '{UDP_PORT}', '8080'], \
+             readinessProbe: {{tcpSocket: {{port: 8080}}, periodSeconds: 1}}}}\n\
+             ---\napiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec:\n  type: LoadBalancer\n  \
+             selector: {{app: {name}}}\n  ports: [{{port: {port}, targetPort: {UDP_PORT}, protocol: UDP}}]\n---\n"
+        );
+    }
     if let Some(image) = linux {
         // Responds with the client's IP.
         let script = "mkdir /tmp/cgi-bin; cd /tmp/cgi-bin; printf '#!/bin/sh\\necho; echo $REMOTE_ADDR\\n' > who; \
@@ -181,7 +208,12 @@ fn pods_communicate_across_nodes_and_detect_node_loss() {
     check_wasm_to_wasm(&mesh, &near, &far);
     if image.is_some() {
         check_linux_to_wasm(&mesh, &near, &far);
+        check_udp_from_linux(&mesh);
     }
+    check_udp_from_guests(&mesh);
+    check_udp_from_hosts(&mesh);
+    check_udp_port_conflict_is_reported(&mesh);
+    check_redirect_survives_firewall_reload(&mesh, &far);
     check_tunnel_requires_node_certificate(&mesh, &far);
     check_node_loss_is_detected(&mesh, &runtime, &near, &far);
 
@@ -219,6 +251,79 @@ fn check_linux_to_wasm(mesh: &Mesh, near: &str, far: &str) {
     assert!(source.contains(client), "the source IP must be the guest's: {source}");
     let source = mesh.get(near, &format!("/fetch/http/{far}/fetch/http/linux/cgi-bin/who"));
     assert!(source.contains(client), "a Service must preserve the source IP: {source}");
+}
+
+/// Returns the addresses of a UDP Pod: its own, and that of its Service.
+fn udp_targets(mesh: &Mesh, name: &str) -> [SocketAddr; 2] {
+    let service =
+        format!("{}:{}", mesh.service_field(name, ".spec.clusterIP"), mesh.service_field(name, ".spec.ports[0].port"));
+    [format!("{}:{UDP_PORT}", mesh.address(name)), service].map(|address| address.parse().expect("valid address"))
+}
+
+fn check_udp_from_linux(mesh: &Mesh) {
+    let processes = HostResources::new(mesh.machine(0).disk(), 64).expect("runtime has started").processes();
+    let is_httpd =
+        |pid: &u32| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(b"httpd"));
+    let pod = Network::of_process(processes.into_iter().find(is_httpd).expect("httpd runs")).expect("open namespace");
+    let ip = mesh.address("linux").parse().expect("valid IP");
+
+    for target in udp_targets(mesh, "udp-far") {
+        assert_eq!(mesh.exchange(&pod, target, b"hello"), ("udp-far".to_owned(), ip), "{target}");
+    }
+}
+
+/// The unprivileged node has no redirect, so its guest depends on the runtime's listener requests.
+fn check_udp_from_guests(mesh: &Mesh) {
+    for (node, source, destination) in [(0, "udp-near", "udp-far"), (1, "udp-far", "udp-near")] {
+        let ip = mesh.address(source);
+        let guest = format!("{ip}:8080").parse().expect("valid address");
+        let mut guest = in_network(mesh.machine(node).network(), || Connection::open(guest)).expect("connect");
+
+        for target in udp_targets(mesh, destination) {
+            let response = poll(TIMEOUT, || match guest.request(&format!("probe udp {target} 1000 -")) {
+                Ok(response) if response.starts_with("reached") => Ok(response),
+                other => Err(other),
+            });
+            let response = response.unwrap_or_else(|error| panic!("{source} to {target}: {error:?}{}", mesh.logs()));
+            assert_eq!(response, format!("reached {destination} {ip}"), "{source} to {target}");
+        }
+    }
+}
+
+fn check_udp_from_hosts(mesh: &Mesh) {
+    let [pod, _] = udp_targets(mesh, "udp-far");
+    for bytes in [0, 60_000] {
+        assert_eq!(mesh.exchange(mesh.machine(0).network(), pod, &vec![b'x'; bytes]).0, "udp-far", "{bytes} bytes");
+    }
+
+    let client = Network::own().expect("open namespace");
+    for (node, name) in [(0, "udp-far"), (1, "udp-near")] {
+        let [_, service] = udp_targets(mesh, name);
+        assert_eq!(mesh.exchange(mesh.machine(node).network(), service, b"hello").0, name, "cluster IP");
+
+        let node_port = mesh.service_field(name, ".spec.ports[0].nodePort").parse().expect("valid port");
+        for port in [node_port, service.port()] {
+            let target = (address(agent_port(node)), port).into();
+            assert_eq!(mesh.exchange(&client, target, b"hello").0, name, "from outside the cluster to {target}");
+        }
+    }
+}
+
+fn check_udp_port_conflict_is_reported(mesh: &Mesh) {
+    let socket = in_network(mesh.machine(0).network(), || UdpSocket::bind("0.0.0.0:5353")).expect("bind a socket");
+
+    socket.send_to(b"hello", format!("{}:5353", mesh.address("udp-far"))).expect("send a datagram");
+
+    mesh.kubectl(&["wait", "--for", "condition=HostPortConflict", "node/n1", "--timeout=30s"], "");
+}
+
+fn check_redirect_survives_firewall_reload(mesh: &Mesh, far: &str) {
+    let flush = mesh.machine(0).network().command("nft").args(["flush", "ruleset"]).status();
+    assert!(flush.expect("run nft").success());
+
+    let (host, far) = (mesh.machine(0).network(), far.parse().expect("valid address"));
+    in_network(host, || poll(DETECTION_TIMEOUT, || http::get(far, "/"))).expect("TCP after the flush");
+    assert_eq!(mesh.exchange(host, udp_targets(mesh, "udp-far")[0], b"hello").0, "udp-far");
 }
 
 fn check_tunnel_requires_node_certificate(mesh: &Mesh, far: &str) {
@@ -260,7 +365,7 @@ fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: 
     let cut = || mesh.cluster.machines().rules().impair_both(&[agent_port(1)], &others, Link::CUT);
 
     // Check an established connection first, then a new one.
-    let cut = in_network_of(mesh.machine(0), || {
+    let cut = in_network(mesh.machine(0).network(), || {
         let mut pod = TcpStream::connect(far).expect("connect");
         pod.set_read_timeout(Some(DETECTION_TIMEOUT)).expect("valid time");
         write!(pod, "GET / HTTP/1.1\r\nHost: {far}\r\n\r\n").expect("send request");

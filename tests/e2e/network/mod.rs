@@ -6,8 +6,9 @@ mod dns;
 mod dual_stack;
 mod ingress;
 #[allow(dead_code, unused_imports, reason = "the tests that use the rest are being added")]
-mod lab;
+pub mod lab;
 mod node_address;
 mod policy;
 mod reachability;
+mod tls_backend;
 mod upgrade;
