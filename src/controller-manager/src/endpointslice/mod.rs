@@ -1,5 +1,6 @@
 //! The EndpointSlice controller. Maintains the EndpointSlices of each Service that has a selector.
 
+mod hints;
 pub mod plan;
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 
+use self::hints::{ZoneCapacity, is_topology_aware, worker_cpu, zone_capacity, zone_of};
 use crate::{
     endpoints::{self, is_terminating, plan::is_managed, plan::selects},
     framework::{
@@ -21,7 +23,6 @@ use crate::{
 const NAME: &str = "endpointslice-controller";
 /// Index of EndpointSlices by their Service's `namespace/name`.
 pub(crate) const BY_SERVICE: &str = "service";
-const ZONE: &str = "topology.kubernetes.io/zone";
 
 struct Controller {
     services: Informer<Service>,
@@ -75,17 +76,16 @@ pub(crate) fn enqueue_on_slice_change(slices: &Informer<EndpointSlice>, manager:
     });
 }
 
-fn zone_of(node: &Node) -> Option<String> {
-    node.labels().get(ZONE).filter(|zone| !zone.is_empty()).cloned()
-}
-
-/// Enqueues all Services when a node is added, deleted or moved to another zone.
+/// Enqueues all Services when a node is added, deleted or moved to another zone, and the topology-aware ones when the
+/// capacity of its zone changes.
 fn enqueue_on_node_change(nodes: &Informer<Node>, services: &Informer<Service>, queue: &Queue<Key>) {
     let (services, queue) = (services.clone(), queue.clone());
     nodes.on_change(move |Change { old, new }| {
         let same = matches!((old, new), (Some(old), Some(new)) if zone_of(old) == zone_of(new));
-        if !same {
-            services.list().iter().for_each(|service| queue.add(Key::of(&**service)));
+        let same_cpu = matches!((old, new), (Some(old), Some(new)) if worker_cpu(old) == worker_cpu(new));
+        if !same || !same_cpu {
+            let services = services.list().into_iter().filter(|service| !same || is_topology_aware(service));
+            services.for_each(|service| queue.add(Key::of(&*service)));
         }
     });
 }
@@ -103,7 +103,9 @@ impl Controller {
         let slices = self.slices.cache().by_index(BY_SERVICE, &key.to_string());
         let slices: Vec<_> = slices.into_iter().filter(is_managed_here).collect();
         let zone = |node: &str| self.nodes.get(&Key::new("", node)).map(|node| zone_of(&node));
-        let plan = plan::plan(&service, &pods, &slices, zone);
+        let capacity =
+            if is_topology_aware(&service) { zone_capacity(&self.nodes.list()) } else { ZoneCapacity::new() };
+        let plan = plan::plan(&service, &pods, &slices, zone, &capacity);
         match apply(&self.slices, &key.namespace, &plan).await {
             Err(error) if !is_conflict(&error) => {
                 let message = format!("Error updating Endpoint Slices for Service {key}: {error}");

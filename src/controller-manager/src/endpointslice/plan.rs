@@ -11,11 +11,12 @@ use apimachinery::meta;
 use k8s_openapi::{
     api::{
         core::v1::{Pod, Service},
-        discovery::v1::{Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone},
+        discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice},
     },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 
+use super::hints::{ZoneCapacity, add_hints};
 use crate::{
     endpoints::plan::{self as endpoints, HEADLESS, LAST_CHANGE_TRIGGER_TIME},
     framework::controller_ref,
@@ -54,6 +55,7 @@ pub fn plan(
     pods: &[Arc<Pod>],
     slices: &[Arc<EndpointSlice>],
     zone: impl Fn(&str) -> Option<Option<String>>,
+    capacity: &ZoneCapacity,
 ) -> Plan {
     let mut plan = Plan::default();
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.clone()).unwrap_or_default();
@@ -67,7 +69,7 @@ pub fn plan(
     for address_type in types {
         let slices_of_type: Vec<_> =
             slices.iter().filter(|slice| slice.address_type == address_type).cloned().collect();
-        plan_address_type(&mut plan, service, pods, &slices_of_type, address_type, &zone);
+        plan_address_type(&mut plan, service, pods, &slices_of_type, address_type, &zone, capacity);
     }
 
     let selected: Vec<&Pod> = pods.iter().map(|pod| &**pod).collect();
@@ -117,6 +119,7 @@ fn plan_address_type(
     slices: &[Arc<EndpointSlice>],
     address_type: &str,
     zone: &impl Fn(&str) -> Option<Option<String>>,
+    capacity: &ZoneCapacity,
 ) {
     let publish = service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or_default();
     let mut desired: BTreeMap<Ports, DesiredEndpoints> = BTreeMap::new();
@@ -136,7 +139,7 @@ fn plan_address_type(
         }
     }
 
-    add_hints(service, &mut desired);
+    add_hints(service, desired.values_mut().flat_map(|desired| desired.endpoints.values_mut()), capacity);
     let (mut create, mut update, mut delete) = (Vec::new(), Vec::new(), Vec::new());
     let mut existing: BTreeMap<Ports, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
     for slice in slices {
@@ -323,33 +326,14 @@ fn endpoint(service: &Service, pod: &Pod, address_type: &str, zone: Option<Strin
     })
 }
 
-/// Adds topology hints to ready endpoints according to the Service's `trafficDistribution`.
-fn add_hints(service: &Service, desired: &mut BTreeMap<Ports, DesiredEndpoints>) {
-    let distribution = service.spec.as_ref().and_then(|spec| spec.traffic_distribution.as_deref());
-    let same_node = match distribution {
-        Some("PreferSameNode") => true,
-        Some("PreferClose" | "PreferSameZone") => false,
-        _ => return,
-    };
-
-    for endpoint in desired.values_mut().flat_map(|desired| desired.endpoints.values_mut()) {
-        if endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(true) {
-            continue;
-        }
-        let zones = endpoint.zone.as_ref().map(|zone| vec![ForZone { name: zone.clone() }]);
-        let nodes = endpoint.node_name.as_ref().filter(|_| same_node).map(|node| vec![ForNode { name: node.clone() }]);
-        if zones.is_some() || nodes.is_some() {
-            endpoint.hints = Some(EndpointHints { for_zones: zones, for_nodes: nodes });
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
     use super::*;
+
+    const NO_ZONES: ZoneCapacity = ZoneCapacity::new();
 
     fn service(spec: Value) -> Service {
         let meta = json!({"name": "svc", "namespace": "n", "uid": "s"});
@@ -415,7 +399,7 @@ mod tests {
         ];
 
         for (service, pod, conditions) in cases {
-            let plan = plan(&service, &[pod], &[], in_z1);
+            let plan = plan(&service, &[pod], &[], in_z1, &NO_ZONES);
             let endpoint = serde_json::to_value(&endpoints_of(&plan.create[0])[0]).expect("JSON");
             assert_eq!(endpoint["conditions"], conditions);
             assert_eq!((&endpoint["zone"], &endpoint["nodeName"]), (&json!("z1"), &json!("node")));
@@ -424,11 +408,11 @@ mod tests {
 
     #[test]
     fn service_without_endpoints_keeps_placeholder_slice() {
-        let first = plan(&plain(), &[], &[], in_z1);
+        let first = plan(&plain(), &[], &[], in_z1, &NO_ZONES);
         assert!(endpoints_of(&first.create[0]).is_empty());
         let slices = apply(&first, Vec::new(), &mut 0);
-        assert!(plan(&plain(), &[], &slices, in_z1).is_empty());
-        let filled = plan(&plain(), &[pod(1, true)], &slices, in_z1);
+        assert!(plan(&plain(), &[], &slices, in_z1, &NO_ZONES).is_empty());
+        let filled = plan(&plain(), &[pod(1, true)], &slices, in_z1, &NO_ZONES);
         assert_eq!(
             (filled.create.len(), filled.update.len(), filled.delete.len()),
             (0, 1, 0),
@@ -438,14 +422,14 @@ mod tests {
 
     #[test]
     fn pod_on_unknown_node_is_skipped() {
-        let plan = plan(&plain(), &[pod(1, true)], &[], |_| None);
+        let plan = plan(&plain(), &[pod(1, true)], &[], |_| None, &NO_ZONES);
         assert!(endpoints_of(&plan.create[0]).is_empty());
     }
 
     #[test]
     fn traffic_distribution_sets_hints_on_ready_endpoints() {
         let spec = json!({"clusterIP": "10.0.0.1", "trafficDistribution": "PreferSameNode", "ports": [{"port": 80}]});
-        let plan = plan(&service(spec), &[pod(1, true), pod(2, false)], &[], in_z1);
+        let plan = plan(&service(spec), &[pod(1, true), pod(2, false)], &[], in_z1, &NO_ZONES);
         let hints: Vec<_> = endpoints_of(&plan.create[0]).iter().map(|endpoint| json!(endpoint.hints)).collect();
         assert_eq!(hints, [json!({"forZones": [{"name": "z1"}], "forNodes": [{"name": "node"}]}), Value::Null]);
     }
@@ -458,14 +442,14 @@ mod tests {
             let (mut slices, mut names) = (Vec::new(), 0);
             for pods in rounds {
                 let pods: Vec<_> = pods.into_iter().map(|(number, ready)| pod(number, ready)).collect();
-                slices = apply(&plan(&plain(), &pods, &slices, in_z1), slices, &mut names);
+                slices = apply(&plan(&plain(), &pods, &slices, in_z1, &NO_ZONES), slices, &mut names);
                 let mut all: Vec<_> = slices.iter().flat_map(|slice| endpoints_of(slice).iter().map(identity)).collect();
                 all.sort();
                 let before = all.len();
                 all.dedup();
                 prop_assert_eq!((all.len(), before), (pods.len(), pods.len()));
                 prop_assert!(slices.iter().all(|slice| endpoints_of(slice).len() <= MAX_ENDPOINTS));
-                prop_assert!(plan(&plain(), &pods, &slices, in_z1).is_empty());
+                prop_assert!(plan(&plain(), &pods, &slices, in_z1, &NO_ZONES).is_empty());
             }
         }
     }
