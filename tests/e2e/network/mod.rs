@@ -10,5 +10,6 @@ pub mod lab;
 mod node_address;
 mod policy;
 mod reachability;
+mod services;
 mod tls_backend;
 mod upgrade;
