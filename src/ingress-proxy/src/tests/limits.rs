@@ -183,3 +183,17 @@ async fn hanging_service_is_limited_to_half_of_the_connections() {
 
     assert_eq!(proxy.get("/").await.body(), "503 Service Unavailable: the backend has too many pending requests\n");
 }
+
+#[tokio::test]
+async fn failed_requests_do_not_use_up_an_http2_backends_connections() {
+    let limits = Limits { max_connections: 8, ..Limits::default() };
+    let proxy = Proxy::serving(limits, route_with_protocol("h2c"), &[Backend::echo("a").await.address]).await;
+
+    for _ in 0..10 {
+        let response =
+            proxy.exchange("POST / HTTP/1.1\r\nHost: app.test\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n").await;
+        assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+    }
+
+    assert_eq!(proxy.get("/").await.status(), 200);
+}

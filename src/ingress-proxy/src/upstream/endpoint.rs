@@ -62,7 +62,9 @@ impl Endpoint {
 
     /// Returns a connection that has capacity for another stream.
     pub fn share_http2(&self, thread: usize) -> Option<Arc<http2::Connection>> {
-        self.pools.get(thread)?.0.lock().http2.iter().find(|connection| connection.has_capacity()).cloned()
+        let mut pool = self.pools.get(thread)?.0.lock();
+        pool.http2.retain(|connection| connection.is_usable());
+        pool.http2.iter().find(|connection| connection.has_capacity()).cloned()
     }
 
     pub fn put_http2(self: &Arc<Self>, thread: usize, connection: Arc<http2::Connection>) {

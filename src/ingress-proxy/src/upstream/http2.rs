@@ -56,10 +56,12 @@ impl Connection {
         Ok(connection)
     }
 
+    pub fn is_usable(&self) -> bool {
+        !self.is_retired.load(Ordering::Relaxed) && !self.sender.is_closed()
+    }
+
     pub fn has_capacity(self: &Arc<Self>) -> bool {
         Arc::strong_count(self) <= MAX_STREAMS as usize
-            && !self.is_retired.load(Ordering::Relaxed)
-            && !self.sender.is_closed()
     }
 
     /// Whether the connection had a stream since the last call.
