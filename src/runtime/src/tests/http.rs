@@ -130,7 +130,10 @@ async fn server_under_load_keeps_accepting_briefly_after_stop() {
     let (sandbox, ip) = node.sandbox("web").await;
     let id = node.run(&sandbox, container("web", &image, &[])).await;
     let address = SocketAddr::new(ip, 8080);
-    assert!(get(address, "/").await.is_some());
+    // The first request may take longer than the pause that ends the wait.
+    for _ in 0..2 {
+        assert!(get(address, "/").await.is_some());
+    }
 
     let stopped_at = Instant::now();
     let load = async {
