@@ -10,6 +10,10 @@ use k8s_openapi::api::{
 
 use crate::{Attributes, Decision, ObjectReader, rbac::rule_allows};
 
+/// The namespace of the Secrets that configure the ingress proxies. Nodes watch it from before it exists, which a
+/// RoleBinding could not allow.
+const INGRESS_NAMESPACE: &str = "coracle-system";
+
 /// Authorizes users named `system:node:NAME` in the group `system:nodes`.
 pub struct NodeAuthorizer {
     reader: Arc<dyn ObjectReader>,
@@ -42,6 +46,9 @@ impl NodeAuthorizer {
         }
 
         let allowed = match (attributes.api_group.as_str(), attributes.resource.as_str()) {
+            ("", "secrets") if attributes.namespace == INGRESS_NAMESPACE && attributes.name.is_empty() => {
+                matches!(attributes.verb.as_str(), "list" | "watch")
+            }
             ("", "secrets" | "configmaps" | "persistentvolumeclaims" | "serviceaccounts") => {
                 return self.authorize_referenced_object(node, attributes);
             }
@@ -219,6 +226,35 @@ mod tests {
             };
             let allowed = matches!(authorizer.authorize(&attributes), Decision::Allow(_));
             assert_eq!(allowed, expected, "{verb} {resource} {name}");
+        }
+    }
+
+    #[test]
+    fn node_lists_secrets_only_in_the_ingress_namespace() {
+        let authorizer = NodeAuthorizer::new(Arc::new(EmptyReader));
+        let user = crate::UserInfo {
+            name: "system:node:a".into(),
+            groups: vec!["system:nodes".into()],
+            ..crate::UserInfo::default()
+        };
+
+        for (verb, namespace, expected) in [
+            ("list", "coracle-system", true),
+            ("watch", "coracle-system", true),
+            ("create", "coracle-system", false),
+            ("deletecollection", "coracle-system", false),
+            ("list", "kube-system", false),
+            ("watch", "", false),
+        ] {
+            let attributes = Attributes {
+                user: user.clone(),
+                verb: verb.into(),
+                namespace: namespace.into(),
+                resource: "secrets".into(),
+                resource_request: true,
+                ..Attributes::default()
+            };
+            assert_eq!(matches!(authorizer.authorize(&attributes), Decision::Allow(_)), expected, "{verb} {namespace}");
         }
     }
 }
