@@ -40,7 +40,7 @@ pub use teardown::teardown;
 pub struct Config {
     /// The name of the node's own Node.
     pub node_name: String,
-    /// The Node's `InternalIP`. An address in the Pod CIDR, as on a host without a network, is added to the host.
+    /// The Node's `InternalIP`. The fallback of a host without a network, or an IP in the Pod CIDR, is added to the host.
     pub node_ip: IpAddr,
     /// The cluster's CIDRs and backend.
     pub network: ClusterNetwork,

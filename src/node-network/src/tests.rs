@@ -2,7 +2,10 @@
 
 use std::{net::UdpSocket, process::Command, sync::Arc, time::Duration};
 
-use cluster_network::{Backend, ClusterNetwork, DualStack, Problems, node::LINK_LOCAL_IPV4};
+use cluster_network::{
+    Backend, ClusterNetwork, DualStack, Problems,
+    node::{FALLBACK_NODE_IP, LINK_LOCAL_IPV4},
+};
 use nix::sched::{CloneFlags, unshare};
 use test_support::require_root;
 use tokio::{
@@ -173,7 +176,7 @@ async fn host_without_a_network_gets_its_node_ip_at_once() {
     require_root!();
     enter_new_host();
     sh("ip link del eth0");
-    let config = Config { node_ip: [10, 32, 1, 1].into(), ..config() };
+    let config = Config { node_ip: FALLBACK_NODE_IP.into(), ..config() };
 
     reconciled(config.clone(), None).await;
 

@@ -4,12 +4,13 @@ mod blocks;
 mod defaults;
 mod dns;
 mod dual_stack;
+mod host_network;
 mod ingress;
-#[allow(dead_code, unused_imports, reason = "the tests that use the rest are being added")]
 pub mod lab;
+mod matrix;
+mod multi_node;
 mod node_address;
 mod policy;
-mod reachability;
 mod services;
 mod tls_backend;
 mod upgrade;

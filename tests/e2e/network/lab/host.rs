@@ -44,20 +44,25 @@ impl Host {
     /// Creates the router, with the bridges `segment10` and `segment20`.
     pub(super) fn router() -> Self {
         let router = Self::new("router", 10, 254);
-        router.sh("cd /proc/sys/net
-            echo 1 > ipv4/ip_forward
-            echo 1 > ipv6/conf/all/forwarding
-            echo 0 > ipv6/conf/default/accept_dad
-            for segment in 10 20; do
-                ip link add segment$segment address 02:00:00:00:00:$segment up type bridge mcast_snooping 0
-                ip address add 192.168.$segment.254/24 dev segment$segment
-                ip address add fd00:$segment::254/64 dev segment$segment nodad
-            done");
+        router.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
+        router.add_segment(10);
+        router.add_segment(20);
         router
     }
 
-    /// Creates a host on one of this router's segments. Its port on the router is named after it.
-    pub(super) fn attach(&self, name: &str, segment: u8, number: u8) -> Self {
+    /// Adds the bridge `segmentNUMBER`, on which this host has the gateway's addresses.
+    pub fn add_segment(&self, segment: u8) {
+        self.sh(&format!(
+            "ip link add segment{segment} address 02:00:00:00:00:{segment} type bridge mcast_snooping 0
+            echo 0 > /proc/sys/net/ipv6/conf/segment{segment}/accept_dad
+            ip link set segment{segment} up
+            ip address add 192.168.{segment}.254/24 dev segment{segment}
+            ip address add fd00:{segment}::254/64 dev segment{segment} nodad"
+        ));
+    }
+
+    /// Creates a host on one of this host's segments. Its bridge port is named after it.
+    pub fn attach(&self, name: &str, segment: u8, number: u8) -> Self {
         let host = Self::new(name, segment, number);
         let (namespace, ipv4, ipv6) = (host.network.path(), host.ipv4, host.ipv6);
         self.sh(&format!(
