@@ -131,7 +131,7 @@ fn stopping_the_cluster_leaves_nothing_behind() {
     lab.node(0).sh("iptables-nft -P FORWARD DROP");
     let pristine = host_state(lab.node(0));
 
-    lab.start(&DUAL_STACK);
+    lab.start(&[&DUAL_STACK[..], &["--network-backend", "vxlan"]].concat());
     let specs = [
         PodSpec::new("wasm", Kind::Wasm, 0),
         PodSpec::new("linux", Kind::Linux, 0),
@@ -140,6 +140,7 @@ fn stopping_the_cluster_leaves_nothing_behind() {
     let pods = lab.start_pods(&specs);
     lab.kubectl(&["expose", "pod", "linux", "--type=NodePort", "--port=8080"]);
     lab.reach(&pods[2], Protocol::Tcp, (lab.cluster_ip("linux"), 8080).into());
+    assert!(lab.node(0).sh(&format!("ip route get {}", pods[2].ip)).contains("dev coracle-vxlan"));
     drop(pods);
     lab.stop_node(0);
 
