@@ -46,6 +46,8 @@ packages() {
         command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
     elif [ "$1" = bench ]; then
         command -v ip >/dev/null || missing+=(iproute2)
+        command -v nft >/dev/null || missing+=(nftables)
+        [ -x /bin/busybox ] || missing+=(busybox-static)
         command -v wrk >/dev/null || missing+=(wrk)
     elif [ "$1" = verify ]; then
         command -v shellcheck >/dev/null || missing+=(shellcheck)

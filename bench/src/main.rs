@@ -63,7 +63,7 @@ enum Benchmark {
     Store,
     /// Linux containers through CRI, compared with containerd and crun (see `docs/performance.md`)
     Containers,
-    /// The kernel datapath and the ingress proxy, compared with nginx (see `docs/performance.md`)
+    /// Services and the ingress proxy, compared with plain DNAT and with nginx (see `docs/performance.md`)
     Network,
     /// Internal: runs the store and its etcd endpoint as the child process of `store`
     #[value(name = "store-door", hide = true)]

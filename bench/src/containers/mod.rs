@@ -3,7 +3,7 @@
 //! The methodology is described in `docs/performance.md`.
 
 mod bare_crun;
-mod images;
+pub mod images;
 mod pod;
 mod runtime;
 

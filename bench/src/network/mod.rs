@@ -1,6 +1,9 @@
 //! `bench network`: the kernel datapath against conventional set-ups, on a cluster that runs in network namespaces of its own.
 
+mod baseline;
 mod ingress;
+mod services;
+mod tcp;
 mod testbed;
 mod wrk;
 
@@ -24,5 +27,6 @@ pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchEr
 }
 
 async fn measure_all(arguments: &Arguments, testbed: &Testbed, report: &mut Report) -> Result<(), BenchError> {
-    ingress::measure(arguments, testbed, report).await
+    ingress::measure(arguments, testbed, report).await?;
+    services::measure(testbed, report).await
 }

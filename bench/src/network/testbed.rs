@@ -10,6 +10,7 @@ use tokio::process::{Child, Command};
 use crate::{
     Arguments,
     cluster::{Cluster, client, with_deadline},
+    containers::images::Registry,
     error::BenchError,
     start::{spawn_server, terminate},
 };
@@ -21,6 +22,8 @@ pub struct Testbed {
     pub cluster: Cluster,
     /// The namespace of the outside client.
     pub client: Network,
+    /// A Linux image whose entrypoint sleeps.
+    pub linux_image: String,
     server: Child,
     dir: TempDir,
 }
@@ -57,15 +60,17 @@ impl Testbed {
     pub async fn start(arguments: &Arguments, client: Network) -> Result<Self, BenchError> {
         let dir = tempfile::tempdir().map_err(BenchError::file("temporary directory"))?;
         let data = dir.path().join("data");
+        let registry = Registry::start().await?;
         let mut command = Command::new(&arguments.coracle);
         command.args(["up", "--node-name", "node", "--listen", &format!("{NODE_IP}:6443"), "--data-dir"]).arg(&data);
         command
             .args(["--cluster-cidr", "10.32.0.0/12", "--service-cidr", "10.96.0.0/16"])
+            .args(["--insecure-registry", &registry.host])
             .env("CORACLE_CONFIG", "/dev/null");
         let mut server = with_deadline("the cluster to start", spawn_server(command, &arguments.coracle)).await?;
 
         match connect(arguments, &data).await {
-            Ok(cluster) => Ok(Self { cluster, client, server, dir }),
+            Ok(cluster) => Ok(Self { cluster, client, linux_image: registry.busybox(), server, dir }),
             Err(error) => terminate(&mut server).await.and(Err(error)),
         }
     }
