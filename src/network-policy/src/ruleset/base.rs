@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use cluster_network::node::POD_LINK_PREFIX;
-use nftables::{Chain, Family, Field, Hook, Rule, SetSpec, Table, Value, Verdict, ct_state, priority};
+use nftables::{Chain, Family, Field, Hook, Protocol, Rule, SetSpec, Table, Value, Verdict, ct_state, priority};
 
-use super::{FAMILIES, set_name};
+use super::{DNS_PROTOCOLS, FAMILIES, set_name};
 use crate::{pod::DNS_PORT, policy::Direction};
 
 /// The pairs `IP . IP` of isolated Pods. nftables cannot compare two fields of a packet with each other.
@@ -65,17 +65,9 @@ pub(super) fn define(table: &mut Table, dns_ip: IpAddr) {
     table.set_chain("forward-egress", forward(priority::FILTER, Direction::Egress));
     table.set_chain("forward-ingress", forward(priority::FILTER + 1, Direction::Ingress));
 
-    // DNAT has replaced the address of cluster DNS with that of the node's listener.
-    let family = Family::of(dns_ip);
-    let dns =
-        || Rule::new().equal(Field::OriginalDaddr(family), dns_ip).equal(Field::OriginalDport, Value::port(DNS_PORT));
-    let input = [
-        accept_established(),
-        accept_neighbor_discovery(),
-        dns().in_set(&dns_client(family), &set_name(DNS_DENIED, family)).verdict(Verdict::Drop),
-        dns().verdict(Verdict::Accept),
-        goto(Rule::new(), Direction::Egress),
-    ];
+    let mut input = vec![accept_established(), accept_neighbor_discovery()];
+    input.extend(DNS_PROTOCOLS.into_iter().flat_map(|protocol| filter_dns(dns_ip, protocol)));
+    input.push(goto(Rule::new(), Direction::Egress));
     table.set_chain("input", Chain::filter(Hook::Input, priority::FILTER, input));
 
     // All other traffic of the node, such as probes, is allowed.
@@ -99,6 +91,18 @@ fn define_dispatch(table: &mut Table, direction: Direction) {
     // An unknown IP on a Pod link fails closed. It is a Pod that has not been reported yet, or a link-local address.
     rules.push(Rule::new().has_prefix(direction.pod_link(), POD_LINK_PREFIX).verdict(Verdict::Drop));
     table.set_chain(direction.name(), Chain::regular(rules));
+}
+
+/// Matches the original destination, which DNAT has replaced with the node's DNS listener. Without the protocol match, `nft`
+/// would list the port in a form that it cannot load again.
+fn filter_dns(dns_ip: IpAddr, protocol: Protocol) -> [Rule; 2] {
+    let family = Family::of(dns_ip);
+    let query = Rule::new()
+        .equal(Field::OriginalDaddr(family), dns_ip)
+        .equal(Field::Protocol, protocol)
+        .equal(Field::OriginalDport, Value::port(DNS_PORT));
+    let denied = query.clone().in_set(&dns_client(family), &set_name(DNS_DENIED, family));
+    [denied.verdict(Verdict::Drop), query.verdict(Verdict::Accept)]
 }
 
 fn accept_established() -> Rule {

@@ -25,6 +25,7 @@ use crate::{
 };
 
 const FAMILIES: [Family; 2] = [Family::Ipv4, Family::Ipv6];
+const DNS_PROTOCOLS: [Protocol; 2] = [Protocol::Udp, Protocol::Tcp];
 
 fn set_name(name: &str, family: Family) -> String {
     format!("{name}-{}", if family == Family::Ipv4 { "v4" } else { "v6" })
@@ -122,7 +123,7 @@ impl Ruleset {
     /// Evaluates a Pod's egress policies for cluster DNS, whose packets no longer have the address and port that rules match.
     fn bind_dns(&mut self, cluster: &Cluster, ip: IpAddr, policies: Vec<&Policy>) {
         let labels = cluster.namespace_labels(&self.dns);
-        for protocol in [Protocol::Udp, Protocol::Tcp] {
+        for protocol in DNS_PROTOCOLS {
             let mut rules = policies.iter().filter_map(|policy| policy.rules(Direction::Egress)).flatten();
             let is_allowed =
                 policies.is_empty() || rules.any(|rule| rule.allows_egress(&self.dns, labels, protocol, DNS_PORT));

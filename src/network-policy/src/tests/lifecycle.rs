@@ -211,6 +211,26 @@ async fn table_is_restored_after_a_flush() {
 }
 
 #[tokio::test]
+async fn listing_of_the_table_can_be_loaded_again() {
+    require_root!();
+    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut policy = isolate_db();
+    policy["egress"] =
+        json!([{"to": [{"podSelector": {}}, {"ipBlock": {"cidr": "::/0"}}], "ports": [{"port": "web"}]}]);
+    api.create_policy(&policy);
+    let (handle, tasks) = start(config(&api));
+    start_pod(&handle, &pod("1", "db")).await.expect("the Pod");
+    tasks.drain().await;
+
+    // Firewall managers save and restore the whole ruleset.
+    let saved = run("nft", &format!("list table inet {TABLE}"));
+    run("nft", "flush ruleset");
+    run("nft", &saved);
+
+    assert_eq!(connectivity(&mut node), [false, false]);
+}
+
+#[tokio::test]
 async fn failed_commit_holds_back_pods_is_reported_and_is_retried() {
     require_root!();
     let (mut node, api) = (TestNode::enter(), FakeApi::default());
