@@ -258,7 +258,7 @@ impl Lab {
     pub fn last_logs(&self) -> String {
         let mut text = String::new();
         for node in 0..self.nodes.len() {
-            for path in [self.log_path(node), self.data(node).join("agent/runtime/runtime.log")] {
+            for path in [self.log_path(node), self.runtime_dir(node).join("runtime.log")] {
                 let log = fs::read_to_string(&path).unwrap_or_default();
                 let lines: Vec<_> = log.lines().collect();
                 text += &format!("\n--- {}\n{}", path.display(), lines[lines.len().saturating_sub(20)..].join("\n"));
@@ -270,6 +270,11 @@ impl Lab {
     /// Returns the path of a node's log.
     pub fn log_path(&self, node: usize) -> PathBuf {
         self.dir().join(format!("{}.log", self.node(node).name))
+    }
+
+    /// `coracle up` keeps its agent's state in a subdirectory.
+    fn runtime_dir(&self, node: usize) -> PathBuf {
+        self.data(node).join(if node == 0 { "agent/runtime" } else { "runtime" })
     }
 
     fn host_resources(&self, node: usize) -> Option<HostResources> {
@@ -296,7 +301,7 @@ impl Drop for Lab {
         thread::scope(|scope| {
             for node in 0..lab.nodes.len() {
                 scope.spawn(move || {
-                    if let Ok(pid) = fs::read_to_string(lab.data(node).join("agent/runtime/runtime.pid")) {
+                    if let Ok(pid) = fs::read_to_string(lab.runtime_dir(node).join("runtime.pid")) {
                         let _ = Command::new("kill").args(["-9", pid.trim()]).output();
                     }
                     lab.host_resources(node).inspect(|resources| resources.clear());
