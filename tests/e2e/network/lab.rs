@@ -130,7 +130,9 @@ impl Lab {
                 .arg(self.dir().join("token"));
         }
 
-        command.args(["--log", "info", "--node-name", &self.node(node).name, "--data-dir"]).arg(self.data(node));
+        command
+            .args(["--log", "info", "--node-name", &self.node(node).name, "--data-dir"])
+            .arg(self.data_dir_flag(node));
         command.args(["--insecure-registry", self.registry.host()]).args(&self.node_flags);
         command
     }
@@ -190,7 +192,8 @@ impl Lab {
 
     /// Runs a subcommand on a node's data directory, asserts success and returns stdout.
     pub fn coracle(&self, node: usize, arguments: &[&str]) -> String {
-        let output = self.coracle_command(node).args(arguments).arg("--data-dir").arg(self.data(node)).output();
+        let output =
+            self.coracle_command(node).args(arguments).arg("--data-dir").arg(self.data_dir_flag(node)).output();
         self.stdout(arguments, &output.expect("run coracle"))
     }
 
@@ -258,7 +261,7 @@ impl Lab {
     pub fn last_logs(&self) -> String {
         let mut text = String::new();
         for node in 0..self.nodes.len() {
-            for path in [self.log_path(node), self.runtime_dir(node).join("runtime.log")] {
+            for path in [self.log_path(node), self.data(node).join("agent/runtime/runtime.log")] {
                 let log = fs::read_to_string(&path).unwrap_or_default();
                 let lines: Vec<_> = log.lines().collect();
                 text += &format!("\n--- {}\n{}", path.display(), lines[lines.len().saturating_sub(20)..].join("\n"));
@@ -272,9 +275,9 @@ impl Lab {
         self.dir().join(format!("{}.log", self.node(node).name))
     }
 
-    /// `coracle up` keeps its agent's state in a subdirectory.
-    fn runtime_dir(&self, node: usize) -> PathBuf {
-        self.data(node).join(if node == 0 { "agent/runtime" } else { "runtime" })
+    /// An agent uses the subdirectory in which `coracle up` keeps the state of its own agent, so that all nodes have one layout.
+    fn data_dir_flag(&self, node: usize) -> PathBuf {
+        if node == 0 { self.data(node) } else { self.data(node).join("agent") }
     }
 
     fn host_resources(&self, node: usize) -> Option<HostResources> {
@@ -301,7 +304,7 @@ impl Drop for Lab {
         thread::scope(|scope| {
             for node in 0..lab.nodes.len() {
                 scope.spawn(move || {
-                    if let Ok(pid) = fs::read_to_string(lab.runtime_dir(node).join("runtime.pid")) {
+                    if let Ok(pid) = fs::read_to_string(lab.data(node).join("agent/runtime/runtime.pid")) {
                         let _ = Command::new("kill").args(["-9", pid.trim()]).output();
                     }
                     lab.host_resources(node).inspect(|resources| resources.clear());
