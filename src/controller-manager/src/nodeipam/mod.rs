@@ -3,11 +3,12 @@
 //!
 //! The Nodes are the only record of the assignments, so deleting a Node frees its blocks. No block is assigned twice: a
 //! single worker assigns them, the writes of an earlier leader are fenced before this one lists the Nodes, and a write
-//! with an unknown outcome keeps its blocks [reserved](Reservation).
+//! with an unknown outcome keeps its blocks reserved.
 
 mod plan;
+mod reservations;
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use cluster_network::{DualStack, blocks};
 use ipnet::IpNet;
@@ -16,6 +17,7 @@ use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
 use serde_json::json;
 
+use self::reservations::Reservations;
 use crate::{
     endpoints,
     framework::{
@@ -73,19 +75,12 @@ pub fn start(context: &Context, range: PodRange) {
     });
 }
 
-/// The blocks in a write that may still take effect. The write is conditional on `resource_version`, so its outcome is
-/// in the cache as soon as the cached Node has another one.
-struct Reservation {
-    resource_version: Option<String>,
-    blocks: Vec<IpNet>,
-}
-
 struct Allocator {
     range: PodRange,
     nodes: CachedApi<Node>,
     pods: Informer<Pod>,
     recorder: Recorder,
-    reservations: Mutex<HashMap<Key, Reservation>>,
+    reservations: Mutex<Reservations>,
 }
 
 impl Allocator {
@@ -103,7 +98,8 @@ impl Allocator {
 
         let (own, others): (Vec<_>, Vec<_>) =
             self.pods.list().into_iter().partition(|pod| pods::node_name(pod) == &*key.name);
-        let usage = plan::Usage { taken: self.taken(key), own_ips: pod_ips(&own), other_ips: pod_ips(&others) };
+        let taken = self.reservations.lock().taken(key, self.nodes.cache());
+        let usage = plan::Usage { taken, own_ips: pod_ips(&own), other_ips: pod_ips(&others) };
         let plan = plan::plan(&self.range, &demand, &usage);
         if plan.is_exhausted {
             let message = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
@@ -113,7 +109,7 @@ impl Allocator {
             return Ok(Outcome::Done);
         }
 
-        self.reserve(key, &node, plan.primary.iter().chain(&plan.additional).copied());
+        self.reservations.lock().insert(&node, plan.primary.iter().chain(&plan.additional).copied());
         let mut patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}});
         if let Some(first) = plan.primary.first() {
             patch["spec"] = json!({"podCIDR": first.to_string(), "podCIDRs": strings(&plan.primary)});
@@ -127,30 +123,6 @@ impl Allocator {
             Err(error) if !is_not_found(&error) => Err(error.into()),
             _ => Ok(Outcome::Done),
         }
-    }
-
-    /// The blocks that `node` cannot get: all assigned ones, and those that are reserved for other nodes.
-    fn taken(&self, node: &Key) -> Vec<IpNet> {
-        // Expire reservations before listing, so that the list includes the outcome of every expired one.
-        let mut reservations = self.reservations.lock();
-        reservations.retain(|key, reservation| {
-            self.nodes
-                .cache()
-                .get(key)
-                .is_some_and(|node| node.metadata.resource_version == reservation.resource_version)
-        });
-
-        let reserved =
-            reservations.iter().filter(|(key, _)| *key != node).flat_map(|(_, it)| it.blocks.iter().copied());
-        self.nodes.cache().list().iter().flat_map(|node| blocks::all(node)).chain(reserved).collect()
-    }
-
-    fn reserve(&self, key: &Key, node: &Node, blocks: impl Iterator<Item = IpNet>) {
-        let resource_version = node.metadata.resource_version.clone();
-        let mut reservations = self.reservations.lock();
-        let earlier = reservations.remove(key).filter(|earlier| earlier.resource_version == resource_version);
-        let blocks = earlier.into_iter().flat_map(|earlier| earlier.blocks).chain(blocks).collect();
-        reservations.insert(key.clone(), Reservation { resource_version, blocks: IpNet::aggregate(&blocks) });
     }
 }
 
