@@ -61,14 +61,12 @@ fn assert_node_cannot_claim_blocks(lab: &Lab) {
 
     for value in [json!("10.32.3.0/24"), Value::Null] {
         let patch = json!({"metadata": {"annotations": {ANNOTATION: value}}});
-        for subresource in ["--subresource=", "--subresource=status"] {
-            assert_forbidden(
-                "n1",
-                &["patch", "node/n1", subresource, "--type=merge", "--patch-file=/dev/stdin"],
-                &patch,
-            );
-        }
+        assert_forbidden("n1", &["patch", "node/n1", "--type=merge", "--patch-file=/dev/stdin"], &patch);
     }
+    let mut own = lab.get(&["node/n1"]);
+    own["metadata"] =
+        json!({"name": "n1", "labels": own["metadata"]["labels"], "annotations": {ANNOTATION: "10.32.3.0/24"}});
+    assert_forbidden("n1", &["replace", "--raw", "/api/v1/nodes/n1/status", "-f", "-"], &own);
 
     let (mut annotated, mut with_cidr) = (node("n9"), node("n9"));
     annotated["metadata"]["annotations"] = json!({ANNOTATION: "10.32.0.0/24"});

@@ -58,8 +58,11 @@ fn earlier_cluster_keeps_its_addresses_when_started_as_root_without_flags() {
 #[test]
 fn migration_to_the_kernel_datapath_keeps_all_objects() {
     let Some(mut lab) = Lab::up(2, &["--datapath", "userspace"]) else { return };
-    let specs = [PodSpec::new("client", Kind::Wasm, 0), PodSpec::new("server", Kind::Linux, 1)];
+    let specs = [PodSpec::new("client", Kind::Linux, 0), PodSpec::new("server", Kind::Linux, 1)];
     lab.start_pods(&specs);
+    lab.import("hello-http.wasm", "coracle.local/hello-http:v1");
+    lab.kubectl(&["run", "wasm", "--image=coracle.local/hello-http:v1"]);
+    lab.wait_for("condition=Ready", "pod/wasm");
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "server"}, "spec": {
         "type": "NodePort", "clusterIP": "127.96.3.7", "selector": {"app": "server"},
         "ports": [{"port": 80, "targetPort": PORTS[0], "nodePort": 30080}],
@@ -86,9 +89,10 @@ fn migration_to_the_kernel_datapath_keeps_all_objects() {
     assert_eq!(lab.cluster_ip("server"), IpAddr::from([10, 96, 3, 7]));
     lab.poll(|| {
         let ips = lab.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"]);
-        if ips.matches("10.32.").count() == specs.len() { Ok(()) } else { Err(ips) }
+        if ips.matches("10.32.").count() == specs.len() + 1 { Ok(()) } else { Err(ips) }
     });
 
+    wait_for_response(&lab, &format!("{}:8080", lab.field("pod/wasm", ".status.podIP")), "Hello");
     let pods = lab.attach_pods(&specs);
     lab.reach(&pods[0], Protocol::Tcp, ([10, 96, 3, 7], 80).into());
     lab.reach(&pods[1], Protocol::Udp, pods[0].address());
