@@ -6,10 +6,7 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The process is not root, or the kernel has no nftables.
-    #[error(
-        "failed to start the kernel datapath: {0}; it requires root and nftables, whereas a cluster created with \
-         --cluster-cidr 127.64.0.0/12 --service-cidr 127.96.0.0/16 uses the userspace datapath, which requires neither"
-    )]
+    #[error("failed to start the kernel datapath: {0}; fix that, or use a cluster with --datapath userspace")]
     Preflight(nftables::Error),
     /// Another process holds the lock of the network namespace.
     #[error(

@@ -155,10 +155,10 @@ fn kernel_without_nftables_is_rejected_with_a_working_alternative() {
         hide_netfilter_from_this_thread();
         let output = lab.node_command(0).output().expect("run coracle");
         assert_fails_with(&output, "does not support nftables");
-        assert_fails_with(&output, "--cluster-cidr 127.");
+        assert_fails_with(&output, "--datapath userspace");
 
         let mut command = lab.node_command(0);
-        command.args(["--cluster-cidr", "127.64.0.0/12", "--service-cidr", "127.96.0.0/16"]);
+        command.args(["--datapath", "userspace"]);
         let mut process = start_and_wait(command, &lab.log_path(0), "Coracle is up");
         process.kill().expect("kill process");
         process.wait().expect("wait for process");

@@ -118,7 +118,11 @@ impl Lab {
                 };
                 match items(&pods).iter().find(matches) {
                     Some(pod) if has_condition(pod, "Ready") => Ok(pod["status"].clone()),
-                    pod => Err(format!("{} is not ready: {:?}", spec.name, pod.map(|pod| pod["status"].to_string()))),
+                    pod => Err(format!(
+                        "{} is not ready: {:?}",
+                        spec.name,
+                        pod.map(|pod| pod["status"]["containerStatuses"].to_string())
+                    )),
                 }
             };
             specs.iter().map(status).collect()
