@@ -130,7 +130,7 @@ impl Pods {
         futures::future::join_all(running.iter().filter(must_stop).map(|container| self.terminate(container, grace)))
             .await;
         if self.end_containers {
-            let sandboxes: Vec<_> = self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect();
+            let sandboxes = self.all_sandboxes();
             futures::future::join_all(sandboxes.iter().map(|sandbox| self.shut_down_linux_pod(sandbox))).await;
         }
 

@@ -314,6 +314,10 @@ impl Pods {
         found.map(|pod| pod.sandbox.clone()).ok_or_else(|| Status::not_found(not_found_message("sandbox", id)))
     }
 
+    fn all_sandboxes(&self) -> Vec<Arc<Sandbox>> {
+        self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect()
+    }
+
     fn container(&self, id: &str) -> Result<Arc<Container>, Status> {
         let table = self.table.lock();
         let found = table.containers.get(id).or_else(|| {

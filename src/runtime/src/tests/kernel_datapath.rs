@@ -239,8 +239,11 @@ fn running_pods_stay_reachable_when_their_cluster_switches_to_the_kernel_datapat
         let (guest, guest_ip) = node.sandbox("guest").await;
         std::fs::write(node.path("runtime/addresses"), format!("+ {guest_ip} {guest}\n")).expect("an old journal");
 
-        node.config = Arc::new(kernel("10.32.0.0/18"));
+        node.config = Arc::new(|config| Config { pod_cidr: None, ..kernel(BLOCKS)(config) });
         let node = node.restart().await;
+        node.set_pod_cidr("10.32.0.0/18").await.expect("the update succeeds");
+        assert!(shell("ip route get 10.32.0.2").contains("dev coraclepa200002 src 10.32.0.1"));
+        assert!(shell("ip addr show coraclepa200002").contains("10.32.0.1/32"));
 
         node.run(&guest, container("web", &node.image("probe-http").await, &[])).await;
         assert_eq!(get(SocketAddr::new(guest_ip, 8080), "/fetch/http/10.32.0.2:9090/").await, linux_response());

@@ -16,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-use cni::Namespace;
+use cni::{Namespace, NetworkError};
 use cri::{labels, v1};
 use runtime_wasm::NetworkNamespace;
 use tonic::Status;
@@ -152,15 +152,34 @@ impl Pods {
 
     /// Adopts the network namespace that an earlier runtime created.
     pub(super) fn adopt_network(&self, sandbox: &Sandbox, network: Namespace) {
-        if let (Some(kernel), Some(ips), true) = (self.datapath.kernel(), sandbox.record.pod_ips(), sandbox.is_ready())
-            && let Err(error) = cni::kernel::adopt(ips, &kernel.link_config(self.ips.blocks()), &network)
-        {
+        if let Err(error) = self.update_pod_link(sandbox, &network) {
             tracing::warn!(%error, sandbox = sandbox.id(), "stopping sandbox whose link is unusable");
             self.close(sandbox);
         }
 
         if let Ok(mut state) = sandbox.network.try_lock() {
             *state = NetworkMode::Namespace(Arc::new(network));
+        }
+    }
+
+    /// Applies the current blocks to the links of all running Pods.
+    fn update_pod_links(&self) {
+        for sandbox in self.all_sandboxes() {
+            // A locked namespace is being created with the current blocks, or removed.
+            if let Ok(NetworkMode::Namespace(network)) = sandbox.network.try_lock().as_deref()
+                && let Err(error) = self.update_pod_link(&sandbox, network)
+            {
+                tracing::warn!(%error, sandbox = sandbox.id(), "failed to update the Pod's link");
+            }
+        }
+    }
+
+    fn update_pod_link(&self, sandbox: &Sandbox, network: &Namespace) -> Result<(), NetworkError> {
+        match (self.datapath.kernel(), sandbox.record.pod_ips()) {
+            (Some(kernel), Some(ips)) if sandbox.is_ready() => {
+                cni::kernel::adopt(ips, &kernel.link_config(self.ips.blocks()), network)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -190,8 +209,7 @@ impl Pods {
     pub async fn shut_down_network(&self) {
         let Some(kernel) = self.datapath.kernel() else { return };
 
-        let sandboxes: Vec<_> = self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect();
-        for sandbox in sandboxes {
+        for sandbox in self.all_sandboxes() {
             if !matches!(&*sandbox.network.lock().await, NetworkMode::Namespace(_)) {
                 kernel.host_ports.remove(sandbox.id());
             }

@@ -69,7 +69,13 @@ impl Pods {
         }
 
         tracing::info!(cidr = list, "received the Pod CIDR from the kubelet");
+        drop(ipam);
         self.ips.capacity_grew.notify_waiters();
+
+        // Links that were adopted before the blocks were known lack the node's gateway IP.
+        if previous.is_empty() {
+            self.update_pod_links();
+        }
         Ok(())
     }
 
