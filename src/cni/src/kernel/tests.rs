@@ -70,6 +70,24 @@ fn packets_between_wasm_pods_cross_the_nodes_forward_hook() {
 }
 
 #[test]
+fn closed_connections_cannot_use_up_the_ports_of_wasm_pods() {
+    test_support::require_root!();
+    on_node(async |node| {
+        let wasm = wasm_namespace(node);
+        let guest = listen(wasm.namespace(), "10.32.0.9:80");
+
+        for _ in 0..wasm_namespace::TIME_WAIT_SOCKETS_MAX + 500 {
+            let _client = connect(node, "10.32.0.9:80").expect("a connection");
+            // The side that closes first enters TIME_WAIT.
+            drop(guest.accept().expect("a connection"));
+        }
+
+        let in_time_wait = shell(wasm.namespace(), "ss -Htn state time-wait").lines().count();
+        assert!((1..=wasm_namespace::TIME_WAIT_SOCKETS_MAX).contains(&in_time_wait), "{in_time_wait}");
+    });
+}
+
+#[test]
 fn routes_follow_the_blocks_and_are_deleted_with_the_link() {
     test_support::require_root!();
     on_node(async |node| {

@@ -30,6 +30,9 @@ const NEXT_HOP_IPV4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 2);
 const NEXT_HOP_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2);
 /// Higher than the default of either family, so that the route to a Linux Pod wins over one with the same prefix.
 const ROUTE_METRIC: u32 = 1025;
+/// A guest's socket is bound before it connects, so its port stays taken during TIME_WAIT. With about 7,000 taken ports on one IP,
+/// each further bind would take milliseconds.
+pub(super) const TIME_WAIT_SOCKETS_MAX: usize = 4096;
 
 /// The shared namespace and the node's routes to it. The kernel removes them when this process exits.
 #[derive(Debug)]
@@ -73,6 +76,7 @@ impl WasmNamespace {
             veth::set_ipv4_conf("all", "rp_filter", "0")?;
             // It may inherit forwarding too, and would then return packets that it has no local route for.
             veth::set_sysctl("ipv4/ip_forward", "0")?;
+            veth::set_sysctl("ipv4/tcp_max_tw_buckets", &TIME_WAIT_SOCKETS_MAX.to_string())?;
             route_through_node(Family::Ipv4)
         })?;
 
