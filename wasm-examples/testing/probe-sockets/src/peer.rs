@@ -10,7 +10,7 @@ use std::{
 use wasip3::{
     clocks::monotonic_clock::wait_for,
     sockets::types::{ErrorCode, TcpSocket, UdpSocket},
-    wit_bindgen::{StreamReader, StreamResult},
+    wit_bindgen::{StreamReader, StreamResult, yield_async},
     wit_stream,
 };
 
@@ -26,6 +26,7 @@ pub async fn serve(name: &str, ports: &[String]) -> Result {
             println!("not listening on IPv6: {error:?}");
         }
     }
+    yield_async().await;
     pending().await
 }
 
@@ -37,6 +38,8 @@ fn listen(name: &'static str, address: SocketAddr) -> Result {
         let _listener = listener;
         while let Some(connection) = connections.next().await {
             wasip3::spawn(async move { drop(serve_connection(name, connection).await) });
+            // wit-bindgen does not poll a spawned task until some task is woken.
+            yield_async().await;
         }
     });
     wasip3::spawn(async move {
