@@ -3,6 +3,7 @@
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
     process::Command,
+    time::Duration,
 };
 
 use super::{
@@ -41,16 +42,16 @@ fn only_the_remote_segment_uses_vxlan(lab: &Lab, matrix: &Matrix) {
 
 fn large_packets_cross_vxlan_unfragmented(lab: &Lab, matrix: &Matrix) {
     const BYTES: usize = 2 << 20;
-    lab.router.sh("nft 'table ip mtu { chain forward { type filter hook forward priority 0; ip frag-off & 0x3fff != 0 drop; }; }'");
+    lab.router.sh("nft 'table ip mtu { chain forward { type filter hook forward priority 0; udp dport 4789 ip frag-off & 0x2000 != 0 drop; }; }'");
 
     let transfer = |target: SocketAddr| {
         let mut connection = Connection::open(target).expect("connect");
         connection.request(&format!("hello {}", "x".repeat(BYTES))).expect("upload");
         assert_eq!(connection.request(&format!("bytes {BYTES}")).expect("download").len(), BYTES, "{target}");
-        // One datagram fills a Pod's IPv4 MTU. The Pod must fragment the others.
+        // The first length fills a Pod's IPv4 MTU. Path MTU discovery may cost one of the larger datagrams.
         for length in [1450 - 28, 1500 - 28, 8000] {
-            exchange_datagram(target, &vec![b'x'; length], TIMEOUT)
-                .unwrap_or_else(|error| panic!("{length} bytes to {target}: {error}"));
+            let exchange = || exchange_datagram(target, &vec![b'x'; length], Duration::from_secs(1));
+            lab.poll(|| exchange().map_err(|error| format!("{length} bytes to {target}: {error}")));
         }
     };
     for name in ["wasm3", "linux3"] {
