@@ -65,7 +65,7 @@ pub fn are_isolated_from_their_first_packet(lab: &Lab, manifests: &Path) {
     };
     let sink = lab.client.ipv4;
     for access in ["closed", "open"] {
-        let script = format!("echo {access} | nc -w 1 {sink} 9000");
+        let script = format!("echo {access} | timeout 3 nc {sink} 9000");
         objects.push(one_off_pod(lab, &spec("wasm", Kind::Wasm, access), &["send-udp", &format!("{sink}:9000")], ""));
         objects.push(lab.pod_manifest(&spec("server", Kind::Wasm, access)));
         objects.push(one_off_pod(lab, &spec("linux", Kind::Linux, access), &[], &script));
