@@ -25,8 +25,7 @@ impl HostResources {
     /// Inspects the cluster with the given data directory and the Pod CIDR `127.NETWORK.0.0/16`. Returns `None` if its
     /// runtime has never started.
     pub fn new(data: &Path, network: u8) -> Option<Self> {
-        // `coracle up` keeps its agent's state in a subdirectory, and `coracle agent` does not.
-        let agent = if data.join("runtime").exists() { data.to_owned() } else { data.join("agent") };
+        let agent = data.join("agent");
         let runtime = agent.join("runtime");
         let data = fs::metadata(&runtime).ok()?;
         let cgroup = format!("coracle/{}-{}", data.dev(), data.ino());

@@ -33,8 +33,7 @@ fn pods_behind_nat_communicate_only_through_tls() {
     check_encryption(&lab, one, two, three);
     check_bulk_transfer(two, three);
     check_foreign_source_is_dropped(&lab, one, two, three);
-    assert_eq!(lab.kubectl(&["exec", "three", "--", "echo", "hello"]), "hello\n", "exec behind NAT");
-    assert_eq!(lab.kubectl(&["logs", "three"]), "", "logs behind NAT");
+    check_api_server_reaches_kubelet_behind_nat(&lab);
     check_device_is_restored(&lab, one, two);
     check_agent_outage(&mut lab, two, three);
     check_deleted_node_is_disconnected(&lab, one, three);
@@ -128,6 +127,15 @@ fn check_foreign_source_is_dropped(lab: &Lab, one: &Pod, two: &Pod, three: &Pod)
     assert!(!contains(&seen, MARKER), "n1 accepted a packet from n3 with a source IP of n2");
 }
 
+fn check_api_server_reaches_kubelet_behind_nat(lab: &Lab) {
+    assert_eq!(lab.kubectl(&["exec", "three", "--", "echo", "hello"]), "hello\n");
+    assert_eq!(lab.kubectl(&["logs", "three"]), "");
+
+    // The source IP shows that the Pod's kubelet made the connection, so a server needs no route to Pods.
+    let proxied = lab.kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/three:{}/proxy/", PORTS[0])]);
+    assert!(proxied.starts_with(&format!("three {}", gateway_ip(lab, "n3"))), "{proxied}");
+}
+
 fn check_device_is_restored(lab: &Lab, one: &Pod, two: &Pod) {
     for damage in ["ip route flush dev coracle-tun", "ip link set coracle-tun down", "ip link delete coracle-tun"] {
         lab.node(1).sh(damage);
@@ -170,7 +178,7 @@ fn check_deleted_node_is_disconnected(lab: &Lab, one: &Pod, three: &Pod) {
 
     let kubelet = format!("{}:10250", lab.node(0).ipv4);
     lab.poll(|| lab.node(2).try_sh(&format!("! ss -Htn state established dst {kubelet} | grep . >&2")));
-    let identity = lab.data(2).join("identity");
+    let identity = lab.data(2).join("agent/identity");
     let response = lab.node(2).sh(&format!(
         "curl --silent --noproxy '*' --max-time 10 --http1.1 --cacert {0}/ca.crt --cert {0}/kubelet-client.pem \
          --header 'connection: upgrade' --header 'upgrade: coracle-tunnel' https://{kubelet}/tunnel/packets",
