@@ -36,6 +36,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod user_data;
 mod value;
 
 pub use chain::{Chain, Hook, priority};

@@ -4,15 +4,12 @@ use std::time::Duration;
 
 use netlink_packet_netfilter::nftables::{DataAttribute, SetAttribute, SetDescription, SetFlags};
 
-use crate::{Field, Key, Verdict, field::REGISTER_BYTES};
+use crate::{Field, Key, Verdict, field::REGISTER_BYTES, user_data};
 
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 /// The width of each field's type in the type ID of a concatenation, which limits a key to five fields.
 const TYPE_ID_BITS: u32 = 6;
 
-/// The user data in which `nft` records the byte order of keys and data.
-const UDATA_KEY_BYTE_ORDER: u8 = 0;
-const UDATA_DATA_BYTE_ORDER: u8 = 1;
 const HOST_ENDIAN: u32 = 1;
 const BIG_ENDIAN: u32 = 2;
 
@@ -45,6 +42,8 @@ pub struct SetSpec {
     kind: Kind,
     /// The timeout of elements, and their maximum number.
     dynamic: Option<(Duration, u32)>,
+    /// Further user data.
+    declaration: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,12 +63,13 @@ struct Concatenation {
 impl SetSpec {
     /// A set of keys.
     pub fn set(key: &[Field]) -> Self {
-        Self { key: Concatenation::new(key), kind: Kind::Set, dynamic: None }
+        Self { key: Concatenation::new(key), kind: Kind::Set, dynamic: None, declaration: None }
     }
 
     /// A map from keys to values.
     pub fn map(key: &[Field], data: &[Field]) -> Self {
-        Self { kind: Kind::Map(Concatenation::new(data)), ..Self::set(key) }
+        let declaration = user_data::typeof_random_map(key, data);
+        Self { kind: Kind::Map(Concatenation::new(data)), declaration, ..Self::set(key) }
     }
 
     /// A map from keys to verdicts.
@@ -85,7 +85,7 @@ impl SetSpec {
 
     pub(crate) fn to_attributes(&self) -> Vec<SetAttribute> {
         let mut attributes = vec![SetAttribute::KeyType(self.key.type_id), SetAttribute::KeyLen(self.key.bytes)];
-        let mut user_data = self.key.user_data(UDATA_KEY_BYTE_ORDER);
+        let mut annotations = user_data::integer(user_data::KEY_BYTE_ORDER, self.key.byte_order);
         let mut flags = SetFlags::Map;
 
         match self.kind {
@@ -93,7 +93,8 @@ impl SetSpec {
             Kind::VerdictMap => attributes.push(SetAttribute::DataType(NFT_DATA_VERDICT)),
             Kind::Map(data) => {
                 attributes.extend([SetAttribute::DataType(data.type_id), SetAttribute::DataLen(data.bytes)]);
-                user_data.extend(data.user_data(UDATA_DATA_BYTE_ORDER));
+                annotations.extend(user_data::integer(user_data::DATA_BYTE_ORDER, data.byte_order));
+                annotations.extend(self.declaration.iter().flatten());
             }
         }
 
@@ -103,7 +104,7 @@ impl SetSpec {
             attributes.push(SetAttribute::Description(vec![SetDescription::Size(capacity)]));
         }
 
-        attributes.extend([SetAttribute::Flags(flags), SetAttribute::UserData(user_data)]);
+        attributes.extend([SetAttribute::Flags(flags), SetAttribute::UserData(annotations)]);
         attributes
     }
 }
@@ -116,9 +117,5 @@ impl Concatenation {
             _ => (fields.iter().map(|field| field.bytes().next_multiple_of(REGISTER_BYTES)).sum(), 0),
         };
         Self { type_id, bytes: bytes as u32, byte_order }
-    }
-
-    fn user_data(self, tag: u8) -> Vec<u8> {
-        [[tag, size_of::<u32>() as u8].as_slice(), &self.byte_order.to_ne_bytes()].concat()
     }
 }

@@ -17,9 +17,11 @@ use nftables::{Chain, Data, Family, Field, Key, Rule, SetSpec, Table, Value, Ver
 
 use super::{
     activator,
-    layout::{self, ACTIVATOR_CHAIN, Group, NO_ENDPOINTS_CHAIN, RELAY_CHAIN},
+    layout::{self, ACTIVATOR_CHAIN, Group, NO_ENDPOINTS_CHAIN, RELAY_CHAIN, protocol_rule},
 };
-use crate::model::{Action, ClientKind, ClusterIpOwner, Endpoint, Frontend, FrontendKey, FrontendKind, Locality};
+use crate::model::{
+    Action, ClientKind, ClusterIpOwner, Endpoint, Frontend, FrontendKey, FrontendKind, Locality, Protocol,
+};
 
 const TABLE: &str = "coracle-proxy";
 /// The number of clients with affinity to one endpoint. The kernel preallocates buckets for the low 16 bits of this, so the set
@@ -89,7 +91,8 @@ impl Ruleset {
     /// Where the activator is unavailable or would bypass NetworkPolicy, the SYN is dropped and the client retransmits it.
     pub fn set_activator(&mut self, listener: Option<SocketAddr>, has_policies: bool) {
         for (chain, listener) in [(RELAY_CHAIN, listener), (ACTIVATOR_CHAIN, listener.filter(|_| !has_policies))] {
-            let rule = listener.map_or_else(|| Rule::new().verdict(Verdict::Drop), |target| Rule::new().dnat(target));
+            let rule = listener
+                .map_or_else(|| Rule::new().verdict(Verdict::Drop), |target| protocol_rule(Protocol::Tcp).dnat(target));
             self.table.set_chain(chain, Chain::regular([rule]));
         }
     }
@@ -185,7 +188,8 @@ impl<'a> Renderer<'a> {
     fn verdict(&mut self, clients: ClientKind, action: &Action) -> Verdict {
         match action {
             Action::Forward(endpoints) if self.frontend.kind == FrontendKind::NodeLocal => {
-                let rules = endpoints.iter().map(|endpoint| Rule::new().dnat(endpoint.address));
+                let protocol = self.frontend.key.protocol;
+                let rules = endpoints.iter().map(|endpoint| protocol_rule(protocol).dnat(endpoint.address));
                 Verdict::Goto(self.add_own_chain("node-local", rules))
             }
             Action::Forward(endpoints) => {
@@ -234,8 +238,8 @@ impl<'a> Renderer<'a> {
             let set = format!("affinity-{service}/{protocol}/{service_port}/{target}/{}s", timeout.as_secs());
             let assign = |rule: Rule| rule.update(&set, &source, &[]).dnat(endpoint.address);
 
-            known.push(assign(Rule::new().in_set(&source, &set)));
-            new.push(assign(Rule::new().equal(Field::Random(remaining), Value::integer(0))));
+            known.push(assign(protocol_rule(key.protocol).in_set(&source, &set)));
+            new.push(assign(protocol_rule(key.protocol).equal(Field::Random(remaining), Value::integer(0))));
             self.objects.push(Object::Set(set, SetSpec::set(&source).dynamic(timeout, AFFINITY_CLIENTS_MAX)));
         }
 

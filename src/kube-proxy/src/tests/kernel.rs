@@ -461,6 +461,22 @@ async fn failed_commit_is_reported_and_retried() {
 }
 
 #[tokio::test]
+async fn saved_ruleset_can_be_loaded_again() {
+    require_root!();
+    let mut lab = Lab::new();
+    let (service, target) = (address("10.96.0.10:53"), address("169.254.1.1:5353"));
+    lab.config.node_local = vec![NodeLocalEndpoint { protocol: Protocol::Udp, service, target }];
+    let service = web(json!({
+        "clusterIPs": ["10.96.0.9", "fd00:96::9"], "externalTrafficPolicy": "Local", "sessionAffinity": "ClientIP",
+        "loadBalancerSourceRanges": ["0.0.0.0/0", "10.0.0.0/8"],
+    }));
+    drop(start(&lab, service, &[local(A), local(B), local("fd00:32::6")]).await);
+
+    shell(r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
+    assert!(lab.outside.try_tcp(VIRTUAL_IP).await.is_ok());
+}
+
+#[tokio::test]
 async fn endpoint_change_touches_only_set_elements() {
     require_root!();
     let lab = Lab::new();
