@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, rc::Rc};
 
 use ingress_config::{
-    Backend, BackendProtocol, Certificate, Host, Match, PathMatch, Protocol, Route, ServiceBackend, ServicePort,
+    Backend, BackendProtocol, Certificate, Host, Match, Protocol, Route, ServiceBackend, ServicePort,
 };
 use k8s_openapi::api::networking::v1::{self as api, IngressBackend, IngressSpec};
 use kube::ResourceExt;
@@ -98,7 +98,7 @@ impl<'a> Ingress<'a> {
             for entry in rule.http.iter().flat_map(|http| &http.paths) {
                 let value = entry.path.as_deref().unwrap_or_default();
                 let path = match entry.path_type.as_str() {
-                    "Exact" => PathMatch::Exact(value.to_owned()),
+                    "Exact" => table::exact(value),
                     _ => table::prefix(value),
                 };
 

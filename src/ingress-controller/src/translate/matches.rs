@@ -30,7 +30,7 @@ impl RuleMatch for HttpMatch {
         self.unsupported.check("matches").map_err(Problem::unsupported)?;
         let value = self.path.value.as_deref().unwrap_or("/");
         let path = match self.path.r#type.as_deref().unwrap_or("PathPrefix") {
-            "Exact" => PathMatch::Exact(value.to_owned()),
+            "Exact" => table::exact(value),
             "PathPrefix" => table::prefix(value),
             "RegularExpression" => PathMatch::Regex(value.to_owned()),
             other => return Err(unsupported_type(other)),

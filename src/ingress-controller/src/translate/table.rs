@@ -1,13 +1,14 @@
 //! Collects the routes and certificates of each virtual host, and puts them in precedence order.
 
 use std::{
+    borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
     rc::Rc,
     sync::Arc,
 };
 
-use ingress_config::{Certificate, Host, PathMatch, Protocol, Route, VirtualHost};
+use ingress_config::{Certificate, Host, PathMatch, Protocol, Route, VirtualHost, normalize_path};
 use serde::Serialize;
 
 use super::{Problem, Translation, claims::Claims, hosts, source::Source};
@@ -36,9 +37,19 @@ impl PathRank {
     }
 }
 
+/// Normalizes a path as the proxy does, so that equivalent paths have the same rank. An invalid one is left for
+/// [`Route::validate`] to report.
+fn normalized(path: &str) -> Cow<'_, str> {
+    normalize_path(path).unwrap_or(Cow::Borrowed(path))
+}
+
+pub fn exact(path: &str) -> PathMatch {
+    PathMatch::Exact(normalized(path).into_owned())
+}
+
 /// Returns a prefix match without trailing slashes, which are not significant.
 pub fn prefix(path: &str) -> PathMatch {
-    match path.trim_end_matches('/') {
+    match normalized(path).trim_end_matches('/') {
         "" => PathMatch::default(),
         trimmed => PathMatch::Prefix(trimmed.to_owned()),
     }

@@ -77,6 +77,17 @@ fn longest_path_wins_and_exact_beats_prefix() {
 }
 
 #[test]
+fn paths_are_ranked_after_normalization_and_invalid_ones_are_reported() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/web", &[("", "/%61%61", "one"), ("", "/aa/b", "two"), ("", "/100%", "three")]);
+
+    let output = cluster.reconcile();
+
+    assert_eq!([output.get("http://x/aa"), output.get("http://x/aa/b")], ["a/one", "a/two"]);
+    assert_eq!(output.events(), ["a/web UnsupportedValue: invalid path \"/100%\""]);
+}
+
+#[test]
 fn host_falls_back_to_wildcard_then_hostless_rules_then_default_backend() {
     let mut cluster = Cluster::new();
     let rules =
