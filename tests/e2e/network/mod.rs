@@ -4,6 +4,7 @@ mod blocks;
 mod defaults;
 mod dns;
 mod dual_stack;
+mod gateway;
 mod host_network;
 mod ingress;
 pub mod lab;
