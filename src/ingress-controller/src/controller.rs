@@ -4,10 +4,12 @@ use std::{collections::BTreeSet, time::Duration};
 
 use event_recorder::{Recorder, Severity};
 use futures::{StreamExt, stream};
+use tokio::task::{JoinError, spawn_blocking};
 
 use crate::{
     Config,
-    translate::{Warning, translate},
+    snapshot::Snapshot,
+    translate::{Translation, Warning, translate},
     watches::Watches,
     writes::{self, Write},
 };
@@ -59,18 +61,13 @@ impl Controller {
             return Outcome::Pending;
         };
 
-        let (enabled, now) = (self.config.enabled, self.config.clock.now());
-        let translation = match tokio::task::spawn_blocking(move || translate(&snapshot, enabled, now)).await {
+        let translation = match self.translate(snapshot).await {
             Ok(translation) => translation,
             Err(error) => {
                 tracing::error!(%error, "failed to translate Ingresses and Gateways");
                 return Outcome::Failed;
             }
         };
-        if self.watches.set_secrets(&translation.secrets) {
-            return Outcome::Pending;
-        }
-
         self.record(translation.warnings);
 
         // Additions precede deletions, so that requests do not fall to a less specific host in between. Statuses come
@@ -85,6 +82,19 @@ impl Controller {
             outcome = if has_failed { Outcome::Failed } else { Outcome::Pending };
         }
         outcome
+    }
+
+    /// Translates off the async runtime. If the objects refer to new Secrets, it translates the same objects again
+    /// with those. Starting over from a new snapshot would publish nothing for as long as new references keep arriving.
+    async fn translate(&mut self, mut snapshot: Snapshot) -> Result<Translation, JoinError> {
+        loop {
+            let (input, enabled, now) = (snapshot.clone(), self.config.enabled, self.config.clock.now());
+            let translation = spawn_blocking(move || translate(&input, enabled, now)).await?;
+            if !self.watches.set_secrets(&translation.secrets) {
+                return Ok(translation);
+            }
+            snapshot.certificates = self.watches.synced_certificates().await;
+        }
     }
 
     fn record(&mut self, warnings: BTreeSet<Warning>) {

@@ -65,7 +65,7 @@ pub struct Snapshot {
     pub namespace_labels: Store<BTreeMap<String, String>>,
     pub services: Store<ServicePorts>,
     pub nodes: Store<ProxyNode>,
-    /// Only the Secrets that the previous translation looked up.
+    /// Only the Secrets that a translation has looked up.
     pub certificates: Store<Result<Certificate, SecretError>>,
 }
 

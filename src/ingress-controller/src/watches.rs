@@ -77,11 +77,6 @@ impl Watches {
         let grpc_routes = self.grpc_routes.sync(&self.factory);
         let reference_grants = self.reference_grants.sync(&self.factory);
 
-        let mut certificates = BTreeMap::new();
-        for reflector in self.certificates.values() {
-            certificates.extend(reflector.store()?.iter().map(|(key, value)| (key.clone(), value.clone())));
-        }
-
         Some(Snapshot {
             ingress_classes: self.ingress_classes.store()?,
             ingresses: self.ingresses.store()?,
@@ -93,8 +88,28 @@ impl Watches {
             namespace_labels: self.namespace_labels.store()?,
             services: self.services.store()?,
             nodes: self.nodes.store()?,
-            certificates: Arc::new(certificates),
+            certificates: self.certificates()?,
         })
+    }
+
+    fn certificates(&self) -> Option<Store<Result<Certificate, SecretError>>> {
+        let mut certificates = BTreeMap::new();
+        for reflector in self.certificates.values() {
+            certificates.extend(reflector.store()?.iter().map(|(key, value)| (key.clone(), value.clone())));
+        }
+        Some(Arc::new(certificates))
+    }
+
+    /// Waits until the watches of [`Self::set_secrets`] have synced, and returns their certificates.
+    pub async fn synced_certificates(&self) -> Store<Result<Certificate, SecretError>> {
+        loop {
+            if let Some(certificates) = self.certificates() {
+                // The wait may have consumed the notification of another change.
+                self.factory.changed.notify_one();
+                return certificates;
+            }
+            self.changed().await;
+        }
     }
 
     /// Returns the Secrets in the namespace of the virtual hosts, or `None` until they have been listed.
