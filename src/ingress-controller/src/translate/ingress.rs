@@ -178,7 +178,7 @@ impl<'a> Ingress<'a> {
         Backend::new(1, Some(ServiceBackend { namespace: key.namespace, name: key.name, port, protocol }))
     }
 
-    /// Claims both ports even without TLS, so that nobody else receives the HTTPS requests for a host.
+    /// Claims both ports even without TLS, so that no other object receives the HTTPS requests for a host.
     pub fn claims(&self) -> impl Iterator<Item = Claim<'_>> {
         let owner = &self.owner;
         let on_both = move |host| PORTS.map(|(port, protocol)| Claim { owner, port, protocol, host, route: None });

@@ -112,7 +112,7 @@ impl Table {
 
     pub fn finish(mut self, claims: &Claims<'_>, output: &mut Translation) {
         // A host that has an owner but is not served, for lack of a certificate, gets an empty virtual host. Otherwise
-        // its requests would reach the routes of a wildcard, which may belong to somebody else.
+        // its requests would reach the routes of a wildcard, which may belong to another namespace.
         for (port, host) in claims.held() {
             let served = hosts::covering(host).find_map(|pattern| self.0.get(&(*port, pattern)));
             if let Some(protocol) = served.map(|entry| entry.protocol) {
