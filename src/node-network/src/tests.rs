@@ -282,8 +282,7 @@ async fn dropping_nftables_chain_is_reported_until_the_suggested_rules_exist() {
         eventually("the problem is cleared", || messages(&problems).is_empty()).await;
     }
 
-    sh(
-        "nft 'table inet firewalld { chain filter_FORWARD { type filter hook forward priority 10; reject with icmpx admin-prohibited; }; }'",
-    );
+    sh("nft 'table inet firewalld { chain filter_FORWARD { type filter hook forward priority 10
+        reject with icmpx admin-prohibited; }; }'");
     eventually("firewalld is named", || messages(&problems).concat().contains("firewall-cmd")).await;
 }

@@ -42,7 +42,8 @@ fn only_the_remote_segment_uses_vxlan(lab: &Lab, matrix: &Matrix) {
 
 fn large_packets_cross_vxlan_unfragmented(lab: &Lab, matrix: &Matrix) {
     const BYTES: usize = 2 << 20;
-    lab.router.sh("nft 'table ip mtu { chain forward { type filter hook forward priority 0; udp dport 4789 ip frag-off & 0x2000 != 0 drop; }; }'");
+    lab.router.sh("nft 'table ip mtu { chain forward { type filter hook forward priority 0
+        udp dport 4789 ip frag-off & 0x2000 != 0 drop; }; }'");
 
     let transfer = |target: SocketAddr| {
         let mut connection = Connection::open(target).expect("connect");
