@@ -29,7 +29,7 @@ use tempfile::TempDir;
 pub use self::{
     host::Host,
     pod::{Kind, PORTS, Pod, PodSpec},
-    protocol::{Connection, Outcome, Protocol, Reply, Server, Source, exchange_datagram},
+    protocol::{Connection, Outcome, Protocol, Reply, Source, exchange_datagram},
 };
 use crate::{
     cluster::{guest, isolate_from_host, kubectl_path, start_and_wait},
