@@ -1,4 +1,4 @@
-//! What backends and clients receive.
+//! Headers, paths, bodies, filters and error responses.
 
 use http::Request;
 use http_body_util::BodyExt;
