@@ -69,7 +69,7 @@ fn strip_peer(pod: &mut Map<String, Value>) {
     }
 }
 
-/// Retains the addresses but not their conditions; the proxy skips endpoints that it cannot reach.
+/// Retains the addresses but not their conditions, which change often and would be stale after a restart.
 fn strip_endpoints(slice: &mut Map<String, Value>) {
     if let Some(metadata) = slice.get_mut("metadata").and_then(Value::as_object_mut) {
         remove_fields(metadata, &["generation", "annotations"]);
