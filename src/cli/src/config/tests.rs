@@ -47,7 +47,7 @@ fn flag_overrides_file_and_file_overrides_default() {
         ("tls-san", Value::from(vec!["a", "b"]), "c.yaml:2"),
         ("merge-kubeconfig", Value::from(true), "c.yaml:3"),
         ("log", Value::from("debug"), "c.yaml:4"),
-        ("cluster-domain", Value::from("cluster.local"), "default"),
+        ("log-format", Value::from("text"), "default"),
         ("etcd-listen", Value::Null, "default"),
     ] {
         assert_eq!(value_and_source(&effective, name), (value, source.to_owned()), "{name}");
