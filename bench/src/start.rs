@@ -63,7 +63,7 @@ async fn start_once(arguments: &Arguments) -> Result<std::time::Duration, BenchE
 
 /// Spawns a server, which is killed on drop, and waits until it prints its kubeconfig path.
 pub async fn spawn_server(mut command: Command, binary: &Path) -> Result<Child, BenchError> {
-    // These servers run in the host's network namespace.
+    // A server runs in the host's network namespace, unless the caller has created one and passes `--datapath`.
     command.env("CORACLE_DATAPATH", "userspace");
     command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
     let mut child = command.spawn().map_err(BenchError::file(binary))?;

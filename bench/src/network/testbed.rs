@@ -64,7 +64,7 @@ impl Testbed {
         let mut command = Command::new(&arguments.coracle);
         command.args(["up", "--node-name", "node", "--listen", &format!("{NODE_IP}:6443"), "--data-dir"]).arg(&data);
         command
-            .args(["--cluster-cidr", "10.32.0.0/12", "--service-cidr", "10.96.0.0/16"])
+            .args(["--datapath", "kernel"])
             .args(["--insecure-registry", &registry.host])
             .env("CORACLE_CONFIG", "/dev/null");
         let mut server = with_deadline("the cluster to start", spawn_server(command, &arguments.coracle)).await?;
