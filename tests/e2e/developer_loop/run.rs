@@ -10,6 +10,7 @@ use std::{
 use super::{Process, address, deploy, expect_exit, get, run, serve};
 use crate::{
     cluster::{Cluster, coracle, guest},
+    poll::{TIMEOUT, poll},
     ports::free_port,
 };
 
@@ -68,11 +69,10 @@ fn port_forward_balances_over_pods_without_a_node_port() {
 #[test]
 fn unreachable_node_port_falls_back_to_port_forward() {
     let cluster = Cluster::split();
-    deploy(&cluster, &guest("probe-http.wasm"), &[]);
-    // The node listens on 127.0.0.1 only.
-    let pod = cluster.kubectl(&["get", "pods", "-o", "name"]);
-    let patch = r#"{"status":{"hostIP":"127.0.0.9","hostIPs":[{"ip":"127.0.0.9"}]}}"#;
-    cluster.kubectl(&["patch", pod.trim(), "--subresource=status", "--type=merge", "-p", patch]);
+    let node_port = deploy(&cluster, &guest("probe-http.wasm"), &[]);
+    // The node's proxy ignores a Service with this label.
+    cluster.kubectl(&["label", "service/probe-http", "service.kubernetes.io/service-proxy-name=other"]);
+    poll(TIMEOUT, || TcpStream::connect(node_port).err().ok_or("the node port is open")).expect("node port closes");
 
     let process = Process::spawn(serve(&cluster, &guest("probe-http.wasm"), &[]));
     let output = process.read_until(|line| line.starts_with("http://"));
