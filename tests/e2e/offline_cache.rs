@@ -56,9 +56,7 @@ fn node_restarts_its_pods_without_a_server() {
     fs::write(dir.join("ran"), "before").expect("write data");
 
     // Simulate a power loss: without the runtime's state, Pods are re-created with new IPs.
-    let runtime = cluster.data().join("agent/runtime");
-    fs::remove_dir_all(runtime.join("sandboxes")).expect("path exists");
-    fs::remove_file(runtime.join("addresses")).expect("path exists");
+    fs::remove_dir_all(cluster.data().join("agent/runtime/sandboxes")).expect("path exists");
     cluster.start_agent();
     assert_eq!(fetch_all(), ["green", "hidden", "before", &format!("{address}\n")]);
     assert_eq!(http::get_until_ok(service, token).0.body, before);
