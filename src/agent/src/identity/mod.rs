@@ -245,13 +245,7 @@ impl Identity {
             certificate: client_certificate.clone(),
             token: None,
             user_agent: pool::AGENT_USER_AGENT,
-            // The server of `coracle up` also has an endpoint on the node IP, which may be that of an earlier run.
-            first: config
-                .credentials
-                .iter()
-                .flat_map(|given| given.servers.first())
-                .find(|it| it.is_loopback())
-                .cloned(),
+            first: None,
             connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
             entropy: config.entropy.clone(),
         })?;

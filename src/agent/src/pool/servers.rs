@@ -98,12 +98,21 @@ struct AddressBook {
 impl AddressBook {
     fn all(&self) -> Arc<[Address]> {
         let mut all: Vec<&Address> = Vec::new();
-        for address in self.endpoints.iter().chain(&self.advertised).chain(&self.given) {
+        let endpoints = self.endpoints.iter().filter(|endpoint| !self.is_alias(endpoint));
+        for address in endpoints.chain(&self.advertised).chain(&self.given) {
             if !all.contains(&address) {
                 all.push(address);
             }
         }
         all.into_iter().cloned().collect()
+    }
+
+    /// The server of `coracle up` advertises a loopback address, and its endpoint is the node IP. Counting that as a second server
+    /// would replace the connection and break its watches.
+    fn is_alias(&self, endpoint: &Address) -> bool {
+        let [local] = self.given.as_slice() else { return false };
+        let is_only_server = local.is_loopback() && self.advertised.iter().all(|advertised| advertised == local);
+        is_only_server && !endpoint.is_loopback() && endpoint.port == local.port
     }
 }
 
@@ -280,5 +289,18 @@ mod tests {
                 {"addresses": ["10.0.0.2"], "conditions": {"ready": false}}, {"addresses": ["10.0.0.3"]}]}))
         .expect("a slice");
         assert_eq!(addresses(&slice), [address("https://10.0.0.1:6443"), address("https://10.0.0.3:6443")]);
+    }
+
+    #[test]
+    fn node_ip_of_the_only_local_server_is_not_a_second_server() {
+        let servers = Servers::fixed(listed("https://127.0.0.1:6443"));
+        servers.set_endpoints(listed("https://192.0.2.1:6443"));
+        assert_eq!(*servers.all(), listed("https://127.0.0.1:6443"));
+
+        servers.set_advertised(listed("https://127.0.0.1:6443"));
+        assert_eq!(servers.all().len(), 1);
+
+        servers.set_advertised(listed("https://192.0.2.1:6443"));
+        assert_eq!(servers.all().len(), 2);
     }
 }
