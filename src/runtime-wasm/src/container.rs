@@ -274,14 +274,27 @@ impl Container {
     /// # Errors
     /// Fails if the container is not serving HTTP.
     pub fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
-        let server =
-            self.http.as_ref().map(|(_, server)| server).filter(|server| *self.started.lock() && server.is_accepting());
-        let server = server.ok_or_else(|| io::Error::other("the container is not serving HTTP"))?;
+        let (_, server) = self.accepting_server()?;
 
         let _executor = self.resources().runtime.http_executor.enter();
         stream.set_nonblocking(true)?;
         server.spawn_connection(tokio::net::TcpStream::from_std(stream)?);
         Ok(())
+    }
+
+    /// Sends a probe to the HTTP server without a connection, and returns the head of the response. The request's target may be
+    /// only a path. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// Fails with `ConnectionRefused` if the container is not serving HTTP, and with `UnexpectedEof` if the body is aborted.
+    pub async fn probe_http(&self, request: http::Request<()>) -> io::Result<http::Response<()>> {
+        let (address, server) = self.accepting_server()?;
+        server.clone().probe(request, *address).await
+    }
+
+    fn accepting_server(&self) -> io::Result<&(SocketAddr, Arc<HttpServer>)> {
+        let server = self.http.as_ref().filter(|(_, server)| *self.started.lock() && server.is_accepting());
+        server.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionRefused, "the container is not serving HTTP"))
     }
 
     fn resources(&self) -> &ContainerResources {

@@ -23,7 +23,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Response, full_body, server::HttpServer, text_response};
+use super::{Request, Response, full_body, probe::is_probe, server::HttpServer, text_response};
 
 /// How long a connection stays open for its last bytes after the container has exited.
 const LINGER: Duration = Duration::from_secs(5);
@@ -41,8 +41,8 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     let stream = Arc::new(stream);
     let context = server.context.clone();
 
-    let service = service_fn(move |request| {
-        let server = server.clone();
+    let service = service_fn(move |request: http::Request<Incoming>| {
+        let (server, request) = (server.clone(), request.map(|body| body.map_err(Into::into).boxed_unsync()));
         async move { Ok::<_, Infallible>(respond(&server, request, local, client).await) }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -76,13 +76,17 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     }
 }
 
-async fn respond(
+/// Handles a request that `client` sent to `local`.
+pub(super) async fn respond(
     server: &HttpServer,
-    request: http::Request<Incoming>,
+    mut request: Request,
     local: SocketAddr,
     client: SocketAddr,
 ) -> Response {
-    let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+    if !is_probe(&request) {
+        server.context.count_request();
+    }
+
     let Some(uri) = absolute_uri(&request, local) else {
         return text_response(StatusCode::BAD_REQUEST, "invalid Host header\n");
     };

@@ -1,7 +1,10 @@
 //! The state that all handlers of a container share, and the queue in front of each.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -15,7 +18,10 @@ use tokio_util::{
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 
-use super::failures::{FailureReason, Failures};
+use super::{
+    HttpStats,
+    failures::{FailureReason, Failures},
+};
 use crate::{
     environment::ContainerResources,
     exit::ExitStatus,
@@ -39,7 +45,9 @@ pub(super) struct ServerContext {
     pub options: HttpOptions,
     pub failures: Failures,
     pub in_flight: TaskTracker,
-    /// When the latest request arrived.
+    /// Requests received, without probes.
+    pub requests: AtomicU64,
+    /// When the latest of them arrived.
     pub last_request: Mutex<Option<Instant>>,
     /// Stops accepting connections. It is a child of `kill`.
     pub drain: CancellationToken,
@@ -56,6 +64,7 @@ impl ServerContext {
             container,
             options,
             in_flight: TaskTracker::new(),
+            requests: AtomicU64::new(0),
             last_request: Mutex::new(None),
             drain: kill.child_token(),
             kill: kill.clone(),
@@ -63,9 +72,22 @@ impl ServerContext {
         })
     }
 
+    pub fn stats(&self) -> HttpStats {
+        HttpStats {
+            requests: self.requests.load(Ordering::Relaxed),
+            in_flight: self.in_flight.len() as u64,
+            failures: self.failures.counts(),
+        }
+    }
+
+    /// Records the arrival of a request that is not a probe.
+    pub fn count_request(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        *self.last_request.lock() = Some(Instant::now());
+    }
+
     /// Registers a new request, unless the queue is full.
     pub fn begin_request(&self) -> Result<InFlight, FailureReason> {
-        *self.last_request.lock() = Some(Instant::now());
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             let cause = format_args!("{IN_FLIGHT_MAX} requests are already in flight");
             return Err(self.failures.record(FailureReason::Overloaded, cause));

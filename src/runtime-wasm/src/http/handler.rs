@@ -14,6 +14,7 @@ use super::{
     call::{GuestResult, Job, Responder},
     context::{ConcurrencyLimit, InFlight, ServerContext},
     lease::{Lease, Leases, Outcome, Termination},
+    probe::is_probe,
     replay::ReplayableRequest,
     worker::Worker,
 };
@@ -107,15 +108,16 @@ impl Handler {
     async fn try_handle(self: &Arc<Self>, request: Request, chain: Option<Chain>) -> Result<Response, FailureReason> {
         let context = &self.context;
         let is_nested = chain.as_ref().is_some_and(Chain::is_nested);
+        let may_share = !is_nested && !is_probe(&request);
         let in_flight = context.begin_request()?;
 
         let queue = async {
             let permit = Arc::new(self.concurrency.acquire(is_nested).await?);
             let admitted = Admitted { request: ReplayableRequest::new(request), chain, in_flight, permit };
-            let reused = if is_nested { None } else { self.reuse_instance(&admitted) };
+            let reused = if may_share { self.reuse_instance(&admitted) } else { None };
             match reused {
                 Some(attempt) => Ok((admitted, attempt)),
-                None => self.start_instance(&admitted, true).await.map(|attempt| (admitted, attempt)),
+                None => self.start_instance(&admitted, may_share).await.map(|attempt| (admitted, attempt)),
             }
         };
         let (admitted, mut attempt) = context.wait_in_queue(queue).await?;
@@ -140,7 +142,7 @@ impl Handler {
                 }
                 reuse_failed = true;
             }
-            attempt = context.wait_in_queue(self.start_instance(&admitted, !reuse_failed)).await?;
+            attempt = context.wait_in_queue(self.start_instance(&admitted, may_share && !reuse_failed)).await?;
         }
     }
 
@@ -184,7 +186,7 @@ impl Handler {
 
     async fn start_instance(self: &Arc<Self>, admitted: &Admitted, may_share: bool) -> Result<Attempt, FailureReason> {
         let is_nested = admitted.chain.as_ref().is_some_and(Chain::is_nested);
-        let is_reusable = may_share && !is_nested && *self.reuse.lock() != Reuse::Off;
+        let is_reusable = may_share && *self.reuse.lock() != Reuse::Off;
         let evictable = Evictable::default();
         evictable.set(!is_reusable && admitted.request.is_retriable());
 

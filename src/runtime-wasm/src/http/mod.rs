@@ -17,6 +17,7 @@ mod failures;
 mod handler;
 mod hooks;
 mod lease;
+mod probe;
 mod replay;
 mod server;
 mod shims;

@@ -30,6 +30,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 /// Request statistics of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HttpStats {
+    /// The number of requests received since the container started, without probes.
+    pub requests: u64,
     /// Requests that are queued or running, including any work that the guest does after its response.
     pub in_flight: u64,
     /// The number of failed requests since the container started.
@@ -73,7 +75,7 @@ impl HttpServer {
     }
 
     pub fn stats(&self) -> HttpStats {
-        HttpStats { in_flight: self.context.in_flight.len() as u64, failures: self.context.failures.counts() }
+        self.context.stats()
     }
 
     /// Stops accepting connections. [`Self::serve`] returns once the requests in flight have finished.

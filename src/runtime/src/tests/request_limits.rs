@@ -82,6 +82,21 @@ async fn burst_queues_within_the_memory_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn probe_is_not_counted_and_gets_an_instance_of_its_own() {
+    let web = Web::start("probe-http", 0, &[(labels::REQUESTS_PER_INSTANCE, "100")]).await;
+    let probe = "GET /count HTTP/1.0\r\nuser-agent: kube-probe/1.36\r\n\r\n";
+
+    for _ in 0..2 {
+        assert!(web.exchange(probe).await.ends_with("\r\n1\n"));
+        web.wait_for_in_flight(0).await;
+    }
+    assert_eq!(web.status_of("/").await, Some(200));
+
+    let labels = ["web", "default", "web"];
+    assert_eq!(web.node.metric(&web.id, "container_wasm_http_requests_total", &labels).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn timeout_fails_only_its_own_request() {
     let web = Web::start("probe-http", 0, &[(labels::REQUEST_TIMEOUT_SECONDS, "1")]).await;
 
