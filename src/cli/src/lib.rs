@@ -14,6 +14,7 @@ mod member;
 mod network;
 mod new;
 mod node;
+mod open_files;
 mod push;
 mod run;
 mod runtime;
@@ -163,6 +164,10 @@ fn report_failure(error: &CliError) -> u8 {
 
 impl Command {
     fn run(self, effective: &config::EffectiveOptions) -> Result<(), CliError> {
+        if matches!(self, Self::Up(_) | Self::Server(_) | Self::Agent(_) | Self::Runtime(_)) {
+            open_files::raise_limit();
+        }
+
         match self {
             Self::New(command) => command.run(),
             Self::Run(command) => context::block_on(command.run()),

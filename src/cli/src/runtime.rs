@@ -14,7 +14,6 @@ use ::runtime::{NetworkConfig, Plugins};
 use clap::{Args, Subcommand, ValueEnum};
 use component_base::{OsEntropy, SystemClock};
 use images::{Compiler, Registries, Registry};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{CliError, context};
 
@@ -126,7 +125,6 @@ impl Runtime {
 
 impl Serve {
     async fn run(self) -> Result<(), CliError> {
-        raise_descriptor_limit();
         let registries = self.registries()?;
         let network = match (self.network_plugin_dir, self.datapath) {
             (Some(bin_dir), _) => NetworkConfig::Plugins(Plugins::new(bin_dir, self.network_plugin_conf_dir)),
@@ -177,15 +175,6 @@ impl Serve {
         registries.ca_files.extend(self.registry_ca.iter().cloned());
         registries.cluster_socket.clone_from(&self.registry_socket);
         Ok(registries)
-    }
-}
-
-/// Raises the soft `RLIMIT_NOFILE` to the hard limit. Every Pod needs a listener and a log file, so the limit bounds
-/// the number of Pods.
-fn raise_descriptor_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }) {
-        tracing::debug!(%error, "failed to raise the open file limit");
     }
 }
 

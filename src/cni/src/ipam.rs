@@ -5,7 +5,7 @@
 //! recovers.
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     iter,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     ops::RangeInclusive,
@@ -86,7 +86,7 @@ pub struct Ipam {
     blocks: Vec<IpNet>,
     ipv4: Pool,
     ipv6: Pool,
-    owners: HashMap<String, PodIps>,
+    owners: BTreeMap<String, PodIps>,
 }
 
 impl Ipam {
@@ -106,6 +106,8 @@ impl Ipam {
                 IpNet::V6(_) => self.ipv6.ranges.push(first..=bits(block.broadcast())),
             }
         }
+        self.ipv4.count_free();
+        self.ipv6.count_free();
         self.blocks = blocks;
     }
 
@@ -164,6 +166,11 @@ impl Ipam {
         self.owners.len()
     }
 
+    /// Whether there are blocks, and one of their IP families has no free address.
+    pub fn is_exhausted(&self) -> bool {
+        [&self.ipv4, &self.ipv6].iter().any(|pool| !pool.ranges.is_empty() && pool.free == 0)
+    }
+
     /// The IPs that are in use but in none of the blocks, because those have changed.
     pub fn outside_blocks(&self) -> Vec<IpAddr> {
         let ips = self.owners.values().flat_map(|ips| ips.iter());
@@ -186,7 +193,9 @@ impl Ipam {
 #[derive(Debug, Default)]
 struct Pool {
     ranges: Vec<RangeInclusive<u128>>,
-    used: HashSet<u128>,
+    used: BTreeSet<u128>,
+    /// The number of unused addresses in `ranges`.
+    free: u128,
     last_taken: u128,
     /// Oldest first.
     recently_released: VecDeque<u128>,
@@ -195,25 +204,42 @@ struct Pool {
 impl Pool {
     /// Takes time in proportion to the number of used addresses, not to the size of the ranges.
     fn next_free(&self) -> Option<u128> {
+        if self.free == 0 {
+            return None;
+        }
+
         let current = self.ranges.iter().position(|range| range.contains(&self.last_taken));
         let rest_of_current = current.map(|index| (self.last_taken..=*self.ranges[index].end()).skip(1));
         let (before, after) = self.ranges.split_at(current.map_or(0, |index| index + 1));
         let mut candidates = rest_of_current.into_iter().flatten().chain(after.iter().chain(before).cloned().flatten());
 
-        let is_in_range = |address: &u128| self.ranges.iter().any(|range| range.contains(address));
         candidates
             .find(|address| !self.used.contains(address) && !self.recently_released.contains(address))
-            .or_else(|| self.recently_released.iter().copied().find(is_in_range))
+            .or_else(|| self.recently_released.iter().copied().find(|address| self.occurrences(*address) > 0))
+    }
+
+    fn count_free(&mut self) {
+        let free = |range: &RangeInclusive<u128>| {
+            range.end() - range.start() + 1 - self.used.range(range.clone()).count() as u128
+        };
+        self.free = self.ranges.iter().map(free).fold(0, u128::saturating_add);
+    }
+
+    /// The number of ranges that contain `address`. Blocks may overlap.
+    fn occurrences(&self, address: u128) -> u128 {
+        self.ranges.iter().filter(|range| range.contains(&address)).count() as u128
     }
 
     fn take(&mut self, address: u128) {
         self.used.insert(address);
+        self.free -= self.occurrences(address);
         self.recently_released.retain(|released| *released != address);
         self.last_taken = address;
     }
 
     fn release(&mut self, address: u128) {
         self.used.remove(&address);
+        self.free = self.free.saturating_add(self.occurrences(address));
         if self.recently_released.len() == RECENTLY_RELEASED_MAX {
             self.recently_released.pop_front();
         }
@@ -334,9 +360,10 @@ mod tests {
                     ipam.release(&owner);
                 }
 
-                let distinct: HashSet<IpAddr> = ipam.owners.values().flat_map(|ips| ips.iter()).collect();
+                let distinct: BTreeSet<IpAddr> = ipam.owners.values().flat_map(|ips| ips.iter()).collect();
                 prop_assert_eq!(distinct.len(), 2 * ipam.in_use());
                 prop_assert!(ipam.outside_blocks().is_empty());
+                prop_assert_eq!(ipam.is_exhausted(), ipam.in_use() == CAPACITY);
             }
         }
     }

@@ -9,6 +9,7 @@
 //! [`log`] writes the CRI log format, and [`namespaces`] interprets Linux namespace options. Exec, attach and
 //! port-forward are in the `cri-streaming` crate.
 
+pub mod capacity;
 pub mod client;
 pub mod labels;
 pub mod log;

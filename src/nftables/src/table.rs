@@ -88,8 +88,7 @@ impl Table {
     /// # Errors
     /// Fails if the kernel rejects the desired content. The edits are retained for the next attempt.
     pub async fn commit(&mut self) -> Result<(), Error> {
-        let difference = self.committed_rules.take().and_then(|_| self.ruleset.difference(&self.name));
-        let is_applied = match difference {
+        let is_applied = match self.take_difference() {
             Some(transaction) if transaction.is_empty() => true,
             // Drift that has not been reported yet can make this fail.
             Some(transaction) => self.send(transaction).await.is_ok(),
@@ -99,9 +98,32 @@ impl Table {
             self.send(self.ruleset.replacement(&self.name)).await?;
         }
 
+        self.mark_committed();
+        Ok(())
+    }
+
+    /// Like [`commit`](Self::commit), but on the calling thread and in the namespace of `connection`. Drift is not detected.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the desired content. The edits are retained for the next attempt.
+    pub fn commit_blocking(&mut self, connection: &mut Connection) -> Result<(), Error> {
+        let difference = self.take_difference();
+        if !difference.is_some_and(|transaction| transaction.is_empty() || transaction.send(connection).is_ok()) {
+            self.ruleset.replacement(&self.name).send(connection)?;
+        }
+
+        self.mark_committed();
+        Ok(())
+    }
+
+    /// Returns `None` if the whole table must be replaced, as it must from now until [`Self::mark_committed`].
+    fn take_difference(&mut self) -> Option<Transaction> {
+        self.committed_rules.take().and_then(|_| self.ruleset.difference(&self.name))
+    }
+
+    fn mark_committed(&mut self) {
         self.ruleset.mark_committed();
         self.committed_rules = Some(self.ruleset.rule_count());
-        Ok(())
     }
 
     /// Waits until another program has changed or deleted the committed table. The next commit then restores it.

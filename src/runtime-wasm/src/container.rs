@@ -10,8 +10,9 @@ use std::{
 
 use cri::start_events::StartEvent;
 use cri_streaming::Streams;
+use futures::FutureExt;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -24,6 +25,7 @@ use crate::{
     http::{HttpServer, HttpStats},
     instance::{ConfigureWasi, InstanceOptions},
     interfaces::unsupported_imports,
+    listener::Listeners,
     loader::{LinkedProgram, ProgramKind},
     memory::{GrowError, Limiter, Policy},
     runtime::RuntimeState,
@@ -116,7 +118,7 @@ impl Container {
     fn start_server(&self, port: u16, server: Arc<HttpServer>) -> Result<(), RuntimeError> {
         let executor = &self.resources().runtime.http_executor;
         let _executor = executor.enter();
-        let listeners = self.resources().network.listen(port).map_err(RuntimeError::Listen)?;
+        let listeners = Listeners::open(&self.resources().network, port, &server).map_err(RuntimeError::Listen)?;
 
         executor.spawn(self.publish_exit(server.serve(listeners)));
         Ok(())
@@ -153,7 +155,7 @@ impl Container {
         environment: Arc<Environment>,
         configure_wasi: Option<ConfigureWasi>,
     ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
-        let (pre, slot) = (program.command()?, self.acquire_slot()?);
+        let (pre, slot) = (program.command()?, self.acquire_command_slot()?);
         let (kill, kill_code, is_logged) = (self.kill.clone(), self.kill_code.clone(), configure_wasi.is_none());
 
         Ok(async move {
@@ -179,17 +181,20 @@ impl Container {
         })
     }
 
-    fn acquire_slot(&self) -> Result<OwnedSemaphorePermit, RuntimeError> {
+    fn acquire_command_slot(&self) -> Result<[OwnedSemaphorePermit; 2], RuntimeError> {
         let runtime = &self.resources().runtime;
-        runtime.slots.clone().try_acquire_owned().map_err(|_| RuntimeError::NoSlot { slots: runtime.slot_count })
+        let acquire = |slots: &Arc<Semaphore>| {
+            slots.clone().try_acquire_owned().map_err(|_| RuntimeError::NoSlot { slots: runtime.slot_count })
+        };
+        Ok([acquire(&runtime.command_slots)?, acquire(&runtime.slots)?])
     }
 
     /// Wraps the container's main task so that its result becomes the container's exit.
     fn publish_exit<F: Future<Output = ExitStatus>>(&self, main: F) -> impl Future<Output = ()> + use<F> {
         let (exit, environment, kill) = (self.exit.clone(), self.environment.clone(), self.kill.clone());
         let termination_log = self.termination_log.clone();
-        async move {
-            let status = main.await;
+        // An `async` block would store `main` twice.
+        main.map(move |status| {
             kill.cancel();
 
             let resources = &environment.container;
@@ -198,7 +203,7 @@ impl Container {
                 termination_log.publish(&environment.filesystem);
             }
             exit.send_replace(Some(Exit { status, at: resources.runtime.config.clock.now() }));
-        }
+        })
     }
 
     /// Stops the container and waits for its exit.

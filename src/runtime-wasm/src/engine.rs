@@ -26,9 +26,13 @@ const KEEP_RESIDENT_BYTES: usize = 128 << 10;
 
 /// Returns the number of slots that `vm.max_map_count` allows.
 pub(crate) fn default_slots() -> u32 {
+    (max_map_count().saturating_sub(MAPS_RESERVED) / MAPS_PER_SLOT).clamp(10, SLOTS_DEFAULT_MAX)
+}
+
+/// Reads `vm.max_map_count`.
+pub fn max_map_count() -> u32 {
     let maps = fs::read_to_string("/proc/sys/vm/max_map_count").ok().and_then(|text| text.trim().parse().ok());
-    let maps = maps.unwrap_or(MAX_MAP_COUNT_DEFAULT);
-    (maps.saturating_sub(MAPS_RESERVED) / MAPS_PER_SLOT).clamp(10, SLOTS_DEFAULT_MAX)
+    maps.unwrap_or(MAX_MAP_COUNT_DEFAULT)
 }
 
 /// Creates an engine with `slots` instance slots, or fewer if they cannot be reserved. Returns the actual number too.

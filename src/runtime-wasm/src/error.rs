@@ -42,7 +42,7 @@ pub enum RuntimeError {
     #[error(transparent)]
     Listen(io::Error),
     /// The node runs its maximum number of instances.
-    #[error("all {slots} WebAssembly instance slots of this node are in use")]
+    #[error("none of the node's {slots} WebAssembly instance slots is free for a command")]
     NoSlot {
         /// The maximum.
         slots: u32,

@@ -17,6 +17,8 @@
 //! keeps the state that survives a restart.
 
 mod capability_host;
+mod capacity;
+mod code_cache;
 mod command;
 mod container;
 mod cpu;
@@ -32,6 +34,7 @@ mod http;
 mod instance;
 mod interfaces;
 mod linker;
+mod listener;
 mod loader;
 mod memory;
 mod network;
@@ -40,13 +43,16 @@ mod spec;
 mod stdio;
 
 pub use self::{
+    capacity::EngineUsage,
     container::{Container, Stats},
+    engine::max_map_count,
     error::{LoadError, RuntimeError},
     exec::{ExecError, ExecOutput},
     exit::{Exit, ExitStatus},
     filesystem::{Mount, MountError},
     http::{FailureReason, HttpStats},
     interfaces::{check_exports, unsupported_imports},
+    listener::SharedNamespace,
     network::{DnsConfig, NetworkNamespace},
     runtime::{Config, WasmRuntime},
     spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},

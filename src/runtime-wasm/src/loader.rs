@@ -2,12 +2,14 @@
 
 use std::{
     collections::HashMap,
-    path::Path,
+    convert::Infallible,
+    path::{Path, PathBuf},
     sync::{Arc, Weak},
 };
 
 use images::Program;
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 use wasmtime::{
     Engine, InstancePre, Module, ResourcesRequired,
     component::{Component, types::ComponentItem},
@@ -16,6 +18,7 @@ use wasmtime_wasi::{p2, p3};
 use wasmtime_wasi_http::handler::ProxyPre;
 
 use crate::{
+    code_cache::{CodeCache, Slot},
     error::LoadError,
     instance::{InstanceState, ModuleState},
     interfaces::{Export, select_export},
@@ -23,6 +26,10 @@ use crate::{
 };
 
 const WASM_PAGE_BYTES: u64 = 64 << 10;
+/// The maximum number of loaded HTTP components.
+const HTTP_LOADED_MAX: u64 = 1024;
+/// Each loaded component holds a descriptor. They may take this fraction of the limit on open files.
+const OPEN_FILES_DIVISOR: u64 = 16;
 
 /// A program that is ready to be instantiated.
 pub(crate) struct LinkedProgram {
@@ -31,11 +38,20 @@ pub(crate) struct LinkedProgram {
     pub imports: Vec<String>,
     /// The size of the largest linear memory at instantiation.
     pub initial_memory_bytes: u64,
+    /// A clone of [`Loader::commands`].
+    _counted: Option<Arc<()>>,
 }
 
 pub(crate) enum ProgramKind {
     Command(Arc<CommandPre>),
-    Http(Arc<ProxyPre<InstanceState>>),
+    Http(Arc<HttpCode>),
+}
+
+/// An HTTP component, whose code [`Loader::http_pre`] loads on demand.
+pub(crate) struct HttpCode {
+    pub is_p3: bool,
+    path: PathBuf,
+    slot: Arc<Slot<ProxyPre<InstanceState>>>,
 }
 
 /// A linked command, by WASI version.
@@ -67,11 +83,42 @@ pub(crate) struct Loader {
     engine: Engine,
     linkers: Linkers,
     cache: Mutex<HashMap<Program, Weak<LinkedProgram>>>,
+    http_code: CodeCache<ProxyPre<InstanceState>>,
+    /// Its reference count tracks the loaded commands.
+    commands: Arc<()>,
 }
 
 impl Loader {
     pub fn new(engine: &Engine) -> wasmtime::Result<Self> {
-        Ok(Self { engine: engine.clone(), linkers: Linkers::new(engine)?, cache: Mutex::default() })
+        let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Ok(Self {
+            engine: engine.clone(),
+            linkers: Linkers::new(engine)?,
+            cache: Mutex::default(),
+            http_code: CodeCache::new(HTTP_LOADED_MAX.min(open_files / OPEN_FILES_DIVISOR) as usize),
+            commands: Arc::default(),
+        })
+    }
+
+    /// Returns an upper bound of the number of programs whose code is mapped.
+    pub fn loaded(&self) -> usize {
+        self.http_code.loaded() + Arc::strong_count(&self.commands) - 1
+    }
+
+    /// Returns whether [`Self::load`] would return at once.
+    pub fn is_cached(&self, program: &Program) -> bool {
+        self.cache.try_lock().is_some_and(|cache| cache.get(program).is_some_and(|linked| linked.strong_count() > 0))
+    }
+
+    /// Returns the linked component for a request, loading it again if it was idle.
+    pub fn http_pre(&self, code: &HttpCode) -> Result<Arc<ProxyPre<InstanceState>>, LoadError> {
+        self.http_code
+            .get(&code.slot, || self.link_http(&self.map_component(&code.path)?, code.is_p3).map_err(LoadError::Link))
+    }
+
+    /// Unloads HTTP components as they become idle.
+    pub async fn unload_idle(&self) -> Infallible {
+        self.http_code.run().await
     }
 
     pub fn load(&self, program: &Program) -> Result<Arc<LinkedProgram>, LoadError> {
@@ -103,40 +150,52 @@ impl Loader {
             kind: ProgramKind::Command(Arc::new(command)),
             imports: module.imports().map(|import| format!("{}::{}", import.module(), import.name())).collect(),
             initial_memory_bytes: initial_memory_bytes(Some(module.resources_required())),
+            _counted: Some(self.commands.clone()),
         })
     }
 
-    fn load_component(&self, path: &Path) -> Result<LinkedProgram, LoadError> {
+    fn map_component(&self, path: &Path) -> Result<Component, LoadError> {
         // SAFETY: see `load_module`.
         let component = unsafe { Component::deserialize_file(&self.engine, path) };
-        let component = component.map_err(|cause| LoadError::Code { path: path.to_owned(), cause })?;
+        component.map_err(|cause| LoadError::Code { path: path.to_owned(), cause })
+    }
 
+    fn load_component(&self, path: &Path) -> Result<LinkedProgram, LoadError> {
+        let component = self.map_component(path)?;
         let component_type = component.component_type();
         let exports: Vec<_> = component_type.exports(&self.engine).map(|(name, _)| name.to_owned()).collect();
-        let export = select_export(&exports)?;
+        let kind = self.link_component(&component, select_export(&exports)?, path).map_err(LoadError::Link)?;
         let imports =
             component_type.imports(&self.engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
 
         Ok(LinkedProgram {
-            kind: self.link_component(&component, export).map_err(LoadError::Link)?,
+            _counted: matches!(kind, ProgramKind::Command(_)).then(|| self.commands.clone()),
+            kind,
             imports: imports.map(|(name, _)| name.to_owned()).collect(),
             initial_memory_bytes: initial_memory_bytes(component.resources_required()),
         })
     }
 
-    fn link_component(&self, component: &Component, export: Export) -> wasmtime::Result<ProgramKind> {
+    fn link_component(&self, component: &Component, export: Export, path: &Path) -> wasmtime::Result<ProgramKind> {
+        let link = || self.linkers.link_component(component);
+        let command = match export {
+            Export::HttpP2 | Export::HttpP3 => {
+                let is_p3 = matches!(export, Export::HttpP3);
+                let slot = self.http_code.insert(self.link_http(component, is_p3)?);
+                return Ok(ProgramKind::Http(Arc::new(HttpCode { is_p3, path: path.to_owned(), slot })));
+            }
+            Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?),
+            // `_start` is not a valid name in a component.
+            Export::RunP2 | Export::Start => CommandPre::P2(p2::bindings::CommandPre::new(link()?)?),
+        };
+        Ok(ProgramKind::Command(Arc::new(command)))
+    }
+
+    fn link_http(&self, component: &Component, is_p3: bool) -> wasmtime::Result<ProxyPre<InstanceState>> {
         use wasmtime_wasi_http::{p2::bindings::ProxyPre as ProxyPreP2, p3::bindings::ServicePre};
 
         let pre = self.linkers.link_component(component)?;
-        Ok(match export {
-            Export::HttpP3 => ProgramKind::Http(Arc::new(ProxyPre::P3(ServicePre::new(pre)?))),
-            Export::HttpP2 => ProgramKind::Http(Arc::new(ProxyPre::P2(ProxyPreP2::new(pre)?))),
-            Export::RunP3 => ProgramKind::Command(Arc::new(CommandPre::P3(p3::bindings::CommandPre::new(pre)?))),
-            // `_start` is not a valid name in a component.
-            Export::RunP2 | Export::Start => {
-                ProgramKind::Command(Arc::new(CommandPre::P2(p2::bindings::CommandPre::new(pre)?)))
-            }
-        })
+        Ok(if is_p3 { ProxyPre::P3(ServicePre::new(pre)?) } else { ProxyPre::P2(ProxyPreP2::new(pre)?) })
     }
 }
 

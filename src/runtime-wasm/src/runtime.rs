@@ -6,17 +6,27 @@
 use std::{
     fmt, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use component_base::{SharedClock, SharedEntropy};
+use images::Program;
+use parking_lot::Mutex;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     sync::Semaphore,
 };
 use wasmtime::Engine;
 
-use crate::{container::Container, engine, epoch::Ticker, error::RuntimeError, loader::Loader, spec::ContainerSpec};
+use crate::{
+    capacity::{self, EngineUsage},
+    container::Container,
+    engine,
+    epoch::Ticker,
+    error::RuntimeError,
+    loader::Loader,
+    spec::ContainerSpec,
+};
 
 const HTTP_NICE: i32 = 5;
 pub(crate) const COMMAND_NICE: i32 = 10;
@@ -34,10 +44,12 @@ pub struct Config {
     pub socket_dir: PathBuf,
 }
 
-/// Runs WebAssembly containers.
+/// Runs WebAssembly containers. The engine and its threads start with the first one, which takes about 20 ms.
 pub struct WasmRuntime {
-    state: Arc<RuntimeState>,
-    executors: Vec<Runtime>,
+    config: Config,
+    state: OnceLock<Arc<RuntimeState>>,
+    /// Locked while the engine starts.
+    executors: Mutex<Vec<Runtime>>,
 }
 
 /// The part of a [`WasmRuntime`] that its containers use.
@@ -49,17 +61,27 @@ pub(crate) struct RuntimeState {
     pub ticker: Arc<Ticker>,
     /// One permit per slot of the engine's pool.
     pub slots: Arc<Semaphore>,
+    /// A command needs one of these too. There are fewer, which leaves slots to requests.
+    pub command_slots: Arc<Semaphore>,
     pub slot_count: u32,
     pub http_executor: Handle,
     pub command_executor: Handle,
 }
 
 impl WasmRuntime {
-    /// Starts the engine and its threads.
-    ///
-    /// # Errors
+    /// Creates a runtime without containers.
+    pub fn new(config: Config) -> Self {
+        Self { config, state: OnceLock::new(), executors: Mutex::default() }
+    }
+
     /// Fails if the host refuses the address space or the threads.
-    pub fn new(config: Config) -> Result<Self, RuntimeError> {
+    fn started(&self) -> Result<Arc<RuntimeState>, RuntimeError> {
+        let mut executors = self.executors.lock();
+        if let Some(state) = self.state.get() {
+            return Ok(state.clone());
+        }
+
+        let config = self.config.clone();
         let slots = config.guests_max.unwrap_or_else(engine::default_slots);
         let (engine, slot_count) = engine::new(slots).map_err(RuntimeError::Engine)?;
         let loader = Loader::new(&engine).map_err(RuntimeError::Engine)?;
@@ -74,37 +96,47 @@ impl WasmRuntime {
             loader,
             ticker,
             slots: Arc::new(Semaphore::new(slot_count as usize)),
+            command_slots: Arc::new(Semaphore::new(capacity::command_slots(slot_count) as usize)),
             slot_count,
             http_executor: http.handle().clone(),
             command_executor: commands.handle().clone(),
         });
-        Ok(Self { state, executors: vec![http, commands] })
+        let unloader = state.clone();
+        commands.spawn(async move { unloader.loader.unload_idle().await });
+
+        *executors = vec![http, commands];
+        Ok(self.state.get_or_init(|| state).clone())
     }
 
     /// Creates a container: links its programs, prepares its file system and opens its log.
     ///
     /// # Errors
-    /// Fails if one of these steps fails, or if a capability's configuration is invalid.
+    /// Fails if one of these steps fails, the engine does not start, or a capability's configuration is invalid.
     pub fn create(&self, spec: ContainerSpec) -> Result<Container, RuntimeError> {
-        Container::new(self.state.clone(), spec)
+        Container::new(self.started()?, spec)
     }
 
-    /// Returns the maximum number of live instances.
-    pub fn guests_max(&self) -> u32 {
-        self.state.slot_count
+    /// Returns whether another container has `program` linked, so that creating one with it is quick.
+    pub fn is_linked(&self, program: &Program) -> bool {
+        self.state.get().is_some_and(|state| state.loader.is_cached(program))
+    }
+
+    /// Returns `None` until the engine has started.
+    pub fn usage(&self) -> Option<EngineUsage> {
+        self.state.get().map(|state| EngineUsage::of(state))
     }
 }
 
 impl Drop for WasmRuntime {
     fn drop(&mut self) {
         // A guest may never finish, so do not wait.
-        self.executors.drain(..).for_each(Runtime::shutdown_background);
+        self.executors.get_mut().drain(..).for_each(Runtime::shutdown_background);
     }
 }
 
 impl fmt::Debug for WasmRuntime {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("WasmRuntime").field("slots", &self.state.slot_count).finish_non_exhaustive()
+        formatter.debug_struct("WasmRuntime").field("usage", &self.usage()).finish_non_exhaustive()
     }
 }
 

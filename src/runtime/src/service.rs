@@ -66,9 +66,6 @@ pub enum Error {
     /// The image store cannot be opened.
     #[error(transparent)]
     Images(#[from] ImageError),
-    /// The Wasm engine failed to start.
-    #[error(transparent)]
-    Engine(#[from] runtime_wasm::RuntimeError),
     /// The state of an earlier runtime cannot be recovered.
     #[error(transparent)]
     Pods(#[from] PodsError),
@@ -111,7 +108,7 @@ impl Runtime {
             entropy: config.entropy.clone(),
             guests_max: config.guests_max,
             socket_dir: config.root.clone(),
-        })?;
+        });
 
         let (shim, arguments) = config.shim_command;
         let clock = config.clock.clone();

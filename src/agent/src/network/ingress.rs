@@ -16,7 +16,7 @@ use ingress_proxy::{Clients, Connector, Limits, Stream};
 use ipnet::IpNet;
 use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
 use node_tunnel::{StreamTunnel, Tunnel};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tokio::{
     net::{TcpSocket, TcpStream},
     sync::watch,
@@ -72,13 +72,8 @@ pub fn start(
     receiver
 }
 
-/// Raises the limit on open files. Client and backend connections may each use a quarter, which leaves half to the rest of the process.
+/// Client and backend connections may each use a quarter of the open files, which leaves half to the rest of the process.
 fn limits() -> Limits {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        tracing::warn!(%error, "failed to raise the limit on open files");
-    }
-
     let open_files = getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
     let defaults = Limits::default();
     Limits { max_connections: defaults.max_connections.min(open_files / 4), ..defaults }

@@ -13,6 +13,7 @@
 //! Every host end has the node's [`gateway_ip`], which is therefore the source of the node's own and of masqueraded connections
 //! to its Pods. Masquerading, anti-spoofing and forwarding on other links are the agent's responsibility.
 
+mod tcp_redirect;
 #[cfg(test)]
 mod tests;
 mod wasm_namespace;
@@ -28,7 +29,7 @@ use ipnet::IpNet;
 use netlink_packet_route::link::LinkAttribute;
 use nftables::{Family, Protocol, conntrack};
 
-pub use self::wasm_namespace::WasmNamespace;
+pub use self::{tcp_redirect::TcpRedirect, wasm_namespace::WasmNamespace};
 use crate::{
     Namespace, NetworkError, PodIps,
     error::failed,

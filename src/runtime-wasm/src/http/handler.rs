@@ -7,7 +7,6 @@ use std::sync::{
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use wasmtime_wasi_http::handler::ProxyPre;
 
 use super::{
     Chain, FailureReason, Request, Response,
@@ -21,7 +20,8 @@ use super::{
 use crate::{
     environment::Environment,
     exit::ExitStatus,
-    instance::{InstanceOptions, InstanceState},
+    instance::InstanceOptions,
+    loader::HttpCode,
     memory::{Evictable, Policy},
 };
 
@@ -43,7 +43,7 @@ struct Offer {
 pub(super) struct Handler {
     pub context: Arc<ServerContext>,
     pub environment: Arc<Environment>,
-    pub pre: Arc<ProxyPre<InstanceState>>,
+    pub pre: Arc<HttpCode>,
     initial_memory_bytes: u64,
     concurrency: ConcurrencyLimit,
     /// A stack, so that surplus instances stay idle and retire.
@@ -84,7 +84,7 @@ impl Handler {
     pub fn new(
         context: Arc<ServerContext>,
         environment: Arc<Environment>,
-        pre: Arc<ProxyPre<InstanceState>>,
+        pre: Arc<HttpCode>,
         initial_memory_bytes: u64,
     ) -> Arc<Self> {
         let reuse = if context.options.requests_per_instance.get() > 1 { Reuse::Untested } else { Reuse::Off };
@@ -162,7 +162,7 @@ impl Handler {
             self.context.wait_for_guest(response).await.unwrap_or_else(|reason| Err(Termination::Failed(reason)));
 
         match result {
-            Ok(response) => Ok(lease.attach(response, matches!(*self.pre, ProxyPre::P3(_)))),
+            Ok(response) => Ok(lease.attach(response, self.pre.is_p3)),
             Err(termination) => {
                 lease.outcome = Outcome::Failed;
                 Err(termination)

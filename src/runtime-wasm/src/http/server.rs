@@ -1,22 +1,19 @@
-//! The HTTP server of a container: its accept loop and its shutdown.
+//! The HTTP server of a container: its connections and its shutdown.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use futures::future::select;
 use images::SpinImage;
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::Instant,
-};
+use tokio::{net::TcpStream, time::Instant};
 use tokio_util::sync::CancellationToken;
-use wasmtime_wasi_http::handler::ProxyPre;
 
 use super::{FailureReason, Request, Response, connection, context::ServerContext, handler::Handler, spin::SpinApp};
 use crate::{
     environment::Environment,
     error::RuntimeError,
     exit::{self, ExitStatus},
-    instance::InstanceState,
-    loader::LinkedProgram,
+    listener::Listeners,
+    loader::{HttpCode, LinkedProgram},
     spec::{ContainerSpec, HttpOptions},
 };
 
@@ -24,8 +21,6 @@ use crate::{
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a stopping server keeps accepting requests.
 const DRAIN_DELAY_MAX: Duration = Duration::from_secs(2);
-/// The pause after a failed `accept`, which typically means that the process is out of file descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Request statistics of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +47,7 @@ enum App {
 impl HttpServer {
     pub fn for_component(
         environment: &Arc<Environment>,
-        pre: Arc<ProxyPre<InstanceState>>,
+        pre: Arc<HttpCode>,
         program: &LinkedProgram,
         options: HttpOptions,
         kill: &CancellationToken,
@@ -98,30 +93,19 @@ impl HttpServer {
     }
 
     /// Serves until the server is drained or killed, or a component turns out not to be instantiable.
-    pub async fn serve(self: Arc<Self>, listeners: Vec<TcpListener>) -> ExitStatus {
+    pub async fn serve(self: Arc<Self>, listeners: Listeners) -> ExitStatus {
         let context = &self.context;
-        // The listeners are closed before the exit is published, so that the next container can bind their addresses.
-        futures::future::join_all(listeners.into_iter().map(|listener| self.accept(listener))).await;
+        select(pin!(context.drain.cancelled()), pin!(listeners.accept(&self))).await;
+        // This precedes the exit, so that the next container can bind the same addresses.
+        drop(listeners);
         if let Some(status) = context.fatal.get() {
             return status.clone();
         }
 
         context.in_flight.close();
-        match context.kill.run_until_cancelled(context.in_flight.wait()).await {
+        match Box::pin(context.kill.run_until_cancelled(context.in_flight.wait())).await {
             Some(()) => ExitStatus::new(0, ""),
             None => ExitStatus::new(exit::KILLED, "killed at the end of its grace period"),
-        }
-    }
-
-    async fn accept(self: &Arc<Self>, listener: TcpListener) {
-        while let Some(accepted) = self.context.drain.run_until_cancelled(listener.accept()).await {
-            match accepted {
-                Ok((stream, _)) => self.spawn_connection(stream),
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection to a container");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
-            }
         }
     }
 

@@ -73,7 +73,8 @@ impl Worker {
     }
 
     async fn serve(&self, store: &mut Store<InstanceState>, first: Job) -> wasmtime::Result<()> {
-        let proxy = self.handler.pre.instantiate_async(&mut *store).await?;
+        let pre = self.handler.context.container.runtime.loader.http_pre(&self.handler.pre)?;
+        let proxy = pre.instantiate_async(&mut *store).await?;
         self.handler.mark_instantiated();
         store.run_concurrent(async |accessor| self.serve_requests(accessor, &proxy, first).await).await?
     }

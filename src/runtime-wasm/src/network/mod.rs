@@ -26,7 +26,7 @@ use std::{
 use component_base::SharedEntropy;
 use runtime_ipc::mesh::UdpRoutes;
 use rustls::ClientConfig;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpSocket, TcpStream};
 use wasmtime::component::Linker;
 
 use self::{
@@ -40,9 +40,8 @@ use self::{
 };
 pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
 pub(crate) use self::{sockets::NetworkState, spin_http::INTERFACES};
-use crate::{filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget, spec::PodInfo};
+use crate::{SharedNamespace, filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget, spec::PodInfo};
 
-const LISTEN_BACKLOG: u32 = 1024;
 /// Connect timeout for an address of a host that has further addresses to try.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -119,29 +118,27 @@ impl PodNetwork {
         })
     }
 
-    /// Listens on the Pod's `port` in each of its IP families. Must be called on the tokio runtime that will accept the connections.
-    pub fn listen(&self, port: u16) -> io::Result<Vec<TcpListener>> {
-        let mut listeners = vec![self.listen_on((Ipv4Addr::UNSPECIFIED, port).into())?];
-        if self.is_dual_stack {
-            listeners.push(self.listen_on((Ipv6Addr::UNSPECIFIED, port).into())?);
-        }
-        Ok(listeners)
+    /// Returns the host's address for the Pod's `port` in each of its IP families.
+    pub fn listen_addresses(&self, port: u16) -> impl Iterator<Item = SocketAddr> {
+        let ipv6 = self.is_dual_stack.then(|| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)));
+        let wildcards = std::iter::once((Ipv4Addr::UNSPECIFIED, port).into()).chain(ipv6);
+        wildcards.map(|wildcard| self.dialer.policy.bind_address(wildcard).unwrap_or(wildcard))
     }
 
-    fn listen_on(&self, wildcard: SocketAddr) -> io::Result<TcpListener> {
-        let address = self.dialer.policy.bind_address(wildcard).unwrap_or(wildcard);
+    /// Binds a socket to one of [`Self::listen_addresses`].
+    pub fn bind(&self, address: SocketAddr) -> io::Result<TcpSocket> {
+        let socket = self.dialer.tcp_socket(address.ip())?;
+        if address.is_ipv6() {
+            rustix::net::sockopt::set_ipv6_v6only(&socket, true)?;
+        }
+        // Connections of the previous container may still be in TIME_WAIT.
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        Ok(socket)
+    }
 
-        let listen = || {
-            let socket = self.dialer.tcp_socket(address.ip())?;
-            if address.is_ipv6() {
-                rustix::net::sockopt::set_ipv6_v6only(&socket, true)?;
-            }
-            // Connections of the previous container may still be in TIME_WAIT.
-            socket.set_reuseaddr(true)?;
-            socket.bind(address)?;
-            socket.listen(LISTEN_BACKLOG)
-        };
-        listen().map_err(|error| io::Error::new(error.kind(), format!("failed to listen on {address}: {error}")))
+    pub fn shared_namespace(&self) -> Option<&Arc<SharedNamespace>> {
+        if let NetworkNamespace::Shared(namespace) = &self.dialer.namespace { Some(namespace) } else { None }
     }
 
     /// Connects as the guest would. The caller sets the timeout and bounds the number of its connections.

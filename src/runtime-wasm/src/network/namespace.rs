@@ -6,13 +6,15 @@ use std::{future::poll_fn, io, pin::pin, sync::Arc, task::Poll};
 
 use cni::Namespace;
 
+use crate::SharedNamespace;
+
 /// The network namespace of a Pod's sockets.
 #[derive(Debug, Clone)]
 pub enum NetworkNamespace {
     /// The node's: for `hostNetwork`, and for Wasm-only Pods in the userspace datapath.
     Node,
     /// The one that all Wasm-only Pods share in the kernel datapath.
-    Shared(Arc<Namespace>),
+    Shared(Arc<SharedNamespace>),
     /// The Pod's own, if it has Linux containers or CNI plugins are used.
     Pod(Arc<Namespace>),
 }
@@ -22,7 +24,8 @@ impl NetworkNamespace {
     pub(super) fn enter<T>(&self, create: impl FnOnce() -> T) -> io::Result<T> {
         match self {
             Self::Node => Ok(create()),
-            Self::Shared(namespace) | Self::Pod(namespace) => namespace.enter(create),
+            Self::Shared(shared) => shared.namespace.enter(create),
+            Self::Pod(namespace) => namespace.enter(create),
         }
     }
 

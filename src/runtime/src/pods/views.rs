@@ -74,7 +74,7 @@ impl Pods {
             "sandboxes": table.pods.len(),
             "containers": table.containers.len(),
             "addressesInUse": addresses,
-            "guestsMax": self.wasm.guests_max(),
+            "guestsMax": self.wasm.usage().map(|usage| usage.slots),
         });
         vec![("runtime".to_owned(), info.to_string())]
     }

@@ -128,6 +128,62 @@ fn dual_stack_guests_serve_on_their_ipv6_address() {
 }
 
 #[test]
+fn http_pods_share_a_listener_but_keep_their_own_ports() {
+    test_support::require_root!();
+    in_namespace(async || {
+        let node = Node::start_with(kernel(BLOCKS)).await;
+        let (probe, hello) = (node.image("probe-http").await, node.image("hello-http").await);
+        let (first, second) = (node.sandbox("first").await.0, node.sandbox("second").await.0);
+        let is_refused = |text: &str| {
+            let error = TcpStream::connect_timeout(&address(text), DEADLINE).err();
+            error.is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+        };
+
+        let web = node.run(&first, container("web", &probe, &[])).await;
+        assert_eq!(get(address("10.32.0.2:8080"), "/").await, probe_response());
+        assert_eq!(get(address("[fd00::2]:8080"), "/").await, probe_response());
+        for closed in ["10.32.0.2:8081", "10.32.0.3:8080", "[fd00::3]:8080", "10.32.0.9:8080"] {
+            assert!(is_refused(closed), "{closed}");
+        }
+
+        // The port is taken for other containers of the Pod.
+        let twin = node.create(&first, container("twin", &hello, &[])).await.expect("creation succeeds");
+        let error = node.start_container(&twin).await.expect_err("the port is taken");
+        assert!(error.message().starts_with("failed to listen on 10.32.0.2:8080: Address already in use"), "{error}");
+        for guest in GUESTS {
+            let log = node.probe_addresses(guest, &first, "bind", &["0.0.0.0:8080".to_owned()]).await;
+            assert!(log[0].ends_with("InUse"), "{log:?}");
+        }
+
+        // A command of another Pod has the same port to itself.
+        let args = ["echo-once", "0.0.0.0:8080"];
+        let echo = node.run(&second, container("echo", &node.image("probe").await, &args)).await;
+        let status = node.status(&echo).await.expect("a status");
+        let has_logged = || std::fs::read_to_string(&status.log_path).is_ok_and(|log| log.contains("listening"));
+        until("the guest listens", || async { has_logged().then_some(()) }).await;
+        let late = node.create(&second, container("late", &hello, &[])).await.expect("creation succeeds");
+        node.start_container(&late).await.expect_err("the port is taken");
+        let (mut tcp, mut reply) = (TcpStream::connect("10.32.0.3:8080").expect("a connection"), [0; 3]);
+        tcp.set_read_timeout(Some(DEADLINE)).expect("a timeout");
+        tcp.write_all(b"tcp").and_then(|()| tcp.read_exact(&mut reply)).expect("an echo");
+        assert_eq!(&reply, b"tcp");
+
+        node.stop(&echo, 0).await;
+        node.start_container(&late).await.expect("the port is free");
+        assert!(get(address("10.32.0.3:8080"), "/").await.is_some_and(|(_, body)| body.starts_with("Hello")));
+        assert_eq!(get(address("10.32.0.2:8080"), "/").await, probe_response());
+
+        // A request in flight outlives the port.
+        let draining = tokio::spawn(get(address("10.32.0.2:8080"), "/sleep/700"));
+        let in_flight = || node.metric(&web, "container_wasm_http_requests_in_flight", &["web", "default", "first"]);
+        until("the request runs", || async { (in_flight().await > 0).then_some(()) }).await;
+        node.stop(&web, 30).await;
+        assert_eq!(draining.await.expect("no panic").map(|(code, _)| code), Some(200));
+        assert!(is_refused("10.32.0.2:8080") && is_refused("[fd00::2]:8080"));
+    });
+}
+
+#[test]
 fn wasm_and_linux_pods_reach_each_other_and_survive_a_restart() {
     test_support::require_root!();
     in_namespace(async || {

@@ -159,6 +159,9 @@ impl NetworkState {
         if requested.port() != 0 && self.sockets.values().any(is_twin) {
             address.set_port(0);
         }
+        if protocol == Protocol::Tcp && self.pod.shared_namespace().is_some_and(|it| it.is_registered(address)) {
+            return Err(Errno::ADDRINUSE.into());
+        }
         Ok(address)
     }
 

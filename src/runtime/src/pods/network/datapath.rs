@@ -12,6 +12,7 @@ use cni::{
 use fs_utils::pid_file::PidFile;
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
+use runtime_wasm::SharedNamespace;
 
 use super::cni_networks::CniNetworks;
 use crate::{pods::PodsError, state_dir::PID_FILE};
@@ -40,6 +41,7 @@ pub enum Datapath {
 pub struct KernelDatapath {
     mtu: u32,
     pub wasm: Mutex<WasmNamespace>,
+    pub shared_namespace: Arc<SharedNamespace>,
     pub host_ports: HostPortTable,
 }
 
@@ -58,8 +60,14 @@ impl Datapath {
             return Err(PodsError::DatapathInUse(other));
         }
 
-        let wasm = Mutex::new(WasmNamespace::create(mtu, &root.to_string_lossy())?);
-        Ok(Self::Kernel(KernelDatapath { mtu, wasm, host_ports: HostPortTable::default() }))
+        let wasm = WasmNamespace::create(mtu, &root.to_string_lossy())?;
+        let shared_namespace = SharedNamespace::new(wasm.namespace().clone());
+        Ok(Self::Kernel(KernelDatapath {
+            mtu,
+            wasm: Mutex::new(wasm),
+            shared_namespace,
+            host_ports: HostPortTable::default(),
+        }))
     }
 
     pub fn kernel(&self) -> Option<&KernelDatapath> {

@@ -90,7 +90,7 @@ impl Pods {
         match (own, self.datapath.kernel()) {
             (Some(own), _) => NetworkNamespace::Pod(own),
             (None, Some(kernel)) if !sandbox.record.uses_host_network() => {
-                NetworkNamespace::Shared(kernel.wasm.lock().namespace().clone())
+                NetworkNamespace::Shared(kernel.shared_namespace.clone())
             }
             (None, _) => NetworkNamespace::Node,
         }

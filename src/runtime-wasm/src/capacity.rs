@@ -1,0 +1,51 @@
+//! The use of the instance pool and of memory maps, for Pod admission.
+
+use crate::runtime::RuntimeState;
+
+/// Threads, the allocator and the binary itself.
+const MAPS_BASE: u64 = 1000;
+/// A slot's stack and its guard page, whether or not the slot is used.
+const MAPS_PER_SLOT: u64 = 2;
+const MAPS_PER_INSTANCE: u64 = 4;
+const MAPS_PER_PROGRAM: u64 = 3;
+
+/// A snapshot of the engine's resources.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EngineUsage {
+    /// The size of the instance pool.
+    pub slots: u32,
+    /// The slots of running commands, which hold theirs until they exit.
+    pub commands: u32,
+    /// The number of commands from which new Pods must be rejected. It leaves slots to restarts, exec and requests.
+    pub commands_max: u32,
+    /// An estimate of the process's memory maps. Counting them would take milliseconds.
+    pub memory_maps: u64,
+}
+
+impl EngineUsage {
+    pub(crate) fn of(runtime: &RuntimeState) -> Self {
+        let slots = runtime.slot_count;
+        let instances = u64::from(slots).saturating_sub(runtime.slots.available_permits() as u64);
+        let programs = runtime.loader.loaded() as u64;
+
+        Self {
+            slots,
+            commands: command_slots(slots).saturating_sub(runtime.command_slots.available_permits() as u32),
+            commands_max: slots.saturating_sub(2 * request_slots(slots)).max(1),
+            memory_maps: MAPS_BASE
+                + u64::from(slots) * MAPS_PER_SLOT
+                + instances * MAPS_PER_INSTANCE
+                + programs * MAPS_PER_PROGRAM,
+        }
+    }
+}
+
+/// Returns how many of a pool's `slots` commands may occupy.
+pub(crate) fn command_slots(slots: u32) -> u32 {
+    slots.saturating_sub(request_slots(slots)).max(1)
+}
+
+/// The slots that only HTTP requests use.
+fn request_slots(slots: u32) -> u32 {
+    slots.div_ceil(20)
+}
