@@ -44,7 +44,15 @@ pub fn string_vec_at(object: &Value, pointer: &str) -> Vec<String> {
 fn resolve<'a>(object: &'a Value, pointer: &str) -> Option<&'a Value> {
     // A field name passed by mistake would silently resolve to nothing.
     debug_assert!(pointer.is_empty() || pointer.starts_with('/'), "{pointer:?} is not a JSON pointer");
-    object.pointer(pointer)
+    if pointer.contains('~') {
+        return object.pointer(pointer);
+    }
+
+    // `Value::pointer` allocates twice per segment to unescape it.
+    pointer.split('/').skip(1).try_fold(object, |value, segment| match value {
+        Value::Array(items) => items.get(segment.parse::<usize>().ok()?),
+        _ => value.get(segment),
+    })
 }
 
 fn as_slice(value: Option<&Value>) -> &[Value] {

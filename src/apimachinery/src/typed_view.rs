@@ -54,6 +54,17 @@ pub fn decode_spec_except<S: DeserializeOwned>(object: &Value, skipped: &[&str])
     decode_except(&object["spec"], skipped, "spec")
 }
 
+/// Decodes only the named `fields` of `spec`, leaving the others unset. A missing spec is empty.
+///
+/// # Errors
+/// Fails if a decoded field has the wrong type.
+pub fn decode_spec_fields<S: Default + DeserializeOwned>(object: &Value, fields: &[&str]) -> Result<S, DecodeError> {
+    match &object["spec"] {
+        Value::Null => Ok(S::default()),
+        spec => decode_matching(spec, &|name| fields.contains(&name), "spec"),
+    }
+}
+
 /// Decodes only `status`. A missing status is empty.
 ///
 /// # Errors
@@ -66,10 +77,18 @@ pub fn decode_status<S: Default + DeserializeOwned>(object: &Value) -> Result<S,
 }
 
 fn decode_except<T: DeserializeOwned>(value: &Value, skipped: &[&str], what: &'static str) -> Result<T, DecodeError> {
+    decode_matching(value, &|name| !skipped.contains(&name), what)
+}
+
+fn decode_matching<T: DeserializeOwned>(
+    value: &Value,
+    is_decoded: &dyn Fn(&str) -> bool,
+    what: &'static str,
+) -> Result<T, DecodeError> {
     let result = match value.as_object() {
         Some(fields) => {
             let fields = fields.iter().map(|(name, value)| (name.as_str(), value));
-            T::deserialize(MapDeserializer::new(fields.filter(|(name, _)| !skipped.contains(name))))
+            T::deserialize(MapDeserializer::new(fields.filter(|(name, _)| is_decoded(name))))
         }
         None => Err(serde::de::Error::custom("expected a JSON object")),
     };

@@ -1,8 +1,9 @@
-//! The schemas of all built-in kinds, parsed on first use from `data/schemas.tsv` (which `generate` writes).
+//! The schemas of all built-in kinds, from `data/schemas.tsv` (which `generate` writes). Each struct is parsed on
+//! first use, since a cluster uses few of them.
 
 use std::{
     collections::HashMap,
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, OnceLock},
 };
 
 use super::{Field, Kind, Merge, Patch, Schema, Struct, StructRef, Union};
@@ -14,9 +15,19 @@ const JSON_SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions
 /// Every built-in struct, indexed by OpenAPI name and by `group/version/kind`.
 #[derive(Debug)]
 struct Builtin {
-    structs: Vec<Struct>,
+    structs: Vec<Definition>,
     by_name: HashMap<&'static str, usize>,
     by_kind: HashMap<&'static str, usize>,
+}
+
+/// One struct of the table.
+#[derive(Debug)]
+struct Definition {
+    name: &'static str,
+    atomic: bool,
+    /// The table from the struct's first field row on.
+    rows: &'static str,
+    parsed: OnceLock<Box<Struct>>,
 }
 
 fn table() -> &'static Builtin {
@@ -46,7 +57,8 @@ pub fn kinds_of(structure: &Struct) -> Vec<&'static str> {
 }
 
 pub(super) fn struct_at(index: usize) -> &'static Struct {
-    &table().structs[index]
+    let definition = &table().structs[index];
+    definition.parsed.get_or_init(|| Box::new(table().parse(definition)))
 }
 
 /// Returns the `JSONSchemaProps` struct, which describes the schemas inside a CRD.
@@ -62,48 +74,45 @@ pub(super) fn json_schema() -> Schema {
 
 impl Builtin {
     fn read() -> Self {
-        let rows = || TABLE.lines().filter(|line| !line.starts_with('#'));
-        let mut by_name = HashMap::new();
-        let mut by_kind = HashMap::new();
-        let mut atomic = HashMap::new();
-        for (index, row) in rows().filter(|row| !row.starts_with('\t')).enumerate() {
-            let mut cells = row.split('\t');
-            let name = cells.next().unwrap_or_default();
-            by_name.insert(name, index);
-            by_kind.extend(
-                cells.next().unwrap_or_default().split(',').filter(|kind| !kind.is_empty()).map(|kind| (kind, index)),
-            );
-            atomic.insert(name, cells.next() == Some("atomic"));
-        }
-
-        let mut builtin = Self { structs: Vec::with_capacity(by_name.len()), by_name, by_kind };
-        let mut names = HashMap::new();
-        for row in rows() {
-            if let Some(row) = row.strip_prefix('\t') {
-                let field = builtin.field(row, &atomic, &mut names);
-                builtin.structs.last_mut().expect("schemas.tsv starts with a struct row").fields.push(field);
-            } else {
-                let name = row.split('\t').next().unwrap_or_default();
-                builtin.structs.push(Struct {
-                    name: name.into(),
-                    go: go_name(name).into(),
-                    fields: Vec::new(),
-                    rest: None,
-                    atomic: atomic[name],
-                    preserves_unknown: false,
-                });
+        let mut builtin = Self { structs: Vec::new(), by_name: HashMap::new(), by_kind: HashMap::new() };
+        let mut rest = TABLE;
+        while let Some((row, rows)) = rest.split_once('\n') {
+            rest = rows;
+            if row.starts_with(['#', '\t']) {
+                continue;
             }
+
+            let mut cells = row.split('\t');
+            let (index, name) = (builtin.structs.len(), cells.next().unwrap_or_default());
+            let kinds = cells.next().unwrap_or_default().split(',').filter(|kind| !kind.is_empty());
+            builtin.by_name.insert(name, index);
+            builtin.by_kind.extend(kinds.map(|kind| (kind, index)));
+            let atomic = cells.next() == Some("atomic");
+            builtin.structs.push(Definition { name, atomic, rows, parsed: OnceLock::new() });
         }
 
         builtin
     }
 
-    fn field(&self, row: &'static str, atomic: &HashMap<&str, bool>, names: &mut HashMap<String, Arc<str>>) -> Field {
+    fn parse(&self, definition: &Definition) -> Struct {
+        let rows: Vec<&str> = definition.rows.lines().map_while(|row| row.strip_prefix('\t')).collect();
+        Struct {
+            name: definition.name.into(),
+            go: go_name(definition.name).into(),
+            fields: rows.into_iter().map(|row| self.field(row)).collect(),
+            rest: None,
+            atomic: definition.atomic,
+            preserves_unknown: false,
+        }
+    }
+
+    fn field(&self, row: &str) -> Field {
         let cells: Vec<&str> = row.split('\t').collect();
         let cell = |index: usize| cells.get(index).copied().unwrap_or_default();
-        let mut schema = self.schema(cell(1), names);
+        let mut schema = self.schema(cell(1));
+        let is_atomic = |name: &str| self.by_name.get(name).is_some_and(|index| self.structs[*index].atomic);
         schema.merge = match cell(4) {
-            "" if matches!(&schema.kind, Kind::Struct(_)) && atomic.get(&cell(1)[1..]) == Some(&true) => Merge::Atomic,
+            "" if matches!(&schema.kind, Kind::Struct(_)) && is_atomic(&cell(1)[1..]) => Merge::Atomic,
             "" => Merge::Default,
             "set" => Merge::Set,
             keyed => match keyed.strip_prefix("map:") {
@@ -131,56 +140,48 @@ impl Builtin {
     }
 
     /// Parses a type expression from `schemas.tsv`.
-    fn schema(&self, text: &str, names: &mut HashMap<String, Arc<str>>) -> Schema {
-        let mut intern = |name: String| names.entry(name).or_insert_with_key(|name| name.as_str().into()).clone();
+    fn schema(&self, text: &str) -> Schema {
         if let Some(items) = text.strip_prefix("[]") {
-            let items = self.schema(items, names);
+            let items = self.schema(items);
             let go = format!("[]{}", items.go);
-            return Schema::new(
-                Kind::List(Arc::new(items)),
-                names.entry(go).or_insert_with_key(|name| name.as_str().into()).clone(),
-            );
+            return Schema::new(Kind::List(Arc::new(items)), go);
         }
 
         if let Some((key, values)) = text.strip_prefix("map[").and_then(|rest| rest.split_once(']')) {
-            let values = self.schema(values, names);
+            let values = self.schema(values);
             let go = format!("map[{key}]{}", values.go);
-            return Schema::new(
-                Kind::Map(Arc::new(values)),
-                names.entry(go).or_insert_with_key(|name| name.as_str().into()).clone(),
-            );
+            return Schema::new(Kind::Map(Arc::new(values)), go);
         }
 
         if let Some(name) = text.strip_prefix('&') {
             let index = *self.by_name.get(name).expect("schemas.tsv defines every struct that it references");
-            return Schema::new(Kind::Struct(StructRef::Builtin(index)), intern(go_name(name)));
+            return Schema::new(Kind::Struct(StructRef::Builtin(index)), go_name(name));
         }
 
         let (name, underlying) = text.split_once('=').unwrap_or((text, text));
-        let value = |kind: Kind, go: &str| (kind, go.to_owned());
         let (kind, go) = match underlying {
-            "bool" => value(Kind::Bool, name),
-            "int32" => value(Kind::Int(32), name),
-            "int64" | "int" => value(Kind::Int(64), name),
-            "float64" => value(Kind::Float, name),
-            "string" => value(Kind::String, name),
-            "!Bytes" => value(Kind::Bytes, "[]uint8"),
-            "!Quantity" => value(Kind::Quantity, "resource.Quantity"),
-            "!IntOrString" => value(Kind::IntOrString, "intstr.IntOrString"),
-            "!Time" => value(Kind::Time, "v1.Time"),
-            "!MicroTime" => value(Kind::MicroTime, "v1.MicroTime"),
-            "!RawExtension" => value(Kind::Any, "runtime.RawExtension"),
-            "!FieldsV1" => value(Kind::Any, "v1.FieldsV1"),
-            "!JSON" => value(Kind::Any, "v1.JSON"),
-            "!JSONSchemaPropsOrBool" => value(Kind::Union(Union::Bool), "v1.JSONSchemaPropsOrBool"),
-            "!JSONSchemaPropsOrArray" => value(Kind::Union(Union::Array), "v1.JSONSchemaPropsOrArray"),
-            "!JSONSchemaPropsOrStringArray" => value(Kind::Union(Union::Strings), "v1.JSONSchemaPropsOrStringArray"),
+            "bool" => (Kind::Bool, name),
+            "int32" => (Kind::Int(32), name),
+            "int64" | "int" => (Kind::Int(64), name),
+            "float64" => (Kind::Float, name),
+            "string" => (Kind::String, name),
+            "!Bytes" => (Kind::Bytes, "[]uint8"),
+            "!Quantity" => (Kind::Quantity, "resource.Quantity"),
+            "!IntOrString" => (Kind::IntOrString, "intstr.IntOrString"),
+            "!Time" => (Kind::Time, "v1.Time"),
+            "!MicroTime" => (Kind::MicroTime, "v1.MicroTime"),
+            "!RawExtension" => (Kind::Any, "runtime.RawExtension"),
+            "!FieldsV1" => (Kind::Any, "v1.FieldsV1"),
+            "!JSON" => (Kind::Any, "v1.JSON"),
+            "!JSONSchemaPropsOrBool" => (Kind::Union(Union::Bool), "v1.JSONSchemaPropsOrBool"),
+            "!JSONSchemaPropsOrArray" => (Kind::Union(Union::Array), "v1.JSONSchemaPropsOrArray"),
+            "!JSONSchemaPropsOrStringArray" => (Kind::Union(Union::Strings), "v1.JSONSchemaPropsOrStringArray"),
             _ => {
-                let inner = self.schema(underlying, names);
+                let inner = self.schema(underlying);
                 return Schema { go: name.into(), ..inner };
             }
         };
-        Schema::new(kind, intern(go))
+        Schema::new(kind, go)
     }
 }
 
@@ -202,6 +203,13 @@ mod tests {
             assert!(of(&info.group, &info.version, &info.kind).is_some(), "{:?}", info.gvk());
         }
         assert!(of("", "v1", "Nothing").is_none());
+    }
+
+    #[test]
+    fn every_row_of_the_table_is_parsed() {
+        let structs = (0..table().structs.len()).map(struct_at);
+        let rows: usize = structs.map(|structure| 1 + structure.fields.len()).sum();
+        assert_eq!(rows, TABLE.lines().filter(|row| !row.starts_with('#')).count());
     }
 
     #[test]

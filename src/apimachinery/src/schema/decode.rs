@@ -23,30 +23,38 @@ pub struct DecodeOutput {
     pub problems: Vec<String>,
 }
 
-/// Decodes an object into canonical form.
+/// A canonical form of objects.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Form {
+    /// As decoded from a request.
+    #[default]
+    Request,
+    /// As read back from storage, which does not distinguish an empty list or map from an absent one.
+    Stored,
+}
+
+/// Decodes an object into [`Form::Request`].
 ///
 /// # Errors
 /// Fails, with the message of Go's decoder, if a value has the wrong type or format.
 pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, UnmarshalError> {
-    let mut decoder = Decoder::default();
-    let value = decoder.value(schema, tree).map_err(UnmarshalError)?;
-    match decoder.saved_error {
-        Some(error) => Err(UnmarshalError(error)),
-        None => Ok(DecodeOutput { value: value.unwrap_or_else(|| zero(schema)), problems: decoder.problems }),
-    }
+    decode_as(schema, tree, Form::Request)
 }
 
-/// Returns the object as it would be read back from storage, which does not distinguish an empty list or map from an
-/// absent one.
+/// Decodes an object into [`Form::Stored`].
 ///
 /// # Errors
 /// Fails as [`decode`] does.
 pub fn decode_stored(schema: &Schema, tree: Tree) -> Result<Value, UnmarshalError> {
-    let mut decoder = Decoder { is_stored: true, ..Decoder::default() };
+    decode_as(schema, tree, Form::Stored).map(|output| output.value)
+}
+
+pub(super) fn decode_as(schema: &Schema, tree: Tree, form: Form) -> Result<DecodeOutput, UnmarshalError> {
+    let mut decoder = Decoder { form, ..Decoder::default() };
     let value = decoder.value(schema, tree).map_err(UnmarshalError)?;
     match decoder.saved_error {
         Some(error) => Err(UnmarshalError(error)),
-        None => Ok(value.unwrap_or_else(|| zero(schema))),
+        None => Ok(DecodeOutput { value: value.unwrap_or_else(|| zero(schema)), problems: decoder.problems }),
     }
 }
 
@@ -98,28 +106,33 @@ pub fn zero(schema: &Schema) -> Value {
     }
 }
 
-/// Returns the value that Go serializes for an absent field, or `None` if it omits the field.
-fn absent_value(field: &Field) -> Option<Value> {
-    if field.pointer {
-        return (!field.omit_empty).then_some(Value::Null);
-    }
+/// Returns whether Go serializes the field even if it is absent.
+pub(super) fn is_written_when_absent(field: &Field) -> bool {
     match &field.schema.kind {
         // `omitempty` never omits a Go struct.
-        Kind::Struct(_) | Kind::Time | Kind::MicroTime | Kind::Quantity | Kind::IntOrString | Kind::Any => {
-            (!field.omit_zero).then(|| zero(&field.schema))
+        Kind::Struct(_) | Kind::Time | Kind::MicroTime | Kind::Quantity | Kind::IntOrString | Kind::Any
+            if !field.pointer =>
+        {
+            !field.omit_zero
         }
-        Kind::Bytes => (!field.omit_empty).then_some(Value::Null),
-        _ => (!field.omit_empty).then(|| zero(&field.schema)),
+        _ => !field.omit_empty,
     }
 }
 
-/// Returns the value that Go serializes for a field set to `value`, or `None` if it omits the field.
-fn present_value(field: &Field, value: Value, is_stored: bool) -> Option<Value> {
-    if field.pointer || !is_stored && !field.omit_empty && matches!(value, Value::Array(_) | Value::Object(_)) {
-        return Some(value);
+/// Returns the value that Go serializes for an absent field, or `None` if it omits the field.
+pub(super) fn absent_value(field: &Field) -> Option<Value> {
+    let is_nil = field.pointer || matches!(field.schema.kind, Kind::Bytes);
+    is_written_when_absent(field).then(|| if is_nil { Value::Null } else { zero(&field.schema) })
+}
+
+/// Returns whether Go serializes a field that is set to `value` as that value, instead of as an absent field.
+pub(super) fn is_serialized_as_is(field: &Field, value: &Value, form: Form) -> bool {
+    let is_container = matches!(value, Value::Array(_) | Value::Object(_));
+    if field.pointer || form == Form::Request && !field.omit_empty && is_container {
+        return true;
     }
 
-    let empty = match &value {
+    let empty = match value {
         Value::Null => true,
         Value::Bool(value) => !value,
         Value::Number(number) => number.as_f64() == Some(0.0),
@@ -127,11 +140,11 @@ fn present_value(field: &Field, value: Value, is_stored: bool) -> Option<Value> 
         Value::Array(items) => items.is_empty(),
         Value::Object(fields) => match &field.schema.kind {
             Kind::Map(_) => fields.is_empty(),
-            Kind::Struct(_) => field.omit_zero && value == zero(&field.schema),
+            Kind::Struct(_) => field.omit_zero && *value == zero(&field.schema),
             _ => false,
         },
     };
-    if empty { absent_value(field) } else { Some(value) }
+    !empty
 }
 
 /// Checks that a value converts to its Go type as in `FromUnstructured`, which kube-apiserver runs on the result of a
@@ -200,8 +213,7 @@ struct Decoder {
     stack: String,
     /// The name of the enclosing Go struct.
     structure: String,
-    /// Whether to apply the storage round trip of [`decode_stored`].
-    is_stored: bool,
+    form: Form,
 }
 
 type DecodeResult = Result<Option<Value>, String>;
@@ -219,7 +231,7 @@ impl Decoder {
                 Some(value) => Ok(Some(value.into())),
                 None => Ok(self.save_type_error(&format!("number {number}"), &schema.go)),
             },
-            (Kind::Bytes, Tree::String(text)) => match bytes(&text) {
+            (Kind::Bytes, Tree::String(text)) => match canonical_base64(&text) {
                 Ok(text) => Ok(Some(text.into())),
                 Err(index) => {
                     self.saved_error.get_or_insert(format!("illegal base64 data at input byte {index}"));
@@ -303,8 +315,8 @@ impl Decoder {
         let mut out = Map::new();
         for (field, value) in structure.fields.iter().zip(values) {
             let value = match value {
-                Some(value) => present_value(field, value, self.is_stored),
-                None => absent_value(field),
+                Some(value) if is_serialized_as_is(field, &value, self.form) => Some(value),
+                _ => absent_value(field),
             };
             if let Some(value) = value {
                 out.insert(field.name.to_string(), value);
@@ -381,12 +393,12 @@ impl Decoder {
 }
 
 /// Returns the number if it is an integer that fits in `bits` bits.
-fn as_integer(number: &Number, bits: u32) -> Option<i64> {
+pub(super) fn as_integer(number: &Number, bits: u32) -> Option<i64> {
     number.as_i64().filter(|value| bits == 64 || i32::try_from(*value).is_ok())
 }
 
 /// Re-encodes base64 canonically. On failure, returns the byte offset that Go reports.
-fn bytes(text: &str) -> Result<String, usize> {
+pub(super) fn canonical_base64(text: &str) -> Result<String, usize> {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &alphabet::STANDARD,
         GeneralPurposeConfig::new()
@@ -394,7 +406,7 @@ fn bytes(text: &str) -> Result<String, usize> {
             .with_decode_padding_mode(DecodePaddingMode::RequireCanonical),
     );
     check_base64(text.as_bytes())?;
-    let text: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
+    let text: Vec<u8> = text.bytes().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
     LENIENT.decode(&text).map(|bytes| STANDARD.encode(bytes)).map_err(|_| text.len())
 }
 
@@ -533,9 +545,9 @@ mod tests {
     #[test]
     fn invalid_base64_fails_at_same_offset_as_go() {
         for (text, index) in [("*", 0), ("YQ=", 3), ("abc", 0), ("YWJjYQ", 4), ("YQ==YQ==", 4), ("Y===", 1)] {
-            assert_eq!(bytes(text), Err(index), "{text}");
+            assert_eq!(canonical_base64(text), Err(index), "{text}");
         }
-        assert_eq!(bytes("YW\nJj").as_deref(), Ok("YWJj"));
+        assert_eq!(canonical_base64("YW\nJj").as_deref(), Ok("YWJj"));
     }
 
     #[test]

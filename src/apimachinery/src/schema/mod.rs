@@ -6,6 +6,7 @@
 //! ([`decode`]), strategic merge patch ([`strategic`]) and server-side apply ([`crate::structured`]).
 
 pub mod builtin;
+mod canonical;
 pub mod custom;
 pub mod decode;
 pub mod strategic;
@@ -16,7 +17,10 @@ use std::{ops::Deref, sync::Arc};
 
 use serde_json::Value;
 
-pub use self::tree::Tree;
+pub use self::{
+    canonical::try_canonicalize,
+    tree::{Tree, parse_unique},
+};
 
 /// A value does not match its Go type. The message is Go's, because the API returns it to clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -38,11 +38,12 @@ pub fn apply(schema: &Schema, object: &Value, patch: &Value) -> Result<Value, Er
 }
 
 /// Returns the schema and patch strategy of a field.
-fn field_strategy<'a>(schema: Option<&'a Schema>, name: &str) -> (Option<&'a Schema>, Patch) {
-    let Some(schema) = schema else { return (None, Patch::default()) };
+fn field_strategy<'a>(schema: Option<&'a Schema>, name: &str) -> (Option<&'a Schema>, &'a Patch) {
+    static REPLACE: Patch = Patch { merges: false, retains_keys: false, key: None };
+    let Some(schema) = schema else { return (None, &REPLACE) };
     let patch = match &schema.kind {
-        Kind::Struct(structure) => structure.field(name).map(|field| field.patch.clone()).unwrap_or_default(),
-        _ => Patch::default(),
+        Kind::Struct(structure) => structure.field(name).map_or(&REPLACE, |field| &field.patch),
+        _ => &REPLACE,
     };
     (schema.field(name), patch)
 }
@@ -105,7 +106,7 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
                 Some(merge_map(child, original, changes)?.into())
             }
             (Some(Value::Array(original)), Value::Array(changes)) if strategy.merges => {
-                Some(merge_list(child, &strategy, original, changes)?.into())
+                Some(merge_list(child, strategy, original, changes)?.into())
             }
             (Some(Value::Array(_)), Value::Array(changes)) => Some(changes.clone().into()),
             _ => without_directives(change),
@@ -154,15 +155,15 @@ fn merge_ordered(
         check_order(change, order, key)?;
     }
 
-    let server = original.clone().unwrap_or_default();
+    let server = ids(original.iter().flatten(), key);
     let merged = match (original, change) {
         (None, None) => return Ok(None),
         (Some(original), None) => original,
         (None, Some(change)) => change.iter().filter_map(without_directives).collect(),
-        (Some(original), Some(change)) if strategy.merges => merge_list(child, &strategy, original, &change)?,
+        (Some(original), Some(change)) if strategy.merges => merge_list(child, strategy, original, &change)?,
         (Some(_), Some(change)) => change,
     };
-    normalize_order(merged, order, &server, key).map(Some)
+    normalize_order(merged, &ids(order, key), &server, key).map(Some)
 }
 
 /// Rejects a patch whose items are not in the order of its `$setElementOrder` directive.
@@ -202,7 +203,7 @@ fn merge_list(
 ) -> Result<Vec<Value>, Error> {
     let Some(sample) = original.first().or(changes.first()) else { return Ok(original) };
     if !sample.is_object() {
-        let server = original.clone();
+        let server = ids(&original, None);
         original.extend(changes.iter().cloned());
         let mut merged: Vec<Value> = Vec::with_capacity(original.len());
         for item in original {
@@ -210,7 +211,7 @@ fn merge_list(
                 merged.push(item);
             }
         }
-        return normalize_order(merged, changes, &server, None);
+        return normalize_order(merged, &ids(changes, None), &server, None);
     }
 
     let items = items.and_then(Schema::items);
@@ -248,7 +249,7 @@ fn merge_list(
         return Ok(plain.into_iter().cloned().collect());
     }
 
-    let server = original.clone();
+    let server = ids(&original, Some(key));
     let mut merged = original;
     for change in &plain {
         let id = merge_key_value(change, Some(key))?;
@@ -262,8 +263,7 @@ fn merge_list(
         }
     }
 
-    let order: Vec<Value> = plain.into_iter().cloned().collect();
-    normalize_order(merged, &order, &server, Some(key))
+    normalize_order(merged, &ids(plain, Some(key)), &server, Some(key))
 }
 
 /// Returns the item's merge key value, or the item itself in a list of primitives.
@@ -274,16 +274,21 @@ fn merge_key_value<'a>(item: &'a Value, key: Option<&str>) -> Result<&'a Value, 
     })
 }
 
+/// Returns the [`merge_key_value`] of each item, or `None` for an item without one.
+fn ids<'a>(items: impl IntoIterator<Item = &'a Value>, key: Option<&str>) -> Vec<Option<Value>> {
+    items.into_iter().map(|item| key.map_or(Some(item), |key| item.get(key)).cloned()).collect()
+}
+
 /// Sorts the items listed in `order` accordingly, and interleaves the others at their original positions in `server`.
 fn normalize_order(
     items: Vec<Value>,
-    order: &[Value],
-    server: &[Value],
+    order: &[Option<Value>],
+    server: &[Option<Value>],
     key: Option<&str>,
 ) -> Result<Vec<Value>, Error> {
-    let position = |list: &[Value], item: &Value| -> Result<Option<usize>, Error> {
+    let position = |list: &[Option<Value>], item: &Value| -> Result<Option<usize>, Error> {
         let id = merge_key_value(item, key)?;
-        Ok(list.iter().position(|other| key.map_or(Some(other), |key| other.get(key)) == Some(id)))
+        Ok(list.iter().position(|other| other.as_ref() == Some(id)))
     };
 
     let (mut patched, mut server_only) = (Vec::new(), Vec::new());

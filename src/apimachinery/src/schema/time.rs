@@ -15,6 +15,11 @@ pub fn seconds(text: &str) -> Result<String, UnmarshalError> {
     Ok(crate::meta::time(parse(text, SECONDS_LAYOUT).map_err(UnmarshalError)?))
 }
 
+/// Returns whether [`seconds`] would return `text` unchanged.
+pub(super) fn is_canonical(text: &str) -> bool {
+    text.len() == "2006-01-02T15:04:05Z".len() && parse(text, SECONDS_LAYOUT).is_ok()
+}
+
 /// Parses an RFC 3339 timestamp with exactly six fractional digits and formats it in UTC.
 pub(super) fn micros(text: &str) -> Result<String, String> {
     Ok(crate::meta::micro_time(parse(text, MICROS_LAYOUT)?))

@@ -2,8 +2,10 @@
 
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::{Number, Value};
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Number, Value};
+
+const RAW_VALUE_KEY: &str = "$serde_json::private::RawValue";
 
 /// A JSON value with object fields in source order.
 #[derive(Debug, Clone, PartialEq)]
@@ -119,5 +121,89 @@ impl<'de> Deserialize<'de> for Tree {
         }
 
         deserializer.deserialize_any(TreeVisitor)
+    }
+}
+
+/// Parses JSON that needs no [`Tree`]. Returns `None` if it is malformed or has a duplicate key, or a key that
+/// serde_json reserves.
+pub fn parse_unique(json: &[u8]) -> Option<Value> {
+    serde_json::from_slice(json).ok().map(|Unique(value)| value)
+}
+
+/// A value without duplicate keys.
+struct Unique(Value);
+
+impl<'de> Deserialize<'de> for Unique {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(UniqueVisitor).map(Self)
+    }
+}
+
+struct UniqueVisitor;
+
+impl<'de> Visitor<'de> for UniqueVisitor {
+    type Value = Value;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
+        let mut items = Vec::new();
+        while let Some(Unique(item)) = access.next_element()? {
+            items.push(item);
+        }
+        Ok(Value::Array(items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
+        let mut fields = Map::new();
+        while let Some((name, Unique(value))) = access.next_entry::<String, Unique>()? {
+            // serde_json parses the value under this key as nested JSON, so an object with it could not be read back.
+            if name == RAW_VALUE_KEY || fields.insert(name, value).is_some() {
+                return Err(A::Error::custom("duplicate or reserved key"));
+            }
+        }
+        Ok(Value::Object(fields))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parse_unique_accepts_only_well_formed_json_without_duplicates() {
+        let json = br#"{"a": [null, true, -1, 18446744073709551615, 0.5, "\u00e9"], "b": {"a": {}}}"#;
+        assert_eq!(parse_unique(json), serde_json::from_slice(json).ok());
+
+        for json in [r#"{"a": [{"b": 1, "b": 1}]}"#, r#"{"a": 1} x"#, "", r#"{"$serde_json::private::RawValue": "{"}"#]
+        {
+            assert_eq!(parse_unique(json.as_bytes()), None, "{json}");
+        }
     }
 }

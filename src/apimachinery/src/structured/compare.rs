@@ -1,6 +1,8 @@
 //! Computes the fields that were added, modified or removed between two objects, at the granularity that the schema
 //! defines.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
 
 use super::{
@@ -23,115 +25,100 @@ pub struct Difference {
 impl Difference {
     /// Compares `old` with `new`.
     pub fn between(schema: &Schema, old: &Value, new: &Value) -> Self {
-        let mut difference = Self::default();
-        difference.walk(Some(schema), Some(old), Some(new), &mut Vec::new());
-        difference
+        Self::compare(Some(schema), Some(old), Some(new))
     }
 
-    fn walk(&mut self, schema: Option<&Schema>, old: Option<&Value>, new: Option<&Value>, path: &mut Vec<PathElement>) {
+    /// Compares two values, either of which may be absent. The paths are relative to them.
+    fn compare(schema: Option<&Schema>, old: Option<&Value>, new: Option<&Value>) -> Self {
         if old == new {
-            return;
+            return Self::default();
         }
 
-        let shape = shape(schema);
-        match shape {
-            Shape::Leaf => return self.leaf(old, new, path),
-            Shape::Fields => {
-                let empty = Map::new();
-                let (Some(left), Some(right)) = (fields(old, &empty), fields(new, &empty)) else {
-                    return self.leaf(old, new, path);
-                };
-                if left.is_empty() && right.is_empty() {
-                    return self.leaf(old, new, path);
-                }
-
-                let mut names: Vec<&String> = left.keys().chain(right.keys()).collect();
-                names.sort_unstable();
-                names.dedup();
-                for name in names {
-                    path.push(PathElement::Field(name.clone()));
-                    self.walk(schema.and_then(|schema| schema.field(name)), left.get(name), right.get(name), path);
-                    path.pop();
-                }
-            }
-            Shape::Keyed(_) | Shape::Values => {
-                let (Some(left), Some(right)) = (items(old), items(new)) else { return self.leaf(old, new, path) };
-                if left.is_empty() && right.is_empty() {
-                    return self.leaf(old, new, path);
-                }
-                let (Some(left), Some(right)) =
-                    (path_elements(shape, left, schema), path_elements(shape, right, schema))
-                else {
-                    return self.leaf(old, new, path);
-                };
-                self.items(schema.and_then(Schema::items), &group_items(left), &group_items(right), path);
-            }
-        }
+        let nested = match shape(schema) {
+            Shape::Leaf => None,
+            Shape::Fields => Self::compare_fields(schema, old, new),
+            shape @ (Shape::Keyed(_) | Shape::Values) => Self::compare_items(schema, shape, old, new),
+        };
+        let Some(mut difference) = nested else { return Self::leaf(old.is_some(), new.is_some()) };
 
         // Record the map or list itself, in addition to its children.
         match (old, new) {
-            (None, Some(_)) => self.added.insert(path),
-            (Some(_), None) => self.removed.insert(path),
+            (None, Some(_)) => difference.added.insert(&[]),
+            (Some(_), None) => difference.removed.insert(&[]),
             _ => {}
         }
+        difference
     }
 
-    fn items(
-        &mut self,
+    /// Returns `None` if the values must be compared as leaves.
+    fn compare_fields(schema: Option<&Schema>, old: Option<&Value>, new: Option<&Value>) -> Option<Self> {
+        let empty = Map::new();
+        let (old, new) = (fields(old, &empty)?, fields(new, &empty)?);
+        if old.is_empty() && new.is_empty() {
+            return None;
+        }
+
+        let mut difference = Self::default();
+        let existing = old.iter().map(|(name, value)| (name, Some(value), new.get(name)));
+        let added = new.iter().filter(|(name, _)| !old.contains_key(*name)).map(|(name, new)| (name, None, Some(new)));
+        for (name, old, new) in existing.chain(added) {
+            let child = Self::compare(schema.and_then(|schema| schema.field(name)), old, new);
+            difference.attach(|| PathElement::Field(name.clone()), child);
+        }
+        Some(difference)
+    }
+
+    /// Returns `None` if the values must be compared as leaves.
+    fn compare_items(
         schema: Option<&Schema>,
-        old: &ItemGroups<'_>,
-        new: &ItemGroups<'_>,
-        path: &mut Vec<PathElement>,
-    ) {
-        let find =
-            |list: &ItemGroups<'_>, element: &PathElement| list.iter().position(|(existing, _)| existing == element);
-        for (element, values) in old {
-            path.push(element.clone());
-            match find(new, element) {
-                None => match values[..] {
-                    [value] => self.walk(schema, Some(value), None, path),
-                    _ => self.removed.insert(path),
-                },
-                Some(index) => match (&values[..], &new[index].1[..]) {
-                    ([left], [right]) => self.walk(schema, Some(left), Some(right), path),
-                    // Items with duplicate keys are compared as a single value.
-                    (left, right) if left != right => self.modified.insert(path),
-                    _ => {}
-                },
-            }
-
-            path.pop();
+        shape: Shape<'_>,
+        old: Option<&Value>,
+        new: Option<&Value>,
+    ) -> Option<Self> {
+        let (old, new) = (items(old)?, items(new)?);
+        if old.is_empty() && new.is_empty() {
+            return None;
         }
+        let old = group_items(path_elements(shape, old, schema)?);
+        let new = group_items(path_elements(shape, new, schema)?);
 
-        for (element, values) in new.iter().filter(|(element, _)| find(old, element).is_none()) {
-            path.push(element.clone());
-            match values[..] {
-                [value] => self.walk(schema, None, Some(value), path),
-                _ => self.added.insert(path),
-            }
-            path.pop();
+        let mut difference = Self::default();
+        for element in old.keys().chain(new.keys().filter(|element| !old.contains_key(*element))) {
+            let [old, new] = [&old, &new].map(|groups| groups.get(element).map_or(&[][..], Vec::as_slice));
+            let child = if old.len() <= 1 && new.len() <= 1 {
+                Self::compare(schema.and_then(Schema::items), old.first().copied(), new.first().copied())
+            } else if old == new {
+                continue;
+            } else {
+                // Items with duplicate keys are compared as a single value.
+                Self::leaf(!old.is_empty(), !new.is_empty())
+            };
+            difference.attach(|| element.clone(), child);
+        }
+        Some(difference)
+    }
+
+    /// Returns the difference of a value that changed as a whole.
+    fn leaf(existed: bool, exists: bool) -> Self {
+        match (existed, exists) {
+            (false, true) => Self { added: FieldSet::leaf(), ..Self::default() },
+            (true, false) => Self { removed: FieldSet::leaf(), ..Self::default() },
+            _ => Self { modified: FieldSet::leaf(), ..Self::default() },
         }
     }
 
-    fn leaf(&mut self, old: Option<&Value>, new: Option<&Value>, path: &[PathElement]) {
-        match (old, new) {
-            (None, Some(_)) => self.added.insert(path),
-            (Some(_), None) => self.removed.insert(path),
-            _ => self.modified.insert(path),
-        }
+    fn attach(&mut self, element: impl Fn() -> PathElement, child: Self) {
+        self.added.attach(&element, child.added);
+        self.modified.attach(&element, child.modified);
+        self.removed.attach(&element, child.removed);
     }
 }
 
-type ItemGroups<'a> = Vec<(PathElement, Vec<&'a Value>)>;
-
 /// Groups the items that have the same path element.
-fn group_items(items: Vec<(PathElement, &Value)>) -> ItemGroups<'_> {
-    let mut groups: ItemGroups<'_> = Vec::with_capacity(items.len());
+fn group_items(items: Vec<(PathElement, &Value)>) -> BTreeMap<PathElement, Vec<&Value>> {
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (element, value) in items {
-        match groups.iter_mut().find(|(existing, _)| *existing == element) {
-            Some((_, values)) => values.push(value),
-            None => groups.push((element, vec![value])),
-        }
+        groups.entry(element).or_default().push(value);
     }
     groups
 }

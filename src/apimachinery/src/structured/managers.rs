@@ -5,18 +5,21 @@
 //! Server-managed metadata (name, timestamps, resource version) has no owner. Neither do the fields that the endpoint
 //! cannot change: `status` for most requests, and `spec` for the status subresource.
 
+use std::sync::LazyLock;
+
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{
     compare::Difference,
+    encoded_set::EncodedSet,
     merge::{field_paths, merge, remove_paths},
     set::FieldSet,
     validate::validate,
 };
 use crate::{
     gotext,
-    json::str_field,
+    json::array_field,
     meta,
     schema::{Schema, decode::zero},
 };
@@ -100,23 +103,27 @@ struct Entry {
     api_version: String,
     subresource: String,
     time: String,
-    fields: FieldSet,
+    fields: EncodedSet,
 }
 
 impl Entry {
-    fn new(request: &Request<'_>, manager: &str, operation: &str, fields: FieldSet) -> Self {
+    fn new(request: &Request<'_>, manager: &str, operation: &str, fields: &FieldSet) -> Self {
         Self {
             manager: manager.to_owned(),
             operation: operation.to_owned(),
             api_version: request.api_version.to_owned(),
             subresource: request.subresource.unwrap_or_default().to_owned(),
             time: meta::time(request.now),
-            fields,
+            fields: fields.into(),
         }
     }
 
-    fn from_json(value: &Value) -> Option<Self> {
-        let text = |field: &str| str_field(value, field).to_owned();
+    fn from_json(mut value: Value) -> Option<Self> {
+        let fields = EncodedSet::from_json(value.get_mut("fieldsV1").map(Value::take).unwrap_or_default());
+        let mut text = |field: &str| match value.get_mut(field) {
+            Some(Value::String(text)) => std::mem::take(text),
+            _ => String::new(),
+        };
         let operation = text("operation");
         (!operation.is_empty()).then(|| Self {
             manager: text("manager"),
@@ -124,22 +131,31 @@ impl Entry {
             api_version: text("apiVersion"),
             subresource: text("subresource"),
             time: text("time"),
-            fields: FieldSet::from_json(value.get("fieldsV1").unwrap_or(&Value::Null)),
+            fields,
         })
     }
 
-    fn to_json(&self) -> Value {
-        let mut value = json!({
-            "manager": self.manager, "operation": self.operation, "apiVersion": self.api_version, "fieldsType": "FieldsV1",
-            "fieldsV1": self.fields.to_json(),
-        });
-        if !self.time.is_empty() {
-            value["time"] = self.time.clone().into();
-        }
-        if !self.subresource.is_empty() {
-            value["subresource"] = self.subresource.clone().into();
-        }
-        value
+    fn into_json(self) -> Value {
+        let fields = [
+            ("apiVersion", Some(self.api_version.into())),
+            ("fieldsType", Some("FieldsV1".into())),
+            ("fieldsV1", Some(self.fields.into_json())),
+            ("manager", Some(self.manager.into())),
+            ("operation", Some(self.operation.into())),
+            ("subresource", (!self.subresource.is_empty()).then(|| self.subresource.into())),
+            ("time", (!self.time.is_empty()).then(|| self.time.into())),
+        ];
+        fields.into_iter().filter_map(|(name, value): (&str, Option<Value>)| Some((name, value?))).collect()
+    }
+
+    /// Canonicalizes the field set, and drops its malformed keys.
+    fn normalized(self) -> Self {
+        Self { fields: (&self.fields.decode()).into(), ..self }
+    }
+
+    /// The order of the entries in `managedFields`.
+    fn sort_key(&self) -> [&str; 5] {
+        [&self.operation, &self.time, &self.manager, &self.api_version, &self.subresource]
     }
 
     fn belongs_to(&self, request: &Request<'_>, operation: &str) -> bool {
@@ -173,32 +189,34 @@ pub fn create(request: &Request<'_>, object: &mut Value) {
 /// Records the manager as the owner of the fields that it changed. An object whose `managedFields` were never set, or
 /// were cleared, stays untracked.
 pub fn update(request: &Request<'_>, object: &mut Value, old: &Value) {
-    let submitted = read_entries(object);
-    let list = object.pointer("/metadata/managedFields").and_then(Value::as_array);
+    let stored = old["metadata"].get("managedFields");
+    let submitted = meta::remove(object, "managedFields").unwrap_or_default();
     let is_blank = |entry: &Value| entry.as_object().is_some_and(Map::is_empty);
-    let clears = list.is_some_and(|list| !list.is_empty() && list.iter().all(is_blank));
-    let current = if clears {
-        Vec::new()
-    } else if submitted.is_empty() || request.subresource.is_some() {
-        read_entries(old)
-    } else {
-        submitted
-    };
+    if submitted.as_array().is_some_and(|list| !list.is_empty() && list.iter().all(is_blank)) {
+        return;
+    }
 
-    meta::remove(object, "managedFields");
+    let mut current = if stored == Some(&submitted) {
+        parse_entries(submitted).collect()
+    } else if request.subresource.is_none() {
+        parse_entries(submitted).map(Entry::normalized).collect()
+    } else {
+        Vec::new()
+    };
+    if current.is_empty() {
+        current.extend(parse_entries(stored.cloned().unwrap_or_default()));
+    }
     if current.is_empty() {
         return;
     }
 
-    let mut before = old.clone();
-    meta::remove(&mut before, "managedFields");
-
-    let mut entries = take_ownership(request, current, &before, object, request.manager);
+    // `managedFields` itself appears as removed from `old`, which is harmless because it has no owner.
+    let mut entries = take_ownership(request, current, old, object, request.manager);
     if request.subresource == Some("scale") && object.pointer("/spec/replicas") == Some(&json!(0)) {
         // A Scale omits `replicas: 0`, so no manager owns the field afterwards.
         let replicas = FieldSet::from_paths(&[&["spec", "replicas"]]);
         for entry in &mut entries {
-            entry.fields = std::mem::take(&mut entry.fields).difference(&replicas);
+            entry.fields.remove(&replicas);
         }
         entries.retain(|entry| !entry.fields.is_empty());
     }
@@ -221,26 +239,26 @@ pub(super) fn apply_config(
 
     validate(request.schema, config).map_err(ApplyError::SchemaMismatch)?;
     let empty = zero(request.schema);
-    let mut entries = live.map(read_entries).unwrap_or_default();
     let mut before = live.cloned().unwrap_or_else(|| empty.clone());
-    meta::remove(&mut before, "managedFields");
+    let stored = meta::remove(&mut before, "managedFields").unwrap_or_default();
+    let mut entries: Vec<Entry> = parse_entries(stored).map(Entry::normalized).collect();
     if entries.is_empty() && live.is_some() {
         entries = take_ownership(request, entries, &empty, &before, BEFORE_FIRST_APPLY);
     }
 
-    let desired = field_paths(request.schema, config).recursive_difference(&ignored_fields(request.subresource));
+    let desired = field_paths(request.schema, config).recursive_difference(ignored_fields(request.subresource));
     let previous =
         entries.iter().position(|entry| entry.belongs_to(request, "Apply")).map(|index| entries.remove(index));
     let merged = merge(Some(request.schema), &before, config);
     let mut object = match &previous {
         Some(previous) if !previous.fields.is_empty() => {
-            prune(request.schema, &merged, &previous.fields, &desired, &entries)
+            prune(request.schema, &merged, &previous.fields.decode(), &desired, &entries)
         }
         _ => merged,
     };
 
     let difference = compare(request, &before, &object);
-    let changed_fields = difference.added.clone().union(&difference.modified);
+    let changed_fields = difference.added.union(&difference.modified);
     let mut conflicts = Vec::new();
     entries.sort_by(|left, right| {
         let key = |entry: &Entry| {
@@ -250,10 +268,11 @@ pub(super) fn apply_config(
     });
 
     for entry in &mut entries {
-        let conflict = entry.fields.intersection(&changed_fields);
+        let conflict = entry.fields.decode().intersection(&changed_fields);
         let manager = entry.description();
         conflicts.extend(conflict.paths().into_iter().map(|path| Conflict { manager: manager.clone(), path }));
-        entry.fields = std::mem::take(&mut entry.fields).difference(&conflict).difference(&difference.removed);
+        entry.fields.remove(&conflict);
+        entry.fields.remove(&difference.removed);
     }
 
     if !force && !conflicts.is_empty() {
@@ -262,9 +281,9 @@ pub(super) fn apply_config(
     entries.retain(|entry| !entry.fields.is_empty());
 
     let changed = object != before;
-    let fields = desired.difference(&server_managed_fields());
+    let fields = desired.difference(&SERVER_MANAGED_FIELDS);
     if !fields.is_empty() {
-        let mut entry = Entry::new(request, request.manager, "Apply", fields);
+        let mut entry = Entry::new(request, request.manager, "Apply", &fields);
         if !changed {
             entry.time = previous.map(|previous| previous.time).unwrap_or_default();
         }
@@ -283,7 +302,7 @@ fn prune(schema: &Schema, merged: &Value, last: &FieldSet, desired: &FieldSet, o
     let all = named(&field_paths(schema, merged));
     // Remove everything that the applier owned, then add back the fields that are still owned or were never owned.
     let pruned = remove(&last);
-    let managed = others.iter().fold(desired.clone(), |managed, entry| managed.union(&entry.fields));
+    let managed = others.iter().fold(desired.clone(), |managed, entry| managed.union(&entry.fields.decode()));
     let retained = named(&field_paths(schema, &pruned)).union(&named(&managed));
     let pruned = remove(&all.clone().difference(&retained));
     let removed = all.difference(&named(&field_paths(schema, &pruned)));
@@ -299,21 +318,22 @@ fn take_ownership(
     manager: &str,
 ) -> Vec<Entry> {
     let difference = compare(request, old, new);
-    let changed = difference.added.clone().union(&difference.modified);
+    let changed = difference.added.union(&difference.modified);
     for entry in &mut entries {
-        entry.fields = std::mem::take(&mut entry.fields).difference(&changed).difference(&difference.removed);
+        entry.fields.remove(&changed);
+        entry.fields.remove(&difference.removed);
     }
 
     entries.retain(|entry| !entry.fields.is_empty());
-    let owned = changed.difference(&server_managed_fields());
+    let owned = changed.difference(&SERVER_MANAGED_FIELDS);
     if !owned.is_empty() {
         let request = Request { manager, ..*request };
         match entries.iter_mut().find(|entry| entry.belongs_to(&request, "Update")) {
             Some(entry) => {
-                entry.fields = std::mem::take(&mut entry.fields).union(&owned);
+                entry.fields.add(&owned);
                 entry.time = meta::time(request.now);
             }
-            None => entries.push(Entry::new(&request, manager, "Update", owned)),
+            None => entries.push(Entry::new(&request, manager, "Update", &owned)),
         }
     }
 
@@ -326,28 +346,23 @@ fn compare(request: &Request<'_>, old: &Value, new: &Value) -> Difference {
     let Difference { added, modified, removed } = Difference::between(request.schema, old, new);
     let ignored_fields = ignored_fields(request.subresource);
     Difference {
-        added: added.recursive_difference(&ignored_fields),
-        modified: modified.recursive_difference(&ignored_fields),
-        removed: removed.recursive_difference(&ignored_fields),
+        added: added.recursive_difference(ignored_fields),
+        modified: modified.recursive_difference(ignored_fields),
+        removed: removed.recursive_difference(ignored_fields),
     }
 }
 
-fn read_entries(object: &Value) -> Vec<Entry> {
-    let list = object.pointer("/metadata/managedFields").and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(Entry::from_json).collect()
+fn parse_entries(managed_fields: Value) -> impl Iterator<Item = Entry> {
+    let list = if let Value::Array(list) = managed_fields { list } else { Vec::new() };
+    list.into_iter().filter_map(Entry::from_json)
 }
 
 fn write_entries(object: &mut Value, mut entries: Vec<Entry>) {
-    entries.sort_by(|left, right| {
-        let key = |entry: &Entry| {
-            (entry.operation.clone(), entry.time.clone(), entry.manager.clone(), entry.api_version.clone())
-        };
-        key(left).cmp(&key(right)).then_with(|| left.subresource.cmp(&right.subresource))
-    });
+    entries.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
     if entries.is_empty() {
         meta::remove(object, "managedFields");
     } else {
-        meta::set(object, "managedFields", entries.iter().map(Entry::to_json).collect::<Vec<_>>());
+        meta::set(object, "managedFields", entries.into_iter().map(Entry::into_json).collect::<Vec<_>>());
     }
 }
 
@@ -364,7 +379,7 @@ fn merge_oldest(entries: &mut Vec<Entry>) {
     merged.manager = ANCIENT_CHANGES.into();
     merged.subresource.clear();
     for index in &oldest {
-        merged.fields = std::mem::take(&mut merged.fields).union(&entries[*index].fields);
+        merged.fields.add(&entries[*index].fields.decode());
         merged.time = merged.time.max(entries[*index].time.clone());
     }
 
@@ -377,18 +392,22 @@ fn merge_oldest(entries: &mut Vec<Entry>) {
 }
 
 /// Returns the fields that a write to `subresource` (or to the main resource) cannot own.
-fn ignored_fields(subresource: Option<&str>) -> FieldSet {
+fn ignored_fields(subresource: Option<&str>) -> &'static FieldSet {
+    static FOR_STATUS: LazyLock<FieldSet> = LazyLock::new(|| {
+        FieldSet::from_paths(&[&["spec"], &["metadata", "deletionTimestamp"], &["metadata", "ownerReferences"]])
+    });
+    static FOR_MAIN_RESOURCE: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::from_paths(&[&["status"]]));
+    static NONE: LazyLock<FieldSet> = LazyLock::new(FieldSet::default);
+
     match subresource {
-        Some("status") => {
-            FieldSet::from_paths(&[&["spec"], &["metadata", "deletionTimestamp"], &["metadata", "ownerReferences"]])
-        }
-        Some("approval" | "finalize" | "scale" | "ephemeralcontainers" | "resize" | "binding") => FieldSet::default(),
-        _ => FieldSet::from_paths(&[&["status"]]),
+        Some("status") => &FOR_STATUS,
+        Some("approval" | "finalize" | "scale" | "ephemeralcontainers" | "resize" | "binding") => &NONE,
+        _ => &FOR_MAIN_RESOURCE,
     }
 }
 
-/// Returns the server-managed fields, which never have an owner.
-fn server_managed_fields() -> FieldSet {
+/// The fields that never have an owner.
+static SERVER_MANAGED_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
     FieldSet::from_paths(&[
         &["apiVersion"],
         &["kind"],
@@ -403,15 +422,23 @@ fn server_managed_fields() -> FieldSet {
         &["metadata", "managedFields"],
         &["metadata", "resourceVersion"],
     ])
-}
+});
 
-/// Removes the timestamps from `managedFields`, so that objects can be compared regardless of when they were written.
-pub fn strip_timestamps(object: &mut Value) {
-    if let Some(list) = object.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut) {
-        for entry in list.iter_mut().filter_map(Value::as_object_mut) {
-            entry.remove("time");
-        }
+/// Returns whether two objects are equal regardless of when they were written, that is, except for `resourceVersion`
+/// and the times in `managedFields`.
+pub fn equal_except_times(left: &Value, right: &Value) -> bool {
+    fn equal_except(left: &Value, right: &Value, skipped: &[&str]) -> bool {
+        let (Value::Object(left), Value::Object(right)) = (left, right) else { return left == right };
+        let is_compared = |(name, _): &(&String, &Value)| !skipped.contains(&name.as_str());
+        // In reverse, because `status` sorts last and changes most often.
+        left.iter().rev().filter(is_compared).eq(right.iter().rev().filter(is_compared))
     }
+
+    let [left_entries, right_entries] = [left, right].map(|object| array_field(&object["metadata"], "managedFields"));
+    equal_except(left, right, &["metadata"])
+        && equal_except(&left["metadata"], &right["metadata"], &["resourceVersion", "managedFields"])
+        && left_entries.len() == right_entries.len()
+        && left_entries.iter().zip(right_entries).all(|(left, right)| equal_except(left, right, &["time"]))
 }
 
 #[cfg(test)]
@@ -455,11 +482,33 @@ mod tests {
 
         fn owned(&self) -> BTreeMap<String, Value> {
             let entries = read_entries(self.object.as_ref().unwrap());
-            entries.iter().map(|entry| (entry.manager.clone(), entry.fields.to_json())).collect()
+            entries.iter().map(|entry| (entry.manager.clone(), entry.fields.decode().to_json())).collect()
         }
 
         fn data(&self) -> Value {
             self.object.as_ref().unwrap()["data"].clone()
+        }
+    }
+
+    fn read_entries(object: &Value) -> Vec<Entry> {
+        parse_entries(object["metadata"]["managedFields"].clone()).collect()
+    }
+
+    #[test]
+    fn comparison_ignores_only_write_times() {
+        let object = json!({"data": {"a": "1"}, "metadata": {"name": "c", "resourceVersion": "1",
+            "managedFields": [{"manager": "m", "time": "2026-01-01T00:00:00Z"}]}});
+        for (pointer, is_equal) in [
+            ("/metadata/resourceVersion", true),
+            ("/metadata/managedFields/0/time", true),
+            ("/metadata/managedFields/0/manager", false),
+            ("/metadata/managedFields", false),
+            ("/metadata/name", false),
+            ("/data/a", false),
+        ] {
+            let mut changed = object.clone();
+            *changed.pointer_mut(pointer).unwrap() = "x".into();
+            assert_eq!(equal_except_times(&object, &changed), is_equal, "{pointer}");
         }
     }
 
@@ -533,7 +582,7 @@ mod tests {
                 api_version: "v1".into(),
                 subresource: String::new(),
                 time: format!("2026-01-01T00:00:{number:02}Z"),
-                fields: FieldSet::from_paths(&[&["data"]]),
+                fields: (&FieldSet::from_paths(&[&["data"]])).into(),
             })
             .collect();
         merge_oldest(&mut entries);
@@ -580,7 +629,7 @@ mod tests {
                 let object = cluster.object.clone().unwrap();
                 let current = field_paths(&cluster.schema, &object).with_named_fields(Some(&cluster.schema));
                 for entry in read_entries(&object) {
-                    let owned = entry.fields.clone().difference(&FieldSet::from_paths(&[&["data"]]));
+                    let owned = entry.fields.decode().difference(&FieldSet::from_paths(&[&["data"]]));
                     prop_assert_eq!(owned.intersection(&current), owned);
                 }
             }

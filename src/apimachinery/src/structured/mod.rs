@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! set           sets of field paths, and their FieldsV1 encoding
+//! encoded_set   editing of sets in that encoding
 //! shape         the merge granularity of a value: leaf, map, set or keyed list
 //! compare       the added, modified and removed fields between two objects
 //! merge         merging objects, and listing or removing their field paths
@@ -12,6 +13,7 @@
 //! ```
 
 mod compare;
+mod encoded_set;
 mod last_applied;
 mod managers;
 mod merge;
@@ -22,7 +24,7 @@ mod validate;
 pub use self::{
     compare::Difference,
     last_applied::apply,
-    managers::{ApplyError, ApplyResult, Conflict, Request, create, strip_timestamps, update},
+    managers::{ApplyError, ApplyResult, Conflict, Request, create, equal_except_times, update},
     merge::{field_paths, merge, remove_paths},
     set::{FieldSet, PathElement},
     validate::validate,

@@ -31,11 +31,11 @@ impl PathElement {
         }
     }
 
-    fn encode(&self) -> String {
+    pub(super) fn encode(&self) -> String {
         match self {
-            Self::Field(name) => format!("f:{name}"),
-            Self::Key(keys) => format!("k:{keys}"),
-            Self::Value(value) => format!("v:{value}"),
+            Self::Field(name) => ["f:", name].concat(),
+            Self::Key(keys) => ["k:", keys].concat(),
+            Self::Value(value) => ["v:", value].concat(),
             Self::Index(index) => format!("i:{index}"),
         }
     }
@@ -70,7 +70,7 @@ pub struct FieldSet {
 
 impl FieldSet {
     /// Returns the set that contains only the empty path.
-    fn leaf() -> Self {
+    pub(super) fn leaf() -> Self {
         Self { member: true, children: BTreeMap::new() }
     }
 
@@ -93,6 +93,17 @@ impl FieldSet {
     /// Returns the subtree under `element`.
     pub fn child(&self, element: &PathElement) -> Option<&Self> {
         self.children.get(element)
+    }
+
+    pub(super) fn children(&self) -> impl Iterator<Item = (&PathElement, &Self)> {
+        self.children.iter()
+    }
+
+    /// Sets the subtree under `element`, unless `child` is empty.
+    pub(super) fn attach(&mut self, element: impl FnOnce() -> PathElement, child: Self) {
+        if !child.is_empty() {
+            self.children.insert(element(), child);
+        }
     }
 
     /// Returns whether the set contains the path that consists of just `element`.
@@ -220,8 +231,12 @@ impl FieldSet {
 
     /// Parses `fieldsV1`, skipping malformed keys.
     pub fn from_json(fields: &Value) -> Self {
+        fields.as_object().map(Self::from_map).unwrap_or_default()
+    }
+
+    pub(super) fn from_map(fields: &Map<String, Value>) -> Self {
         let mut set = Self::default();
-        for (name, nested) in fields.as_object().into_iter().flatten() {
+        for (name, nested) in fields {
             if name == "." {
                 set.member = true;
                 continue;

@@ -57,7 +57,7 @@ pub(super) fn key_element(item: &Value, keys: &[Box<str>], items: Option<&Schema
             keys.join(" ")
         ));
     }
-    Ok(PathElement::Key(Value::Object(key_fields).to_string()))
+    serde_json::to_string(&key_fields).map(PathElement::Key).map_err(|error| error.to_string())
 }
 
 /// Returns the path element of an item in a set, or the upstream error message.
