@@ -10,9 +10,14 @@ use apimachinery::{
 use auth::{ObjectReader, node::node_name};
 use cluster_network::blocks;
 use k8s_openapi::{
-    api::{authentication::v1::TokenRequest, core::v1::Node, resource::v1::ResourceSlice},
+    api::{
+        authentication::v1::TokenRequest,
+        core::v1::{Node, PodSpec},
+        resource::v1::ResourceSlice,
+    },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
+use serde_json::Value;
 
 use crate::{
     Operation, Request,
@@ -106,15 +111,21 @@ fn validate_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Result<()
             reject(format!("node {node:?} can only delete pods with spec.nodeName set to itself"))
         }
         (Operation::Update, "status") => {
-            let Some(old) = pods.old_pod(request)?.filter(|pod| is_bound_to(pod, node)) else {
+            // Status updates are frequent, so decode only what is checked.
+            let old_spec: Option<PodSpec> = request
+                .old
+                .map(|pod| request.decode(pod, |pod| typed_view::decode_spec_fields(pod, &["nodeName"])))
+                .transpose()?;
+            if old_spec.is_none_or(|spec| spec.node_name.unwrap_or_default() != node) {
                 return reject(format!(
                     "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
                 ));
+            }
+
+            let metadata = |pod: Option<&Value>| {
+                pod.map_or_else(|| Ok(ObjectMeta::default()), |pod| request.decode(pod, typed_view::decode_metadata))
             };
-            // Status updates are frequent, and no plugin reads their spec, so decode only the metadata.
-            let new =
-                request.object.as_deref().map(|pod| request.decode(pod, typed_view::decode_metadata)).transpose()?;
-            if !changed_labels(&new.unwrap_or_default(), &old.metadata).is_empty() {
+            if !changed_labels(&metadata(request.object.as_deref())?, &metadata(request.old)?).is_empty() {
                 return reject(format!("node {node:?} cannot update labels through pod status"));
             }
             Ok(())
@@ -278,17 +289,16 @@ fn validate_token_request(request: &Request<'_>, node: &str, reader: &dyn Object
         return reject("node requested token with a pod binding without a uid");
     }
 
-    let Some(pod) = reader.get("", "pods", request.namespace, name) else {
+    let Some(pod) = reader.identity("pods", request.namespace, name) else {
         return Err(Status::not_found(&GroupResource::new("", "pods"), name));
     };
-    let pod = request.decode(&pod, PodView::decode)?;
-    if pod.metadata.uid != bound.uid {
+    if Some(pod.uid) != bound.uid {
         return reject(
             "the UID in the bound object reference does not match the UID in record. The object might have been deleted and then recreated",
         );
     }
 
-    if !is_bound_to(&pod, node) {
+    if pod.node_name != node {
         return reject("node requested token bound to a pod scheduled on a different node");
     }
     Ok(())

@@ -11,7 +11,7 @@ use serde_json::Value;
 use serde_json::json;
 
 use crate::{
-    json::{copy_field, field, flag, has, int, invalid_rendered, list, remove_field, render_ordered, set, text},
+    json::{copy_field, field, flag, has, int, invalid_rendered, list, render_ordered, set, text},
     kind::Kind,
 };
 
@@ -36,13 +36,11 @@ pub(crate) fn prepare_for_create(kind: &dyn Kind, object: &mut Value) {
 pub(crate) fn reset_unwritable_fields(kind: &dyn Kind, subresource: Option<&str>, new: &mut Value, old: &Value) {
     match subresource {
         Some("status") => {
-            let fields = new.as_object_mut().map(std::mem::take).unwrap_or_default();
-            *new = old.clone();
-            for name in ["status", "metadata"] {
-                remove_field(new, name);
-            }
-            for (name, value) in fields.into_iter().filter(|(name, _)| matches!(name.as_str(), "status" | "metadata")) {
-                set(new, &name, value);
+            let (Some(new), Some(old)) = (new.as_object_mut(), old.as_object()) else { return };
+            let is_writable = |name: &str| matches!(name, "status" | "metadata");
+            new.retain(|name, value| is_writable(name) || old.get(name) == Some(value));
+            for (name, value) in old.iter().filter(|(name, _)| !is_writable(name)) {
+                new.entry(name).or_insert_with(|| value.clone());
             }
         }
         Some("approval" | "binding" | "finalize") => {}

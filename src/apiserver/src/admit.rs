@@ -9,6 +9,7 @@ use cluster_network::Datapath;
 use serde_json::{Value, json};
 
 use crate::{
+    convert,
     core::Core,
     encoding,
     endpoints::{Context, Failure},
@@ -64,28 +65,46 @@ impl<'a> Admission<'a> {
         webhooks::mutate(&self.attributes(operation, &name), object, old).await
     }
 
-    /// Runs validating admission on the object as it would be stored.
+    /// Runs validating admission on the object as it would be stored, given in its internal version. The object is not
+    /// modified.
     ///
     /// # Errors
     /// Returns the rejection of a plugin, policy or webhook.
     pub async fn validate(
         &self,
         operation: Operation,
-        object: Option<&Value>,
+        internal: Option<&mut Value>,
         old: Option<&Value>,
     ) -> Result<(), Failure> {
-        let name = self.object_name(object);
-        let options = json!({});
-        let mut copy = object.cloned();
-        let request = self.request(operation, &name, copy.as_mut(), old, &options);
-        for warning in self.core.admission.validate(&request)? {
-            self.context.warnings.add(warning);
-        }
+        let mut converted = internal.as_deref().and_then(|internal| convert::from_internal(self.resource, internal));
+        let mut object = converted.as_mut().or(internal);
+        let name = self.object_name(object.as_deref());
+        self.validate_builtin(operation, object.as_deref_mut(), old)?;
+
+        let object = object.as_deref();
         if self.writes_unenforced_network_policy(operation) {
             self.context.warnings.add(UNENFORCED_NETWORK_POLICY.to_owned());
         }
         policies::validate(&self.attributes(operation, &name), object, old)?;
         webhooks::validate(&self.attributes(operation, &name), object, old).await
+    }
+
+    /// Runs only the built-in validating plugins. The object is not modified.
+    ///
+    /// # Errors
+    /// Returns the rejection of a plugin.
+    pub fn validate_builtin(
+        &self,
+        operation: Operation,
+        object: Option<&mut Value>,
+        old: Option<&Value>,
+    ) -> Result<(), Failure> {
+        let name = self.object_name(object.as_deref());
+        let options = json!({});
+        for warning in self.core.admission.validate(&self.request(operation, &name, object, old, &options))? {
+            self.context.warnings.add(warning);
+        }
+        Ok(())
     }
 
     fn writes_unenforced_network_policy(&self, operation: Operation) -> bool {

@@ -60,7 +60,9 @@ pub async fn bootstrap(core: &Arc<Core>) -> Result<(), StoreError> {
 
 async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
     let mut desired: Vec<Value> = namespaces();
+    let policy_start = desired.len();
     desired.extend(auth::bootstrap::objects());
+    let policy = policy_start..desired.len();
     desired.extend(apiserver_objects(core));
     desired.extend(api_services(core));
     desired.extend(runtime_classes());
@@ -68,8 +70,8 @@ async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
         create_missing(core, batch).await?;
     }
 
-    for object in auth::bootstrap::objects() {
-        reconcile(core, &object).await?;
+    for object in &desired[policy] {
+        reconcile(core, object).await?;
     }
 
     // A ConfigMap written by an older release may lack keys.
@@ -378,10 +380,8 @@ async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
             for list in lists {
                 let missing: Vec<Value> = array_field(desired, list)
                     .iter()
-                    .filter(|item| {
-                        let covered = list == "rules" && role_covers(&object, item);
-                        !covered && !array_field(&object, list).iter().any(|existing| existing == *item)
-                    })
+                    .filter(|item| !array_field(&object, list).contains(item))
+                    .filter(|item| list != "rules" || !role_covers(&object, item))
                     .cloned()
                     .collect();
 

@@ -36,7 +36,7 @@ const EVENT_FIELDS: &[(&str, &str)] = &[
 pub async fn to_served_version(core: &Core, resource: &Resource, object: Value) -> Result<Value, Failure> {
     match &resource.custom {
         Some(custom) if custom.needs_webhook(&object, &resource.api_version()) => {
-            custom.convert(core, custom.prune_and_default(object), &resource.api_version()).await
+            Box::pin(custom.convert(core, custom.prune_and_default(object), &resource.api_version())).await
         }
         _ => Ok(from_storage(resource, object)),
     }
@@ -50,7 +50,7 @@ pub async fn to_storage_version(core: &Core, resource: &Resource, mut object: Va
     if let Some(custom) = &resource.custom {
         let api_version = format!("{}/{}", resource.group, custom.storage_version);
         if custom.needs_webhook(&object, &api_version) {
-            object = custom.convert(core, object, &api_version).await?;
+            object = Box::pin(custom.convert(core, object, &api_version)).await?;
         }
     }
     Ok(to_storage(resource, object))
@@ -70,13 +70,14 @@ pub async fn between(core: &Core, from: &Resource, to: &Resource, mut object: Va
     Ok(object)
 }
 
-/// Converts the output of [`to_internal`] back to the version of the request.
-pub fn from_internal<'v>(resource: &Resource, internal: &'v Value) -> Cow<'v, Value> {
-    if is_v1_autoscaler(resource) {
-        Cow::Owned(from_storage(resource, internal.clone()))
-    } else {
-        Cow::Borrowed(internal)
-    }
+/// Converts the output of [`to_internal`] back to the version of the request. Returns `None` if they are the same.
+pub fn from_internal(resource: &Resource, internal: &Value) -> Option<Value> {
+    is_v1_autoscaler(resource).then(|| from_storage(resource, internal.clone()))
+}
+
+/// Returns whether the served, internal and storage versions of the resource's objects are the same.
+pub fn is_identity(resource: &Resource) -> bool {
+    resource.custom.is_none() && !needs_conversion(resource)
 }
 
 /// Decodes a watch cache entry in the version of `resource`.
@@ -84,7 +85,10 @@ pub fn from_internal<'v>(resource: &Resource, internal: &'v Value) -> Cow<'v, Va
 /// # Errors
 /// Fails if the conversion webhook fails.
 pub async fn read(core: &Core, resource: &Resource, entry: &Arc<Entry>) -> Result<Value, Failure> {
-    let entries = custom::convert_entries(core, resource, vec![entry.clone()]).await?;
+    if resource.custom.is_none() {
+        return Ok(decode_converted(resource, entry));
+    }
+    let entries = Box::pin(custom::convert_entries(core, resource, vec![entry.clone()])).await?;
     Ok(decode_converted(resource, entries.first().unwrap_or(entry)))
 }
 
@@ -141,8 +145,8 @@ pub fn to_internal(resource: &Resource, mut object: Value) -> Value {
 
 /// Returns the old object for update validation, in the same version as [`to_internal`]. An HPA is decoded from storage,
 /// because converting `served` back would not reproduce it exactly.
-pub fn internal_old(resource: &Resource, entry: &Entry, served: &Value) -> Value {
-    if is_v1_autoscaler(resource) { entry.decode() } else { served.clone() }
+pub fn internal_old<'v>(resource: &Resource, entry: &Entry, served: &'v Value) -> Cow<'v, Value> {
+    if is_v1_autoscaler(resource) { Cow::Owned(entry.decode()) } else { Cow::Borrowed(served) }
 }
 
 fn is_v1_autoscaler(resource: &Resource) -> bool {
@@ -171,11 +175,11 @@ fn to_storage(resource: &Resource, object: Value) -> Value {
 }
 
 /// Canonicalizes an object that already passed decoding. A type error here is a bug in the code that modified it since.
-fn canonical(target: &Target, object: Value) -> Value {
-    schemas::stored(target, object.clone()).unwrap_or_else(|msg| {
-        tracing::error!(kind = target.kind, error = msg, "failed to canonicalize object for storage");
-        object
-    })
+fn canonical(target: &Target, mut object: Value) -> Value {
+    if let Err(error) = schemas::canonicalize_stored(target, &mut object) {
+        tracing::error!(kind = target.kind, error, "failed to canonicalize object for storage");
+    }
+    object
 }
 
 fn rename(object: &mut Value, direction: impl Fn((&'static str, &'static str)) -> (&'static str, &'static str)) {

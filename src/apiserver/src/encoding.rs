@@ -6,9 +6,12 @@
 //! decode JSON.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 const METADATA: &[u8] = b"\"metadata\":{";
+/// Encoding buffer size that fits a typical Pod.
+const INITIAL_CAPACITY: usize = 8 * 1024;
 
 /// An object's stored bytes and the offset of their tail.
 #[derive(Debug, Clone)]
@@ -41,6 +44,17 @@ impl EncodedObject {
         let rest = self.value.strip_prefix(b"{\"apiVersion\":\"").unwrap_or_default();
         let end = rest.iter().position(|byte| *byte == b'"').unwrap_or_default();
         std::str::from_utf8(&rest[..end]).unwrap_or_default()
+    }
+
+    /// Returns `metadata.uid`, or an empty string. Reads no further than `metadata`.
+    pub fn uid(&self) -> String {
+        #[derive(Deserialize)]
+        struct Metadata {
+            uid: String,
+        }
+
+        let mut metadata = serde_json::Deserializer::from_slice(&self.value[self.tail - 1..]);
+        Metadata::deserialize(&mut metadata).map(|metadata| metadata.uid).unwrap_or_default()
     }
 
     /// Returns the standalone JSON of the object, with `revision` as its `resourceVersion`.
@@ -92,7 +106,7 @@ impl EncodedObject {
 pub fn encode(object: &Value) -> EncodedObject {
     let empty = Map::new();
     let fields = object.as_object().unwrap_or(&empty);
-    let mut out = Vec::with_capacity(512);
+    let mut out = Vec::with_capacity(INITIAL_CAPACITY);
     out.extend_from_slice(b"{\"apiVersion\":");
     write(&mut out, fields.get("apiVersion").unwrap_or(&Value::Null));
     out.extend_from_slice(b",\"kind\":");
@@ -116,7 +130,8 @@ pub fn encode(object: &Value) -> EncodedObject {
     }
 
     out.push(b'}');
-    EncodedObject { value: Bytes::from(out), tail }
+    // Copied, because the watch cache may keep these bytes and should not keep the spare capacity.
+    EncodedObject { value: Bytes::copy_from_slice(&out), tail }
 }
 
 /// Sets `metadata.resourceVersion`.
@@ -130,12 +145,12 @@ fn write_field(out: &mut Vec<u8>, name: &str, value: &Value, first: &mut bool) {
     if !std::mem::take(first) {
         out.push(b',');
     }
-    write(out, &Value::String(name.to_owned()));
+    write(out, name);
     out.push(b':');
     write(out, value);
 }
 
-fn write(out: &mut Vec<u8>, value: &Value) {
+fn write(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
     serde_json::to_writer(out, value).expect("writing JSON to a Vec cannot fail");
 }
 

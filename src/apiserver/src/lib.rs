@@ -26,6 +26,7 @@ mod event_ttl;
 pub mod fail;
 mod flow_schemas;
 mod health;
+pub mod indexed;
 pub mod inprocess;
 pub mod keys;
 pub mod managed_fields;

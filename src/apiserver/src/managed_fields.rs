@@ -7,8 +7,6 @@ use apimachinery::{
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-pub use apimachinery::structured::strip_timestamps;
-
 use crate::{
     endpoints::{Failure, body::Target},
     fail,
@@ -38,16 +36,12 @@ pub fn on_update(
     manager: &str,
     now: Timestamp,
 ) {
-    let Some(schema) = resource_schema(resource) else { return };
+    // The server sets the fields of a binding, so the caller does not become their owner.
     if subresource == Some("binding") {
-        // The server sets the fields of a binding, so the caller does not become their owner.
-        match old.pointer("/metadata/managedFields") {
-            Some(owners) => meta::set(object, "managedFields", owners.clone()),
-            None => meta::remove(object, "managedFields"),
-        }
         return;
     }
 
+    let Some(schema) = resource_schema(resource) else { return };
     let api_version = resource.api_version();
     let request = Request { schema: &schema, api_version: &api_version, subresource, manager, now };
     structured::update(&request, object, old);

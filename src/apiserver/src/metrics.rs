@@ -104,7 +104,7 @@ impl ServerMetrics {
     pub fn end(&self, observation: Observation, code: StatusCode, elapsed: SignedDuration) {
         let mut labels = observation.0;
         labels.code = code.as_u16();
-        if code == StatusCode::NOT_FOUND || code == StatusCode::FORBIDDEN {
+        if matches!(code, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED) {
             // Requests for nonexistent resources must not increase label cardinality.
             labels.resource.clear();
             labels.group.clear();

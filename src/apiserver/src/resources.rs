@@ -1,7 +1,7 @@
 //! The table of served resources, indexed by group, version and plural name.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     sync::{Arc, OnceLock},
 };
 
@@ -115,7 +115,8 @@ impl Resource {
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     groups: Vec<(String, Vec<String>)>,
-    resources: HashMap<(String, String), Vec<Arc<Resource>>>,
+    /// Resources by group, then version.
+    resources: HashMap<String, BTreeMap<String, Vec<Arc<Resource>>>>,
     /// Group versions served by extension API servers.
     api_services: Vec<Arc<ApiService>>,
     /// Whether `metrics.k8s.io` is served.
@@ -169,7 +170,7 @@ impl Table {
         resource_metrics::resources().into_iter().filter(|_| serves_metrics).for_each(|resource| table.add(resource));
         for service in &api_services {
             let Some(resources) = &service.resources else { continue };
-            table.resources.remove(&(service.group.clone(), service.version.clone()));
+            table.resources.entry(service.group.clone()).or_default().remove(&service.version);
             table.add_version(&service.group, &service.version);
             resources.iter().for_each(|resource| table.add(resource.clone()));
         }
@@ -178,8 +179,8 @@ impl Table {
 
     fn add(&mut self, resource: Resource) {
         self.add_version(&resource.group, &resource.version);
-        let key = (resource.group.clone(), resource.version.clone());
-        self.resources.entry(key).or_default().push(Arc::new(resource));
+        let versions = self.resources.entry(resource.group.clone()).or_default();
+        versions.entry(resource.version.clone()).or_default().push(Arc::new(resource));
     }
 
     fn add_version(&mut self, group: &str, version: &str) {
@@ -240,7 +241,7 @@ impl Table {
 
     /// Returns the resources of a group version; empty if it is not served.
     pub fn resources(&self, group: &str, version: &str) -> &[Arc<Resource>] {
-        self.resources.get(&(group.to_owned(), version.to_owned())).map_or(&[], Vec::as_slice)
+        self.resources.get(group).and_then(|versions| versions.get(version)).map_or(&[], Vec::as_slice)
     }
 
     /// Looks up a resource by its plural name.
@@ -265,6 +266,7 @@ impl Table {
         let mut stored: Vec<(String, String)> = self
             .resources
             .values()
+            .flat_map(BTreeMap::values)
             .flatten()
             .filter(|resource| resource.is_stored())
             .map(|resource| {

@@ -28,7 +28,10 @@ pub fn json_bytes(code: StatusCode, bytes: impl Into<Body>) -> Response<Body> {
 
 /// Builds a JSON response with a trailing newline.
 pub fn json(code: StatusCode, value: &Value) -> Response<Body> {
-    json_bytes(code, format!("{value}\n"))
+    let mut json = Vec::with_capacity(1024);
+    serde_json::to_writer(&mut json, value).expect("writing JSON to a Vec cannot fail");
+    json.push(b'\n');
+    json_bytes(code, json)
 }
 
 /// Builds an error response from a `Status`, with `Retry-After` if it has `retryAfterSeconds`.

@@ -1,6 +1,9 @@
 //! Schema lookup and schema-driven decoding for built-in and custom kinds.
 
-use apimachinery::schema::{Schema, Tree, builtin, custom, decode};
+use apimachinery::schema::{
+    self, Schema, Tree, builtin, custom,
+    decode::{self, Form},
+};
 use serde_json::Value;
 
 use crate::endpoints::body::Target;
@@ -27,30 +30,39 @@ pub fn check(target: &Target, json: &[u8], object: &mut Value) -> Result<Vec<Str
     decode_into(&schema, target.custom.is_some(), tree, object)
 }
 
+/// Canonicalizes an object of a built-in kind in place. Returns `false` if it needs [`check`] or [`canonicalize`],
+/// because it is a custom resource or there may be something to report.
+#[must_use]
+pub fn try_canonicalize(target: &Target, object: &mut Value) -> bool {
+    target.custom.is_none()
+        && lookup(target).is_some_and(|schema| schema::try_canonicalize(&schema, object, Form::Request))
+}
+
 /// Like [`check`], but for an object that the server built or modified.
 ///
 /// # Errors
 /// See [`check`].
 pub fn canonicalize(target: &Target, object: &mut Value) -> Result<Vec<String>, String> {
+    if try_canonicalize(target, object) {
+        return Ok(Vec::new());
+    }
+
     let Some(schema) = lookup(target) else { return Ok(Vec::new()) };
     let tree = Tree::from(object.clone());
     decode_into(&schema, target.custom.is_some(), tree, object)
 }
 
-/// Returns the canonical storage form of a built-in object.
+/// Converts a built-in object to its canonical storage form.
 ///
 /// # Errors
 /// See [`check`].
-pub fn stored(target: &Target, object: Value) -> Result<Value, String> {
-    let Some(schema) = builtin::of(&target.group, &target.version, &target.kind) else { return Ok(object) };
-    let type_meta = ["apiVersion", "kind"].map(|field| (field, object.get(field).cloned()));
-    let mut stored = decode::decode_stored(&schema, Tree::from(object)).map_err(|error| error.to_string())?;
-    for (field, value) in type_meta {
-        if let Some(value) = value {
-            stored[field] = value;
-        }
+pub fn canonicalize_stored(target: &Target, object: &mut Value) -> Result<(), String> {
+    let Some(schema) = builtin::of(&target.group, &target.version, &target.kind) else { return Ok(()) };
+    if !schema::try_canonicalize(&schema, object, Form::Stored) {
+        let stored = decode::decode_stored(&schema, Tree::from(object.clone())).map_err(|error| error.to_string())?;
+        replace_except_type_meta(object, stored);
     }
-    Ok(stored)
+    Ok(())
 }
 
 fn decode_into(schema: &Schema, is_custom: bool, tree: Tree, object: &mut Value) -> Result<Vec<String>, String> {
@@ -59,11 +71,15 @@ fn decode_into(schema: &Schema, is_custom: bool, tree: Tree, object: &mut Value)
     if is_custom {
         custom::fill_defaults(schema, &mut decoded.value);
     }
+    replace_except_type_meta(object, decoded.value);
+    Ok(decoded.problems)
+}
+
+fn replace_except_type_meta(object: &mut Value, mut replacement: Value) {
     for field in ["apiVersion", "kind"] {
-        if let Some(value) = object.get(field) {
-            decoded.value[field] = value.clone();
+        if let Some(value) = object.get_mut(field) {
+            replacement[field] = value.take();
         }
     }
-    *object = decoded.value;
-    Ok(decoded.problems)
+    *object = replacement;
 }

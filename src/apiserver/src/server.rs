@@ -90,10 +90,9 @@ impl ApiServer {
         let load = || Cacher::start(store.clone(), clock.clone(), &tasks, table.stored());
         let cacher = retry_while_unavailable(load).await?;
         let reader: Arc<dyn auth::ObjectReader> = Arc::new(CacheReader::new(cacher.clone()));
-        let authorizers = Arc::new(Authorizers {
-            node: auth::NodeAuthorizer::new(reader.clone()),
-            rbac: auth::RbacAuthorizer::new(reader.clone()),
-        });
+        let authorizers = Arc::new(Authorizers::new(&cacher));
+        let followed = authorizers.clone();
+        tasks.spawn("node authorizer", async move { followed.pods.follow().await });
 
         let core = Arc::new(Core {
             authenticator: Arc::new(auth::Authenticator::new(tokens.clone(), reader.clone(), clock.clone(), client_ca)),
@@ -201,6 +200,12 @@ impl ApiServer {
     /// Returns an in-process client that acts as `identity`, for use with `kube::Client::new(_, "default")`.
     pub fn client_for(&self, identity: UserInfo) -> InProcess {
         InProcess::new(self.core.clone(), identity)
+    }
+
+    /// Exempts the node `name`, whose agent runs in this process, from the in-flight limits. Only the first call has an
+    /// effect.
+    pub fn set_local_node(&self, name: &str) {
+        self.core.inflight.set_local_node(name);
     }
 
     /// Serves a connection accepted with [`serve::server_config`], until it closes or the server shuts down.

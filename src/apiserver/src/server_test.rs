@@ -1,6 +1,8 @@
 //! Tests of the complete API server on a real store, through the in-process client.
 
+mod access;
 mod aggregation;
+mod allocations;
 mod claims;
 mod conversion;
 mod crds;

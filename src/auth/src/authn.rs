@@ -9,7 +9,9 @@ use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Obje
 use x509_parser::{certificate::X509Certificate, oid_registry, prelude::FromDer};
 
 use crate::{
-    ObjectReader, UserInfo, node, pki,
+    ObjectReader, UserInfo,
+    credential_cache::CredentialCache,
+    node, pki,
     tokens::{Claims, TokenError, TokenSigner},
 };
 
@@ -75,13 +77,21 @@ pub struct Authenticator {
     reader: Arc<dyn ObjectReader>,
     clock: SharedClock,
     ca_der: Vec<u8>,
+    certificates: CredentialCache<ClientCertificate>,
+}
+
+/// The contents of a client certificate that the cluster CA signed. Times are Unix timestamps in seconds.
+struct ClientCertificate {
+    user: UserInfo,
+    not_before: i64,
+    not_after: i64,
 }
 
 impl Authenticator {
     /// Creates an authenticator that trusts client certificates signed by `ca_der`. Service accounts, bound objects and
     /// token Secrets are looked up in `reader`.
     pub fn new(tokens: Arc<TokenSigner>, reader: Arc<dyn ObjectReader>, clock: SharedClock, ca_der: Vec<u8>) -> Self {
-        Self { tokens, reader, clock, ca_der }
+        Self { tokens, reader, clock, ca_der, certificates: CredentialCache::new() }
     }
 
     /// Authenticates a DER client certificate or, if there is none, a bearer token. Returns `None` for a request
@@ -121,6 +131,18 @@ impl Authenticator {
     }
 
     fn authenticate_certificate(&self, der: &[u8]) -> Result<UserInfo, AuthError> {
+        let certificate = self.certificates.get_or_verify(der, || self.verify_certificate(der))?;
+
+        // `notBefore` is deliberately not checked. The CA has already signed the certificate, so a `notBefore` in the
+        // future means that the local clock is wrong, as after a boot without an RTC battery or a network.
+        if self.clock.now().as_second() <= certificate.not_after {
+            Ok(certificate.user.clone())
+        } else {
+            self.authenticate_expired_node(certificate.user.clone(), certificate.not_before, certificate.not_after)
+        }
+    }
+
+    fn verify_certificate(&self, der: &[u8]) -> Result<ClientCertificate, AuthError> {
         let parse = |der| {
             let parsed = X509Certificate::from_der(der).map_err(|error| AuthError::Certificate(error.to_string()));
             parsed.map(|(_, certificate)| certificate)
@@ -143,14 +165,7 @@ impl Authenticator {
         let user = UserInfo { name, groups, ..UserInfo::default() };
         let (not_before, not_after) =
             (certificate.validity().not_before.timestamp(), certificate.validity().not_after.timestamp());
-
-        // `notBefore` is deliberately not checked. The CA has already signed the certificate, so a `notBefore` in the
-        // future means that the local clock is wrong, as after a boot without an RTC battery or a network.
-        if self.clock.now().as_second() <= not_after {
-            Ok(user)
-        } else {
-            self.authenticate_expired_node(user, not_before, not_after)
-        }
+        Ok(ClientCertificate { user, not_before, not_after })
     }
 
     /// Authenticates an expired certificate, for renewal only. The validity bounds are Unix timestamps in seconds.
@@ -190,14 +205,17 @@ impl Authenticator {
         (secret.type_.as_deref() == Some(secret_type)).then_some(secret)
     }
 
-    fn authenticate_service_account(&self, token: &str, audiences: &[String]) -> Result<(UserInfo, Claims), AuthError> {
+    fn authenticate_service_account(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> Result<(UserInfo, Arc<Claims>), AuthError> {
         let claims = self.tokens.verify(token, audiences, self.clock.now())?;
         let bound = &claims.kubernetes;
 
         let require_exists = |kind, resource: &str, namespace: &str, reference: &crate::tokens::Reference| {
-            let exists = self
-                .metadata(resource, namespace, &reference.name)
-                .is_some_and(|metadata| reference.uid.is_empty() || metadata.uid.as_ref() == Some(&reference.uid));
+            let identity = self.reader.identity(resource, namespace, &reference.name);
+            let exists = identity.is_some_and(|identity| reference.uid.is_empty() || identity.uid == reference.uid);
             if exists { Ok(()) } else { Err(AuthError::BoundObjectDeleted { kind, name: reference.name.clone() }) }
         };
         require_exists("service account", "serviceaccounts", &bound.namespace, &bound.serviceaccount)?;

@@ -1,6 +1,8 @@
 //! The objects that every new cluster starts with: RBAC roles and bindings, PriorityClasses and flow control.
 
-use serde_json::Value;
+use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
+use serde::Deserialize;
+use serde_json::{Value, value::RawValue};
 
 /// The objects that kube-apiserver creates.
 const UPSTREAM_OBJECTS: &str = include_str!("../data/bootstrap-objects.json");
@@ -36,6 +38,20 @@ pub fn objects() -> Vec<Value> {
     }
 
     objects
+}
+
+/// Returns the rules of the `system:node` ClusterRole, without decoding the other objects at the same time.
+pub(crate) fn node_rules() -> Vec<PolicyRule> {
+    #[derive(Deserialize)]
+    struct Document<'a> {
+        #[serde(borrow)]
+        clusterroles: Vec<&'a RawValue>,
+    }
+
+    let document: Document<'_> = serde_json::from_str(UPSTREAM_OBJECTS).expect("embedded document is valid JSON");
+    let mut roles = document.clusterroles.iter().filter_map(|role| serde_json::from_str(role.get()).ok());
+    let role = roles.find(|role: &ClusterRole| role.metadata.name.as_deref() == Some("system:node"));
+    role.and_then(|role| role.rules).expect("bootstrap policy has system:node")
 }
 
 #[cfg(test)]

@@ -5,20 +5,22 @@
 
 pub mod authn;
 pub mod bootstrap;
+mod credential_cache;
 pub mod node;
 pub mod pki;
+mod pod_graph;
 pub mod rbac;
 pub mod tokens;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use apimachinery::json::str_at;
+use apimachinery::{json::str_at, meta};
 use serde_json::Value;
 
 pub use self::{
     authn::{AuthError, Authenticator},
-    node::NodeAuthorizer,
     pki::{ClusterCa, PkiError},
+    pod_graph::PodGraph,
     rbac::RbacAuthorizer,
     tokens::TokenSigner,
 };
@@ -72,16 +74,26 @@ pub enum Decision {
     NoOpinion(String),
 }
 
+/// The fields of an object that the validity of a bound token depends on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObjectIdentity {
+    /// `metadata.uid`.
+    pub uid: String,
+    /// `spec.nodeName` of a Pod. Otherwise empty.
+    pub node_name: String,
+}
+
 /// Read access to the current objects of the cluster, for authorizers and admission plugins.
 pub trait ObjectReader: Send + Sync {
     /// Returns one object. `namespace` is empty for cluster-scoped resources.
     fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
     /// Lists a resource in one namespace, or in all namespaces if `namespace` is `None`.
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Value>>;
-    /// Lists the Pods in `namespace` that are bound to `node`.
-    fn pods_on_node(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
-        let mut pods = self.list("", "pods", Some(namespace));
-        pods.retain(|pod| str_at(pod, "/spec/nodeName") == node);
-        pods
+    /// Returns the identity of an object in the core group. It is read on every request with a service account token,
+    /// so implementations should avoid decoding the object.
+    fn identity(&self, resource: &str, namespace: &str, name: &str) -> Option<ObjectIdentity> {
+        let object = self.get("", resource, namespace, name)?;
+        let (uid, node_name) = (meta::uid(&object).to_owned(), str_at(&object, "/spec/nodeName").to_owned());
+        Some(ObjectIdentity { uid, node_name })
     }
 }

@@ -1,16 +1,22 @@
 //! Service account tokens: JWTs with the same claims as kube-apiserver's, signed with the cluster's ES256 key.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::Timestamp;
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use rcgen::{KeyPair, PublicKeyData};
+use ring::{
+    rand::SystemRandom,
+    signature::{ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, UnparsedPublicKey},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::pki::{self, PkiError};
+use crate::{
+    credential_cache::CredentialCache,
+    pki::{self, PkiError},
+};
 
 /// The service account that a token is issued for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,9 +95,18 @@ pub struct Claims {
 /// An error from signing or verifying a token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    /// The token is malformed, has the wrong issuer or signature, or could not be signed.
-    #[error("token: {0}")]
-    Invalid(#[from] jsonwebtoken::errors::Error),
+    /// The token is not a JWT with a valid signature from this cluster.
+    #[error("token is malformed or has an invalid signature")]
+    Signature,
+    /// The claims could not be encoded or decoded.
+    #[error("invalid token claims: {0}")]
+    Claims(#[from] serde_json::Error),
+    /// The token has another issuer.
+    #[error("token has the unknown issuer {0:?}")]
+    Issuer(String),
+    /// The system's random number generator failed.
+    #[error("failed to sign token")]
+    Signing,
     /// The token has none of the accepted audiences.
     #[error("token audiences {actual:?} do not include any of {expected:?}")]
     Audience {
@@ -108,9 +123,12 @@ pub enum TokenError {
 /// Signs and verifies service account tokens.
 pub struct TokenSigner {
     issuer: String,
-    signing: EncodingKey,
-    verifying: DecodingKey,
-    key_id: String,
+    signing: EcdsaKeyPair,
+    verifying: UnparsedPublicKey<Vec<u8>>,
+    /// The encoded JOSE header of every token.
+    header: String,
+    /// Tokens with a valid signature and issuer. It is dropped together with the key.
+    verified: CredentialCache<Claims>,
     jwks: Value,
     entropy: component_base::SharedEntropy,
 }
@@ -135,10 +153,18 @@ impl TokenSigner {
         let key_id = URL_SAFE_NO_PAD.encode(Sha256::digest(key.subject_public_key_info()));
         let jwks = json!({"keys": [{"use": "sig", "kty": "EC", "kid": key_id, "crv": "P-256", "alg": "ES256",
             "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y)}]});
-        let signing = EncodingKey::from_ec_pem(pem.as_bytes()).map_err(|error| corrupt(error.to_string()))?;
-        let verifying =
-            DecodingKey::from_ec_pem(key.public_key_pem().as_bytes()).map_err(|error| corrupt(error.to_string()))?;
-        Ok(Self { issuer: issuer.to_owned(), signing, verifying, key_id, jwks, entropy })
+        let signing =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.serialized_der(), &SystemRandom::new());
+
+        Ok(Self {
+            issuer: issuer.to_owned(),
+            signing: signing.map_err(|error| corrupt(error.to_string()))?,
+            verifying: UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point.to_vec()),
+            header: URL_SAFE_NO_PAD.encode(json!({"typ": "JWT", "alg": "ES256", "kid": key_id}).to_string()),
+            verified: CredentialCache::new(),
+            jwks,
+            entropy,
+        })
     }
 
     /// Returns the `iss` claim, which is also the API server's audience.
@@ -187,8 +213,12 @@ impl TokenSigner {
             sub: format!("system:serviceaccount:{}:{}", account.namespace, account.name),
         };
 
-        let header = Header { kid: Some(self.key_id.clone()), ..Header::new(Algorithm::ES256) };
-        Ok(jsonwebtoken::encode(&header, &claims, &self.signing)?)
+        let mut token = format!("{}.", self.header);
+        URL_SAFE_NO_PAD.encode_string(serde_json::to_vec(&claims)?, &mut token);
+        let signature = self.signing.sign(&SystemRandom::new(), token.as_bytes()).map_err(|_| TokenError::Signing)?;
+        token.push('.');
+        URL_SAFE_NO_PAD.encode_string(signature, &mut token);
+        Ok(token)
     }
 
     /// Verifies the token's signature, issuer, validity at `now` and audience, and returns its claims. Does not check
@@ -196,31 +226,33 @@ impl TokenSigner {
     ///
     /// # Errors
     /// Fails if any of these checks fails.
-    pub fn verify(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Claims, TokenError> {
-        let mut validation = Validation::new(Algorithm::ES256);
-        validation.set_issuer(&[&self.issuer]);
+    pub fn verify(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Arc<Claims>, TokenError> {
+        let claims = self.verified.get_or_verify(token.as_bytes(), || self.verify_signature(token))?;
 
-        // Expiry is checked below against the injected clock. Audiences are checked below so that the error can list
-        // both sides.
-        validation.validate_exp = false;
-        validation.validate_aud = false;
-
-        let claims = jsonwebtoken::decode::<Claims>(token, &self.verifying, &validation)?.claims;
         let now = now.as_second();
         if now >= claims.exp || now < claims.nbf {
             return Err(TokenError::Time);
         }
         if !claims.aud.iter().any(|audience| audiences.contains(audience)) {
-            return Err(TokenError::Audience { actual: claims.aud, expected: audiences.to_vec() });
+            return Err(TokenError::Audience { actual: claims.aud.clone(), expected: audiences.to_vec() });
         }
         Ok(claims)
+    }
+
+    /// There is one key and one algorithm, so the header is not consulted. Nothing is parsed before it is verified.
+    fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
+        let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Signature);
+        let (message, signature) = token.rsplit_once('.').ok_or(TokenError::Signature)?;
+        self.verifying.verify(message.as_bytes(), &decode(signature)?).map_err(|_| TokenError::Signature)?;
+
+        let (_header, payload) = message.split_once('.').ok_or(TokenError::Signature)?;
+        let claims: Claims = serde_json::from_slice(&decode(payload)?)?;
+        if claims.iss == self.issuer { Ok(claims) } else { Err(TokenError::Issuer(claims.iss)) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use component_base::OsEntropy;
 
     use super::*;
@@ -237,8 +269,41 @@ mod tests {
         let later = |seconds: i64| Timestamp::from_second(1_000_000 + seconds).expect("valid timestamp");
         let claims = open().verify(&token, &audiences, later(599)).expect("reloaded key verifies the token");
         assert_eq!(claims.sub, "system:serviceaccount:default:a");
+
+        // These checks must also fail once the token is cached.
+        signer.verify(&token, &audiences, now).expect("valid token");
+        assert!(matches!(signer.verify(&token, &audiences, later(-1)), Err(TokenError::Time)));
         assert!(matches!(signer.verify(&token, &audiences, later(600)), Err(TokenError::Time)));
         assert!(matches!(signer.verify(&token, &["other".into()], now), Err(TokenError::Audience { .. })));
         assert!(signer.verify(&format!("{token}x"), &audiences, now).is_err());
+    }
+
+    #[test]
+    fn token_needs_the_signature_and_issuer_of_this_cluster() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let open = |key: &str, issuer| {
+            TokenSigner::open_or_create(&dir.path().join(key), issuer, Arc::new(OsEntropy)).expect("create key")
+        };
+        let (signer, now, audiences) = (open("a", "me"), Timestamp::UNIX_EPOCH, ["me".to_owned()]);
+        let sign = |signer: &TokenSigner, name: &str| {
+            let account = ServiceAccountRef { namespace: "default".into(), name: name.into(), uid: "1".into() };
+            signer.sign(&account, None, &audiences, 600, now).expect("sign")
+        };
+        let (token, other) = (sign(&signer, "a"), sign(&signer, "b"));
+        signer.verify(&token, &audiences, now).expect("valid token");
+
+        let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else { panic!("three parts") };
+        let other_payload = other.split('.').nth(1).expect("payload");
+        for invalid in [
+            sign(&open("b", "me"), "a"),
+            format!("{header}.{other_payload}.{signature}"),
+            format!("{}.{payload}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#)),
+            format!("{header}.{payload}"),
+            String::new(),
+        ] {
+            assert!(matches!(signer.verify(&invalid, &audiences, now), Err(TokenError::Signature)), "{invalid}");
+        }
+        let foreign = sign(&open("a", "other"), "a");
+        assert!(matches!(signer.verify(&foreign, &audiences, now), Err(TokenError::Issuer(_))));
     }
 }

@@ -64,6 +64,7 @@ impl Up {
 
     async fn start_node(&self, server: &::server::Server) -> Result<::agent::Agent, CliError> {
         let name = self.agent.node_name.clone().unwrap_or_else(host_name);
+        server.set_local_node(&name);
         let (credentials, network) = (server.node_credentials(&name)?, server.network());
         let data_dir = self.server.data_dir.join("agent");
 

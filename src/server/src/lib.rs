@@ -204,6 +204,7 @@ pub enum ServerError {
 pub struct Server {
     tasks: Tasks,
     store: RaftStore,
+    api: ApiServer,
     ca: Arc<ClusterCa>,
     config: Config,
     advertised: String,
@@ -264,6 +265,11 @@ impl Server {
     pub fn node_credentials(&self, name: &str) -> Result<NodeCredentials, ServerError> {
         let servers = kubeconfig::urls(&self.advertised, &self.store.members());
         credentials::issue(&self.ca, &servers, name, self.config.clock.now())
+    }
+
+    /// Exempts the node `name`, whose agent runs in this process, from the API server's in-flight limits.
+    pub fn set_local_node(&self, name: &str) {
+        self.api.set_local_node(name);
     }
 
     /// The cluster's network configuration.

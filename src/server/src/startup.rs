@@ -108,8 +108,8 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
 
     startup.serve_etcd_api(network).await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
-    startup.run_controllers_while_leader(api, network, node_address);
-    Ok(startup.into_server(kubeconfig, record.network, is_new_cluster))
+    startup.run_controllers_while_leader(api.clone(), network, node_address);
+    Ok(startup.into_server(api, kubeconfig, record.network, is_new_cluster))
 }
 
 /// The addresses of the server's main port.
@@ -454,10 +454,11 @@ impl Startup {
         Ok(RotatingCert::new(name, &self.config.clock, None, move |now| ca.client(user, groups, now))?)
     }
 
-    fn into_server(self, kubeconfig: PathBuf, network: Network, is_new_cluster: bool) -> Server {
+    fn into_server(self, api: ApiServer, kubeconfig: PathBuf, network: Network, is_new_cluster: bool) -> Server {
         Server {
             tasks: self.tasks,
             store: self.store,
+            api,
             ca: self.pki.ca,
             config: self.config,
             advertised: self.addresses.advertised,

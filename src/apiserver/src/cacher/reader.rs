@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use auth::ObjectReader;
+use auth::{ObjectIdentity, ObjectReader};
 use serde_json::Value;
 
 use super::{Cacher, Scope};
@@ -30,11 +30,8 @@ impl ObjectReader for CacheReader {
         cache.list(&scope, None, |_| true).0.iter().map(|entry| entry.object()).collect()
     }
 
-    /// Filters before decoding, because nodes send many requests and most Pods belong to other nodes.
-    fn pods_on_node(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
-        let Some(cache) = self.0.resource("", "pods") else { return Vec::new() };
-        let scope = Scope::Namespace(namespace.to_owned());
-        let bound = cache.list(&scope, None, |entry| entry.field("spec.nodeName") == node).0;
-        bound.iter().map(|entry| entry.object()).collect()
+    fn identity(&self, resource: &str, namespace: &str, name: &str) -> Option<ObjectIdentity> {
+        let entry = self.0.resource("", resource)?.get(&crate::keys::object(namespace, name))?;
+        Some(ObjectIdentity { uid: entry.encoded.uid(), node_name: entry.field("spec.nodeName").to_owned() })
     }
 }

@@ -1,36 +1,87 @@
 //! Request authorization.
 
 use apimachinery::status::Status;
-use auth::{Attributes, Decision, NodeAuthorizer, RbacAuthorizer};
+use auth::{Attributes, Decision, PodGraph, RbacAuthorizer, node, rbac};
 
-use crate::{core::Core, fail};
+use crate::{
+    cacher::{Cacher, Entry},
+    core::Core,
+    fail,
+    indexed::{Index, Indexed},
+};
 
 /// The authorizer chain, equivalent to `--authorization-mode=Node,RBAC`.
 pub struct Authorizers {
-    /// Authorizes kubelets.
-    pub node: NodeAuthorizer,
+    /// The references of Pods, for the Node authorizer.
+    pub pods: Indexed<PodGraph>,
     /// Authorizes by Roles and ClusterRoles.
-    pub rbac: RbacAuthorizer,
+    pub rbac: Indexed<RbacAuthorizer>,
 }
 
 impl Authorizers {
+    /// Creates authorizers that follow the objects in `cacher`.
+    pub fn new(cacher: &Cacher) -> Self {
+        Self { pods: Indexed::new(cacher), rbac: Indexed::new(cacher) }
+    }
+
     /// Returns the first decision other than `NoOpinion`. Members of `system:masters` are always allowed.
     pub fn decide(&self, attributes: &Attributes) -> Decision {
         if attributes.user.groups.iter().any(|group| group == "system:masters") {
             return Decision::Allow(String::new());
         }
 
-        let mut reasons = Vec::new();
-        for authorize in
-            [&(|| self.node.authorize(attributes)) as &dyn Fn() -> Decision, &|| self.rbac.authorize(attributes)]
-        {
-            match authorize() {
-                Decision::NoOpinion(reason) if reason.is_empty() => {}
-                Decision::NoOpinion(reason) => reasons.push(reason),
-                decision => return decision,
+        let Attributes { resource, namespace, name, .. } = attributes;
+        let is_referenced = |node: &str| self.pods.read(|pods| pods.references(node, resource, namespace, name));
+        let node_reason = match node::authorize(attributes, is_referenced) {
+            Decision::NoOpinion(reason) => reason,
+            decision => return decision,
+        };
+        match self.rbac.read(|rbac| rbac.authorize(attributes)) {
+            Decision::NoOpinion(rbac_reason) => {
+                let reasons: Vec<_> = [node_reason, rbac_reason].into_iter().filter(|text| !text.is_empty()).collect();
+                Decision::NoOpinion(reasons.join(", "))
             }
+            decision => decision,
         }
-        Decision::NoOpinion(reasons.join(", "))
+    }
+}
+
+impl Index for PodGraph {
+    const GROUP: &str = "";
+    const RESOURCES: &[&str] = &["pods"];
+
+    fn put(&mut self, resource: &str, pod: &Entry) {
+        if pod.field("spec.nodeName").is_empty() {
+            self.delete(resource, pod);
+        } else {
+            self.insert(pod.namespace(), pod.name(), pod.encoded.stored());
+        }
+    }
+
+    fn delete(&mut self, _resource: &str, pod: &Entry) {
+        self.remove(pod.namespace(), pod.name());
+    }
+}
+
+impl Index for RbacAuthorizer {
+    const GROUP: &str = rbac::GROUP;
+    const RESOURCES: &[&str] = &["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
+
+    fn put(&mut self, resource: &str, entry: &Entry) {
+        let (namespace, name) = (entry.namespace(), entry.name());
+        if resource.ends_with("roles") {
+            self.insert_role(namespace, name, &entry.decode());
+        } else if let Err(error) = self.insert_binding(namespace, name, &entry.decode()) {
+            tracing::warn!(resource, namespace, name, %error, "ignoring malformed RBAC binding");
+        }
+    }
+
+    fn delete(&mut self, resource: &str, entry: &Entry) {
+        if resource.ends_with("roles") {
+            self.remove_role(entry.namespace(), entry.name());
+        } else {
+            self.remove_binding(entry.namespace(), entry.name());
+        }
     }
 }
 

@@ -1,10 +1,11 @@
 //! Max-in-flight limits: 400 read-only and 200 mutating requests at a time.
 //!
 //! Long-running requests (watches, streams) are not counted, and members of `system:masters` are never rejected.
+//! Components in the server's own process bound their concurrency themselves, and are neither counted nor rejected.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use auth::UserInfo;
+use auth::{UserInfo, node::node_name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Default limit on concurrent read-only requests.
@@ -17,6 +18,8 @@ pub const WRITES_MAX: usize = 200;
 pub struct InFlight {
     reads: Arc<Semaphore>,
     writes: Arc<Semaphore>,
+    /// The node whose agent runs in this process. Unlike the other components, it connects over TLS.
+    local_node: Arc<OnceLock<String>>,
 }
 
 /// Occupies an in-flight slot until dropped.
@@ -26,11 +29,24 @@ pub struct Permit(#[allow(dead_code, reason = "held for its drop")] Option<Owned
 impl InFlight {
     /// Creates a limiter with the given numbers of slots.
     pub fn new(reads: usize, writes: usize) -> Self {
-        Self { reads: Arc::new(Semaphore::new(reads)), writes: Arc::new(Semaphore::new(writes)) }
+        Self {
+            reads: Arc::new(Semaphore::new(reads)),
+            writes: Arc::new(Semaphore::new(writes)),
+            local_node: Arc::default(),
+        }
+    }
+
+    /// Exempts the node `name` from the limits. Only the first call has an effect.
+    pub fn set_local_node(&self, name: &str) {
+        self.local_node.get_or_init(|| name.to_owned());
     }
 
     /// Acquires a slot without waiting; `None` if the limit is reached.
     pub fn try_acquire(&self, read: bool, user: &UserInfo) -> Option<Permit> {
+        if self.local_node.get().is_some_and(|local| node_name(user) == Some(local.as_str())) {
+            return Some(Permit(None));
+        }
+
         let kind = if read { &self.reads } else { &self.writes };
         match kind.clone().try_acquire_owned() {
             Ok(permit) => Some(Permit(Some(permit))),
@@ -69,5 +85,19 @@ mod tests {
         assert!(limits.try_acquire(true, &admin).is_some());
         drop(permit);
         assert!(limits.try_acquire(true, &user).is_some());
+    }
+
+    #[test]
+    fn local_node_is_neither_counted_nor_rejected() {
+        let limits = InFlight::new(1, 1);
+        limits.set_local_node("local");
+        let [local, remote] = ["local", "remote"].map(|name| UserInfo {
+            name: format!("system:node:{name}"),
+            groups: vec!["system:nodes".into()],
+            ..UserInfo::default()
+        });
+
+        let permits = [&local, &remote, &local, &remote].map(|user| limits.try_acquire(false, user));
+        assert_eq!(permits.each_ref().map(Option::is_some), [true, true, true, false]);
     }
 }

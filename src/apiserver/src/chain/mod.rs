@@ -4,15 +4,15 @@
 //! panic guard ► request info ► timeout ► authentication ► impersonation ► in-flight limit ► authorization ► endpoint
 //! ```
 //!
-//! In-process clients pass their identity as a request extension. They skip only authentication: limits, authorization
-//! and metrics apply as usual.
+//! In-process clients pass their identity as a request extension. They skip authentication and the in-flight limits;
+//! authorization and metrics apply as usual.
 
 pub mod authorize;
 pub mod impersonate;
 pub mod inflight;
 pub mod request_info;
 
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
 
 use apimachinery::status::Status;
 use auth::{Attributes, AuthError, UserInfo};
@@ -47,8 +47,11 @@ pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     let started = core.clock.now();
     let observation = core.metrics.begin(&info);
     let span = request_span(&info);
-    let handler = with_timeout(core.clone(), info, request, warnings.clone(), span.clone()).instrument(span);
-    let result = AssertUnwindSafe(handler).catch_unwind().await;
+    let result = {
+        // Pinned first, so that the combinators hold a pointer instead of moving the future.
+        let handler = pin!(with_timeout(&core, info, request, warnings.clone(), &span));
+        AssertUnwindSafe(handler.instrument(span.clone())).catch_unwind().await
+    };
     let mut response = result.unwrap_or_else(|_| {
         let text = "This request caused apiserver to panic. Look in the logs for details.\n";
         respond::text(StatusCode::INTERNAL_SERVER_ERROR, text)
@@ -96,16 +99,18 @@ fn request_id(core: &Core, headers: &HeaderMap) -> HeaderValue {
 }
 
 async fn with_timeout(
-    core: Arc<Core>,
+    core: &Arc<Core>,
     info: RequestInfo,
     request: Request<Body>,
     warnings: Warnings,
-    span: Span,
+    span: &Span,
 ) -> Response<Body> {
-    if info.is_long_running(request.uri()) {
-        return into_response(filter_and_route(core, info, request, warnings, span).await);
+    let is_long_running = info.is_long_running(request.uri());
+    let handler = pin!(filter_and_route(core, info, request, warnings, span));
+    if is_long_running {
+        return into_response(handler.await);
     }
-    match tokio::time::timeout(TIMEOUT, filter_and_route(core, info, request, warnings, span)).await {
+    match tokio::time::timeout(TIMEOUT, handler).await {
         Ok(result) => into_response(result),
         Err(_) => respond::status(&fail::timeout(
             "request did not complete within the allotted timeout of 60s; the work it began may still complete",
@@ -118,19 +123,20 @@ fn into_response(result: Result<Response<Body>, Box<Status>>) -> Response<Body> 
 }
 
 async fn filter_and_route(
-    core: Arc<Core>,
+    core: &Arc<Core>,
     info: RequestInfo,
     request: Request<Body>,
     warnings: Warnings,
-    span: Span,
+    span: &Span,
 ) -> Result<Response<Body>, Box<Status>> {
     let (mut head, body) = request.into_parts();
-    let user = identify(&core, &info, &mut head).await?;
+    let is_in_process = head.extensions.get::<UserInfo>().is_some();
+    let user = identify(core, &info, &mut head).await?;
     let request = Request::from_parts(head, body);
     span.record("user", user.name.as_str());
 
     let read = info.is_read();
-    let permit = if info.is_long_running(request.uri()) {
+    let permit = if is_in_process || info.is_long_running(request.uri()) {
         None
     } else {
         let Some(permit) = core.inflight.try_acquire(read, &user) else {
@@ -147,10 +153,10 @@ async fn filter_and_route(
         core.store.check_serving().map_err(|error| fail::store(&error))?;
     }
 
-    check_permission(&core, &attributes(&info, &user)).await?;
+    check_permission(core, &attributes(&info, &user)).await?;
 
     let context = Context { info, user, uri: request.uri().clone(), headers: request.headers().clone(), warnings };
-    let result = endpoints::route(&core, context, request).await;
+    let result = endpoints::route(core, context, request).await;
     drop(permit);
     result
 }

@@ -68,7 +68,7 @@ pub async fn apply(
             }
         }
 
-        let transform = |live: Value| transform(Some(&live));
+        let transform = |live: &Value| transform(Some(live));
         match update::update_object(core, context, resource, subresource, UpdatedObject::Computed(&transform), &options)
             .await
         {

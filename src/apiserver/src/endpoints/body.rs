@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::{json::str_field, status::Status};
+use apimachinery::{json::str_field, schema::parse_unique, status::Status};
 use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderMap, Request};
@@ -82,14 +82,18 @@ pub fn decode(
         Some(BodyType::Protobuf) => from_protobuf(target, bytes)?,
         None => return Err(fail::unknown_body().into()),
     };
-    let mut object = parse(target, &json)?;
+    let canonical = parse_canonical(target, &json);
+    let is_canonical = canonical.is_some();
+    let mut object = canonical.map_or_else(|| parse(target, &json), Ok)?;
     if target.custom.is_some() {
         check_custom_type_meta(target, &object, &json)?;
     } else {
         check_type_meta(core, target, &mut object)?;
     }
 
-    check(target, &json, &mut object, validation, warnings)?;
+    if !is_canonical {
+        check(target, &json, &mut object, validation, warnings)?;
+    }
     apis::set_defaults(&target.group, &target.version, &target.kind, &mut object);
     Ok(object)
 }
@@ -156,6 +160,15 @@ fn go_yaml(error: &serde_yaml_ng::Error) -> String {
         Some(line) => format!("yaml: line {}: {what}", line + scans),
         None => format!("yaml: {what}"),
     }
+}
+
+/// Parses and canonicalizes an object of a built-in kind, unless there may be something to report.
+fn parse_canonical(target: &Target, json: &[u8]) -> Option<Value> {
+    if target.custom.is_some() {
+        return None;
+    }
+    let mut object = parse_unique(json).filter(Value::is_object)?;
+    schemas::try_canonicalize(target, &mut object).then_some(object)
 }
 
 fn parse(target: &Target, json: &Bytes) -> Result<Value, Failure> {

@@ -136,7 +136,7 @@ async fn try_create(
         None => apis::warnings(&resource.group, &resource.kind, &object),
     };
     warnings.into_iter().for_each(|warning| context.warnings.add(warning));
-    admission.validate(Operation::Create, Some(&*convert::from_internal(resource, &object)), None).await?;
+    admission.validate(Operation::Create, Some(&mut object), None).await?;
 
     let (group, stored_name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::full(group, stored_name, namespace, &name);
@@ -151,11 +151,13 @@ async fn try_create(
             .await;
     }
 
+    // A retry can start from the previous attempt's result, unless that was converted or had something allocated.
+    let is_reusable = convert::is_identity(resource) && !services::is_service(resource);
     for _ in 0..MAX_ATTEMPTS {
-        let mut candidate = object.clone();
-        let reservations = services::on_create(core, resource, &mut candidate, false)?;
-        let charges = admission.charges(Operation::Create, &mut candidate, None)?;
-        let stored = convert::to_storage_version(core, resource, candidate).await?;
+        let original = (!is_reusable).then(|| object.clone());
+        let reservations = services::on_create(core, resource, &mut object, false)?;
+        let charges = admission.charges(Operation::Create, &mut object, None)?;
+        let stored = convert::to_storage_version(core, resource, object).await?;
         let encoded = encoding::encode(&stored);
 
         // Convert before committing, so that nothing can fail after the write.
@@ -179,6 +181,7 @@ async fn try_create(
                 if resource.cache(&core.cacher).get(&keys::object(namespace, &name)).is_some() {
                     return Err(fail::already_exists(&resource.group, &resource.name, &name).into());
                 }
+                object = original.unwrap_or(created);
             }
         }
     }

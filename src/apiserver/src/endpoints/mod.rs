@@ -97,7 +97,8 @@ impl Context {
     }
 }
 
-/// Dispatches a request to its handler.
+/// Dispatches a request to its handler. All handlers but `get` are boxed, or every request would pay for moving the
+/// largest future.
 ///
 /// # Errors
 /// Returns 404 or 405 if there is no such handler, or the handler's error.
@@ -106,17 +107,17 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
     let mut table = core.table();
     // Discovery and unknown resources may depend on a CRD that was only just established.
     if info.path.starts_with("/apis") && table.find(&info.group, &info.version, &info.resource).is_none() {
-        crate::custom::sync_table(core).await;
+        Box::pin(crate::custom::sync_table(core)).await;
         table = core.table();
     }
 
     if let Some(service) = aggregated_service(&table, info) {
-        return aggregator::forward(core, &context, service, request).await;
+        return Box::pin(aggregator::forward(core, &context, service, request)).await;
     }
 
     if !info.is_resource {
         if info.path.starts_with("/coracle/") {
-            return route_extra(core, context, request).await;
+            return Box::pin(route_extra(core, context, request)).await;
         }
         return paths::route(core, &context);
     }
@@ -146,27 +147,27 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
         return Err(fail::no_resource().into());
     }
     if !info.subresource.is_empty() {
-        return subresources::route(core, &context, &resource, request).await;
+        return Box::pin(subresources::route(core, &context, &resource, request)).await;
     }
     if !is_verb_allowed(&resource, info) {
         return Err(fail::no_method().into());
     }
     if resource_metrics::is_metrics_resource(&resource) {
-        return resource_metrics::handle(core, &context, &resource).await;
+        return Box::pin(resource_metrics::handle(core, &context, &resource)).await;
     }
     if !resource.is_stored() {
-        return reviews::route(core, &context, &resource, request).await;
+        return Box::pin(reviews::route(core, &context, &resource, request)).await;
     }
 
     match info.verb.as_str() {
         "get" => read::get(core, &context, &resource).await,
-        "list" => list::list(core, &context, &resource).await,
-        "watch" => watch::watch(core, &context, &resource, request).await,
-        "create" => create::create(core, &context, &resource, request).await,
-        "update" => update::update(core, &context, &resource, None, request).await,
-        "patch" => patch::patch(core, &context, &resource, None, request).await,
-        "delete" => delete::delete(core, &context, &resource, request).await,
-        "deletecollection" => delete::collection(core, &context, &resource, request).await,
+        "list" => Box::pin(list::list(core, &context, &resource)).await,
+        "watch" => Box::pin(watch::watch(core, &context, &resource, request)).await,
+        "create" => Box::pin(create::create(core, &context, &resource, request)).await,
+        "update" => Box::pin(update::update(core, &context, &resource, None, request)).await,
+        "patch" => Box::pin(patch::patch(core, &context, &resource, None, request)).await,
+        "delete" => Box::pin(delete::delete(core, &context, &resource, request)).await,
+        "deletecollection" => Box::pin(delete::collection(core, &context, &resource, request)).await,
         _ => Err(fail::no_method().into()),
     }
 }

@@ -7,7 +7,7 @@ use apimachinery::{
     schema::{
         Tree,
         decode::{check_conversion, duplicates},
-        strategic,
+        parse_unique, strategic,
     },
 };
 use axum::body::Body;
@@ -55,8 +55,8 @@ pub async fn patch(
     }
 
     let name = context.info.name.clone();
-    let transform = |current: Value| -> Result<Value, Failure> {
-        let mut patched = apply_patch(&target, &media, &bytes, &current, options.field_validation, &context.warnings)?;
+    let transform = |current: &Value| -> Result<Value, Failure> {
+        let mut patched = apply_patch(&target, &media, &bytes, current, options.field_validation, &context.warnings)?;
         update::check_name(&patched, &name)?;
         create::check_namespace(resource, &mut patched, resource.namespace_of(&context.info))?;
         Ok(patched)
@@ -108,17 +108,62 @@ pub fn apply_patch(
     validation: FieldValidation,
     warnings: &Warnings,
 ) -> Result<Value, Failure> {
-    let reject = |msg: &str| Box::new(fail::bad_request(format!("error decoding patch: {msg}")));
+    let (patch, mut problems) = parse(media, bytes)?;
+    let mut patched = merge(target, media, current, &patch)?;
+
+    // kube-apiserver's error quotes the patch for a strategic merge patch, and otherwise the patched object.
+    let invalid = |msg: String| {
+        let bad_value = match media {
+            STRATEGIC_PATCH => gotext::plain(&patch),
+            _ => gotext::json(&merge(target, media, current, &patch).unwrap_or_default()),
+        };
+        let message = format!("Invalid value: {}: {msg}", gotext::quote(&bad_value));
+        Box::new(fail::invalid_one("", "", "", "patch", "FieldValueInvalid", &message))
+    };
+
+    if !schemas::try_canonicalize(target, &mut patched) {
+        if media == STRATEGIC_PATCH
+            && let Some(schema) = schemas::lookup(target)
+        {
+            check_conversion(&schema, &patched).map_err(|error| invalid(error.to_string()))?;
+        }
+        problems.extend(schemas::canonicalize(target, &mut patched).map_err(&invalid)?);
+    }
+
+    match validation {
+        FieldValidation::Ignore => {}
+        FieldValidation::Warn => problems.into_iter().for_each(|problem| warnings.add(problem)),
+        FieldValidation::Strict if problems.is_empty() => {}
+        FieldValidation::Strict => return Err(invalid(format!("strict decoding error: {}", problems.join(", ")))),
+    }
+
+    apis::set_defaults(&target.group, &target.version, &target.kind, &mut patched);
+    Ok(patched)
+}
+
+fn malformed(msg: &str) -> Failure {
+    fail::bad_request(format!("error decoding patch: {msg}")).into()
+}
+
+/// Returns the patch, and a message for each of its duplicate fields.
+fn parse(media: &str, bytes: &[u8]) -> Result<(Value, Vec<String>), Failure> {
+    if let Some(patch) = parse_unique(bytes) {
+        return Ok((patch, Vec::new()));
+    }
+
     let tree: Tree = serde_json::from_slice(bytes)
-        .map_err(|error| reject(&gojson::syntax_error(bytes).unwrap_or_else(|| error.to_string())))?;
-    let mut problems = if media == JSON_PATCH { Vec::new() } else { duplicates(&tree) };
-    let patch = Value::from(tree);
+        .map_err(|error| malformed(&gojson::syntax_error(bytes).unwrap_or_else(|| error.to_string())))?;
+    let problems = if media == JSON_PATCH { Vec::new() } else { duplicates(&tree) };
+    Ok((tree.into(), problems))
+}
+
+fn merge(target: &body::Target, media: &str, current: &Value, patch: &Value) -> Result<Value, Failure> {
     let mut patched = match media {
         JSON_PATCH => {
-            let Value::Array(operations) = &patch else {
+            let Value::Array(operations) = patch else {
                 let msg =
-                    format!("json: cannot unmarshal {} into Go value of type []handlers.jsonPatchOp", go_kind(&patch));
-                return Err(reject(&msg));
+                    format!("json: cannot unmarshal {} into Go value of type []handlers.jsonPatchOp", go_kind(patch));
+                return Err(malformed(&msg));
             };
 
             if operations.len() > OPERATIONS_MAX {
@@ -128,19 +173,19 @@ pub fn apply_patch(
                 );
                 return Err(fail::status(413, "RequestEntityTooLarge", message, None).into());
             }
-            json_patch(current, &patch).ok_or_else(|| Box::new(fail::unprocessable()))?
+            json_patch(current, patch).ok_or_else(|| Box::new(fail::unprocessable()))?
         }
         MERGE_PATCH | STRATEGIC_PATCH if !patch.is_object() => {
             let msg =
-                format!("json: cannot unmarshal {} into Go value of type map[string]interface {{}}", go_kind(&patch));
-            return Err(reject(&msg));
+                format!("json: cannot unmarshal {} into Go value of type map[string]interface {{}}", go_kind(patch));
+            return Err(malformed(&msg));
         }
         MERGE_PATCH => {
             let mut patched = current.clone();
-            json_patch::merge(&mut patched, &patch);
+            json_patch::merge(&mut patched, patch);
             patched
         }
-        STRATEGIC_PATCH => strategic_patch(target, current, &patch)?,
+        STRATEGIC_PATCH => strategic_patch(target, current, patch)?,
         _ => return Err(fail::unknown_patch().into()),
     };
     if !patched.is_object() {
@@ -150,29 +195,6 @@ pub fn apply_patch(
     // A patch cannot change the object's type.
     patched["apiVersion"] = target.api_version().into();
     patched["kind"] = target.kind.clone().into();
-
-    // kube-apiserver's error quotes the patch for a strategic merge patch, and otherwise the patched object.
-    let bad_value = if media == STRATEGIC_PATCH { gotext::plain(&patch) } else { gotext::json(&patched) };
-    let invalid = |msg: String| {
-        let message = format!("Invalid value: {}: {msg}", gotext::quote(&bad_value));
-        Box::new(fail::invalid_one("", "", "", "patch", "FieldValueInvalid", &message))
-    };
-
-    if media == STRATEGIC_PATCH
-        && let Some(schema) = schemas::lookup(target)
-    {
-        check_conversion(&schema, &patched).map_err(|error| invalid(error.to_string()))?;
-    }
-
-    problems.extend(schemas::canonicalize(target, &mut patched).map_err(&invalid)?);
-    match validation {
-        FieldValidation::Ignore => {}
-        FieldValidation::Warn => problems.into_iter().for_each(|problem| warnings.add(problem)),
-        FieldValidation::Strict if problems.is_empty() => {}
-        FieldValidation::Strict => return Err(invalid(format!("strict decoding error: {}", problems.join(", ")))),
-    }
-
-    apis::set_defaults(&target.group, &target.version, &target.kind, &mut patched);
     Ok(patched)
 }
 

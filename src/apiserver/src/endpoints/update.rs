@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use admission::Operation;
-use apimachinery::field::ErrorList;
+use apimachinery::{field::ErrorList, structured::equal_except_times};
 use axum::body::Body;
 use http::{Request, StatusCode};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::{Context, Failure, HandlerResult, Renderer, body, create, options::WriteOptions};
@@ -28,10 +29,10 @@ const MAX_ATTEMPTS: usize = 8;
 
 /// The source of an update's new object, like upstream's `UpdatedObjectInfo`.
 pub enum UpdatedObject<'a> {
-    /// The complete object, as sent by the client.
-    Provided(Value),
+    /// The complete object, as sent by the client; called again on each retry.
+    Provided(&'a (dyn Fn() -> Result<Value, Failure> + Send + Sync)),
     /// A function of the current object; called again on each retry.
-    Computed(&'a (dyn Fn(Value) -> Result<Value, Failure> + Send + Sync)),
+    Computed(&'a (dyn Fn(&Value) -> Result<Value, Failure> + Send + Sync)),
 }
 
 /// Handles an update request and responds with the updated object.
@@ -46,14 +47,22 @@ pub async fn update(
     let options = WriteOptions::parse(&context.uri, "UpdateOptions")?;
     let bytes = body::read(request).await?;
     let kind = body::Target::for_resource(resource);
-    let mut object = body::decode(core, &kind, &context.headers, &bytes, options.field_validation, &context.warnings)?;
     let namespace = resource.namespace_of(&context.info);
-    create::check_namespace(resource, &mut object, namespace)?;
-    check_name(&object, &context.info.name)?;
+    let decode = || -> Result<Value, Failure> {
+        let mut object =
+            body::decode(core, &kind, &context.headers, &bytes, options.field_validation, &context.warnings)?;
+        create::check_namespace(resource, &mut object, namespace)?;
+        check_name(&object, &context.info.name)?;
+        Ok(object)
+    };
+
+    // Retries are rare, so they decode the body again, and the first attempt needs no copy.
+    let decoded = Mutex::new(Some(decode()?));
+    let provided = || decoded.lock().take().map_or_else(decode, Ok);
 
     if subresource.is_some() || !strategy::creates_on_update(&resource.group, &resource.name) {
         let object =
-            update_object(core, context, resource, subresource, UpdatedObject::Provided(object), &options).await?;
+            update_object(core, context, resource, subresource, UpdatedObject::Provided(&provided), &options).await?;
         return renderer.object(StatusCode::OK, object);
     }
 
@@ -63,8 +72,8 @@ pub async fn update(
         if !exists() {
             core.cacher.sync().await?;
             if !exists() {
-                check_uid(resource, &object, &Value::Null)?;
-                let mut new = object.clone();
+                let mut new = provided()?;
+                check_uid(resource, &new, &Value::Null)?;
                 // Like kube-apiserver, ignore the resourceVersion in a create-on-update.
                 meta::remove(&mut new, "resourceVersion");
                 match create::create_object(core, context, resource, new, &options).await {
@@ -75,9 +84,7 @@ pub async fn update(
             }
         }
 
-        match update_object(core, context, resource, subresource, UpdatedObject::Provided(object.clone()), &options)
-            .await
-        {
+        match update_object(core, context, resource, subresource, UpdatedObject::Provided(&provided), &options).await {
             // Deleted concurrently: retry as a create.
             Err(failure) if failure.code == 404 => {}
             updated => return renderer.object(StatusCode::OK, updated?),
@@ -173,8 +180,8 @@ async fn try_update(
     let name = &context.info.name;
     let old = convert::read(core, resource, entry).await?;
     let mut new = match updated {
-        UpdatedObject::Provided(object) => object.clone(),
-        UpdatedObject::Computed(transform) => transform(old.clone())?,
+        UpdatedObject::Provided(provided) => provided()?,
+        UpdatedObject::Computed(transform) => transform(&old)?,
     };
     let conditional =
         check_version(resource, &new, &old, entry.revision, matches!(updated, UpdatedObject::Computed(_)))?;
@@ -218,7 +225,7 @@ async fn try_update(
         warnings.into_iter().for_each(|warning| context.warnings.add(warning));
 
         let allocates = subresource == Some("status")
-            && new.pointer("/status/allocation") != internal_old.pointer("/status/allocation");
+            && new["status"].get("allocation") != internal_old["status"].get("allocation");
         let mut all_errors =
             ErrorList::from_iter(allocates.then(|| admin_access::check(core, resource, subresource, &new)).flatten());
         all_errors.extend(errors);
@@ -231,23 +238,28 @@ async fn try_update(
         None => apis::update_warnings(&resource.group, &resource.kind, subresource, &new, &internal_old),
     };
     warnings.into_iter().for_each(|warning| context.warnings.add(warning));
-    admission.validate(Operation::Update, Some(&*convert::from_internal(resource, &new)), Some(&old)).await?;
+    admission.validate(Operation::Update, Some(&mut new), Some(&old)).await?;
     escalation::check(core, context, resource, &new, Some(&old))?;
 
     let charges = admission.charges(Operation::Update, &mut new, Some(&old))?;
     let reservations = services::on_update(core, resource, &mut new, &internal_old, options.dry_run)?;
     let stored = convert::to_storage_version(core, resource, new).await?;
     let encoded = encoding::encode(&stored);
-    let mut response = convert::to_served_version(core, resource, stored.clone()).await?;
+    let completes_deletion = subresource != Some("status") && should_remove(resource, &stored, &old);
+    let is_noop = if convert::is_identity(resource) {
+        equal_except_times(&stored, &old)
+    } else {
+        equal_except_times(&stored, &entry.decode())
+    };
+    let mut response = convert::to_served_version(core, resource, stored).await?;
     let (group, stored_name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::full(group, stored_name, resource.namespace_of(&context.info), name);
-    let completes_deletion = subresource != Some("status") && should_remove(resource, &stored, &old);
     if options.dry_run {
         encoding::set_resource_version(&mut response, entry.revision);
         return Ok(Attempt::Done(response));
     }
 
-    if !completes_deletion && reservations.is_empty() && is_noop(&encoded, entry) {
+    if !completes_deletion && reservations.is_empty() && is_noop {
         // A no-op update writes nothing and produces no watch event.
         encoding::set_resource_version(&mut response, entry.revision);
         keep_managed_fields(&mut response, &old);
@@ -346,17 +358,6 @@ fn check_version(resource: &Resource, new: &Value, old: &Value, revision: u64, p
         return Err(fail::bad_request(format!("invalid resource version: {msg}")).into());
     }
     Err(fail::modified(&resource.group, &resource.name, name).into())
-}
-
-/// Returns whether the object equals the stored one, ignoring `managedFields` timestamps.
-fn is_noop(encoded: &encoding::EncodedObject, entry: &Entry) -> bool {
-    if encoded.stored() == entry.encoded.stored() {
-        return true;
-    }
-    let (Ok(mut new), Ok(mut stored)) = (encoded.decode(0), entry.encoded.decode(0)) else { return false };
-    managed_fields::strip_timestamps(&mut new);
-    managed_fields::strip_timestamps(&mut stored);
-    new == stored
 }
 
 fn keep_managed_fields(response: &mut Value, old: &Value) {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use apimachinery::typed_view::{DecodeError, decode_without_metadata};
 use auth::{
     Attributes,
-    rbac::{RoleError, all_permissions},
+    rbac::{GROUP, RoleError, all_permissions, uncovered_rules},
 };
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, RoleBinding};
 use serde_json::Value;
@@ -18,8 +18,6 @@ use crate::{
     fail,
     resources::Resource,
 };
-
-const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Rejects a role or binding that grants permissions which the requester does not hold.
 ///
@@ -36,9 +34,10 @@ pub fn check(
     if !is_rbac || context.user.groups.iter().any(|group| group == "system:masters") {
         return Ok(());
     }
-    let fail_closed = |error: DecodeError| -> Failure {
+    let undecodable = |error: &DecodeError| -> Failure {
         fail::forbidden(&resource.group, &resource.name, meta::str_field(new, "name"), &error.to_string()).into()
     };
+    let fail_closed = |error: DecodeError| undecodable(&error);
 
     match resource.name.as_str() {
         "roles" | "clusterroles" => {
@@ -66,10 +65,10 @@ pub fn check(
                 return Ok(());
             }
 
-            match core.authorizers.rbac.role_rules(role, &context.info.namespace) {
+            match core.authorizers.rbac.read(|rbac| rbac.role_rules(role, &context.info.namespace).map(<[_]>::to_vec)) {
                 Ok(rules) => require_permissions(core, context, resource, new, &rules),
                 Err(RoleError::NotFound { .. }) => Err(fail::not_found(GROUP, roles, &role.name).into()),
-                Err(RoleError::Decode(error)) => Err(fail_closed(error)),
+                Err(RoleError::Decode(error)) => Err(undecodable(&error)),
             }
         }
         _ => Ok(()),
@@ -108,7 +107,8 @@ fn require_permissions(
     new: &Value,
     rules: &[PolicyRule],
 ) -> Result<(), Failure> {
-    let missing = core.authorizers.rbac.uncovered_rules(&context.user, &context.info.namespace, rules);
+    let held = core.authorizers.rbac.read(|rbac| rbac.rules_for(&context.user, &context.info.namespace));
+    let missing = uncovered_rules(&held, rules);
     if missing.is_empty() {
         return Ok(());
     }

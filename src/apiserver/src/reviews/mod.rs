@@ -117,7 +117,7 @@ fn subject(review: &Value) -> UserInfo {
 }
 
 fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
-    let mut rules = core.authorizers.rbac.rules_for(user, namespace);
+    let mut rules = core.authorizers.rbac.read(|rbac| rbac.rules_for(user, namespace));
     if user.groups.iter().any(|group| group == "system:masters") {
         rules.extend(auth::rbac::all_permissions());
     }

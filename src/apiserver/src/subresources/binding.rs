@@ -82,17 +82,17 @@ async fn apply_binding(
         .collect();
 
     let now = core.clock.now();
-    let transform = |pod: Value| -> Result<Value, Failure> {
+    let transform = |pod: &Value| -> Result<Value, Failure> {
         let conflict = |msg: String| -> Failure { Box::new(fail::conflict("", "pods/binding", name, &msg)) };
         let uid = meta::str_field(binding, "uid");
-        if !uid.is_empty() && uid != meta::str_field(&pod, "uid") {
+        if !uid.is_empty() && uid != meta::str_field(pod, "uid") {
             let msg = format!(
                 "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
-                meta::str_field(&pod, "uid")
+                meta::str_field(pod, "uid")
             );
             return Err(conflict(msg));
         }
-        if !meta::str_field(&pod, "deletionTimestamp").is_empty() {
+        if !meta::str_field(pod, "deletionTimestamp").is_empty() {
             return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
         }
         let bound = pod.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
@@ -104,7 +104,7 @@ async fn apply_binding(
         if gated {
             return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
         }
-        let mut pod = pod;
+        let mut pod = pod.clone();
         pod["spec"]["nodeName"] = node.clone().into();
         if let Some(annotations) = binding.pointer("/metadata/annotations").and_then(Value::as_object) {
             let existing = meta::metadata(&mut pod).entry("annotations").or_insert_with(|| json!({}));

@@ -76,7 +76,8 @@ async fn add_disruption_condition(
     resource: &Arc<Resource>,
 ) -> Result<(), Failure> {
     let now = meta::time(core.clock.now());
-    let transform = |mut pod: Value| -> Result<Value, Failure> {
+    let transform = |pod: &Value| -> Result<Value, Failure> {
+        let mut pod = pod.clone();
         let condition = json!({
             "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
             "message": "Eviction API: evicting", "lastProbeTime": null, "lastTransitionTime": now,

@@ -50,15 +50,18 @@ pub async fn route(
         return Err(fail::no_method().into());
     }
 
+    // Infrequent handlers with large futures are boxed.
     match (resource.group.as_str(), resource.name.as_str(), info.subresource.as_str()) {
         ("", "pods", "binding") => binding::bind(core, context, resource, request).await,
-        ("", "pods", "eviction") => eviction::evict(core, context, resource, request).await,
-        ("", "pods", "log") => log::log(core, context, resource, request).await,
-        ("", "pods", "exec" | "attach" | "portforward") => stream::stream(core, context, resource, request).await,
+        ("", "pods", "eviction") => Box::pin(eviction::evict(core, context, resource, request)).await,
+        ("", "pods", "log") => Box::pin(log::log(core, context, resource, request)).await,
+        ("", "pods", "exec" | "attach" | "portforward") => {
+            Box::pin(stream::stream(core, context, resource, request)).await
+        }
         ("", "serviceaccounts", "token") => token::request(core, context, resource, request).await,
         ("", "namespaces", "finalize") => namespace::finalize(core, context, resource, request).await,
-        (_, _, "scale") => scale::scale(core, context, resource, request).await,
-        ("", "nodes" | "pods" | "services", "proxy") => proxy::proxy(core, context, resource, request).await,
+        (_, _, "scale") => Box::pin(scale::scale(core, context, resource, request)).await,
+        ("", "nodes" | "pods" | "services", "proxy") => Box::pin(proxy::proxy(core, context, resource, request)).await,
         _ => endpoints::handle_object_subresource(core, context, resource, request).await,
     }
 }

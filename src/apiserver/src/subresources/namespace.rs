@@ -25,8 +25,8 @@ pub async fn finalize(
     let bytes = body::read(request).await?;
     let target = body::Target::for_resource(resource);
     let provided = body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
-    let transform = |namespace: Value| -> Result<Value, Failure> {
-        let mut namespace = namespace;
+    let transform = |namespace: &Value| -> Result<Value, Failure> {
+        let mut namespace = namespace.clone();
         let version = meta::str_field(&provided, "resourceVersion").to_owned();
         if !version.is_empty() {
             meta::set(&mut namespace, "resourceVersion", version);

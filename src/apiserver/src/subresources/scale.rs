@@ -73,12 +73,12 @@ pub async fn scale(
         return renderer.write(code, &to_scale(resource, &object));
     }
 
-    let transform = |object: Value| -> Result<Value, Failure> {
+    let transform = |object: &Value| -> Result<Value, Failure> {
         let desired = match &provided {
             Some(provided) => provided.clone(),
             None => {
-                let mut current = to_scale(resource, &object);
-                let missing = missing_replicas(resource, &object);
+                let mut current = to_scale(resource, object);
+                let missing = missing_replicas(resource, object);
                 if missing.is_some() {
                     current["spec"]["replicas"] = UNSET_REPLICAS.into();
                 }
@@ -95,7 +95,7 @@ pub async fn scale(
                 patched
             }
         };
-        let mut changed = object;
+        let mut changed = object.clone();
         let version = meta::str_field(&desired, "resourceVersion").to_owned();
         if !version.is_empty() {
             meta::set(&mut changed, "resourceVersion", version);

@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
+use admission::Operation;
 use apimachinery::json::{str_field, string_vec_at};
+use auth::tokens::ServiceAccountRef;
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
 
 use crate::{
+    admit::Admission,
     core::Core,
     endpoints::{Context, Failure, HandlerResult, Renderer, body, check_namespace, options::WriteOptions},
     fail, keys, managed_fields,
@@ -49,9 +52,13 @@ pub async fn request(
     let manager = context.field_manager(options.field_manager.as_deref());
     managed_fields::on_create(&review, &mut token_request, &manager, core.clock.now());
     core.cacher.sync().await?;
+    let admission = Admission::new(core, context, resource, Some("token"), options.dry_run);
+    admission.validate_builtin(Operation::Create, Some(&mut token_request), None)?;
 
     let account = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
-    let account = account.ok_or_else(|| Box::new(fail::not_found("", "serviceaccounts", &info.name)))?.object();
+    let account = account.ok_or_else(|| Box::new(fail::not_found("", "serviceaccounts", &info.name)))?;
+    let account =
+        ServiceAccountRef { namespace: info.namespace.clone(), name: info.name.clone(), uid: account.encoded.uid() };
     check_uid(&token_request, &account)?;
     let seconds =
         token_request.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(DEFAULT_EXPIRATION_SECONDS);
@@ -65,20 +72,15 @@ pub async fn request(
         None => None,
     };
 
-    let account_ref = auth::tokens::ServiceAccountRef {
-        namespace: info.namespace.clone(),
-        name: info.name.clone(),
-        uid: meta::str_field(&account, "uid").to_owned(),
-    };
     let now = core.clock.now();
     let issued = core
         .tokens
-        .sign(&account_ref, bound_to.as_ref(), &audiences, seconds, now)
+        .sign(&account, bound_to.as_ref(), &audiences, seconds, now)
         .map_err(|error| Box::new(fail::internal(error)))?;
     let expires = now.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(now);
 
     // The response echoes the request's metadata, with the ServiceAccount's name and UID.
-    for (field, value) in [("name", &info.name), ("uid", &account_ref.uid), ("creationTimestamp", &meta::time(now))] {
+    for (field, value) in [("name", &info.name), ("uid", &account.uid), ("creationTimestamp", &meta::time(now))] {
         meta::set(&mut token_request, field, value.as_str());
     }
 
@@ -110,15 +112,15 @@ fn check_name(token_request: &Value, name: &str) -> Result<(), Failure> {
 }
 
 /// A UID in the request must match the ServiceAccount, which may have been re-created.
-fn check_uid(token_request: &Value, account: &Value) -> Result<(), Failure> {
-    let (requested, actual_uid) = (meta::str_field(token_request, "uid"), meta::str_field(account, "uid"));
+fn check_uid(token_request: &Value, account: &ServiceAccountRef) -> Result<(), Failure> {
+    let (requested, actual_uid) = (meta::str_field(token_request, "uid"), account.uid.as_str());
     if requested.is_empty() || requested == actual_uid {
         return Ok(());
     }
     let msg = format!(
         "the UID in the token request ({requested}) does not match the UID of the service account ({actual_uid})"
     );
-    Err(fail::conflict("authentication.k8s.io", "TokenRequest", meta::str_field(account, "name"), &msg).into())
+    Err(fail::conflict("authentication.k8s.io", "TokenRequest", &account.name, &msg).into())
 }
 
 fn check_expiration(seconds: i64) -> Result<(), Failure> {
@@ -144,7 +146,7 @@ fn check_expiration(seconds: i64) -> Result<(), Failure> {
 /// Resolves `boundObjectRef`. The token is valid only while this object exists.
 fn bound_object(
     core: &Core,
-    account: &Value,
+    account: &ServiceAccountRef,
     reference: &Value,
     namespace: &str,
 ) -> Result<auth::tokens::BoundObject, Failure> {
@@ -161,19 +163,19 @@ fn bound_object(
     };
     let (resource, namespace) = location;
     let object = core.cacher.resource("", resource).and_then(|cache| cache.get(&keys::object(namespace, name)));
-    let object = object.ok_or_else(|| Box::new(fail::not_found("", resource, name)))?.object();
+    let object = object.ok_or_else(|| Box::new(fail::not_found("", resource, name)))?;
     if kind == "Pod" {
-        let used = object.pointer("/spec/serviceAccountName").and_then(Value::as_str).unwrap_or("default");
-        if used != meta::str_field(account, "name") {
+        let used = Some(object.field("spec.serviceAccountName")).filter(|name| !name.is_empty()).unwrap_or("default");
+        if used != account.name {
             let msg = format!(
                 "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
-                meta::str_field(account, "name")
+                account.name
             );
             return Err(fail::bad_request(msg).into());
         }
     }
 
-    let actual_uid = meta::str_field(&object, "uid");
+    let actual_uid = object.encoded.uid();
     if !uid.is_empty() && uid != actual_uid {
         let msg = format!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have been deleted and then recreated"
@@ -181,17 +183,13 @@ fn bound_object(
         return Err(fail::conflict("", kind, name, &msg).into());
     }
 
-    let node = object.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
-    let node_uid = core
-        .cacher
-        .resource("", "nodes")
-        .and_then(|nodes| nodes.get(node))
-        .map(|node| meta::str_field(&node.object(), "uid").to_owned());
+    let node = object.field("spec.nodeName");
+    let node_uid = core.cacher.resource("", "nodes").and_then(|nodes| nodes.get(node)).map(|node| node.encoded.uid());
 
     Ok(auth::tokens::BoundObject {
         kind: kind.to_owned(),
         name: name.to_owned(),
-        uid: actual_uid.to_owned(),
+        uid: actual_uid,
         node: (kind == "Pod" && !node.is_empty()).then(|| (node.to_owned(), node_uid.unwrap_or_default())),
     })
 }

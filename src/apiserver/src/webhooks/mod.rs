@@ -70,7 +70,7 @@ pub async fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Op
     let webhooks = webhooks(attrs, "mutatingwebhookconfigurations");
     let mut invoked: Vec<(usize, Value)> = Vec::new();
     for (index, (configuration, webhook)) in webhooks.iter().enumerate() {
-        if dispatch(attrs, configuration, webhook, Some(&mut *object), old).await? {
+        if Box::pin(dispatch(attrs, configuration, webhook, Some(&mut *object), old)).await? {
             invoked.push((index, object.clone()));
         }
     }
@@ -79,7 +79,7 @@ pub async fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Op
     for (index, after_invocation) in invoked {
         let (configuration, webhook) = &webhooks[index];
         if webhook["reinvocationPolicy"] == "IfNeeded" && after_invocation != *object {
-            dispatch(attrs, configuration, webhook, Some(&mut *object), old).await?;
+            Box::pin(dispatch(attrs, configuration, webhook, Some(&mut *object), old)).await?;
         }
     }
     Ok(())
@@ -102,7 +102,7 @@ pub async fn validate(
     all.extend(webhooks(attrs, "validatingwebhookconfigurations"));
     for (configuration, webhook) in all {
         let mut copy = object.cloned();
-        dispatch(attrs, &configuration, &webhook, copy.as_mut(), old).await?;
+        Box::pin(dispatch(attrs, &configuration, &webhook, copy.as_mut(), old)).await?;
         if copy.as_ref() != object {
             let msg = format!("admission webhook {:?} may not change the object", webhook_name(&webhook));
             return Err(fail::internal(msg).into());

@@ -94,7 +94,8 @@ fn port_key(port: u16) -> Bytes {
     Bytes::from(format!("{NODE_PORTS}{port}"))
 }
 
-fn is_service(resource: &Resource) -> bool {
+/// Returns whether writes of the resource allocate cluster IPs and node ports.
+pub fn is_service(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.name == "services"
 }
 
