@@ -275,6 +275,7 @@ impl Store {
         }
 
         self.write_index(&next)?;
+        next.index_names();
         let before = std::mem::replace(&mut *index, next);
         let removed = before.images.values().filter(|image| !index.images.contains_key(&image.id));
         let trash = self.discard(removed.flat_map(ImageRecord::content), &index);

@@ -1,7 +1,7 @@
 //! The index of images and their names, stored in `images.json`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     fs, io,
     path::Path,
 };
@@ -15,6 +15,8 @@ use crate::{ImageError, ImageRecord, blobs::Digest, reference};
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub images: BTreeMap<Digest, ImageRecord>,
+    #[serde(skip)]
+    by_name: HashMap<String, Digest>,
 }
 
 /// The references under which an image is added.
@@ -42,25 +44,37 @@ impl Names {
 impl Index {
     /// Reads the index at `path`. A missing file is an empty index.
     pub fn read(path: &Path) -> Result<Self, ImageError> {
-        match fs::read(path) {
+        let mut index: Self = match fs::read(path) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| ImageError::Layout {
                 image: path.display().to_string(),
                 problem: format!("the image index is corrupt: {error}"),
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(ImageError::io("read", path)(error)),
-        }
+        }?;
+        index.index_names();
+        Ok(index)
     }
 
     /// Looks up an image by tag, digest or ID.
     pub fn find(&self, reference: &str) -> Option<&ImageRecord> {
-        if let Some(record) =
-            self.images.values().find(|image| image.id.as_str() == reference || image.id.hex() == reference)
-        {
+        let id = Digest::parse(reference).or_else(|_| Digest::parse(&format!("sha256:{reference}")));
+        if let Some(record) = id.ok().and_then(|id| self.images.get(&id)) {
             return Some(record);
         }
         let name = normalize(reference).ok()?;
-        self.images.values().find(|image| image.tags.contains(&name) || image.digests.contains(&name))
+        self.images.get(self.by_name.get(&name)?)
+    }
+
+    /// Rebuilds the lookup of tags and digests, after a change to `images`.
+    pub fn index_names(&mut self) {
+        // If images share a name, the lowest ID wins.
+        let names = self
+            .images
+            .values()
+            .rev()
+            .flat_map(|image| image.tags.iter().chain(&image.digests).map(|name| (name.clone(), image.id.clone())));
+        self.by_name = names.collect();
     }
 
     /// Returns all content that images reference.
