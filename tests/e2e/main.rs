@@ -29,6 +29,7 @@ mod local_volumes;
 mod mesh;
 mod network;
 mod node_join;
+mod node_limits;
 mod offline_cache;
 mod pod_files;
 mod pod_network;

@@ -15,6 +15,7 @@ use crate::{
     eviction::Pressures,
     images::Images,
     logs::rotation::Rotation,
+    node::NodeLimits,
     object_cache::ObjectCache,
     pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo},
     probes::Prober,
@@ -51,6 +52,8 @@ pub struct Context {
     pub restarts: Mutex<Backoff<String>>,
     /// The node resources allocated to Pods.
     pub allocations: Allocations,
+    /// The limits at which the node stops admitting Pods.
+    pub limits: NodeLimits,
     /// The mirror Pods of static Pods.
     pub mirrors: Mirrors,
     /// The node's current pressure conditions.

@@ -70,7 +70,7 @@ use crate::{
     image_gc::ImageGc,
     images::Images,
     logs::rotation::Rotation,
-    node::{Capacity, NodeManager, RuntimeLink, node_labels},
+    node::{Capacity, NodeLimits, NodeManager, RuntimeLink, node_labels},
     object_cache::ObjectCache,
     pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo, predicates::NodeView},
     pods::Pods,
@@ -140,6 +140,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     register_metrics(&context, &pods);
 
     let (link, link_receiver) = watch::channel(RuntimeLink::default());
+    tasks.spawn("node-limits", NodeLimits::follow(context.clone(), link_receiver.clone()));
     let manager = NodeManager::new(context.clone(), capacity, port, link_receiver);
     let metrics = context.config.metrics.clone();
     let usage = Usage::new(context.config.clock.now());
@@ -202,6 +203,7 @@ fn build_context(
         prober: Arc::new(Prober::new(cri.clone(), config.listen_port)),
         restarts: Mutex::default(),
         allocations: Allocations::new(&capacity.allocatable(), as_registered),
+        limits: NodeLimits::new(capacity),
         mirrors: Mirrors::default(),
         pressures: watch::Sender::default(),
         node: ArcSwap::from_pointee(node),

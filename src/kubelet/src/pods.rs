@@ -193,9 +193,12 @@ impl Pods {
             return AdmissionResult::default();
         }
 
-        let Context { admission, allocations, pressures, .. } = &*self.context;
+        let Context { admission, allocations, limits, pressures, .. } = &*self.context;
         let admitted = check_pressures(pod, &pressures.borrow()).and_then(|()| admission.check(pod));
-        let admitted = admitted.and_then(|()| check_os(pod)).and_then(|()| allocations.admit(pod));
+        let admitted = admitted
+            .and_then(|()| check_os(pod))
+            .and_then(|()| limits.check(pod))
+            .and_then(|()| allocations.admit(pod));
         let preempted = match admitted {
             Ok(preempted) => preempted,
             Err(rejected) => return AdmissionResult { rejected: Some(rejected), ..AdmissionResult::default() },

@@ -45,6 +45,10 @@ impl RuntimeService for CriRuntime {
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
+        if let Some(reason) = request.metadata().get(cri::capacity::WAIT_WHILE_REASON) {
+            self.pods.wait_while_shortage(reason.to_str().unwrap_or_default()).await?;
+        }
+
         let cidr = self.pods.pod_cidr();
         let condition = |kind: &str, fault: Option<(&str, &str)>| v1::RuntimeCondition {
             r#type: kind.to_owned(),
@@ -55,7 +59,12 @@ impl RuntimeService for CriRuntime {
 
         let shutdown = self.pods.shutdown.is_cancelled().then_some(("RuntimeEnding", "the runtime is shutting down"));
         let no_cidr = cidr.is_none().then_some(("NoPodCIDR", "the Pod CIDR is not known yet"));
-        let conditions = vec![condition("RuntimeReady", shutdown), condition("NetworkReady", no_cidr)];
+        let shortage = self.pods.check_capacity().map(|shortage| (shortage.reason(), shortage.to_string()));
+        let conditions = vec![
+            condition("RuntimeReady", shutdown),
+            condition("NetworkReady", no_cidr),
+            condition(cri::capacity::CONDITION, shortage.as_ref().map(|(reason, message)| (*reason, message.as_str()))),
+        ];
         let user_namespaces = std::path::Path::new("/proc/self/ns/user").exists();
         let handlers = RUNTIME_HANDLERS.iter().map(|name| v1::RuntimeHandler {
             name: (*name).to_owned(),

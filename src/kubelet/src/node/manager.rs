@@ -23,7 +23,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     capacity::{self, Capacity},
-    images, lease, status,
+    images, lease, limits, status,
 };
 use crate::{Config, context::Context, events::Severity, retry::RetryBackoff};
 
@@ -33,11 +33,12 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(300);
 const RUNTIME_DOWN_GRACE: Duration = Duration::from_secs(10);
 
 /// For each node condition, the event reasons for becoming true and for becoming false.
-const CONDITION_EVENTS: [(&str, &str, &str); 4] = [
+const CONDITION_EVENTS: [(&str, &str, &str); 5] = [
     ("Ready", "NodeReady", "NodeNotReady"),
     ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
     ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
     ("PIDPressure", "NodeHasInsufficientPID", "NodeHasSufficientPID"),
+    (limits::CONDITION, "NodeOutOfCapacity", "NodeHasCapacity"),
 ];
 
 /// The delay that batches the pulls of Pods started together into one status update.
@@ -108,6 +109,7 @@ impl NodeManager {
 
         self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
         let mut pressures = self.context.pressures.subscribe();
+        let mut shortages = self.context.limits.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
         let mut ingress = self.context.config.ingress.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
@@ -155,6 +157,7 @@ impl NodeManager {
                 },
                 Ok(()) = self.link.changed() => self.on_link_change(),
                 Ok(()) = pressures.changed() => {}
+                Ok(()) = shortages.changed() => {}
                 Some(()) = changed(load_balancer.as_mut()) => {}
                 Some(()) = changed(ingress.as_mut()) => {}
                 () = self.context.images.pulled(), if images_at.is_none() => {
@@ -230,6 +233,7 @@ impl NodeManager {
                 port: self.port,
                 images: self.images.as_deref(),
                 pressures: self.context.pressures.borrow().clone(),
+                shortage: self.context.limits.shortage(),
                 runtime: &self.runtime,
                 not_ready,
                 now: config.clock.now(),

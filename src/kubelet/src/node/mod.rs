@@ -3,8 +3,10 @@
 mod capacity;
 mod images;
 mod lease;
+mod limits;
 mod manager;
 mod status;
 
 pub use capacity::{Capacity, meminfo};
+pub use limits::NodeLimits;
 pub use manager::{NodeManager, RuntimeLink, node_labels};

@@ -11,8 +11,11 @@ use k8s_openapi::{
 };
 use serde_json::{Map, Value, json};
 
-use super::capacity::Capacity;
-use crate::eviction::{Pressure, Pressures};
+use super::{capacity::Capacity, limits};
+use crate::{
+    eviction::{Pressure, Pressures},
+    pod::admission::AdmissionRejection,
+};
 
 /// The node's declared features: WebSocket streams passed through from clients, and in-place resize of Pod-level
 /// resources.
@@ -29,6 +32,8 @@ pub(super) struct StatusInputs<'a> {
     pub images: Option<&'a [ContainerImage]>,
     /// The pressure conditions that are true.
     pub pressures: Pressures,
+    /// The reason that the node admits no Pods, if any.
+    pub shortage: Option<AdmissionRejection>,
     /// The runtime's status, including its handlers and features.
     pub runtime: &'a StatusResponse,
     /// The reason that the node is not ready, if any.
@@ -45,15 +50,17 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
         Some(cause) => condition("Ready", false, "KubeletNotReady", cause),
     };
 
-    let conditions = [
-        pressure(Pressure::Memory, &inputs.pressures),
-        pressure(Pressure::Disk, &inputs.pressures),
-        pressure(Pressure::Pids, &inputs.pressures),
-        ready,
-    ];
+    let old_condition = |name: &str| old?.conditions.as_ref()?.iter().find(|known| known.type_ == name);
+    // A node that has never reached a limit has only Kubernetes' own conditions.
+    let out_of_capacity = match &inputs.shortage {
+        Some(shortage) => Some(condition(limits::CONDITION, true, &shortage.reason, &shortage.message)),
+        None => old_condition(limits::CONDITION)
+            .map(|_| condition(limits::CONDITION, false, "KubeletHasCapacity", "kubelet is admitting Pods")),
+    };
+    let pressures = [Pressure::Memory, Pressure::Disk, Pressure::Pids].map(|kind| pressure(kind, &inputs.pressures));
 
-    let timestamped = conditions.map(|mut condition| {
-        let known = old.and_then(|old| old.conditions.as_ref()?.iter().find(|known| known.type_ == condition.type_));
+    let timestamped = pressures.into_iter().chain(out_of_capacity).chain([ready]).map(|mut condition| {
+        let known = old_condition(&condition.type_);
         let last_transition =
             known.filter(|known| known.status == condition.status).and_then(|known| known.last_transition_time.clone());
         condition.last_transition_time = last_transition.or(Some(Time(inputs.now)));
@@ -76,7 +83,7 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
         addresses: Some(internal_ips.chain([address("Hostname", inputs.hostname)]).collect()),
         capacity: Some(inputs.capacity.capacity()),
         allocatable: Some(inputs.capacity.allocatable()),
-        conditions: Some(timestamped.into()),
+        conditions: Some(timestamped.collect()),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(inputs.port) }),
         }),
@@ -173,6 +180,7 @@ mod tests {
             port: 10250,
             images: None,
             pressures: Pressures::new(),
+            shortage: None,
             runtime: &runtime,
             not_ready: not_ready.map(str::to_owned),
             now: Timestamp::from_second(second).expect("a small number of seconds"),

@@ -1,6 +1,10 @@
 //! The container lifecycle: start, stop and remove.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use cri::{
     start_events::StartEvent,
@@ -47,6 +51,10 @@ impl Pods {
             return Err(Status::failed_precondition(format!("sandbox {} is stopped", sandbox.id())));
         }
 
+        if sandbox.is_new.load(Ordering::Relaxed) {
+            self.admit_new_pod()?;
+        }
+
         let started_at = self.now();
         // Record the start first, so that after a crash the container is known to have run.
         self.records.mark_started(sandbox.id(), id, started_at).map_err(failed)?;
@@ -64,6 +72,7 @@ impl Pods {
         })?;
 
         *container.state.lock() = Lifecycle::Running { workload: workload.clone(), started_at };
+        sandbox.is_new.store(false, Ordering::Relaxed);
         drop(starting);
         for address in http_addresses(&container, &workload) {
             self.table.lock().serving.insert(address, container.clone());
@@ -71,6 +80,7 @@ impl Pods {
 
         self.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
         self.watch_exit(container, &workload);
+        self.check_capacity();
         Ok(events)
     }
 
@@ -79,13 +89,8 @@ impl Pods {
         // The task does not keep the workload alive. The container holds it until it exits.
         let (pods, exited) = (self.clone(), workload.wait_for_exit());
         self.tasks.spawn(async move {
-            let shutdown = pods.shutdown.clone();
-            let exit = tokio::select! {
-                exit = exited => exit,
-                // Shutdown itself stops the Wasm containers, and Linux containers keep running.
-                () = shutdown.cancelled() => None,
-            };
-            if let Some(exit) = exit {
+            // Shutdown itself stops the Wasm containers, and Linux containers keep running.
+            if let Some(Some(exit)) = pods.shutdown.run_until_cancelled(exited).await {
                 pods.record_exit(&container, exit, |state| matches!(state, Lifecycle::Running { .. }));
             }
         });
@@ -228,7 +233,7 @@ impl Pods {
     /// Fails if the container is not running or the file cannot be opened.
     pub async fn reopen_log(&self, id: &str) -> Result<(), Status> {
         let container = self.container(id)?;
-        running(&container)?.reopen_log(&container.record.log_path).await
+        running(&container)?.reopen_log(&container.record.status().log_path).await
     }
 
     /// Runs a command in a container until it exits or `limit` expires.

@@ -11,7 +11,7 @@ use cri::{
     namespaces::pid_target,
     v1::{self, ContainerEventType as Event},
 };
-use images::{IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
+use images::{Entry, IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
 use runtime_oci::ContainerSpec;
 use tonic::Status;
 
@@ -53,7 +53,7 @@ impl Pods {
             self.containers_in(&sandbox).iter().find(|existing| existing.record.metadata == metadata)
         {
             let v1::ContainerMetadata { name, attempt } = metadata;
-            let pod = sandbox.record.config.metadata.clone().unwrap_or_default();
+            let pod = &sandbox.record.metadata;
             let name = format!("{name}_{}_{}_{}_{attempt}", pod.name, pod.namespace, pod.uid);
             return Err(reserved("container", &name, existing.id()));
         }
@@ -61,7 +61,8 @@ impl Pods {
         let id = self.generate_id();
         let image_guard = self.protect_images(&id, &config);
         let image = self.images.resolve(&requested.image).await.map_err(image_status_error)?;
-        let log_path = log_path(&sandbox, &config.log_path);
+        let sandbox_config = sandbox.record.config();
+        let log_path = log_path(&sandbox_config, &config.log_path);
         let image_record = image.record();
         let record = ContainerRecord {
             id: id.clone(),
@@ -81,12 +82,13 @@ impl Pods {
         };
 
         let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
+        let is_quick = self.is_quick_to_create(&image, &config);
         let pods = self.clone();
         let create = move || {
             let _image_guard = image_guard;
             let mut config = config;
             let dir = pods.records.container_dir(sandbox.id(), &id);
-            let userns = open_user_namespace(&sandbox.record.config, network.as_deref());
+            let userns = open_user_namespace(&sandbox_config, network.as_deref());
             let images = userns.and_then(|userns| {
                 pods.mount_images(&dir, &mut config, userns.as_ref().map(PodUserNamespace::id_mapping))
             });
@@ -108,9 +110,19 @@ impl Pods {
             }
         };
 
-        // Copying an image's files can be slow.
+        if is_quick {
+            return create();
+        }
         let created = tokio::task::spawn_blocking(create).await;
         created.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
+    }
+
+    /// Returns whether there is nothing to mount, copy or link. A blocking thread would then cost more than the work.
+    fn is_quick_to_create(&self, image: &ResolvedImage, config: &v1::ContainerConfig) -> bool {
+        let ResolvedImage::Wasm(WasmImage { entry: Entry::Program(program), files: None, .. }) = image else {
+            return false;
+        };
+        self.wasm.is_linked(program) && config.mounts.iter().all(|mount| mount.image.is_none())
     }
 
     fn create_wasm(
@@ -122,10 +134,10 @@ impl Pods {
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
     ) -> Result<Workload, Status> {
-        check_container(&config, &sandbox.record.config)
-            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let sandbox_config = sandbox.record.config();
+        check_container(&config, &sandbox_config).map_err(|error| Status::failed_precondition(error.to_string()))?;
         let context = SandboxContext {
-            sandbox: &sandbox.record.config,
+            sandbox: &sandbox_config,
             runtime_handler: &sandbox.record.runtime_handler,
             pod_ip: sandbox.record.ip,
             pod_ipv6: sandbox.record.ipv6,
@@ -155,7 +167,7 @@ impl Pods {
         // Validate before mounting anything.
         pod.check(config).map_err(linux_status)?;
         let dir = self.records.container_dir(sandbox.id(), id);
-        let user_namespace = open_user_namespace(&sandbox.record.config, network.as_deref())?;
+        let user_namespace = open_user_namespace(&sandbox.record.config(), network.as_deref())?;
         let owners = user_namespace.as_ref().map(PodUserNamespace::id_mapping);
         let root = self.images.mount_root(image, &dir, owners).map_err(image_status_error)?;
         let spec = ContainerSpec { id, root: &root, image: &linux_image(&image.config), config, log_path };
@@ -229,8 +241,8 @@ fn open_user_namespace(
     Ok(Some(PodUserNamespace { users, root: range.start }))
 }
 
-fn log_path(sandbox: &Sandbox, path: &str) -> Option<PathBuf> {
-    let dir = &sandbox.record.config.log_directory;
+fn log_path(sandbox: &v1::PodSandboxConfig, path: &str) -> Option<PathBuf> {
+    let dir = &sandbox.log_directory;
     (!dir.is_empty() && !path.is_empty()).then(|| PathBuf::from(dir).join(path))
 }
 

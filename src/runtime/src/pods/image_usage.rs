@@ -1,12 +1,11 @@
 //! Keeps images from being removed while a container uses them or is being created from them.
 
-use std::{iter, sync::Arc};
+use std::sync::Arc;
 
 use cri::v1;
 use images::ImageError;
 
 use super::{Lifecycle, Pods};
-use crate::records::ContainerRecord;
 
 /// Protects the images of a container that is being created. Drop it once the container is in the table or creation has
 /// failed.
@@ -50,11 +49,10 @@ impl Pods {
         };
 
         let table = self.table.lock();
-        let uses_image = |record: &ContainerRecord| {
-            let volumes = record.mounts.iter().filter_map(|mount| mount.image.as_ref());
-            iter::once(&record.image_id).chain(volumes.map(|image| &image.image)).any(|image| image == image_id)
-        };
-        let created = table.containers.values().filter(|container| uses_image(&container.record));
+        let created = table
+            .containers
+            .values()
+            .filter(|container| container.record.images.iter().any(|image| **image == *image_id));
         users.extend(
             created
                 .filter(|user| !matches!(*user.state.lock(), Lifecycle::Exited { .. }))

@@ -48,7 +48,7 @@ impl Pods {
 
 fn container_metrics(container: &Container, timestamp: i64) -> Option<v1::ContainerMetrics> {
     let stats = running(container).ok()?.http_stats()?;
-    let pod = container.sandbox.record.config.metadata.as_ref()?;
+    let pod = &container.sandbox.record.metadata;
     let labels = [container.record.metadata.name.as_str(), &pod.namespace, &pod.name];
     let metric = |name: &str, metric_type: MetricType, extra_label: Option<&str>, value| v1::Metric {
         name: name.to_owned(),

@@ -4,9 +4,10 @@
 //! written to disk before it is reported, so responses stay true across a restart. The table lock is held only for
 //! lookups, and a transition locks just its container.
 
+mod capacity;
+mod compact;
 mod containers;
 mod create;
-mod filter;
 mod image_usage;
 mod image_volumes;
 mod metrics;
@@ -15,6 +16,7 @@ mod recovery;
 mod sandboxes;
 mod stats;
 mod streams;
+mod table;
 mod views;
 
 pub(crate) use create::image_status_error;
@@ -22,7 +24,7 @@ pub(crate) use metrics::metric_descriptors;
 pub use network::NetworkConfig;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{
@@ -31,12 +33,15 @@ use std::{
     },
 };
 
+use compact::{CompactContainer, CompactSandbox};
 use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
-use cri::{labels, v1};
+use cri::v1;
 use network::{Datapath, HostPortListeners, IpAllocator, NetworkMode};
 use parking_lot::Mutex;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;
+use table::Table;
+use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Status;
 
@@ -89,30 +94,18 @@ pub struct Pods {
     /// The image IDs of containers that are being created and are not in the table yet.
     creating: Mutex<HashMap<String, Vec<String>>>,
     pub(crate) events: Events,
+    /// The result of the last [`Self::check_capacity`]. Empty if there was no shortage.
+    shortage_reason: watch::Sender<&'static str>,
     /// Cancelled at shutdown, after which nothing new is started.
     pub(crate) shutdown: CancellationToken,
     tasks: TaskTracker,
 }
 
-#[derive(Default)]
-struct Table {
-    pods: BTreeMap<String, Pod>,
-    containers: HashMap<String, Arc<Container>>,
-    /// Sandbox IDs by Pod UID, so that the kubelet's per-Pod queries need no full scan.
-    by_uid: HashMap<String, Vec<String>>,
-    /// Containers that serve HTTP, by address.
-    serving: HashMap<SocketAddr, Arc<Container>>,
-}
-
-/// A sandbox and its containers.
-struct Pod {
-    sandbox: Arc<Sandbox>,
-    containers: Vec<Arc<Container>>,
-}
-
 struct Sandbox {
-    record: SandboxRecord,
+    record: CompactSandbox,
     stopped: AtomicBool,
+    /// Whether the Pod has yet to run a container, and is therefore subject to admission.
+    is_new: AtomicBool,
     /// The Linux Pod handle, created on first use.
     linux: OnceLock<Arc<runtime_oci::Pod>>,
     network: tokio::sync::Mutex<NetworkMode>,
@@ -121,7 +114,7 @@ struct Sandbox {
 }
 
 struct Container {
-    record: ContainerRecord,
+    record: CompactContainer,
     sandbox: Arc<Sandbox>,
     state: Mutex<Lifecycle>,
     /// Held while the container is starting, which can be slow.
@@ -158,8 +151,10 @@ impl Lifecycle {
 }
 
 impl Sandbox {
-    fn new(record: SandboxRecord, stopped: bool) -> Arc<Self> {
+    fn new(record: &SandboxRecord, stopped: bool) -> Arc<Self> {
+        let record = CompactSandbox::new(record);
         Arc::new(Self {
+            is_new: AtomicBool::new(record.metadata.attempt == 0),
             record,
             stopped: AtomicBool::new(stopped),
             linux: OnceLock::new(),
@@ -177,60 +172,21 @@ impl Sandbox {
     }
 
     fn uid(&self) -> &str {
-        self.record.config.metadata.as_ref().map(|metadata| metadata.uid.as_str()).unwrap_or_default()
+        &self.record.metadata.uid
     }
 }
 
 impl Container {
-    fn new(record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
-        let resources = Mutex::new(record.resources);
-        let record = ContainerRecord { resources: None, ..record };
+    fn new(mut record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
+        let resources = Mutex::new(record.resources.take());
         let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| RateWindow::new(record.created_at, 0));
         let (state, cpu_samples) = (Mutex::new(state), Mutex::new(cpu_samples));
+        let record = CompactContainer::new(record);
         Arc::new(Self { record, sandbox, state, starting: Default::default(), resources, cpu_samples })
     }
 
     fn id(&self) -> &str {
         &self.record.id
-    }
-}
-
-impl Table {
-    fn insert_sandbox(&mut self, sandbox: Arc<Sandbox>) {
-        self.by_uid.entry(sandbox.uid().to_owned()).or_default().push(sandbox.id().to_owned());
-        self.pods.insert(sandbox.id().to_owned(), Pod { sandbox, containers: Vec::new() });
-    }
-
-    fn insert_container(&mut self, container: Arc<Container>) {
-        if let Some(pod) = self.pods.get_mut(container.sandbox.id()) {
-            pod.containers.push(container.clone());
-        }
-        self.containers.insert(container.id().to_owned(), container);
-    }
-
-    fn remove_container(&mut self, container: &Container) {
-        self.containers.remove(container.id());
-        if let Some(pod) = self.pods.get_mut(container.sandbox.id()) {
-            pod.containers.retain(|other| other.id() != container.id());
-        }
-    }
-
-    fn remove_sandbox(&mut self, sandbox: &Sandbox) {
-        self.pods.remove(sandbox.id());
-        if let Some(ids) = self.by_uid.get_mut(sandbox.uid()) {
-            ids.retain(|id| id != sandbox.id());
-            if ids.is_empty() {
-                self.by_uid.remove(sandbox.uid());
-            }
-        }
-    }
-
-    /// Returns the sandboxes that can match `selector`: those of one Pod if it has a Pod UID, otherwise all.
-    fn candidates<'a>(&'a self, selector: Option<&HashMap<String, String>>) -> Box<dyn Iterator<Item = &'a Pod> + 'a> {
-        match selector.and_then(|selector| selector.get(labels::POD_UID)) {
-            Some(uid) => Box::new(self.by_uid.get(uid).into_iter().flatten().filter_map(|id| self.pods.get(id))),
-            None => Box::new(self.pods.values()),
-        }
     }
 }
 
@@ -256,6 +212,7 @@ impl Pods {
             table: Mutex::default(),
             creating: Mutex::default(),
             events: Events::default(),
+            shortage_reason: watch::Sender::default(),
             shutdown: CancellationToken::new(),
             tasks: TaskTracker::new(),
             root,
@@ -305,26 +262,22 @@ impl Pods {
     }
 
     fn sandbox(&self, id: &str) -> Result<Arc<Sandbox>, Status> {
-        let table = self.table.lock();
-        let found = table.pods.get(id).or_else(|| {
-            // Like other runtimes, accept a unique ID prefix.
-            let mut matching = table.pods.range(id.to_owned()..).take_while(|(known, _)| known.starts_with(id));
-            matching.next().filter(|_| !id.is_empty() && matching.next().is_none()).map(|(_, pod)| pod)
-        });
-        found.map(|pod| pod.sandbox.clone()).ok_or_else(|| Status::not_found(not_found_message("sandbox", id)))
+        let found = table::find(&self.table.lock().pods, id).map(|pod| pod.sandbox.clone());
+        found.ok_or_else(|| Status::not_found(not_found_message("sandbox", id)))
     }
 
     fn all_sandboxes(&self) -> Vec<Arc<Sandbox>> {
-        self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect()
+        self.select_sandboxes("", &HashMap::new())
+    }
+
+    /// See [`Table::select_pods`].
+    fn select_sandboxes(&self, id: &str, selector: &HashMap<String, String>) -> Vec<Arc<Sandbox>> {
+        self.table.lock().select_pods(id, selector).into_iter().map(|pod| pod.sandbox.clone()).collect()
     }
 
     fn container(&self, id: &str) -> Result<Arc<Container>, Status> {
-        let table = self.table.lock();
-        let found = table.containers.get(id).or_else(|| {
-            let mut matching = table.containers.iter().filter(|(known, _)| known.starts_with(id));
-            matching.next().filter(|_| !id.is_empty() && matching.next().is_none()).map(|(_, container)| container)
-        });
-        found.cloned().ok_or_else(|| Status::not_found(not_found_message("container", id)))
+        let found = table::find(&self.table.lock().containers, id).cloned();
+        found.ok_or_else(|| Status::not_found(not_found_message("container", id)))
     }
 
     /// Rejects calls that would start something during shutdown.

@@ -20,7 +20,7 @@ impl Pods {
             self.records.mark_stopped(&sandbox.id)?;
         }
 
-        let sandbox = Sandbox::new(sandbox, stopped || has_lost_ip);
+        let sandbox = Sandbox::new(&sandbox, stopped || has_lost_ip);
         if let (Some(cni_networks), true, false) =
             (self.datapath.plugins(), sandbox.is_ready(), sandbox.record.uses_host_network())
         {
@@ -69,6 +69,7 @@ impl Pods {
         sandbox: &Arc<Sandbox>,
         recovered: RecoveredContainer,
     ) -> Result<(), PodsError> {
+        sandbox.is_new.store(false, Ordering::Relaxed);
         let started_at = recovered.started_at;
         let is_linux = self.is_linux(sandbox, &recovered);
         let state = match recovered.exit {
@@ -105,7 +106,7 @@ impl Pods {
     /// Returns the sandbox's Linux Pod handle, creating it on first use.
     pub(super) fn linux_pod(&self, sandbox: &Sandbox) -> Arc<runtime_oci::Pod> {
         let dir = self.records.dir().join(sandbox.id());
-        sandbox.linux.get_or_init(|| self.linux.pod(sandbox.id(), dir, &sandbox.record.config)).clone()
+        sandbox.linux.get_or_init(|| self.linux.pod(sandbox.id(), dir, &sandbox.record.config())).clone()
     }
 
     /// Marks a sandbox as stopped, so that nothing new starts in it. Returns `true` for the first caller.

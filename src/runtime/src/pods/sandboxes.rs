@@ -16,7 +16,7 @@ impl Pods {
     /// Creates a sandbox and allocates its IP, unless it uses the host network. Returns its ID.
     ///
     /// # Errors
-    /// Fails if the config is unsupported, the name is taken, or no IP is available.
+    /// Fails if the config is unsupported, the name is taken, no IP is available, or the node is at a limit.
     pub async fn run_sandbox(
         self: &Arc<Self>,
         config: v1::PodSandboxConfig,
@@ -40,7 +40,7 @@ impl Pods {
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         if let Some(existing) = self.find_sandbox(metadata) {
             // The kubelet retries if it missed the first response.
-            return if existing.is_ready() && existing.record.config == config {
+            return if existing.is_ready() && existing.record.config() == config {
                 Ok(existing.id().to_owned())
             } else {
                 let v1::PodSandboxMetadata { name, namespace, uid, attempt } = metadata;
@@ -48,16 +48,24 @@ impl Pods {
             };
         }
 
+        if metadata.attempt == 0 {
+            self.admit_new_pod()?;
+        }
+
         let id = self.generate_id();
-        let (ip, ipv6, network) = self.create_network(&id, &config).await?;
+        let created = self.create_network(&id, &config).await;
+        if self.exhausted_blocks().is_some() {
+            self.check_capacity();
+        }
+        let (ip, ipv6, network) = created?;
         let record = SandboxRecord { id: id.clone(), config, runtime_handler, created_at: self.now(), ip, ipv6 };
-        let sandbox = Sandbox::new(record, false);
+        let sandbox = Sandbox::new(&record, false);
         *sandbox.network.lock().await = network;
 
         let recorded = async {
             self.open_host_ports(&sandbox).map_err(Status::failed_precondition)?;
             self.flush_host_ports(&sandbox).await.map_err(Status::failed_precondition)?;
-            self.records.create_sandbox(&sandbox.record).map_err(failed)
+            self.records.create_sandbox(&record).map_err(failed)
         };
         if let Err(status) = recorded.await {
             // Report the original error. Leftovers are removed at the next startup.
@@ -126,11 +134,7 @@ impl Pods {
 
     fn find_sandbox(&self, metadata: &v1::PodSandboxMetadata) -> Option<Arc<Sandbox>> {
         let table = self.table.lock();
-        let ids = table.by_uid.get(&metadata.uid)?;
-        let sandboxes = ids.iter().filter_map(|id| table.pods.get(id));
-        sandboxes
-            .map(|pod| &pod.sandbox)
-            .find(|sandbox| sandbox.record.config.metadata.as_ref() == Some(metadata))
-            .cloned()
+        let mut sandboxes = table.with_uid(&metadata.uid).map(|pod| &pod.sandbox);
+        sandboxes.find(|sandbox| sandbox.record.metadata == *metadata).cloned()
     }
 }

@@ -7,7 +7,7 @@ use cri::v1;
 use fs_utils::DiskUsage;
 use tonic::Status;
 
-use super::{Container, Pods, Sandbox, containers::running, filter};
+use super::{Container, Pods, Sandbox, containers::running, table::labels_match};
 use crate::{cri_images::filesystem, workload::Usage};
 
 impl Pods {
@@ -49,18 +49,10 @@ impl Pods {
 
     /// Returns the stats of all running containers that match `filter`.
     pub fn list_container_stats(&self, filter: &v1::ContainerStatsFilter) -> Vec<v1::ContainerStats> {
-        let containers: Vec<_> = {
-            let table = self.table.lock();
-            let candidates = table.candidates(Some(&filter.label_selector)).flat_map(|pod| pod.containers.clone());
-            candidates
-                .filter(|container| {
-                    filter::id_matches(&filter.id, container.id())
-                        && filter::id_matches(&filter.pod_sandbox_id, container.sandbox.id())
-                        && filter::labels_match(&filter.label_selector, &container.record.labels)
-                })
-                .collect()
-        };
-        containers.iter().filter_map(|container| self.stats_if_running(container)).collect()
+        let selector = &filter.label_selector;
+        let containers = self.table.lock().select_containers(&filter.id, &filter.pod_sandbox_id, selector);
+        let stats = containers.iter().filter_map(|container| self.stats_if_running(container));
+        stats.filter(|stats| stats.attributes.as_ref().is_some_and(|it| labels_match(selector, &it.labels))).collect()
     }
 
     /// Returns the summed stats of a sandbox's containers.
@@ -73,18 +65,10 @@ impl Pods {
 
     /// Returns the stats of all ready sandboxes that match `filter`.
     pub fn list_sandbox_stats(&self, filter: &v1::PodSandboxStatsFilter) -> Vec<v1::PodSandboxStats> {
-        let sandboxes: Vec<_> = {
-            let table = self.table.lock();
-            let sandboxes = table.candidates(Some(&filter.label_selector)).map(|pod| pod.sandbox.clone());
-            sandboxes
-                .filter(|sandbox| {
-                    sandbox.is_ready()
-                        && filter::id_matches(&filter.id, sandbox.id())
-                        && filter::labels_match(&filter.label_selector, &sandbox.record.config.labels)
-                })
-                .collect()
-        };
-        sandboxes.iter().map(|sandbox| self.sum(sandbox)).collect()
+        let selector = &filter.label_selector;
+        let sandboxes = self.select_sandboxes(&filter.id, selector);
+        let stats = sandboxes.iter().filter(|sandbox| sandbox.is_ready()).map(|sandbox| self.sum(sandbox));
+        stats.filter(|stats| stats.attributes.as_ref().is_some_and(|it| labels_match(selector, &it.labels))).collect()
     }
 
     fn stats_if_running(&self, container: &Container) -> Option<v1::ContainerStats> {
@@ -97,13 +81,13 @@ impl Pods {
             container.cpu_samples.lock().get_or_insert(RateWindow::new(now, usage.cpu_ns)).rate(now, usage.cpu_ns);
         let limit = container.resources.lock().as_ref().map_or(0, |resources| resources.memory_limit_in_bytes);
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0);
-        let record = &container.record;
+        let status = container.record.status();
         v1::ContainerStats {
             attributes: Some(v1::ContainerAttributes {
-                id: record.id.clone(),
-                metadata: Some(record.metadata.clone()),
-                labels: record.labels.clone(),
-                annotations: record.annotations.clone(),
+                id: status.id,
+                metadata: status.metadata,
+                labels: status.labels,
+                annotations: status.annotations,
             }),
             cpu: Some(v1::CpuUsage {
                 timestamp: now,
@@ -142,13 +126,13 @@ impl Pods {
             ..Default::default()
         };
 
-        let config = &sandbox.record.config;
+        let config = sandbox.record.config();
         v1::PodSandboxStats {
             attributes: Some(v1::PodSandboxAttributes {
                 id: sandbox.id().to_owned(),
-                metadata: config.metadata.clone(),
-                labels: config.labels.clone(),
-                annotations: config.annotations.clone(),
+                metadata: config.metadata,
+                labels: config.labels,
+                annotations: config.annotations,
             }),
             linux: Some(v1::LinuxPodSandboxStats {
                 cpu: Some(cpu),

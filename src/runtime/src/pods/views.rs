@@ -1,9 +1,15 @@
 //! CRI statuses, lists and events of sandboxes and containers.
 
+use std::sync::Arc;
+
 use cri::v1::{self, ContainerEventType, ContainerState, PodSandboxState};
 use tonic::Status;
 
-use super::{Container, Lifecycle, Pods, Sandbox, filter, status_ip};
+use super::{Container, Lifecycle, Pods, Sandbox, status_ip, table::labels_match};
+use crate::records::ExitRecord;
+
+/// A container's CRI state, start time and exit status.
+type Phase = (ContainerState, i64, Option<ExitRecord>);
 
 impl Pods {
     /// Returns the status of a sandbox.
@@ -11,7 +17,7 @@ impl Pods {
     /// # Errors
     /// Fails if the sandbox does not exist.
     pub fn sandbox_status(&self, id: &str) -> Result<v1::PodSandboxStatus, Status> {
-        self.sandbox(id).map(|sandbox| sandbox_status(&sandbox))
+        self.sandbox(id).map(|sandbox| sandbox_status(&sandbox, state(&sandbox)))
     }
 
     /// Returns the status of a container.
@@ -19,51 +25,50 @@ impl Pods {
     /// # Errors
     /// Fails if the container does not exist.
     pub fn container_status(&self, id: &str) -> Result<v1::ContainerStatus, Status> {
-        self.container(id).map(|container| container_status(&container))
+        self.container(id).map(|container| container_status(&container, phase(&container)))
     }
 
     /// Lists the sandboxes that match `filter`.
     pub fn list_sandboxes(&self, filter: &v1::PodSandboxFilter) -> Vec<v1::PodSandbox> {
-        let table = self.table.lock();
-        table
-            .candidates(Some(&filter.label_selector))
-            .map(|pod| &pod.sandbox)
-            .filter(|sandbox| filter::sandbox(filter, sandbox.id(), state(sandbox), &sandbox.record.config.labels))
-            .map(|sandbox| v1::PodSandbox {
+        let item = |sandbox: Arc<Sandbox>| {
+            let (state, config) = (state(&sandbox), sandbox.record.config());
+            let is_match = filter.state.is_none_or(|wanted| wanted.state() == state)
+                && labels_match(&filter.label_selector, &config.labels);
+            is_match.then(|| v1::PodSandbox {
                 id: sandbox.id().to_owned(),
-                metadata: sandbox.record.config.metadata.clone(),
-                state: state(sandbox) as i32,
+                metadata: config.metadata,
+                state: state as i32,
                 created_at: sandbox.record.created_at,
-                labels: sandbox.record.config.labels.clone(),
-                annotations: sandbox.record.config.annotations.clone(),
+                labels: config.labels,
+                annotations: config.annotations,
                 runtime_handler: sandbox.record.runtime_handler.clone(),
             })
-            .collect()
+        };
+        self.select_sandboxes(&filter.id, &filter.label_selector).into_iter().filter_map(item).collect()
     }
 
     /// Lists the containers that match `filter`.
     pub fn list_containers(&self, filter: &v1::ContainerFilter) -> Vec<v1::Container> {
-        let table = self.table.lock();
-        table
-            .candidates(Some(&filter.label_selector))
-            .flat_map(|pod| &pod.containers)
-            .filter_map(|container| {
-                let (state, ..) = cri_state(container);
-                let (sandbox, record) = (container.sandbox.id(), &container.record);
-                filter::container(filter, container.id(), sandbox, state, &record.labels).then(|| v1::Container {
-                    id: record.id.clone(),
-                    pod_sandbox_id: sandbox.to_owned(),
-                    metadata: Some(record.metadata.clone()),
-                    image: Some(record.image.clone()),
-                    image_ref: record.image_ref.clone(),
-                    state: state as i32,
-                    created_at: record.created_at,
-                    labels: record.labels.clone(),
-                    annotations: record.annotations.clone(),
-                    image_id: record.image_id.clone(),
-                })
+        let item = |container: Arc<Container>| {
+            let ((state, ..), status) = (phase(&container), container.record.status());
+            let is_match = filter.state.is_none_or(|wanted| wanted.state() == state)
+                && labels_match(&filter.label_selector, &status.labels);
+            is_match.then(|| v1::Container {
+                id: status.id,
+                pod_sandbox_id: container.sandbox.id().to_owned(),
+                metadata: status.metadata,
+                image: status.image,
+                image_ref: status.image_ref,
+                state: state as i32,
+                created_at: status.created_at,
+                labels: status.labels,
+                annotations: status.annotations,
+                image_id: status.image_id,
             })
-            .collect()
+        };
+        let candidates =
+            self.table.lock().select_containers(&filter.id, &filter.pod_sandbox_id, &filter.label_selector);
+        candidates.into_iter().filter_map(item).collect()
     }
 
     /// Returns the verbose `info` of the CRI `Status` call.
@@ -80,18 +85,27 @@ impl Pods {
     }
 
     /// Publishes an event for the container or sandbox `id`, with the current status of its whole Pod.
-    pub(super) fn publish(&self, id: &str, sandbox: &Sandbox, event_type: ContainerEventType) {
-        self.events.publish(|| v1::ContainerEventResponse {
-            container_id: id.to_owned(),
+    pub(super) fn publish(&self, id: &str, sandbox: &Arc<Sandbox>, event_type: ContainerEventType) {
+        self.events.publish(|| self.snapshot(id, sandbox, event_type));
+    }
+
+    /// Captures the state of a Pod, and returns a function that builds the event from it.
+    fn snapshot(
+        &self,
+        id: &str,
+        sandbox: &Arc<Sandbox>,
+        event_type: ContainerEventType,
+    ) -> impl Fn() -> v1::ContainerEventResponse + Send + Sync + use<> {
+        let (id, created_at, sandbox, state) = (id.to_owned(), self.now(), sandbox.clone(), state(sandbox));
+        let containers: Vec<_> = self.containers_in(&sandbox).into_iter().map(|it| (phase(&it), it)).collect();
+
+        move || v1::ContainerEventResponse {
+            container_id: id.clone(),
             container_event_type: event_type as i32,
-            created_at: self.now(),
-            pod_sandbox_status: Some(sandbox_status(sandbox)),
-            containers_statuses: self
-                .containers_in(sandbox)
-                .iter()
-                .map(|container| container_status(container))
-                .collect(),
-        });
+            created_at,
+            pod_sandbox_status: Some(sandbox_status(&sandbox, state)),
+            containers_statuses: containers.iter().map(|(phase, it)| container_status(it, phase.clone())).collect(),
+        }
     }
 }
 
@@ -99,62 +113,42 @@ fn state(sandbox: &Sandbox) -> PodSandboxState {
     if sandbox.is_ready() { PodSandboxState::SandboxReady } else { PodSandboxState::SandboxNotready }
 }
 
-fn sandbox_status(sandbox: &Sandbox) -> v1::PodSandboxStatus {
-    let record = &sandbox.record;
-    let namespaces = record
-        .config
-        .linux
-        .as_ref()
-        .and_then(|linux| linux.security_context.as_ref()?.namespace_options.clone())
-        .map(|options| v1::Namespace { options: Some(options) });
+fn sandbox_status(sandbox: &Sandbox, state: PodSandboxState) -> v1::PodSandboxStatus {
+    let (record, config) = (&sandbox.record, sandbox.record.config());
+    let options = config.linux.and_then(|linux| linux.security_context?.namespace_options);
+    let namespaces = options.map(|options| v1::Namespace { options: Some(options) });
 
     v1::PodSandboxStatus {
-        id: record.id.clone(),
-        metadata: record.config.metadata.clone(),
-        state: state(sandbox) as i32,
+        id: record.id.to_string(),
+        metadata: config.metadata,
+        state: state as i32,
         created_at: record.created_at,
         network: Some(v1::PodSandboxNetworkStatus {
             ip: status_ip(record.ip),
             additional_ips: Vec::from_iter(record.ipv6.map(|ip| v1::PodIp { ip: ip.to_string() })),
         }),
         linux: Some(v1::LinuxPodSandboxStatus { namespaces }),
-        labels: record.config.labels.clone(),
-        annotations: record.config.annotations.clone(),
+        labels: config.labels,
+        annotations: config.annotations,
         runtime_handler: record.runtime_handler.clone(),
     }
 }
 
-fn container_status(container: &Container) -> v1::ContainerStatus {
-    let (state, started_at, exit) = cri_state(container);
-    let (record, exit) = (&container.record, exit.unwrap_or_default());
+fn container_status(container: &Container, (state, started_at, exit): Phase) -> v1::ContainerStatus {
+    let (exit, resources) = (exit.unwrap_or_default(), container.resources.lock().clone());
     v1::ContainerStatus {
-        id: record.id.clone(),
-        metadata: Some(record.metadata.clone()),
         state: state as i32,
-        created_at: record.created_at,
         started_at,
         finished_at: exit.at,
         exit_code: exit.code,
-        image: Some(record.image.clone()),
-        image_ref: record.image_ref.clone(),
         reason: exit.reason,
         message: exit.message,
-        labels: record.labels.clone(),
-        annotations: record.annotations.clone(),
-        mounts: record.mounts.clone(),
-        log_path: record.log_path.clone(),
-        resources: container
-            .resources
-            .lock()
-            .clone()
-            .map(|linux| v1::ContainerResources { linux: Some(linux), windows: None }),
-        image_id: record.image_id.clone(),
-        user: None,
+        resources: resources.map(|linux| v1::ContainerResources { linux: Some(linux), windows: None }),
+        ..container.record.status()
     }
 }
 
-/// Returns a container's CRI state, start time and exit status.
-fn cri_state(container: &Container) -> (ContainerState, i64, Option<crate::records::ExitRecord>) {
+fn phase(container: &Container) -> Phase {
     match &*container.state.lock() {
         Lifecycle::Created(_) => (ContainerState::ContainerCreated, 0, None),
         Lifecycle::Running { started_at, .. } => (ContainerState::ContainerRunning, *started_at, None),

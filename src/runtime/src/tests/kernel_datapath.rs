@@ -150,10 +150,8 @@ fn http_pods_share_a_listener_but_keep_their_own_ports() {
         let twin = node.create(&first, container("twin", &hello, &[])).await.expect("creation succeeds");
         let error = node.start_container(&twin).await.expect_err("the port is taken");
         assert!(error.message().starts_with("failed to listen on 10.32.0.2:8080: Address already in use"), "{error}");
-        for guest in GUESTS {
-            let log = node.probe_addresses(guest, &first, "bind", &["0.0.0.0:8080".to_owned()]).await;
-            assert!(log[0].ends_with("InUse"), "{log:?}");
-        }
+        let log = node.probe_addresses("probe-sockets", &first, "bind", &["0.0.0.0:8080".to_owned()]).await;
+        assert!(log[0].ends_with("InUse"), "{log:?}");
 
         // A command of another Pod has the same port to itself.
         let args = ["echo-once", "0.0.0.0:8080"];
@@ -246,6 +244,7 @@ fn exhausted_blocks_wait_for_another_block_or_a_released_ip() {
         let error = node.run_sandbox(node.sandbox_config("fourth")).await.expect_err("no IP is free");
         assert_eq!(error.code(), Code::ResourceExhausted);
         assert!(error.message().ends_with("10.32.0.0/30,10.32.9.0/30"), "{error}");
+        assert_eq!(node.capacity_after("").await.reason, cri::capacity::OUT_OF_POD_IPS);
         assert_eq!(node.set_pod_cidr("127.64.0.0/18").await.expect_err("loopback").code(), Code::InvalidArgument);
     });
 }

@@ -19,10 +19,7 @@ use nix::ifaddrs::getifaddrs;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{
-    pods::{Pods, Sandbox},
-    records::SandboxRecord,
-};
+use crate::pods::{CompactSandbox, Pods, Sandbox};
 
 const BACKLOG: u32 = 1024;
 
@@ -84,8 +81,9 @@ impl Pods {
 }
 
 /// Returns the hostPorts that need forwarding. On the host network, none does.
-fn host_ports(sandbox: &SandboxRecord) -> Result<Vec<HostPort>, String> {
-    let requested = sandbox.config.port_mappings.iter().filter(|port| port.host_port > 0);
+fn host_ports(sandbox: &CompactSandbox) -> Result<Vec<HostPort>, String> {
+    let config = sandbox.config();
+    let requested = config.port_mappings.iter().filter(|port| port.host_port > 0);
     requested.filter(|_| !sandbox.uses_host_network()).map(HostPort::parse).collect()
 }
 

@@ -65,7 +65,7 @@ impl Pods {
             _ => {}
         }
 
-        match self.datapath.attach(ips, self.ips.blocks(), user_range(&sandbox.record.config)?).await {
+        match self.datapath.attach(ips, self.ips.blocks(), user_range(&sandbox.record.config())?).await {
             Ok(network) => {
                 *state = NetworkMode::Namespace(network.clone());
                 Ok(Some(network))
@@ -226,8 +226,8 @@ impl Pods {
     /// Returns whether the Pod has an image that is not known to be Wasm.
     fn may_have_linux_containers(&self, sandbox: &Sandbox) -> bool {
         let is_wasm = |name: &String| self.images.status(name).is_some_and(|image| image.linux.is_none());
-        let annotation = sandbox.record.config.annotations.get(labels::POD_IMAGES);
-        let images = annotation.and_then(|text| serde_json::from_str::<Vec<String>>(text).ok());
+        let annotation = sandbox.record.config().annotations.remove(labels::POD_IMAGES);
+        let images = annotation.and_then(|text| serde_json::from_str::<Vec<String>>(&text).ok());
         // Other kubelets do not set the annotation.
         images.is_none_or(|images| !images.iter().all(is_wasm))
     }

@@ -1,6 +1,13 @@
 //! The node's blocks, and the allocation and release of Pod IPs.
 
-use std::{collections::HashSet, io, net::IpAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::HashSet,
+    io,
+    net::IpAddr,
+    path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use cni::{Ipam, IpamError, PodIps, format_blocks, parse_blocks};
 use ipnet::IpNet;
@@ -26,6 +33,8 @@ pub struct IpAllocator {
     ipam: Mutex<Ipam>,
     /// Notified when an allocation that failed may now succeed.
     capacity_grew: Notify,
+    /// Whether an allocation has given up waiting since the blocks last changed.
+    has_timed_out: AtomicBool,
     /// Stopped sandboxes whose IPs are released once their conntrack entries are deleted.
     lingering: Mutex<Vec<String>>,
     has_lingering: Notify,
@@ -70,6 +79,7 @@ impl Pods {
 
         tracing::info!(cidr = list, "received the Pod CIDR from the kubelet");
         drop(ipam);
+        self.ips.has_timed_out.store(false, Ordering::Relaxed);
         self.ips.capacity_grew.notify_waiters();
 
         // Links that were adopted before the blocks were known lack the node's gateway IP.
@@ -135,8 +145,18 @@ impl Pods {
                 Err(error @ IpamError::Exhausted(_)) => Status::resource_exhausted(error.to_string()),
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             };
-            tokio::time::timeout_at(deadline, capacity_grew).await.map_err(|_| error)?;
+            if tokio::time::timeout_at(deadline, capacity_grew).await.is_err() {
+                self.ips.has_timed_out.store(true, Ordering::Relaxed);
+                return Err(error);
+            }
         }
+    }
+
+    /// Returns the node's blocks if they are full and no further block is expected.
+    pub(in crate::pods) fn exhausted_blocks(&self) -> Option<String> {
+        let expects_block = self.datapath.kernel().is_some() && !self.ips.has_timed_out.load(Ordering::Relaxed);
+        let ipam = self.ips.ipam.lock();
+        (ipam.is_exhausted() && !expects_block).then(|| format_blocks(ipam.blocks()))
     }
 
     /// Releases a sandbox's IPs, if it has any.
