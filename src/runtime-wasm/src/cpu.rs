@@ -1,7 +1,7 @@
 //! CPU accounting and throttling.
 //!
 //! A guest yields at every epoch tick, so one poll of its future is a time slice of about a millisecond. Each slice is
-//! measured on the thread's CPU clock and charged to the container's token bucket. While the bucket is empty, the
+//! measured by [`slice_clock`] and charged to the container's token bucket. While the bucket is empty, the
 //! future is not polled.
 
 use std::{
@@ -16,10 +16,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, Sleep};
 
-use crate::epoch::{TICK, Ticker};
+use crate::{
+    epoch::{TICK, Ticker},
+    slice_clock,
+};
 
 /// The CPU usage and quota of one container.
 #[derive(Debug)]
@@ -62,9 +64,8 @@ impl CpuMeter {
                 }
             }
 
-            let before = thread_time();
-            let poll = self.ticker.keep_ticking(|| guest.as_mut().poll(context));
-            self.charge(thread_time().saturating_sub(before));
+            let (poll, used) = slice_clock::measure(|| self.ticker.keep_ticking(|| guest.as_mut().poll(context)));
+            self.charge(used);
             poll
         })
         .await
@@ -122,16 +123,12 @@ impl TokenBucket {
     }
 }
 
-/// Returns the CPU time of the current thread.
-fn thread_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::slice_clock::thread_time;
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -53,6 +53,7 @@ impl ContainerResources {
             budget: memory.clone(),
             mesh_socket: runtime.mesh_socket.clone(),
             entropy: runtime.config.entropy.clone(),
+            local_calls: spec.http.local_calls.then(|| runtime.local_calls.clone()),
         });
 
         let console = Arc::new(Console::new(log.clone(), spec.stdin, spec.stdin_once));

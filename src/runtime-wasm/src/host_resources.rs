@@ -1,7 +1,7 @@
 //! Charges the host resources in an instance's table to the container's memory limit.
 //!
-//! wasmtime has no hook for them, so the table is measured at epoch ticks. A guest can overshoot only by what it allocates
-//! in one time slice. Sockets and capabilities reserve their own buffers.
+//! wasmtime has no hook for them, so the table is measured at epoch ticks and before reuse. A guest can overshoot only by
+//! what it allocates in one time slice. Sockets and capabilities reserve their own buffers.
 
 use std::{any::Any, sync::Arc};
 

@@ -75,8 +75,13 @@ impl InstanceState {
         };
         let mut store = Store::new(&container.runtime.engine, state);
         store.limiter_async(|state| &mut state.limiter);
-        yield_at_every_tick(&mut store, |state| state.host_resources.on_tick(&mut state.table));
+        yield_at_every_tick(&mut store, Self::charge_host_resources);
         Ok(store)
+    }
+
+    /// Fails if the handles in the table exceed a limit.
+    pub fn charge_host_resources(&mut self) -> wasmtime::Result<()> {
+        self.host_resources.on_tick(&mut self.table)
     }
 }
 

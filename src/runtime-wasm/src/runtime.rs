@@ -25,6 +25,7 @@ use crate::{
     epoch::Ticker,
     error::RuntimeError,
     loader::Loader,
+    network::local_calls::LocalCalls,
     spec::ContainerSpec,
 };
 
@@ -59,6 +60,7 @@ pub(crate) struct RuntimeState {
     pub engine: Engine,
     pub loader: Loader,
     pub ticker: Arc<Ticker>,
+    pub local_calls: Arc<LocalCalls>,
     /// One permit per slot of the engine's pool.
     pub slots: Arc<Semaphore>,
     /// A command needs one of these too. There are fewer, which leaves slots to requests.
@@ -91,6 +93,7 @@ impl WasmRuntime {
 
         let state = Arc::new(RuntimeState {
             mesh_socket: config.socket_dir.join(runtime_ipc::mesh::SOCKET).into(),
+            local_calls: LocalCalls::new(config.entropy.clone()),
             config,
             engine,
             loader,

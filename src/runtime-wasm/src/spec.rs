@@ -44,7 +44,7 @@ pub struct ContainerSpec {
     pub read_only_root: bool,
     /// The initial resource limits.
     pub limits: Limits,
-    /// Applies if the entrypoint handles HTTP.
+    /// The server's settings apply if the entrypoint handles HTTP.
     pub http: HttpOptions,
     /// The CRI log file. Without one, output is discarded.
     pub log_path: Option<PathBuf>,
@@ -91,7 +91,7 @@ pub struct Limits {
     pub cpu: Option<(Duration, Duration)>,
 }
 
-/// Settings of a container's HTTP server.
+/// Settings of a container's HTTP server and client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HttpOptions {
     /// The port on the Pod IP.
@@ -102,4 +102,6 @@ pub struct HttpOptions {
     pub concurrent_requests_per_instance: NonZeroU32,
     /// The limit on the time until the response head, and again on work after the response.
     pub request_timeout: Option<Duration>,
+    /// Whether outgoing requests to HTTP components on this node may bypass TCP.
+    pub local_calls: bool,
 }

@@ -1,10 +1,13 @@
-//! Reads the settings of a Wasm container's HTTP server from its ports and its Pod's annotations.
+//! Reads the settings of a Wasm container's HTTP server and client from its ports and its Pod's annotations.
 
 use std::{collections::HashMap, num::NonZeroU32, str::FromStr, time::Duration};
 
 use cri::{labels, v1};
 use runtime_wasm::HttpOptions;
 use serde::Deserialize;
+
+/// The Pod annotation that keeps a Pod's outgoing requests on TCP if it is `false`.
+pub const LOCAL_CALLS: &str = "coracle.dev/local-calls";
 
 /// The port of an HTTP component whose container declares none, as in `wasmtime serve`.
 const PORT_DEFAULT: u16 = 8080;
@@ -42,6 +45,7 @@ pub fn http_options(
         concurrent_requests_per_instance: count(labels::CONCURRENT_REQUESTS_PER_INSTANCE)?
             .unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
         request_timeout: (seconds > 0).then(|| Duration::from_secs(seconds.into())),
+        local_calls: parse(annotations, LOCAL_CALLS, "true or false")?.unwrap_or(true),
     })
 }
 

@@ -2,14 +2,13 @@
 
 use std::{
     convert::Infallible,
-    io::{self, IoSlice},
     net::{Ipv4Addr, SocketAddr},
-    pin::{Pin, pin},
-    sync::Arc,
-    task::{Context, Poll, ready},
+    pin::pin,
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use http::{Method, StatusCode, Uri, header};
 use http_body_util::BodyExt;
 use hyper::{body::Incoming, service::service_fn};
@@ -18,12 +17,12 @@ use hyper_util::{
     server::conn::auto,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
     net::TcpStream,
     time::{sleep, timeout},
 };
 
 use super::{Request, Response, full_body, probe::is_probe, server::HttpServer, text_response};
+use crate::network::local_calls::{Offer, Socket, SocketIo};
 
 /// How long a connection stays open for its last bytes after the container has exited.
 const LINGER: Duration = Duration::from_secs(5);
@@ -32,46 +31,76 @@ const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the body that a guest writes in response to `HEAD` is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// An accepted connection.
+struct Connection {
+    server: Arc<HttpServer>,
+    socket: Arc<Socket>,
+    local: SocketAddr,
+    client: SocketAddr,
+    /// Decided at the first request.
+    offer: OnceLock<Option<Offer>>,
+}
+
+enum Event {
+    Drain,
+    Close,
+}
+
 /// Serves `stream` until it closes. Dropping the connection cancels its requests.
 pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     let _ = stream.set_nodelay(true);
     let unspecified = |_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     let (local, client) =
         (stream.local_addr().unwrap_or_else(unspecified), stream.peer_addr().unwrap_or_else(unspecified));
-    let stream = Arc::new(stream);
-    let context = server.context.clone();
+    let connection =
+        Arc::new(Connection { server, socket: Socket::new(stream), local, client, offer: OnceLock::new() });
 
-    let service = service_fn(move |request: http::Request<Incoming>| {
-        let (server, request) = (server.clone(), request.map(|body| body.map_err(Into::into).boxed_unsync()));
-        async move { Ok::<_, Infallible>(respond(&server, request, local, client).await) }
-    });
+    let service = service_fn(|request| connection.clone().handle(request));
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).half_close(true);
     builder.http2().timer(TokioTimer::new());
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(SharedStream(stream.clone())), service));
+    let mut http = pin!(builder.serve_connection(TokioIo::new(SocketIo(connection.socket.clone())), service));
 
-    let mut client_gone = pin!(async {
-        // This interest also reports a closed read half, but unlike `READABLE` it ignores unread data.
-        let _ = stream.ready(Interest::PRIORITY).await;
-        sleep(HALF_CLOSE_TIMEOUT).await;
-    });
-    let mut container_gone = pin!(async {
-        context.kill.cancelled().await;
-        sleep(LINGER).await;
-    });
-
-    let mut is_draining = false;
+    // The set polls its futures only when they are woken, instead of on every request.
+    let mut events = FuturesUnordered::from_iter([
+        connection.server.context.drain.cancelled().map(|()| Event::Drain).boxed(),
+        connection.abandoned().map(|()| Event::Close).boxed(),
+    ]);
     loop {
         tokio::select! {
-            result = &mut connection => {
-                return result.unwrap_or_else(|error| tracing::debug!(%error, "connection failed"));
-            }
-            () = context.drain.cancelled(), if !is_draining => {
-                is_draining = true;
-                connection.as_mut().graceful_shutdown();
-            }
-            () = &mut client_gone => return,
-            () = &mut container_gone => return,
+            biased;
+            Some(event) = events.next() => match event {
+                Event::Drain => http.as_mut().graceful_shutdown(),
+                Event::Close => return,
+            },
+            result = &mut http => return result.unwrap_or_else(|error| tracing::debug!(%error, "connection failed")),
+        }
+    }
+}
+
+impl Connection {
+    async fn handle(self: Arc<Self>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
+        let context = &self.server.context;
+        let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+
+        let offer = self.offer.get_or_init(|| context.container.runtime.local_calls.offer(&self.socket, self.client));
+        let is_local = offer.is_some() && self.socket.is_spliced();
+        if is_local && !is_probe(&request) {
+            context.local_requests.fetch_add(1, Ordering::Relaxed);
+        }
+
+        let mut response = respond(&self.server, request, self.local, self.client).await;
+        if let Some(offer) = offer.as_ref().filter(|_| !is_local) {
+            offer.add_to(response.headers_mut());
+        }
+        Ok(response)
+    }
+
+    /// Resolves some time after the client has disconnected or the container has exited.
+    async fn abandoned(&self) {
+        tokio::select! {
+            () = self.socket.read_closed().then(|()| sleep(HALF_CLOSE_TIMEOUT)) => {}
+            () = self.server.context.kill.cancelled().then(|()| sleep(LINGER)) => {}
         }
     }
 }
@@ -115,53 +144,4 @@ fn absolute_uri<B>(request: &http::Request<B>, local: SocketAddr) -> Option<Uri>
 
     let path = request.uri().path_and_query().cloned().unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
     Uri::builder().scheme(http::uri::Scheme::HTTP).authority(authority).path_and_query(path).build().ok()
-}
-
-/// A stream that hyper owns while [`serve`] watches it for a disconnect.
-struct SharedStream(Arc<TcpStream>);
-
-/// Retries `operation` whenever `poll_ready` reports readiness.
-fn poll_io<T>(
-    mut poll_ready: impl FnMut() -> Poll<io::Result<()>>,
-    mut operation: impl FnMut() -> io::Result<T>,
-) -> Poll<io::Result<T>> {
-    loop {
-        ready!(poll_ready())?;
-        match operation() {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            result => return Poll::Ready(result),
-        }
-    }
-}
-
-impl AsyncRead for SharedStream {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        poll_io(|| self.0.poll_read_ready(context), || self.0.try_read_buf(buffer).map(|_| ()))
-    }
-}
-
-impl AsyncWrite for SharedStream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        poll_io(|| self.0.poll_write_ready(context), || self.0.try_write_vectored(slices))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(rustix::net::shutdown(&*self.0, rustix::net::Shutdown::Write)?))
-    }
 }

@@ -1,6 +1,7 @@
 //! The state that all handlers of a container share, and the queue in front of each.
 
 use std::{
+    future::pending,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -11,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::Instant,
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::{
     sync::CancellationToken,
@@ -47,7 +48,9 @@ pub(super) struct ServerContext {
     pub in_flight: TaskTracker,
     /// Requests received, without probes.
     pub requests: AtomicU64,
-    /// When the latest of them arrived.
+    /// Those of them that arrived through memory instead of TCP.
+    pub local_requests: AtomicU64,
+    /// When the latest request arrived that was not a probe.
     pub last_request: Mutex<Option<Instant>>,
     /// Stops accepting connections. It is a child of `kill`.
     pub drain: CancellationToken,
@@ -65,6 +68,7 @@ impl ServerContext {
             options,
             in_flight: TaskTracker::new(),
             requests: AtomicU64::new(0),
+            local_requests: AtomicU64::new(0),
             last_request: Mutex::new(None),
             drain: kill.child_token(),
             kill: kill.clone(),
@@ -75,6 +79,7 @@ impl ServerContext {
     pub fn stats(&self) -> HttpStats {
         HttpStats {
             requests: self.requests.load(Ordering::Relaxed),
+            local_requests: self.local_requests.load(Ordering::Relaxed),
             in_flight: self.in_flight.len() as u64,
             failures: self.failures.counts(),
         }
@@ -95,27 +100,34 @@ impl ServerContext {
         Ok(Arc::new(self.in_flight.token()))
     }
 
-    /// Bounds the time that a request spends in `queue`.
+    /// Bounds the time that a request has spent in queues since `queued_at`.
     pub async fn wait_in_queue<T>(
         &self,
+        queued_at: Instant,
         queue: impl Future<Output = Result<T, FailureReason>>,
     ) -> Result<T, FailureReason> {
-        match self.kill.run_until_cancelled(tokio::time::timeout(QUEUE_TIMEOUT, queue)).await {
-            Some(Ok(result)) => result,
-            Some(Err(_)) => {
-                let cause = format_args!("no memory or instance became free within {QUEUE_TIMEOUT:?}");
-                Err(self.failures.record(FailureReason::Overloaded, cause))
+        let expired = async {
+            match self.kill.run_until_cancelled(sleep_until(queued_at + QUEUE_TIMEOUT)).await {
+                Some(()) => {
+                    let cause = format_args!("no memory or instance became free within {QUEUE_TIMEOUT:?}");
+                    self.failures.record(FailureReason::Overloaded, cause)
+                }
+                None => FailureReason::Cancelled,
             }
-            None => Err(FailureReason::Cancelled),
-        }
+        };
+
+        let admitted = race(queue, expired).await??;
+        if self.kill.is_cancelled() { Err(FailureReason::Cancelled) } else { Ok(admitted) }
     }
 
     /// Bounds the time until the guest starts its response.
     pub async fn wait_for_guest<T>(&self, response: impl Future<Output = T>) -> Result<T, FailureReason> {
-        let Some(timeout) = self.options.request_timeout else { return Ok(response.await) };
-        let timed_out =
-            |_| self.failures.record(FailureReason::Timeout, format_args!("no response within {timeout:?}"));
-        tokio::time::timeout(timeout, response).await.map_err(timed_out)
+        let expired = async {
+            let Some(timeout) = self.options.request_timeout else { return pending().await };
+            sleep(timeout).await;
+            self.failures.record(FailureReason::Timeout, format_args!("no response within {timeout:?}"))
+        };
+        race(response, expired).await
     }
 
     /// Waits for the memory of a new instance, and then for a slot of the node.
@@ -127,6 +139,15 @@ impl ServerContext {
         let account = self.container.memory.open_account(policy);
         let limiter = Limiter::admit(account, initial_bytes).await.map_err(GrowError::into_trap)?;
         Ok((limiter, self.container.runtime.slots.clone().acquire_owned().await?))
+    }
+}
+
+/// Runs `work` until `failure` resolves. If `work` is ready at once, `failure` is never polled, and so starts no timer.
+async fn race<T, E>(work: impl Future<Output = T>, failure: impl Future<Output = E>) -> Result<T, E> {
+    tokio::select! {
+        biased;
+        output = work => Ok(output),
+        error = failure => Err(error),
     }
 }
 

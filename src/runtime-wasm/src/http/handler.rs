@@ -1,12 +1,17 @@
 //! Assigns the requests for one component to instances, and retries those that failed through no fault of their own.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::{
+    sync::{OwnedSemaphorePermit, oneshot},
+    time::Instant,
+};
 
 use super::{
     Chain, FailureReason, Request, Response,
@@ -15,29 +20,16 @@ use super::{
     lease::{Lease, Leases, Outcome, Termination},
     probe::is_probe,
     replay::ReplayableRequest,
-    worker::Worker,
+    reuse::{Offer, Reusable, ReusePool},
+    worker::{self, Instance},
 };
 use crate::{
     environment::Environment,
     exit::ExitStatus,
-    instance::InstanceOptions,
+    instance::{InstanceOptions, InstanceState},
     loader::HttpCode,
     memory::{Evictable, Policy},
 };
-
-/// Whether the component works when an instance is reused. Some JavaScript engines, for example, serve one request only.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reuse {
-    Off,
-    Untested,
-    Works,
-}
-
-/// A running instance that can take another request.
-struct Offer {
-    leases: Leases,
-    jobs: oneshot::Sender<Job>,
-}
 
 /// The handler of one HTTP component.
 pub(super) struct Handler {
@@ -46,9 +38,7 @@ pub(super) struct Handler {
     pub pre: Arc<HttpCode>,
     initial_memory_bytes: u64,
     concurrency: ConcurrencyLimit,
-    /// A stack, so that surplus instances stay idle and retire.
-    offers: Mutex<Vec<Offer>>,
-    reuse: Mutex<Reuse>,
+    pub reuse: Arc<ReusePool>,
     was_instantiated: AtomicBool,
 }
 
@@ -87,15 +77,13 @@ impl Handler {
         pre: Arc<HttpCode>,
         initial_memory_bytes: u64,
     ) -> Arc<Self> {
-        let reuse = if context.options.requests_per_instance.get() > 1 { Reuse::Untested } else { Reuse::Off };
         Arc::new(Self {
             context,
             environment,
             pre,
             initial_memory_bytes,
             concurrency: ConcurrencyLimit::new(),
-            offers: Mutex::default(),
-            reuse: Mutex::new(reuse),
+            reuse: Arc::default(),
             was_instantiated: AtomicBool::new(false),
         })
     }
@@ -108,26 +96,27 @@ impl Handler {
     async fn try_handle(self: &Arc<Self>, request: Request, chain: Option<Chain>) -> Result<Response, FailureReason> {
         let context = &self.context;
         let is_nested = chain.as_ref().is_some_and(Chain::is_nested);
-        let may_share = !is_nested && !is_probe(&request);
-        let in_flight = context.begin_request()?;
+        let may_share = context.options.requests_per_instance.get() > 1 && !is_nested && !is_probe(&request);
+        let (in_flight, queued_at) = (context.begin_request()?, Instant::now());
 
-        let queue = async {
-            let permit = Arc::new(self.concurrency.acquire(is_nested).await?);
-            let admitted = Admitted { request: ReplayableRequest::new(request), chain, in_flight, permit };
-            let reused = if may_share { self.reuse_instance(&admitted) } else { None };
-            match reused {
-                Some(attempt) => Ok((admitted, attempt)),
-                None => self.start_instance(&admitted, may_share).await.map(|attempt| (admitted, attempt)),
-            }
+        let queue = pin!(self.concurrency.acquire(is_nested));
+        let permit = Arc::new(context.wait_in_queue(queued_at, queue).await?);
+        let admitted = Admitted { request: ReplayableRequest::new(request), chain, in_flight, permit };
+        let mut attempt = match may_share.then(|| self.reuse_instance(&admitted)).flatten() {
+            Some(attempt) => attempt,
+            None => self.start_instance(&admitted, may_share, queued_at).await?,
         };
-        let (admitted, mut attempt) = context.wait_in_queue(queue).await?;
 
         let (was_reuse, mut reuse_failed) = (attempt.is_reuse, false);
         loop {
             let (is_reuse, leases) = (attempt.is_reuse, attempt.lease.leases().clone());
             let reason = match self.finish(attempt).await {
                 Ok(response) => {
-                    self.update_reuse(is_reuse, reuse_failed && was_reuse);
+                    if is_reuse {
+                        self.reuse.record_success();
+                    } else if was_reuse && reuse_failed {
+                        self.reuse.record_failure(context);
+                    }
                     return Ok(response);
                 }
                 Err(Termination::Failed(reason)) => Some(reason),
@@ -142,7 +131,7 @@ impl Handler {
                 }
                 reuse_failed = true;
             }
-            attempt = context.wait_in_queue(self.start_instance(&admitted, may_share && !reuse_failed)).await?;
+            attempt = self.start_instance(&admitted, may_share && !reuse_failed, Instant::now()).await?;
         }
     }
 
@@ -170,35 +159,51 @@ impl Handler {
         }
     }
 
-    fn reuse_instance(&self, admitted: &Admitted) -> Option<Attempt> {
+    fn reuse_instance(self: &Arc<Self>, admitted: &Admitted) -> Option<Attempt> {
         loop {
-            let Offer { leases, jobs } = self.offers.lock().pop()?;
-            if !leases.is_reusable() {
-                continue;
-            }
-
-            let (job, attempt) = admitted.attempt(&leases, Evictable::default(), true);
-            if jobs.send(job).is_ok() {
-                return Some(attempt);
+            match self.reuse.take()? {
+                Reusable::Idle(instance) => {
+                    let (job, attempt) = admitted.attempt(&instance.leases, Evictable::default(), true);
+                    worker::start(self.clone(), instance, job, false);
+                    return Some(attempt);
+                }
+                Reusable::Busy(Offer { leases, jobs }) => {
+                    let (job, mut attempt) = admitted.attempt(&leases, Evictable::default(), true);
+                    if jobs.send(job).is_ok() {
+                        return Some(attempt);
+                    }
+                    // The offer was withdrawn, and the instance remains usable.
+                    attempt.lease.outcome = Outcome::Completed;
+                }
             }
         }
     }
 
-    async fn start_instance(self: &Arc<Self>, admitted: &Admitted, may_share: bool) -> Result<Attempt, FailureReason> {
+    async fn start_instance(
+        self: &Arc<Self>,
+        admitted: &Admitted,
+        may_share: bool,
+        queued_at: Instant,
+    ) -> Result<Attempt, FailureReason> {
+        let context = &self.context;
         let is_nested = admitted.chain.as_ref().is_some_and(Chain::is_nested);
-        let is_reusable = may_share && *self.reuse.lock() != Reuse::Off;
+        let is_reusable = may_share && self.reuse.is_enabled();
         let evictable = Evictable::default();
         evictable.set(!is_reusable && admitted.request.is_retriable());
 
         let policy = if is_nested { Policy::NestedRequest } else { Policy::Request(evictable.clone()) };
-        let admission = self.context.admit_instance(policy, self.initial_memory_bytes).await;
-        let (limiter, slot) = admission.map_err(|error| self.record_error(&error))?;
+        let admission = pin!(async {
+            context.admit_instance(policy, self.initial_memory_bytes).await.map_err(|error| self.record_error(&error))
+        });
+        let (limiter, slot) = context.wait_in_queue(queued_at, admission).await?;
 
-        let worker = Worker { handler: self.clone(), leases: Leases::new(), is_reusable, _slot: slot };
-        let (job, attempt) = admitted.attempt(&worker.leases, evictable, false);
-        tokio::spawn(
-            worker.run(InstanceOptions { chain: admitted.chain.clone(), ..InstanceOptions::new(limiter) }, job),
-        );
+        let options = InstanceOptions { chain: admitted.chain.clone(), ..InstanceOptions::new(limiter) };
+        let store = InstanceState::new_store(&self.environment, options).map_err(|error| self.record_error(&error))?;
+        let instance =
+            Instance::new(store, slot, if is_reusable { context.options.requests_per_instance.get() } else { 1 });
+
+        let (job, attempt) = admitted.attempt(&instance.leases, evictable, false);
+        worker::start(self.clone(), instance, job, is_nested);
         Ok(attempt)
     }
 
@@ -208,43 +213,15 @@ impl Handler {
         if matches!(reason, FailureReason::Timeout | FailureReason::Cancelled) {
             return false;
         }
-        if !is_reuse || *self.reuse.lock() == Reuse::Works {
+        if !is_reuse || self.reuse.has_worked() {
             return request.is_retriable();
         }
 
         let is_intact = request.is_intact();
         if !is_intact {
-            self.update_reuse(false, true);
+            self.reuse.record_failure(&self.context);
         }
         is_intact
-    }
-
-    /// Settles an untested reuse, once a reused instance has responded or is to blame for a failure.
-    fn update_reuse(&self, reuse_worked: bool, reuse_failed: bool) {
-        let mut reuse = self.reuse.lock();
-        if *reuse == Reuse::Untested && reuse_worked {
-            *reuse = Reuse::Works;
-        } else if *reuse == Reuse::Untested && reuse_failed {
-            *reuse = Reuse::Off;
-            self.offers.lock().clear();
-            self.context.container.report("a reused instance failed; each request now gets a new instance");
-        }
-    }
-
-    /// Offers an instance for another request. Returns `None` if it should retire instead.
-    pub fn offer(&self, leases: &Leases) -> Option<oneshot::Receiver<Job>> {
-        if *self.reuse.lock() == Reuse::Off || !leases.is_reusable() {
-            return None;
-        }
-
-        let (jobs, receiver) = oneshot::channel();
-        self.offers.lock().push(Offer { leases: leases.clone(), jobs });
-        Some(receiver)
-    }
-
-    /// Removes the offers of instances that have retired.
-    pub fn prune_offers(&self) {
-        self.offers.lock().retain(|offer| !offer.jobs.is_closed());
     }
 
     pub fn mark_instantiated(&self) {

@@ -6,6 +6,7 @@
 use std::{
     future::pending,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -14,7 +15,8 @@ use bytes::Bytes;
 use http::{StatusCode, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
-use tokio::sync::{oneshot, watch};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
 use wasmtime_wasi_http::{Error, WasiBody};
 
 use super::{FailureReason, Response, context::InFlight};
@@ -54,16 +56,31 @@ struct State {
 
 /// The leases on one instance.
 #[derive(Debug, Clone)]
-pub(super) struct Leases(watch::Sender<State>);
+pub(super) struct Leases(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Notify,
+}
 
 impl Leases {
     pub fn new() -> Self {
-        Self(watch::Sender::new(State::default()))
+        Self(Arc::default())
+    }
+
+    fn state(&self) -> State {
+        *self.0.state.lock()
+    }
+
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.0.state.lock());
+        self.0.changed.notify_waiters();
     }
 
     /// Takes a lease. The receiver resolves when it is dropped.
     pub fn acquire(&self, in_flight: InFlight) -> (Lease, oneshot::Receiver<()>) {
-        self.0.send_modify(|state| (state.leases, state.total) = (state.leases + 1, state.total + 1));
+        self.update(|state| (state.leases, state.total) = (state.leases + 1, state.total + 1));
         let (released, on_release) = oneshot::channel();
         (
             Lease { leases: self.clone(), outcome: Outcome::Abandoned, _released: released, _in_flight: in_flight },
@@ -73,23 +90,23 @@ impl Leases {
 
     /// Returns whether the instance has been given more than one request.
     pub fn was_shared(&self) -> bool {
-        self.0.borrow().total > 1
+        self.state().total > 1
     }
 
     pub fn is_reusable(&self) -> bool {
-        self.0.borrow().worst == Outcome::Completed
+        self.state().worst == Outcome::Completed
     }
 
     /// Publishes the instance's end. This must precede dropping the store, which ends all response bodies.
     pub fn terminate(&self, termination: Termination) {
-        self.0.send_modify(|state| state.termination = Some(termination));
+        self.update(|state| state.termination = Some(termination));
     }
 
     /// Resolves once the instance has been without a lease for too long, and returns the worst outcome.
     pub async fn expired(&self, background_timeout: Option<Duration>) -> Outcome {
-        let mut receiver = self.0.subscribe();
         loop {
-            let State { leases, worst, .. } = *receiver.borrow_and_update();
+            let changed = self.0.changed.notified();
+            let State { leases, worst, .. } = self.state();
             let grace = match worst {
                 _ if leases > 0 => None,
                 Outcome::Completed => background_timeout,
@@ -104,7 +121,7 @@ impl Leases {
                 }
             };
             tokio::select! {
-                _ = receiver.changed() => {}
+                () = changed => {}
                 () = grace => return worst,
             }
         }
@@ -126,9 +143,13 @@ impl Lease {
 
     /// Waits until the instance has been dropped.
     pub async fn termination(&self) -> Termination {
-        let mut receiver = self.leases.0.subscribe();
-        let state = receiver.wait_for(|state| state.termination.is_some()).await;
-        state.ok().and_then(|state| state.termination).unwrap_or(Termination::Failed(FailureReason::Trap))
+        loop {
+            let changed = self.leases.0.changed.notified();
+            match self.leases.state().termination {
+                Some(termination) => return termination,
+                None => changed.await,
+            }
+        }
     }
 
     /// Extends the lease until the body of `response` has been sent or dropped.
@@ -141,13 +162,13 @@ impl Lease {
     }
 
     fn has_instance_failed(&self) -> bool {
-        self.leases.0.borrow().termination.is_some_and(|termination| termination != Termination::Retired)
+        self.leases.state().termination.is_some_and(|termination| termination != Termination::Retired)
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.leases.0.send_modify(|state| {
+        self.leases.update(|state| {
             state.leases -= 1;
             state.worst = state.worst.max(self.outcome);
         });

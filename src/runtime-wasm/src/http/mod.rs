@@ -19,6 +19,7 @@ mod hooks;
 mod lease;
 mod probe;
 mod replay;
+mod reuse;
 mod server;
 mod shims;
 mod spin;

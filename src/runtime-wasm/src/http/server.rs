@@ -27,6 +27,8 @@ const DRAIN_DELAY_MAX: Duration = Duration::from_secs(2);
 pub struct HttpStats {
     /// The number of requests received since the container started, without probes.
     pub requests: u64,
+    /// The number of them that a guest on this node sent through memory.
+    pub local_requests: u64,
     /// Requests that are queued or running, including any work that the guest does after its response.
     pub in_flight: u64,
     /// The number of failed requests since the container started.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::{HeaderName, HeaderValue, StatusCode, header, request::Parts};
 use http_body_util::BodyExt;
+use tokio::time::Instant;
 use wasmtime_wasi::p2::pipe::{MemoryInputPipe, MemoryOutputPipe};
 use wasmtime_wasi_http::WasiBody;
 
@@ -101,7 +102,7 @@ impl WagiHandler {
             let admission = context.admit_instance(policy, self.initial_memory_bytes).await;
             admission.map(|admission| (permit, admission)).map_err(|error| failures.record_error(&error))
         };
-        let (_permit, (limiter, _slot)) = context.wait_in_queue(queue).await?;
+        let (_permit, (limiter, _slot)) = context.wait_in_queue(Instant::now(), queue).await?;
 
         let stdout = MemoryOutputPipe::new(BODY_BYTES_MAX);
         let pipe = stdout.clone();

@@ -1,134 +1,176 @@
-//! The task that owns one instance of an HTTP component.
+//! Runs one instance of an HTTP component for as long as it has requests.
+//!
+//! Most requests finish within their first time slice. That slice runs in the task that received the request, so such a
+//! request needs no other task, timer or wake-up.
 
-use std::{future::poll_fn, sync::Arc, time::Duration};
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Waker},
+};
 
 use futures::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use wasmtime::{Store, component::Accessor};
 use wasmtime_wasi_http::handler::Proxy;
 
 use super::{
     FailureReason,
     call::{Job, abort_outgoing_bodies, call},
+    context::InFlight,
     handler::Handler,
     lease::{Leases, Outcome, Termination},
 };
-use crate::{
-    instance::{InstanceOptions, InstanceState},
-    memory::GrowError,
-};
+use crate::{instance::InstanceState, memory::GrowError};
 
-/// How long a reusable instance waits for its next request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// One instance and the requests that it serves.
-pub(super) struct Worker {
-    pub handler: Arc<Handler>,
+/// An instance of an HTTP component. Between requests it has no task.
+pub(super) struct Instance {
+    store: Store<InstanceState>,
+    /// `None` until the component has been instantiated.
+    proxy: Option<Proxy>,
     pub leases: Leases,
-    /// Whether the instance may serve more than its first request.
-    pub is_reusable: bool,
-    pub _slot: OwnedSemaphorePermit,
+    /// The number of requests that it may still take.
+    remaining: u32,
+    /// Released after `store` has been dropped.
+    _slot: OwnedSemaphorePermit,
 }
 
-impl Worker {
-    pub async fn run(self, options: InstanceOptions, first: Job) {
-        let mut store = match InstanceState::new_store(&self.handler.environment, options) {
-            Ok(store) => store,
-            Err(error) => return self.leases.terminate(self.classify(&error)),
-        };
-
-        let context = &self.handler.context;
-        // An idle instance has no lease either, and must retire before this expires.
-        let background_timeout = context.options.request_timeout.map(|timeout| timeout.max(2 * IDLE_TIMEOUT));
-        let termination = tokio::select! {
-            biased;
-            () = context.kill.cancelled() => Termination::Failed(FailureReason::Cancelled),
-            result = context.container.cpu.run(self.serve(&mut store, first)) => {
-                result.map_or_else(|error| self.classify(&error), |()| Termination::Retired)
-            }
-            outcome = self.leases.expired(background_timeout) => Termination::Failed(self.record_expiry(outcome)),
-        };
-
-        self.leases.terminate(termination);
-        if termination != Termination::Retired {
-            abort_outgoing_bodies(store.data_mut());
-        }
-        self.handler.prune_offers();
+impl Instance {
+    pub fn new(store: Store<InstanceState>, slot: OwnedSemaphorePermit, requests: u32) -> Self {
+        Self { store, proxy: None, leases: Leases::new(), remaining: requests, _slot: slot }
     }
+}
 
-    fn classify(&self, error: &wasmtime::Error) -> Termination {
-        if error.downcast_ref() == Some(&GrowError::Evicted) {
-            return Termination::Evicted;
-        }
-        Termination::Failed(self.handler.record_error(error))
+/// Serves `job`, starting in the current task.
+///
+/// A guest's own task cannot do that, so `is_nested` spawns at once: wasmtime's event loops do not nest, and the caller would be
+/// charged for the CPU time too.
+pub(super) fn start(handler: Arc<Handler>, instance: Instance, job: Job, is_nested: bool) {
+    let mut work = Box::pin(run(handler, instance, job));
+    if is_nested || work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        tokio::spawn(work);
     }
+}
 
-    fn record_expiry(&self, outcome: Outcome) -> FailureReason {
-        let failures = &self.handler.context.failures;
-        match outcome {
-            Outcome::Completed => failures.record(FailureReason::Timeout, "the guest kept running after its response"),
-            Outcome::Abandoned => failures.record(FailureReason::Cancelled, "the client disconnected"),
-            Outcome::Failed => FailureReason::Cancelled,
-        }
-    }
-
-    async fn serve(&self, store: &mut Store<InstanceState>, first: Job) -> wasmtime::Result<()> {
-        let pre = self.handler.context.container.runtime.loader.http_pre(&self.handler.pre)?;
-        let proxy = pre.instantiate_async(&mut *store).await?;
-        self.handler.mark_instantiated();
-        store.run_concurrent(async |accessor| self.serve_requests(accessor, &proxy, first).await).await?
-    }
-
-    /// Serves `first`, and further requests while the instance may be reused.
-    async fn serve_requests(
-        &self,
-        accessor: &Accessor<InstanceState>,
-        proxy: &Proxy,
-        first: Job,
-    ) -> wasmtime::Result<()> {
-        let options = &self.handler.context.options;
-        let concurrency =
-            if matches!(proxy, Proxy::P3(_)) { options.concurrent_requests_per_instance.get() } else { 1 };
-        let mut remaining = if self.is_reusable { options.requests_per_instance.get() - 1 } else { 0 };
-
-        let mut calls = FuturesUnordered::from_iter([call(accessor, proxy, first)]);
-        let mut offer = None;
-        // Keeps the last request in flight while tasks that the guest spawned are running.
-        let mut background = None;
-        loop {
-            if offer.is_none() && remaining > 0 && calls.len() < concurrency as usize {
-                offer = self.handler.offer(&self.leases);
-            }
-            let is_idle = calls.is_empty() && background.is_none();
-            let is_offered = offer.is_some();
-            if is_idle && !is_offered {
-                return Ok(());
-            }
-
-            tokio::select! {
-                biased;
-                Some(finished) = calls.next() => background = Some(finished?),
-                Some(job) = OptionFuture::from(offer.as_mut()) => {
-                    offer = None;
-                    // The handler drops an offer that has become unusable.
-                    remaining = if job.is_ok() { remaining - 1 } else { 0 };
-                    calls.extend(job.map(|job| call(accessor, proxy, job)));
-                }
-                () = poll_fn(|context| accessor.poll_no_interesting_tasks(context)), if calls.is_empty() && !is_idle => {
-                    background = None;
-                }
-                () = self.idle_timeout(), if is_idle => return Ok(()),
-            }
-        }
-    }
-
-    /// Resolves when an idle instance should release its memory.
-    async fn idle_timeout(&self) {
-        let context = &self.handler.context;
+async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
+    let (context, leases) = (&handler.context, instance.leases.clone());
+    let result = {
+        let serving = pin!(serve(&handler, &mut instance, job));
         tokio::select! {
-            () = tokio::time::sleep(IDLE_TIMEOUT) => {}
-            () = context.container.memory.contended() => {}
-            () = context.drain.cancelled() => {}
+            biased;
+            result = context.container.cpu.run(serving) => result.map_err(|error| classify(&handler, &error)),
+            reason = interrupted(&handler, &leases) => Err(Termination::Failed(reason)),
+        }
+    };
+
+    match result {
+        Ok(_in_flight) => {
+            // A request that never crosses an epoch tick must not be able to leak handles for free.
+            if instance.remaining > 0 && instance.store.data_mut().charge_host_resources().is_ok() {
+                handler.reuse.release(instance, context);
+            } else {
+                leases.terminate(Termination::Retired);
+                drop(instance);
+            }
+        }
+        Err(termination) => {
+            leases.terminate(termination);
+            abort_outgoing_bodies(instance.store.data_mut());
+            handler.reuse.prune_offers();
         }
     }
+}
+
+/// Resolves when a running instance must be discarded, because its container was killed or no client waits for it.
+async fn interrupted(handler: &Handler, leases: &Leases) -> FailureReason {
+    let context = &handler.context;
+    match context.kill.run_until_cancelled(leases.expired(context.options.request_timeout)).await {
+        Some(Outcome::Completed) => {
+            context.failures.record(FailureReason::Timeout, "the guest kept running after its response")
+        }
+        Some(Outcome::Abandoned) => context.failures.record(FailureReason::Cancelled, "the client disconnected"),
+        Some(Outcome::Failed) | None => FailureReason::Cancelled,
+    }
+}
+
+fn classify(handler: &Handler, error: &wasmtime::Error) -> Termination {
+    if error.downcast_ref() == Some(&GrowError::Evicted) {
+        return Termination::Evicted;
+    }
+    Termination::Failed(handler.record_error(error))
+}
+
+/// Serves requests until the instance is idle, and returns the in-flight marker of the last one.
+async fn serve(handler: &Handler, instance: &mut Instance, first: Job) -> wasmtime::Result<InFlight> {
+    let Instance { store, proxy, leases, remaining, .. } = instance;
+    *remaining -= 1;
+    // The deadline of an instance that has been idle has passed.
+    store.set_epoch_deadline(1);
+
+    let proxy = &*match proxy {
+        Some(proxy) => proxy,
+        None => {
+            let pre = handler.context.container.runtime.loader.http_pre(&handler.pre)?;
+            let instantiated = pre.instantiate_async(&mut *store).await?;
+            handler.mark_instantiated();
+            proxy.insert(instantiated)
+        }
+    };
+
+    let calls = async |accessor: &Accessor<InstanceState>| {
+        if *remaining > 0 && matches!(proxy, Proxy::P3(_)) {
+            return serve_concurrently(handler, accessor, proxy, leases, remaining, first).await;
+        }
+
+        let in_flight = call(accessor, proxy, first).await?;
+        background_tasks(accessor).await;
+        Ok(in_flight)
+    };
+    store.run_concurrent(calls).await?
+}
+
+/// Serves `first`, and offers the instance to further requests while it is busy.
+async fn serve_concurrently(
+    handler: &Handler,
+    accessor: &Accessor<InstanceState>,
+    proxy: &Proxy,
+    leases: &Leases,
+    remaining: &mut u32,
+    first: Job,
+) -> wasmtime::Result<InFlight> {
+    let concurrency = handler.context.options.concurrent_requests_per_instance.get() as usize;
+    // Keeps the last request in flight while tasks that the guest spawned are running.
+    let mut in_flight = first.in_flight.clone();
+    let mut calls = FuturesUnordered::from_iter([call(accessor, proxy, first)]);
+    let mut offer: Option<oneshot::Receiver<Job>> = None;
+
+    loop {
+        if offer.is_none() && *remaining > 0 && calls.len() < concurrency {
+            offer = handler.reuse.offer(leases);
+        }
+
+        let is_serving = !calls.is_empty();
+        let job = tokio::select! {
+            biased;
+            Some(finished) = calls.next() => {
+                in_flight = finished?;
+                continue;
+            }
+            Some(job) = OptionFuture::from(offer.as_mut()) => job.ok(),
+            () = background_tasks(accessor), if !is_serving => match offer.take().and_then(|offer| handler.reuse.withdraw(offer)) {
+                None => return Ok(in_flight),
+                job => job,
+            },
+        };
+
+        // An offer that has become unusable is dropped without a job.
+        (offer, *remaining) = (None, if job.is_some() { *remaining - 1 } else { 0 });
+        calls.extend(job.map(|job| call(accessor, proxy, job)));
+    }
+}
+
+/// Resolves when all tasks that the guest spawned have finished.
+async fn background_tasks(accessor: &Accessor<InstanceState>) {
+    poll_fn(|context| accessor.poll_no_interesting_tasks(context)).await;
 }

@@ -8,6 +8,7 @@ mod address_policy;
 mod dialer;
 mod dns_config;
 mod http;
+pub(crate) mod local_calls;
 mod namespace;
 mod resolver;
 mod socket_limit;
@@ -33,6 +34,7 @@ use self::{
     address_policy::AddressPolicy,
     dialer::Dialer,
     http::HttpClient,
+    local_calls::LocalCalls,
     resolver::{LookupError, Resolver},
     socket_limit::SocketLimit,
     sockets::UdpPeers,
@@ -62,6 +64,8 @@ pub(crate) struct NetworkSpec<'a> {
     /// The agent's socket for [`runtime_ipc::mesh`].
     pub mesh_socket: Arc<Path>,
     pub entropy: SharedEntropy,
+    /// `None` keeps all outgoing requests on TCP.
+    pub local_calls: Option<Arc<LocalCalls>>,
 }
 
 /// The network of one container.
@@ -114,7 +118,7 @@ impl PodNetwork {
             filesystem: spec.filesystem,
             ca_paths: CaPaths::from_env(spec.env),
             tls_config: OnceLock::new(),
-            http: HttpClient::from_env(spec.env),
+            http: HttpClient::new(spec.env, spec.local_calls),
         })
     }
 

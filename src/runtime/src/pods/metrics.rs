@@ -9,6 +9,7 @@ use super::{Container, Pods, containers::running};
 const FAILURES: &str = "container_wasm_http_request_failures_total";
 const IN_FLIGHT: &str = "container_wasm_http_requests_in_flight";
 const REQUESTS: &str = "container_wasm_http_requests_total";
+const LOCAL_REQUESTS: &str = "container_wasm_http_local_requests_total";
 const LABELS: [&str; 3] = ["container", "namespace", "pod"];
 
 /// Describes the metrics of [`Pods::list_metrics`].
@@ -23,6 +24,7 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
         descriptor(FAILURES, "Requests that failed, by reason.", Some("reason")),
         descriptor(IN_FLIGHT, "Requests that are queued or running.", None),
         descriptor(REQUESTS, "Requests received, without the kubelet's probes.", None),
+        descriptor(LOCAL_REQUESTS, "Requests received through memory from Wasm guests on the same node.", None),
     ]
 }
 
@@ -63,6 +65,7 @@ fn container_metrics(container: &Container, timestamp: i64) -> Option<v1::Contai
     let requests = [
         metric(IN_FLIGHT, MetricType::Gauge, None, stats.in_flight),
         metric(REQUESTS, MetricType::Counter, None, stats.requests),
+        metric(LOCAL_REQUESTS, MetricType::Counter, None, stats.local_requests),
     ];
     let metrics = failures.into_iter().chain(requests).collect();
     Some(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics })

@@ -59,6 +59,19 @@ impl Node {
 }
 
 #[test]
+fn calls_between_wasm_pods_move_to_memory() {
+    test_support::require_root!();
+    in_namespace(async || {
+        let node = Node::start_with(kernel(BLOCKS)).await;
+        let image = node.image("probe-http").await;
+        let start = |name| local_calls::Pod::start(&node, name, &image, &[]);
+        let (client, server) = (start("client").await, start("server").await);
+
+        assert!(client.calls_in_memory(&server).await);
+    });
+}
+
+#[test]
 fn guests_send_only_as_their_pod_ips_in_both_families() {
     test_support::require_root!();
     in_namespace(async || {

@@ -15,6 +15,7 @@ mod limits;
 mod linking;
 mod linux;
 mod lists;
+mod local_calls;
 mod network;
 mod outgoing_http;
 mod pod_network;

@@ -18,7 +18,10 @@ use tokio_util::task::AbortOnDropHandle;
 use wasmtime_wasi_http::{Error, WasiBody};
 
 use super::{error, executor::ConnectionExecutor, proxy};
-use crate::network::PodNetwork;
+use crate::network::{
+    PodNetwork,
+    local_calls::{self, Caller, Socket, SocketIo},
+};
 
 /// Flow-control windows, which bound the response data that is buffered for a guest that does not read.
 const HTTP2_STREAM_WINDOW_BYTES: u32 = 256 << 10;
@@ -62,7 +65,13 @@ impl Origin {
     }
 }
 
-pub(super) enum Connection {
+pub(super) struct Connection {
+    pub protocol: Protocol,
+    /// Set if the connection may move to memory.
+    pub caller: Option<Arc<Caller>>,
+}
+
+pub(super) enum Protocol {
     Http1 {
         sender: http1::SendRequest<WasiBody>,
         /// Set if the peer is a forward proxy and not the origin.
@@ -84,31 +93,85 @@ impl Connection {
         let permit = network.socket_limit.acquire().map_err(|_| Error::ConnectionLimitReached)?;
         let executor = ConnectionExecutor::new(permit, network.http.shutdown.clone());
 
-        let stream = match network.http.proxies.select(origin)? {
-            None => connect_tcp(network, origin).await?,
+        let (stream, caller) = match network.http.proxies.select(origin)? {
+            None if origin.transport == Transport::Tls => (connect_tcp(network, origin).await?, None),
+            None => connect_cleartext(network, origin).await?,
             Some(proxy) => {
                 let stream = connect_to_proxy(network, &proxy).await?;
                 if origin.transport == Transport::Http1 {
-                    return Self::http1(stream, executor, Some(Box::new(proxy))).await;
+                    let protocol = Protocol::http1(stream, executor, Some(Box::new(proxy))).await?;
+                    return Ok(Self { protocol, caller: None });
                 }
-                proxy::tunnel(stream, &proxy, origin.uri()?).await?
+                (proxy::tunnel(stream, &proxy, origin.uri()?).await?, None)
             }
         };
 
-        match origin.transport {
-            Transport::Http1 => Self::http1(stream, executor, None).await,
-            Transport::H2c => Self::http2(stream, executor).await,
+        let protocol = match origin.transport {
+            Transport::Http1 => Protocol::http1(stream, executor, None).await?,
+            Transport::H2c => Protocol::http2(stream, executor).await?,
             Transport::Tls => {
                 let stream = connect_tls(stream, origin, tls_config_with_alpn(network)).await?;
                 if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
-                    Self::http2(Box::new(stream), executor).await
+                    Protocol::http2(Box::new(stream), executor).await?
                 } else {
-                    Self::http1(Box::new(stream), executor, None).await
+                    Protocol::http1(Box::new(stream), executor, None).await?
                 }
+            }
+        };
+        Ok(Self { protocol, caller })
+    }
+
+    /// Returns another handle to a multiplexed connection.
+    pub fn share(&self) -> Option<Self> {
+        match &self.protocol {
+            Protocol::Http1 { .. } => None,
+            Protocol::Http2(sender) => {
+                Some(Self { protocol: Protocol::Http2(sender.clone()), caller: self.caller.clone() })
             }
         }
     }
 
+    pub fn is_closed(&self) -> bool {
+        match &self.protocol {
+            Protocol::Http1 { sender, .. } => sender.is_closed(),
+            Protocol::Http2(sender) => sender.is_closed(),
+        }
+    }
+
+    /// Sends a request with an absolute URI, and waits up to `timeout` for the response head.
+    pub async fn send(
+        &mut self,
+        mut request: Request<WasiBody>,
+        timeout: Duration,
+    ) -> Result<Response<Incoming>, Box<SendError>> {
+        let uri = request.uri().clone();
+        let result = match &mut self.protocol {
+            Protocol::Http1 { sender, proxy, .. } => {
+                set_http1_target(&mut request, proxy.as_deref());
+                tokio::time::timeout(timeout, sender.try_send_request(request)).await
+            }
+            Protocol::Http2(sender) => {
+                // `:authority` replaces it, and some servers reject a request that has both.
+                request.headers_mut().remove(HOST);
+                tokio::time::timeout(timeout, sender.try_send_request(request)).await
+            }
+        };
+
+        let result = result.map_err(|_| Box::new(SendError { error: Error::ConnectionReadTimeout, unsent: None }))?;
+        let mut response = result.map_err(|mut failure| {
+            let mut unsent = failure.take_message();
+            if let Some(request) = &mut unsent {
+                *request.uri_mut() = uri;
+            }
+            Box::new(SendError { error: error::from_hyper(failure.into_error()), unsent })
+        })?;
+
+        local_calls::take_offer(response.headers_mut(), self.caller.as_deref());
+        Ok(response)
+    }
+}
+
+impl Protocol {
     async fn http1(stream: Stream, executor: ConnectionExecutor, proxy: Option<Box<Intercept>>) -> Result<Self, Error> {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(error::from_hyper)?;
         Ok(Self::Http1 { sender, proxy, _driver: AbortOnDropHandle::new(executor.spawn(connection)) })
@@ -123,50 +186,6 @@ impl Connection {
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(error::from_hyper)?;
         executor.spawn(connection);
         Ok(Self::Http2(sender))
-    }
-
-    /// Returns another handle to a multiplexed connection.
-    pub fn share(&self) -> Option<Self> {
-        match self {
-            Self::Http1 { .. } => None,
-            Self::Http2(sender) => Some(Self::Http2(sender.clone())),
-        }
-    }
-
-    pub fn is_closed(&self) -> bool {
-        match self {
-            Self::Http1 { sender, .. } => sender.is_closed(),
-            Self::Http2(sender) => sender.is_closed(),
-        }
-    }
-
-    /// Sends a request with an absolute URI, and waits up to `timeout` for the response head.
-    pub async fn send(
-        &mut self,
-        mut request: Request<WasiBody>,
-        timeout: Duration,
-    ) -> Result<Response<Incoming>, Box<SendError>> {
-        let uri = request.uri().clone();
-        let result = match self {
-            Self::Http1 { sender, proxy, .. } => {
-                set_http1_target(&mut request, proxy.as_deref());
-                tokio::time::timeout(timeout, sender.try_send_request(request)).await
-            }
-            Self::Http2(sender) => {
-                // `:authority` replaces it, and some servers reject a request that has both.
-                request.headers_mut().remove(HOST);
-                tokio::time::timeout(timeout, sender.try_send_request(request)).await
-            }
-        };
-
-        let result = result.map_err(|_| Box::new(SendError { error: Error::ConnectionReadTimeout, unsent: None }))?;
-        result.map_err(|mut failure| {
-            let mut unsent = failure.take_message();
-            if let Some(request) = &mut unsent {
-                *request.uri_mut() = uri;
-            }
-            Box::new(SendError { error: error::from_hyper(failure.into_error()), unsent })
-        })
     }
 }
 
@@ -190,6 +209,16 @@ fn set_http1_target(request: &mut Request<WasiBody>, proxy: Option<&Intercept>) 
 
 async fn connect_tcp(network: &PodNetwork, origin: &Origin) -> Result<Stream, Error> {
     Ok(Box::new(network.resolve_and_connect(&origin.host, origin.port).await.map_err(error::from_connect)?))
+}
+
+/// Connects directly to an origin that may be an HTTP component of this process.
+async fn connect_cleartext(network: &PodNetwork, origin: &Origin) -> Result<(Stream, Option<Arc<Caller>>), Error> {
+    let tcp = network.resolve_and_connect(&origin.host, origin.port).await.map_err(error::from_connect)?;
+    let local = tcp.local_addr().map_err(|error| error::from_io(&error))?;
+
+    let socket = Socket::new(tcp);
+    let caller = network.http.local_calls.as_ref().map(|calls| Arc::new(calls.register(&socket, local)));
+    Ok((Box::new(SocketIo(socket)), caller))
 }
 
 async fn connect_to_proxy(network: &PodNetwork, proxy: &Intercept) -> Result<Stream, Error> {

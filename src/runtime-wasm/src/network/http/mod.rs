@@ -35,7 +35,7 @@ use self::{
     pool::Pool,
     proxy::Proxies,
 };
-use super::PodNetwork;
+use super::{PodNetwork, local_calls::LocalCalls};
 
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const READ_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
@@ -46,6 +46,7 @@ type IoFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
 pub(super) struct HttpClient {
     proxies: Proxies,
     pool: Arc<Pool>,
+    local_calls: Option<Arc<LocalCalls>>,
     /// The container's TLS configuration with ALPN.
     tls_config: OnceLock<Arc<ClientConfig>>,
     /// Closes all connections.
@@ -53,10 +54,11 @@ pub(super) struct HttpClient {
 }
 
 impl HttpClient {
-    pub fn from_env(env: &[(String, String)]) -> Self {
+    pub fn new(env: &[(String, String)], local_calls: Option<Arc<LocalCalls>>) -> Self {
         Self {
             proxies: Proxies::from_env(env),
             pool: Arc::default(),
+            local_calls,
             tls_config: OnceLock::new(),
             shutdown: CancellationToken::new(),
         }

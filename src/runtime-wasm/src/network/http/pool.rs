@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::connection::{Connection, Origin};
+use super::connection::{Connection, Origin, Protocol};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum pooled connections over all origins. The least recently used one is evicted.
@@ -47,13 +47,14 @@ impl Pool {
     /// Makes a connection available for reuse: HTTP/2 at once, and HTTP/1.1 when its current exchange is complete.
     pub fn checkin(self: &Arc<Self>, origin: &Origin, mut connection: Connection) {
         let origin = origin.clone();
-        if matches!(connection, Connection::Http2(_)) {
+        let is_busy = matches!(&connection.protocol, Protocol::Http1 { sender, .. } if !sender.is_ready());
+        if !is_busy {
             return self.insert(origin, connection);
         }
 
         let pool = Arc::downgrade(self);
         tokio::spawn(async move {
-            if let Connection::Http1 { sender, .. } = &mut connection
+            if let Protocol::Http1 { sender, .. } = &mut connection.protocol
                 && sender.ready().await.is_ok()
                 && let Some(pool) = pool.upgrade()
             {
@@ -64,7 +65,7 @@ impl Pool {
 
     fn insert(self: &Arc<Self>, origin: Origin, connection: Connection) {
         let mut state = self.0.lock();
-        if matches!(connection, Connection::Http2(_)) {
+        if matches!(connection.protocol, Protocol::Http2(_)) {
             state.entries.retain(|entry| entry.origin != origin);
         }
         if state.entries.len() == CONNECTIONS_MAX {
@@ -115,7 +116,8 @@ mod tests {
         let (sender, connection) = http1::handshake(TokioIo::new(client)).await.expect("a connection");
         let driver = AbortOnDropHandle::new(tokio::spawn(async move { _ = connection.await }));
 
-        pool.insert(origin, Connection::Http1 { sender, proxy: None, _driver: driver });
+        let protocol = Protocol::Http1 { sender, proxy: None, _driver: driver };
+        pool.insert(origin, Connection { protocol, caller: None });
         server
     }
 
