@@ -105,9 +105,12 @@ impl HttpServer {
         }
 
         context.in_flight.close();
-        match Box::pin(context.kill.run_until_cancelled(context.in_flight.wait())).await {
-            Some(()) => ExitStatus::new(0, ""),
-            None => ExitStatus::new(exit::KILLED, "killed at the end of its grace period"),
+        Box::pin(context.kill.run_until_cancelled(context.in_flight.wait())).await;
+        // A kill ends the requests too, possibly before this task sees it.
+        if context.kill.is_cancelled() {
+            ExitStatus::new(exit::KILLED, "killed at the end of its grace period")
+        } else {
+            ExitStatus::new(0, "")
         }
     }
 
