@@ -1,45 +1,69 @@
-//! kube-runtime's watcher, made to continue past objects that cannot be decoded.
+//! kube-runtime's watcher, made to share decoded objects and to continue past those that cannot be decoded.
 
-use std::{fmt::Debug, future::ready};
+use std::{future::ready, sync::Arc};
 
-use futures::{Stream, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use kube::{
-    Api, Resource,
+    Api, Client,
+    api::ApiResource,
     runtime::watcher::{Config, Event, Result},
 };
-use serde::de::DeserializeOwned;
 
-use crate::Item;
+use crate::{Object, RawObject};
 
 /// Lists and watches like [`kube::runtime::watcher()`], but logs and skips objects that cannot be decoded.
-#[expect(clippy::disallowed_methods, reason = "this is the replacement")]
-pub fn watcher<K>(api: Api<K>, config: Config) -> impl Stream<Item = Result<Event<K>>> + Send
-where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
-{
-    let items = match api.namespace().map(str::to_owned) {
-        Some(namespace) => Api::<Item<K>>::namespaced_with(api.into_client(), &namespace, &()),
-        None => Api::all(api.into_client()),
-    };
+///
+/// Objects come from [`decode_shared`](crate::decode_shared), so they have no `managedFields`.
+pub fn watcher<K: Object>(api: Api<K>, config: Config) -> BoxStream<'static, Result<Event<Arc<K>>>> {
+    decoded(api, config, RawObject::decode_shared)
+}
 
-    kube::runtime::watcher(items, config).try_filter_map(|event| {
+/// Like [`watcher`], but yields a private copy of each object, with its `managedFields`.
+pub fn full_watcher<K: Object>(api: Api<K>, config: Config) -> BoxStream<'static, Result<Event<K>>> {
+    decoded(api, config, RawObject::decode)
+}
+
+fn decoded<K: Object, T: From<K> + Send + 'static>(
+    api: Api<K>,
+    config: Config,
+    decode: fn(&RawObject) -> Option<T>,
+) -> BoxStream<'static, Result<Event<T>>> {
+    let namespace = api.namespace().map(str::to_owned);
+    let events = raw_watcher(api.into_client(), &ApiResource::erase::<K>(&()), namespace.as_deref(), config);
+
+    let events = events.try_filter_map(move |event| {
         ready(Ok(match event {
             Event::Init => Some(Event::Init),
-            Event::InitApply(item) => item.into_object().map(Event::InitApply),
+            Event::InitApply(raw) => decode(&raw).map(Event::InitApply),
             Event::InitDone => Some(Event::InitDone),
-            Event::Apply(item) => item.into_object().map(Event::Apply),
-            Event::Delete(item) => item.into_deleted().map(Event::Delete),
+            Event::Apply(raw) => decode(&raw).map(Event::Apply),
+            Event::Delete(raw) => decode(&raw).or_else(|| raw.tombstone::<K>().map(T::from)).map(Event::Delete),
         }))
-    })
+    });
+    events.boxed()
+}
+
+/// Not generic, so that kube's watcher is compiled once instead of once per kind.
+#[expect(clippy::disallowed_methods, reason = "this is the replacement")]
+fn raw_watcher(
+    client: Client,
+    resource: &ApiResource,
+    namespace: Option<&str>,
+    config: Config,
+) -> BoxStream<'static, Result<Event<RawObject>>> {
+    let api = match namespace {
+        Some(namespace) => Api::namespaced_with(client, namespace, resource),
+        None => Api::all_with(client, resource),
+    };
+    kube::runtime::watcher(api, config).boxed()
 }
 
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
 
-    use futures::StreamExt;
     use k8s_openapi::api::core::v1::Service;
-    use kube::{Client, ResourceExt, client::Body};
+    use kube::{ResourceExt, client::Body};
     use serde_json::{Value, json};
 
     use super::*;

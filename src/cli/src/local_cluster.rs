@@ -137,16 +137,17 @@ impl LocalCluster {
 /// Fails if no node is schedulable within a minute.
 pub async fn wait_for_node(client: &Client) -> Result<(), CliError> {
     let nodes = api_client::watcher(Api::<Node>::all(client.clone()), watcher::Config::default());
-    let schedulable = nodes.default_backoff().applied_objects().any(|node| ready(node.is_ok_and(is_schedulable)));
+    let schedulable =
+        nodes.default_backoff().applied_objects().any(|node| ready(node.is_ok_and(|node| is_schedulable(&node))));
     match tokio::time::timeout(NODE_READY_TIMEOUT, schedulable).await {
         Ok(true) => Ok(()),
         _ => Err(CliError::Usage("the local cluster's node is not ready; see `kubectl describe nodes`".to_owned())),
     }
 }
 
-fn is_schedulable(node: Node) -> bool {
-    let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
-    let taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
+fn is_schedulable(node: &Node) -> bool {
+    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let is_transient = |key: &str| matches!(key, "node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable");
     conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
         && !taints.iter().any(|taint| is_transient(&taint.key))

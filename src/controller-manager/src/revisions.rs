@@ -53,7 +53,7 @@ pub async fn create(
 ) -> Result<Option<ControllerRevision>, SyncError> {
     let key = Key::of(revision);
     match revisions.create(&key.namespace, revision).await {
-        Ok(created) => Ok(Some(created)),
+        Ok(created) => Ok(Some(Arc::unwrap_or_clone(created))),
         Err(error) if is_conflict(&error) => {
             let existing = revisions.get(&key).await?;
             revisions.cache().observe_write(existing.clone());
@@ -72,5 +72,5 @@ pub async fn renumber(
     revision: &ControllerRevision,
     number: i64,
 ) -> Result<ControllerRevision, SyncError> {
-    Ok(revisions.patch(&Key::of(revision), &json!({"revision": number})).await?)
+    Ok(Arc::unwrap_or_clone(revisions.patch(&Key::of(revision), &json!({"revision": number})).await?))
 }

@@ -117,8 +117,8 @@ impl SharedIndex {
 
     pub async fn consume(
         &self,
-        services: impl Stream<Item = watcher::Result<Event<v1::Service>>>,
-        slices: impl Stream<Item = watcher::Result<Event<discovery::EndpointSlice>>>,
+        services: impl Stream<Item = watcher::Result<Event<Arc<v1::Service>>>>,
+        slices: impl Stream<Item = watcher::Result<Event<Arc<discovery::EndpointSlice>>>>,
     ) {
         tokio::join!(
             self.reflect(services, convert_service, |index| &mut index.services, &self.services_listed),
@@ -128,8 +128,8 @@ impl SharedIndex {
 
     async fn reflect<K: ResourceExt, T>(
         &self,
-        events: impl Stream<Item = watcher::Result<Event<K>>>,
-        convert: fn(K) -> T,
+        events: impl Stream<Item = watcher::Result<Event<Arc<K>>>>,
+        convert: fn(&K) -> T,
         store: fn(&mut Index) -> &mut BTreeMap<ObjectKey, T>,
         listed: &watch::Sender<bool>,
     ) {
@@ -139,10 +139,10 @@ impl SharedIndex {
         let mut events = std::pin::pin!(events);
         while let Some(event) = events.next().await {
             match event {
-                Ok(Event::Apply(object)) => drop(store(&mut self.index.write()).insert(key(&object), convert(object))),
+                Ok(Event::Apply(object)) => drop(store(&mut self.index.write()).insert(key(&object), convert(&object))),
                 Ok(Event::Delete(object)) => drop(store(&mut self.index.write()).remove(&key(&object))),
                 Ok(Event::Init) => list.clear(),
-                Ok(Event::InitApply(object)) => drop(list.insert(key(&object), convert(object))),
+                Ok(Event::InitApply(object)) => drop(list.insert(key(&object), convert(&object))),
                 Ok(Event::InitDone) => {
                     *store(&mut self.index.write()) = mem::take(&mut list);
                     listed.send_replace(true);
@@ -155,25 +155,27 @@ impl SharedIndex {
     }
 }
 
-fn convert_service(service: v1::Service) -> Service {
-    let spec = service.spec.unwrap_or_default();
+fn convert_service(service: &v1::Service) -> Service {
+    let Some(spec) = &service.spec else { return Service::Headless };
     if spec.type_.as_deref() == Some("ExternalName") {
-        return Service::ExternalName(spec.external_name.unwrap_or_default());
+        return Service::ExternalName(spec.external_name.clone().unwrap_or_default());
     }
 
-    let ips = spec.cluster_ips.unwrap_or_else(|| spec.cluster_ip.into_iter().collect());
+    let ips = spec.cluster_ips.as_deref().unwrap_or(spec.cluster_ip.as_slice());
     let ips: Vec<IpAddr> = ips.iter().filter_map(|ip| ip.parse().ok()).collect();
-    let ports = spec.ports.into_iter().flatten().filter_map(|port| convert_port(port.name, port.protocol, port.port));
+    let ports = spec.ports.iter().flatten();
+    let ports = ports.filter_map(|port| convert_port(port.name.as_deref(), port.protocol.as_deref(), port.port));
     if ips.is_empty() { Service::Headless } else { Service::ClusterIp { ips, ports: ports.collect() } }
 }
 
-fn convert_slice(slice: discovery::EndpointSlice) -> Slice {
+fn convert_slice(slice: &discovery::EndpointSlice) -> Slice {
     let service = slice.labels().get(SERVICE_NAME_LABEL).cloned().unwrap_or_default();
-    let ports = slice.ports.into_iter().flatten().filter_map(|port| convert_port(port.name, port.protocol, port.port?));
+    let ports = slice.ports.iter().flatten();
+    let ports = ports.filter_map(|port| convert_port(port.name.as_deref(), port.protocol.as_deref(), port.port?));
 
     let mut endpoints = Vec::new();
-    for endpoint in slice.endpoints.into_iter().flatten() {
-        if endpoint.conditions.and_then(|conditions| conditions.ready) != Some(false) {
+    for endpoint in slice.endpoints.iter().flatten() {
+        if endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false) {
             let ips = endpoint.addresses.iter().filter_map(|ip| ip.parse().ok());
             endpoints.extend(ips.map(|ip| Endpoint { ip, hostname: endpoint.hostname.clone() }));
         }
@@ -181,7 +183,7 @@ fn convert_slice(slice: discovery::EndpointSlice) -> Slice {
     Slice { service, ports: ports.collect(), endpoints }
 }
 
-fn convert_port(name: Option<String>, protocol: Option<String>, number: i32) -> Option<Port> {
-    let protocol = protocol.as_deref().unwrap_or("TCP").to_ascii_lowercase();
-    Some(Port { name: name.unwrap_or_default(), protocol, number: number.try_into().ok()? })
+fn convert_port(name: Option<&str>, protocol: Option<&str>, number: i32) -> Option<Port> {
+    let protocol = protocol.unwrap_or("TCP").to_ascii_lowercase();
+    Some(Port { name: name.unwrap_or_default().to_owned(), protocol, number: number.try_into().ok()? })
 }

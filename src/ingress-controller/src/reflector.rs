@@ -1,14 +1,13 @@
 //! A cache that a list-and-watch task keeps up to date.
 
-use std::{collections::BTreeMap, fmt::Debug, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::StreamExt;
 use kube::{
-    Api, Resource,
+    Api,
     runtime::watcher::{Config, Event},
 };
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -48,7 +47,7 @@ impl<T: PartialEq + Send + Sync + 'static> Reflector<T> {
         project: fn(K) -> Option<T>,
     ) -> Self
     where
-        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+        K: api_client::Object,
     {
         let cache = Arc::new(Cache { store: Mutex::new(None), changed: changed.clone() });
         let task = tokio::spawn(run(api, config, on_failure, cache.clone(), project));
@@ -89,9 +88,9 @@ async fn run<K, T: PartialEq>(
     cache: Arc<Cache<T>>,
     project: fn(K) -> Option<T>,
 ) where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+    K: api_client::Object,
 {
-    let mut events = pin!(api_client::watcher(api, config));
+    let mut events = pin!(api_client::full_watcher(api, config));
     let mut listed = BTreeMap::new();
     let mut backoff = INITIAL_BACKOFF;
     while let Some(event) = events.next().await {

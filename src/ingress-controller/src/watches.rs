@@ -12,7 +12,7 @@ use k8s_openapi::api::{
     core::v1::{Namespace, Secret},
     networking::v1::{Ingress, IngressClass},
 };
-use kube::{Api, Client, Resource, runtime::watcher::Config};
+use kube::{Api, Client, runtime::watcher::Config};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
@@ -142,7 +142,7 @@ struct Factory {
 impl Factory {
     fn all<K, T>(&self, on_failure: OnFailure, project: fn(K) -> Option<T>) -> Reflector<T>
     where
-        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+        K: api_client::Object,
         T: PartialEq + Send + Sync + 'static,
     {
         Reflector::start(Api::all(self.client.clone()), Config::default(), on_failure, &self.changed, project)

@@ -22,7 +22,7 @@ mod relay;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt::Debug, future::ready, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{future::ready, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use apimachinery::load_balancer::Offer;
 use cluster_network::{ClusterNetwork, Datapath, Problems};
@@ -32,13 +32,12 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kube::{
-    Api, Client, Resource,
+    Api, Client,
     runtime::{
         WatchStreamExt,
         watcher::{self, Event},
     },
 };
-use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use crate::proxy::{Proxy, WatchEvent};
@@ -94,10 +93,10 @@ pub fn spawn(config: &Config, client: &Client, tasks: &Tasks) {
 fn watch_all<K>(
     client: &Client,
     selector: watcher::Config,
-    wrap: fn(Event<K>) -> WatchEvent,
+    wrap: fn(Event<Arc<K>>) -> WatchEvent,
 ) -> BoxStream<'static, WatchEvent>
 where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+    K: api_client::Object,
 {
     let events = api_client::watcher(Api::<K>::all(client.clone()), selector).default_backoff();
     let events = events.filter_map(move |event| {

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, UdpSocket},
+    sync::Arc,
 };
 
 use k8s_openapi::api::core::v1::Node;
@@ -23,7 +24,7 @@ impl Nodes {
         Self { own_name, zone: None, colocated: BTreeSet::new(), is_listing: true }
     }
 
-    pub fn apply(&mut self, event: Event<Node>) {
+    pub fn apply(&mut self, event: Event<Arc<Node>>) {
         match event {
             Event::Init => {
                 self.colocated.clear();

@@ -1,6 +1,6 @@
 //! The reconcile loop: applies watch events to the model, and the model's changes to the backend.
 
-use std::{future::pending, io::ErrorKind, time::Duration};
+use std::{future::pending, io::ErrorKind, sync::Arc, time::Duration};
 
 use cluster_network::Datapath;
 use futures::{Stream, StreamExt};
@@ -26,11 +26,10 @@ pub const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit of queued events that share one commit.
 const BATCH_EVENTS_MAX: usize = 256;
 
-#[expect(clippy::large_enum_variant, reason = "each is moved once, from the watch to the model")]
 pub enum WatchEvent {
-    Service(Event<Service>),
-    Slice(Event<EndpointSlice>),
-    Node(Event<Node>),
+    Service(Event<Arc<Service>>),
+    Slice(Event<Arc<EndpointSlice>>),
+    Node(Event<Arc<Node>>),
 }
 
 pub struct Proxy {

@@ -127,7 +127,7 @@ where
 
 async fn follow<K>(api: Api<K>, name: String, entry: Weak<Entry<K>>)
 where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+    K: api_client::Object,
 {
     let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
     let mut events = api_client::watcher(api, config).backoff(RetryBackoff::default()).boxed();
@@ -140,7 +140,7 @@ where
             }
             Ok(watcher::Event::InitApply(object) | watcher::Event::Apply(object)) => {
                 seen = true;
-                Lookup::Found(Arc::new(object))
+                Lookup::Found(object)
             }
             Ok(watcher::Event::InitDone) if seen => continue,
             Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => Lookup::Absent,

@@ -101,7 +101,7 @@ impl Pods {
                     }
                 }
                 Ok(watcher::Event::Apply(pod)) if mirrored_uid(&pod).is_some() => {
-                    self.context.mirrors.observe(Arc::new(pod));
+                    self.context.mirrors.observe(pod);
                     self.wake_static();
                 }
                 Ok(watcher::Event::Delete(pod)) if mirrored_uid(&pod).is_some() => {
@@ -422,11 +422,11 @@ fn static_name(pod: &Pod) -> Option<(String, String)> {
 }
 
 /// Overrides the config source annotation, so that a Pod from the API server cannot pose as a static Pod.
-fn from_api(mut pod: Pod) -> Arc<Pod> {
+fn from_api(mut pod: Arc<Pod>) -> Arc<Pod> {
     if pod.is_static()
-        && let Some(annotations) = &mut pod.metadata.annotations
+        && let Some(annotations) = &mut Arc::make_mut(&mut pod).metadata.annotations
     {
         annotations.insert(labels::CONFIG_SOURCE.to_owned(), API_SOURCE.to_owned());
     }
-    Arc::new(pod)
+    pod
 }

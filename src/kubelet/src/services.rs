@@ -52,14 +52,14 @@ impl Services {
             match event {
                 Ok(watcher::Event::Init) => listing = HashMap::new(),
                 Ok(watcher::Event::InitApply(service)) => {
-                    listing.insert(key(&service), Arc::new(service));
+                    listing.insert(key(&service), service);
                 }
                 Ok(watcher::Event::InitDone) => {
                     *self.cache.write() = std::mem::take(&mut listing);
                     self.synced.send_replace(true);
                 }
                 Ok(watcher::Event::Apply(service)) => {
-                    self.cache.write().insert(key(&service), Arc::new(service));
+                    self.cache.write().insert(key(&service), service);
                 }
                 Ok(watcher::Event::Delete(service)) => {
                     self.cache.write().remove(&key(&service));

@@ -1,16 +1,15 @@
 //! Watches that reduce objects to the fields that enforcement reads.
 
-use std::{collections::HashMap, fmt::Debug, future::ready, mem};
+use std::{collections::HashMap, future::ready, mem};
 
 use futures::{StreamExt, stream::BoxStream};
 use kube::{
-    Api, Client, Resource, ResourceExt,
+    Api, Client, ResourceExt,
     runtime::{
         WatchStreamExt,
         watcher::{self, Event},
     },
 };
-use serde::de::DeserializeOwned;
 
 /// A change to the objects of one resource. Objects are named `NAMESPACE/NAME`, or `NAME` if they are cluster-scoped.
 #[derive(Debug)]
@@ -41,7 +40,7 @@ pub(crate) fn watch<K, T>(
     reduce: impl Fn(&K) -> Option<T> + Send + 'static,
 ) -> BoxStream<'static, Update<T>>
 where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+    K: api_client::Object,
     T: Send + 'static,
 {
     let events = api_client::watcher(Api::<K>::all(client.clone()), watcher::Config::default()).default_backoff();
@@ -54,12 +53,12 @@ where
                 None
             }
             Ok(Event::InitApply(object)) => {
-                listed.extend(reduce(&object).map(|reduced| (name(&object), reduced)));
+                listed.extend(reduce(&object).map(|reduced| (name(&*object), reduced)));
                 None
             }
             Ok(Event::InitDone) => Some(Update::Listed(mem::take(&mut listed))),
-            Ok(Event::Apply(object)) => Some(Update::Changed(name(&object), reduce(&object))),
-            Ok(Event::Delete(object)) => Some(Update::Changed(name(&object), None)),
+            Ok(Event::Apply(object)) => Some(Update::Changed(name(&*object), reduce(&object))),
+            Ok(Event::Delete(object)) => Some(Update::Changed(name(&*object), None)),
             Err(error) => {
                 tracing::warn!(%error, resource = %K::plural(&()), "failed to watch; retrying");
                 None

@@ -2,7 +2,6 @@
 
 use std::{
     collections::HashMap,
-    fmt::Debug,
     hash::Hash,
     sync::{
         Arc,
@@ -25,29 +24,27 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::LabelSelector,
 };
 use kube::{
-    Api, Client, Resource, ResourceExt,
+    Api, Client, ResourceExt,
     runtime::{
         WatchStreamExt,
         watcher::{self, Event},
     },
 };
-use serde::de::DeserializeOwned;
 
 use crate::cache::Cache;
 
 /// A watch event that the scheduler handles.
-#[expect(clippy::large_enum_variant, reason = "events are handled one at a time and most are Pod events")]
 pub enum ClusterEvent {
     /// A Pod event.
-    Pod(Event<Pod>),
+    Pod(Event<Arc<Pod>>),
     /// A Node event.
-    Node(Event<Node>),
+    Node(Event<Arc<Node>>),
     /// A Namespace event.
-    Namespace(Event<Namespace>),
+    Namespace(Event<Arc<Namespace>>),
     /// A PersistentVolumeClaim event.
-    Claim(Event<PersistentVolumeClaim>),
+    Claim(Event<Arc<PersistentVolumeClaim>>),
     /// A ResourceClaim event.
-    ResourceClaim(Event<ResourceClaim>),
+    ResourceClaim(Event<Arc<ResourceClaim>>),
     /// An event for a kind that only needs to be cached.
     CacheUpdate {
         /// Applies the event to the cache.
@@ -137,16 +134,16 @@ pub fn watch_all(informers: &InformerFactory) -> impl Stream<Item = ClusterEvent
 /// Watches all objects of one kind.
 fn watch<Kind>(
     informers: &InformerFactory,
-    wrap: impl Fn(Event<Kind>) -> ClusterEvent + Send + 'static,
+    wrap: impl Fn(Event<Arc<Kind>>) -> ClusterEvent + Send + 'static,
 ) -> BoxStream<'static, ClusterEvent>
 where
-    Kind: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+    Kind: api_client::Object,
 {
     let api = Api::<Kind>::all(informers.client.clone());
     let (unsynced, mut has_synced) = (informers.unsynced.clone(), false);
     unsynced.fetch_add(1, Ordering::Relaxed);
 
-    let count = move |event: &watcher::Result<Event<Kind>>| match event {
+    let count = move |event: &watcher::Result<Event<Arc<Kind>>>| match event {
         Ok(Event::Init) if std::mem::replace(&mut has_synced, false) => _ = unsynced.fetch_add(1, Ordering::Relaxed),
         Ok(Event::InitDone) if !std::mem::replace(&mut has_synced, true) => {
             _ = unsynced.fetch_sub(1, Ordering::Relaxed)
@@ -165,17 +162,19 @@ fn reflect<Kind, Key, Value>(
     to_entry: fn(Kind) -> (Key, Value),
 ) -> BoxStream<'static, ClusterEvent>
 where
-    Kind: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+    Kind: api_client::Object,
     Key: Eq + Hash + 'static,
     Value: 'static,
 {
-    watch(informers, move |event: Event<Kind>| {
+    watch(informers, move |event: Event<Arc<Kind>>| {
         let apply = move |cache: &mut Cache| {
             let store = store(cache);
             match event {
                 Event::Init => store.clear(),
-                Event::InitApply(object) | Event::Apply(object) => store.extend([to_entry(object)]),
-                Event::Delete(object) => drop(store.remove(&to_entry(object).0)),
+                Event::InitApply(object) | Event::Apply(object) => {
+                    store.extend([to_entry(Arc::unwrap_or_clone(object))])
+                }
+                Event::Delete(object) => drop(store.remove(&to_entry(Arc::unwrap_or_clone(object)).0)),
                 Event::InitDone => {}
             }
         };

@@ -236,14 +236,14 @@ impl Scheduler {
                 match event {
                     Event::Init => claims.clear(),
                     Event::InitApply(claim) | Event::Apply(claim) => {
-                        let key = key_of(&claim);
+                        let key = key_of(&*claim);
                         if claims.get(&key).is_some_and(|before| volumes::was_node_deselected(before, &claim)) {
                             let waiting = self.waiting.values_mut().filter(|waiting| volumes::uses(&waiting.pod, &key));
                             waiting.for_each(|waiting| waiting.deadline = Instant::now());
                         }
-                        claims.insert(key, claim);
+                        claims.insert(key, Arc::unwrap_or_clone(claim));
                     }
-                    Event::Delete(claim) => drop(claims.remove(&key_of(&claim))),
+                    Event::Delete(claim) => drop(claims.remove(&key_of(&*claim))),
                     Event::InitDone => {}
                 }
 
@@ -254,8 +254,10 @@ impl Scheduler {
                 let devices = &mut self.cache.devices;
                 match event {
                     Event::Init => devices.claims.clear(),
-                    Event::InitApply(claim) | Event::Apply(claim) => devices.set_claim(key_of(&claim), claim),
-                    Event::Delete(claim) => drop(devices.claims.remove(&key_of(&claim))),
+                    Event::InitApply(claim) | Event::Apply(claim) => {
+                        devices.set_claim(key_of(&*claim), Arc::unwrap_or_clone(claim))
+                    }
+                    Event::Delete(claim) => drop(devices.claims.remove(&key_of(&*claim))),
                     Event::InitDone => {}
                 }
 
@@ -297,10 +299,10 @@ impl Scheduler {
         expired.iter().for_each(|(uid, _)| self.unreserve(uid, now));
     }
 
-    fn handle_pod_event(&mut self, event: Event<Pod>) {
+    fn handle_pod_event(&mut self, event: Event<Arc<Pod>>) {
         match event {
             Event::Init => self.unseen_pods.clone_from(&self.known_pods),
-            Event::InitApply(pod) | Event::Apply(pod) => self.set_pod(PodInfo::new(Arc::new(pod))),
+            Event::InitApply(pod) | Event::Apply(pod) => self.set_pod(PodInfo::new(pod)),
             Event::Delete(pod) => self.remove_pod(&pod.uid().unwrap_or_default()),
             Event::InitDone => std::mem::take(&mut self.unseen_pods).iter().for_each(|uid| self.remove_pod(uid)),
         }
@@ -358,7 +360,7 @@ impl Scheduler {
         }
     }
 
-    fn handle_node_event(&mut self, event: Event<Node>) {
+    fn handle_node_event(&mut self, event: Event<Arc<Node>>) {
         let changed = match event {
             Event::Init => {
                 self.unseen_nodes = self.cache.nodes().map(|node| node.name.clone()).collect();

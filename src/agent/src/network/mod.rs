@@ -87,7 +87,7 @@ async fn watch_own_node(
                 if !blocks.is_empty() && *primary_blocks.borrow() != blocks {
                     primary_blocks.send_replace(blocks);
                 }
-                node.send_replace(Some(Arc::new(current)));
+                node.send_replace(Some(current));
             }
             Err(error) => tracing::debug!(%error, "failed to watch the Node; retrying"),
         }

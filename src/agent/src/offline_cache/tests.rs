@@ -79,7 +79,7 @@ impl Agent {
     }
 
     /// Watches the node's Pods.
-    fn pods(&self) -> BoxStream<'static, Event<Pod>> {
+    fn pods(&self) -> BoxStream<'static, Event<Arc<Pod>>> {
         let pods = api_client::watcher(Api::all(self.cache.client()), Config::default().fields("spec.nodeName=n"));
         pods.default_backoff().filter_map(|event| async { event.ok() }).boxed()
     }
@@ -91,12 +91,12 @@ impl Agent {
 }
 
 /// The names in the next complete list.
-async fn next_list(pods: &mut BoxStream<'static, Event<Pod>>) -> Vec<String> {
+async fn next_list(pods: &mut BoxStream<'static, Event<Arc<Pod>>>) -> Vec<String> {
     let mut names = Vec::new();
     loop {
         match pods.next().await.expect("a watch does not end") {
             Event::Init => names.clear(),
-            Event::InitApply(pod) => names.extend(pod.metadata.name),
+            Event::InitApply(pod) => names.extend(pod.metadata.name.clone()),
             Event::InitDone => return names,
             event => panic!("{event:?} is not listed"),
         }

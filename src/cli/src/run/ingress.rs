@@ -29,7 +29,7 @@ pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String,
         Config::default().fields(&format!("involvedObject.kind=Ingress,involvedObject.name={name},type=Warning"));
     let warnings = api_client::watcher(Api::<Event>::namespaced(client.clone(), namespace), warnings);
     let mut ingresses = pin!(ingresses.default_backoff().applied_objects());
-    let mut warnings = pin!(warnings.default_backoff().applied_objects().map_ok(|event| event.message));
+    let mut warnings = pin!(warnings.default_backoff().applied_objects().map_ok(|event| event.message.clone()));
 
     let mut deadline = Instant::now() + STATUS_TIMEOUT;
     let mut cause = "no node serves it; see --ingress in `coracle agent --help`".to_owned();

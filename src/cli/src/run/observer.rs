@@ -1,6 +1,6 @@
 //! Watches an app's Pods, EndpointSlices and Events.
 
-use std::{collections::VecDeque, fmt::Debug, sync::Arc};
+use std::{collections::VecDeque, sync::Arc};
 
 use futures::{
     StreamExt, TryStreamExt,
@@ -21,7 +21,6 @@ use kube::{
         watcher::{self, Config},
     },
 };
-use serde::de::DeserializeOwned;
 
 use super::manifests::APP_LABEL;
 use crate::CliError;
@@ -153,8 +152,8 @@ fn watch<K>(
     wrap: fn(Box<watcher::Event<K>>) -> Update,
 ) -> BoxStream<'static, watcher::Result<Update>>
 where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned + Send + 'static,
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + api_client::Object,
 {
-    let events = api_client::watcher(Api::namespaced(client.clone(), namespace), config);
+    let events = api_client::full_watcher(Api::namespaced(client.clone(), namespace), config);
     events.default_backoff().map_ok(move |event| wrap(Box::new(event))).boxed()
 }

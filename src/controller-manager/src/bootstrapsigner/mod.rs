@@ -26,8 +26,8 @@ const TOKEN_NAMESPACE: &str = "kube-system";
 /// The latest state of the two watches.
 #[derive(Default)]
 struct State {
-    secrets: BTreeMap<String, Secret>,
-    info: Option<ConfigMap>,
+    secrets: BTreeMap<String, Arc<Secret>>,
+    info: Option<Arc<ConfigMap>>,
     /// Whether the ConfigMap watch and the Secret watch have completed their initial list.
     synced: (bool, bool),
 }
@@ -91,7 +91,7 @@ pub fn start(context: &Context) {
                 (info, data)
             };
             let Some(data) = data else { return Ok(Outcome::Done) };
-            let updated = ConfigMap { data: Some(data), ..info };
+            let updated = ConfigMap { data: Some(data), ..Arc::unwrap_or_clone(info) };
             match config_maps.replace(CLUSTER_INFO.1, &PostParams::default(), &updated).await {
                 Err(error) if !is_not_found(&error) => Err(SyncError::from(error)),
                 _ => Ok(Outcome::Done),

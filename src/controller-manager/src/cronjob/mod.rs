@@ -99,7 +99,7 @@ impl Controller {
         match self.jobs.create(&key.namespace, job).await {
             Ok(job) => {
                 self.recorder.normal(cron, "SuccessfulCreate", format!("Created job {}", key.name));
-                Ok(Some(object_reference(&job)))
+                Ok(Some(object_reference(&*job)))
             }
             Err(error) if is_conflict(&error) => {
                 // An earlier reconcile created the Job but did not get to record it in the status.

@@ -157,7 +157,7 @@ impl Controller {
                     },
                 });
                 let changed = self.sets.patch(&key, &patch).await?;
-                versions.insert(key, changed.metadata.resource_version);
+                versions.insert(key, changed.metadata.resource_version.clone());
 
                 if let Some((from, to)) = scaled {
                     let direction = if to > from { "up" } else { "down" };

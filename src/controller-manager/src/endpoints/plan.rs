@@ -98,7 +98,6 @@ pub fn plan<'a>(
         },
         |current| current.metadata.clone(),
     );
-    metadata.managed_fields = None;
     metadata.labels = Some(labels);
 
     let annotations = metadata.annotations.get_or_insert_default();

@@ -2,7 +2,7 @@
 
 use std::{fmt::Debug, sync::Arc};
 
-use api_client::request_object;
+use api_client::{decode_shared, request_object};
 use apimachinery::selectors::LabelSelector;
 use component_base::SharedClock;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -55,16 +55,16 @@ where
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub async fn create(&self, namespace: &str, object: &K) -> kube::Result<K> {
+    pub async fn create(&self, namespace: &str, object: &K) -> kube::Result<Arc<K>> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
         self.write_through(build(self.request_for(namespace).create(&PostParams::default(), body))?).await
     }
 
-    /// Replaces the whole object. `object` must not come from the cache, whose objects are trimmed.
+    /// Replaces the whole object.
     ///
     /// # Errors
     /// Fails if the request fails, with a conflict if the object has changed since it was read.
-    pub async fn replace(&self, object: &K) -> kube::Result<K> {
+    pub async fn replace(&self, object: &K) -> kube::Result<Arc<K>> {
         let (key, body) = (Key::of(object), serde_json::to_vec(object).map_err(kube::Error::SerdeError)?);
         self.write_through(build(self.request_for(&key.namespace).replace(&key.name, &PostParams::default(), body))?)
             .await
@@ -74,7 +74,7 @@ where
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub async fn patch(&self, key: &Key, patch: &Value) -> kube::Result<K> {
+    pub async fn patch(&self, key: &Key, patch: &Value) -> kube::Result<Arc<K>> {
         let request = self.request_for(&key.namespace).patch(&key.name, &PatchParams::default(), &Patch::Merge(patch));
         self.write_through(build(request)?).await
     }
@@ -83,7 +83,7 @@ where
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub async fn patch_strategic(&self, key: &Key, patch: &Value) -> kube::Result<K> {
+    pub async fn patch_strategic(&self, key: &Key, patch: &Value) -> kube::Result<Arc<K>> {
         let request =
             self.request_for(&key.namespace).patch(&key.name, &PatchParams::default(), &Patch::Strategic(patch));
         self.write_through(build(request)?).await
@@ -93,7 +93,7 @@ where
     ///
     /// # Errors
     /// Fails if the request fails.
-    pub async fn patch_status(&self, key: &Key, patch: &Value) -> kube::Result<K> {
+    pub async fn patch_status(&self, key: &Key, patch: &Value) -> kube::Result<Arc<K>> {
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
         let request = self.request_for(&key.namespace).patch_subresource("status", &key.name, &params, &patch);
         self.write_through(build(request)?).await
@@ -103,7 +103,7 @@ where
     ///
     /// # Errors
     /// Fails if the request fails, with a conflict if the object has changed since it was read.
-    pub async fn replace_status(&self, object: &K) -> kube::Result<K> {
+    pub async fn replace_status(&self, object: &K) -> kube::Result<Arc<K>> {
         let (key, body) = (Key::of(object), serde_json::to_vec(object).map_err(kube::Error::SerdeError)?);
         let request =
             self.request_for(&key.namespace).replace_subresource("status", &key.name, &PostParams::default(), body);
@@ -195,7 +195,7 @@ where
         let controller = controller_ref(owner);
         for object in &claimed.adopt {
             match self.patch(&Key::of(&**object), &adopt_patch(&**object, &controller, finalizer)).await {
-                Ok(object) => claimed.owned.push(Arc::new(object)),
+                Ok(object) => claimed.owned.push(object),
                 Err(error) if is_not_found(&error) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -207,8 +207,8 @@ where
         Request::new(K::url_path(&(), (!namespace.is_empty()).then_some(namespace)))
     }
 
-    async fn write_through(&self, request: http::Request<Vec<u8>>) -> kube::Result<K> {
-        let object: K = request_object(&self.client, request).await?;
+    async fn write_through(&self, request: http::Request<Vec<u8>>) -> kube::Result<Arc<K>> {
+        let object = decode_shared::<K>(&self.client.request_text(request).await?).map_err(kube::Error::SerdeError)?;
         self.informer.observe_write(object.clone());
         Ok(object)
     }

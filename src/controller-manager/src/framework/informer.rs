@@ -3,7 +3,6 @@
 use std::{
     any::{Any, TypeId},
     collections::HashMap,
-    fmt::Debug,
     sync::Arc,
 };
 
@@ -11,14 +10,12 @@ use component_base::Tasks;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::{Client, Resource};
 use parking_lot::{Mutex, RwLock};
-use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 pub use super::store::Change;
 use super::{
     reflector,
     store::{CONTROLLER, Key, NAMESPACE, ORPHAN, Store},
-    trim,
 };
 
 /// Starts and shares informers, like client-go's `SharedInformerFactory`.
@@ -43,7 +40,7 @@ impl Informers {
     /// Returns the shared informer for `K`, starting it on first use.
     pub fn of<K>(&self) -> Informer<K>
     where
-        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+        K: api_client::Object,
     {
         let mut started = self.started.lock();
         if let Some(started) = started.get(&TypeId::of::<K>()) {
@@ -77,7 +74,7 @@ struct InformerInner<K> {
 
 /// The cache and event handlers for one kind.
 ///
-/// Cached objects are trimmed (see `trim`), so never use one in a full update. Patch instead.
+/// Cached objects have no `managedFields`, and are shared with the other components of the process.
 pub struct Informer<K>(Arc<InformerInner<K>>);
 
 impl<K> Clone for Informer<K> {
@@ -159,9 +156,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
     }
 
     /// Caches the response to a create, update or patch, so that the next reconcile sees the write.
-    pub fn observe_write(&self, mut object: K) {
-        trim::trim(&mut object);
-        self.update_and_notify(|store| store.observe_write(object));
+    pub fn observe_write(&self, object: impl Into<Arc<K>>) {
+        self.update_and_notify(|store| store.observe_write(object.into()));
     }
 
     /// Marks an object as terminating after the API server has accepted its deletion.
@@ -169,8 +165,7 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
         self.update_and_notify(|store| store.observe_delete(key, uid, now));
     }
 
-    pub(super) fn applied(&self, mut object: K) {
-        trim::trim(&mut object);
+    pub(super) fn applied(&self, object: Arc<K>) {
         self.update_and_notify(|store| store.applied(object));
     }
 
@@ -182,8 +177,7 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
         self.0.store.write().bookmark(version);
     }
 
-    pub(super) fn replaced(&self, mut objects: Vec<K>, version: u64) {
-        objects.iter_mut().for_each(trim::trim);
+    pub(super) fn replaced(&self, objects: Vec<Arc<K>>, version: u64) {
         self.update_and_notify(|store| store.replaced(objects, version));
         self.0.synced.send_replace(true);
     }

@@ -21,7 +21,6 @@ mod queue;
 mod reflector;
 mod selectors;
 mod store;
-mod trim;
 mod workers;
 
 pub use batch::slow_start;

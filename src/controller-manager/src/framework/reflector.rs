@@ -1,8 +1,8 @@
 //! The list-and-watch loop that fills an informer. It relists after an error or an expired resource version.
 
-use std::{fmt::Debug, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use api_client::Item;
+use api_client::RawObject;
 use futures::{AsyncBufReadExt, TryStreamExt};
 use kube::{
     Client, Resource,
@@ -38,7 +38,7 @@ impl Source {
 struct List {
     metadata: ListMeta,
     #[serde(default)]
-    items: Vec<Box<RawValue>>,
+    items: Vec<RawObject>,
 }
 
 #[derive(Deserialize)]
@@ -65,7 +65,7 @@ struct ListMeta {
 /// Keeps `informer` up to date. Never returns.
 pub(super) async fn run<K>(client: Client, source: Source, informer: Informer<K>)
 where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+    K: api_client::Object,
 {
     let mut backoff = INITIAL_BACKOFF;
     loop {
@@ -86,9 +86,9 @@ where
     }
 }
 
-async fn list<K>(client: &Client, source: &Source) -> kube::Result<(Vec<K>, u64)>
+async fn list<K>(client: &Client, source: &Source) -> kube::Result<(Vec<Arc<K>>, u64)>
 where
-    K: Resource<DynamicType = ()> + DeserializeOwned,
+    K: api_client::Object,
 {
     let request = Request::new(&source.0);
     let mut params = ListParams::default().limit(PAGE_SIZE);
@@ -96,7 +96,7 @@ where
     loop {
         let request = request.list(&params).map_err(kube::Error::BuildRequest)?;
         let page: List = api_client::request(client, request).await?;
-        objects.extend(page.items.iter().filter_map(|item| Item::decode(item).into_object()));
+        objects.extend(page.items.iter().filter_map(RawObject::decode_shared));
         if page.metadata.r#continue.is_empty() {
             return Ok((objects, version_of(&page.metadata)));
         }
@@ -107,7 +107,7 @@ where
 /// Watches from `version`, reconnecting after each timeout. Returns `Ok` on 410 Gone, when the caller must relist.
 async fn watch_from<K>(client: &Client, source: &Source, informer: &Informer<K>, mut version: u64) -> kube::Result<()>
 where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+    K: api_client::Object,
 {
     let params = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
     loop {
@@ -122,17 +122,17 @@ where
             let event: RawWatchEvent<'_> = serde_json::from_str(&line).map_err(kube::Error::SerdeError)?;
             match event.r#type {
                 "ADDED" | "MODIFIED" => {
-                    let item = Item::<K>::decode(event.object);
+                    let item = RawObject::new(event.object.to_owned());
                     version = version.max(store::version(&item));
-                    match item.into_object() {
+                    match item.decode_shared() {
                         Some(object) => informer.applied(object),
                         None => informer.bookmark(version),
                     }
                 }
                 "DELETED" => {
-                    let item = Item::<K>::decode(event.object);
+                    let item = RawObject::new(event.object.to_owned());
                     version = version.max(store::version(&item));
-                    if let Some(object) = item.into_deleted() {
+                    if let Some(object) = item.decode_shared().or_else(|| item.tombstone::<K>().map(Arc::new)) {
                         informer.deleted(&object);
                     }
                 }

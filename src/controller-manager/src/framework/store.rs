@@ -157,8 +157,8 @@ impl<K: Resource + Clone> Store<K> {
     }
 
     /// Handles an `ADDED` or `MODIFIED` watch event.
-    pub(super) fn applied(&mut self, object: K) -> Option<Change<K>> {
-        self.watch_version = self.watch_version.max(version(&object));
+    pub(super) fn applied(&mut self, object: Arc<K>) -> Option<Change<K>> {
+        self.watch_version = self.watch_version.max(version(&*object));
         self.insert_if_newer(object)
     }
 
@@ -181,9 +181,9 @@ impl<K: Resource + Clone> Store<K> {
     }
 
     /// Replaces the contents with a list result. Objects written after the list's resource version are kept.
-    pub(super) fn replaced(&mut self, objects: Vec<K>, list_version: u64) -> Vec<Change<K>> {
+    pub(super) fn replaced(&mut self, objects: Vec<Arc<K>>, list_version: u64) -> Vec<Change<K>> {
         self.watch_version = self.watch_version.max(list_version);
-        let listed: std::collections::HashSet<Key> = objects.iter().map(Key::of).collect();
+        let listed: std::collections::HashSet<Key> = objects.iter().map(|object| Key::of(&**object)).collect();
         let removed: Vec<Key> = self
             .objects
             .iter()
@@ -200,8 +200,8 @@ impl<K: Resource + Clone> Store<K> {
     }
 
     /// Handles the response to a write by this process.
-    pub(super) fn observe_write(&mut self, object: K) -> Option<Change<K>> {
-        if version(&object) <= self.watch_version { None } else { self.insert_if_newer(object) }
+    pub(super) fn observe_write(&mut self, object: Arc<K>) -> Option<Change<K>> {
+        if version(&*object) <= self.watch_version { None } else { self.insert_if_newer(object) }
     }
 
     /// Handles an accepted delete request by marking the object as terminating since `now`.
@@ -211,34 +211,33 @@ impl<K: Resource + Clone> Store<K> {
             return None;
         }
         self.deleting.insert(uid.to_owned(), now);
-        let mut object = K::clone(cached);
+        let mut object = cached.clone();
         self.apply_pending_deletion(&mut object);
         self.insert_and_index(key.clone(), object)
     }
 
     /// Sets `deletionTimestamp` on an object whose deletion the watch has not yet confirmed.
-    fn apply_pending_deletion(&mut self, object: &mut K) {
-        let meta = object.meta_mut();
+    fn apply_pending_deletion(&mut self, object: &mut Arc<K>) {
+        let meta = object.meta();
         let Some(uid) = &meta.uid else { return };
         if meta.deletion_timestamp.is_some() {
             self.deleting.remove(uid);
         } else if let Some(time) = self.deleting.get(uid) {
-            meta.deletion_timestamp = Some(time.clone());
+            Arc::make_mut(object).meta_mut().deletion_timestamp = Some(time.clone());
         }
     }
 
-    fn insert_if_newer(&mut self, mut object: K) -> Option<Change<K>> {
-        let key = Key::of(&object);
+    fn insert_if_newer(&mut self, mut object: Arc<K>) -> Option<Change<K>> {
+        let key = Key::of(&*object);
         let cached = self.objects.get(&key).map(|cached| version(&**cached));
-        if cached.is_some_and(|cached| cached >= version(&object)) {
+        if cached.is_some_and(|cached| cached >= version(&*object)) {
             return None;
         }
         self.apply_pending_deletion(&mut object);
         self.insert_and_index(key, object)
     }
 
-    fn insert_and_index(&mut self, key: Key, object: K) -> Option<Change<K>> {
-        let object = Arc::new(object);
+    fn insert_and_index(&mut self, key: Key, object: Arc<K>) -> Option<Change<K>> {
         let old = self.objects.insert(key.clone(), object.clone());
         for index in self.indexes.values_mut() {
             if let Some(old) = &old {

@@ -4,11 +4,11 @@ use serde_json::{Value, from_value, json};
 
 use super::*;
 
-fn object(name: &str, version: u64, overrides: Value) -> ConfigMap {
+fn object(name: &str, version: u64, overrides: Value) -> Arc<ConfigMap> {
     let mut metadata =
         json!({"name": name, "namespace": "default", "uid": name, "resourceVersion": version.to_string()});
     json_patch::merge(&mut metadata, &overrides);
-    ConfigMap { metadata: from_value(metadata).expect("ObjectMeta"), ..ConfigMap::default() }
+    Arc::new(ConfigMap { metadata: from_value(metadata).expect("ObjectMeta"), ..ConfigMap::default() })
 }
 
 fn time() -> Time {
@@ -91,7 +91,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #[test]
     fn store_reads_its_writes_and_converges_in_any_delivery_order(steps in steps()) {
-        let mut store = Store::new();
+        let mut store = Store::<ConfigMap>::new();
         // Every write as (resource version, name, is deletion).
         let mut log: Vec<(u64, usize, bool)> = Vec::new();
         let mut delivered = 0;

@@ -308,7 +308,7 @@ impl Controller {
             return Ok(job.clone());
         }
         let updated = Job { status: Some(status), ..job.clone() };
-        Ok(self.jobs.replace_status(&updated).await?)
+        Ok(Arc::unwrap_or_clone(self.jobs.replace_status(&updated).await?))
     }
 }
 

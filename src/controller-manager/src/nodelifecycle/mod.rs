@@ -150,7 +150,7 @@ impl Controller {
             let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "status": {"conditions": conditions}});
             node = match self.nodes.patch_status(&key, &patch).await {
                 Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
-                response => Arc::new(response?),
+                response => response?,
             };
             if was_ready {
                 let message = format!("Node {name} status is now: NodeNotReady");

@@ -151,7 +151,7 @@ impl<O: ReplicaOwner> Controller<O> {
                 Ok(pod) => {
                     let name = pod.metadata.name.as_deref().unwrap_or_default();
                     self.recorder.normal(owner, "SuccessfulCreate", format!("Created pod: {name}"));
-                    Ok(Arc::new(pod))
+                    Ok(pod)
                 }
                 Err(error) => {
                     if !is_terminating_namespace(&error) {
@@ -208,7 +208,7 @@ mod tests {
         for (name, replicas) in [("few", 3), ("many", 300)] {
             let set = json!({"metadata": {"name": name, "namespace": "default", "uid": name, "resourceVersion": "1"},
                 "spec": {"replicas": replicas, "selector": {}}});
-            owners.observe_write(from_value(set).expect("a ReplicaSet"));
+            owners.observe_write(from_value::<ReplicaSet>(set).expect("a ReplicaSet"));
         }
 
         let pod = |owner: Option<&str>| {

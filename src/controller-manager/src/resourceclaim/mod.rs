@@ -122,7 +122,7 @@ impl Controller {
                         let message = format!("PodResourceClaim {}: {error}", claim.name);
                         self.recorder.warning(&*pod, "FailedResourceClaimCreation", message);
                     })?;
-                    created.metadata.name
+                    created.metadata.name.clone()
                 }
             };
             if claim.resource_claim_template_name.is_some() {
@@ -153,7 +153,7 @@ impl Controller {
         key: &Key,
         claim: &k8s_openapi::api::core::v1::PodResourceClaim,
         template: &str,
-    ) -> Result<ResourceClaim, SyncError> {
+    ) -> Result<Arc<ResourceClaim>, SyncError> {
         let found = self.templates.get(&Key::new(key.namespace.clone(), template));
         let template = found.ok_or_else(|| {
             let missing = format!("resourceclaimtemplate.resource.k8s.io {template:?} not found");

@@ -66,14 +66,14 @@ pub fn start(context: &Context) {
         while let Some(event) = events.next().await {
             match event {
                 Ok(Event::Apply(secret) | Event::InitApply(secret)) => {
-                    let key = Key::of(&secret);
+                    let key = Key::of(&*secret);
                     if let Some(account) = plan::account_of(&secret) {
                         secret_accounts.lock().insert(key.clone(), Key::new(key.namespace.clone(), account));
                         watch_queue.add(key);
                     }
                 }
                 Ok(Event::Delete(secret)) => {
-                    secret_accounts.lock().remove(&Key::of(&secret));
+                    secret_accounts.lock().remove(&Key::of(&*secret));
                 }
                 Ok(Event::Init | Event::InitDone) => {}
                 Err(error) => tracing::warn!(%error, "failed to watch token Secrets; retrying"),

@@ -33,11 +33,11 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The routing table is rebuilt once for up to this many changes that are already queued.
 const MAX_BATCH: usize = 256;
 
-/// A watch event. The objects are boxed because they differ widely in size.
+/// A watch event.
 pub enum Change {
-    Secret(Box<Event<Secret>>),
-    Service(Box<Event<Service>>),
-    Slice(Box<Event<EndpointSlice>>),
+    Secret(Event<Arc<Secret>>),
+    Service(Event<Arc<Service>>),
+    Slice(Event<Arc<EndpointSlice>>),
 }
 
 /// Starts watches. Tests replace the API server here.
@@ -90,9 +90,9 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
 
         for change in changes {
             match change {
-                Change::Secret(event) => virtual_hosts.apply(*event, &mut upstreams),
-                Change::Service(event) => upstreams.apply_service(*event),
-                Change::Slice(event) => upstreams.apply_slice(*event),
+                Change::Secret(event) => virtual_hosts.apply(event, &mut upstreams),
+                Change::Service(event) => upstreams.apply_service(event),
+                Change::Slice(event) => upstreams.apply_slice(event),
             }
         }
         let Some(table) = virtual_hosts.take_changed_table() else { continue };
@@ -126,13 +126,10 @@ impl Source for Clients {
     }
 }
 
-fn changes<K: k8s_openapi::Resource + Send + 'static>(
-    events: impl futures::Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
-    change: fn(Box<Event<K>>) -> Change,
+fn changes<K: k8s_openapi::Resource + Send + Sync + 'static>(
+    events: impl futures::Stream<Item = watcher::Result<Event<Arc<K>>>> + Send + 'static,
+    change: fn(Event<Arc<K>>) -> Change,
 ) -> BoxStream<'static, Change> {
     let log = |error: &watcher::Error| tracing::warn!(kind = K::KIND, %error, "watch failed; retrying");
-    events
-        .default_backoff()
-        .filter_map(move |event| async move { event.inspect_err(log).ok().map(Box::new).map(change) })
-        .boxed()
+    events.default_backoff().filter_map(move |event| async move { event.inspect_err(log).ok().map(change) }).boxed()
 }

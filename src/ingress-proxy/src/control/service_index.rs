@@ -1,6 +1,9 @@
 //! A watch cache that is indexed by Service.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use kube::{ResourceExt, runtime::watcher::Event};
 
@@ -48,7 +51,7 @@ impl<T> Default for Objects<T> {
 }
 
 impl<T: Summary> ServiceIndex<T> {
-    pub fn apply(&mut self, event: Event<T::Object>) -> Affected {
+    pub fn apply(&mut self, event: Event<Arc<T::Object>>) -> Affected {
         let mut affected = Vec::new();
         match (event, &mut self.current) {
             (Event::Init, _) => self.listing = Objects::default(),

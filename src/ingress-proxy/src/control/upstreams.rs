@@ -45,12 +45,12 @@ impl Upstreams {
         upstream
     }
 
-    pub fn apply_service(&mut self, event: Event<Service>) {
+    pub fn apply_service(&mut self, event: Event<Arc<Service>>) {
         let affected = self.services.apply(event);
         self.refresh_affected(affected);
     }
 
-    pub fn apply_slice(&mut self, event: Event<EndpointSlice>) {
+    pub fn apply_slice(&mut self, event: Event<Arc<EndpointSlice>>) {
         let affected = self.slices.apply(event);
         self.refresh_affected(affected);
     }

@@ -28,7 +28,7 @@ impl VirtualHosts {
         Self { compiled: BTreeMap::new(), listed: None, has_changed: false, problems }
     }
 
-    pub fn apply(&mut self, event: Event<Secret>, upstreams: &mut Upstreams) {
+    pub fn apply(&mut self, event: Event<Arc<Secret>>, upstreams: &mut Upstreams) {
         match event {
             Event::Init => self.listed = Some(HashSet::new()),
             Event::InitApply(secret) | Event::Apply(secret) => {

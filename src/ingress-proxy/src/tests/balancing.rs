@@ -180,7 +180,7 @@ async fn request_is_held_while_the_first_endpoint_starts() {
     assert!(timeout(Duration::from_millis(100), &mut response).await.is_err());
     send(
         &proxy.watches.services,
-        [Change::Slice(Event::Apply(slice(backend.address, &json!({"ready": true}))).into())],
+        [Change::Slice(Event::Apply(slice(backend.address, &json!({"ready": true})).into()))],
     )
     .await;
 

@@ -16,7 +16,7 @@ async fn port_and_watches_are_held_only_while_a_virtual_host_exists() {
     let (address, mut client) = (proxy.address(80).await, proxy.client().await);
     assert_eq!(client.get("/").await.status(), 404);
 
-    proxy.send_secret(Event::Delete(http_host(json!([])))).await;
+    proxy.send_secret(Event::Delete(http_host(json!([])).into())).await;
     until(|| proxy.watches.services.lock().as_ref().is_some_and(UnboundedSender::is_closed)).await;
     until(|| matches!(&client, clients::Client::Http1(sender) if sender.is_closed())).await;
     assert!(proxy.status.borrow().ports.is_empty());
@@ -61,7 +61,7 @@ async fn relist_takes_effect_when_it_is_complete() {
     let proxy = Proxy::to(&[Backend::echo("a").await.address]).await;
 
     proxy.send_secret(Event::Init).await;
-    proxy.send_secret(Event::InitApply(encode(json!({"port": 80, "protocol": "HTTP", "host": "any"})))).await;
+    proxy.send_secret(Event::InitApply(encode(json!({"port": 80, "protocol": "HTTP", "host": "any"})).into())).await;
     assert_eq!(proxy.get("/").await.status(), 200);
 
     proxy.send_secret(Event::InitDone).await;
@@ -75,7 +75,7 @@ async fn slice_that_moves_to_another_service_is_removed() {
     let mut moved = slice(backend.address, &json!({}));
     moved.metadata.labels = Some([("kubernetes.io/service-name".to_owned(), "other".to_owned())].into());
 
-    send(&proxy.watches.services, [Change::Slice(Event::Apply(moved).into())]).await;
+    send(&proxy.watches.services, [Change::Slice(Event::Apply(moved.into()))]).await;
 
     assert_eq!(proxy.get("/").await.status(), 503);
 }

@@ -73,9 +73,7 @@ impl Source for Watches {
     fn services(&self) -> BoxStream<'static, Change> {
         let (sender, changes) = mpsc::unbounded();
         *self.services.lock() = Some(sender);
-        stream::iter([Change::Service(Event::InitDone.into()), Change::Slice(Event::InitDone.into())])
-            .chain(changes)
-            .boxed()
+        stream::iter([Change::Service(Event::InitDone), Change::Slice(Event::InitDone)]).chain(changes).boxed()
     }
 }
 
@@ -123,21 +121,20 @@ impl Proxy {
     }
 
     async fn apply(&self, secret: Secret) {
-        self.send_secret(Event::Apply(secret)).await;
+        self.send_secret(Event::Apply(secret.into())).await;
     }
 
-    async fn send_secret(&self, event: Event<Secret>) {
-        send(&self.watches.secrets, [Change::Secret(event.into())]).await;
+    async fn send_secret(&self, event: Event<Arc<Secret>>) {
+        send(&self.watches.secrets, [Change::Secret(event)]).await;
     }
 
     /// Relists the Service `web`, with one EndpointSlice for each address and its conditions.
     async fn set_endpoints(&self, endpoints: &[(SocketAddr, Value)]) {
-        let slices = endpoints.iter().map(|(address, conditions)| Event::InitApply(slice(*address, conditions)));
-        let slices =
-            [Event::Init].into_iter().chain(slices).chain([Event::InitDone]).map(|event| Change::Slice(event.into()));
+        let slices = endpoints.iter().map(|(address, conditions)| Event::InitApply(slice(*address, conditions).into()));
+        let slices = [Event::Init].into_iter().chain(slices).chain([Event::InitDone]).map(Change::Slice);
         let ports = json!([{"name": "other", "port": 81}, {"name": "http", "port": 80}]);
         let service = from_json(json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": {"ports": ports}}));
-        send(&self.watches.services, slices.chain([Change::Service(Event::Apply(service).into())])).await;
+        send(&self.watches.services, slices.chain([Change::Service(Event::Apply(service))])).await;
     }
 
     /// Waits until a listener port is served.

@@ -1,6 +1,9 @@
 //! The informer cache of Services and EndpointSlices, indexed by Service.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
 
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::{Resource, ResourceExt, runtime::watcher::Event};
@@ -32,7 +35,7 @@ impl Owned for EndpointSlice {
 /// The objects of one kind.
 #[derive(Default)]
 pub struct Cache<K> {
-    by_service: HashMap<ServiceName, BTreeMap<String, Box<K>>>,
+    by_service: HashMap<ServiceName, BTreeMap<String, Arc<K>>>,
     owners: HashMap<ObjectKey, ServiceName>,
     /// During a list, the objects that it has not returned yet. Those left at its end were deleted.
     unlisted: HashSet<ObjectKey>,
@@ -41,19 +44,19 @@ pub struct Cache<K> {
 
 impl<K: Owned> Cache<K> {
     /// Applies a watch event and returns the Services that it affects.
-    pub fn apply(&mut self, event: Event<K>) -> Vec<ServiceName> {
+    pub fn apply(&mut self, event: Event<Arc<K>>) -> Vec<ServiceName> {
         match event {
             Event::Init => {
                 self.unlisted = self.owners.keys().cloned().collect();
                 Vec::new()
             }
             Event::InitApply(object) | Event::Apply(object) => {
-                let key = key(&object);
+                let key = key(&*object);
                 self.unlisted.remove(&key);
                 // A label change can move a slice to another Service.
                 self.remove(&key).into_iter().chain(self.insert(key, object)).collect()
             }
-            Event::Delete(object) => self.remove(&key(&object)).into_iter().collect(),
+            Event::Delete(object) => self.remove(&key(&*object)).into_iter().collect(),
             Event::InitDone => {
                 self.is_synced = true;
                 std::mem::take(&mut self.unlisted).iter().filter_map(|key| self.remove(key)).collect()
@@ -67,17 +70,16 @@ impl<K: Owned> Cache<K> {
     }
 
     pub fn of_service(&self, service: &ServiceName) -> impl Iterator<Item = &K> + use<'_, K> {
-        self.by_service.get(service).into_iter().flat_map(BTreeMap::values).map(Box::as_ref)
+        self.by_service.get(service).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
     }
 
     pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
         self.by_service.keys()
     }
 
-    fn insert(&mut self, key: ObjectKey, mut object: K) -> Option<ServiceName> {
+    fn insert(&mut self, key: ObjectKey, object: Arc<K>) -> Option<ServiceName> {
         let service = ServiceName { namespace: key.0.clone(), name: object.service_name()?.clone() };
-        object.meta_mut().managed_fields = None;
-        self.by_service.entry(service.clone()).or_default().insert(key.1.clone(), Box::new(object));
+        self.by_service.entry(service.clone()).or_default().insert(key.1.clone(), object);
         self.owners.insert(key, service.clone());
         Some(service)
     }

@@ -105,11 +105,11 @@ impl Model {
         model
     }
 
-    pub fn apply_service(&mut self, event: Event<Service>) {
+    pub fn apply_service(&mut self, event: Event<Arc<Service>>) {
         self.dirty.extend(self.services.apply(event));
     }
 
-    pub fn apply_slice(&mut self, event: Event<EndpointSlice>) {
+    pub fn apply_slice(&mut self, event: Event<Arc<EndpointSlice>>) {
         self.dirty.extend(self.slices.apply(event));
     }
 

@@ -176,7 +176,7 @@ fn health_check_counts_ready_local_pods() {
 #[test]
 fn nothing_changes_before_both_lists_are_complete() {
     let mut model = Model::new(node(Datapath::Kernel), &[]);
-    model.apply_service(Event::InitApply(web(json!({}))));
+    model.apply_service(Event::InitApply(web(json!({})).into()));
     model.apply_service(Event::InitDone);
     assert_eq!(model.take_changes(), None);
 
@@ -187,7 +187,7 @@ fn nothing_changes_before_both_lists_are_complete() {
 #[test]
 fn relist_removes_services_that_it_does_not_return() {
     let mut model = synced_model(&[]);
-    model.apply_service(Event::Apply(web(json!({}))));
+    model.apply_service(Event::Apply(web(json!({})).into()));
     model.take_changes();
 
     model.apply_service(Event::Init);
@@ -200,12 +200,12 @@ fn relist_removes_services_that_it_does_not_return() {
 fn external_ip_cannot_take_a_cluster_ip() {
     let mut model = synced_model(&[]);
     let spec = json!({"clusterIP": "10.96.0.8", "externalIPs": ["10.96.0.9"], "ports": [{"port": 80}]});
-    model.apply_service(Event::Apply(service("other", spec)));
-    model.apply_service(Event::Apply(web(json!({}))));
+    model.apply_service(Event::Apply(service("other", spec).into()));
+    model.apply_service(Event::Apply(web(json!({})).into()));
     let owner = |model: &mut Model| Some(changed_frontends(model)[CLUSTER_IP].as_ref()?.service.name.clone());
     assert_eq!(owner(&mut model).as_deref(), Some("web"));
 
-    model.apply_service(Event::Delete(web(json!({}))));
+    model.apply_service(Event::Delete(web(json!({})).into()));
     assert_eq!(owner(&mut model).as_deref(), Some("other"));
 }
 
@@ -216,7 +216,7 @@ fn node_local_endpoint_overrides_a_service() {
     assert_eq!(ips(&changed_frontends(&mut model)[CLUSTER_IP].as_ref().expect("a frontend").internal), ["169.254.1.1"]);
 
     for event in [Event::Apply, Event::Delete] {
-        model.apply_service(event(web(json!({}))));
+        model.apply_service(event(web(json!({})).into()));
         assert!(!changed_frontends(&mut model).contains_key(CLUSTER_IP));
     }
 }

@@ -1,6 +1,8 @@
 //! Strategies for watch events. Their values come from small pools, so that Services often compete for addresses, and include
 //! values that the API server would reject.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::runtime::watcher::Event;
 use proptest::{
@@ -36,18 +38,17 @@ const ENDPOINT_IPS: &[&str] = &[
 ];
 
 #[derive(Debug, Clone)]
-#[expect(clippy::large_enum_variant, reason = "tests hold few of them")]
 pub enum Change {
-    Service(Event<Service>),
-    Slice(Event<EndpointSlice>),
+    Service(Event<Arc<Service>>),
+    Slice(Event<Arc<EndpointSlice>>),
 }
 
 pub fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        4 => service().prop_map(|service| Change::Service(Event::Apply(service))),
-        1 => service().prop_map(|service| Change::Service(Event::Delete(service))),
-        4 => slice().prop_map(|slice| Change::Slice(Event::Apply(slice))),
-        1 => slice().prop_map(|slice| Change::Slice(Event::Delete(slice))),
+        4 => service().prop_map(|service| Change::Service(Event::Apply(service.into()))),
+        1 => service().prop_map(|service| Change::Service(Event::Delete(service.into()))),
+        4 => slice().prop_map(|slice| Change::Slice(Event::Apply(slice.into()))),
+        1 => slice().prop_map(|slice| Change::Slice(Event::Delete(slice.into()))),
     ]
 }
 

@@ -46,7 +46,7 @@ fn web(fields: Value) -> Service {
 
 async fn start(lab: &Lab, service: Service, endpoints: &[Value]) -> Proxy {
     let mut proxy = listed_proxy(&lab.config);
-    proxy.apply(WatchEvent::Service(Event::Apply(service)));
+    proxy.apply(WatchEvent::Service(Event::Apply(service.into())));
     set_endpoints(&mut proxy, endpoints).await;
     proxy
 }

@@ -60,17 +60,17 @@ fn listed_proxy(config: &Config) -> Proxy {
 
 impl Proxy {
     async fn set_service(&mut self, service: Service) {
-        self.apply(WatchEvent::Service(Event::Apply(service)));
+        self.apply(WatchEvent::Service(Event::Apply(service.into())));
         self.sync().await;
     }
 
     async fn delete_service(&mut self, service: Service) {
-        self.apply(WatchEvent::Service(Event::Delete(service)));
+        self.apply(WatchEvent::Service(Event::Delete(service.into())));
         self.sync().await;
     }
 
     async fn set_slice(&mut self, slice: EndpointSlice) {
-        self.apply(WatchEvent::Slice(Event::Apply(slice)));
+        self.apply(WatchEvent::Slice(Event::Apply(slice.into())));
         self.sync().await;
     }
 

@@ -294,7 +294,7 @@ async fn bind_is_retried_during_constant_changes() {
 
     let changes = stream::repeat(()).then(|()| async {
         tokio::time::sleep(RETRY_INTERVAL / 10).await;
-        WatchEvent::Slice(Event::Apply(EndpointSlice::default()))
+        WatchEvent::Slice(Event::Apply(EndpointSlice::default().into()))
     });
     tokio::spawn(proxy.run(changes.boxed()));
     eventually(async || TcpStream::connect(address).await.is_ok()).await;
@@ -307,7 +307,7 @@ async fn address_passes_to_the_next_service_and_is_then_released() {
     let second = load_balancer("second", port, &[NODE_IP]);
     proxy.set_service(load_balancer("first", port, &[NODE_IP])).await;
 
-    for event in [Event::Init, Event::InitApply(second.clone()), Event::InitDone] {
+    for event in [Event::Init, Event::InitApply(second.clone().into()), Event::InitDone] {
         proxy.apply(WatchEvent::Service(event));
         proxy.sync().await;
         assert!(TcpListener::bind((NODE_IP, port)).await.is_err());

@@ -149,7 +149,7 @@ impl NodeManager {
                     Ok(watcher::Event::Init) => seen_in_list = false,
                     Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => {
                         seen_in_list = true;
-                        self.set_node(node);
+                        self.set_node(Arc::unwrap_or_clone(node));
                     }
                     Ok(watcher::Event::InitDone) if seen_in_list => {}
                     Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => self.node = None,
@@ -171,7 +171,7 @@ impl NodeManager {
     /// Registers the node, retrying until it succeeds. Meanwhile, a previously registered Node lets Pods start.
     async fn register_with_retry(
         &mut self,
-        events: &mut BoxStream<'static, Result<watcher::Event<Node>, watcher::Error>>,
+        events: &mut BoxStream<'static, Result<watcher::Event<Arc<Node>>, watcher::Error>>,
     ) {
         let mut backoff = RetryBackoff::default();
         let mut delay = Duration::ZERO;
@@ -188,7 +188,7 @@ impl NodeManager {
                     registered = &mut registering => break registered,
                     Some(event) = events.next() => {
                         if let Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) = event {
-                            self.set_node(node);
+                            self.set_node(Arc::unwrap_or_clone(node));
                         }
                     }
                     Ok(()) = self.link.changed() => self.on_link_change(),
