@@ -28,15 +28,15 @@ pub fn insufficient_resources(
     let mut insufficient = Vec::new();
     let mut check = |name: &str, requested: i64, used: i64| {
         let capacity = allocatable.get(name);
-        if requested > 0 && requested > capacity.saturating_sub(used) {
+        if requested > capacity.saturating_sub(used) {
             insufficient.push(InsufficientResource { name: name.to_owned(), requested, used, capacity });
         }
     };
     check("pods", 1, i64::try_from(pods).unwrap_or(i64::MAX));
 
-    let others = requests.iter().map(|(name, _)| name).filter(|name| !CHECKED_FIRST.contains(name));
-    for name in CHECKED_FIRST.into_iter().chain(others) {
-        check(name, requests.get(name), used.get(name));
+    let standard = CHECKED_FIRST.into_iter().map(|name| (name, requests.get(name)));
+    for (name, requested) in standard.chain(requests.others()).filter(|(_, requested)| *requested > 0) {
+        check(name, requested, used.get(name));
     }
     insufficient
 }

@@ -13,54 +13,82 @@ const DEFAULT_MILLI_CPU: i64 = 100;
 /// Memory request, in bytes, that scoring assumes for a container without one.
 const DEFAULT_MEMORY: i64 = 200 * 1024 * 1024;
 
+/// The resources that every node has.
+const STANDARD: [&str; 4] = ["cpu", "ephemeral-storage", "memory", "pods"];
+
 /// Quantities by resource name. `cpu` is in millicores, all others are in whole units.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Resources(BTreeMap<String, i64>);
+pub struct Resources {
+    /// The quantities of [`STANDARD`]. The scheduler reads them for hundreds of nodes per Pod.
+    standard: [Option<i64>; STANDARD.len()],
+    others: BTreeMap<String, i64>,
+}
 
 impl Resources {
     /// Parses a ResourceList. Invalid quantities count as zero; the API server rejects them anyway.
     pub fn from_list(list: Option<&BTreeMap<String, ApiQuantity>>) -> Self {
-        let quantities = list.into_iter().flatten().map(|(name, text)| (name.clone(), amount(name, &text.0)));
-        Self(quantities.collect())
+        let mut resources = Self::default();
+        list.into_iter().flatten().for_each(|(name, text)| resources.set(name, amount(name, &text.0)));
+        resources
     }
 
     /// Returns the quantity of `name`, or zero if it is absent.
+    #[inline]
     pub fn get(&self, name: &str) -> i64 {
-        self.0.get(name).copied().unwrap_or_default()
+        self.find(name).unwrap_or_default()
+    }
+
+    #[inline]
+    fn find(&self, name: &str) -> Option<i64> {
+        match standard_index(name) {
+            Some(index) => self.standard[index],
+            None => self.others.get(name).copied(),
+        }
     }
 
     /// Sets the quantity of `name`, replacing any previous value.
     pub fn set(&mut self, name: &str, value: i64) {
-        self.0.insert(name.to_owned(), value);
+        match standard_index(name) {
+            Some(index) => self.standard[index] = Some(value),
+            None => _ = self.others.insert(name.to_owned(), value),
+        }
     }
 
-    /// Iterates over the quantities in name order.
+    /// Iterates over the quantities: CPU, ephemeral storage, memory and Pods, then the others in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
-        self.0.iter().map(|(name, value)| (name.as_str(), *value))
+        let standard = STANDARD.into_iter().zip(self.standard).filter_map(|(name, value)| Some((name, value?)));
+        standard.chain(self.others())
+    }
+
+    /// Iterates over huge pages and extended resources, in name order.
+    pub fn others(&self) -> impl Iterator<Item = (&str, i64)> {
+        self.others.iter().map(|(name, value)| (name.as_str(), *value))
     }
 
     /// Adds each quantity of `other`, saturating on overflow.
     pub fn add(&mut self, other: &Self) {
-        for (name, value) in &other.0 {
-            let sum = self.0.entry(name.clone()).or_default();
-            *sum = sum.saturating_add(*value);
-        }
+        other.iter().for_each(|(name, value)| self.set(name, self.get(name).saturating_add(value)));
     }
 
     /// Subtracts each quantity of `other`. Results may be negative.
     pub fn subtract(&mut self, other: &Self) {
-        for (name, value) in &other.0 {
-            let remaining = self.0.entry(name.clone()).or_default();
-            *remaining = remaining.saturating_sub(*value);
-        }
+        other.iter().for_each(|(name, value)| self.set(name, self.get(name).saturating_sub(value)));
     }
 
     /// Sets each quantity to the maximum of `self` and `other`.
     fn max_assign(&mut self, other: &Self) {
-        for (name, value) in &other.0 {
-            let max = self.0.entry(name.clone()).or_insert(*value);
-            *max = (*max).max(*value);
-        }
+        other.iter().for_each(|(name, value)| self.set(name, self.find(name).map_or(value, |own| own.max(value))));
+    }
+}
+
+#[inline]
+fn standard_index(name: &str) -> Option<usize> {
+    match name {
+        "cpu" => Some(0),
+        "ephemeral-storage" => Some(1),
+        "memory" => Some(2),
+        "pods" => Some(3),
+        _ => None,
     }
 }
 
@@ -105,7 +133,7 @@ fn requested(container: &Container) -> Resources {
 
 fn non_zero(container: &Container) -> Resources {
     let real = requested(container);
-    let or = |name: &str, default| if real.0.contains_key(name) { real.get(name) } else { default };
+    let or = |name: &str, default| real.find(name).unwrap_or(default);
     let mut non_zero = Resources::default();
     non_zero.set("cpu", or("cpu", DEFAULT_MILLI_CPU));
     non_zero.set("memory", or("memory", DEFAULT_MEMORY));
