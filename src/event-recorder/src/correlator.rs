@@ -6,9 +6,12 @@
 //! - A source may report 25 events about an object in a burst, then one every five minutes. The rest are dropped but
 //!   still counted.
 //!
-//! Each of the three stages keeps its state in an LRU cache of 4,096 entries.
+//! Each of the three stages keeps its state in an LRU cache of 4,096 entries, keyed by hashes.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashMap},
+    hash::{DefaultHasher, Hash, Hasher},
+};
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -52,13 +55,20 @@ pub(crate) struct CorrelatedEvent {
 #[derive(Debug)]
 pub(crate) struct Correlator {
     similar: LruCache<AggregateRecord>,
-    events: LruCache<CorrelatedEvent>,
+    events: LruCache<EventRecord>,
     buckets: LruCache<TokenBucket>,
 }
 
 #[derive(Debug)]
+struct EventRecord {
+    count: i32,
+    first: Timestamp,
+}
+
+#[derive(Debug)]
 struct AggregateRecord {
-    messages: HashSet<String>,
+    /// Hashes of the distinct messages.
+    messages: Vec<u64>,
     last: Timestamp,
 }
 
@@ -83,39 +93,39 @@ impl Correlator {
     pub fn observe(&mut self, occurrence: &Occurrence<'_>) -> Option<CorrelatedEvent> {
         let (key, message) = self.aggregate(occurrence);
         // Count dropped occurrences too, so that the next Event written has the true count.
-        let event = self.events.entry(key, || CorrelatedEvent {
-            name: event_name(occurrence),
-            message: String::new(),
-            count: 0,
-            first: occurrence.at,
-        });
+        let event = self.events.entry(key, || EventRecord { count: 0, first: occurrence.at });
         event.count = event.count.saturating_add(1);
-        event.message = message;
 
-        let event = event.clone();
-        self.take_token(occurrence).then_some(event)
+        let EventRecord { count, first } = *event;
+        self.take_token(occurrence).then(|| CorrelatedEvent {
+            name: event_name(occurrence, first),
+            message,
+            count,
+            first,
+        })
     }
 
     /// Returns the deduplication key and the message, both of which change once aggregation starts.
-    fn aggregate(&mut self, occurrence: &Occurrence<'_>) -> (String, String) {
+    fn aggregate(&mut self, occurrence: &Occurrence<'_>) -> (u64, String) {
         let Occurrence { source, object, severity, reason, message, at, .. } = *occurrence;
-        let kind = join(&[&source, &object, &[severity, reason]]);
-        let similar = self.similar.entry(kind.clone(), || AggregateRecord { messages: HashSet::new(), last: at });
+        let kind = hash((source, object, severity, reason));
+        let similar = self.similar.entry(kind, || AggregateRecord { messages: Vec::new(), last: at });
         if at.duration_since(similar.last) > AGGREGATE_INTERVAL {
             similar.messages.clear();
         }
 
         similar.last = at;
-        similar.messages.insert(message.to_owned());
-        if similar.messages.len() < AGGREGATE_THRESHOLD {
-            return (join(&[&[&kind, occurrence.field_path, message]]), message.to_owned());
+        let message_hash = hash(message);
+        let is_known = similar.messages.contains(&message_hash);
+        if is_known || similar.messages.len() + 1 < AGGREGATE_THRESHOLD {
+            similar.messages.extend((!is_known).then_some(message_hash));
+            return (hash((kind, occurrence.field_path, message)), message.to_owned());
         }
-        similar.messages.remove(message);
         (kind, format!("(combined from similar events): {message}"))
     }
 
     fn take_token(&mut self, occurrence: &Occurrence<'_>) -> bool {
-        let (key, now) = (join(&[&occurrence.source, &occurrence.object]), occurrence.at);
+        let (key, now) = (hash((occurrence.source, occurrence.object)), occurrence.at);
         let bucket = self.buckets.entry(key, || TokenBucket { tokens: BURST, refilled_at: now });
         let refilled = now.duration_since(bucket.refilled_at).as_secs_f64().max(0.0) / REFILL_SECONDS;
         bucket.tokens = (bucket.tokens + refilled).min(BURST);
@@ -128,21 +138,23 @@ impl Correlator {
     }
 }
 
-fn join(parts: &[&[&str]]) -> String {
-    parts.concat().join("\n")
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Returns `<object name>.<hex timestamp>`, as client-go does.
-fn event_name(occurrence: &Occurrence<'_>) -> String {
+fn event_name(occurrence: &Occurrence<'_>, first: Timestamp) -> String {
     let [_, _, _, name, _] = occurrence.object;
-    format!("{name}.{:x}", occurrence.at.as_nanosecond())
+    format!("{name}.{:x}", first.as_nanosecond())
 }
 
 /// A map that evicts the least recently used entry when it is full.
 #[derive(Debug)]
 struct LruCache<V> {
-    values: HashMap<String, (u64, V)>,
-    order: BTreeMap<u64, String>,
+    values: HashMap<u64, (u64, V)>,
+    order: BTreeMap<u64, u64>,
     tick: u64,
     capacity: usize,
 }
@@ -153,7 +165,7 @@ impl<V> LruCache<V> {
     }
 
     /// Returns the value for `key`, inserting `make()` if absent, and marks it most recently used.
-    fn entry(&mut self, key: String, make: impl FnOnce() -> V) -> &mut V {
+    fn entry(&mut self, key: u64, make: impl FnOnce() -> V) -> &mut V {
         self.tick += 1;
         let tick = self.tick;
 
@@ -169,7 +181,7 @@ impl<V> LruCache<V> {
             None => {}
         }
 
-        self.order.insert(tick, key.clone());
+        self.order.insert(tick, key);
         let (at, value) = self.values.entry(key).or_insert_with(|| (tick, make()));
         *at = tick;
         value
@@ -253,12 +265,12 @@ mod tests {
     #[test]
     fn lru_cache_evicts_least_recently_used_entry() {
         let mut cache = LruCache::new(2);
-        *cache.entry("a".to_owned(), || 0) += 1;
-        *cache.entry("b".to_owned(), || 0) += 1;
-        *cache.entry("a".to_owned(), || 0) += 1;
-        cache.entry("c".to_owned(), || 0);
-        assert_eq!(*cache.entry("a".to_owned(), || 0), 2);
-        assert_eq!(*cache.entry("b".to_owned(), || 0), 0, "b was evicted by c");
+        *cache.entry(1, || 0) += 1;
+        *cache.entry(2, || 0) += 1;
+        *cache.entry(1, || 0) += 1;
+        cache.entry(3, || 0);
+        assert_eq!(*cache.entry(1, || 0), 2);
+        assert_eq!(*cache.entry(2, || 0), 0, "2 was evicted by 3");
         assert_eq!((cache.values.len(), cache.order.len()), (2, 2));
     }
 }

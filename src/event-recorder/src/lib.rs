@@ -3,6 +3,8 @@
 //! Recording never blocks. A [`Recorder`] puts the event in its [`Broadcaster`]'s bounded queue, or drops and logs it
 //! if the queue is full. A single writer task passes each event through the correlator, which deduplicates, aggregates
 //! and rate-limits, and then creates or patches the Event object. Failed writes are not retried.
+//!
+//! The writer has few requests in flight, so during a burst of Pod starts the events wait and the Pods do not.
 
 mod correlator;
 mod writer;
@@ -16,6 +18,8 @@ use tokio::sync::mpsc;
 
 use crate::writer::{PendingEvent, Sink};
 
+/// Maximum number of unwritten events: those of 30,000 Pods that start at once. A queued event takes about 500 bytes.
+const QUEUE_CAPACITY: usize = 100_000;
 /// Maximum length of an event message, in characters.
 const MAX_MESSAGE_CHARS: usize = 1_024;
 
@@ -55,11 +59,11 @@ pub struct Broadcaster {
 }
 
 impl Broadcaster {
-    /// Returns a broadcaster that queues up to `capacity` events, and the writer future, which the caller must spawn.
+    /// Returns a broadcaster and the writer future, which the caller must spawn.
     ///
     /// The writer finishes once the broadcaster and all its recorders are dropped and the queue is empty.
-    pub fn new(clock: SharedClock, capacity: usize) -> (Self, impl Future<Output = ()> + Send + use<>) {
-        let (queue, receiver) = mpsc::channel(capacity);
+    pub fn new(clock: SharedClock) -> (Self, impl Future<Output = ()> + Send + use<>) {
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         (Self { queue, clock }, writer::run(receiver))
     }
 
@@ -85,12 +89,36 @@ impl Recorder {
         reason: impl Into<Cow<'static, str>>,
         message: impl Into<String>,
     ) {
+        self.enqueue(object, severity, reason.into(), None, message.into());
+    }
+
+    /// Records an event in the form of the `events.k8s.io` API, which has an `action`, an `eventTime` and a `series`.
+    pub fn record_action(
+        &self,
+        object: ObjectReference,
+        severity: Severity,
+        reason: &'static str,
+        action: &'static str,
+        message: String,
+    ) {
+        self.enqueue(object, severity, reason.into(), Some(action), message);
+    }
+
+    fn enqueue(
+        &self,
+        object: ObjectReference,
+        severity: Severity,
+        reason: Cow<'static, str>,
+        action: Option<&'static str>,
+        message: String,
+    ) {
         let event = PendingEvent {
             sink: self.sink.clone(),
             object,
             severity,
-            reason: reason.into(),
-            message: truncate_message(message.into()),
+            reason,
+            action,
+            message: truncate_message(message),
             at: self.broadcaster.clock.now(),
         };
         if let Err(error) = self.broadcaster.queue.try_send(event) {

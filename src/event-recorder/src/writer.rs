@@ -1,15 +1,17 @@
 //! The task that writes queued events to the API server.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
+use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::{
-    api::core::v1::{Event, EventSource, ObjectReference},
-    apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
+    api::core::v1::{Event, EventSeries, EventSource, ObjectReference},
+    apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time},
 };
 use kube::{
-    Api, Client,
+    Client, Resource,
     api::{Patch, PatchParams, PostParams},
+    core::Request,
 };
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -18,6 +20,11 @@ use crate::{
     Severity, Source,
     correlator::{CorrelatedEvent, Correlator, Occurrence},
 };
+
+/// Maximum number of concurrent writes.
+const BATCH_SIZE: usize = 8;
+/// The delay of the first write after a pause. The operation that an event describes is usually still running, and needs the CPU more.
+const INITIAL_DELAY: Duration = Duration::from_millis(20);
 
 /// The client and source shared by all events of one recorder.
 pub(crate) struct Sink {
@@ -31,39 +38,72 @@ pub(crate) struct PendingEvent {
     pub object: ObjectReference,
     pub severity: Severity,
     pub reason: Cow<'static, str>,
+    pub action: Option<&'static str>,
     pub message: String,
     pub at: Timestamp,
 }
 
-/// Writes events in order until all senders are dropped.
+/// Writes events until all senders are dropped. Occurrences of the same Event are written in order.
 pub(crate) async fn run(mut queue: mpsc::Receiver<PendingEvent>) {
     let mut correlator = Correlator::default();
-    while let Some(event) = queue.recv().await {
-        let Some(correlated) = correlator.observe(&event.occurrence()) else { continue };
+    let mut batch: Vec<(PendingEvent, CorrelatedEvent)> = Vec::new();
+
+    while let Some(first) = queue.recv().await {
+        tokio::time::sleep(INITIAL_DELAY).await;
+
+        let mut next = Some(first);
+        while let Some(event) = next {
+            if let Some(correlated) = correlator.observe(&event.occurrence()) {
+                if batch.len() == BATCH_SIZE || batch.iter().any(|(_, other)| other.name == correlated.name) {
+                    write_batch(&mut batch).await;
+                }
+                batch.push((event, correlated));
+            }
+            next = queue.try_recv().ok();
+        }
+        write_batch(&mut batch).await;
+    }
+}
+
+async fn write_batch(batch: &mut Vec<(PendingEvent, CorrelatedEvent)>) {
+    join_all(batch.drain(..).map(|(event, correlated)| async move {
         if let Err(error) = event.write(&correlated).await {
             // Expected while a namespace is terminating or the API server is unreachable.
             tracing::debug!(%error, reason = &*event.reason, "failed to write event");
         }
-    }
+    }))
+    .await;
 }
 
 impl PendingEvent {
     /// Creates the Event on its first occurrence and patches it on later ones.
     async fn write(&self, correlated: &CorrelatedEvent) -> kube::Result<()> {
         let namespace = self.object.namespace.as_deref().unwrap_or("default");
-        let api: Api<Event> = Api::namespaced(self.sink.client.clone(), namespace);
+        let events = Request::new(Event::url_path(&(), Some(namespace)));
 
         if correlated.count > 1 {
-            let patch =
-                json!({"count": correlated.count, "lastTimestamp": Time(self.at), "message": correlated.message});
-            match api.patch(&correlated.name, &PatchParams::default(), &Patch::Merge(&patch)).await {
+            let patch = match self.action {
+                Some(_) => json!({"series": self.series(correlated), "message": correlated.message}),
+                None => {
+                    json!({"count": correlated.count, "lastTimestamp": Time(self.at), "message": correlated.message})
+                }
+            };
+            let request = events.patch(&correlated.name, &PatchParams::default(), &Patch::Merge(&patch));
+            match self.sink.client.request_text(request.map_err(kube::Error::BuildRequest)?).await {
                 // The Event has expired. Re-create it with the current count.
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 result => return result.map(drop),
             }
         }
 
-        api.create(&PostParams::default(), &self.to_event(namespace, correlated)).await.map(drop)
+        let body = serde_json::to_vec(&self.to_event(namespace, correlated)).map_err(kube::Error::SerdeError)?;
+        let request = events.create(&PostParams::default(), body).map_err(kube::Error::BuildRequest)?;
+        self.sink.client.request_text(request).await.map(drop)
+    }
+
+    fn series(&self, correlated: &CorrelatedEvent) -> Option<EventSeries> {
+        let series = EventSeries { count: Some(correlated.count), last_observed_time: Some(MicroTime(self.at)) };
+        (correlated.count > 1).then_some(series)
     }
 
     fn occurrence(&self) -> Occurrence<'_> {
@@ -85,7 +125,7 @@ impl PendingEvent {
 
     fn to_event(&self, namespace: &str, correlated: &CorrelatedEvent) -> Event {
         let Source { component, host } = &self.sink.source;
-        Event {
+        let event = Event {
             metadata: ObjectMeta {
                 name: Some(correlated.name.clone()),
                 namespace: Some(namespace.to_owned()),
@@ -95,13 +135,26 @@ impl PendingEvent {
             reason: Some(self.reason.to_string()),
             message: Some(correlated.message.clone()),
             type_: Some(self.severity.as_str().to_owned()),
-            count: Some(correlated.count),
-            first_timestamp: Some(Time(correlated.first)),
-            last_timestamp: Some(Time(self.at)),
-            source: Some(EventSource { component: Some((*component).to_owned()), host: host.clone() }),
             reporting_component: Some((*component).to_owned()),
-            reporting_instance: host.clone(),
             ..Default::default()
+        };
+
+        match self.action {
+            Some(action) => Event {
+                action: Some(action.to_owned()),
+                event_time: Some(MicroTime(correlated.first)),
+                series: self.series(correlated),
+                reporting_instance: Some(host.as_deref().unwrap_or(component).to_owned()),
+                ..event
+            },
+            None => Event {
+                count: Some(correlated.count),
+                first_timestamp: Some(Time(correlated.first)),
+                last_timestamp: Some(Time(self.at)),
+                source: Some(EventSource { component: Some((*component).to_owned()), host: host.clone() }),
+                reporting_instance: host.clone(),
+                ..event
+            },
         }
     }
 }
@@ -116,10 +169,20 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::Broadcaster;
+    use crate::{Broadcaster, Recorder};
 
-    /// Records the same event `times` times and returns the requests sent. Every PATCH gets `patch_code`.
+    fn node(name: &str) -> ObjectReference {
+        ObjectReference { name: Some(name.to_owned()), ..Default::default() }
+    }
+
+    /// Records the same event `times` times and returns the requests sent.
     async fn requests(source: Source, times: usize, patch_code: u16) -> Vec<(Method, Value)> {
+        let record = |recorder: &Recorder| recorder.record(node("n"), Severity::Warning, "Rebooted", "rebooted");
+        requests_of(source, patch_code, |recorder| (0..times).for_each(|_| record(recorder))).await
+    }
+
+    /// Returns the requests for the events that `record` records. Every PATCH gets `patch_code`.
+    async fn requests_of(source: Source, patch_code: u16, record: impl FnOnce(&Recorder)) -> Vec<(Method, Value)> {
         let (sender, mut received) = mpsc::unbounded_channel();
         let server = tower::service_fn(move |request: Request<Body>| {
             let sender = sender.clone();
@@ -138,12 +201,9 @@ mod tests {
             }
         });
 
-        let (broadcaster, writer) = Broadcaster::new(Arc::new(ManualClock::new(Timestamp::UNIX_EPOCH)), 8);
+        let (broadcaster, writer) = Broadcaster::new(Arc::new(ManualClock::new(Timestamp::UNIX_EPOCH)));
         let recorder = broadcaster.recorder(Client::new(server, "default"), source);
-        for _ in 0..times {
-            let node = ObjectReference { name: Some("n".to_owned()), ..Default::default() };
-            recorder.record(node, Severity::Warning, "Rebooted", "rebooted");
-        }
+        record(&recorder);
         drop((broadcaster, recorder));
         writer.await;
 
@@ -170,6 +230,27 @@ mod tests {
     #[tokio::test]
     async fn repeated_event_is_patched() {
         assert_eq!(summary(&requests(CONTROLLER, 2, 200).await), ["POST 1", "PATCH 2"]);
+    }
+
+    #[tokio::test]
+    async fn repeated_event_with_an_action_becomes_a_series() {
+        let record = |recorder: &Recorder| {
+            recorder.record_action(node("n"), Severity::Warning, "FailedScheduling", "Scheduling", "full".to_owned());
+        };
+        let requests = requests_of(CONTROLLER, 200, |recorder| (0..2).for_each(|_| record(recorder))).await;
+
+        let [(_, created), (_, patch)] = requests.as_slice() else { panic!("{requests:?}") };
+        assert_eq!([&created["action"], &created["eventTime"]], ["Scheduling", "1970-01-01T00:00:00.000000Z"]);
+        assert_eq!((created.get("count"), created.get("series")), (None, None));
+        assert_eq!(patch["series"]["count"], 2);
+    }
+
+    #[tokio::test]
+    async fn burst_of_events_is_written_completely() {
+        let record = |recorder: &Recorder| {
+            (0..10_000).for_each(|index| recorder.record(node(&index.to_string()), Severity::Normal, "Started", ""));
+        };
+        assert_eq!(requests_of(CONTROLLER, 200, record).await.len(), 10_000);
     }
 
     #[tokio::test]

@@ -27,8 +27,6 @@ const CONTROLLER_NAME: &str = "coracle.dev/ingress-controller";
 const CLASS_NAME: &str = "coracle";
 /// The field manager of all writes, and the source of Events.
 const COMPONENT: &str = "coracle-ingress-controller";
-/// Maximum number of unwritten Events; further ones are dropped.
-const EVENT_QUEUE_CAPACITY: usize = 4_096;
 
 /// Configuration of the ingress controller.
 pub struct Config {
@@ -42,7 +40,7 @@ pub struct Config {
 
 /// Starts the controller, which runs until `tasks` is stopped. Only one may run in a cluster.
 pub fn start(config: Config, tasks: &Tasks) {
-    let (events, event_writer) = Broadcaster::new(config.clock.clone(), EVENT_QUEUE_CAPACITY);
+    let (events, event_writer) = Broadcaster::new(config.clock.clone());
     let recorder = events.recorder(config.client.clone(), Source { component: COMPONENT, host: None });
     tasks.spawn("ingress-events", event_writer);
     tasks.spawn("ingress-controller", controller::run(config, recorder));

@@ -10,9 +10,6 @@ use kube::Client;
 
 use crate::pod::traits::PodExt;
 
-/// Maximum number of unwritten events; further events are dropped.
-const QUEUE_CAPACITY: usize = 4_096;
-
 /// An [`event_recorder::Recorder`] that builds the kubelet's object references.
 #[derive(Debug, Clone)]
 pub struct Recorder {
@@ -23,7 +20,7 @@ pub struct Recorder {
 impl Recorder {
     /// Returns the recorder and the future that writes its events, which the caller must spawn.
     pub fn new(client: Client, clock: SharedClock, node_name: &str) -> (Self, impl Future<Output = ()> + Send + use<>) {
-        let (broadcaster, writer) = Broadcaster::new(clock, QUEUE_CAPACITY);
+        let (broadcaster, writer) = Broadcaster::new(clock);
         let inner = broadcaster.recorder(client, Source { component: "kubelet", host: Some(node_name.to_owned()) });
         (Self { inner, node_name: node_name.into() }, writer)
     }

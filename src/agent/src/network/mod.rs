@@ -25,8 +25,6 @@ use tokio::sync::watch;
 
 use crate::Config;
 
-const EVENT_QUEUE_CAPACITY: usize = 256;
-
 /// The inputs of the network components.
 #[derive(Clone)]
 pub struct Context {
@@ -60,7 +58,7 @@ impl Context {
             has_policies: watch::Sender::new(true),
         };
 
-        let (broadcaster, writer) = Broadcaster::new(config.clock.clone(), EVENT_QUEUE_CAPACITY);
+        let (broadcaster, writer) = Broadcaster::new(config.clock.clone());
         let source = Source { component: "coracle-network", host: Some(context.node_name.clone()) };
         let recorder = broadcaster.recorder(context.client.clone(), source);
         tasks.spawn("network-events", writer);

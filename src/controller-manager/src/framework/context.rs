@@ -9,9 +9,6 @@ use kube::Client;
 use super::{Clients, Informers, Recorder, clock_jumps::ClockJumpHandlers};
 use crate::Config;
 
-/// Maximum number of unwritten events across all controllers; further events are dropped.
-const EVENT_QUEUE_CAPACITY: usize = 8_192;
-
 /// Dependencies shared by all controllers, like upstream's `ControllerContext`.
 #[derive(Clone)]
 pub struct Context {
@@ -39,7 +36,7 @@ impl Context {
         let informers = Informers::new(clients.manager(), tasks.clone());
         let clock_jumps = ClockJumpHandlers::default();
         tasks.spawn("clock-jumps", clock_jumps.clone().run(clock.clone()));
-        let (events, event_writer) = Broadcaster::new(clock.clone(), EVENT_QUEUE_CAPACITY);
+        let (events, event_writer) = Broadcaster::new(clock.clone());
         tasks.spawn("events", event_writer);
         Self { informers, events, clients, clock, entropy, clock_jumps, tasks: tasks.clone(), root_ca }
     }
