@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use event_recorder::truncate_message;
-use k8s_openapi::api::core::v1::{Binding, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
+use event_recorder::{Recorder, Severity, object_reference};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::{
     Api, Client, Resource, ResourceExt,
-    api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams},
-    runtime::events::{Event, EventType, Recorder, Reporter},
+    api::{DeleteParams, Patch, PatchParams, PostParams},
+    core::Request,
 };
 use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Maximum concurrent requests; more would only queue in the API server.
-const MAX_CONCURRENT_REQUESTS: usize = 64;
+const MAX_CONCURRENT_REQUESTS: usize = 128;
 
 /// A decision that could not be applied.
 #[derive(Debug)]
@@ -60,9 +60,7 @@ pub struct Binder {
 
 impl Binder {
     /// Creates a binder that reports failures to `failures`.
-    pub fn new(client: Client, failures: mpsc::UnboundedSender<BindFailure>) -> Self {
-        let reporter = Reporter { controller: "default-scheduler".to_owned(), instance: None };
-        let recorder = Recorder::new(client.clone(), reporter);
+    pub fn new(client: Client, recorder: Recorder, failures: mpsc::UnboundedSender<BindFailure>) -> Self {
         Self { client, recorder, failures, permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) }
     }
 
@@ -72,14 +70,14 @@ impl Binder {
 
     /// Reserves the Pod's ResourceClaims, then binds it to `node`.
     pub fn bind(&self, pod: Arc<PodInfo>, node: String, devices: Vec<Reservation>) {
-        let (api, recorder, failures, permits) =
-            (self.pods(&pod), self.recorder.clone(), self.failures.clone(), self.permits.clone());
-        let client = self.client.clone();
+        let (client, recorder, failures, permits) =
+            (self.client.clone(), self.recorder.clone(), self.failures.clone(), self.permits.clone());
+        // Thousands of these tasks may wait for a permit, so their requests are boxed.
         tokio::spawn(async move {
             // The semaphore is never closed.
             let _permit = permits.acquire().await;
             for reservation in &devices {
-                if let Err(error) = resource_claims::reserve(&client, &pod, reservation).await {
+                if let Err(error) = Box::pin(resource_claims::reserve(&client, &pod, reservation)).await {
                     tracing::warn!(pod = %pod.key(), node, %error, "failed to reserve devices; retrying the Pod");
                     // The receiver is dropped only when the scheduler stops.
                     let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
@@ -87,33 +85,10 @@ impl Binder {
                 }
             }
 
-            let binding = Binding {
-                metadata: ObjectMeta {
-                    name: Some(pod.name.clone()),
-                    namespace: Some(pod.namespace.clone()),
-                    uid: Some(pod.uid.clone()),
-                    ..ObjectMeta::default()
-                },
-                target: ObjectReference {
-                    kind: Some("Node".to_owned()),
-                    name: Some(node.clone()),
-                    ..ObjectReference::default()
-                },
-            };
-
-            let bound = api
-                .create_subresource::<Binding, serde_json::Value>(
-                    "binding",
-                    &pod.name,
-                    &PostParams::default(),
-                    &binding,
-                )
-                .await;
-
-            match bound {
-                Ok(_) => {
+            match Box::pin(create_binding(&client, &pod, &node)).await {
+                Ok(()) => {
                     let note = format!("Successfully assigned {} to {node}", pod.key());
-                    publish(&recorder, &pod, EventType::Normal, "Scheduled", "Binding", note).await;
+                    recorder.record_action(object_reference(&*pod.pod), Severity::Normal, "Scheduled", "Binding", note);
                 }
                 Err(error) => {
                     tracing::warn!(pod = %pod.key(), node, %error, "failed to bind the Pod; retrying");
@@ -195,8 +170,13 @@ impl Binder {
                 tracing::debug!(pod = %pod.key(), %error, "failed to update the Pod condition");
             }
 
-            publish(&recorder, &pod, EventType::Warning, "FailedScheduling", "Scheduling", truncate_message(message))
-                .await;
+            recorder.record_action(
+                object_reference(&*pod.pod),
+                Severity::Warning,
+                "FailedScheduling",
+                "Scheduling",
+                message,
+            );
         });
     }
 
@@ -230,10 +210,29 @@ impl Binder {
                     tracing::warn!(pod = %victim.key(), %error, "failed to delete the preemption victim");
                     let _ = failures.send(BindFailure::Preemption { uid: victim.uid.clone() });
                 }
-                publish(&recorder, &victim, EventType::Normal, "Preempted", "Preempting", note).await;
+                recorder.record_action(
+                    object_reference(&*victim.pod),
+                    Severity::Normal,
+                    "Preempted",
+                    "Preempting",
+                    note,
+                );
             });
         }
     }
+}
+
+async fn create_binding(client: &Client, pod: &PodInfo, node: &str) -> kube::Result<()> {
+    let binding = json!({
+        "apiVersion": "v1",
+        "kind": "Binding",
+        "metadata": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
+        "target": {"kind": "Node", "name": node},
+    });
+
+    let pods = Request::new(Pod::url_path(&(), Some(&pod.namespace)));
+    let request = pods.create_subresource("binding", &pod.name, &PostParams::default(), binding.to_string().into());
+    client.request_text(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
 }
 
 /// Whether the `PodScheduled` condition already has this message.
@@ -250,12 +249,4 @@ fn scheduled_condition(pod: &PodInfo) -> Option<&k8s_openapi::api::core::v1::Pod
 fn transition_time(pod: &PodInfo) -> serde_json::Value {
     let since = scheduled_condition(pod).and_then(|condition| condition.last_transition_time.clone());
     json!(since.or_else(|| pod.pod.metadata.creation_timestamp.clone()))
-}
-
-async fn publish(recorder: &Recorder, pod: &PodInfo, type_: EventType, reason: &str, action: &str, note: String) {
-    let event =
-        Event { type_, reason: reason.to_owned(), note: Some(note), action: action.to_owned(), secondary: None };
-    if let Err(error) = recorder.publish(&event, &pod.pod.object_ref(&())).await {
-        tracing::debug!(pod = %pod.key(), reason, %error, "failed to record the event");
-    }
 }

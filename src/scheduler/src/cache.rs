@@ -5,14 +5,17 @@ use std::{
     sync::Arc,
 };
 
+use apimachinery::selectors::matches_selector;
 use component_helpers::{host_ports::HostPort, labels::Labels, local_volumes, resources::Resources};
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, Taint},
     policy::v1::PodDisruptionBudget,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::ResourceExt;
 
 use crate::{
+    label_groups::{GroupCounts, GroupId, LabelGroups},
     plugins::{dynamic_resources::Devices, pod_topology_spread::DefaultSelectors, volumes::Volumes},
     pod::PodInfo,
 };
@@ -40,6 +43,10 @@ pub struct NodeInfo {
     pub images: HashMap<String, i64>,
     /// Bound and assumed Pods, by UID.
     pub pods: BTreeMap<String, Arc<PodInfo>>,
+    /// The subset of `pods` with Pod affinity or anti-affinity.
+    pub pods_with_affinity: BTreeMap<String, Arc<PodInfo>>,
+    /// The number of `pods` with each set of labels.
+    pub groups: GroupCounts,
     /// Whether the Node object exists. A Pod can be bound to a node that was deleted or not yet created.
     pub exists: bool,
 }
@@ -50,12 +57,18 @@ impl NodeInfo {
         self.pods.values().flat_map(|pod| &pod.host_ports)
     }
 
-    /// Adds `pod` and its requests, replacing an earlier version of it.
-    pub fn add(&mut self, pod: Arc<PodInfo>) {
-        self.remove(&pod.uid);
+    /// Adds `pod` and its requests, and returns the earlier version that it replaces.
+    pub fn add(&mut self, pod: Arc<PodInfo>) -> Option<Arc<PodInfo>> {
+        let replaced = self.remove(&pod.uid);
         self.requested.add(&pod.requests.real);
         self.non_zero.add(&pod.requests.non_zero);
+        self.groups.add(&pod);
+        if pod.has_pod_affinity() {
+            self.pods_with_affinity.insert(pod.uid.clone(), pod.clone());
+        }
+
         self.pods.insert(pod.uid.clone(), pod);
+        replaced
     }
 
     /// Removes a Pod and its requests.
@@ -63,6 +76,8 @@ impl NodeInfo {
         let pod = self.pods.remove(uid)?;
         self.requested.subtract(&pod.requests.real);
         self.non_zero.subtract(&pod.requests.non_zero);
+        self.groups.remove(&pod);
+        self.pods_with_affinity.remove(uid);
         Some(pod)
     }
 
@@ -94,6 +109,7 @@ pub struct Cache {
     nodes: BTreeMap<String, NodeInfo>,
     node_of: HashMap<String, String>,
     namespaces: HashMap<String, Labels>,
+    groups: LabelGroups,
     /// PVCs, PVs and StorageClasses.
     pub volumes: Volumes,
     /// Dynamic Resource Allocation (DRA) objects.
@@ -127,6 +143,19 @@ impl Cache {
     /// Returns the labels of a namespace.
     pub fn namespace(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
+    }
+
+    /// Returns the sorted groups of the assigned and nominated Pods in `namespace` that `selector` matches.
+    pub fn matching_groups(&self, namespace: &str, selector: &LabelSelector) -> Vec<GroupId> {
+        let nominated = self.nominated.values().map(|(_, pod)| pod);
+        let nominated =
+            nominated.filter(|pod| pod.namespace == namespace && matches_selector(Some(selector), pod.labels()));
+
+        let mut groups: Vec<_> =
+            self.groups.matching(namespace, selector).chain(nominated.map(|pod| pod.group)).collect();
+        groups.sort_unstable();
+        groups.dedup();
+        groups
     }
 
     /// Adds or updates a node. Returns whether a field that filters depend on changed.
@@ -205,8 +234,14 @@ impl Cache {
             self.forget(&pod.uid);
         }
         self.node_of.insert(pod.uid.clone(), node.to_owned());
+        self.groups.add(&pod);
+
         let info = self.nodes.entry(node.to_owned());
-        info.or_insert_with(|| NodeInfo { name: node.to_owned(), ..NodeInfo::default() }).add(pod);
+        if let Some(replaced) =
+            info.or_insert_with(|| NodeInfo { name: node.to_owned(), ..NodeInfo::default() }).add(pod)
+        {
+            self.groups.remove(&replaced);
+        }
     }
 
     /// Removes a Pod. Returns whether it was assigned or nominated to a node.
@@ -214,8 +249,10 @@ impl Cache {
         self.victims.remove(uid);
         let was_nominated = self.nominated.remove(uid).is_some();
         let Some(name) = self.node_of.remove(uid) else { return was_nominated };
+        self.node_of.shrink_to(self.node_of.len() * 4);
+
         if let Some(node) = self.nodes.get_mut(&name) {
-            node.remove(uid);
+            node.remove(uid).inspect(|pod| self.groups.remove(pod));
             if !node.exists && node.pods.is_empty() {
                 self.nodes.remove(&name);
             }

@@ -40,7 +40,7 @@ impl<'a> Cycle<'a> {
         nodes: Vec<&'a NodeInfo>,
         devices: Option<Arc<dynamic_resources::Demand<'a>>>,
     ) -> Self {
-        let hard_spread = pod_topology_spread::count(pod, &nodes);
+        let hard_spread = pod_topology_spread::count(pod, &nodes, cache);
         let pod_affinity = inter_pod_affinity::pre_filter(pod, &nodes, cache);
         Self { pod, cache, nodes, hard_spread, pod_affinity, devices }
     }
@@ -61,7 +61,7 @@ impl<'a> Cycle<'a> {
         let mut nominated = self.cache.nominated_to(&node.name, self.pod).peekable();
         if nominated.peek().is_some() {
             let mut with_nominated = node.clone();
-            nominated.for_each(|pod| with_nominated.add(pod.clone()));
+            nominated.for_each(|pod| drop(with_nominated.add(pod.clone())));
             let rejection = self.with(&with_nominated).run_filters(&with_nominated);
             if rejection.is_some() {
                 return rejection;
@@ -111,7 +111,8 @@ impl Decision {
     }
 }
 
-/// Runs a scheduling cycle for `pod`. `round` breaks ties, so equally scored nodes are chosen round-robin.
+/// Runs a scheduling cycle for `pod`. `round` selects the part of a large cluster that is searched first, and breaks ties, so
+/// that equally scored nodes are chosen round-robin.
 pub fn decide(pod: &PodInfo, cache: &Cache, round: usize) -> Decision {
     let nodes: Vec<&NodeInfo> = cache.nodes().collect();
     let total = nodes.len();
@@ -138,7 +139,12 @@ pub fn decide(pod: &PodInfo, cache: &Cache, round: usize) -> Decision {
     let candidate_names = node_affinity::candidate_names(pod);
     let mut feasible = Vec::new();
     let mut rejections: Vec<(&NodeInfo, Rejection)> = Vec::new();
-    for node in nodes {
+    let wanted = feasible_nodes_to_find(total);
+    let (searched_last, searched_first) = nodes.split_at(round.wrapping_mul(wanted) % total);
+    for &node in searched_first.iter().chain(searched_last) {
+        if feasible.len() == wanted {
+            break;
+        }
         if candidate_names.as_ref().is_some_and(|names| !names.contains(node.name.as_str())) {
             rejections.push((node, Rejection::unresolvable("node(s) didn't satisfy plugin(s) [NodeAffinity]")));
             continue;
@@ -151,12 +157,20 @@ pub fn decide(pod: &PodInfo, cache: &Cache, round: usize) -> Decision {
     }
 
     if feasible.is_empty() {
+        rejections.sort_by_key(|(node, _)| &node.name);
         let reason = summarize_reasons(rejections.iter().flat_map(|(_, rejection)| rejection.reasons.iter().cloned()));
         let claims = if cycle.devices.is_none() { "no new claims to deallocate" } else { "still not schedulable" };
         return post_filter(&cycle, &rejections, &reason, claims);
     }
     let highest_scored = highest_scored(&cycle, &feasible);
     select_node(&cycle, highest_scored[round % highest_scored.len()])
+}
+
+/// Returns after how many feasible nodes the search stops. This is kube-scheduler's default `percentageOfNodesToScore`, which falls
+/// from 50 % at 100 nodes to 5 %, with a minimum of 100 nodes.
+fn feasible_nodes_to_find(total: usize) -> usize {
+    let percentage = 50_usize.saturating_sub(total / 125).max(5);
+    (total * percentage / 100).max(100).min(total)
 }
 
 /// Builds the decision for a feasible node, including its volume and device plans.
@@ -266,6 +280,30 @@ mod tests {
         let cache = cluster(&[json!({"metadata": {"name": "a"}}), json!({"metadata": {"name": "b"}})]);
         let chosen: Vec<_> = (0..2).map(|round| decide(&pod("y", json!({})), &cache, round)).collect();
         assert_ne!(chosen[0], chosen[1]);
+    }
+
+    fn numbered_nodes(count: usize) -> Vec<Value> {
+        (0..count)
+            .map(|index| json!({"metadata": {"name": format!("{index:04}"), "labels": {"index": index.to_string()}}}))
+            .collect()
+    }
+
+    #[test]
+    fn large_cluster_is_filled_evenly_although_only_a_part_is_scored() {
+        let mut cache = cluster(&numbered_nodes(300));
+        for round in 0..900 {
+            let pod = pod(&round.to_string(), json!({}));
+            let Decision::Node { node, .. } = decide(&pod, &cache, round) else { panic!("unschedulable") };
+            cache.add_pod(&node, Arc::new(pod));
+        }
+        assert!(cache.nodes().all(|node| (2..=4).contains(&node.pods.len())));
+    }
+
+    #[test]
+    fn only_feasible_node_of_a_large_cluster_is_found_in_every_round() {
+        let cache = cluster(&numbered_nodes(300));
+        let pod = pod("y", json!({"nodeSelector": {"index": "7"}}));
+        assert!((0..20).all(|round| decide(&pod, &cache, round) == on("0007")));
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod binding;
 pub mod cache;
 pub mod framework;
 mod informers;
+pub mod label_groups;
 pub mod plugins;
 pub mod pod;
 mod preemption;
@@ -23,7 +24,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use component_base::Tasks;
+use component_base::{SharedClock, Tasks};
+use event_recorder::{Broadcaster, Recorder, Source};
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{ResourceExt, runtime::watcher::Event};
@@ -52,11 +54,16 @@ const SCHEDULER_NAME: &str = "default-scheduler";
 pub struct Config {
     /// An API client authenticated as `system:kube-scheduler`.
     pub client: kube::Client,
+    /// The wall clock, for the timestamps of events.
+    pub clock: SharedClock,
 }
 
 /// Runs the scheduler until `tasks` stops.
 pub async fn run(config: Config, tasks: &Tasks) {
-    tasks.spawn("scheduler", async move { Scheduler::new(config.client).run().await });
+    let (broadcaster, event_writer) = Broadcaster::new(config.clock);
+    let recorder = broadcaster.recorder(config.client.clone(), Source { component: SCHEDULER_NAME, host: None });
+    tasks.spawn("scheduler-events", event_writer);
+    tasks.spawn("scheduler", Scheduler::new(config.client, recorder).run());
 }
 
 /// An assumed Pod that is waiting for its PVCs to be bound.
@@ -86,10 +93,10 @@ struct Scheduler {
 }
 
 impl Scheduler {
-    fn new(client: kube::Client) -> Self {
+    fn new(client: kube::Client, recorder: Recorder) -> Self {
         let (sender, failures) = mpsc::unbounded_channel();
         Self {
-            binder: Binder::new(client.clone(), sender),
+            binder: Binder::new(client.clone(), recorder, sender),
             client,
             failures,
             cache: Cache::default(),
@@ -328,7 +335,7 @@ impl Scheduler {
                 self.waiting.remove(&pod.uid);
                 self.cache.volumes.forget(&pod.uid);
                 match self.cache.pod(&pod.uid) {
-                    Some(before) if before.labels != pod.labels || before.requests != pod.requests => {
+                    Some(before) if before.group != pod.group || before.requests != pod.requests => {
                         self.queue.on_cluster_change(Instant::now());
                     }
                     Some(before) if before.node_name().is_some() && before.terminating() == pod.terminating() => {}
@@ -352,6 +359,7 @@ impl Scheduler {
         self.waiting.remove(uid);
         self.gated.remove(uid);
         self.known_pods.remove(uid);
+        self.known_pods.shrink_to(self.known_pods.len() * 4);
         self.queue.remove(uid);
         self.cache.volumes.forget(uid);
         self.cache.devices.forget(uid);

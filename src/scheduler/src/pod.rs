@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 use kube::ResourceExt;
 
-use crate::resize::effective_spec;
+use crate::{label_groups::GroupId, resize::effective_spec};
 
 /// A Pod as the scheduling plugins see it.
 #[derive(Debug, Clone)]
@@ -22,8 +22,8 @@ pub struct PodInfo {
     pub namespace: String,
     /// The Pod's `metadata.name`.
     pub name: String,
-    /// The Pod's `metadata.labels`.
-    pub labels: Labels,
+    /// The Pods with the same namespace and labels.
+    pub group: GroupId,
     /// The effective requests, accounting for an in-place resize.
     pub requests: Requests,
     /// The host ports that the Pod binds.
@@ -41,12 +41,17 @@ impl PodInfo {
             uid: pod.uid().unwrap_or_default(),
             namespace: pod.namespace().unwrap_or_default(),
             name: pod.name_any(),
-            labels: pod.labels().clone(),
+            group: GroupId::new(pod.metadata.namespace.as_deref().unwrap_or_default(), pod.labels()),
             priority: spec.and_then(|spec| spec.priority).unwrap_or_default(),
             requests,
             host_ports: spec.map(HostPort::all_of).unwrap_or_default(),
             pod,
         }
+    }
+
+    /// Returns the Pod's `metadata.labels`.
+    pub fn labels(&self) -> &Labels {
+        self.pod.labels()
     }
 
     /// Returns `namespace/name`.

@@ -87,13 +87,13 @@ fn start_time_key(pod: &PodInfo) -> (bool, Option<Time>) {
 
 /// Returns a minimal set of victims on `node`, or the reasons that preemption does not help there.
 fn victims(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Victims, Vec<String>> {
-    let mut simulated = node.clone();
     let mut lower_priority: Vec<_> =
         node.pods.values().filter(|pod| pod.priority < cycle.pod.priority).cloned().collect();
     if lower_priority.is_empty() {
         return Err(vec![NO_VICTIMS.to_owned()]);
     }
 
+    let mut simulated = node.clone();
     lower_priority.iter().for_each(|pod| drop(simulated.remove(&pod.uid)));
     if let Some(rejection) = cycle.with(&simulated).filter_node(&simulated) {
         return Err(rejection.reasons);
@@ -133,8 +133,8 @@ fn partition_by_pdb_violation(cycle: &Cycle<'_>, pods: Vec<Arc<PodInfo>>) -> (Ve
             });
             let covers = budget.namespace().as_deref() == Some(pod.namespace.as_str())
                 && !empty
-                && !pod.labels.is_empty()
-                && matches_selector(selector, &pod.labels);
+                && !pod.labels().is_empty()
+                && matches_selector(selector, pod.labels());
 
             let counted = status(index).and_then(|status| status.disrupted_pods.as_ref());
             if covers && counted.is_none_or(|disrupted| !disrupted.contains_key(&pod.name)) {

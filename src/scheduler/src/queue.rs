@@ -72,6 +72,8 @@ pub struct Queue {
     pods: HashMap<String, QueuedPod>,
     active: BinaryHeap<ActiveEntry>,
     backing_off: BinaryHeap<Reverse<(Instant, String)>>,
+    /// The Pods that are waiting for a cluster change.
+    unschedulable: HashSet<String>,
     /// Unschedulable Pods with affinity or spread constraints, which another Pod's placement may satisfy.
     topology_dependent: HashSet<String>,
     next_sequence: u64,
@@ -84,7 +86,7 @@ impl Queue {
         match self.pods.get_mut(&uid) {
             Some(queued) if queued.state == State::InFlight => queued.pod = pod,
             // Status updates, such as the scheduler's own, do not trigger a retry.
-            Some(queued) if queued.pod.pod.spec == pod.pod.spec && queued.pod.labels == pod.labels => {
+            Some(queued) if queued.pod.pod.spec == pod.pod.spec && queued.pod.group == pod.group => {
                 queued.pod = pod;
             }
             Some(queued) => {
@@ -106,6 +108,8 @@ impl Queue {
     /// Removes a Pod. Its stale heap entries are skipped later.
     pub fn remove(&mut self, uid: &str) {
         self.pods.remove(uid);
+        self.pods.shrink_to(self.pods.len() * 4);
+        self.unschedulable.remove(uid);
         self.topology_dependent.remove(uid);
     }
 
@@ -120,6 +124,8 @@ impl Queue {
                 return Some(queued.pod.clone());
             }
         }
+
+        self.active.shrink_to(0);
         None
     }
 
@@ -131,7 +137,11 @@ impl Queue {
         queued.state = if retry { State::BackingOff } else { State::Unschedulable };
         if retry {
             self.backing_off.push(Reverse((queued.backoff_expiry, uid.to_owned())));
-        } else if !queued.pod.affinity().is_empty() || !queued.pod.spread().is_empty() {
+            return;
+        }
+
+        self.unschedulable.insert(uid.to_owned());
+        if !queued.pod.affinity().is_empty() || !queued.pod.spread().is_empty() {
             self.topology_dependent.insert(uid.to_owned());
         }
     }
@@ -139,7 +149,8 @@ impl Queue {
     /// Requeues every unschedulable Pod, subject to its backoff, after a change that may have freed capacity.
     pub fn on_cluster_change(&mut self, now: Instant) {
         self.topology_dependent.clear();
-        self.backing_off.extend(self.pods.values_mut().filter_map(QueuedPod::move_to_backoff));
+        let unschedulable = std::mem::take(&mut self.unschedulable).into_iter();
+        self.backing_off.extend(unschedulable.filter_map(|uid| self.pods.get_mut(&uid)?.move_to_backoff()));
         self.flush_backoff(now);
     }
 

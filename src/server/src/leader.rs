@@ -170,7 +170,7 @@ async fn start_controllers(api: &ApiServer, config: &Config, network: &Network, 
         signer: Some(Arc::new(Signer { ca: ca.clone(), clock: config.clock.clone() })),
     };
     controller_manager::run(controllers, tasks).await;
-    scheduler::run(scheduler::Config { client }, tasks).await;
+    scheduler::run(scheduler::Config { client, clock: config.clock.clone() }, tasks).await;
     ingress_controller::start(ingress, tasks);
 }
 

@@ -19,6 +19,14 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
         .map(normalized_image_name)
         .collect();
 
+    // Scaling only lowers a size, and most Wasm images are below the threshold.
+    let unscaled = |node: &NodeInfo| {
+        containers.iter().filter_map(|image| node.images.get(image)).fold(0, |sum, size| size.saturating_add(sum))
+    };
+    if nodes.iter().all(|node| unscaled(node) <= MIN_THRESHOLD) {
+        return vec![0; nodes.len()];
+    }
+
     let total = i64::try_from(cycle.nodes.len().max(1)).unwrap_or(i64::MAX);
     let spread: Vec<i64> = containers
         .iter()

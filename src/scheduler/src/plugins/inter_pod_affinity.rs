@@ -37,8 +37,9 @@ pub struct PreFilterState {
 /// Matches the terms of `pod` against the existing Pods, and theirs against `pod`.
 pub fn pre_filter(pod: &PodInfo, nodes: &[&NodeInfo], cache: &Cache) -> PreFilterState {
     let mut state = PreFilterState::default();
+    let has_terms = !pod.affinity().is_empty() || !pod.anti_affinity().is_empty();
     for node in nodes {
-        for other in node.pods.values() {
+        for other in relevant_pods(node, has_terms) {
             if !pod.affinity().is_empty() && pod.affinity().iter().all(|term| term_matches(term, pod, other, cache)) {
                 let keys = pod.affinity().iter().map(|term| &term.topology_key);
                 state.affinity.extend(keys.filter_map(|key| domain(key, node)));
@@ -53,6 +54,11 @@ pub fn pre_filter(pod: &PodInfo, nodes: &[&NodeInfo], cache: &Cache) -> PreFilte
     state.only_matches_self =
         state.affinity.is_empty() && pod.affinity().iter().all(|term| term_matches(term, pod, pod, cache));
     state
+}
+
+/// If the incoming Pod has no terms, only the Pods with terms of their own can affect it.
+fn relevant_pods(node: &NodeInfo, has_terms: bool) -> impl Iterator<Item = &PodInfo> {
+    if has_terms { &node.pods } else { &node.pods_with_affinity }.values().map(|pod| &**pod)
 }
 
 fn domain(key: &str, node: &NodeInfo) -> Option<Domain> {
@@ -70,7 +76,7 @@ fn term_matches(term: &PodAffinityTerm, owner: &PodInfo, other: &PodInfo, cache:
         && term
             .label_selector
             .as_ref()
-            .is_some_and(|selector| matches_selector(Some(&merge_label_keys(selector, term, owner)), &other.labels))
+            .is_some_and(|selector| matches_selector(Some(&merge_label_keys(selector, term, owner)), other.labels()))
 }
 
 /// Merges `matchLabelKeys` and `mismatchLabelKeys` into the selector, using the owner's label values.
@@ -78,7 +84,7 @@ fn merge_label_keys(selector: &LabelSelector, term: &PodAffinityTerm, owner: &Po
     let mut selector = selector.clone();
     let mut add = |keys: &Option<Vec<String>>, operator: &str| {
         for key in keys.iter().flatten() {
-            if let Some(value) = owner.labels.get(key) {
+            if let Some(value) = owner.labels().get(key) {
                 selector.match_expressions.get_or_insert_default().push(LabelSelectorRequirement {
                     key: key.clone(),
                     operator: operator.to_owned(),
@@ -123,8 +129,9 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
         }
     };
 
+    let has_terms = !pod.preferred_affinity().is_empty() || !pod.preferred_anti_affinity().is_empty();
     for node in &cycle.nodes {
-        for other in node.pods.values() {
+        for other in relevant_pods(node, has_terms) {
             for preferred in pod.preferred_affinity() {
                 add(&preferred.pod_affinity_term, pod, other, node, preferred.weight.into());
             }

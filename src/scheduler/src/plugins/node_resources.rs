@@ -28,20 +28,17 @@ pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
 /// Scores nodes by the fraction of CPU and memory that would remain free.
 pub fn least_allocated(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let score_node = |node: &&NodeInfo| {
-        let mut scores = Vec::new();
+        let (mut sum, mut count) = (0_i64, 0);
         for name in SCORED {
             let allocatable = node.allocatable.get(name);
             if allocatable > 0 {
                 let used = node.non_zero.get(name).saturating_add(cycle.pod.requests.non_zero.get(name));
-                scores.push(if used > allocatable {
-                    0
-                } else {
-                    (allocatable - used).saturating_mul(MAX_SCORE) / allocatable
-                });
+                sum += allocatable.saturating_sub(used).max(0).saturating_mul(MAX_SCORE) / allocatable;
+                count += 1;
             }
         }
 
-        scores.iter().sum::<i64>() / i64::try_from(scores.len().max(1)).unwrap_or(1)
+        sum / count.max(1)
     };
     nodes.iter().map(score_node).collect()
 }
@@ -55,16 +52,13 @@ pub fn balanced_allocation(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
 
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "scores are approximate")]
     let score_node = |node: &&NodeInfo| {
-        let fractions: Vec<f64> = SCORED
-            .iter()
-            .filter(|name| node.allocatable.get(name) > 0)
-            .map(|name| {
-                let used = node.requested.get(name).saturating_add(requests.get(name)) as f64;
-                (used / node.allocatable.get(name) as f64).min(1.0)
-            })
-            .collect();
-        let deviation = match fractions.as_slice() {
-            [one, other] => (one - other).abs() / 2.0,
+        let fractions = SCORED.map(|name| {
+            let (used, allocatable) =
+                (node.requested.get(name).saturating_add(requests.get(name)), node.allocatable.get(name));
+            (allocatable > 0).then(|| (used as f64 / allocatable as f64).min(1.0))
+        });
+        let deviation = match fractions {
+            [Some(cpu), Some(memory)] => (cpu - memory).abs() / 2.0,
             _ => 0.0,
         };
         ((1.0 - deviation) * MAX_SCORE as f64) as i64

@@ -13,7 +13,12 @@ use k8s_openapi::{
 use kube::ResourceExt;
 
 use super::{MAX_SCORE, Rejection, node_affinity};
-use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
+use crate::{
+    cache::{Cache, NodeInfo},
+    framework::Cycle,
+    label_groups::GroupId,
+    pod::PodInfo,
+};
 
 const SKEWED: &str = "node(s) didn't match pod topology spread constraints";
 const NO_KEY: &str = "node(s) didn't match pod topology spread constraints (missing required label)";
@@ -37,7 +42,7 @@ pub struct DefaultSelectors {
 impl DefaultSelectors {
     /// Combines the selectors of the Pod's Services and controller. Returns `None` if the result is empty.
     fn selector(&self, pod: &PodInfo) -> Option<LabelSelector> {
-        let selects_pod = |selector: &Labels| !selector.is_empty() && matches_map(selector, &pod.labels);
+        let selects_pod = |selector: &Labels| !selector.is_empty() && matches_map(selector, pod.labels());
         let services =
             self.services.iter().filter(|((namespace, _), labels)| *namespace == pod.namespace && selects_pod(labels));
         let mut labels: BTreeMap<_, _> = services.flat_map(|(_, labels)| labels.clone()).collect();
@@ -56,18 +61,23 @@ pub struct Constraint {
     key: String,
     max_skew: i64,
     min_domains: Option<i64>,
-    selector: LabelSelector,
+    /// The groups of Pods that the selector matches.
+    groups: Vec<GroupId>,
+    /// Whether the selector matches the incoming Pod.
+    self_match: bool,
     /// Whether `nodeAffinityPolicy` and `nodeTaintsPolicy`, respectively, are `Honor`.
     honors: (bool, bool),
 }
 
 impl Constraint {
-    fn new(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Self {
+    fn new(constraint: &TopologySpreadConstraint, pod: &PodInfo, cache: &Cache) -> Self {
+        let selector = merge_label_keys(constraint, pod);
         Self {
             key: constraint.topology_key.clone(),
             max_skew: constraint.max_skew.into(),
             min_domains: constraint.min_domains.map(i64::from),
-            selector: merge_label_keys(constraint, pod),
+            groups: if is_empty(&selector) { Vec::new() } else { cache.matching_groups(&pod.namespace, &selector) },
+            self_match: matches_selector(Some(&selector), pod.labels()),
             honors: (
                 constraint.node_affinity_policy.as_deref() != Some("Ignore"),
                 constraint.node_taints_policy.as_deref() == Some("Honor"),
@@ -87,16 +97,8 @@ impl Constraint {
     }
 
     /// Counts the Pods on `node` that match the constraint.
-    fn matching(&self, pod: &PodInfo, node: &NodeInfo) -> i64 {
-        if is_empty(&self.selector) {
-            return 0;
-        }
-        let matching = node.pods.values().filter(|other| {
-            other.namespace == pod.namespace
-                && !other.terminating()
-                && matches_selector(Some(&self.selector), &other.labels)
-        });
-        i64::try_from(matching.count()).unwrap_or(i64::MAX)
+    fn matching(&self, node: &NodeInfo) -> i64 {
+        node.groups.sum(&self.groups)
     }
 }
 
@@ -108,7 +110,7 @@ fn is_empty(selector: &LabelSelector) -> bool {
 fn merge_label_keys(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> LabelSelector {
     let mut selector = constraint.label_selector.clone().unwrap_or_else(match_nothing);
     for key in constraint.match_label_keys.iter().flatten() {
-        if let Some(value) = pod.labels.get(key) {
+        if let Some(value) = pod.labels().get(key) {
             selector.match_expressions.get_or_insert_default().push(LabelSelectorRequirement {
                 key: key.clone(),
                 operator: "In".to_owned(),
@@ -128,43 +130,38 @@ fn match_nothing() -> LabelSelector {
 /// A `DoNotSchedule` constraint and the number of matching Pods in each domain.
 pub struct ConstraintCounts {
     constraint: Constraint,
-    self_match: bool,
     per_domain: HashMap<String, i64>,
+    /// The smallest count, or `i64::MAX` without eligible domains, where there is no skew.
+    min_count: i64,
 }
 
 /// Counts the matching Pods per domain for each `DoNotSchedule` constraint of `pod`.
-pub fn count(pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<ConstraintCounts> {
+pub fn count(pod: &PodInfo, nodes: &[&NodeInfo], cache: &Cache) -> Vec<ConstraintCounts> {
     let required = pod.spread().iter().filter(|constraint| constraint.when_unsatisfiable == "DoNotSchedule");
-    let required: Vec<_> = required.map(|constraint| Constraint::new(constraint, pod)).collect();
+    let required: Vec<_> = required.map(|constraint| Constraint::new(constraint, pod, cache)).collect();
     let keys: Vec<String> = required.iter().map(|constraint| constraint.key.clone()).collect();
     let counted = required.into_iter().map(|constraint| {
         let mut per_domain = HashMap::new();
         let eligible = nodes.iter().filter(|node| keys.iter().all(|key| node.labels.contains_key(key)));
         for node in eligible.filter(|node| constraint.includes(pod, node)) {
             if let Some(domain) = node.labels.get(&constraint.key) {
-                *per_domain.entry(domain.clone()).or_insert(0) += constraint.matching(pod, node);
+                *per_domain.entry(domain.clone()).or_insert(0) += constraint.matching(node);
             }
         }
 
-        ConstraintCounts {
-            self_match: matches_selector(Some(&constraint.selector), &pod.labels),
-            constraint,
-            per_domain,
-        }
+        ConstraintCounts { min_count: per_domain.values().copied().min().unwrap_or(i64::MAX), constraint, per_domain }
     });
     counted.collect()
 }
 
 /// Rejects nodes on which the Pod would exceed `maxSkew`.
 pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
-    for ConstraintCounts { constraint, self_match, per_domain } in &cycle.hard_spread {
+    for ConstraintCounts { constraint, per_domain, min_count } in &cycle.hard_spread {
         let Some(domain) = node.labels.get(&constraint.key) else { return Err(Rejection::unresolvable(NO_KEY)) };
-        // Without eligible domains there is no skew.
-        let min_count = per_domain.values().copied().min().unwrap_or(i64::MAX);
         let domains = i64::try_from(per_domain.len()).unwrap_or(i64::MAX);
-        let min_count = if constraint.min_domains.is_some_and(|min| domains < min) { 0 } else { min_count };
+        let min_count = if constraint.min_domains.is_some_and(|min| domains < min) { 0 } else { *min_count };
         let count = per_domain.get(domain).copied().unwrap_or_default();
-        if count + i64::from(*self_match) - min_count > constraint.max_skew {
+        if count + i64::from(constraint.self_match) - min_count > constraint.max_skew {
             return Err(Rejection::resolvable(SKEWED));
         }
     }
@@ -176,18 +173,24 @@ fn preferred(cycle: &Cycle<'_>) -> (Vec<Constraint>, bool) {
     let pod = cycle.pod;
     if !pod.spread().is_empty() {
         let soft = pod.spread().iter().filter(|constraint| constraint.when_unsatisfiable != "DoNotSchedule");
-        return (soft.map(|constraint| Constraint::new(constraint, pod)).collect(), true);
+        return (soft.map(|constraint| Constraint::new(constraint, pod, cycle.cache)).collect(), true);
     }
 
     let Some(selector) = cycle.cache.default_selectors.selector(pod) else { return (Vec::new(), false) };
+    let groups = cycle.cache.matching_groups(&pod.namespace, &selector);
     let defaults = DEFAULTS.map(|(key, max_skew)| Constraint {
         key: key.to_owned(),
         max_skew,
         min_domains: None,
-        selector: selector.clone(),
+        groups: groups.clone(),
+        self_match: true,
         honors: (true, false),
     });
     (defaults.into(), false)
+}
+
+fn domain<'a>(node: &'a NodeInfo, key: &str) -> &'a str {
+    node.labels.get(key).map_or("", String::as_str)
 }
 
 /// Scores nodes higher the fewer matching Pods their domains contain.
@@ -201,16 +204,19 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let is_eligible =
         |node: &NodeInfo| !explicit || soft.iter().all(|constraint| node.labels.contains_key(&constraint.key));
     let candidates: Vec<&NodeInfo> = nodes.iter().copied().filter(|node| is_eligible(node)).collect();
-    let domain = |node: &'_ NodeInfo, key: &str| node.labels.get(key).cloned().unwrap_or_default();
     #[expect(clippy::cast_precision_loss, reason = "scores are approximate")]
     let counted = soft.iter().map(|constraint| {
-        let mut pods: HashMap<String, i64> = HashMap::new();
-        if constraint.key != HOST {
+        let mut pods: HashMap<&str, i64> = HashMap::new();
+        if constraint.key != HOST && candidates.iter().any(|node| node.labels.contains_key(&constraint.key)) {
             pods.extend(candidates.iter().map(|node| (domain(node, &constraint.key), 0)));
-            let eligible = cycle.nodes.iter().filter(|node| is_eligible(node) && constraint.includes(cycle.pod, node));
-            for node in eligible {
-                if let Some(pods) = pods.get_mut(&domain(node, &constraint.key)) {
-                    *pods += constraint.matching(cycle.pod, node);
+            for node in &cycle.nodes {
+                let count = constraint.matching(node);
+                if count > 0
+                    && is_eligible(node)
+                    && constraint.includes(cycle.pod, node)
+                    && let Some(pods) = pods.get_mut(domain(node, &constraint.key))
+                {
+                    *pods += count;
                 }
             }
         }
@@ -223,8 +229,8 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let score_node = |node: &NodeInfo| {
         let weights = counted.iter().filter_map(|(constraint, weight, pods)| {
             let count = match node.labels.get(&constraint.key)? {
-                _ if constraint.key == HOST => constraint.matching(cycle.pod, node),
-                domain => pods.get(domain).copied().unwrap_or_default(),
+                _ if constraint.key == HOST => constraint.matching(node),
+                domain => pods.get(domain.as_str()).copied().unwrap_or_default(),
             };
             Some(count as f64 * weight + (constraint.max_skew - 1) as f64)
         });

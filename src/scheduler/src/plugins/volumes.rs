@@ -413,12 +413,12 @@ fn can_provision(class: &StorageClass, node: &NodeInfo) -> bool {
 
 /// VolumeZone: rejects nodes outside the zones of the Pod's PVs. A node without zone labels always passes.
 pub fn zones(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
-    if !ZONES.iter().any(|key| node.labels.contains_key(*key)) {
+    let claims = claim_names(cycle.pod);
+    if claims.is_empty() || !ZONES.iter().any(|key| node.labels.contains_key(*key)) {
         return Ok(());
     }
 
     let volumes = &cycle.cache.volumes;
-    let claims = claim_names(cycle.pod);
     let bound = claims.iter().filter_map(|(name, _)| volumes.claim(&cycle.pod.namespace, name));
     for volume in bound.filter_map(|claim| volumes.volumes.get(volume_name(claim)?)) {
         for (key, required) in volume.labels().iter().filter(|(key, _)| ZONES.contains(&key.as_str())) {
@@ -437,7 +437,9 @@ pub fn zones(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
 /// NodeVolumeLimits: rejects nodes on which the Pod would exceed a CSI driver's volume limit.
 pub fn limits(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     let volumes = &cycle.cache.volumes;
-    let Some(csi) = volumes.csi_nodes.get(&node.name) else { return Ok(()) };
+    let Some(csi) = volumes.csi_nodes.get(&node.name).filter(|_| !claim_names(cycle.pod).is_empty()) else {
+        return Ok(());
+    };
     let used_by = |pod: &PodInfo| -> Vec<(String, String)> {
         claim_names(pod)
             .iter()
