@@ -1,6 +1,9 @@
 //! The Endpoints controller. Maintains the Endpoints of each Service that has a selector.
 
 pub mod plan;
+pub(crate) mod selection;
+
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Endpoints, Pod, Service};
 use kube::ResourceExt;
@@ -11,12 +14,15 @@ use crate::framework::{
 };
 
 const NAME: &str = "endpoint-controller";
+/// See [`Queue::cool_down`]. Each write replaces up to 1,000 addresses, and the built-in proxy does not read them.
+const COOLDOWN_PER_POD: Duration = Duration::from_millis(1);
 
 struct Controller {
     services: Informer<Service>,
     pods: Informer<Pod>,
     endpoints: CachedApi<Endpoints>,
     recorder: Recorder,
+    queue: Queue<Key>,
 }
 
 /// Starts the Endpoints controller.
@@ -48,7 +54,7 @@ pub fn start(context: &Context) {
     });
 
     let endpoints = CachedApi::new(client, endpoints, context.clock.clone());
-    let controller = std::sync::Arc::new(Controller { services, pods, endpoints, recorder });
+    let controller = std::sync::Arc::new(Controller { services, pods, endpoints, recorder, queue: queue.clone() });
     spawn_workers(context, NAME, 5, &queue, move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
@@ -63,6 +69,7 @@ pub(crate) fn enqueue_on_service_change(services: &Informer<Service>, queue: &Qu
 
 /// Enqueues the Services that select a Pod, before or after a change that affects its endpoints.
 pub(crate) fn enqueue_on_pod_change(pods: &Informer<Pod>, services: &Informer<Service>, queue: &Queue<Key>) {
+    selection::add_indexes(pods, services);
     let (services, queue) = (services.clone(), queue.clone());
     pods.on_change(move |Change { old, new }| {
         if let (Some(old), Some(new)) = (old, new)
@@ -70,11 +77,10 @@ pub(crate) fn enqueue_on_pod_change(pods: &Informer<Pod>, services: &Informer<Se
         {
             return;
         }
-        let Some(namespace) = old.as_ref().or(new.as_ref()).and_then(|pod| pod.namespace()) else { return };
-        for service in services.in_namespace(&namespace) {
-            if old.iter().chain(new).any(|pod| plan::selects(&service, pod)) {
-                queue.add(Key::of(&*service));
-            }
+
+        // A Pod without an IP has no endpoint.
+        for pod in old.iter().chain(new).filter(|pod| plan::addresses(pod).next().is_some()) {
+            selection::services_of(pod, &services).for_each(|service| queue.add(Key::of(&*service)));
         }
     });
 }
@@ -93,9 +99,10 @@ impl Controller {
             return Ok(Outcome::Done);
         }
 
-        let pods = self.pods.in_namespace(&key.namespace);
-        let selected = pods.iter().map(|pod| &**pod).filter(|pod| plan::selects(&service, pod));
-        let action = plan::plan(&service, selected, current.as_deref());
+        let pods = selection::pods_of(&service, &self.pods);
+        self.queue.cool_down(key, pods.len(), COOLDOWN_PER_POD);
+
+        let action = plan::plan(&service, pods.iter().map(|pod| &**pod), current.as_deref());
         let (result, reason, message) = match &action {
             None => return Ok(Outcome::Done),
             Some(Action::Create(endpoints)) => {

@@ -211,6 +211,7 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
 
     // Keyed by the port's digest, so that ports are in the same order as in Kubernetes.
     let mut by_port: BTreeMap<[u8; 16], PortAddresses> = BTreeMap::new();
+    let mut digests = BTreeMap::new();
     for pod in pods.iter().filter(|pod| has_endpoint(pod, publish)) {
         let Some(address) = address(service, pod) else { continue };
         let ready = publish || pods::is_ready(pod);
@@ -219,7 +220,7 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
             continue;
         }
 
-        for port in ports {
+        for (index, port) in ports.iter().enumerate() {
             let Some(number) = find_port(pod, port) else { continue };
             let port = EndpointPort {
                 name: port.name.clone(),
@@ -227,7 +228,7 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
                 protocol: Some(protocol(port.protocol.as_ref()).to_owned()),
                 app_protocol: port.app_protocol.clone(),
             };
-            let digest = digest(&port);
+            let digest = *digests.entry((index, number)).or_insert_with(|| digest(&port));
             by_port.entry(digest).or_insert_with(|| (Some(port), Vec::new())).1.push((address.clone(), ready));
         }
     }
@@ -236,7 +237,7 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
     let mut subset_indexes: HashMap<Vec<(String, String, bool)>, usize> = HashMap::new();
     for (port, mut entries) in by_port.into_values() {
         let uid = |address: &EndpointAddress| address.target_ref.as_ref().and_then(|target| target.uid.clone());
-        entries.sort_by_key(|(address, _)| (address.ip.clone(), uid(address)));
+        entries.sort_by_cached_key(|(address, _)| (address.ip.clone(), uid(address)));
 
         let key = entries.iter().map(|(address, ready)| (address.ip.clone(), uid(address).unwrap_or_default(), *ready));
         let index = *subset_indexes.entry(key.collect()).or_insert_with(|| {

@@ -3,7 +3,7 @@
 mod hints;
 pub mod plan;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use k8s_openapi::api::{
     core::v1::{Node, Pod, Service},
@@ -13,7 +13,7 @@ use kube::ResourceExt;
 
 use self::hints::{ZoneCapacity, is_topology_aware, worker_cpu, zone_capacity, zone_of};
 use crate::{
-    endpoints::{self, is_terminating, plan::is_managed, plan::selects},
+    endpoints::{self, is_terminating, plan::is_managed, selection},
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_conflict, is_not_found,
         spawn_workers,
@@ -21,6 +21,8 @@ use crate::{
 };
 
 const NAME: &str = "endpointslice-controller";
+/// See [`Queue::cool_down`].
+const COOLDOWN_PER_POD: Duration = Duration::from_micros(100);
 /// Index of EndpointSlices by their Service's `namespace/name`.
 pub(crate) const BY_SERVICE: &str = "service";
 
@@ -30,6 +32,7 @@ struct Controller {
     nodes: Informer<Node>,
     slices: CachedApi<EndpointSlice>,
     recorder: Recorder,
+    queue: Queue<Key>,
 }
 
 /// Starts the EndpointSlice controller.
@@ -45,7 +48,7 @@ pub fn start(context: &Context) {
     enqueue_on_node_change(&nodes, &services, &queue);
 
     let slices = CachedApi::new(client, slices, context.clock.clone());
-    let controller = Arc::new(Controller { services, pods, nodes, slices, recorder });
+    let controller = Arc::new(Controller { services, pods, nodes, slices, recorder, queue: queue.clone() });
     spawn_workers(context, NAME, 5, &queue, move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
@@ -96,8 +99,9 @@ impl Controller {
         let Some(service) = self.services.get(key).filter(|service| is_managed(service)) else {
             return Ok(Outcome::Done);
         };
-        let pods = self.pods.in_namespace(&key.namespace);
-        let pods: Vec<_> = pods.into_iter().filter(|pod| selects(&service, pod)).collect();
+        let pods = selection::pods_of(&service, &self.pods);
+        self.queue.cool_down(key, pods.len(), COOLDOWN_PER_POD);
+
         let is_managed_here =
             |slice: &Arc<EndpointSlice>| slice.labels().get(plan::MANAGED_BY).is_some_and(|by| by == plan::CONTROLLER);
         let slices = self.slices.cache().by_index(BY_SERVICE, &key.to_string());

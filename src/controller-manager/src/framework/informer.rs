@@ -68,7 +68,7 @@ type Handler<K> = Arc<dyn Fn(&Change<K>) + Send + Sync>;
 
 struct InformerInner<K> {
     store: RwLock<Store<K>>,
-    handlers: RwLock<Vec<Handler<K>>>,
+    handlers: RwLock<Arc<Vec<Handler<K>>>>,
     synced: watch::Sender<bool>,
 }
 
@@ -96,7 +96,7 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
     pub fn on_change(&self, handler: impl Fn(&Change<K>) + Send + Sync + 'static) {
         let handler: Handler<K> = Arc::new(handler);
         // Register before replaying, so that a concurrent change is delivered twice rather than missed.
-        self.0.handlers.write().push(handler.clone());
+        Arc::make_mut(&mut self.0.handlers.write()).push(handler.clone());
         for object in self.list() {
             handler(&Change { old: None, new: Some(object) });
         }
@@ -138,6 +138,11 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
     /// Returns the objects indexed under `value`, sorted by namespace and name.
     pub fn by_index(&self, index: &str, value: &str) -> Vec<Arc<K>> {
         self.0.store.read().by_index(index, value)
+    }
+
+    /// Returns the number of objects indexed under `value`.
+    pub fn count_by_index(&self, index: &str, value: &str) -> usize {
+        self.0.store.read().count_by_index(index, value)
     }
 
     /// Returns the number of cached objects.

@@ -21,6 +21,10 @@ use tokio::{sync::Notify, time::Instant};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
 
+/// The number of objects up to which a reconcile is cheap enough to follow every change.
+const UNTHROTTLED_OBJECTS_MAX: usize = 16;
+const MAX_COOLDOWN: Duration = Duration::from_secs(2);
+
 /// A work queue shared by event handlers and workers. Cheap to clone.
 pub struct Queue<T>(Arc<QueueInner<T>>);
 
@@ -76,6 +80,17 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
         self.add_after(key, delay);
     }
 
+    /// Delays the next reconcile of `key`, which is being processed, by `per_object` for each of the `objects` that it reads.
+    ///
+    /// Otherwise 10,000 Pods that become ready would cause 10,000 reconciles of 10,000 Pods each. A change after a pause is still
+    /// handled at once.
+    pub fn cool_down(&self, key: &T, objects: usize, per_object: Duration) {
+        if objects > UNTHROTTLED_OBJECTS_MAX {
+            let cooldown = per_object.saturating_mul(u32::try_from(objects).unwrap_or(u32::MAX));
+            self.0.state.lock().cooldowns.insert(key.clone(), cooldown.min(MAX_COOLDOWN));
+        }
+    }
+
     /// Returns the number of rate-limited requeues since the last [`Queue::forget`].
     pub fn failures(&self, key: &T) -> u32 {
         self.0.state.lock().failures.get(key).copied().unwrap_or_default()
@@ -90,13 +105,15 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
     pub async fn get(&self) -> T {
         loop {
             let changed = self.0.changed.notified();
-            let (key, deadline) = {
+            let (key, has_more, deadline) = {
                 let mut state = self.0.state.lock();
-                (state.get(Instant::now()), state.next_deadline())
+                (state.get(Instant::now()), !state.ready.is_empty(), state.next_deadline())
             };
             if let Some(key) = key {
-                // Wake another worker in case more keys are ready.
-                self.0.changed.notify_one();
+                // Another worker takes the next key, or the wait for the next deadline.
+                if has_more || deadline.is_some() {
+                    self.0.changed.notify_one();
+                }
                 return key;
             }
 
@@ -109,7 +126,8 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
 
     /// Marks `key` as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &T) {
-        if self.0.state.lock().done(key) {
+        let mut state = self.0.state.lock();
+        if state.start_cooldown(key, Instant::now()) || state.done(key) {
             self.0.changed.notify_one();
         }
     }
@@ -132,6 +150,10 @@ async fn sleep_until_deadline(time: Option<Instant>) {
     }
 }
 
+fn first_deadline<T>(heap: &BinaryHeap<Reverse<(Instant, T)>>) -> Option<Instant> {
+    heap.peek().map(|Reverse((time, _))| *time)
+}
+
 struct State<T> {
     ready: VecDeque<T>,
     /// Keys that are ready, or that will be requeued when their processing is done.
@@ -140,6 +162,10 @@ struct State<T> {
     waiting: BinaryHeap<Reverse<(Instant, T)>>,
     deadlines: HashMap<T, Instant>,
     failures: HashMap<T, u32>,
+    /// Cooldowns that start when their keys are done.
+    cooldowns: HashMap<T, Duration>,
+    /// Keys that stay in `processing` until their cooldown ends.
+    cooling: BinaryHeap<Reverse<(Instant, T)>>,
 }
 
 impl<T: Ord> Default for State<T> {
@@ -151,6 +177,8 @@ impl<T: Ord> Default for State<T> {
             waiting: BinaryHeap::new(),
             deadlines: HashMap::new(),
             failures: HashMap::new(),
+            cooldowns: HashMap::new(),
+            cooling: BinaryHeap::new(),
         }
     }
 }
@@ -174,15 +202,24 @@ impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
     }
 
     fn get(&mut self, now: Instant) -> Option<T> {
-        while self.next_deadline().is_some_and(|time| time <= now) {
+        while first_deadline(&self.cooling).is_some_and(|time| time <= now) {
+            let Some(Reverse((_, key))) = self.cooling.pop() else { break };
+            self.done(&key);
+        }
+        while first_deadline(&self.waiting).is_some_and(|time| time <= now) {
             let Some(Reverse((time, key))) = self.waiting.pop() else { break };
             if self.deadlines.get(&key) == Some(&time) {
                 self.deadlines.remove(&key);
                 self.add(key);
             }
         }
+
         let key = self.ready.pop_front()?;
         self.dirty.remove(&key);
+        self.dirty.shrink_to(self.dirty.len() * 4 + 8);
+        if self.ready.is_empty() {
+            self.ready.shrink_to(8);
+        }
         self.processing.insert(key.clone());
         Some(key)
     }
@@ -195,6 +232,13 @@ impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
         }
     }
 
+    /// Returns whether the key has a cooldown.
+    fn start_cooldown(&mut self, key: &T, now: Instant) -> bool {
+        let Some((key, cooldown)) = self.cooldowns.remove_entry(key) else { return false };
+        self.cooling.push(Reverse((now + cooldown, key)));
+        true
+    }
+
     fn done(&mut self, key: &T) -> bool {
         self.processing.remove(key);
         let requeue = self.dirty.contains(key);
@@ -205,7 +249,7 @@ impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        self.waiting.peek().map(|Reverse((time, _))| *time)
+        first_deadline(&self.waiting).into_iter().chain(first_deadline(&self.cooling)).min()
     }
 
     fn backoff(&mut self, key: &T) -> Duration {
@@ -279,5 +323,28 @@ mod tests {
         queue.add("early");
         let keys = tokio::time::timeout(SECOND * 10, worker).await.expect("worker timed out").expect("worker panicked");
         assert_eq!(keys, ["early", "late"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_during_a_cooldown_are_coalesced_and_a_later_one_is_not_delayed() {
+        let queue = Queue::new(Arc::new(component_base::clock::ManualClock::new(Timestamp::UNIX_EPOCH)));
+        let reconcile = async |objects| {
+            let start = Instant::now();
+            let key = queue.get().await;
+            queue.cool_down(&key, objects, Duration::from_millis(1));
+            queue.done(&key);
+            start.elapsed().as_millis()
+        };
+
+        queue.add("a");
+        assert_eq!(reconcile(100).await, 0);
+        (0..3).for_each(|_| queue.add("a"));
+        assert_eq!(reconcile(100).await, 100);
+        assert!(tokio::time::timeout(Duration::from_secs(1), queue.get()).await.is_err());
+
+        for _ in 0..2 {
+            queue.add("a");
+            assert_eq!(reconcile(UNTHROTTLED_OBJECTS_MAX).await, 0);
+        }
     }
 }

@@ -78,18 +78,27 @@ struct Index<K> {
 }
 
 impl<K> Index<K> {
-    fn add(&mut self, key: &Key, object: &Arc<K>) {
-        for value in (self.by)(object) {
+    fn add(&mut self, key: &Key, object: &Arc<K>, values: Vec<String>) {
+        for value in values {
             self.entries.entry(value).or_default().insert(key.clone(), object.clone());
         }
     }
 
-    fn remove(&mut self, key: &Key, object: &K) {
-        for value in (self.by)(object) {
+    fn replace(&mut self, key: &Key, old: &K, new: &Arc<K>) {
+        let (before, after) = ((self.by)(old), (self.by)(new));
+        if before != after {
+            self.remove(key, before);
+        }
+        self.add(key, new, after);
+    }
+
+    fn remove(&mut self, key: &Key, values: Vec<String>) {
+        for value in values {
             if let Some(objects) = self.entries.get_mut(&value) {
                 objects.remove(key);
                 if objects.is_empty() {
                     self.entries.remove(&value);
+                    self.entries.shrink_to(self.entries.len() * 4);
                 }
             }
         }
@@ -134,7 +143,7 @@ impl<K: Resource + Clone> Store<K> {
             return;
         }
         let mut index = Index { by, entries: HashMap::new() };
-        self.objects.iter().for_each(|(key, object)| index.add(key, object));
+        self.objects.iter().for_each(|(key, object)| index.add(key, object, (index.by)(object)));
         self.indexes.insert(name, index);
     }
 
@@ -150,6 +159,10 @@ impl<K: Resource + Clone> Store<K> {
     pub(super) fn by_index(&self, index: &str, value: &str) -> Vec<Arc<K>> {
         let entries = self.indexes.get(index).and_then(|index| index.entries.get(value));
         entries.map(|objects| objects.values().cloned().collect()).unwrap_or_default()
+    }
+
+    pub(super) fn count_by_index(&self, index: &str, value: &str) -> usize {
+        self.indexes.get(index).and_then(|index| index.entries.get(value)).map_or(0, BTreeMap::len)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -240,17 +253,18 @@ impl<K: Resource + Clone> Store<K> {
     fn insert_and_index(&mut self, key: Key, object: Arc<K>) -> Option<Change<K>> {
         let old = self.objects.insert(key.clone(), object.clone());
         for index in self.indexes.values_mut() {
-            if let Some(old) = &old {
-                index.remove(&key, old);
+            match &old {
+                Some(old) => index.replace(&key, old, &object),
+                None => index.add(&key, &object, (index.by)(&object)),
             }
-            index.add(&key, &object);
         }
         Some(Change { old, new: Some(object) })
     }
 
     fn remove_and_unindex(&mut self, key: &Key) -> Option<Change<K>> {
         let old = self.objects.remove(key)?;
-        self.indexes.values_mut().for_each(|index| index.remove(key, &old));
+        self.objects.shrink_to(self.objects.len() * 4);
+        self.indexes.values_mut().for_each(|index| index.remove(key, (index.by)(&old)));
         Some(Change { old: Some(old), new: None })
     }
 }

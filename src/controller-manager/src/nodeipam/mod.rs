@@ -30,8 +30,8 @@ use crate::{
 const NAME: &str = "node-ipam-controller";
 /// This controller runs under the node controller's ServiceAccount.
 const SERVICE_ACCOUNT: &str = "node-controller";
-/// The time over which Pod bindings are batched, because each sync counts all of a node's Pods.
-const BATCH_PERIOD: Duration = Duration::from_millis(20);
+/// See [`Queue::cool_down`].
+const COOLDOWN_PER_POD: Duration = Duration::from_micros(10);
 
 /// The cluster's Pod CIDRs and the way they are divided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,14 +61,17 @@ pub fn start(context: &Context, range: PodRange) {
         let pod_queue = queue.clone();
         pods.on_change(move |change| {
             let old = change.old.as_deref().map(pods::node_name).unwrap_or_default();
-            if let Some(node) = change.new.as_deref().map(pods::node_name).filter(|node| *node != old) {
-                pod_queue.add_after(Key::new("", node), BATCH_PERIOD);
+            if let Some(node) =
+                change.new.as_deref().map(pods::node_name).filter(|node| *node != old && !node.is_empty())
+            {
+                pod_queue.add(Key::new("", node));
             }
         });
     }
 
     let nodes = CachedApi::new(client, nodes, context.clock.clone());
-    let allocator = Arc::new(Allocator { range, nodes, pods, recorder, reservations: Mutex::default() });
+    let allocator =
+        Arc::new(Allocator { range, nodes, pods, recorder, queue: queue.clone(), reservations: Mutex::default() });
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let allocator = allocator.clone();
         async move { allocator.sync(&key).await }
@@ -80,6 +83,7 @@ struct Allocator {
     nodes: CachedApi<Node>,
     pods: Informer<Pod>,
     recorder: Recorder,
+    queue: Queue<Key>,
     reservations: Mutex<Reservations>,
 }
 
@@ -87,6 +91,8 @@ impl Allocator {
     async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
         let Some(node) = self.nodes.cache().get(key) else { return Ok(Outcome::Done) };
         let own_pods = self.pods.by_index(BY_NODE, &key.name);
+        self.queue.cool_down(key, own_pods.len(), COOLDOWN_PER_POD);
+
         let demand = plan::Demand {
             primary: blocks::primary(&node),
             current: blocks::all(&node),

@@ -3,7 +3,7 @@
 mod owner;
 mod plan;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use component_base::SharedClock;
 use k8s_openapi::api::{
@@ -17,7 +17,7 @@ use self::{
 };
 use crate::{
     framework::{
-        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
+        CachedApi, Context, Key, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
         enqueue_controller_or_adopters, error_message, is_terminating_namespace, now, slow_start, spawn_workers,
     },
     pods,
@@ -27,6 +27,8 @@ use crate::{
 const WORKERS: usize = 5;
 /// Maximum number of Pods created or deleted in one reconcile.
 const BURST_REPLICAS: usize = 500;
+/// See [`Queue::cool_down`].
+const COOLDOWN_PER_POD: Duration = Duration::from_micros(50);
 
 /// Starts the ReplicaSet and ReplicationController controllers.
 pub fn start(context: &Context) {
@@ -34,26 +36,12 @@ pub fn start(context: &Context) {
     Controller::<ReplicationController>::start(context);
 }
 
-/// Above this many replicas, Pod updates are batched. Otherwise a thousand Pods becoming ready would cause a thousand
-/// status writes on the ReplicaSet and as many on its Deployment.
-const BATCH_THRESHOLD: i32 = 16;
-/// How long to wait for further Pod updates in a batch.
-const BATCH_DELAY: Duration = Duration::from_millis(25);
-
 struct Controller<O> {
     owners: CachedApi<O>,
     pods: CachedApi<Pod>,
     recorder: Recorder,
+    queue: Queue<Key>,
     clock: SharedClock,
-}
-
-/// Returns the owner's key if this Pod update should be batched.
-fn batched_owner<O: ReplicaOwner>(owners: &Informer<O>, change: &Change<Pod>) -> Option<Key> {
-    let (old, new) = (change.old.as_ref()?, change.new.as_ref()?);
-    let owner = controller_of(&**new).filter(|owner| owner.kind == O::kind(&()))?;
-    controller_of(&**old).filter(|before| before.uid == owner.uid)?;
-    let key = Key::new(new.metadata.namespace.as_deref().unwrap_or_default(), owner.name.as_str());
-    (owners.get(&key)?.replicas() > BATCH_THRESHOLD).then_some(key)
 }
 
 impl<O: ReplicaOwner> Controller<O> {
@@ -64,15 +52,13 @@ impl<O: ReplicaOwner> Controller<O> {
         let owner_queue = queue.clone();
         owners.on_change(move |change| owner_queue.add(Key::of(&**change.object())));
         let (pod_queue, owner_cache) = (queue.clone(), owners.clone());
-        pods.on_change(move |change| match batched_owner(&owner_cache, change) {
-            Some(key) => pod_queue.add_after(key, BATCH_DELAY),
-            None => enqueue_controller_or_adopters(&pod_queue, &owner_cache, change, O::selector),
-        });
+        pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owner_cache, change, O::selector));
 
         let controller = Arc::new(Self {
             owners: CachedApi::new(client.clone(), owners, context.clock.clone()),
             pods: CachedApi::new(client, pods, context.clock.clone()),
             recorder,
+            queue: queue.clone(),
             clock: context.clock.clone(),
         });
         spawn_workers(context, O::CONTROLLER, WORKERS, &queue, move |key| {
@@ -94,6 +80,10 @@ impl<O: ReplicaOwner> Controller<O> {
             None => plan::scale(owner.replicas(), &active, || self.related_pods(&owner, &active), self.clock.now()),
             Some(_) => Scale::Nothing,
         };
+        if matches!(scale, Scale::Nothing) {
+            self.queue.cool_down(&key, active.len() + terminating, COOLDOWN_PER_POD);
+        }
+
         let (active, terminating, failure) = self.apply_plan(&owner, scale, active, terminating).await;
         let result = ScaleResult {
             active: &active,
@@ -131,8 +121,8 @@ impl<O: ReplicaOwner> Controller<O> {
             Scale::Delete(mut victims) => {
                 victims.truncate(BURST_REPLICAS);
                 let (deleted, failure) = self.delete(owner, &victims).await;
-                let was_deleted = |pod: &Arc<Pod>| deleted.iter().any(|victim| Arc::ptr_eq(victim, pod));
-                active.retain(|pod| !was_deleted(pod));
+                let deleted_uids: HashSet<_> = deleted.iter().map(|pod| &pod.metadata.uid).collect();
+                active.retain(|pod| !deleted_uids.contains(&pod.metadata.uid));
                 // Unscheduled Pods are deleted immediately and never count as terminating.
                 let still_terminating =
                     deleted.iter().filter(|pod| self.pods.cache().get(&Key::of(&***pod)).is_some()).count();
@@ -193,39 +183,5 @@ impl<O: ReplicaOwner> Controller<O> {
         let uids = siblings.iter().filter_map(|sibling| sibling.meta().uid.as_deref());
         let related_pods = uids.flat_map(|uid| self.pods.cache().controlled_by(uid));
         related_pods.filter(|pod| pods::is_active(pod)).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, from_value, json};
-
-    use super::*;
-
-    #[test]
-    fn only_pod_updates_of_large_replica_sets_are_batched() {
-        let owners = Informer::<ReplicaSet>::new();
-        for (name, replicas) in [("few", 3), ("many", 300)] {
-            let set = json!({"metadata": {"name": name, "namespace": "default", "uid": name, "resourceVersion": "1"},
-                "spec": {"replicas": replicas, "selector": {}}});
-            owners.observe_write(from_value::<ReplicaSet>(set).expect("a ReplicaSet"));
-        }
-
-        let pod = |owner: Option<&str>| {
-            let reference = |name: &str| json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": name, "controller": true});
-            let owners: Vec<Value> = owner.map(reference).into_iter().collect();
-            let pod = json!({"metadata": {"name": "p", "namespace": "default", "ownerReferences": owners}});
-            Some(Arc::new(from_value(pod).expect("a Pod")))
-        };
-
-        let is_batched = |old, new| batched_owner(&owners, &Change { old, new }).is_some();
-        assert!(is_batched(pod(Some("many")), pod(Some("many"))));
-        assert!(!is_batched(pod(Some("few")), pod(Some("few"))), "small ReplicaSets are not batched");
-        assert!(!is_batched(None, pod(Some("many"))), "creations are not batched");
-        assert!(!is_batched(pod(Some("many")), None), "deletions are not batched");
-        assert!(
-            !is_batched(pod(Some("many")), pod(None)) && !is_batched(pod(None), pod(Some("many"))),
-            "owner changes are not batched"
-        );
     }
 }

@@ -48,10 +48,9 @@ fn pods_to_delete(active: &[Arc<Pod>], related: &[Arc<Pod>], count: usize, now: 
         *pods_on_node.entry(pods::node_name(pod)).or_default() += 1;
     }
     let rank = |pod: &Pod| pods_on_node.get(pods::node_name(pod)).copied().unwrap_or_default();
-    let mut ranked = active.to_vec();
-    ranked.sort_by(|a, b| deletion_rank(a, rank(a), now).cmp(&deletion_rank(b, rank(b), now)));
-    ranked.truncate(count);
-    ranked
+    let mut ranked: Vec<_> = active.iter().collect();
+    ranked.sort_by_cached_key(|&pod| deletion_rank(pod, rank(pod), now));
+    ranked.into_iter().take(count).cloned().collect()
 }
 
 /// A Pod's sort key for scale-down. Fields are in order of precedence and the lowest key is deleted first.
