@@ -11,6 +11,7 @@
 
 pub mod capacity;
 pub mod client;
+pub mod extensions;
 pub mod labels;
 pub mod log;
 pub mod namespaces;

@@ -4,12 +4,17 @@
 //!   kube-proxy ── HandoffClient ─► unix socket ──► HandoffListener ── runtime
 //!   agent ── mesh::serve ────────► unix socket ◄── mesh::prepare ───── runtime
 //!   agent ── keyvalue::serve ────► unix socket ◄── keyvalue::Client ── runtime
+//!   kubelet ── probe::Client ────► unix socket ──► probe::Listener ─── runtime
 //! ```
 //!
 //! [`handoff`] passes an accepted connection to the runtime as a file descriptor. [`mesh`] lets the runtime request a
 //! route to a Pod on another node before a Wasm guest connects to it. [`keyvalue`] carries the guests' key-value
-//! operations to the servers.
+//! operations to the servers. [`probe`] runs probes of HTTP components in batches. [`service_env`] has no socket, and extends
+//! CRI's `CreateContainer` instead.
 
+mod frame;
 pub mod handoff;
 pub mod keyvalue;
 pub mod mesh;
+pub mod probe;
+pub mod service_env;

@@ -6,12 +6,13 @@ use bytes::Bytes;
 use net_utils::unix::{self, SocketError};
 use rustix::net::SocketType;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::AsyncReadExt,
     net::{UnixListener, UnixStream},
     task::JoinSet,
 };
 
 use super::MESSAGE_BYTES_MAX;
+use crate::frame::{read_frame, write_frame};
 
 /// The name of the agent's socket in the runtime's directory.
 pub const SOCKET: &str = "kv.sock";
@@ -54,7 +55,7 @@ async fn serve_connection<F: Future<Output = Bytes>>(
     mut stream: UnixStream,
     relay: impl Fn(Bytes) -> F,
 ) -> io::Result<()> {
-    let request = read_frame(&mut stream).await?;
+    let request = read_frame(&mut stream, MESSAGE_BYTES_MAX).await?;
     let response = tokio::select! {
         response = relay(request) => response,
         // The client sends nothing more, so this only returns when it disconnects.
@@ -66,27 +67,14 @@ async fn serve_connection<F: Future<Output = Bytes>>(
 /// Sends an encoded request and returns the encoded response.
 pub(super) async fn exchange(mut stream: UnixStream, request: &[u8]) -> io::Result<Bytes> {
     write_frame(&mut stream, request).await?;
-    read_frame(&mut stream).await
-}
-
-async fn write_frame(stream: &mut UnixStream, message: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(message.len()).map_err(io::Error::other)?;
-    stream.write_all_buf(&mut bytes::Buf::chain(&length.to_be_bytes()[..], message)).await
-}
-
-async fn read_frame(stream: &mut UnixStream) -> io::Result<Bytes> {
-    let length = stream.read_u32().await? as usize;
-    if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::other(format!("the message has {length} bytes, the limit is {MESSAGE_BYTES_MAX}")));
-    }
-    let mut message = vec![0; length];
-    stream.read_exact(&mut message).await?;
-    Ok(message.into())
+    read_frame(&mut stream, MESSAGE_BYTES_MAX).await
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+
+    use tokio::io::AsyncWriteExt;
 
     use super::*;
 

@@ -1,0 +1,67 @@
+//! Negotiates Coracle's extensions in the gRPC metadata of `GetContainerEvents`. Other clients and runtimes ignore it.
+//!
+//! An upgraded agent adopts the runtime of the previous release, so the runtime's name does not imply any extension.
+
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+/// In the request, this key opts in to the initial state. In the response, its value is the number of initial events.
+const INITIAL_EVENTS: &str = "coracle-initial-events";
+const PROBES: &str = "coracle-probes";
+const SERVICE_ENV: &str = "coracle-service-env";
+
+/// The extensions that a runtime offers. The default is plain CRI.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Extensions {
+    /// The stream starts with this many events, one per sandbox, which replace the list and status calls of a relist.
+    pub initial_events: Option<usize>,
+    /// The runtime serves `runtime_ipc::probe`.
+    pub probes: bool,
+    /// `CreateContainer` accepts the annotations of `runtime_ipc::service_env`.
+    pub service_env: bool,
+}
+
+impl Extensions {
+    /// Adds the extensions to a response's metadata.
+    pub fn encode(self, metadata: &mut MetadataMap) {
+        if let Some(count) = self.initial_events {
+            metadata.insert(INITIAL_EVENTS, count.into());
+        }
+        for (key, _) in [(PROBES, self.probes), (SERVICE_ENV, self.service_env)].into_iter().filter(|(_, on)| *on) {
+            metadata.insert(key, MetadataValue::from_static("1"));
+        }
+    }
+
+    /// Reads the extensions from a response's metadata.
+    pub fn decode(metadata: &MetadataMap) -> Self {
+        Self {
+            initial_events: metadata.get(INITIAL_EVENTS).and_then(|count| count.to_str().ok()?.parse().ok()),
+            probes: metadata.contains_key(PROBES),
+            service_env: metadata.contains_key(SERVICE_ENV),
+        }
+    }
+}
+
+/// Marks a request as wanting [`Extensions::initial_events`].
+pub fn request_initial_events(metadata: &mut MetadataMap) {
+    metadata.insert(INITIAL_EVENTS, MetadataValue::from_static("1"));
+}
+
+/// Returns whether a request was marked by [`request_initial_events`].
+pub fn wants_initial_events(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(INITIAL_EVENTS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extensions_round_trip_and_default_to_plain_cri() {
+        let mut metadata = MetadataMap::new();
+        assert_eq!(Extensions::decode(&metadata), Extensions::default());
+
+        let extensions = Extensions { initial_events: Some(0), probes: false, service_env: true };
+        extensions.encode(&mut metadata);
+        assert_eq!(Extensions::decode(&metadata), extensions);
+    }
+}

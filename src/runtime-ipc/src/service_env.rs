@@ -1,0 +1,148 @@
+//! Service environment variables, shared between containers.
+//!
+//! Every container gets at least seven variables per Service of its namespace. Instead of listing them in its CRI config, the
+//! kubelet names a version of the set in the annotation [`VERSION`], and adds [`DATA`] unless the runtime has that version
+//! already. The runtime removes both annotations, and stores each Service's variables once for all versions.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{Arc, Weak},
+};
+
+use parking_lot::Mutex;
+
+/// Container annotation: an opaque ID that changes whenever the variables do.
+pub const VERSION: &str = "coracle.dev/service-env-version";
+/// Container annotation: the output of [`ServiceEnv::encode`].
+pub const DATA: &str = "coracle.dev/service-env";
+
+/// An immutable set of Service variables. Cloning is cheap.
+///
+/// Each line holds the space-separated `NAME=value` pairs of one Service. They contain no whitespace, and their names start
+/// with the Service's name in upper snake case. If two Services define the same name, the later line wins.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceEnv(Arc<Vec<Arc<str>>>);
+
+impl ServiceEnv {
+    /// Creates a set from one line per Service.
+    pub fn new(lines: Vec<Arc<str>>) -> Self {
+        Self(Arc::new(lines))
+    }
+
+    /// Returns the number of Services.
+    pub fn service_count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the value of a variable.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        let first_word = name.split('_').next()?;
+        let candidates = self.0.iter().filter(|line| line.starts_with(first_word));
+        candidates.flat_map(|line| pairs(line)).rfind(|(known, _)| *known == name).map(|(_, value)| value)
+    }
+
+    /// Returns these variables followed by `own`, with one entry per name. The last value of a name wins.
+    pub fn merged(&self, own: &[(String, String)]) -> Vec<(String, String)> {
+        let own = own.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let all: Vec<_> = self.0.iter().flat_map(|line| pairs(line)).chain(own).collect();
+
+        let mut seen = HashSet::with_capacity(all.len());
+        let latest = all.into_iter().rev().filter(|(name, _)| seen.insert(*name));
+        let mut merged: Vec<_> = latest.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        merged.reverse();
+        merged
+    }
+
+    /// Returns the value of the [`DATA`] annotation.
+    pub fn encode(&self) -> String {
+        self.0.join("\n")
+    }
+}
+
+fn pairs(line: &str) -> impl DoubleEndedIterator<Item = (&str, &str)> {
+    line.split(' ').filter_map(|pair| pair.split_once('='))
+}
+
+/// The annotations name a version that no container uses. The kubelet repeats the call with [`DATA`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("unknown version of the Service environment variables")]
+pub struct UnknownVersion;
+
+/// The runtime's index of the versions that its containers use.
+#[derive(Debug, Default)]
+pub struct Versions(Mutex<Index>);
+
+#[derive(Debug, Default)]
+struct Index {
+    versions: HashMap<String, Weak<Vec<Arc<str>>>>,
+    lines: HashSet<Arc<str>>,
+}
+
+impl Versions {
+    /// Removes [`VERSION`] and [`DATA`] from a container's annotations, and returns the variables that they describe.
+    ///
+    /// # Errors
+    /// Fails if the version is unknown and the data is absent.
+    pub fn resolve(&self, annotations: &mut HashMap<String, String>) -> Result<ServiceEnv, UnknownVersion> {
+        let data = annotations.remove(DATA);
+        let Some(version) = annotations.remove(VERSION) else { return Ok(ServiceEnv::default()) };
+        let Index { versions, lines } = &mut *self.0.lock();
+        if let Some(known) = versions.get(&version).and_then(Weak::upgrade) {
+            return Ok(ServiceEnv(known));
+        }
+
+        let data = data.ok_or(UnknownVersion)?;
+        let intern = |line: &str| lines.get(line).cloned().unwrap_or_else(|| line.into());
+        let mut interned: Vec<_> = data.lines().map(intern).collect();
+        interned.shrink_to_fit();
+        lines.extend(interned.iter().filter(|line| Arc::strong_count(line) == 1).cloned());
+        let env = ServiceEnv::new(interned);
+
+        lines.retain(|line| Arc::strong_count(line) > 1);
+        versions.retain(|_, version| version.strong_count() > 0);
+        versions.insert(version, Arc::downgrade(&env.0));
+        Ok(env)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolve(versions: &Versions, version: &str, data: Option<&str>) -> Result<ServiceEnv, UnknownVersion> {
+        let data = data.map(|data| (DATA.to_owned(), data.to_owned()));
+        let mut annotations = data.into_iter().chain([(VERSION.to_owned(), version.to_owned())]).collect();
+        let env = versions.resolve(&mut annotations);
+        assert_eq!(annotations, HashMap::new());
+        env
+    }
+
+    #[test]
+    fn later_definitions_win() {
+        let lines = ["A_SERVICE_HOST=ip A_SERVICE_PORT=80 A_PORT=tcp://a", "A_SERVICE_PORT=tcp://b"];
+        let env = ServiceEnv::new(lines.map(Arc::from).into());
+        assert_eq!((env.get("A_SERVICE_PORT"), env.get("A"), env.get("")), (Some("tcp://b"), None, None));
+
+        let pair = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+        let expected = [("A_SERVICE_HOST", "ip"), ("A_SERVICE_PORT", "tcp://b"), ("A_PORT", "own")];
+        assert_eq!(env.merged(&[pair(("A_PORT", "own"))]), expected.map(pair));
+    }
+
+    #[test]
+    fn versions_share_lines_and_expire_with_their_containers() {
+        let versions = Versions::default();
+        assert_eq!(resolve(&versions, "1", None), Err(UnknownVersion));
+
+        let first = resolve(&versions, "1", Some("A_PORT=1\nB_PORT=2")).unwrap();
+        assert!(Arc::ptr_eq(&first.0, &resolve(&versions, "1", None).unwrap().0));
+        let second = resolve(&versions, "2", Some("B_PORT=2\nC_PORT=3")).unwrap();
+        assert!(Arc::ptr_eq(&first.0[1], &second.0[0]));
+        assert_eq!(second.encode(), "B_PORT=2\nC_PORT=3");
+
+        drop((first, second));
+        assert_eq!(resolve(&versions, "1", None), Err(UnknownVersion));
+        let _third = resolve(&versions, "3", Some("D_PORT=4")).unwrap();
+        let index = versions.0.lock();
+        assert_eq!((index.versions.len(), index.lines.len()), (1, 1));
+    }
+}
