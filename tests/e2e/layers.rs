@@ -108,6 +108,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "ingress-config",
             "api-client",
             "cri",
+            "runtime-ipc",
             "component-helpers",
             "event-recorder",
             "apis",

@@ -33,6 +33,7 @@ mod node_limits;
 mod offline_cache;
 mod pod_files;
 mod pod_network;
+mod pod_status;
 mod pod_updates;
 mod pods;
 mod poll;

@@ -120,6 +120,8 @@ pub enum AgentError {
 /// A running agent.
 pub struct Agent {
     tasks: Tasks,
+    /// `None` until all components have started.
+    kubelet: Option<kubelet::Kubelet>,
     /// Whether stopping also removes the kernel datapath from the host.
     tears_down_network: bool,
     _data_dir: Arc<DataDir>,
@@ -135,11 +137,12 @@ impl Agent {
         async move {
             let agent = Self {
                 tasks: Tasks::new(),
+                kubelet: None,
                 tears_down_network: config.end_runtime && config.network.datapath() == Datapath::Kernel,
                 _data_dir: config.data_dir.clone(),
             };
             match Self::start_components(config, &agent.tasks).await {
-                Ok(()) => Ok(agent),
+                Ok(kubelet) => Ok(Self { kubelet: Some(kubelet), ..agent }),
                 Err(error) => {
                     agent.stop().await;
                     Err(error)
@@ -149,7 +152,7 @@ impl Agent {
         .boxed()
     }
 
-    async fn start_components(config: Config, tasks: &Tasks) -> Result<(), AgentError> {
+    async fn start_components(config: Config, tasks: &Tasks) -> Result<kubelet::Kubelet, AgentError> {
         let node_name = config.identity.node_name().to_owned();
         let cache = open_offline_cache(&config, tasks);
         let client = cache.as_ref().map_or_else(|| config.identity.client(), OfflineCache::client);
@@ -238,8 +241,14 @@ impl Agent {
             entropy: config.entropy,
             metrics,
         };
-        kubelet::start(kubelet, tasks).await?;
-        Ok(())
+        Ok(kubelet::start(kubelet, tasks).await?)
+    }
+
+    /// Waits until the Pods that stopped with the node are no longer shown as ready. See [`kubelet::Kubelet::readiness_reported`].
+    pub async fn readiness_reported(&self) {
+        if let Some(kubelet) = &self.kubelet {
+            kubelet.readiness_reported().await;
+        }
     }
 
     /// Stops all components and waits for them.

@@ -14,6 +14,8 @@ use crate::{
 
 /// The start of the line on stdout that reports a completed start-up.
 pub const READY_MESSAGE: &str = "Coracle is up";
+/// How long start-up waits for the kubelet to correct the status of existing Pods.
+const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// Arguments of `coracle up`.
 #[derive(Debug, Args)]
@@ -46,6 +48,11 @@ impl Up {
                 return Err(error);
             }
         };
+
+        // The store still has the Pod statuses from before the cluster stopped.
+        if tokio::time::timeout(STATUS_TIMEOUT, agent.readiness_reported()).await.is_err() {
+            tracing::warn!("the status of some Pods is not up to date yet");
+        }
 
         progress.done();
         print_line(&format!("{READY_MESSAGE} at {}", server.url()));

@@ -55,6 +55,8 @@ struct State {
     pods: HashMap<String, PodAllocation>,
     /// The sum of all allocations.
     used: Resources,
+    /// The UIDs of the Pods that bind host ports.
+    with_host_ports: BTreeSet<String>,
     /// Deferred resizes, ordered by priority, then Guaranteed QoS first, then by age.
     deferred: Vec<DeferredResize>,
 }
@@ -122,12 +124,17 @@ impl State {
     fn insert(&mut self, uid: &str, allocation: PodAllocation) {
         self.remove(uid);
         self.used.add(&allocation.requests);
+        if !allocation.host_ports.is_empty() {
+            self.with_host_ports.insert(uid.to_owned());
+        }
         self.pods.insert(uid.to_owned(), allocation);
     }
 
     fn remove(&mut self, uid: &str) {
         if let Some(allocation) = self.pods.remove(uid) {
             self.used.subtract(&allocation.requests);
+            self.with_host_ports.remove(uid);
+            crate::shrink_if_sparse(&mut self.pods);
         }
     }
 
@@ -213,7 +220,10 @@ impl Allocations {
         let others = OtherPods {
             used: &state.used,
             count: state.pods.len(),
-            host_ports: &|port| state.pods.values().any(|other| other.host_ports.iter().any(|own| port.conflicts(own))),
+            host_ports: &|port| {
+                let mut others = state.with_host_ports.iter().filter_map(|uid| state.pods.get(uid));
+                others.any(|other| other.host_ports.iter().any(|own| port.conflicts(own)))
+            },
         };
         let mut failures = check_predicates(pod, &allocation, &state.node, &others);
         let mut preempted = Vec::new();

@@ -1,8 +1,7 @@
 //! State shared by all components of a kubelet.
 
-use std::sync::Arc;
-
 use arc_swap::ArcSwap;
+use cri::extensions::Extensions;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -10,7 +9,6 @@ use tokio::sync::watch;
 use crate::{
     Config,
     allocations::Allocations,
-    backoff::Backoff,
     events::Recorder,
     eviction::Pressures,
     images::Images,
@@ -21,6 +19,7 @@ use crate::{
     probes::Prober,
     services::Services,
     static_pods::Mirrors,
+    throttle::Throttles,
     volumes::{LocalVolumes, Tokens},
 };
 
@@ -32,6 +31,8 @@ pub struct Context {
     pub cri: cri::Clients,
     /// The runtime name, which prefixes container IDs in Pod status.
     pub runtime_name: ArcSwap<String>,
+    /// The extensions that the runtime offers.
+    pub extensions: Mutex<Extensions>,
     /// The event recorder.
     pub recorder: Recorder,
     /// The image puller.
@@ -47,9 +48,9 @@ pub struct Context {
     /// All Services, for environment variables.
     pub services: Services,
     /// Runs probes and lifecycle hook handlers.
-    pub prober: Arc<Prober>,
-    /// Container restart backoff, keyed by Pod UID, container name and container hash.
-    pub restarts: Mutex<Backoff<String>>,
+    pub prober: Prober,
+    /// The limits on concurrent work of Pod workers.
+    pub throttles: Throttles,
     /// The node resources allocated to Pods.
     pub allocations: Allocations,
     /// The limits at which the node stops admitting Pods.

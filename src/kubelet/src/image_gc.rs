@@ -260,7 +260,7 @@ impl ImageGc {
 /// Returns the image references of containers that have not been created yet, and of image volumes.
 fn required_images(pods: &[Snapshot]) -> HashSet<String> {
     let mut names = HashSet::new();
-    for Snapshot { pod, observed } in pods.iter().filter(|snapshot| !snapshot.pod.is_terminal()) {
+    for Snapshot { pod, observed, .. } in pods.iter().filter(|snapshot| !snapshot.is_terminal()) {
         let regular = pod.init_containers().iter().chain(pod.containers()).map(|one| (&one.name, &one.image));
         let all = regular.chain(pod.ephemeral_containers().iter().map(|one| (&one.name, &one.image)));
         names.extend(all.filter(|(name, _)| observed.latest(name).is_none()).filter_map(|(_, image)| image.clone()));
@@ -335,7 +335,7 @@ mod tests {
         let spec = json!({"containers": [{"name": "c", "image": "app:1"}],
             "volumes": [{"name": "v", "image": {"reference": "data:1"}}]});
         let pod = Arc::new(serde_json::from_value(json!({"spec": spec})).expect("a pod"));
-        let waiting = Snapshot { pod, observed: Arc::new(ObservedPod::default()) };
+        let waiting = Snapshot::new(pod, Arc::new(ObservedPod::default()));
         assert_eq!(required_images(&[waiting]), ["app:1".to_owned(), "data:1".to_owned()].into());
     }
 }

@@ -20,6 +20,7 @@ use crate::{
     events::{Recorder, Severity},
     pod::{objects::PodObjects, traits::PodExt},
     pulls::Pulls,
+    single_flight::SingleFlight,
     volumes::image_volumes,
     wasm_image,
 };
@@ -39,6 +40,8 @@ pub struct ImageError {
 }
 
 type BackoffKey = (String, String);
+/// Builds the sandbox config, which only a pull needs.
+type SandboxConfig<'a> = &'a (dyn Fn() -> v1::PodSandboxConfig + Sync);
 
 /// Pulls images for containers.
 #[derive(Clone)]
@@ -47,6 +50,8 @@ pub struct Images {
     recorder: Recorder,
     clock: SharedClock,
     pulls: Pulls,
+    /// `ImageStatus` calls, by image. Replicas that start together share them.
+    lookups: Arc<SingleFlight<Result<Option<String>, tonic::Status>>>,
     backoff: Arc<Mutex<Failures>>,
 }
 
@@ -59,7 +64,14 @@ struct Failures {
 impl Images {
     /// Creates a manager that uses the CRI image service.
     pub fn new(client: cri::Clients, recorder: Recorder, clock: SharedClock) -> Self {
-        Self { pulls: Pulls::new(client.clone()), client, recorder, clock, backoff: Arc::default() }
+        Self {
+            pulls: Pulls::new(client.clone()),
+            client,
+            recorder,
+            clock,
+            lookups: Arc::default(),
+            backoff: Arc::default(),
+        }
     }
 
     /// Resolves once an image has been pulled since the previous call. Supports only one waiter at a time.
@@ -74,7 +86,7 @@ impl Images {
         pod: &Pod,
         container: &Container,
         objects: &PodObjects,
-        sandbox: v1::PodSandboxConfig,
+        sandbox: SandboxConfig<'_>,
     ) -> Result<String, ImageError> {
         let requested = container.image.clone().unwrap_or_default();
         let image = with_default_tag(&requested).map_err(|cause| {
@@ -110,7 +122,7 @@ impl Images {
             }
         }
 
-        self.pull_or_back_off(pod, container, &requested, &image, objects, sandbox).await
+        Box::pin(self.pull_or_back_off(pod, container, &requested, &image, objects, sandbox())).await
     }
 
     /// Ensures that the images of the container's image volumes are present.
@@ -119,13 +131,13 @@ impl Images {
         pod: &Pod,
         container: &Container,
         objects: &PodObjects,
-        sandbox: &v1::PodSandboxConfig,
+        sandbox: SandboxConfig<'_>,
     ) -> Result<(), ImageError> {
         for image in image_volumes(pod, container) {
             let (image, image_pull_policy) = (image.reference.clone(), image.pull_policy.clone());
             // Events for a container without a name are recorded on the Pod.
             let unnamed = Container { image, image_pull_policy, ..Default::default() };
-            self.ensure(pod, &unnamed, objects, sandbox.clone()).await?;
+            Box::pin(self.ensure(pod, &unnamed, objects, sandbox)).await?;
         }
         Ok(())
     }
@@ -137,6 +149,10 @@ impl Images {
     }
 
     async fn present(&self, image: &str) -> Result<Option<String>, tonic::Status> {
+        self.lookups.run(image, Box::pin(self.look_up(image))).await
+    }
+
+    async fn look_up(&self, image: &str) -> Result<Option<String>, tonic::Status> {
         let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
         let request = v1::ImageStatusRequest { image, verbose: false };
         let found = self.client.images.clone().image_status(request).await?.into_inner().image;

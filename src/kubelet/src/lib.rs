@@ -1,4 +1,4 @@
-//! The kubelet: runs the Pods assigned to this node, using only CRI to reach the container runtime.
+//! The kubelet: runs the Pods assigned to this node on any CRI runtime.
 //!
 //! ```text
 //!   API server ── pods ──► pods.rs ──► pod/worker ── CRI ──► runtime
@@ -38,8 +38,10 @@ mod runtime_events;
 mod runtime_state;
 mod server;
 mod services;
+mod single_flight;
 mod static_pods;
 mod status;
+mod throttle;
 mod volumes;
 mod wasm_image;
 
@@ -78,6 +80,7 @@ use crate::{
     server::{Api, Usage},
     services::Services,
     static_pods::Mirrors,
+    throttle::Throttles,
     volumes::{LocalVolumes, Tokens},
 };
 
@@ -106,12 +109,27 @@ pub enum KubeletError {
     Tls(#[from] TlsError),
 }
 
+/// A handle to a running kubelet.
+#[derive(Debug)]
+pub struct Kubelet {
+    /// Its receivers are held by everything that may still have to correct a status.
+    stale_statuses: watch::Sender<()>,
+}
+
+impl Kubelet {
+    /// Waits until no Pod is shown as ready merely because it was ready before the kubelet started. A Pod whose status cannot be
+    /// written is skipped. It does not resolve before the API server and the runtime have listed the node's Pods.
+    pub async fn readiness_reported(&self) {
+        self.stale_statuses.closed().await;
+    }
+}
+
 /// Starts a kubelet whose components run in `tasks`. Containers keep running when the tasks stop, and the next kubelet
 /// adopts them.
 ///
 /// # Errors
 /// Fails if the root directory, the listener or the certificates cannot be set up.
-pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
+pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletError> {
     let root = config.root_dir.clone();
     let failed = |source| KubeletError::Directory { path: root.clone(), source };
     std::fs::create_dir_all(root.join("pods")).map_err(failed)?;
@@ -136,7 +154,8 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     let (recorder, writing) = Recorder::new(config.client.clone(), config.clock.clone(), &config.node_name);
     let context =
         Arc::new(build_context(config, &capacity, recorder, admission, local_volumes).map_err(KubeletError::Files)?);
-    let pods = Pods::new(context.clone(), tasks.clone());
+    let (stale_statuses, stale_status) = watch::channel(());
+    let pods = Pods::new(context.clone(), tasks.clone(), stale_status);
     register_metrics(&context, &pods);
 
     let (link, link_receiver) = watch::channel(RuntimeLink::default());
@@ -155,7 +174,10 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     tasks.spawn("event-writer", writing);
     tasks.spawn("file-changes", files.clone().run());
     tasks.spawn("log-rotation", context.rotation.clone().run());
-    tasks.spawn("services", context.services.clone().follow(context.config.client.clone()));
+    let shared = context.clone();
+    tasks.spawn("services", async move { shared.services.follow(shared.config.client.clone()).await });
+    let shared = context.clone();
+    tasks.spawn("probe-socket", async move { shared.prober.run().await });
     for listener in listeners {
         tasks.spawn("kubelet-server", server::serve(listener, acceptor.clone(), api.clone()));
     }
@@ -170,7 +192,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     tasks.spawn("mirror-pods", Mirrors::reconcile(context.clone()));
     tasks.spawn("pods", pods.follow());
     tracing::info!(node = context.config.node_name, port, "kubelet started");
-    Ok(())
+    Ok(Kubelet { stale_statuses })
 }
 
 fn build_context(
@@ -192,16 +214,20 @@ fn build_context(
         ..NodeView::default()
     };
 
+    let mut epoch = [0; 8];
+    config.entropy.fill(&mut epoch);
+
     Ok(Context {
+        extensions: Mutex::default(),
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
         images: Images::new(cri.clone(), recorder.clone(), clock.clone()),
         tokens: Tokens::new(config.client.clone(), clock.clone()),
         local_volumes,
         config_maps: ObjectCache::new(config.client.clone()),
         secrets: ObjectCache::new(config.client.clone()),
-        services: Services::default(),
-        prober: Arc::new(Prober::new(cri.clone(), config.listen_port)),
-        restarts: Mutex::default(),
+        services: Services::new(hex::encode(epoch)),
+        prober: Prober::new(cri.clone(), &config.cri_socket, config.listen_port),
+        throttles: Throttles::default(),
         allocations: Allocations::new(&capacity.allocatable(), as_registered),
         limits: NodeLimits::new(capacity),
         mirrors: Mirrors::default(),
@@ -224,9 +250,10 @@ fn build_context(
 /// Forwards runtime events to the Pod workers and publishes whether the runtime is connected.
 async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link: watch::Sender<RuntimeLink>) {
     let socket = context.config.cri_socket.clone();
-    let listed = |runtime_name, list| {
+    let listed = |runtime_name, extensions, list| {
         // Store the name first, because it prefixes the container IDs that the workers will report.
         context.runtime_name.store(Arc::new(runtime_name));
+        *context.extensions.lock() = extensions;
         pods.runtime_listed(list);
         link.send_modify(|link| *link = RuntimeLink { up: true, generation: link.generation + 1 });
     };
@@ -263,6 +290,13 @@ fn register_metrics(context: &Context, pods: &Pods) {
     context.config.metrics.register("kubelet", |registry| {
         registry.register_collector(Box::new(RunningPods(Box::new(move || pods.len()))));
     });
+}
+
+/// Frees most of a map's memory once most of its entries have been removed.
+fn shrink_if_sparse<K: Eq + std::hash::Hash, V>(map: &mut std::collections::HashMap<K, V>) {
+    if map.capacity() > 64 && map.len() < map.capacity() / 8 {
+        map.shrink_to(map.len() * 2);
+    }
 }
 
 /// Formats a gRPC error like grpc-go, which is the form that users search for.

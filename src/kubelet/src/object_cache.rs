@@ -55,7 +55,9 @@ pub struct Subscription<K> {
 
 impl<K> Drop for Subscription<K> {
     fn drop(&mut self) {
-        self.entry.subscribers.lock().remove(&self.id);
+        let mut subscribers = self.entry.subscribers.lock();
+        subscribers.remove(&self.id);
+        crate::shrink_if_sparse(&mut subscribers);
     }
 }
 

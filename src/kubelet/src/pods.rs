@@ -11,7 +11,7 @@ use std::{
 
 use component_base::Tasks;
 use cri::{labels, v1};
-use futures::{StreamExt, future::join_all};
+use futures::{StreamExt, future::join_all, stream};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{
     Api,
@@ -32,12 +32,16 @@ use crate::{
         worker::{AdmissionResult, Eviction, Mailbox, RuntimeUpdate, Snapshot, Worker},
     },
     retry::RetryBackoff,
+    runtime_state::pod_uid,
     static_pods::mirrored_uid,
     volumes,
 };
 
 /// How long to wait for terminated Pods' local data to be removed.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum number of orphaned Pods that are removed concurrently.
+const MAX_CONCURRENT_REMOVALS: usize = 64;
 
 /// A handle to the node's Pod workers.
 #[derive(Clone)]
@@ -59,19 +63,23 @@ struct State {
     files_read: bool,
     runtime_listed: bool,
     api_listed: bool,
+    /// Cloned for the workers of the first list. See [`crate::Kubelet::readiness_reported`].
+    stale_status: Option<watch::Receiver<()>>,
 }
 
 struct Handle {
     mailbox: Arc<Mailbox>,
     /// The namespace and name of a static pod.
-    static_name: Option<(String, String)>,
+    static_name: Option<Box<(String, String)>>,
     snapshot: watch::Receiver<Snapshot>,
 }
 
 impl Pods {
-    /// Creates a manager with no Pods. Workers are spawned in `tasks`.
-    pub fn new(context: Arc<Context>, tasks: Tasks) -> Self {
-        Self { context, tasks, state: Arc::default() }
+    /// Creates a manager with no Pods. Workers stop with `tasks`. `stale_status` is held until the first Pods' readiness has
+    /// been reported.
+    pub fn new(context: Arc<Context>, tasks: Tasks, stale_status: watch::Receiver<()>) -> Self {
+        let state = State { stale_status: Some(stale_status), ..State::default() };
+        Self { context, tasks, state: Arc::new(Mutex::new(state)) }
     }
 
     /// Watches the Pods assigned to this node until the task is cancelled.
@@ -215,9 +223,10 @@ impl Pods {
         let preempted = preempted.iter().filter_map(|uid| state.workers.get(uid)).map(preempt);
 
         // The previous version of a static Pod must terminate first, because it may use the same host paths.
-        let name = static_name(pod);
-        let before = state.workers.values().filter(|worker| name.is_some() && worker.static_name == name);
-        let predecessors = preempted.chain(before.map(|worker| worker.snapshot.clone())).collect();
+        let same_name = static_name(pod)
+            .into_iter()
+            .flat_map(|name| state.workers.values().filter(move |worker| worker.static_name.as_ref() == Some(&name)));
+        let predecessors = preempted.chain(same_name.map(|worker| worker.snapshot.clone())).collect();
         AdmissionResult { predecessors, ..AdmissionResult::default() }
     }
 
@@ -226,14 +235,21 @@ impl Pods {
         let mailbox = Arc::new(Mailbox::default());
         let admission_result = self.admit(state, &pod, &observed);
         let static_name = static_name(&pod);
-        let worker = Worker::new(self.context.clone(), pod, observed, mailbox.clone(), admission_result);
+        let stale_status = state.stale_status.clone().filter(|_| pod.is_ready());
+        let worker = Worker::new(self.context.clone(), pod, observed, mailbox.clone(), admission_result, stale_status);
         state.workers.insert(uid.clone(), Handle { mailbox, static_name, snapshot: worker.snapshot() });
 
-        let pods = self.clone();
-        self.tasks.spawn("pod-worker", async move {
-            worker.run().await;
+        // `Tasks::spawn` would add a tracing span and two more copies of the future to every Pod.
+        let (pods, stop) = (self.clone(), self.tasks.stopping());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = worker.run() => {}
+                () = stop.cancelled() => return,
+            }
+
             let mut state = pods.state.lock();
             state.workers.remove(&uid);
+            crate::shrink_if_sparse(&mut state.workers);
             match state.static_pods.get(&uid).cloned() {
                 // The manifest was removed and then restored.
                 Some(pod) => pods.add_or_update(&mut state, pod),
@@ -284,16 +300,11 @@ impl Pods {
 
     /// Routes a container event to its Pod's worker.
     pub fn event(&self, event: v1::ContainerEventResponse) {
-        let sandbox_metadata = event.pod_sandbox_status.as_ref().and_then(|sandbox| sandbox.metadata.as_ref());
-        let container_uid = || {
-            let labels = event.containers_statuses.iter().map(|status| &status.labels);
-            labels.filter_map(|all| all.get(labels::POD_UID)).next()
-        };
-        let Some(uid) = sandbox_metadata.map(|metadata| &metadata.uid).or_else(container_uid).cloned() else { return };
+        let Some(uid) = pod_uid(&event) else { return };
         let mut state = self.state.lock();
-        if let Some(worker) = state.workers.get(&uid) {
+        if let Some(worker) = state.workers.get(uid) {
             worker.mailbox.runtime_update(RuntimeUpdate::Event(Box::new(event)));
-        } else if let Some(observed) = state.unclaimed.get_mut(&uid) {
+        } else if let Some(observed) = state.unclaimed.get_mut(uid) {
             // The future worker starts from this state, and the event is not delivered again.
             observed.merge_event(&event, true);
         }
@@ -310,12 +321,13 @@ impl Pods {
         }
     }
 
-    /// Removes orphaned Pods from the runtime and from disk, once all sources have been listed.
+    /// Ends start-up once all sources have been listed: removes orphaned Pods from the runtime and from disk.
     fn remove_orphans(&self, state: &mut State) {
         if !state.api_listed || !state.runtime_listed || !state.files_read {
             return;
         }
 
+        state.stale_status = None;
         let (pods, unclaimed) = (self.clone(), std::mem::take(&mut state.unclaimed));
         self.tasks.spawn("orphans", async move {
             let context = &pods.context;
@@ -325,7 +337,7 @@ impl Pods {
                     tracing::warn!(%status, uid, "failed to remove orphaned pod");
                 }
             };
-            join_all(unclaimed.into_keys().map(remove)).await;
+            stream::iter(unclaimed.into_keys()).for_each_concurrent(MAX_CONCURRENT_REMOVALS, remove).await;
 
             // The orphans' containers are gone, so nothing writes to their directories any more.
             if let Err(error) = pods.remove_orphaned_dirs().await {
@@ -375,9 +387,7 @@ impl Pods {
             let state = self.state.lock();
             let has_local_data = |worker: &&Handle| {
                 let snapshot = worker.snapshot.borrow();
-                snapshot.pod.is_terminal()
-                    && !snapshot.observed.is_empty()
-                    && snapshot.observed.alive().next().is_none()
+                snapshot.is_terminal() && !snapshot.observed.is_empty() && snapshot.observed.alive().next().is_none()
             };
             let clear = |worker: &Handle| {
                 worker.mailbox.reclaim_disk();
@@ -417,8 +427,8 @@ impl Pods {
 }
 
 /// Returns a static Pod's namespace and name. Only one Pod with that name runs at a time.
-fn static_name(pod: &Pod) -> Option<(String, String)> {
-    pod.is_static().then(|| (pod.namespace().to_owned(), pod.name().to_owned()))
+fn static_name(pod: &Pod) -> Option<Box<(String, String)>> {
+    pod.is_static().then(|| Box::new((pod.namespace().to_owned(), pod.name().to_owned())))
 }
 
 /// Overrides the config source annotation, so that a Pod from the API server cannot pose as a static Pod.

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use cri::v1::{self, ContainerEventResponse, ContainerEventType};
+use cri::{
+    extensions::{Extensions, request_initial_events},
+    v1::{self, ContainerEventResponse, ContainerEventType},
+};
 use tonic::{Code, Status, Streaming};
 
 use crate::runtime_state::not_found_as_none;
@@ -24,25 +27,33 @@ pub enum Events {
 }
 
 impl Events {
-    /// Subscribes to events from now on.
-    pub async fn subscribe(cri: &cri::Clients) -> Result<Self, Status> {
-        match cri.runtime.clone().get_container_events(v1::GetEventsRequest {}).await {
-            Ok(events) => Ok(Self::Stream(Box::new(events.into_inner()))),
+    /// Subscribes to events from now on. With [`Extensions::initial_events`], the current state comes first.
+    pub async fn subscribe(cri: &cri::Clients) -> Result<(Self, Extensions), Status> {
+        let mut request = tonic::Request::new(v1::GetEventsRequest {});
+        request_initial_events(request.metadata_mut());
+
+        match cri.runtime.clone().get_container_events(request).await {
+            Ok(response) => {
+                let extensions = Extensions::decode(response.metadata());
+                Ok((Self::Stream(Box::new(response.into_inner())), extensions))
+            }
             Err(status) if status.code() == Code::Unimplemented => {
                 let mut relister = Relister { cri: cri.clone(), previous: HashMap::new(), pending: VecDeque::new() };
                 // Existing containers generate no events.
                 relister.previous = relister.list().await?.states();
-                Ok(Self::Relist(Box::new(relister)))
+                Ok((Self::Relist(Box::new(relister)), Extensions::default()))
             }
             Err(status) => Err(status),
         }
     }
 
-    /// Returns the next event, or `None` when the runtime closes the stream.
-    pub async fn next(&mut self) -> Result<Option<ContainerEventResponse>, Status> {
+    /// Returns the next event. Fails if the runtime closes the stream.
+    pub async fn next(&mut self) -> Result<ContainerEventResponse, Status> {
         match self {
-            Self::Stream(events) => events.message().await,
-            Self::Relist(relister) => relister.next().await.map(Some),
+            Self::Stream(events) => {
+                events.message().await?.ok_or_else(|| Status::unavailable("the runtime closed the event stream"))
+            }
+            Self::Relist(relister) => relister.next().await,
         }
     }
 }

@@ -2,13 +2,15 @@
 
 use std::{collections::HashMap, path::Path, time::Duration};
 
-use cri::{labels, v1};
+use cri::{extensions::Extensions, labels, v1};
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::fs_watch::FsWatch;
 use crate::pod::observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox};
 use crate::runtime_events::Events;
 
+/// The longest pause between two connection attempts.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent status calls.
 const MAX_CONCURRENT_CALLS: usize = 32;
 
@@ -67,6 +69,25 @@ pub async fn observe(cri: &cri::Clients, uid: Option<&str>) -> Result<HashMap<St
     Ok(pods)
 }
 
+/// Builds the runtime's state from the first `count` events.
+async fn read_initial_events(events: &mut Events, count: usize) -> Result<HashMap<String, ObservedPod>, tonic::Status> {
+    let mut pods: HashMap<String, ObservedPod> = HashMap::new();
+    for _ in 0..count {
+        let event = events.next().await?;
+        if let Some(uid) = pod_uid(&event) {
+            pods.entry(uid.to_owned()).or_default().merge_event(&event, true);
+        }
+    }
+    Ok(pods)
+}
+
+/// Returns the UID of the Pod that an event is about.
+pub fn pod_uid(event: &v1::ContainerEventResponse) -> Option<&str> {
+    let sandbox = event.pod_sandbox_status.as_ref().and_then(|sandbox| sandbox.metadata.as_ref());
+    let of_container = || event.containers_statuses.iter().find_map(|status| status.labels.get(labels::POD_UID));
+    sandbox.map(|metadata| &metadata.uid).or_else(of_container).map(String::as_str)
+}
+
 /// Maps `NotFound` to `None`, for objects that were removed between a list and a status call.
 pub fn not_found_as_none<T>(response: Result<tonic::Response<T>, tonic::Status>) -> Result<Option<T>, tonic::Status> {
     match response {
@@ -76,13 +97,13 @@ pub fn not_found_as_none<T>(response: Result<tonic::Response<T>, tonic::Status>)
     }
 }
 
-/// Follows the runtime until the future is dropped. On each connection, calls `listed` with the runtime name and a full
-/// list, then `event` for each event. After `lost`, reconnects with backoff or as soon as the socket appears.
+/// Follows the runtime until the future is dropped. On each connection, calls `listed` with the runtime name, its
+/// extensions and a full list, then `event` for each event. After `lost`, reconnects with backoff or as soon as the socket appears.
 pub async fn follow(
     cri: cri::Clients,
     socket: &Path,
     files: &FsWatch,
-    listed: impl Fn(String, HashMap<String, ObservedPod>),
+    listed: impl Fn(String, Extensions, HashMap<String, ObservedPod>),
     event: impl Fn(v1::ContainerEventResponse),
     lost: impl Fn(&tonic::Status),
 ) {
@@ -90,28 +111,24 @@ pub async fn follow(
     loop {
         let attempt = async {
             // Subscribe before listing, so that no change in between is missed.
-            let events = Events::subscribe(&cri).await?;
+            let (mut events, extensions) = Events::subscribe(&cri).await?;
             let version = cri.runtime.clone().version(v1::VersionRequest { version: "v1".to_owned() }).await?;
-            let list = observe(&cri, None).await?;
-            Ok::<_, tonic::Status>((events, version.into_inner().runtime_name, list))
+            let list = match extensions.initial_events {
+                Some(count) => read_initial_events(&mut events, count).await?,
+                None => observe(&cri, None).await?,
+            };
+            Ok::<_, tonic::Status>((events, version.into_inner().runtime_name, extensions, list))
         };
 
         match attempt.await {
-            Ok((mut events, runtime_name, list)) => {
+            Ok((mut events, runtime_name, extensions, list)) => {
                 delay = Duration::from_millis(5);
-                listed(runtime_name, list);
+                listed(runtime_name, extensions, list);
 
                 loop {
                     match events.next().await {
-                        Ok(Some(message)) => event(message),
-                        Ok(None) => {
-                            lost(&tonic::Status::unavailable("the runtime closed the event stream"));
-                            break;
-                        }
-                        Err(status) => {
-                            lost(&status);
-                            break;
-                        }
+                        Ok(message) => event(message),
+                        Err(status) => break lost(&status),
                     }
                 }
             }
@@ -119,18 +136,18 @@ pub async fn follow(
         }
 
         wait_for_socket(socket, files, delay).await;
-        delay = (delay * 2).min(Duration::from_secs(2));
+        delay = (delay * 5 / 4).min(RECONNECT_DELAY_MAX);
     }
 }
 
 /// Waits for the agent to restart the runtime, which re-creates its socket. `delay` bounds the wait.
 async fn wait_for_socket(socket: &Path, files: &FsWatch, delay: Duration) {
     let dir = socket.parent().unwrap_or(Path::new("/"));
-    match files.watch(dir) {
-        Ok(watch) if !socket.exists() => {
+    match files.watch_entries(dir) {
+        // A killed runtime leaves a stale socket behind, which its successor replaces.
+        Ok(watch) if !cri::client::is_listening(socket).await => {
             let _ = tokio::time::timeout(delay, watch.changed()).await;
         }
-        // The socket is stale or not accepting connections yet.
         _ => tokio::time::sleep(delay).await,
     }
 }

@@ -297,6 +297,11 @@ impl Container {
         server.clone().probe(request, *address).await
     }
 
+    /// Returns whether the container accepts HTTP connections.
+    pub fn is_serving(&self) -> bool {
+        self.accepting_server().is_ok()
+    }
+
     fn accepting_server(&self) -> io::Result<&(SocketAddr, Arc<HttpServer>)> {
         let server = self.http.as_ref().filter(|(_, server)| *self.started.lock() && server.is_accepting());
         server.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionRefused, "the container is not serving HTTP"))

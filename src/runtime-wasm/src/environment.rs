@@ -3,6 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use cri::log::{CriLog, Stream};
+use runtime_ipc::service_env::ServiceEnv;
 use spin_app::AllowedHosts;
 use wasm_capabilities::{Capabilities, ContainerContext, SpinContext, Volume};
 
@@ -71,6 +72,7 @@ pub(crate) struct Environment {
     pub container: Arc<ContainerResources>,
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
+    pub service_env: ServiceEnv,
     pub filesystem: Arc<Filesystem>,
     pub capabilities: Capabilities,
     /// Restricts a Spin component's outbound connections.
@@ -103,6 +105,7 @@ impl Environment {
             container,
             args: spec.args.clone(),
             env: spec.env.clone(),
+            service_env: spec.service_env.clone(),
             filesystem,
             capabilities,
             allowed_hosts: None,
@@ -123,7 +126,16 @@ impl Environment {
 
         let filesystem = Arc::new(self.filesystem.with_working_dir(&command.working_dir)?);
         let (args, env) = (command.args.clone(), command.env.clone());
-        Ok(Self { container, args, env, filesystem, capabilities, allowed_hosts: None })
+        // The command's environment includes the Service variables that the shell has not removed.
+        Ok(Self {
+            container,
+            args,
+            env,
+            service_env: ServiceEnv::default(),
+            filesystem,
+            capabilities,
+            allowed_hosts: None,
+        })
     }
 
     /// Derives the environment of one component of a Spin application. `dir` is private to the component.
@@ -164,10 +176,19 @@ impl Environment {
         })?;
 
         let mut env = component.environment.clone();
+        env.retain(|name, _| spec.service_env.get(name).is_none());
         env.extend(spec.env.iter().filter(|(name, _)| !name.starts_with(SPIN_VARIABLE_PREFIX)).cloned());
 
         let args = vec![component.id.clone()];
-        Ok(Self { container, args, env: env.into_iter().collect(), filesystem, capabilities, allowed_hosts })
+        Ok(Self {
+            container,
+            args,
+            env: env.into_iter().collect(),
+            service_env: spec.service_env.clone(),
+            filesystem,
+            capabilities,
+            allowed_hosts,
+        })
     }
 }
 
@@ -184,6 +205,7 @@ fn with_context<T>(
         pod_name: &spec.pod.name,
         annotations: &spec.pod.annotations,
         env: &spec.env,
+        service_env: &spec.service_env,
         volumes: &spec.mounts.iter().map(volume).collect::<Vec<_>>(),
         scratch_dir: &spec.dir.join("capabilities"),
         socket_dir: &container.runtime.config.socket_dir,

@@ -89,7 +89,8 @@ impl Container {
         drop(streams.sizes);
 
         let environment = &self.environment;
-        let (env, working_dir) = (environment.env.clone(), environment.filesystem.working_dir().to_owned());
+        let (env, working_dir) =
+            (environment.service_env.merged(&environment.env), environment.filesystem.working_dir().to_owned());
         let command = Command { args, env, working_dir, stdio };
         let (container, handle) = (self.clone(), environment.container.runtime.command_executor.clone());
         let (mut sender, receiver) = oneshot::channel();

@@ -1,5 +1,6 @@
 //! The stores of instances, and the host state in them.
 
+use runtime_ipc::service_env::ServiceEnv;
 use wasm_capabilities::{CapabilitiesCtxView, CapabilitiesState, CapabilitiesView};
 use wasmtime::{Store, UpdateDeadline, component::ResourceTable};
 use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx};
@@ -33,7 +34,11 @@ impl InstanceOptions {
 
     fn wasi_builder(&mut self, environment: &Environment, is_module: bool) -> wasmtime::Result<WasiCtxBuilder> {
         let mut builder = WasiCtxBuilder::new();
-        builder.args(self.args.as_ref().unwrap_or(&environment.args)).envs(&environment.env);
+        builder.args(self.args.as_ref().unwrap_or(&environment.args));
+        match is_module {
+            true => builder.envs(&environment.service_env.merged(&environment.env)),
+            false => builder.envs(&environment.env),
+        };
         environment.container.console.configure_wasi(&mut builder);
         environment.filesystem.configure_wasi(&mut builder, is_module)?;
 
@@ -50,6 +55,7 @@ pub(crate) struct InstanceState {
     pub table: ResourceTable,
     pub network: NetworkState,
     pub http_hooks: HttpHooks,
+    pub service_env: ServiceEnv,
     http: WasiHttpCtx,
     capabilities: CapabilitiesState,
     host_resources: HostResources,
@@ -68,6 +74,7 @@ impl InstanceState {
             table: ResourceTable::new(),
             network,
             http_hooks: HttpHooks::new(environment, options.chain),
+            service_env: environment.service_env.clone(),
             http: WasiHttpCtx::new(),
             capabilities: environment.capabilities.instance_state(),
             host_resources: HostResources::new(container.memory.clone()),

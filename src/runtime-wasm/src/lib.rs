@@ -39,6 +39,7 @@ mod loader;
 mod memory;
 mod network;
 mod runtime;
+mod service_env;
 mod slice_clock;
 mod spec;
 mod stdio;

@@ -44,6 +44,7 @@ impl Linkers {
         wasm_capabilities::add_to_linker(&mut components)?;
         network::add_to_linker(&mut components)?;
         http::add_to_linker(&mut components)?;
+        crate::service_env::add_to_linker(&mut components)?;
 
         Ok(Self { modules, components })
     }

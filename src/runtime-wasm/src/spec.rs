@@ -9,6 +9,7 @@ use std::{
 };
 
 use images::{Modules, Program, SpinImage};
+use runtime_ipc::service_env::ServiceEnv;
 
 use crate::{
     filesystem::Mount,
@@ -34,6 +35,8 @@ pub struct ContainerSpec {
     pub args: Vec<String>,
     /// The environment variables.
     pub env: Vec<(String, String)>,
+    /// Further variables, shared with other containers. `env` overrides them.
+    pub service_env: ServiceEnv,
     /// The working directory. Empty means `/`.
     pub working_dir: String,
     /// Host directories and files that the guest can access.

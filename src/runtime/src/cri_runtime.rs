@@ -2,8 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cri::v1::{self, runtime_service_server::RuntimeService};
+use cri::{
+    extensions::{Extensions, wants_initial_events},
+    v1::{self, runtime_service_server::RuntimeService},
+};
 use cri_streaming::StreamingServer;
+use futures::{StreamExt, stream};
 use tonic::{Request, Response, Status};
 
 use crate::{
@@ -21,6 +25,8 @@ pub struct CriRuntime {
     pub pods: Arc<Pods>,
     /// The streaming server for exec, attach and port-forward.
     pub streams: Arc<StreamingServer>,
+    /// Whether the probe socket is open.
+    pub serves_probes: bool,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -272,8 +278,19 @@ impl RuntimeService for CriRuntime {
 
     type GetContainerEventsStream = EventStream;
 
-    async fn get_container_events(&self, _: Request<v1::GetEventsRequest>) -> RpcResult<EventStream> {
-        respond(self.pods.events.subscribe(self.pods.shutdown.clone()))
+    async fn get_container_events(&self, request: Request<v1::GetEventsRequest>) -> RpcResult<EventStream> {
+        // Subscribe first, so that no change after the initial state is missed.
+        let events = self.pods.events.subscribe(self.pods.shutdown.clone());
+        if !wants_initial_events(request.metadata()) {
+            return respond(events);
+        }
+
+        let initial = self.pods.clone().initial_events();
+        let extensions =
+            Extensions { initial_events: Some(initial.len()), probes: self.serves_probes, service_env: true };
+        let mut response = Response::new(stream::iter(initial.map(Ok)).chain(events).boxed());
+        extensions.encode(response.metadata_mut());
+        Ok(response)
     }
 
     async fn list_metric_descriptors(

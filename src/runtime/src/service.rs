@@ -10,7 +10,7 @@ use cri_streaming::StreamingServer;
 use fs_utils::pid_file::PidFile;
 use images::{Compiler, ImageError, Registries, Store};
 use net_utils::unix::SocketError;
-use runtime_ipc::handoff::HandoffListener;
+use runtime_ipc::{handoff::HandoffListener, probe};
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;
 use tokio::net::{TcpListener, UnixListener};
@@ -89,6 +89,7 @@ pub struct Runtime {
     registries: Arc<Registries>,
     listener: UnixListener,
     handoff: Option<HandoffListener>,
+    probes: Option<probe::Listener>,
     streams: (Arc<StreamingServer>, TcpListener),
     _lock: PidFile,
 }
@@ -128,8 +129,11 @@ impl Runtime {
         })?;
 
         let handoff = config.handoff_socket.as_deref().map(HandoffListener::bind).transpose()?;
+        let probes = probe::Listener::bind(&probe::socket_path(&config.socket))
+            .inspect_err(|error| tracing::warn!(%error, "failed to open the probe socket; probes will use TCP"))
+            .ok();
         let listener = cri::server::bind(&config.socket)?;
-        Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, streams, _lock: lock })
+        Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, probes, streams, _lock: lock })
     }
 
     /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers.
@@ -137,13 +141,17 @@ impl Runtime {
     /// # Errors
     /// Fails if a socket fails.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { pods, registries, listener, handoff, streams: (streams, streaming), _lock } = self;
+        let Self { pods, registries, listener, handoff, probes, streams: (streams, streaming), _lock } = self;
         let shutdown = pods.shutdown.clone();
         let images = CriImages { pods: pods.clone(), registries };
-        let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone() };
+        let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone(), serves_probes: probes.is_some() };
         let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
         let cri = tokio::spawn(cri);
         let _network = AbortOnDropHandle::new(tokio::spawn(pods.clone().maintain_network()));
+        let _probes = probes.map(|listener| {
+            let pods = pods.clone();
+            AbortOnDropHandle::new(tokio::spawn(listener.serve(move |request| pods.clone().probe(request))))
+        });
 
         let handoff_server = {
             let pods = pods.clone();

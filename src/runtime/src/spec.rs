@@ -9,6 +9,7 @@ use std::{
 
 use cri::v1;
 use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage};
+use runtime_ipc::service_env::ServiceEnv;
 use runtime_wasm::{ContainerSpec, DnsConfig, Entrypoint, Limits, Mount, NetworkNamespace, PodInfo};
 
 use crate::http_options::http_options;
@@ -30,6 +31,8 @@ pub struct SandboxContext<'a> {
     pub dir: PathBuf,
     /// The path of the container's log.
     pub log_path: Option<PathBuf>,
+    /// The Service variables, which override the image's variables but not the container's.
+    pub service_env: ServiceEnv,
 }
 
 /// Builds the Wasm runtime's spec for the container `id`.
@@ -50,7 +53,9 @@ pub fn wasm_spec(
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
 
     let args = arguments(&config.command, &config.args, &record);
-    let env = environment(&record.env, config.envs);
+    let mut image_env = record.env;
+    image_env.retain(|pair| pair.split('=').next().is_none_or(|name| context.service_env.get(name).is_none()));
+    let env = environment(&image_env, config.envs);
     let working_dir = if config.working_dir.is_empty() { record.working_dir } else { config.working_dir };
     let path = env.iter().find(|(name, _)| name == "PATH").map(|(_, value)| value.as_str());
     let selected = args.first().and_then(|name| modules.find(name, &working_dir, path));
@@ -80,6 +85,7 @@ pub fn wasm_spec(
         dir: context.dir,
         args,
         env,
+        service_env: context.service_env,
         working_dir,
         mounts: config.mounts.into_iter().map(mount).collect(),
         termination_message_path: config
@@ -129,6 +135,12 @@ pub fn linux_image(config: &LinuxConfig) -> runtime_oci::Image {
         user: config.user.clone(),
         stop_signal: config.stop_signal.clone().unwrap_or_default(),
     }
+}
+
+/// Prepends the Service variables to those of a Linux container.
+pub fn with_service_env(own: Vec<v1::KeyValue>, service_env: &ServiceEnv) -> Vec<v1::KeyValue> {
+    let own: Vec<_> = own.into_iter().map(|pair| (pair.key, pair.value)).collect();
+    service_env.merged(&own).into_iter().map(|(key, value)| v1::KeyValue { key, value }).collect()
 }
 
 /// Converts CRI resources to Wasm limits. Zero means unlimited.

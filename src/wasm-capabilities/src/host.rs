@@ -9,6 +9,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use runtime_ipc::service_env::ServiceEnv;
 use tokio::net::TcpStream;
 
 /// The parts of a container's spec that configure capabilities.
@@ -22,6 +23,8 @@ pub struct ContainerContext<'a> {
     pub annotations: &'a HashMap<String, String>,
     /// The container's environment variables.
     pub env: &'a [(String, String)],
+    /// The Service variables, which `env` overrides.
+    pub service_env: &'a ServiceEnv,
     /// The container's volume mounts.
     pub volumes: &'a [Volume],
     /// A directory that is private to the container and deleted with it. It may not exist yet.
@@ -35,7 +38,12 @@ pub struct ContainerContext<'a> {
 impl ContainerContext<'_> {
     /// Returns the value of an environment variable. The last definition wins, as in Kubernetes.
     pub(crate) fn env_var(&self, name: &str) -> Option<&str> {
-        self.env.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+        self.env
+            .iter()
+            .rev()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.as_str())
+            .or_else(|| self.service_env.get(name))
     }
 
     /// Returns the innermost volume that contains `path`.

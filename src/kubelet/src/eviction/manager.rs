@@ -122,14 +122,15 @@ impl Manager {
     async fn candidates(&self, signal: Signal) -> Vec<Candidate> {
         let is_evictable = |snapshot: &Snapshot| {
             let pod = &snapshot.pod;
-            let has_terminated = pod.is_terminal() || pod.is_deleted() || snapshot.observed.alive().next().is_none();
+            let has_terminated =
+                snapshot.is_terminal() || pod.is_deleted() || snapshot.observed.alive().next().is_none();
             !has_terminated && !pod.is_critical()
         };
         let running: Vec<Snapshot> = self.pods.all().into_iter().filter(is_evictable).collect();
         match signal.pressure() {
             Pressure::Memory => {
                 let used = self.memory_used().await;
-                let candidates = running.into_iter().map(|Snapshot { pod, observed }| {
+                let candidates = running.into_iter().map(|Snapshot { pod, observed, .. }| {
                     let usage = observed
                         .alive()
                         .filter_map(|container| Some((container.name.clone(), *used.get(&container.id)?)));
@@ -144,7 +145,7 @@ impl Manager {
             }
             Pressure::Pids => {
                 let used = self.processes().await;
-                let candidates = running.into_iter().map(|Snapshot { pod, observed }| {
+                let candidates = running.into_iter().map(|Snapshot { pod, observed, .. }| {
                     let usage = observed.sandbox().and_then(|sandbox| used.get(&sandbox.id));
                     Candidate { pod, used: usage.copied().unwrap_or(0), containers: Vec::new() }
                 });
@@ -171,7 +172,7 @@ impl Manager {
         used.collect()
     }
 
-    async fn disk_used(&self, signal: Signal, Snapshot { pod, observed }: Snapshot) -> Candidate {
+    async fn disk_used(&self, signal: Signal, Snapshot { pod, observed, .. }: Snapshot) -> Candidate {
         let disk = PodDisk::of(&self.context, &pod, &observed).await;
         let total = disk.total();
         let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);

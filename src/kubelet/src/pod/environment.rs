@@ -2,9 +2,10 @@
 //!
 //! Service variables come first, then `envFrom`, then `env`. Later values override earlier ones and may reference them.
 
-use std::collections::HashMap;
+use std::{cell::RefCell, collections::HashMap};
 
-use k8s_openapi::api::core::v1::{Container, Pod, Service};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use runtime_ipc::service_env::ServiceEnv;
 
 use super::{
     fields::{self, FieldError, NodeInfo},
@@ -17,8 +18,8 @@ use crate::expansion::expand;
 pub struct EnvSources<'a> {
     /// The Pod's ConfigMaps and Secrets.
     pub objects: &'a PodObjects,
-    /// The Services in the Pod's namespace and the `kubernetes` Service.
-    pub services: &'a [std::sync::Arc<Service>],
+    /// The Service variables that the Pod gets.
+    pub services: &'a ServiceEnv,
     /// Node information for the downward API.
     pub node: &'a NodeInfo,
     /// The Pod's IPs.
@@ -39,15 +40,18 @@ pub enum EnvironmentError {
     UnsupportedSource(String),
 }
 
-/// Returns the environment of `container` in definition order.
+/// Returns the container's own variables in definition order. Of the Service variables, which are passed to the runtime
+/// separately, it includes only those that `command`, `args` or a `subPathExpr` references.
 pub fn environment(
     pod: &Pod,
     container: &Container,
     sources: &EnvSources<'_>,
 ) -> Result<Vec<(String, String)>, EnvironmentError> {
     let mut result = OrderedEnv::default();
-    for (name, value) in service_variables(pod, sources.services) {
-        result.set(name, value);
+    for name in referenced_names(container) {
+        if let Some(value) = sources.services.get(&name) {
+            result.set(name, value.to_owned());
+        }
     }
 
     for source in container.env_from.iter().flatten() {
@@ -71,7 +75,9 @@ pub fn environment(
 
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
-            (Some(value), _) if !value.is_empty() => Some(expand(value, |name| result.get(name))),
+            (Some(value), _) if !value.is_empty() => {
+                Some(expand(value, |name| result.get(name).or_else(|| sources.services.get(name))))
+            }
             (_, Some(source)) => value_from(pod, container, &variable.name, source, sources)?,
             (_, None) => Some(String::new()),
         };
@@ -80,6 +86,18 @@ pub fn environment(
         }
     }
     Ok(result.variables)
+}
+
+fn referenced_names(container: &Container) -> Vec<String> {
+    let sub_paths = container.volume_mounts.iter().flatten().filter_map(|mount| mount.sub_path_expr.as_ref());
+    let names = RefCell::new(Vec::new());
+    for template in container.command.iter().chain(&container.args).flatten().chain(sub_paths) {
+        expand(template, |name| {
+            names.borrow_mut().push(name.to_owned());
+            None
+        });
+    }
+    names.into_inner()
 }
 
 /// Variables in the order that they were first set, each with its latest value.
@@ -144,63 +162,6 @@ fn value_from(
         };
     }
     Err(EnvironmentError::UnsupportedSource(name.to_owned()))
-}
-
-/// Returns `NAME_SERVICE_HOST` and related variables: always for the `kubernetes` Service, and for the Services in the
-/// Pod's namespace if `enableServiceLinks` is set.
-fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> Vec<(String, String)> {
-    let links = pod.pod_spec().and_then(|spec| spec.enable_service_links).unwrap_or(true);
-    let mut chosen: HashMap<&str, &Service> = HashMap::new();
-    for service in services {
-        let name = service.metadata.name.as_deref().unwrap_or_default();
-        let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-        let own = namespace == pod.namespace();
-        if links && own {
-            chosen.insert(name, service);
-        } else if namespace == "default" && name == "kubernetes" && !(links && pod.namespace() == "default") {
-            chosen.entry(name).or_insert(service);
-        }
-    }
-
-    let mut chosen: Vec<_> = chosen.into_iter().collect();
-    chosen.sort_by_key(|(name, _)| name.to_owned());
-    chosen.into_iter().flat_map(|(name, service)| variables_of(name, service)).collect()
-}
-
-fn variables_of(name: &str, service: &Service) -> Vec<(String, String)> {
-    let spec = service.spec.as_ref();
-    let cluster_ip = spec.and_then(|spec| spec.cluster_ip.as_deref()).filter(|ip| !ip.is_empty() && *ip != "None");
-    let ports = spec.and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
-    let (Some(cluster_ip), Some(first)) = (cluster_ip, ports.first()) else { return Vec::new() };
-    let upper = name.to_uppercase().replace('-', "_");
-    let host = if cluster_ip.contains(':') { format!("[{cluster_ip}]") } else { cluster_ip.to_owned() };
-    let mut variables = vec![
-        (format!("{upper}_SERVICE_HOST"), cluster_ip.to_owned()),
-        (format!("{upper}_SERVICE_PORT"), first.port.to_string()),
-    ];
-
-    for port in ports {
-        if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
-            let port_name = port_name.to_uppercase().replace('-', "_");
-            variables.push((format!("{upper}_SERVICE_PORT_{port_name}"), port.port.to_string()));
-        }
-    }
-
-    for (index, port) in ports.iter().enumerate() {
-        let protocol = port.protocol.as_deref().unwrap_or("TCP");
-        let lower = protocol.to_lowercase();
-        let url = format!("{lower}://{host}:{}", port.port);
-        if index == 0 {
-            variables.push((format!("{upper}_PORT"), url.clone()));
-        }
-        let prefix = format!("{upper}_PORT_{}_{protocol}", port.port);
-        variables.push((prefix.clone(), url));
-        variables.push((format!("{prefix}_PROTO"), lower));
-        variables.push((format!("{prefix}_PORT"), port.port.to_string()));
-        variables.push((format!("{prefix}_ADDR"), cluster_ip.to_owned()));
-    }
-
-    variables
 }
 
 #[cfg(test)]

@@ -3,9 +3,16 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::pod::objects::Lookup;
+use crate::{pod::objects::Lookup, services::Services};
 
-fn check(pod: Value, services: Vec<Value>) -> Result<Vec<(String, String)>, EnvironmentError> {
+type Variables = Vec<(String, String)>;
+
+/// Returns all variables that the container sees.
+fn check(pod: Value, services: Vec<Value>) -> Result<Variables, EnvironmentError> {
+    resolve(pod, services).map(|(services, own)| services.merged(&own))
+}
+
+fn resolve(pod: Value, all_services: Vec<Value>) -> Result<(ServiceEnv, Variables), EnvironmentError> {
     let pod: Pod = serde_json::from_value(pod).expect("a pod");
     let mut objects = PodObjects::default();
     let map = serde_json::from_value(json!({"data": {"mode": "fast", "x": "1"}})).expect("a config map");
@@ -13,13 +20,14 @@ fn check(pod: Value, services: Vec<Value>) -> Result<Vec<(String, String)>, Envi
     let secret = serde_json::from_value(json!({"data": {"password": "aHVudGVyMg=="}})).expect("a secret");
     objects.secrets.insert("login".to_owned(), Lookup::Found(Arc::new(secret)));
 
-    let services: Vec<_> =
-        services.into_iter().map(|service| Arc::new(serde_json::from_value(service).expect("a service"))).collect();
+    let services = Services::new(String::new());
+    all_services.into_iter().for_each(|service| services.apply(&serde_json::from_value(service).expect("a service")));
+    let services = services.variables(&pod).env.clone();
     let node =
         NodeInfo { name: "node-1".to_owned(), ips: vec!["127.0.0.1".to_owned()], allocatable: Default::default() };
     let ips = ["127.64.0.9".to_owned()];
     let sources = EnvSources { objects: &objects, services: &services, node: &node, pod_ips: &ips };
-    environment(&pod, &pod.containers()[0], &sources)
+    environment(&pod, &pod.containers()[0], &sources).map(|own| (services, own))
 }
 
 fn pod(container: Value) -> Value {
@@ -104,4 +112,18 @@ fn service_links_are_optional_except_for_kubernetes_service() {
     assert!(open.contains(&("MY_DB_PORT_5432_TCP".to_owned(), "tcp://127.96.0.7:5432".to_owned())));
     assert!(open.contains(&("MY_DB_SERVICE_PORT_WEB".to_owned(), "5432".to_owned())));
     assert_eq!(names(open), ["KUBERNETES_SERVICE_HOST", "MY_DB_SERVICE_HOST"]);
+}
+
+#[test]
+fn own_variables_include_only_the_referenced_service_variables() {
+    let service = json!({"metadata": {"name": "db", "namespace": "team"},
+                         "spec": {"clusterIP": "127.96.0.7", "ports": [{"port": 5432}]}});
+    let mut pod = pod(json!({
+        "args": ["$(DB_SERVICE_PORT)", "$(DB_PORT)"],
+        "env": [{"name": "URL", "value": "pg://$(DB_SERVICE_HOST)"}, {"name": "DB_PORT", "value": "own"}],
+    }));
+    pod["spec"]["enableServiceLinks"] = json!(true);
+
+    let (_, own) = resolve(pod, vec![service]).expect("an environment");
+    assert_eq!(own, pairs(&[("DB_SERVICE_PORT", "5432"), ("DB_PORT", "own"), ("URL", "pg://127.96.0.7")]));
 }

@@ -16,6 +16,7 @@ pub mod preemption;
 pub mod resize;
 pub mod resources;
 pub mod restart;
+mod service_env;
 pub mod start;
 pub mod stop;
 pub mod traits;

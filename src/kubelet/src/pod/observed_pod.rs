@@ -207,6 +207,7 @@ impl ObservedPod {
                 true
             }
             None => {
+                self.containers.reserve_exact(1);
                 self.containers.push(update);
                 newest_first(&mut self.containers);
                 true
@@ -225,6 +226,7 @@ impl ObservedPod {
                 changed
             }
             None => {
+                self.sandboxes.reserve_exact(1);
                 self.sandboxes.push(update);
                 self.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
                 true
@@ -266,6 +268,8 @@ impl ObservedPod {
 
         newest_first(&mut update.containers);
         update.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
+        update.containers.shrink_to_fit();
+        update.sandboxes.shrink_to_fit();
         *self = update;
     }
 

@@ -2,13 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cri::v1;
+use cri::{labels, v1};
 use k8s_openapi::api::{
     core::v1::{Pod, ResourceRequirements},
     node::v1::RuntimeClass,
 };
 use kube::{
-    Api,
+    Api, Resource,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
 use serde_json::Value;
@@ -16,12 +16,13 @@ use serde_json::Value;
 use super::{
     config::{log_directory, sandbox_config},
     fields::NodeInfo,
-    objects::PodObjects,
+    objects::{PodObjects, References},
     observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox},
     resources::PodResources,
     start::StartError,
     traits::PodExt,
     user_namespace,
+    worker::Observer,
 };
 use crate::{
     context::Context,
@@ -32,7 +33,6 @@ use crate::{
 };
 
 /// The result of an operation, delivered to the worker that spawned it.
-#[expect(clippy::large_enum_variant, reason = "moved once to the worker and never stored")]
 pub enum OperationResult {
     /// Sandbox creation finished.
     Sandbox(Result<ObservedSandbox, tonic::Status>),
@@ -61,7 +61,7 @@ pub enum OperationResult {
     /// A terminated Pod's local data was removed to reclaim disk space. The Pod object remains.
     DiskReclaimed(Result<(), tonic::Status>),
     /// A status patch finished. Holds the updated Pod.
-    Status(Result<Pod, kube::Error>),
+    Status(Result<Arc<Pod>, kube::Error>),
     /// Deleting the Pod object finished.
     Deleted(Result<(), kube::Error>),
     /// Removing all of the Pod's local state finished.
@@ -90,6 +90,12 @@ impl ObjectWatches {
         PodObjects { config_maps: config_maps.into_iter().collect(), secrets: secrets.into_iter().collect() }
     }
 
+    /// Returns whether these are the subscriptions for `references`.
+    pub fn covers_exactly(&self, references: &References) -> bool {
+        self.config_maps.iter().map(|(name, _)| name).eq(&references.config_maps)
+            && self.secrets.iter().map(|(name, _)| name).eq(&references.secrets)
+    }
+
     /// Returns whether the Pod references no objects.
     pub fn is_empty(&self) -> bool {
         self.config_maps.is_empty() && self.secrets.is_empty()
@@ -100,7 +106,12 @@ impl ObjectWatches {
 const HOSTNAME_BYTES_MAX: usize = 64;
 
 /// Runs a new sandbox and returns its status.
-pub async fn create_sandbox(context: &Context, pod: &Pod, attempt: u32) -> Result<ObservedSandbox, tonic::Status> {
+pub async fn create_sandbox(
+    context: &Context,
+    pod: &Pod,
+    attempt: u32,
+    observer: Observer,
+) -> Result<ObservedSandbox, tonic::Status> {
     let mut config = sandbox_config(pod, attempt, &context.config.root_dir, &context.dns);
     let name = &config.hostname;
     if name.len() > HOSTNAME_BYTES_MAX {
@@ -126,6 +137,10 @@ pub async fn create_sandbox(context: &Context, pod: &Pod, attempt: u32) -> Resul
     let mut runtime = context.cri.runtime.clone();
     let request = v1::RunPodSandboxRequest { config: Some(config), runtime_handler };
     let id = runtime.run_pod_sandbox(request).await?.into_inner().pod_sandbox_id;
+    if let Some(sandbox) = observer.wait_for(|pod| pod.sandboxes.iter().find(|sandbox| sandbox.id == id)).await {
+        return Ok(sandbox);
+    }
+
     let request = v1::PodSandboxStatusRequest { pod_sandbox_id: id, verbose: false };
     let status = runtime.pod_sandbox_status(request).await?.into_inner().status;
     status
@@ -141,7 +156,7 @@ async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::
     };
 
     let api: Api<RuntimeClass> = Api::all(context.config.client.clone());
-    match api.get_opt(class).await {
+    match Box::pin(api.get_opt(class)).await {
         Ok(Some(class)) => Ok(class.handler),
         Ok(None) => Err(tonic::Status::not_found(format!(
             "failed to get sandbox runtime: RuntimeClass.node.k8s.io \"{class}\" not found"
@@ -289,17 +304,26 @@ pub fn max_limits(
     }
 }
 
-/// Patches the Pod's status subresource.
-pub async fn write_status(context: &Context, pod: &Pod, patch: &Value) -> Result<Pod, kube::Error> {
-    let api: Api<Pod> = Api::namespaced(context.config.client.clone(), pod.namespace());
-    api.patch_status(pod.name(), &PatchParams::default(), &Patch::Strategic(patch)).await
+/// Patches the Pod's status subresource. The result is the same `Arc` that the process's watchers get.
+pub async fn write_status(context: &Context, pod: &Pod, patch: &Value) -> Result<Arc<Pod>, kube::Error> {
+    let request =
+        pods_endpoint(pod).patch_subresource("status", pod.name(), &PatchParams::default(), &Patch::Strategic(patch));
+    let response = context.config.client.request_text(request.map_err(kube::Error::BuildRequest)?).await?;
+    api_client::decode_shared(&response).map_err(kube::Error::SerdeError)
+}
+
+fn pods_endpoint(pod: &Pod) -> kube::core::Request {
+    kube::core::Request::new(Pod::url_path(&(), Some(pod.namespace())))
 }
 
 /// Deletes the Pod object with a zero grace period, once its containers have stopped.
 pub async fn delete(context: &Context, pod: &Pod) -> Result<(), kube::Error> {
-    let api: Api<Pod> = Api::namespaced(context.config.client.clone(), pod.namespace());
+    let _slot = context.throttles.writes.acquire().await;
     let preconditions = Preconditions { uid: pod.metadata.uid.clone(), ..Default::default() };
-    api.delete(pod.name(), &DeleteParams::default().grace_period(0).preconditions(preconditions)).await.map(drop)
+    let request =
+        pods_endpoint(pod).delete(pod.name(), &DeleteParams::default().grace_period(0).preconditions(preconditions));
+    // Boxed, so that a queued deletion is small.
+    Box::pin(context.config.client.request_text(request.map_err(kube::Error::BuildRequest)?)).await.map(drop)
 }
 
 /// Removes an exited container and its log.
@@ -320,23 +344,37 @@ pub async fn remove_sandbox(context: &Context, id: String) {
 
 /// Removes a Pod's containers, sandboxes, volumes and logs from the node.
 pub async fn remove_pod(context: &Context, uid: &str, logs: Option<std::path::PathBuf>) -> Result<(), tonic::Status> {
-    let observed = crate::runtime_state::observe(&context.cri, Some(uid)).await?.remove(uid).unwrap_or_default();
-    let mut runtime = context.cri.runtime.clone();
-    for container in &observed.containers {
-        let request = v1::RemoveContainerRequest { container_id: container.id.clone() };
-        ignore_not_found(runtime.remove_container(request).await)?;
-    }
-
-    for sandbox in &observed.sandboxes {
-        let id = sandbox.id.clone();
-        ignore_not_found(runtime.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: id.clone() }).await)?;
-        ignore_not_found(runtime.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: id }).await)?;
-    }
-
+    Box::pin(remove_from_runtime(context, uid)).await?;
     volumes::remove(&context.config.root_dir, uid).await;
     if let Some(logs) = logs {
         // The directory does not exist if nothing was logged.
         let _ = tokio::fs::remove_dir_all(logs).await;
+    }
+    Ok(())
+}
+
+async fn remove_from_runtime(context: &Context, uid: &str) -> Result<(), tonic::Status> {
+    let mut runtime = context.cri.runtime.clone();
+    let label_selector = || [(labels::POD_UID.to_owned(), uid.to_owned())].into();
+
+    // Coracle's runtime stops a sandbox and removes its containers in `RemovePodSandbox`.
+    let is_builtin_runtime = **context.runtime_name.load() == cri::RUNTIME_NAME;
+    if !is_builtin_runtime {
+        let filter = Some(v1::ContainerFilter { label_selector: label_selector(), ..Default::default() });
+        for container in runtime.list_containers(v1::ListContainersRequest { filter }).await?.into_inner().containers {
+            ignore_not_found(
+                runtime.remove_container(v1::RemoveContainerRequest { container_id: container.id }).await,
+            )?;
+        }
+    }
+
+    let filter = Some(v1::PodSandboxFilter { label_selector: label_selector(), ..Default::default() });
+    for sandbox in runtime.list_pod_sandbox(v1::ListPodSandboxRequest { filter }).await?.into_inner().items {
+        if !is_builtin_runtime {
+            let request = v1::StopPodSandboxRequest { pod_sandbox_id: sandbox.id.clone() };
+            ignore_not_found(runtime.stop_pod_sandbox(request).await)?;
+        }
+        ignore_not_found(runtime.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: sandbox.id }).await)?;
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use std::{
 
 use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use runtime_ipc::service_env::ServiceEnv;
 
 use super::{
     config::{
@@ -19,8 +20,10 @@ use super::{
     environment::{EnvSources, environment},
     objects::PodObjects,
     observed_pod::{ObservedContainer, ObservedSandbox, Phase},
+    service_env,
     traits::PodExt,
     user_namespace,
+    worker::Observer,
 };
 use crate::{
     context::Context,
@@ -88,7 +91,11 @@ impl StartError {
 }
 
 /// Starts a container and returns its status.
-pub async fn start(context: &Context, start: StartRequest) -> Result<ObservedContainer, StartError> {
+pub async fn start(
+    context: &Context,
+    start: StartRequest,
+    observer: Observer,
+) -> Result<ObservedContainer, StartError> {
     let pod = &start.pod;
     let Some((container, _)) = pod.find_container(&start.container) else {
         return Err(StartError::new("CreateContainerConfigError", "the container is no longer in the pod spec"));
@@ -103,7 +110,7 @@ pub async fn start(context: &Context, start: StartRequest) -> Result<ObservedCon
     };
     let id = match create(context, &start, &container).await {
         Ok(id) => id,
-        Err(error) => return Err(run.failed(error).await),
+        Err(error) => return Err(Box::pin(run.failed(error)).await),
     };
 
     // Use a separate task so that the event is recorded even if the container exits, and the Pod terminates, before the
@@ -112,9 +119,9 @@ pub async fn start(context: &Context, start: StartRequest) -> Result<ObservedCon
     started.unwrap_or_else(|error| Err(StartError::new("RunContainerError", error.to_string())))?;
 
     if let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref()) {
-        let target = Target { ip: start.sandbox.ips.first().cloned().unwrap_or_default() };
+        let target = Target::over_network(&id, start.sandbox.ips.first().cloned().unwrap_or_default());
         let limit = Duration::from_secs(60);
-        if let Err(cause) = super::stop::run_hook(context, &container, &id, hook, &target, limit).await {
+        if let Err(cause) = Box::pin(super::stop::run_hook(context, &container, hook, target, limit)).await {
             // The hook's output may contain secrets, so it appears only in the status and not in the event.
             let message = "PostStartHook failed";
             context.recorder.container(pod, &container.name, Severity::Warning, "FailedPostStartHook", message);
@@ -124,6 +131,11 @@ pub async fn start(context: &Context, start: StartRequest) -> Result<ObservedCon
             let ended = status.filter(|status| status.phase == Phase::Exited).map(Box::new);
             return Err(StartError { ended, ..StartError::new("PostStartHookError", cause) });
         }
+    }
+
+    let has_started = |known: &&ObservedContainer| known.id == id && known.phase >= Phase::Running;
+    if let Some(container) = observer.wait_for(|pod| pod.containers.iter().find(has_started)).await {
+        return Ok(container);
     }
 
     let running = status_of(context, &start.sandbox.id, &id).await;
@@ -136,19 +148,20 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
     let pod = &start.pod;
     let root = &context.config.root_dir;
     let config_error = |message| StartError::new("CreateContainerConfigError", message);
-    let mut config = configure(context, start, container).await.map_err(config_error)?;
+
+    // A static Pod must start without an API server.
+    if !pod.is_static() {
+        context.services.synced().await;
+    }
+    let services = context.services.variables(pod);
+
+    let mut config = configure(context, start, container, &services.env).await.map_err(config_error)?;
     let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, &context.dns);
     user_namespace::apply_to_container(root, pod, &mut config, &mut sandbox_config)
         .map_err(|error| config_error(error.to_string()))?;
 
-    let request = v1::CreateContainerRequest {
-        pod_sandbox_id: start.sandbox.id.clone(),
-        config: Some(config),
-        sandbox_config: Some(sandbox_config),
-    };
-    let created = context.cri.runtime.clone().create_container(request).await;
-    let id =
-        created.map_err(|status| StartError::from_status("CreateContainerError", &status))?.into_inner().container_id;
+    let created = service_env::create_container(context, &start.sandbox.id, config, sandbox_config, &services).await;
+    let id = created.map_err(|status| StartError::from_status("CreateContainerError", &status))?;
     context.recorder.container(pod, &container.name, Severity::Normal, "Created", "Container created");
     Ok(id)
 }
@@ -223,20 +236,15 @@ async fn configure(
     context: &Context,
     start: &StartRequest,
     container: &Container,
+    services: &ServiceEnv,
 ) -> Result<v1::ContainerConfig, String> {
     let pod = &start.pod;
     let root = &context.config.root_dir;
     super::non_root::check(context, pod, container, &start.image).await?;
 
-    // A static Pod must start without an API server, so it does not wait for Services to sync.
-    let services = match pod.is_static() {
-        true => context.services.list_cached(pod.namespace()),
-        false => context.services.list_synced(pod.namespace()).await,
-    };
-
     let node = context.node.load_full();
     let ips = if pod.is_host_network() { node.ips.clone() } else { start.sandbox.ips.clone() };
-    let sources = EnvSources { objects: &start.objects, services: &services, node: &node, pod_ips: &ips };
+    let sources = EnvSources { objects: &start.objects, services, node: &node, pod_ips: &ips };
     let environment = environment(pod, container, &sources).map_err(|error| error.to_string())?;
     let runtime_name = context.runtime_name.load();
     let mounts = mounts(container, &start.volumes, &environment, &runtime_name);

@@ -35,7 +35,7 @@ pub async fn stop_container(
     {
         let limit = Duration::from_secs(u64::try_from(grace_seconds).unwrap_or(0));
         let ip = pod.status.as_ref().and_then(|status| status.pod_ip.clone()).unwrap_or_default();
-        if let Err(cause) = run_hook(context, &container, id, hook, &Target { ip }, limit).await {
+        if let Err(cause) = Box::pin(run_hook(context, &container, hook, Target::over_network(id, ip), limit)).await {
             // The hook's output may contain secrets, so it stays out of the event.
             tracing::debug!(cause, pod = pod.display(), container = name, "preStop hook failed");
             context.recorder.container(pod, name, Severity::Warning, "FailedPreStopHook", "PreStopHook failed");
@@ -52,9 +52,8 @@ pub async fn stop_container(
 pub async fn run_hook(
     context: &Context,
     container: &Container,
-    id: &str,
     hook: &LifecycleHandler,
-    target: &Target,
+    mut target: Target,
     limit: Duration,
 ) -> Result<(), String> {
     let outcome = if let Some(action) = &hook.sleep {
@@ -63,9 +62,9 @@ pub async fn run_hook(
         let _ = timeout(limit, sleep(seconds)).await;
         Ok(Ok(()))
     } else if let Some(action) = &hook.http_get {
-        context.prober.http_get(action, container, target, limit).await
+        context.prober.http_get(action, container, &mut target, limit).await
     } else if let Some(action) = &hook.exec {
-        context.prober.exec(id, action.command.clone().unwrap_or_default(), limit).await
+        context.prober.exec(&target.container_id, action.command.clone().unwrap_or_default(), limit).await
     } else {
         Err("a tcpSocket hook is not supported".to_owned())
     };

@@ -40,6 +40,8 @@ pub trait PodExt {
     fn termination_grace_seconds(&self) -> i64;
     /// Returns whether the phase is `Succeeded` or `Failed`.
     fn is_terminal(&self) -> bool;
+    /// Returns whether the `Ready` condition is true.
+    fn is_ready(&self) -> bool;
     /// Returns whether the Pod comes from a manifest on this node.
     fn is_static(&self) -> bool;
     /// Returns whether the Pod is static or has system-critical priority.
@@ -116,6 +118,11 @@ impl PodExt for Pod {
     fn is_terminal(&self) -> bool {
         let phase = self.status.as_ref().and_then(|status| status.phase.as_deref());
         matches!(phase, Some("Succeeded" | "Failed"))
+    }
+
+    fn is_ready(&self) -> bool {
+        let mut conditions = self.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
     }
 
     fn is_static(&self) -> bool {

@@ -6,9 +6,12 @@ use bytes::Bytes;
 use http::{Request, Uri};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::HTTPHeader;
 use rustls::pki_types::ServerName;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
+
+use super::prober::InRuntime;
 
 const REDIRECTS_MAX: usize = 10;
 /// Maximum body size to read, so that a container cannot keep the probe busy.
@@ -21,22 +24,33 @@ pub(super) struct Client {
 
 /// An HTTP GET probe request.
 #[derive(Debug, Clone)]
-pub(super) struct Get {
+pub(super) struct Get<'a> {
     pub host: String,
     pub port: u16,
     pub real_port: u16,
     pub https: bool,
     pub path: String,
-    pub headers: Vec<(String, String)>,
+    pub headers: &'a [HTTPHeader],
 }
 
-impl Get {
+impl Get<'_> {
     fn url(&self) -> String {
         let scheme = if self.https { "https" } else { "http" };
         format!("{scheme}://{}{}", join(&self.host, self.port), self.target())
     }
 
-    fn target(&self) -> String {
+    /// Returns the default headers followed by the probe's own.
+    pub(super) fn all_headers(&self) -> impl Iterator<Item = (&str, String)> {
+        let lacks = |name: &str| !self.headers.iter().any(|header| header.name.eq_ignore_ascii_case(name));
+        let host = lacks("Host").then(|| ("Host", join(&self.host, self.port)));
+        let user_agent = lacks("User-Agent").then(|| ("User-Agent", "kube-probe/1.36".to_owned()));
+
+        let fixed = [("Accept", "*/*".to_owned()), ("Connection", "close".to_owned())];
+        let own = self.headers.iter().map(|header| (header.name.as_str(), header.value.clone()));
+        fixed.into_iter().chain(host).chain(user_agent).chain(own)
+    }
+
+    pub(super) fn target(&self) -> String {
         if self.path.starts_with('/') { self.path.clone() } else { format!("/{}", self.path) }
     }
 }
@@ -47,11 +61,16 @@ impl Client {
     }
 
     /// Succeeds if the response status is in the range 200 to 399.
-    pub(super) async fn get(&self, mut get: Get, limit: Duration) -> Result<(), String> {
+    pub(super) async fn get(
+        &self,
+        mut get: Get<'_>,
+        mut in_runtime: Option<InRuntime<'_>>,
+        limit: Duration,
+    ) -> Result<(), String> {
         let url = get.url();
         let following = async {
             for _ in 0..REDIRECTS_MAX {
-                let (status, location) = self.send_once(&get).await?;
+                let (status, location) = self.send_once(&get, in_runtime.as_mut()).await?;
                 let redirect = location.filter(|_| (300..400).contains(&status)).and_then(|to| same_host(&get, &to));
                 match redirect {
                     Some(path) => get.path = path,
@@ -72,11 +91,27 @@ impl Client {
         }
     }
 
-    async fn send_once(&self, get: &Get) -> Result<(u16, Option<String>), Failure> {
-        let address = join(&get.host, get.port);
-        let stream = TcpStream::connect((get.host.as_str(), get.real_port))
-            .await
-            .map_err(|error| Failure::Transport(format!("dial tcp {address}: {}", connect_error(&error))))?;
+    /// Returns the status and the `Location` header of one response.
+    async fn send_once(
+        &self,
+        get: &Get<'_>,
+        in_runtime: Option<&mut InRuntime<'_>>,
+    ) -> Result<(u16, Option<String>), Failure> {
+        if let Some(in_runtime) = in_runtime
+            && let Some(result) = in_runtime.send(get.port, Some(get)).await
+        {
+            return match result {
+                Ok(response) => Ok((u16::try_from(response.status).unwrap_or(u16::MAX), response.location)),
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(Failure::eof()),
+                Err(error) => Err(Failure::dial(get, &error)),
+            };
+        }
+        Box::pin(self.send_over_tcp(get)).await
+    }
+
+    async fn send_over_tcp(&self, get: &Get<'_>) -> Result<(u16, Option<String>), Failure> {
+        let stream = TcpStream::connect((get.host.as_str(), get.real_port)).await;
+        let stream = stream.map_err(|error| Failure::dial(get, &error))?;
         // A probe is one small request, so Nagle's algorithm only adds latency.
         let _ = stream.set_nodelay(true);
         if !get.https {
@@ -95,40 +130,38 @@ enum Failure {
     Transport(String),
 }
 
-async fn exchange<S>(get: &Get, stream: S) -> Result<(u16, Option<String>), Failure>
+impl Failure {
+    fn dial(get: &Get<'_>, error: &io::Error) -> Self {
+        Self::Transport(format!("dial tcp {}: {}", join(&get.host, get.port), connect_error(error)))
+    }
+
+    fn eof() -> Self {
+        Self::Transport("EOF".to_owned())
+    }
+}
+
+async fn exchange<S>(get: &Get<'_>, stream: S) -> Result<(u16, Option<String>), Failure>
 where
     S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let transport = |error: hyper::Error| {
-        let cause = if error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() };
-        Failure::Transport(cause)
+        if error.is_incomplete_message() { Failure::eof() } else { Failure::Transport(error.to_string()) }
     };
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(transport)?;
     let connection_task = tokio::spawn(connection);
 
     // Close the connection when the probe ends, including on timeout.
     let _end = AbortOnDrop(connection_task.abort_handle());
-    let mut request = Request::get(get.target()).header("Accept", "*/*").header("Connection", "close");
-    let has_header = |name: &str| get.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
-    if !has_header("Host") {
-        request = request.header("Host", join(&get.host, get.port));
-    }
-    if !has_header("User-Agent") {
-        request = request.header("User-Agent", "kube-probe/1.36");
-    }
-
-    for (name, value) in &get.headers {
-        request = request.header(name, value);
-    }
-
+    let request =
+        get.all_headers().fold(Request::get(get.target()), |request, (name, value)| request.header(name, value));
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| Failure::Transport(error.to_string()))?;
     let response = sender.send_request(request).await.map_err(transport)?;
     let status = response.status().as_u16();
     let location = response.headers().get("Location").and_then(|value| value.to_str().ok()).map(str::to_owned);
     let mut body = response.into_body();
     let mut read = 0;
-    while let Some(Ok(frame)) = body.frame().await {
-        read += frame.data_ref().map_or(0, Bytes::len);
+    while let Some(frame) = body.frame().await {
+        read += frame.map_err(|_| Failure::eof())?.data_ref().map_or(0, Bytes::len);
         if read > BODY_BYTES_MAX {
             break;
         }
@@ -146,7 +179,7 @@ impl Drop for AbortOnDrop {
 }
 
 /// Returns the path of a same-host redirect. As upstream, other redirects are not followed and count as success.
-fn same_host(get: &Get, location: &str) -> Option<String> {
+fn same_host(get: &Get<'_>, location: &str) -> Option<String> {
     let uri: Uri = location.parse().ok()?;
     let is_same_host = match uri.authority() {
         None => true,
@@ -202,9 +235,9 @@ mod tests {
             real_port: port,
             https: false,
             path: "healthz".to_owned(),
-            headers: Vec::new(),
+            headers: &[],
         };
-        Client::new().get(get, Duration::from_millis(300)).await
+        Client::new().get(get, None, Duration::from_millis(300)).await
     }
 
     #[tokio::test]
@@ -215,6 +248,8 @@ mod tests {
         assert_eq!(check(broken).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
         let elsewhere = serve("HTTP/1.1 302 Found\r\nLocation: http://other/x\r\nContent-Length: 0\r\n\r\n").await;
         assert_eq!(check(elsewhere).await, Ok(()));
+        let cut_short = serve("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok").await;
+        assert_eq!(check(cut_short).await, Err("Get \"http://127.0.0.1:80/healthz\": EOF".to_owned()));
 
         let closed = { TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr().expect("exists").port() };
         let refused = "Get \"http://127.0.0.1:80/healthz\": dial tcp 127.0.0.1:80: connect: connection refused";

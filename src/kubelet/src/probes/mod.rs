@@ -5,13 +5,14 @@ mod http;
 mod prober;
 mod worker;
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::{Container, Probe};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 pub use prober::{Prober, Target};
-pub use worker::{ProbeConfig, run};
+pub use worker::{ProbeWorker, Schedule};
 
 /// The type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -25,6 +26,15 @@ pub enum ProbeKind {
 }
 
 impl ProbeKind {
+    /// Returns the container's probe of this type.
+    pub fn spec(self, container: &Container) -> Option<&Probe> {
+        match self {
+            Self::Startup => container.startup_probe.as_ref(),
+            Self::Readiness => container.readiness_probe.as_ref(),
+            Self::Liveness => container.liveness_probe.as_ref(),
+        }
+    }
+
     /// Returns the name used in events.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -50,7 +60,8 @@ pub struct Results(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    outcomes: RwLock<HashMap<(String, ProbeKind), Outcome>>,
+    /// By container ID, and indexed by [`ProbeKind`]. A Pod has few containers.
+    outcomes: RwLock<Vec<(String, [Option<Outcome>; 3])>>,
     changed: Notify,
 }
 
@@ -58,15 +69,19 @@ impl Results {
     /// Returns the latest result, or `None` if there is none yet.
     pub fn get(&self, container_id: &str, kind: ProbeKind) -> Option<Outcome> {
         let outcomes = self.0.outcomes.read();
-        if outcomes.is_empty() {
-            return None;
-        }
-        outcomes.get(&(container_id.to_owned(), kind)).copied()
+        outcomes.iter().find(|(id, _)| id == container_id).and_then(|(_, outcomes)| outcomes[kind as usize])
     }
 
     /// Stores a result. Returns whether it changed.
     pub fn set(&self, container_id: &str, kind: ProbeKind, outcome: Outcome) -> bool {
-        let new = self.0.outcomes.write().insert((container_id.to_owned(), kind), outcome) != Some(outcome);
+        let mut outcomes = self.0.outcomes.write();
+        let index = outcomes.iter().position(|(id, _)| id == container_id).unwrap_or_else(|| {
+            outcomes.push((container_id.to_owned(), [None; 3]));
+            outcomes.len() - 1
+        });
+        let new = outcomes[index].1[kind as usize].replace(outcome) != Some(outcome);
+        drop(outcomes);
+
         if new {
             self.0.changed.notify_waiters();
         }
@@ -75,7 +90,7 @@ impl Results {
 
     /// Drops all results of a container.
     pub fn forget(&self, container_id: &str) {
-        self.0.outcomes.write().retain(|(id, _), _| id != container_id);
+        self.0.outcomes.write().retain(|(id, _)| id != container_id);
     }
 
     /// Waits until a probe's result is `outcome`.

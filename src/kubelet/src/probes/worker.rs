@@ -3,132 +3,174 @@
 //! For the first period, and until its first success, a failed readiness or startup probe is retried after 5 ms, 10 ms,
 //! 20 ms and so on. These fast retries neither count as failures nor record events. A Pod thus becomes ready promptly
 //! instead of up to a period late.
+//!
+//! Later probes are aligned to the node's ticks, so that 10,000 of them cause only ten wake-ups per second.
 
 use std::{sync::Arc, time::Duration};
 
-use k8s_openapi::api::core::v1::{Pod, Probe};
-use tokio::time::{Instant, sleep};
+use k8s_openapi::api::core::v1::{Container, Pod, Probe};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
 
 use super::{
     Outcome, ProbeKind, Results,
-    prober::{Prober, Target},
+    prober::{ProbeResult, Target},
 };
 use crate::{
-    events::{Recorder, Severity},
-    pod::traits::PodExt,
+    context::Context,
+    events::Severity,
+    pod::{
+        traits::PodExt,
+        worker::{Mailbox, Snapshot},
+    },
 };
 
 const FAST_RETRY_INITIAL: Duration = Duration::from_millis(5);
 
-/// The configuration of a probe worker.
-pub struct ProbeConfig {
-    /// The Pod as it was when the container started.
-    pub pod: Arc<Pod>,
+/// The task of one probe.
+pub struct ProbeWorker {
+    /// The node's prober and event recorder.
+    pub context: Arc<Context>,
+    /// The source of the probe's spec, which is immutable. Holding the Pod itself would keep an outdated version alive.
+    pub snapshots: watch::Receiver<Snapshot>,
+    /// Woken when the result changes, and after the first attempt.
+    pub mailbox: Arc<Mailbox>,
+    /// The Pod's probe results.
+    pub results: Results,
     /// The container name.
     pub container: String,
-    /// The container ID.
-    pub container_id: String,
     /// The probe type.
     pub kind: ProbeKind,
-    /// The probe spec.
-    pub probe: Probe,
-    /// The default destination of network probes.
+    /// The container and its IP.
     pub target: Target,
-    /// How long the container has been running.
-    pub running_for: Duration,
-    /// Whether the container was adopted and nothing waits for the first result. The first probe is then jittered over
-    /// one period, so that a kubelet restart does not probe all Pods at once.
-    pub jitter_start: bool,
-    /// The jitter as a fraction of the period, in `0.0..1.0`.
-    pub jitter: f64,
+    /// The probe's timing and thresholds.
+    pub schedule: Schedule,
+    /// Dropped after the first attempt, which the Pod worker observes through a weak reference.
+    pub first_attempt: Option<Arc<()>>,
 }
 
-/// Probes until the future is dropped or the result is final. Calls `changed` when the result changes.
-pub async fn run(
-    config: ProbeConfig,
-    prober: Arc<Prober>,
-    results: Results,
-    recorder: Recorder,
-    changed: Arc<dyn Fn() + Send + Sync>,
-) {
-    let seconds = |value: Option<i32>, default: u64| {
-        Duration::from_secs(value.and_then(|value| u64::try_from(value).ok()).unwrap_or(default))
-    };
-    let period = seconds(config.probe.period_seconds, 10).max(Duration::from_secs(1));
-    let threshold =
-        |value: Option<i32>, default: u32| value.and_then(|value| u32::try_from(value).ok()).unwrap_or(default).max(1);
-    let (success_threshold, failure_threshold) =
-        (threshold(config.probe.success_threshold, 1), threshold(config.probe.failure_threshold, 3));
-    let delay = seconds(config.probe.initial_delay_seconds, 0).saturating_sub(config.running_for);
-    sleep(if config.jitter_start { delay + period.mul_f64(config.jitter) } else { delay }).await;
-    if config.kind != ProbeKind::Startup {
-        wait_for_start(&config, &results).await;
+/// When a probe runs, and how many equal results in a row count.
+pub struct Schedule {
+    delay: Duration,
+    period: Duration,
+    success_threshold: u32,
+    failure_threshold: u32,
+    is_jittered: bool,
+}
+
+impl Schedule {
+    /// `jitter` delays the first probe by that fraction of the period, so that a restarted kubelet does not probe all Pods at
+    /// once.
+    pub fn new(probe: &Probe, running_for: Duration, jitter: Option<f64>) -> Self {
+        let number = |value: Option<i32>, default| value.and_then(|value| u32::try_from(value).ok()).unwrap_or(default);
+        let period = Duration::from_secs(number(probe.period_seconds, 10).max(1).into());
+        let delay = Duration::from_secs(number(probe.initial_delay_seconds, 0).into()).saturating_sub(running_for);
+        Self {
+            delay: delay + period.mul_f64(jitter.unwrap_or(0.0)),
+            period,
+            success_threshold: number(probe.success_threshold, 1).max(1),
+            failure_threshold: number(probe.failure_threshold, 3).max(1),
+            is_jittered: jitter.is_some(),
+        }
     }
 
-    let (mut successes, mut failures) = (0, 0);
-    let mut fast_retry = (!config.jitter_start && config.kind != ProbeKind::Liveness)
-        .then(|| (Instant::now() + period, FAST_RETRY_INITIAL));
-    loop {
-        let start = Instant::now();
-        let result = prober.probe(&config).await;
-        let outcome = match &result {
-            Ok(Ok(())) => Outcome::Success,
-            Ok(Err(_)) | Err(_) => Outcome::Failure,
-        };
+    /// Returns whether the first attempt runs at once.
+    pub fn is_immediate(&self) -> bool {
+        self.delay.is_zero()
+    }
 
-        if outcome == Outcome::Failure
-            && let Some((deadline, retry_delay)) = &mut fast_retry
-            && Instant::now() + *retry_delay < *deadline
-        {
-            sleep(*retry_delay).await;
-            *retry_delay *= 2;
-            continue;
+    fn threshold(&self, outcome: Outcome) -> u32 {
+        match outcome {
+            Outcome::Success => self.success_threshold,
+            Outcome::Failure => self.failure_threshold,
         }
-
-        fast_retry = None;
-        match result {
-            Ok(Ok(())) => {}
-            Ok(Err(cause)) => {
-                let message = format!("{} probe failed: {cause}", config.kind.as_str());
-                recorder.container(&config.pod, &config.container, Severity::Warning, "Unhealthy", message);
-            }
-            Err(cause) => {
-                let message = format!("{} probe errored and resulted in unknown state: {cause}", config.kind.as_str());
-                recorder.container(&config.pod, &config.container, Severity::Warning, "Unhealthy", message);
-            }
-        }
-
-        let threshold_reached = match outcome {
-            Outcome::Success => {
-                (successes, failures) = (successes + 1, 0);
-                successes >= success_threshold
-            }
-            Outcome::Failure => {
-                (successes, failures) = (0, failures + 1);
-                failures >= failure_threshold
-            }
-        };
-
-        if threshold_reached {
-            if results.set(&config.container_id, config.kind, outcome) {
-                changed();
-            }
-            match (config.kind, outcome) {
-                // The container has either finished starting or is about to be restarted.
-                (ProbeKind::Startup, _) | (ProbeKind::Liveness, Outcome::Failure) => return,
-                _ => {}
-            }
-        }
-
-        sleep(period.saturating_sub(start.elapsed())).await;
     }
 }
 
-/// Waits for the startup probe, if there is one, to succeed.
-async fn wait_for_start(config: &ProbeConfig, results: &Results) {
-    let has_startup =
-        config.pod.find_container(&config.container).is_some_and(|(container, _)| container.startup_probe.is_some());
-    if has_startup {
-        results.wait_for(&config.container_id, ProbeKind::Startup, Outcome::Success).await;
+impl ProbeWorker {
+    /// Probes until the future is dropped or the result is final.
+    pub async fn run(mut self: Box<Self>) {
+        if !self.schedule.is_immediate() {
+            sleep(self.schedule.delay).await;
+        }
+        if self.kind != ProbeKind::Startup && self.has_startup_probe() {
+            self.results.wait_for(&self.target.container_id, ProbeKind::Startup, Outcome::Success).await;
+        }
+
+        let mut due = Instant::now();
+        let mut has_fast_retries = !self.schedule.is_jittered && self.kind != ProbeKind::Liveness;
+        let mut retry_delay = has_fast_retries.then_some(FAST_RETRY_INITIAL);
+        let mut streak = (Outcome::Success, 0_u32);
+        loop {
+            // Boxed, so that the task is small while it sleeps.
+            let result = Box::pin(self.attempt()).await;
+            let outcome = if matches!(result, Ok(Ok(()))) { Outcome::Success } else { Outcome::Failure };
+
+            retry_delay = retry_delay
+                .filter(|delay| outcome == Outcome::Failure && Instant::now() + *delay < due + self.schedule.period);
+            if let Some(delay) = retry_delay {
+                self.finish_attempt(false);
+                retry_delay = Some(delay * 2);
+                sleep(delay).await;
+                continue;
+            }
+
+            self.record_event(result);
+            streak = (outcome, if streak.0 == outcome { streak.1.saturating_add(1) } else { 1 });
+            let is_settled = streak.1 >= self.schedule.threshold(outcome);
+            let has_changed = is_settled && self.results.set(&self.target.container_id, self.kind, outcome);
+            self.finish_attempt(has_changed);
+
+            // The container has either finished starting or is about to be restarted.
+            let is_final =
+                matches!((self.kind, outcome), (ProbeKind::Startup, _) | (ProbeKind::Liveness, Outcome::Failure));
+            if is_settled && is_final {
+                return;
+            }
+
+            if std::mem::take(&mut has_fast_retries) {
+                due = Instant::now();
+            }
+            due = self.context.prober.next_tick((due + self.schedule.period).max(Instant::now()));
+            sleep_until(due).await;
+        }
     }
+
+    async fn attempt(&mut self) -> ProbeResult {
+        let pod = self.pod();
+        let container = find_container(&pod, &self.container);
+        let spec = container.and_then(|container| Some((container, self.kind.spec(container)?)));
+        let (container, probe) = spec.ok_or_else(|| format!("container {} is not in the pod", self.container))?;
+        self.context.prober.probe(probe, container, &mut self.target).await
+    }
+
+    fn finish_attempt(&mut self, has_changed: bool) {
+        if self.first_attempt.take().is_some() || has_changed {
+            self.mailbox.wake();
+        }
+    }
+
+    fn record_event(&self, result: ProbeResult) {
+        let kind = self.kind.as_str();
+        let message = match result {
+            Ok(Ok(())) => return,
+            Ok(Err(cause)) => format!("{kind} probe failed: {cause}"),
+            Err(cause) => format!("{kind} probe errored and resulted in unknown state: {cause}"),
+        };
+        self.context.recorder.container(&self.pod(), &self.container, Severity::Warning, "Unhealthy", message);
+    }
+
+    fn has_startup_probe(&self) -> bool {
+        find_container(&self.pod(), &self.container).is_some_and(|container| container.startup_probe.is_some())
+    }
+
+    fn pod(&self) -> Arc<Pod> {
+        self.snapshots.borrow().pod.clone()
+    }
+}
+
+fn find_container<'p>(pod: &'p Pod, name: &str) -> Option<&'p Container> {
+    pod.containers().iter().chain(pod.init_containers()).find(|container| container.name == name)
 }

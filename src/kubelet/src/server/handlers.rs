@@ -90,7 +90,7 @@ async fn remove_volume(State(api): ApiState, Path(name): Path<String>) -> Respon
 }
 
 async fn all_pods(State(api): ApiState) -> Response {
-    let items: Vec<Pod> = api.pods.all().into_iter().map(|snapshot| (*snapshot.pod).clone()).collect();
+    let items: Vec<Pod> = api.pods.all().iter().map(Snapshot::to_pod).collect();
     Json(json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})).into_response()
 }
 
@@ -177,7 +177,7 @@ fn find_log_container(snapshot: &Snapshot, container: &str, previous: bool) -> R
         return Err(HttpError(StatusCode::NOT_FOUND, message));
     }
     let bad_request = |message: String| HttpError(StatusCode::BAD_REQUEST, message);
-    let id = instance(pod, container, previous).map_err(bad_request)?;
+    let id = instance(&snapshot.to_pod(), container, previous).map_err(bad_request)?;
     let all = &snapshot.observed.containers;
     // Container IDs in the status are prefixed with the runtime name.
     let found = all.iter().find(|known| id.ends_with(&known.id));

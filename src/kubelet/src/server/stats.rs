@@ -95,7 +95,7 @@ pub(super) async fn summary(api: &Api) -> Result<Value, tonic::Status> {
     for snapshot in api.pods.all() {
         let pod = &snapshot.pod;
         let containers = by_pod.remove(pod.uid()).unwrap_or_default();
-        let start = pod.status.as_ref().and_then(|status| status.start_time.clone());
+        let start = snapshot.status().and_then(|status| status.start_time.clone());
         rendered.push(json!({
             "podRef": {"name": pod.name(), "namespace": pod.namespace(), "uid": pod.uid()},
             "startTime": start,

@@ -102,14 +102,14 @@ impl Mirrors {
     }
 
     /// Records a mirror Pod from an API response, unless the watch has delivered a newer version.
-    pub fn update_from_response(&self, mirror: Pod) {
+    pub fn update_from_response(&self, mirror: Arc<Pod>) {
         let version = |pod: &Pod| pod.metadata.resource_version.as_deref().and_then(|text| text.parse::<u64>().ok());
         let mut state = self.state.lock();
         if let Some(observed) = state.observed.get_mut(&key(&mirror))
             && observed.uid() == mirror.uid()
             && version(observed) < version(&mirror)
         {
-            *observed = Arc::new(mirror);
+            *observed = mirror;
         }
     }
 

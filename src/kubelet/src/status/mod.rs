@@ -14,7 +14,7 @@ mod write_backoff;
 
 pub use containers::seconds;
 pub use generate::{StatusInputs, WaitingReason, generate};
-pub use patch::status_patch;
+pub use patch::{is_reported, status_patch};
 pub use resize::{ResizeCondition, ResizeStatus};
 pub use write_backoff::WriteBackoff;
 

@@ -1,9 +1,22 @@
 //! Builds Pod status patches.
 
-use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use serde_json::{Map, Value, json};
 
 use super::resize;
+
+/// A cheap check that `pod` has the status `desired`. If it is true, [`status_patch`] returns `None`.
+pub fn is_reported(pod: &Pod, desired: &PodStatus) -> bool {
+    let Some(old) = &pod.status else { return false };
+    let [old_conditions, new_conditions] =
+        [old, desired].map(|status| status.conditions.as_deref().unwrap_or_default());
+    let is_obsolete = |old: &PodCondition| resize::TYPES.contains(&old.type_.as_str()) && !new_conditions.contains(old);
+    let other_fields = |status: &PodStatus| PodStatus { conditions: None, ..status.clone() };
+
+    new_conditions.iter().all(|condition| old_conditions.contains(condition))
+        && !old_conditions.iter().any(is_obsolete)
+        && other_fields(old) == other_fields(desired)
+}
 
 /// Returns the strategic merge patch from the status of `pod` to `desired`, or `None` if they do not differ.
 ///
@@ -14,7 +27,7 @@ pub fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };
-    let old = encode(&pod.status.clone().unwrap_or_default());
+    let old = pod.status.as_ref().map(encode).unwrap_or_default();
     let new = encode(desired);
     let mut fields = Map::new();
     for (name, value) in &new {

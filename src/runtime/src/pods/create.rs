@@ -12,6 +12,7 @@ use cri::{
     v1::{self, ContainerEventType as Event},
 };
 use images::{Entry, IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
+use runtime_ipc::service_env::ServiceEnv;
 use runtime_oci::ContainerSpec;
 use tonic::Status;
 
@@ -23,7 +24,7 @@ use super::{
 };
 use crate::{
     records::ContainerRecord,
-    spec::{SandboxContext, linux_image, wasm_spec},
+    spec::{SandboxContext, linux_image, wasm_spec, with_service_env},
     validation::check_container,
     workload::{Workload, linux_status, wasm_status},
 };
@@ -36,7 +37,7 @@ impl Pods {
     pub async fn create_container(
         self: &Arc<Self>,
         sandbox_id: &str,
-        config: v1::ContainerConfig,
+        mut config: v1::ContainerConfig,
     ) -> Result<String, Status> {
         self.check_serving()?;
         let sandbox = self.sandbox(sandbox_id)?;
@@ -57,6 +58,9 @@ impl Pods {
             let name = format!("{name}_{}_{}_{}_{attempt}", pod.name, pod.namespace, pod.uid);
             return Err(reserved("container", &name, existing.id()));
         }
+
+        let service_env = self.service_envs.resolve(&mut config.annotations);
+        let service_env = service_env.map_err(|error| Status::failed_precondition(error.to_string()))?;
 
         let id = self.generate_id();
         let image_guard = self.protect_images(&id, &config);
@@ -93,8 +97,13 @@ impl Pods {
                 pods.mount_images(&dir, &mut config, userns.as_ref().map(PodUserNamespace::id_mapping))
             });
             let workload = images.and_then(|()| match image {
-                ResolvedImage::Linux(image) => pods.create_linux(&sandbox, &id, &config, &image, network, log_path),
-                ResolvedImage::Wasm(image) => pods.create_wasm(&sandbox, &id, config, image, network, log_path),
+                ResolvedImage::Linux(image) => {
+                    config.envs = with_service_env(std::mem::take(&mut config.envs), &service_env);
+                    pods.create_linux(&sandbox, &id, &config, &image, network, log_path)
+                }
+                ResolvedImage::Wasm(image) => {
+                    pods.create_wasm(&sandbox, &id, (config, service_env), image, network, log_path)
+                }
             });
             let container_result = workload.and_then(|workload| {
                 pods.records.create_container(sandbox.id(), &record).map_err(failed)?;
@@ -129,7 +138,7 @@ impl Pods {
         &self,
         sandbox: &Sandbox,
         id: &str,
-        config: v1::ContainerConfig,
+        (config, service_env): (v1::ContainerConfig, ServiceEnv),
         image: WasmImage,
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
@@ -144,6 +153,7 @@ impl Pods {
             network: self.guest_namespace(sandbox, network),
             dir: self.records.container_dir(sandbox.id(), id),
             log_path,
+            service_env,
         };
         let spec = wasm_spec(id, config, image, context).map_err(Status::invalid_argument)?;
         self.wasm.create(spec).map(|container| Workload::Wasm(container.into())).map_err(wasm_status)

@@ -12,6 +12,7 @@ mod image_usage;
 mod image_volumes;
 mod metrics;
 mod network;
+mod probes;
 mod recovery;
 mod sandboxes;
 mod stats;
@@ -38,6 +39,7 @@ use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
 use cri::v1;
 use network::{Datapath, HostPortListeners, IpAllocator, NetworkMode};
 use parking_lot::Mutex;
+use runtime_ipc::service_env;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;
 use table::Table;
@@ -93,6 +95,7 @@ pub struct Pods {
     table: Mutex<Table>,
     /// The image IDs of containers that are being created and are not in the table yet.
     creating: Mutex<HashMap<String, Vec<String>>>,
+    service_envs: service_env::Versions,
     pub(crate) events: Events,
     /// The result of the last [`Self::check_capacity`]. Empty if there was no shortage.
     shortage_reason: watch::Sender<&'static str>,
@@ -211,6 +214,7 @@ impl Pods {
             ips: IpAllocator::default(),
             table: Mutex::default(),
             creating: Mutex::default(),
+            service_envs: Default::default(),
             events: Events::default(),
             shortage_reason: watch::Sender::default(),
             shutdown: CancellationToken::new(),

@@ -89,6 +89,12 @@ impl Pods {
         self.events.publish(|| self.snapshot(id, sandbox, event_type));
     }
 
+    /// Returns one event per sandbox. Each is built when the iterator reaches it.
+    pub(crate) fn initial_events(self: Arc<Self>) -> impl ExactSizeIterator<Item = v1::ContainerEventResponse> {
+        let sandboxes = self.all_sandboxes().into_iter();
+        sandboxes.map(move |sandbox| self.snapshot(sandbox.id(), &sandbox, ContainerEventType::ContainerCreatedEvent)())
+    }
+
     /// Captures the state of a Pod, and returns a function that builds the event from it.
     fn snapshot(
         &self,

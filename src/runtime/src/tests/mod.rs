@@ -9,6 +9,7 @@ mod capacity;
 mod commands;
 mod databases;
 mod density;
+mod extensions;
 mod http;
 mod kernel_datapath;
 mod limits;

@@ -9,6 +9,7 @@ use std::{
 };
 
 use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
+use runtime_ipc::service_env::ServiceEnv;
 use rustix::{fs::OFlags, io::Errno};
 
 use super::{Error, VALUE_BYTES_MAX};
@@ -26,6 +27,7 @@ const KEY_BYTES_MAX: usize = 253;
 pub(super) struct Sources {
     host: Arc<dyn Host>,
     env: BTreeMap<String, String>,
+    service_env: ServiceEnv,
     /// In order of decreasing precedence.
     dirs: Vec<PathBuf>,
 }
@@ -47,7 +49,7 @@ impl Sources {
         }
 
         dirs.reverse();
-        Ok(Self { host, env: context.env.iter().cloned().collect(), dirs })
+        Ok(Self { host, env: context.env.iter().cloned().collect(), service_env: context.service_env.clone(), dirs })
     }
 
     /// Returns whether the other methods block.
@@ -60,7 +62,7 @@ impl Sources {
     }
 
     pub(super) fn env(&self, name: &str) -> Option<String> {
-        self.env.get(name).cloned()
+        self.env.get(name).cloned().or_else(|| self.service_env.get(name).map(str::to_owned))
     }
 
     pub(super) fn file(&self, key: &str) -> Result<Option<String>, Error> {
@@ -79,7 +81,7 @@ impl Sources {
 
     /// Returns every key and value. Files that cannot be strings, such as a Secret's keystore, are left out.
     pub(super) fn all(&self) -> Result<BTreeMap<String, String>, Error> {
-        let mut values = self.env.clone();
+        let mut values: BTreeMap<_, _> = self.service_env.merged(&[]).into_iter().chain(self.env.clone()).collect();
         let mut charge = self.new_charge();
         for path in self.dirs.iter().rev() {
             let failed = |source| Error::Read { path: path.clone(), source };

@@ -5,7 +5,7 @@ use tokio::sync::watch;
 use super::{Eviction, Snapshot, Worker};
 use crate::{
     events::Severity,
-    pod::{admission::AdmissionRejection, operations::OperationResult, traits::PodExt},
+    pod::{admission::AdmissionRejection, operations::OperationResult},
 };
 
 /// The result of admitting a Pod. The default means admitted, now or before a kubelet restart.
@@ -33,7 +33,7 @@ impl Worker {
         self.spawn(async move {
             for mut other in predecessors {
                 // A closed channel means that the worker has finished, so its Pod has terminated too.
-                let _ = other.wait_for(|snapshot| snapshot.pod.is_terminal()).await;
+                let _ = other.wait_for(Snapshot::is_terminal).await;
             }
             OperationResult::PredecessorsTerminated
         });

@@ -10,6 +10,8 @@
 //! A sync examines the current state, decides with [`compute_pod_actions`](super::actions), and spawns the necessary
 //! operations without waiting for them. At most one operation of a kind runs per target, and each result triggers
 //! another sync. Input is handled while operations run, so a deletion aborts them immediately.
+//!
+//! An idle worker holds no timer and no copy of its Pod. [`transition`] paces the workers when many are busy.
 
 mod admission;
 mod disk;
@@ -18,9 +20,11 @@ mod mailbox;
 mod network_policy;
 mod probes;
 mod resize;
+mod snapshot;
 mod status;
 mod sync;
 mod termination;
+mod transition;
 
 use std::{
     borrow::Cow,
@@ -29,39 +33,31 @@ use std::{
     time::Duration,
 };
 
+use futures::future::OptionFuture;
 use jiff::Timestamp;
-use k8s_openapi::{
-    api::core::v1::{Pod, PodStatus},
-    apimachinery::pkg::apis::meta::v1::Time,
+use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::Time};
+use tokio::{
+    sync::watch,
+    task::{JoinError, JoinSet},
+    time::Instant,
 };
-use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tracing::{Instrument, Span};
 
 pub use admission::AdmissionResult;
 pub use mailbox::{Eviction, Mailbox, RuntimeUpdate};
+pub use snapshot::{Observer, Snapshot};
 
-use self::{disk::Disk, network_policy::Enforcement, probes::ProbeTask, resize::Resize, termination::Stage};
+use self::{
+    disk::Disk, network_policy::Enforcement, probes::ProbeTask, resize::Resize, status::Status, termination::Stage,
+    transition::Transition,
+};
 use super::{
     objects::{PodObjects, References},
-    observed_pod::{ObservedPod, Phase},
+    observed_pod::{ObservedContainer, ObservedPod, Phase},
     operations::{self, ObjectWatches, OperationResult},
     traits::PodExt,
 };
-use crate::{
-    context::Context,
-    probes::Results,
-    status::{WaitingReason, WriteBackoff},
-    volumes::PodVolumes,
-};
-
-/// The state of a Pod as published to the rest of the kubelet.
-#[derive(Debug, Clone)]
-pub struct Snapshot {
-    /// The API object with the kubelet's latest computed status.
-    pub pod: Arc<Pod>,
-    /// The state in the runtime.
-    pub observed: Arc<ObservedPod>,
-}
+use crate::{backoff::Backoff, context::Context, probes::Results, status::WaitingReason, volumes::PodVolumes};
 
 /// Drives one Pod from admission to cleanup.
 pub struct Worker {
@@ -69,14 +65,14 @@ pub struct Worker {
     mailbox: Arc<Mailbox>,
     snapshot: watch::Sender<Snapshot>,
     pod: Arc<Pod>,
-    observed: ObservedPod,
+    observed: Arc<ObservedPod>,
+    transition: Option<Box<Transition>>,
     /// IDs of containers that were running before this kubelet started.
     adopted: HashSet<String>,
     /// IDs of containers abandoned before they ran. The exit events caused by removing them are ignored.
     abandoned: HashSet<String>,
     results: Results,
-    probes: HashMap<String, Vec<ProbeTask>>,
-    references: References,
+    probes: Vec<ProbeTask>,
     watched: Arc<ObjectWatches>,
     operations: JoinSet<OperationResult>,
     stage: Stage,
@@ -94,6 +90,8 @@ pub struct Worker {
     restarting: HashSet<String>,
     /// The earliest retry and the failure count, by container name.
     retries: HashMap<String, (Instant, u32)>,
+    /// The restart backoff, by container name and hash.
+    restarts: Backoff<String>,
     waiting: HashMap<String, WaitingReason>,
     resize: Resize,
     /// Whether other Pods must terminate before this one starts.
@@ -132,17 +130,6 @@ enum Image {
     Ready(String),
 }
 
-#[derive(Default)]
-struct Status {
-    busy: bool,
-    not_before: Option<Instant>,
-    failures: u32,
-    /// The patch in flight and the status that it applies to.
-    sent: Option<(serde_json::Value, Option<PodStatus>)>,
-    write_backoff: WriteBackoff,
-    last: Option<PodStatus>,
-}
-
 /// The time of the next sync: the earliest of all requested deadlines.
 #[derive(Default)]
 struct NextSync(Option<Instant>);
@@ -158,14 +145,16 @@ impl NextSync {
 }
 
 impl Worker {
-    /// Creates the worker for `pod`, adopting the containers in `observed`.
+    /// Creates the worker for `pod`, adopting the containers in `observed`. It drops `stale_status` once it has verified or
+    /// corrected the Pod's status.
     pub fn new(
         context: Arc<Context>,
         pod: Arc<Pod>,
         mut observed: ObservedPod,
         mailbox: Arc<Mailbox>,
         admission: AdmissionResult,
-    ) -> Self {
+        stale_status: Option<watch::Receiver<()>>,
+    ) -> Box<Self> {
         observed.containers.iter_mut().for_each(|container| container.message_read = container.phase != Phase::Exited);
         let adopted = observed.alive().map(|container| container.id.clone()).collect();
         let (resize, pod) = Resize::restore(&pod);
@@ -173,19 +162,20 @@ impl Worker {
             context.allocations.allocate(&pod);
         }
 
-        let snapshot = Snapshot { pod: pod.clone(), observed: Arc::new(observed.clone()) };
+        let observed = Arc::new(observed);
+        let snapshot = Snapshot::new(pod.clone(), observed.clone());
         let first_seen = context.config.clock.now();
-        let mut worker = Self {
+        let mut worker = Box::new(Self {
             context,
             mailbox,
             snapshot: watch::Sender::new(snapshot),
             pod,
             observed,
+            transition: None,
             adopted,
             abandoned: HashSet::new(),
             results: Results::default(),
-            probes: HashMap::new(),
-            references: References::default(),
+            probes: Vec::new(),
             watched: Arc::default(),
             operations: JoinSet::new(),
             stage: Stage::Running,
@@ -200,6 +190,7 @@ impl Worker {
             killing: HashSet::new(),
             restarting: HashSet::new(),
             retries: HashMap::new(),
+            restarts: Backoff::default(),
             waiting: HashMap::new(),
             resize,
             awaits_predecessors: false,
@@ -207,10 +198,11 @@ impl Worker {
             rejected: false,
             disruption: None,
             reclaim_requested: false,
-            status: Status::default(),
+            status: Status::new(stale_status),
             first_seen,
             deleted: false,
-        };
+        });
+        worker.begin_transition(transition::Kind::Start);
         worker.apply_admission(admission);
         worker.watch_references();
         worker.restore_probe_results();
@@ -220,35 +212,36 @@ impl Worker {
         worker
     }
 
-    /// Subscribes to the Pod's published state.
-    pub fn snapshot(&self) -> watch::Receiver<Snapshot> {
-        self.snapshot.subscribe()
-    }
-
     /// Syncs the Pod until it has been removed from the node.
-    pub async fn run(mut self) {
+    pub async fn run(mut self: Box<Self>) {
         loop {
             let next_sync = self.sync_span().in_scope(|| self.sync());
             if matches!(self.stage, Stage::Removed) {
                 return self.release_ips();
             }
 
-            let sleeping = async {
-                match next_sync.0 {
-                    Some(deadline) => tokio::time::sleep_until(deadline).await,
-                    None => std::future::pending().await,
-                }
-            };
-
+            let sleeping = OptionFuture::from(next_sync.0.map(|deadline| Box::pin(tokio::time::sleep_until(deadline))));
             tokio::select! {
                 () = self.mailbox.arrived() => {}
-                Some(result) = self.operations.join_next() => match result {
-                    Ok(result) => self.sync_span().in_scope(|| self.handle_result(result)),
-                    Err(error) if error.is_panic() => tracing::error!(%error, pod = self.pod.display(), "pod operation panicked"),
-                    Err(_aborted) => {}
-                },
-                () = sleeping => {}
+                Some(result) = self.operations.join_next() => self.handle_results(result),
+                () = transition::granted(&mut self.transition) => {}
+                () = self.status.ticket.granted() => {}
+                Some(()) = sleeping => {}
             }
+        }
+    }
+
+    /// Handles `first` and all other results that are ready, so that they share one sync.
+    fn handle_results(&mut self, first: Result<OperationResult, JoinError>) {
+        let _span = self.sync_span().entered();
+        let mut next = Some(first);
+        while let Some(result) = next {
+            match result {
+                Ok(result) => self.handle_result(result),
+                Err(error) if error.is_panic() => tracing::error!(%error, "pod operation panicked"),
+                Err(_aborted) => {}
+            }
+            next = self.operations.try_join_next();
         }
     }
 
@@ -268,14 +261,28 @@ impl Worker {
         self.take_mail();
         self.read_termination_messages();
         self.sync_network_policy(&mut next_sync);
-        match self.stage {
-            Stage::Running => self.sync_running(&mut next_sync),
-            _ => self.sync_terminating(&mut next_sync),
+        if self.acquire_slot() {
+            match self.stage {
+                Stage::Running => self.sync_running(&mut next_sync),
+                _ => self.sync_terminating(&mut next_sync),
+            }
         }
+
         self.manage_probes();
+        self.advance_transition(&mut next_sync);
         self.report(&mut next_sync);
         self.publish();
+        if self.operations.is_empty() {
+            self.shrink();
+        }
         next_sync
+    }
+
+    /// Frees the spare capacity that starting the Pod has left.
+    fn shrink(&mut self) {
+        self.images.shrink_to_fit();
+        self.starting.shrink_to_fit();
+        self.probes.shrink_to_fit();
     }
 
     fn take_mail(&mut self) {
@@ -297,9 +304,14 @@ impl Worker {
 
         for update in mail.runtime_updates {
             match update {
-                RuntimeUpdate::Event(event) => self.observed.merge_event(&event, self.stage_is_running()),
+                RuntimeUpdate::Event(event) => {
+                    let should_run = self.stage_is_running();
+                    self.observed_mut().merge_event(&event, should_run);
+                }
                 RuntimeUpdate::Listed(observed) => {
-                    self.observed.replace(*observed);
+                    let running = self.running_containers();
+                    self.observed_mut().replace(*observed);
+                    self.restore_lost_containers(running);
                     // The runtime has reconnected. Immediately retry whatever failed while it was down.
                     self.sandbox.not_before = None;
                     self.retries.retain(|_, (_, failures)| *failures > 0);
@@ -307,7 +319,9 @@ impl Worker {
             }
         }
 
-        self.abandoned.iter().for_each(|id| self.observed.forget_container(id));
+        if self.observed.containers.iter().any(|container| self.abandoned.contains(&container.id)) {
+            Arc::make_mut(&mut self.observed).containers.retain(|container| !self.abandoned.contains(&container.id));
+        }
         if mail.objects_changed {
             self.volumes.stale = true;
             self.volumes.not_before = None;
@@ -316,6 +330,10 @@ impl Worker {
 
     /// Stores a version of the Pod from the API server, unless it is older than the current one.
     fn update_pod(&mut self, pod: Arc<Pod>) {
+        if Arc::ptr_eq(&pod, &self.pod) && self.resize.is_settled() {
+            return;
+        }
+
         let version = |pod: &Pod| pod.metadata.resource_version.as_deref().and_then(|text| text.parse::<u64>().ok());
         if let (Some(old), Some(new)) = (version(&self.pod), version(&pod))
             && new < old
@@ -333,7 +351,6 @@ impl Worker {
         }
         if spec_changed {
             self.watch_references();
-            self.resize.record_allocation(&self.pod);
         }
 
         let uses_downward_api = |pod: &Pod| {
@@ -354,7 +371,7 @@ impl Worker {
 
     fn watch_references(&mut self) {
         let references = References::of(&self.pod);
-        if references == self.references {
+        if self.watched.covers_exactly(&references) {
             return;
         }
 
@@ -379,7 +396,6 @@ impl Worker {
                 .collect(),
         });
 
-        self.references = references;
         self.volumes.stale = self.volumes.busy;
 
         // The next container to start may need the new objects.
@@ -393,7 +409,7 @@ impl Worker {
                 match outcome {
                     Ok(sandbox) => {
                         self.sandbox.failures = 0;
-                        self.observed.merge_sandbox(sandbox);
+                        self.observed_mut().merge_sandbox(sandbox);
                     }
                     Err(status) => {
                         let delay =
@@ -413,9 +429,9 @@ impl Worker {
                 self.killing.remove(&id);
                 match outcome {
                     Ok(Some(container)) => {
-                        self.observed.merge_container(container);
+                        self.observed_mut().merge_container(container);
                     }
-                    Ok(None) => self.observed.forget_container(&id),
+                    Ok(None) => self.observed_mut().forget_container(&id),
                     Err(status) => {
                         tracing::warn!(%status, pod = self.pod.display(), "failed to stop container");
                     }
@@ -438,34 +454,34 @@ impl Worker {
         matches!(self.stage, Stage::Running)
     }
 
-    fn publish(&self) {
-        self.snapshot.send_if_modified(|snapshot| {
-            let new_observed = *snapshot.observed != self.observed;
-            if new_observed {
-                snapshot.observed = Arc::new(self.observed.clone());
-            }
-
-            let status = self.status.last.as_ref();
-            let new_pod = status.is_some() && snapshot.pod.status.as_ref() != status
-                || snapshot.pod.metadata != self.pod.metadata
-                || snapshot.pod.spec != self.pod.spec;
-            if new_pod {
-                let pod = Pod { status: status.cloned().or_else(|| self.pod.status.clone()), ..(*self.pod).clone() };
-                snapshot.pod = Arc::new(pod);
-            }
-            new_observed || new_pod
-        });
-    }
-
     /// Reads the termination messages of newly exited containers.
     fn read_termination_messages(&mut self) {
-        for container in &mut self.observed.containers {
-            if container.phase == Phase::Exited && !container.message_read {
-                container.message_read = true;
-                if let Some(message) = crate::logs::termination_message(container) {
-                    container.message = message;
-                }
+        let is_unread = |container: &ObservedContainer| container.phase == Phase::Exited && !container.message_read;
+        if !self.observed.containers.iter().any(is_unread) {
+            return;
+        }
+
+        for container in self.observed_mut().containers.iter_mut().filter(|container| is_unread(container)) {
+            container.message_read = true;
+            if let Some(message) = crate::logs::termination_message(container) {
+                container.message = message;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::probes::ProbeWorker;
+
+    fn size_of_future<A, F: Future>(_: fn(A) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    #[test]
+    fn idle_tasks_are_small() {
+        let sizes = [size_of::<Worker>(), size_of_future(Worker::run), size_of_future(ProbeWorker::run)];
+        assert!(sizes[0] <= 1_700 && sizes[1] <= 320 && sizes[2] <= 384, "{sizes:?}");
     }
 }

@@ -33,6 +33,10 @@ impl Worker {
             || self.enforcement.as_ref().is_some_and(|enforcement| enforcement.in_force)
     }
 
+    pub(super) fn is_awaiting_network_policy(&self) -> bool {
+        self.enforcement.as_ref().is_some_and(|enforcement| enforcement.busy)
+    }
+
     pub(super) fn sync_network_policy(&mut self, next_sync: &mut NextSync) {
         let Some(hook) = self.context.config.network_policy.clone() else { return };
         let sandbox = self.observed.sandbox().filter(|sandbox| sandbox.ready && !sandbox.ips.is_empty());

@@ -1,19 +1,27 @@
 //! Starts and stops the probe tasks of a Pod's containers.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use k8s_openapi::api::core::v1::Container;
 
 use super::{Worker, termination::Stage};
 use crate::{
     pod::{
-        observed_pod::Phase,
+        observed_pod::{ObservedContainer, Phase},
         traits::{PodExt, is_sidecar},
     },
-    probes::{Outcome, ProbeConfig, ProbeKind, Target, run},
+    probes::{Outcome, ProbeKind, ProbeWorker, Schedule, Target},
 };
 
 /// A running probe, aborted on drop.
 pub(super) struct ProbeTask {
+    pub container_id: String,
     kind: ProbeKind,
+    /// Alive while a first attempt without delay has not finished.
+    first_attempt: Weak<()>,
     task: tokio::task::AbortHandle,
 }
 
@@ -44,86 +52,90 @@ impl Worker {
 
     /// Stops all but the readiness probes. A terminating Pod may keep serving for as long as it is ready.
     pub(super) fn stop_non_readiness_probes(&mut self) {
-        self.probes.values_mut().for_each(|probes| probes.retain(|probe| probe.kind == ProbeKind::Readiness));
+        self.probes.retain(|probe| probe.kind == ProbeKind::Readiness);
+    }
+
+    /// Returns whether a probe that decides the Pod's readiness is about to have its first result.
+    pub(super) fn is_awaiting_first_probe(&self) -> bool {
+        let is_starting_up = |id: &str| {
+            self.probes.iter().any(|probe| probe.kind == ProbeKind::Startup && probe.container_id == id)
+                && self.results.get(id, ProbeKind::Startup) != Some(Outcome::Success)
+        };
+        self.probes.iter().filter(|probe| probe.first_attempt.strong_count() > 0).any(|probe| match probe.kind {
+            ProbeKind::Startup => true,
+            ProbeKind::Readiness => !is_starting_up(&probe.container_id),
+            ProbeKind::Liveness => false,
+        })
     }
 
     /// Starts probes for running containers and stops those of containers that are no longer running.
     pub(super) fn manage_probes(&mut self) {
-        let running = |id: &str| {
+        let is_running = |id: &str| {
             self.observed.containers.iter().any(|container| container.id == id && container.phase == Phase::Running)
         };
-        let ended: Vec<String> = self.probes.keys().filter(|id| !running(id)).cloned().collect();
-        for id in ended {
-            self.probes.remove(&id);
-            self.results.forget(&id);
+        for ended in self.probes.extract_if(.., |probe| !is_running(&probe.container_id)) {
+            self.results.forget(&ended.container_id);
         }
-
-        let Some(sandbox) = self.observed.sandbox().filter(|_| matches!(self.stage, Stage::Running)) else { return };
-        let ip = if self.pod.is_host_network() {
-            self.context.config.node_ip.to_string()
-        } else {
-            sandbox.ips.first().cloned().unwrap_or_default()
-        };
+        if !matches!(self.stage, Stage::Running) || self.defers_probes() {
+            return;
+        }
 
         let sidecars = self.pod.init_containers().iter().filter(|container| is_sidecar(container));
         for container in self.pod.containers().iter().chain(sidecars) {
-            let probes = [
-                (ProbeKind::Startup, &container.startup_probe),
-                (ProbeKind::Readiness, &container.readiness_probe),
-                (ProbeKind::Liveness, &container.liveness_probe),
-            ];
-            if probes.iter().all(|(_, probe)| probe.is_none()) {
-                continue;
-            }
-
             let Some(current) = self.observed.current(&container.name) else { continue };
             if current.phase != Phase::Running
                 || self.starting.contains(&container.name)
-                || self.probes.contains_key(&current.id)
                 || self.killing.contains(&current.id)
+                || self.probes.iter().any(|probe| probe.container_id == current.id)
             {
                 continue;
             }
 
-            let now = i64::try_from(self.context.config.clock.now().as_nanosecond()).unwrap_or(i64::MAX);
-            let running_for = Duration::from_nanos(u64::try_from(now - current.started_at).unwrap_or(0));
-            let tasks = probes.into_iter().filter_map(|(kind, probe)| {
-                let started = kind == ProbeKind::Startup
-                    && self.results.get(&current.id, ProbeKind::Startup) == Some(Outcome::Success);
-                let probe = probe.clone().filter(|_| !started)?;
-
-                // Without an API server there may be no previous result. The Pod gets no Service traffic until there is
-                // one, so the first probe must not be delayed.
-                let is_known = kind == ProbeKind::Liveness || self.results.get(&current.id, kind).is_some();
-                let mut random = [0];
-                self.context.config.entropy.fill(&mut random);
-
-                let config = ProbeConfig {
-                    pod: self.pod.clone(),
-                    container: container.name.clone(),
-                    container_id: current.id.clone(),
-                    kind,
-                    probe,
-                    target: Target { ip: ip.clone() },
-                    running_for,
-                    jitter_start: is_known && self.adopted.contains(&current.id),
-                    jitter: f64::from(random[0]) / 256.0,
-                };
-
-                let mailbox = self.mailbox.clone();
-                let changed: Arc<dyn Fn() + Send + Sync> = Arc::new(move || mailbox.wake());
-                let context = &self.context;
-                let task = tokio::spawn(run(
-                    config,
-                    context.prober.clone(),
-                    self.results.clone(),
-                    context.recorder.clone(),
-                    changed,
-                ));
-                Some(ProbeTask { kind, task: task.abort_handle() })
-            });
-            let tasks: Vec<ProbeTask> = tasks.collect();
-            self.probes.insert(current.id.clone(), tasks);
+            for kind in [ProbeKind::Startup, ProbeKind::Readiness, ProbeKind::Liveness] {
+                let task = self.start_probe(container, current, kind);
+                self.probes.extend(task);
+            }
         }
+    }
+
+    /// Returns `None` if the container has no such probe, or no longer needs it.
+    fn start_probe(&self, container: &Container, current: &ObservedContainer, kind: ProbeKind) -> Option<ProbeTask> {
+        let spec = kind.spec(container)?;
+        let known = self.results.get(&current.id, kind);
+        if kind == ProbeKind::Startup && known == Some(Outcome::Success) {
+            return None;
+        }
+
+        // Without an API server there may be no previous result. The Pod gets no Service traffic until there is one, so the
+        // first probe must not be delayed.
+        let is_known = kind == ProbeKind::Liveness || known.is_some();
+        let jitter = (is_known && self.adopted.contains(&current.id)).then(|| {
+            let mut random = [0];
+            self.context.config.entropy.fill(&mut random);
+            f64::from(random[0]) / 256.0
+        });
+        let now = i64::try_from(self.context.config.clock.now().as_nanosecond()).unwrap_or(i64::MAX);
+        let running_for = Duration::from_nanos(u64::try_from(now - current.started_at).unwrap_or(0));
+        let schedule = Schedule::new(spec, running_for, jitter);
+
+        let ip = match self.pod.is_host_network() {
+            true => self.context.config.node_ip.to_string(),
+            false => self.observed.sandbox()?.ips.first().cloned().unwrap_or_default(),
+        };
+        let worker = Box::new(ProbeWorker {
+            context: self.context.clone(),
+            snapshots: self.snapshot(),
+            mailbox: self.mailbox.clone(),
+            results: self.results.clone(),
+            container: container.name.clone(),
+            kind,
+            target: Target { container_id: current.id.clone(), ip, in_runtime: self.context.extensions.lock().probes },
+            first_attempt: schedule.is_immediate().then(Arc::default),
+            schedule,
+        });
+
+        let first_attempt = worker.first_attempt.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let task = tokio::spawn(worker.run()).abort_handle();
+        Some(ProbeTask { container_id: current.id.clone(), kind, first_attempt, task })
     }
 }

@@ -24,7 +24,7 @@ use crate::{
         observed_pod::Phase,
         operations::{self, OperationResult, PodResize, ResizeResult, max_limits},
         resize::{ResizeAction, event_message, resize_action, with_resources},
-        resources::{self, PodResources, inherited, requests},
+        resources::{self, PodResources, inherited},
         traits::{PodExt, is_sidecar},
     },
     quantity,
@@ -35,8 +35,6 @@ use crate::{
 pub(super) struct Resize {
     /// The desired Pod, while its resources are not yet allocated.
     desired: Option<Arc<Pod>>,
-    /// The Pod's allocated requests.
-    pub allocated: Option<BTreeMap<String, Quantity>>,
     /// The applied resources by container name, including limits inherited from the Pod.
     pub applied: HashMap<String, ResourceRequirements>,
     /// The resources applied to the Pod cgroup.
@@ -61,14 +59,12 @@ impl Resize {
         let desired = allocated.is_some().then(|| pod.clone());
         let pod = allocated.unwrap_or_else(|| pod.clone());
         let applied = applied.into_iter().map(|(name, own)| (name, inherited(&pod, &own))).collect();
-        let mut resize = Self { desired, applied, pod_resources: PodResources::of(&pod), ..Self::default() };
-        resize.record_allocation(&pod);
-        (resize, pod)
+        (Self { desired, applied, pod_resources: PodResources::of(&pod), ..Self::default() }, pod)
     }
 
-    /// Records the Pod's current requests as allocated.
-    pub fn record_allocation(&mut self, pod: &Pod) {
-        self.allocated = resources::to_resource_list(&requests(pod));
+    /// Returns whether no resize awaits allocation.
+    pub fn is_settled(&self) -> bool {
+        self.desired.is_none()
     }
 }
 
@@ -160,7 +156,6 @@ impl Worker {
                 let message = event_message("started", &desired, generation, "");
                 recorder.pod(&desired, Severity::Normal, "ResizeStarted", message);
                 self.resize.desired = None;
-                self.resize.record_allocation(&desired);
                 self.pod = desired;
             }
             Err(ResizeRejection { reason, message }) => {

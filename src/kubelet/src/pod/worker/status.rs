@@ -1,17 +1,50 @@
-//! Reports the Pod's status as soon as it changes, with one request in flight at a time.
+//! Reports the Pod's status, with one request in flight at a time.
+
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use std::sync::Arc;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 use super::{NextSync, Worker, hooks};
 use crate::{
     pod::{
         operations::{self, OperationResult},
+        resources::{requests, to_resource_list},
         traits::PodExt,
     },
-    status::{StatusInputs, generate, status_patch},
+    status::{StatusInputs, WriteBackoff, generate, is_reported, status_patch},
+    throttle::Ticket,
 };
+
+#[derive(Default)]
+pub(super) struct Status {
+    /// The latest status, while it differs from the API server's.
+    pub unreported: Option<Arc<PodStatus>>,
+    /// Held from before the patch is computed until its response.
+    pub ticket: Ticket,
+    /// The patch in flight and the Pod that it applies to.
+    sent: Option<Arc<(serde_json::Value, Arc<Pod>)>>,
+    not_before: Option<Instant>,
+    failures: u32,
+    write_backoff: WriteBackoff,
+    /// Held while the API server may still have an earlier kubelet's readiness.
+    stale: Option<watch::Receiver<()>>,
+}
+
+impl Status {
+    pub fn new(stale: Option<watch::Receiver<()>>) -> Self {
+        Self { stale, ..Self::default() }
+    }
+
+    pub fn is_writing(&self) -> bool {
+        self.sent.is_some()
+    }
+
+    /// Forgets the patch in flight, whose operation was aborted.
+    pub fn abort_write(&mut self) {
+        (self.sent, self.ticket) = (None, Ticket::Unused);
+    }
+}
 
 impl Worker {
     /// Computes the Pod's current status.
@@ -21,6 +54,7 @@ impl Worker {
         let runtime_name = self.context.runtime_name.load();
         let node = self.context.node.load();
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
+        let allocated = to_resource_list(&requests(&self.pod));
         generate(
             &self.pod,
             &StatusInputs {
@@ -28,7 +62,7 @@ impl Worker {
                 probe: &probe,
                 waiting: &self.waiting,
                 restarting: &self.restarting,
-                allocated: self.resize.allocated.as_ref(),
+                allocated: allocated.as_ref(),
                 applied: &self.resize.applied,
                 pod_resources: &self.resize.pod_resources.status,
                 resizing: &self.resize.state,
@@ -50,40 +84,58 @@ impl Worker {
     }
 
     pub(super) fn report(&mut self, next_sync: &mut NextSync) {
-        if self.deleted {
-            return;
+        let is_queued = !self.deleted && !self.defers_status() && self.write_status(next_sync);
+        if !is_queued && !self.status.is_writing() {
+            (self.status.ticket, self.status.stale) = (Ticket::Unused, None);
         }
+    }
 
+    /// Patches the status if it has changed. Returns whether the patch is waiting for a slot.
+    fn write_status(&mut self, next_sync: &mut NextSync) -> bool {
         let status = self.current_status();
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             // Release before reporting, because a replacement Pod may arrive right after.
             self.context.allocations.release(self.pod.uid());
         }
 
-        let api_pod = self.api_pod();
-        let patch = api_pod.as_ref().and_then(|api_pod| status_patch(api_pod, &status));
         if self.pod.is_static() && self.pod.status.as_ref() != Some(&status) {
             // A static Pod's previous status is not stored anywhere else.
             Arc::make_mut(&mut self.pod).status = Some(status.clone());
         }
 
-        self.status.last = Some(status);
-        let (Some(api_pod), Some(patch)) = (api_pod, patch) else { return };
-        if self.status.busy {
-            return;
+        let Some(api_pod) = self.api_pod().filter(|api_pod| !is_reported(api_pod, &status)) else {
+            self.status.unreported = None;
+            return false;
+        };
+        let status = self.status.unreported.insert(Arc::new(status)).clone();
+        if self.status.is_writing() {
+            return false;
         }
 
         let now = Instant::now();
-        let failed = self.status.not_before.filter(|deadline| *deadline > now);
-        if let Some(deadline) = failed.or_else(|| self.status.write_backoff.blocked_until(&patch, now)) {
-            return next_sync.at(deadline);
+        if let Some(deadline) = self.status.not_before.filter(|deadline| *deadline > now) {
+            next_sync.at(deadline);
+            return false;
+        }
+        if !self.status.ticket.request(&self.context.throttles.writes) {
+            return true;
         }
 
-        self.status.busy = true;
-        self.status.sent = Some((patch.clone(), api_pod.status.clone()));
+        match status_patch(&api_pod, &status) {
+            None => self.status.unreported = None,
+            Some(patch) => match self.status.write_backoff.blocked_until(&patch, now) {
+                Some(deadline) => next_sync.at(deadline),
+                None => self.send_patch(api_pod, patch),
+            },
+        }
+        false
+    }
+
+    fn send_patch(&mut self, api_pod: Arc<Pod>, patch: serde_json::Value) {
         tracing::debug!(pod = self.pod.display(), %patch, "patching pod status");
+        let sent = self.status.sent.insert(Arc::new((patch, api_pod))).clone();
         let context = self.context.clone();
-        self.spawn(async move { OperationResult::Status(operations::write_status(&context, &api_pod, &patch).await) });
+        self.spawn(async move { OperationResult::Status(operations::write_status(&context, &sent.1, &sent.0).await) });
     }
 
     /// Returns the API object to patch: the Pod itself, or a static Pod's mirror Pod if it exists yet.
@@ -91,25 +143,22 @@ impl Worker {
         if self.pod.is_static() { self.context.mirrors.of(&self.pod) } else { Some(self.pod.clone()) }
     }
 
-    pub(super) fn on_status_patched(&mut self, outcome: Result<Pod, kube::Error>) {
-        self.status.busy = false;
+    pub(super) fn on_status_patched(&mut self, outcome: Result<Arc<Pod>, kube::Error>) {
+        let sent = self.status.sent.take();
+        self.status.ticket = Ticket::Unused;
         match outcome {
             Ok(pod) if pod.metadata.uid == self.pod.metadata.uid || self.pod.is_static() => {
                 self.status.failures = 0;
                 self.status.not_before = None;
-                if let Some((sent, before)) = self.status.sent.take() {
-                    self.status.write_backoff.record_response(
-                        &sent,
-                        before.as_ref(),
-                        pod.status.as_ref(),
-                        Instant::now(),
-                    );
+                if let Some((patch, before)) = sent.as_deref() {
+                    let (before, after) = (before.status.as_ref(), pod.status.as_ref());
+                    self.status.write_backoff.record_response(patch, before, after, Instant::now());
                 }
 
                 if self.pod.is_static() {
                     self.context.mirrors.update_from_response(pod);
                 } else {
-                    self.update_pod(Arc::new(pod));
+                    self.update_pod(pod);
                 }
             }
             // A new Pod has taken the name.

@@ -45,8 +45,7 @@ impl Worker {
         self.check_disk_limits(next_sync);
         self.sync_resize(next_sync);
 
-        let results = self.results.clone();
-        let probe = move |id: &str, kind| results.get(id, kind);
+        let probe = |id: &str, kind| self.results.get(id, kind);
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
         let view = ActionInputs { pod: &self.pod, observed: &observed, probe: &probe, restarting: &self.restarting };
         let actions = compute_pod_actions(&view);
@@ -135,14 +134,17 @@ impl Worker {
             self.context.recorder.pod(&pod, Severity::Normal, "SandboxChanged", message);
         }
 
+        let observer = self.observer();
         self.spawn(async move {
             if has_running_sandbox {
                 let grace = pod.termination_grace_seconds();
-                if let Err(status) = stop::kill_pod(&context, &pod, &observed, grace, &Default::default()).await {
+                if let Err(status) =
+                    Box::pin(stop::kill_pod(&context, &pod, &observed, grace, &Default::default())).await
+                {
                     return OperationResult::Sandbox(Err(status));
                 }
             }
-            OperationResult::Sandbox(operations::create_sandbox(&context, &pod, attempt).await)
+            OperationResult::Sandbox(operations::create_sandbox(&context, &pod, attempt, observer).await)
         });
     }
 
@@ -211,17 +213,12 @@ impl Worker {
             self.restarting.insert(kill.name.clone());
         }
         if kill.probe == Some(ProbeKind::Liveness) || kill.probe == Some(ProbeKind::Startup) {
-            self.probes.remove(&kill.id);
+            self.probes.retain(|probe| probe.container_id != kill.id);
         }
 
-        let own_grace = self.pod.find_container(&kill.name).and_then(|(container, _)| {
-            let probe = match kill.probe? {
-                ProbeKind::Liveness => container.liveness_probe.as_ref()?,
-                ProbeKind::Startup => container.startup_probe.as_ref()?,
-                ProbeKind::Readiness => return None,
-            };
-            probe.termination_grace_period_seconds
-        });
+        let container = self.pod.find_container(&kill.name);
+        let own_grace =
+            container.and_then(|(container, _)| kill.probe?.spec(&container)?.termination_grace_period_seconds);
         let grace = own_grace.unwrap_or_else(|| self.pod.termination_grace_seconds());
         let (context, pod) = (self.context.clone(), self.pod.clone());
         let sandbox = self.observed.sandbox().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
@@ -253,16 +250,11 @@ impl Worker {
         }
 
         let now = self.context.config.clock.now();
-        let key = format!("{}/{name}/{}", self.pod.uid(), container_hash(container));
+        let key = format!("{name}/{}", container_hash(container));
         let finished = latest.as_ref().and_then(failed_at);
-        if let Some(finished) = finished {
-            let backoff = self.context.restarts.lock();
-            if let Some(remaining) = backoff.remaining(&key, finished, now) {
-                let delay = backoff.delay(&key);
-                drop(backoff);
-                self.set_crash_loop_backoff(container, delay);
-                return next_sync.after(remaining);
-            }
+        if let Some(remaining) = finished.and_then(|finished| self.restarts.remaining(&key, finished, now)) {
+            self.set_crash_loop_backoff(container, self.restarts.delay(&key));
+            return next_sync.after(remaining);
         }
 
         if let Some((deadline, _)) = self.retries.get(name).filter(|(deadline, _)| *deadline > Instant::now()) {
@@ -276,7 +268,7 @@ impl Worker {
             return;
         }
         if let Some(finished) = finished {
-            self.context.restarts.lock().next(key, finished, now);
+            self.restarts.next(key, finished, now);
         }
 
         self.images.remove(name);
@@ -306,9 +298,8 @@ impl Worker {
             objects: self.objects.clone(),
         };
 
-        let context = self.context.clone();
-        let name = name.clone();
-        self.spawn(async move { OperationResult::Started(name, start::start(&context, start).await) });
+        let (context, name, observer) = (self.context.clone(), name.clone(), self.observer());
+        self.spawn(async move { OperationResult::Started(name, start::start(&context, start, observer).await) });
     }
 
     /// Sets the `CrashLoopBackOff` waiting reason and records one event per crash.
@@ -349,9 +340,9 @@ impl Worker {
         let watched = self.watched.clone();
         self.spawn(async move {
             let objects = if pulls_with_secrets { watched.read().await } else { PodObjects::default() };
-            let sandbox = sandbox_config(&pod, 0, &context.config.root_dir, &context.dns);
+            let sandbox = || sandbox_config(&pod, 0, &context.config.root_dir, &context.dns);
             let outcome = match context.images.ensure_volumes(&pod, &container, &objects, &sandbox).await {
-                Ok(()) => context.images.ensure(&pod, &container, &objects, sandbox).await,
+                Ok(()) => context.images.ensure(&pod, &container, &objects, &sandbox).await,
                 Err(error) => Err(error),
             };
             OperationResult::Image(container.name, outcome)
@@ -391,7 +382,7 @@ impl Worker {
                 if container.phase == Phase::Running {
                     self.context.rotation.watch(&container.id, &container.log_path);
                 }
-                self.observed.merge_container(container);
+                self.observed_mut().merge_container(container);
             }
             // If the runtime crashes during two consecutive starts, the container is the likely cause and backs off.
             Err(StartError { runtime_outage: Some(outage), .. })
@@ -403,7 +394,7 @@ impl Worker {
             Err(StartError { ended: Some(ended), reason, message, .. }) => {
                 // Treat this like any other exit, so the first restart is immediate.
                 self.retries.remove(&name);
-                self.observed.merge_container(*ended);
+                self.observed_mut().merge_container(*ended);
                 self.waiting.insert(name, WaitingReason { reason: reason.to_owned(), message });
             }
             Err(error) => {
@@ -426,7 +417,7 @@ impl Worker {
 
     /// Removes a container whose start was interrupted. The next start waits for this because it may reuse the name.
     fn abandon(&mut self, container: ObservedContainer) {
-        self.observed.forget_container(&container.id);
+        self.observed_mut().forget_container(&container.id);
         self.abandoned.insert(container.id.clone());
         self.starting.insert(container.name.clone());
 
@@ -443,7 +434,7 @@ impl Worker {
     }
 
     fn discard(&mut self, container: ObservedContainer) {
-        self.observed.forget_container(&container.id);
+        self.observed_mut().forget_container(&container.id);
         let context = self.context.clone();
         self.spawn(async move {
             if let Err(status) = operations::remove_container(&context, &container).await {
@@ -477,7 +468,7 @@ impl Worker {
             .collect();
 
         for id in empty {
-            self.observed.forget_sandbox(&id);
+            self.observed_mut().forget_sandbox(&id);
             let context = self.context.clone();
             self.spawn(async move {
                 operations::remove_sandbox(&context, id).await;

@@ -57,7 +57,7 @@ impl Worker {
         self.operations.abort_all();
         self.sandbox.busy = false;
         self.volumes.busy = false;
-        self.status.busy = false;
+        self.status.abort_write();
         self.images.clear();
         self.starting.clear();
         self.stop_non_readiness_probes();
@@ -92,7 +92,7 @@ impl Worker {
 
         match outcome {
             Ok(observed) => {
-                self.observed.replace(observed);
+                self.observed_mut().replace(observed);
                 self.killing.clear();
                 self.waiting.clear();
                 self.context.allocations.release(self.pod.uid());
@@ -140,7 +140,7 @@ impl Worker {
                 }
 
                 // Report the final status before deleting the Pod.
-                if self.status.busy || self.has_unreported() {
+                if self.status.is_writing() || self.has_unreported() {
                     return;
                 }
                 if let Stage::Stopped { deleting, .. } = &mut self.stage {
@@ -170,7 +170,7 @@ impl Worker {
 
     /// Removes a terminated Pod's local data under disk pressure, once its final status has been reported.
     fn reclaim_disk(&mut self) {
-        if !self.reclaim_requested || self.observed.is_empty() || self.status.busy || self.has_unreported() {
+        if !self.reclaim_requested || self.observed.is_empty() || self.status.is_writing() || self.has_unreported() {
             return;
         }
         self.reclaim_requested = false;
@@ -183,7 +183,7 @@ impl Worker {
 
     pub(super) fn on_disk_reclaimed(&mut self, outcome: Result<(), tonic::Status>) {
         match outcome {
-            Ok(()) => self.observed = ObservedPod::default(),
+            Ok(()) => self.observed = Default::default(),
             Err(status) => tracing::warn!(%status, pod = self.pod.display(), "failed to clean up terminated pod"),
         }
     }

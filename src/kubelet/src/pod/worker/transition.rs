@@ -1,0 +1,148 @@
+//! Paces the work that many Pods may need at once: starting, stopping, and recovering from a runtime crash.
+//!
+//! A transition waits for a slot of a [`Throttle`](crate::throttle::Throttle), and lasts until its operations have finished or
+//! [`DURATION_MAX`] has passed. The Pod's status and Events are held back meanwhile. A fast Pod thus needs one status patch,
+//! and a slow one shows its progress and continues without a slot.
+//!
+//! Recovery takes two transitions. The queue is FIFO, so all Pods serve again before the first one probes and reports.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Image, NextSync, Stage, Worker};
+use crate::{
+    events::DeferredEvents,
+    pod::{observed_pod::Phase, traits::PodExt},
+    throttle::Ticket,
+};
+
+const DURATION_MAX: Duration = Duration::from_millis(500);
+
+pub(super) struct Transition {
+    kind: Kind,
+    ticket: Ticket,
+    /// Set once the transition has its slot.
+    deadline: Option<Instant>,
+    events: DeferredEvents,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Starts a new Pod, or adopts the Pod of an earlier kubelet.
+    Start,
+    /// Restarts the containers that a runtime crash took down. `running` counts the running containers before the crash.
+    Restore { running: usize },
+    /// Runs the first probes of restored containers, so that a Pod that passes them never leaves its Services.
+    Verify,
+    /// Stops a deleted Pod.
+    Stop,
+}
+
+/// Resolves when a queued transition gets its slot.
+pub(super) async fn granted(transition: &mut Option<Box<Transition>>) {
+    match transition {
+        Some(transition) => transition.ticket.granted().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Worker {
+    /// Replaces the current transition. Critical Pods have none, so they never queue.
+    pub(super) fn begin_transition(&mut self, kind: Kind) {
+        if self.pod.is_critical() {
+            return;
+        }
+
+        let events = match self.transition.take() {
+            Some(previous) => previous.events,
+            None => self.context.recorder.defer(&self.pod),
+        };
+        self.transition = Some(Box::new(Transition { kind, ticket: Ticket::Unused, deadline: None, events }));
+    }
+
+    /// Begins the recovery if a relist shows fewer running containers than the `running` before it.
+    pub(super) fn restore_lost_containers(&mut self, running: usize) {
+        let is_busy = matches!(self.transition_kind(), Some(Kind::Stop | Kind::Restore { .. }));
+        if self.stage_is_running() && !is_busy && self.running_containers() < running {
+            self.begin_transition(Kind::Restore { running });
+        }
+    }
+
+    pub(super) fn running_containers(&self) -> usize {
+        self.observed.containers.iter().filter(|container| container.phase == Phase::Running).count()
+    }
+
+    fn transition_kind(&self) -> Option<Kind> {
+        self.transition.as_ref().map(|transition| transition.kind)
+    }
+
+    /// Returns whether the worker may start operations. Otherwise it is queued, and syncs again when it gets a slot.
+    pub(super) fn acquire_slot(&mut self) -> bool {
+        if self.stage_is_running() {
+            if self.failure.is_some() || self.pod.is_terminal() {
+                self.transition = None;
+            } else if (self.deleted || self.pod.is_deleted()) && self.transition_kind() != Some(Kind::Stop) {
+                self.begin_transition(Kind::Stop);
+            }
+        }
+
+        let Some(transition) = &mut self.transition else { return true };
+        let throttles = &self.context.throttles;
+        let throttle = if transition.kind == Kind::Stop { &throttles.stops } else { &throttles.starts };
+        let has_slot = transition.ticket.request(throttle);
+        if has_slot {
+            transition.deadline.get_or_insert_with(|| Instant::now() + DURATION_MAX);
+        }
+        has_slot
+    }
+
+    /// Returns whether the probes of new containers must wait for [`Kind::Verify`].
+    pub(super) fn defers_probes(&self) -> bool {
+        self.transition.as_ref().is_some_and(|transition| match transition.kind {
+            Kind::Restore { .. } => true,
+            Kind::Verify => transition.deadline.is_none(),
+            Kind::Start | Kind::Stop => false,
+        })
+    }
+
+    /// Returns whether the status is held back.
+    pub(super) fn defers_status(&self) -> bool {
+        match self.transition_kind() {
+            None => false,
+            // An earlier kubelet reported the Pod as ready. If that is no longer true, it has been wrong for an unknown time.
+            Some(Kind::Start) => !self.pod.is_ready(),
+            Some(Kind::Restore { .. } | Kind::Verify | Kind::Stop) => true,
+        }
+    }
+
+    /// Ends a transition that has finished or expired.
+    pub(super) fn advance_transition(&mut self, next_sync: &mut NextSync) {
+        let Some(&Transition { kind, deadline: Some(deadline), .. }) = self.transition.as_deref() else { return };
+        if self.has_pending_operations() && Instant::now() < deadline {
+            return next_sync.at(deadline);
+        }
+
+        match kind {
+            Kind::Restore { running } if self.running_containers() >= running => self.begin_transition(Kind::Verify),
+            _ => self.transition = None,
+        }
+        // The next sync requests the new slot, or starts the deferred probes.
+        if matches!(kind, Kind::Restore { .. }) {
+            self.mailbox.wake();
+        }
+    }
+
+    /// Returns whether an operation is in flight whose result will change the status.
+    fn has_pending_operations(&self) -> bool {
+        if !self.stage_is_running() {
+            return matches!(self.stage, Stage::Stopping { .. });
+        }
+        self.sandbox.busy
+            || self.volumes.busy
+            || self.is_awaiting_network_policy()
+            || self.images.values().any(|image| matches!(image, Image::Busy))
+            || !self.starting.is_empty()
+            || self.is_awaiting_first_probe()
+    }
+}
