@@ -166,7 +166,12 @@ impl ImageGc {
     async fn collect(&self, policy: &ImageGcPolicy) -> Result<(), String> {
         let mut records = self.records.lock().await;
         let now = Instant::now();
-        let mut unused = self.unused(&mut records, now).await?;
+        let may_remove = !policy.age_max.is_zero() || policy.excess(self.disk().await?).is_some();
+        let mut unused = self.unused(&mut records, now, may_remove).await?;
+        if !may_remove {
+            return Ok(());
+        }
+
         if !policy.age_max.is_zero() && now.duration_since(self.started_at) > policy.age_max {
             let is_old =
                 |image: &UnusedImage| now.duration_since(image.used.unwrap_or(image.first_detected)) > policy.age_max;
@@ -175,14 +180,7 @@ impl ImageGc {
             unused = others;
         }
 
-        let dir = self.observer.image_dir().await.map_err(|status| crate::rpc_error(&status))?;
-        let disk = FileSystem::of(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        if disk.space.capacity == 0 {
-            let message = "invalid capacity 0 on image filesystem";
-            self.context.recorder.node(None, Severity::Warning, "InvalidDiskCapacity", message);
-            return Err(message.to_owned());
-        }
-
+        let disk = self.disk().await?;
         let Some(Excess { used_percent, bytes }) = policy.excess(disk) else { return Ok(()) };
         unused.retain(|image| now.duration_since(image.first_detected) >= policy.age_min);
         let freed = self.free(&unused, bytes).await?;
@@ -200,6 +198,17 @@ impl ImageGc {
         Err(message)
     }
 
+    async fn disk(&self) -> Result<FileSystem, String> {
+        let dir = self.observer.image_dir().await.map_err(|status| crate::rpc_error(&status))?;
+        let disk = FileSystem::of(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        if disk.space.capacity == 0 {
+            let message = "invalid capacity 0 on image filesystem";
+            self.context.recorder.node(None, Severity::Warning, "InvalidDiskCapacity", message);
+            return Err(message.to_owned());
+        }
+        Ok(disk)
+    }
+
     /// Removes all unused images that have reached the minimum age, to relieve disk pressure.
     ///
     /// # Errors
@@ -207,23 +216,29 @@ impl ImageGc {
     pub async fn delete_unused(&self) -> Result<(), String> {
         let mut records = self.records.lock().await;
         let now = Instant::now();
-        let mut unused = self.unused(&mut records, now).await?;
+        let mut unused = self.unused(&mut records, now, true).await?;
         unused.retain(|image| now.duration_since(image.first_detected) >= self.context.config.image_gc.age_min);
         self.free(&unused, u64::MAX).await.map(drop)
     }
 
-    async fn unused(&self, records: &mut Records, now: Instant) -> Result<Vec<UnusedImage>, String> {
+    /// Listing all containers is expensive, so unless the caller `may_remove` images, only the kubelet's own are considered.
+    async fn unused(&self, records: &mut Records, now: Instant, may_remove: bool) -> Result<Vec<UnusedImage>, String> {
         let failed = |status: tonic::Status| crate::rpc_error(&status);
         let (mut images, mut runtime) = (self.context.cri.images.clone(), self.context.cri.runtime.clone());
 
         // List images before containers, so that an image that comes into use in between is seen as used.
         let present =
             images.list_images(v1::ListImagesRequest { filter: None }).await.map_err(failed)?.into_inner().images;
-        let containers = runtime.list_containers(v1::ListContainersRequest { filter: None }).await.map_err(failed)?;
-        let containers = containers.into_inner().containers.into_iter();
-        let mut used: HashSet<String> = containers
-            .flat_map(|container| [container.image_id, container.image_ref, container.image.unwrap_or_default().image])
-            .collect();
+        let pods = self.pods.all();
+        let own = pods.iter().flat_map(|snapshot| &snapshot.observed.containers);
+        let mut used: HashSet<String> = own.map(|container| container.image_id.clone()).collect();
+        if may_remove {
+            let all = runtime.list_containers(v1::ListContainersRequest { filter: None }).await.map_err(failed)?;
+            for container in all.into_inner().containers {
+                used.extend([container.image_id, container.image_ref, container.image.unwrap_or_default().image]);
+            }
+        }
+
         for name in required_images(&self.pods.all()) {
             // An image that has not been pulled has no ID and needs no protection.
             used.extend(self.context.images.id_of(&name).await);

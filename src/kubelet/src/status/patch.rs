@@ -152,4 +152,22 @@ mod tests {
         let same = pod.status.clone().expect("is set");
         assert_eq!(status_patch(&pod, &same), None);
     }
+
+    #[test]
+    fn reported_status_needs_no_patch() {
+        let condition = |kind: &str, status: &str| json!({"type": kind, "status": status});
+        let status = |phase: &str, conditions: &[&Value]| json!({"phase": phase, "conditions": conditions});
+        let (ready, gate) = (condition("Ready", "True"), condition("example.com/gate", "True"));
+        let desired: PodStatus = serde_json::from_value(status("Running", &[&ready])).expect("a status");
+
+        for (old, expected) in [
+            (status("Running", &[&gate, &ready]), true),
+            (status("Pending", &[&ready]), false),
+            (status("Running", &[&condition("Ready", "False")]), false),
+            (status("Running", &[&ready, &condition(resize::TYPES[0], "True")]), false),
+        ] {
+            let pod = serde_json::from_value(json!({"status": old})).expect("a pod");
+            assert_eq!((is_reported(&pod, &desired), status_patch(&pod, &desired).is_none()), (expected, expected));
+        }
+    }
 }
