@@ -13,6 +13,7 @@ mod request_span;
 mod subresources;
 mod unknown_outcome;
 mod webhooks;
+mod write_response;
 
 use std::{sync::Arc, time::Duration};
 

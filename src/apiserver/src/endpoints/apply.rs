@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::{Context, Failure, UpdatedObject, body, create, options::WriteOptions, update};
+use super::{Context, Failure, UpdatedObject, Written, body, create, options::WriteOptions, update};
 use crate::{
     chain::{self, authorize},
     core::Core,
@@ -31,7 +31,7 @@ pub async fn apply(
     subresource: Option<&str>,
     config: &Value,
     mut options: WriteOptions,
-) -> Result<(StatusCode, Value), Failure> {
+) -> Result<(StatusCode, Written), Failure> {
     options.is_apply = true;
     let manager = context.field_manager(options.field_manager.as_deref());
     let namespace = resource.namespace_of(&context.info).to_owned();

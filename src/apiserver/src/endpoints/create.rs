@@ -8,7 +8,7 @@ use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::Value;
 
-use super::{Context, Failure, HandlerResult, Renderer, body, options::WriteOptions};
+use super::{Context, Failure, HandlerResult, Renderer, Written, body, options::WriteOptions};
 use crate::{
     admit, convert,
     core::Core,
@@ -38,8 +38,7 @@ pub async fn create(
     let bytes = body::read(request).await?;
     let kind = body::Target::for_resource(resource);
     let object = body::decode(core, &kind, &context.headers, &bytes, options.field_validation, &context.warnings)?;
-    let object = create_object(core, context, resource, object, &options).await?;
-    renderer.object(StatusCode::CREATED, object)
+    create_object(core, context, resource, object, &options).await?.render(&renderer, StatusCode::CREATED)
 }
 
 /// Runs admission and validation on a decoded object, stores it, and returns the stored object.
@@ -52,7 +51,7 @@ pub async fn create_object(
     resource: &Arc<Resource>,
     mut object: Value,
     options: &WriteOptions,
-) -> Result<Value, Failure> {
+) -> Result<Written, Failure> {
     // Admission and allocation must see all acknowledged namespaces, ServiceAccounts and IPAddresses.
     core.cacher.sync().await?;
     let namespace = resource.namespace_of(&context.info).to_owned();
@@ -92,7 +91,7 @@ async fn try_create(
     namespace: &str,
     base: &str,
     options: &WriteOptions,
-) -> Result<Value, Failure> {
+) -> Result<Written, Failure> {
     let now = core.clock.now();
     if !base.is_empty() {
         meta::set(&mut object, "name", meta::generated(base, &core.entropy.suffix(meta::SUFFIX)));
@@ -147,8 +146,8 @@ async fn try_create(
         }
         services::on_create(core, resource, &mut object, true)?;
         admission.charges(Operation::Create, &mut object, None)?;
-        return convert::to_served_version(core, resource, convert::to_storage_version(core, resource, object).await?)
-            .await;
+        let stored = convert::to_storage_version(core, resource, object).await?;
+        return convert::to_served_version(core, resource, stored).await.map(Written::dry_run);
     }
 
     // A retry can start from the previous attempt's result, unless that was converted or had something allocated.
@@ -161,7 +160,7 @@ async fn try_create(
         let encoded = encoding::encode(&stored);
 
         // Convert before committing, so that nothing can fail after the write.
-        let mut created = convert::to_served_version(core, resource, stored).await?;
+        let created = convert::to_served_version(core, resource, stored).await?;
         let mut mutation = Mutation::default();
         mutation
             .absent(key.clone())
@@ -171,10 +170,7 @@ async fn try_create(
             .and(admission.namespace_precondition(&name)?);
 
         match mutation.commit(&core.store).await.map_err(|error| Box::new(fail::store(&error)))? {
-            Outcome::Done(revision) => {
-                encoding::set_resource_version(&mut created, revision);
-                return Ok(created);
-            }
+            Outcome::Done(revision) => return Ok(Written::stored(resource, created, encoded, revision)),
             Outcome::Conflict => {
                 // Either the name is taken or another precondition changed.
                 core.cacher.sync().await?;

@@ -16,6 +16,7 @@ mod render;
 pub mod selectors;
 mod update;
 mod watch;
+mod written;
 
 use std::sync::Arc;
 
@@ -31,6 +32,7 @@ pub use self::{
     delete::{DeleteOutcome, delete_object},
     render::Renderer,
     update::{UpdatedObject, check_name, update_object},
+    written::Written,
 };
 use crate::{
     aggregator::{self, ApiService},

@@ -50,8 +50,8 @@ pub async fn patch(
     let target = body::Target::for_resource(resource);
     if media == APPLY_YAML {
         let config = apply::read(&target, &bytes)?;
-        let (code, object) = apply::apply(core, context, resource, subresource, &config, options).await?;
-        return renderer.object(code, object);
+        let (code, applied) = apply::apply(core, context, resource, subresource, &config, options).await?;
+        return applied.render(&renderer, code);
     }
 
     let name = context.info.name.clone();
@@ -61,10 +61,10 @@ pub async fn patch(
         create::check_namespace(resource, &mut patched, resource.namespace_of(&context.info))?;
         Ok(patched)
     };
-    let object =
+    let patched =
         update::update_object(core, context, resource, subresource, UpdatedObject::Computed(&transform), &options)
             .await?;
-    renderer.object(StatusCode::OK, object)
+    patched.render(&renderer, StatusCode::OK)
 }
 
 fn check_media(media: &str, resource: &Resource) -> Result<(), Failure> {

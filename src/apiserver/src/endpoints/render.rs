@@ -76,6 +76,11 @@ impl Renderer {
         self.object(StatusCode::OK, self.decode(entry))
     }
 
+    /// Returns whether the client accepts the whole object as JSON.
+    pub fn is_json_object(&self) -> bool {
+        self.format.representation == Representation::Object && !self.format.yaml
+    }
+
     /// Renders an object that is already in the resource's version.
     ///
     /// # Errors

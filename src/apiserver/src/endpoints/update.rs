@@ -9,7 +9,7 @@ use http::{Request, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::{Context, Failure, HandlerResult, Renderer, body, create, options::WriteOptions};
+use super::{Context, Failure, HandlerResult, Renderer, Written, body, create, options::WriteOptions};
 use crate::{
     admit,
     cacher::Entry,
@@ -61,9 +61,9 @@ pub async fn update(
     let provided = || decoded.lock().take().map_or_else(decode, Ok);
 
     if subresource.is_some() || !strategy::creates_on_update(&resource.group, &resource.name) {
-        let object =
+        let updated =
             update_object(core, context, resource, subresource, UpdatedObject::Provided(&provided), &options).await?;
-        return renderer.object(StatusCode::OK, object);
+        return updated.render(&renderer, StatusCode::OK);
     }
 
     let key = keys::object(namespace, &context.info.name);
@@ -79,7 +79,7 @@ pub async fn update(
                 match create::create_object(core, context, resource, new, &options).await {
                     // Created concurrently: retry as an update.
                     Err(failure) if failure.reason == "AlreadyExists" => continue,
-                    created => return renderer.object(StatusCode::CREATED, created?),
+                    created => return created?.render(&renderer, StatusCode::CREATED),
                 }
             }
         }
@@ -87,7 +87,7 @@ pub async fn update(
         match update_object(core, context, resource, subresource, UpdatedObject::Provided(&provided), &options).await {
             // Deleted concurrently: retry as a create.
             Err(failure) if failure.code == 404 => {}
-            updated => return renderer.object(StatusCode::OK, updated?),
+            updated => return updated?.render(&renderer, StatusCode::OK),
         }
     }
 
@@ -122,7 +122,7 @@ pub async fn update_object(
     subresource: Option<&str>,
     updated: UpdatedObject<'_>,
     options: &WriteOptions,
-) -> Result<Value, Failure> {
+) -> Result<Written, Failure> {
     let namespace = resource.namespace_of(&context.info);
     let name = &context.info.name;
     let key = keys::object(namespace, name);
@@ -137,7 +137,7 @@ pub async fn update_object(
     for _ in 0..MAX_ATTEMPTS {
         let result = try_update(core, context, resource, subresource, &updated, &entry, options).await;
         match result {
-            Ok(Attempt::Done(object)) => return Ok(object),
+            Ok(Attempt::Done(written)) => return Ok(written),
             Ok(Attempt::Stale) => {}
             // The write may have been committed, and a retry would then conflict with it.
             Ok(Attempt::Failed(failure)) => return Err(failure),
@@ -161,7 +161,7 @@ pub async fn update_object(
 }
 
 enum Attempt {
-    Done(Value),
+    Done(Written),
     /// A precondition failed because of a concurrent write.
     Stale,
     /// The commit returned an error, so its outcome may be unknown.
@@ -256,14 +256,13 @@ async fn try_update(
     let key = keys::full(group, stored_name, resource.namespace_of(&context.info), name);
     if options.dry_run {
         encoding::set_resource_version(&mut response, entry.revision);
-        return Ok(Attempt::Done(response));
+        return Ok(Attempt::Done(Written::dry_run(response)));
     }
 
     if !completes_deletion && reservations.is_empty() && is_noop {
         // A no-op update writes nothing and produces no watch event.
-        encoding::set_resource_version(&mut response, entry.revision);
         keep_managed_fields(&mut response, &old);
-        return Ok(Attempt::Done(response));
+        return Ok(Attempt::Done(Written::stored(resource, response, entry.encoded.clone(), entry.revision)));
     }
 
     let mut mutation = Mutation::default();
@@ -276,10 +275,7 @@ async fn try_update(
 
     match mutation.commit(&core.store).await {
         Err(error) => Ok(Attempt::Failed(fail::store(&error).into())),
-        Ok(Outcome::Done(revision)) => {
-            encoding::set_resource_version(&mut response, revision);
-            Ok(Attempt::Done(response))
-        }
+        Ok(Outcome::Done(revision)) => Ok(Attempt::Done(Written::stored(resource, response, encoded, revision))),
         Ok(Outcome::Conflict) => {
             core.cacher.sync().await?;
             // The conflict may be on another key in the transaction, such as a quota.

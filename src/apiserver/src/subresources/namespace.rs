@@ -41,7 +41,7 @@ pub async fn finalize(
         }
         Ok(namespace)
     };
-    let object =
+    let updated =
         update_object(core, context, resource, Some("finalize"), UpdatedObject::Computed(&transform), &options).await?;
-    renderer.object(StatusCode::OK, object)
+    updated.render(&renderer, StatusCode::OK)
 }

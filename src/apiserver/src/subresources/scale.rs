@@ -68,9 +68,9 @@ pub async fn scale(
     if info.verb == "patch" && media == APPLY_YAML {
         let scale = apply::read(&target, &bytes)?;
         check(resource, &scale, &info.name)?;
-        let (code, object) =
+        let (code, applied) =
             apply::apply(core, context, resource, Some("scale"), &workload_config(resource, &scale), options).await?;
-        return renderer.write(code, &to_scale(resource, &object));
+        return renderer.write(code, &to_scale(resource, &applied.object));
     }
 
     let transform = |object: &Value| -> Result<Value, Failure> {
@@ -104,9 +104,9 @@ pub async fn scale(
         set_replicas(resource, &mut changed, replicas);
         Ok(changed)
     };
-    let object =
+    let updated =
         update_object(core, context, resource, Some("scale"), UpdatedObject::Computed(&transform), &options).await?;
-    renderer.write(StatusCode::OK, &to_scale(resource, &object))
+    renderer.write(StatusCode::OK, &to_scale(resource, &updated.object))
 }
 
 fn set_replicas(resource: &Resource, object: &mut Value, replicas: Value) {
