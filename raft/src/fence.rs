@@ -57,6 +57,10 @@ impl Store for FencedStore {
         self.store.range(request).await
     }
 
+    fn range_local(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
+        self.store.range_local(request)
+    }
+
     fn watch(&self, request: WatchRequest) -> Result<WatchStream, StoreError> {
         self.store.watch(request)
     }

@@ -516,6 +516,11 @@ impl Store for RaftStore {
         self.linearizable_read(move |keyspace| keyspace.range(&request)).await
     }
 
+    fn range_local(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
+        self.local.service.check()?;
+        self.keyspace.range(request)
+    }
+
     fn watch(&self, request: WatchRequest) -> Result<WatchStream, StoreError> {
         self.local.service.check()?;
         self.keyspace.watch(request)

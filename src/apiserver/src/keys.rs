@@ -1,9 +1,18 @@
 //! Store keys of objects: `/registry/{group or "core"}/{resource}/{namespace}/{name}`.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 /// Prefix of all object keys.
 pub const ROOT: &str = "/registry/";
+
+/// The key prefixes that a single server may write to disk late, each with the maximum delay. Events are best-effort,
+/// and a kubelet renews its Node Lease every ten seconds.
+pub const LAZY_PREFIXES: &[(&str, Duration)] = &[
+    ("/registry/core/events/", Duration::from_secs(5)),
+    ("/registry/coordination.k8s.io/leases/kube-node-lease/", Duration::from_secs(300)),
+];
 
 /// The name of the core group in a key.
 const CORE: &str = "core";
@@ -34,6 +43,14 @@ pub fn split(key: &[u8]) -> Option<(&str, &str, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_events_and_node_leases_are_lazy() {
+        let is_lazy = |key: Bytes| LAZY_PREFIXES.iter().any(|(prefix, _)| key.starts_with(prefix.as_bytes()));
+        assert!(is_lazy(full("", "events", "default", "x")));
+        assert!(is_lazy(full("coordination.k8s.io", "leases", "kube-node-lease", "n")));
+        assert!(!is_lazy(full("coordination.k8s.io", "leases", "kube-system", "leader")));
+    }
 
     #[test]
     fn split_inverts_full() {

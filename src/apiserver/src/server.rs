@@ -87,7 +87,7 @@ impl ApiServer {
     async fn init(parts: Parts) -> Result<Self, StartError> {
         let Parts { config, store, clock, entropy, tasks, metrics, tokens, client_ca, extra_routes } = parts;
         let table = Table::builtin();
-        let load = || Cacher::start(store.clone(), clock.clone(), &tasks, table.stored());
+        let load = || Cacher::start(store.clone(), &tasks, table.stored());
         let cacher = retry_while_unavailable(load).await?;
         let reader: Arc<dyn auth::ObjectReader> = Arc::new(CacheReader::new(cacher.clone()));
         let authorizers = Arc::new(Authorizers::new(&cacher));

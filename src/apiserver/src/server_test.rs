@@ -12,6 +12,7 @@ mod network_policy;
 mod request_span;
 mod subresources;
 mod unknown_outcome;
+mod watch_cache;
 mod webhooks;
 mod write_response;
 
@@ -307,7 +308,7 @@ async fn bookmark_is_not_older_than_sent_events() {
     // Simulate a multi-resource write in progress: this resource has its event, but the cache revision has not
     // advanced.
     let cache = cacher.resource("", "configmaps").unwrap();
-    cache.apply(vec![Event::Put(cache.get("default/a").unwrap().with_revision(next))], SystemClock.now());
+    cache.apply(vec![Event::Put(cache.get("default/a").unwrap().with_revision(next))], tokio::time::Instant::now());
     let mut text = Vec::new();
     while let Some(chunk) = events.next().await {
         text.extend_from_slice(&chunk.unwrap());

@@ -80,7 +80,7 @@ impl std::fmt::Display for Alarm {
 
 /// Returns the reason why the active `alarms` block `command`, if they do.
 pub(crate) fn rejection(alarms: &Alarms, command: &Command) -> Option<Rejection> {
-    if alarms.is_empty() || matches!(command, Command::Alarm { .. }) {
+    if alarms.is_empty() || matches!(command, Command::Alarm { .. } | Command::SkipRevisions { .. }) {
         return None;
     }
     if alarms.contains(&Alarm::CLUSTER_CORRUPT) {
@@ -90,7 +90,10 @@ pub(crate) fn rejection(alarms: &Alarms, command: &Command) -> Option<Rejection>
     let needs_space = match command {
         Command::Txn(txn) => contains_put(txn),
         Command::LeaseGrant { .. } => true,
-        Command::LeaseRevoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => false,
+        Command::LeaseRevoke { .. }
+        | Command::Compact { .. }
+        | Command::Alarm { .. }
+        | Command::SkipRevisions { .. } => false,
     };
     let out_of_space = || alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
     (needs_space && out_of_space()).then_some(Rejection::NoSpace)

@@ -112,6 +112,11 @@ impl Ballast {
         self.released.subscribe()
     }
 
+    /// Returns whether the ballast is released, which means that the disk is full.
+    pub fn is_released(&self) -> bool {
+        *self.released.borrow()
+    }
+
     /// Restores the ballast if it fits with some headroom. Returns whether it is now in place.
     ///
     /// # Errors

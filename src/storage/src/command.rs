@@ -48,6 +48,12 @@ pub enum Command {
         /// `true` raises the alarm, `false` disarms it.
         raised: bool,
     },
+    /// Advances the revision without changing a key, and compacts all history. After a crash that may have lost
+    /// acknowledged writes, this keeps their revisions from being reused, and makes their observers list again.
+    SkipRevisions {
+        /// The number of revisions to skip.
+        count: u32,
+    },
 }
 
 /// The result of applying a command.
@@ -117,6 +123,7 @@ impl fmt::Display for Command {
             Self::LeaseRevoke { id } => write!(formatter, "revoke lease {id}"),
             Self::Alarm { alarm, raised: true } => write!(formatter, "raise alarm {alarm}"),
             Self::Alarm { alarm, raised: false } => write!(formatter, "disarm alarm {alarm}"),
+            Self::SkipRevisions { count } => write!(formatter, "skip {count} revisions"),
         }
     }
 }
@@ -148,7 +155,7 @@ impl Command {
             Self::LeaseGrant { ttl_seconds, .. } => {
                 Err(Rejection::Invalid(format!("lease TTL must be 1 to {MAX_TTL_SECONDS} seconds, got {ttl_seconds}")))
             }
-            Self::Compact { .. } | Self::LeaseRevoke { .. } | Self::Alarm { .. } => Ok(()),
+            Self::Compact { .. } | Self::LeaseRevoke { .. } | Self::Alarm { .. } | Self::SkipRevisions { .. } => Ok(()),
         }
     }
 }

@@ -17,7 +17,7 @@ use std::{
 };
 
 use fs_utils::files;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
     DEFAULT_COLUMN_FAMILY_NAME, IngestExternalFileOptions, LogLevel, Options, WriteBatch,
@@ -26,7 +26,7 @@ use rocksdb::{
 use crate::{Ballast, StoreError, wal};
 
 /// Block cache size, shared by all column families. Reads are rare because the API server has a watch cache.
-const BLOCK_CACHE_BYTES: usize = 8 << 20;
+const BLOCK_CACHE_BYTES: usize = 4 << 20;
 /// The unit of compression and reads. RocksDB's default of 4 KiB holds about one object, so compression could not
 /// exploit the similarity between objects.
 const BLOCK_BYTES: usize = 16 << 10;
@@ -50,6 +50,11 @@ pub struct Database {
     synced: Arc<AtomicU64>,
     /// Held shared by writes, and exclusively by SST ingestion, which also consumes sequence numbers.
     sequence_lock: Arc<RwLock<()>>,
+    /// The total size of all write batches.
+    written: Arc<AtomicU64>,
+    block_cache: Arc<Mutex<Cache>>,
+    /// The names of all column families.
+    families: Arc<[String]>,
     ballast: Ballast,
     /// Set only in simulations.
     disk: Option<Arc<dyn SimulatedDisk>>,
@@ -89,13 +94,22 @@ pub fn open_database(path: &Path, extra_families: &[&str]) -> Result<Database, S
 
     // To recover from a full disk, RocksDB requires as much free space as the largest write buffer of any column
     // family. That includes the default family, whose buffer would otherwise be 64 MB.
-    let families = families.chain([DEFAULT_COLUMN_FAMILY_NAME]);
-    let descriptors = families.map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache)));
+    let families: Arc<[String]> = families.chain([DEFAULT_COLUMN_FAMILY_NAME]).map(str::to_owned).collect();
+    let descriptors = families.iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache)));
     let db =
         DB::open_cf_descriptors(&database_options(), path, descriptors).map_err(|error| map_error(path, &error))?;
     // Everything that exists is durable: `repair` synced the WAL, and RocksDB syncs SST files.
     let synced = Arc::new(AtomicU64::new(db.latest_sequence_number()));
-    Ok(Database { db: Arc::new(db), synced, sequence_lock: Arc::default(), ballast: Ballast::default(), disk: None })
+    Ok(Database {
+        db: Arc::new(db),
+        synced,
+        sequence_lock: Arc::default(),
+        written: Arc::default(),
+        block_cache: Arc::new(Mutex::new(cache)),
+        families,
+        ballast: Ballast::default(),
+        disk: None,
+    })
 }
 
 fn database_options() -> Options {
@@ -107,6 +121,8 @@ fn database_options() -> Options {
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_db_write_buffer_size(ALL_WRITE_BUFFERS_BYTES);
     options.set_max_total_wal_size(WAL_BYTES);
+    // Writes reach the file with the next sync, so the kernel does not write the same page back again and again.
+    options.set_manual_wal_flush(true);
     options.set_max_background_jobs(2);
     options.set_max_open_files(256);
     options.set_max_file_opening_threads(1);
@@ -191,8 +207,8 @@ impl Database {
         self.db.get_cf(self.family(family), key).map_err(|error| self.map_error(&error))
     }
 
-    /// Writes a batch atomically. The write survives a process crash, but survives a host crash only after the next
-    /// [`Database::sync`].
+    /// Writes a batch atomically. The write is buffered in this process, and is certain to survive a crash only after
+    /// the next [`Database::sync`].
     ///
     /// # Errors
     /// Fails on an I/O error.
@@ -210,10 +226,45 @@ impl Database {
                 Err(error) if is_sst_out_of_space(&error) && started.elapsed() < NO_SPACE_TIMEOUT => {
                     self.ballast.ensure_free_space(ALL_WRITE_BUFFERS_BYTES as u64);
                 }
-                written => return written.map_err(|error| self.map_error(&error)),
+                Err(error) => return Err(self.map_error(&error)),
+                Ok(()) => break,
             }
             thread::sleep(NO_SPACE_RETRY_INTERVAL);
         }
+
+        self.written.fetch_add(batch.size_in_bytes() as u64, Ordering::Relaxed);
+        // On a full disk, the space that was just released for this write may soon be taken.
+        if self.ballast.is_released() { self.flush_wal(false) } else { Ok(()) }
+    }
+
+    /// Returns whether a write may currently have to wait for a flush, a compaction or free space.
+    pub fn is_congested(&self) -> bool {
+        let is_set = |property: &str| !matches!(self.db.property_int_value(property), Ok(Some(0)));
+        self.ballast.is_released() || is_set("rocksdb.is-write-stopped") || is_set("rocksdb.actual-delayed-write-rate")
+    }
+
+    /// Returns the total size of the writes since the database was opened.
+    pub fn written_bytes(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
+    /// Flushes all memtables to SST files and empties the block cache. Blocks until the files are written.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn release_memory(&self) -> Result<(), StoreError> {
+        for family in self.families.iter() {
+            self.db.flush_cf(self.family(family)).map_err(|error| self.map_error(&error))?;
+        }
+
+        let mut cache = self.block_cache.lock();
+        cache.set_capacity(0);
+        cache.set_capacity(BLOCK_CACHE_BYTES);
+        Ok(())
+    }
+
+    fn flush_wal(&self, sync: bool) -> Result<(), StoreError> {
+        self.db.flush_wal(sync).map_err(|error| self.map_error(&error))
     }
 
     /// Writes a batch and syncs it, along with all earlier writes.
@@ -249,8 +300,8 @@ impl Database {
     pub fn sync(&self) -> Result<(), StoreError> {
         let synced = self.db.latest_sequence_number();
         match &self.disk {
-            Some(disk) => disk.sync()?,
-            None => self.db.flush_wal(true).map_err(|error| self.map_error(&error))?,
+            Some(disk) => self.flush_wal(false).and_then(|()| disk.sync())?,
+            None => self.flush_wal(true)?,
         }
         self.synced.fetch_max(synced, Ordering::Relaxed);
         Ok(())

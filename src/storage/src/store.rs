@@ -19,7 +19,7 @@ pub type SharedStore = Arc<dyn Store>;
 
 /// An MVCC key-value store.
 ///
-/// An acknowledged write is durable. A read that begins after a write was acknowledged sees it.
+/// An acknowledged write is durable, unless the store was configured to persist its keys lazily. A read that begins after a write was acknowledged sees it.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
     /// Runs a transaction.
@@ -27,6 +27,10 @@ pub trait Store: Send + Sync + 'static {
 
     /// Reads a range.
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, StoreError>;
+
+    /// Reads a range from this member's replica, which may lag behind the cluster. It blocks for the disk, so it is
+    /// meant for small ranges.
+    fn range_local(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError>;
 
     /// Watches a range. History is replayed from the database, then live events follow. The first progress notification
     /// marks the point where the watch has caught up.

@@ -116,7 +116,7 @@ impl Hub {
         });
     }
 
-    /// Drops all subscribers after a snapshot was installed, so that they replay from the new keyspace.
+    /// Drops all subscribers after a snapshot was installed or revisions were skipped, so that they replay.
     pub(crate) fn reset(&self, revision: u64) {
         let mut state = self.state.lock();
         state.revision = revision;

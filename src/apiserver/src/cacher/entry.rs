@@ -11,7 +11,10 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use super::fields;
+use super::{
+    decoded::{Decoded, DecodedPool},
+    fields::{self, FieldValues, Selectable},
+};
 use crate::encoding::{self, EncodedObject};
 
 /// The entry converted to another API version, or the conversion error.
@@ -39,20 +42,21 @@ pub struct Entry {
     pub key: String,
     /// Revision of the last write, or of the deletion in a delete event.
     pub revision: u64,
-    /// `metadata.labels`.
-    pub labels: BTreeMap<String, String>,
-    /// Selectable fields other than name and namespace.
-    pub fields: Vec<(&'static str, String)>,
+    /// `metadata.labels`. Objects with equal labels may share them.
+    pub labels: Arc<BTreeMap<String, String>>,
+    /// The resource's selectable fields other than name and namespace.
+    selectable: Selectable,
+    fields: FieldValues,
     /// The stored JSON.
     pub encoded: EncodedObject,
     /// Whether this is the output of a conversion webhook rather than the stored version.
     pub is_converted: bool,
-    decoded: OnceLock<Arc<Value>>,
+    decoded: Decoded,
     conversions: Mutex<Vec<Conversion>>,
 }
 
 impl Entry {
-    /// Parses a stored value.
+    /// Validates a stored value, and extracts its labels and selectable fields.
     ///
     /// # Errors
     /// Fails if the value is not valid JSON.
@@ -63,17 +67,24 @@ impl Entry {
         value: Bytes,
         revision: u64,
     ) -> Result<Self, serde_json::Error> {
-        let object: Value = serde_json::from_slice(&value)?;
+        let selectable = fields::table(group, resource);
+        let (labels, fields) = fields::read(selectable, &value)?;
         Ok(Self {
-            labels: labels_of(&object),
-            fields: fields::selectable(group, resource, &object),
+            labels: string_map(labels),
+            selectable,
+            fields,
             encoded: EncodedObject::from_stored(value)?,
             key,
             revision,
             is_converted: false,
-            decoded: OnceLock::new(),
+            decoded: Decoded::Owned(OnceLock::new()),
             conversions: Mutex::default(),
         })
+    }
+
+    /// Makes [`Self::object`] retain the decoded object in `pool`, instead of for the life of the entry.
+    pub(super) fn pooled(self, pool: Arc<DecodedPool>) -> Self {
+        Self { decoded: Decoded::Pooled(pool, Mutex::default()), ..self }
     }
 
     /// Returns a copy with a different revision, as needed for a delete event.
@@ -82,10 +93,11 @@ impl Entry {
             key: self.key.clone(),
             revision,
             labels: self.labels.clone(),
+            selectable: self.selectable,
             fields: self.fields.clone(),
             encoded: self.encoded.clone(),
             is_converted: self.is_converted,
-            decoded: OnceLock::new(),
+            decoded: self.decoded.empty(),
             conversions: Mutex::default(),
         }
     }
@@ -93,7 +105,8 @@ impl Entry {
     /// Returns an entry for `object`, a conversion webhook's output for this entry.
     pub fn converted(&self, object: &Value) -> Self {
         let encoded = encoding::encode(object);
-        Self { labels: labels_of(object), encoded, is_converted: true, ..self.with_revision(self.revision) }
+        let labels = string_map(object["metadata"]["labels"].clone());
+        Self { labels, encoded, is_converted: true, ..self.with_revision(self.revision) }
     }
 
     /// Returns the conversion to `api_version` under the given CRD revision. If none is cached or the last one failed,
@@ -114,21 +127,19 @@ impl Entry {
         (result, Some(sender))
     }
 
-    /// Returns the decoded object. It is cached, so frequent readers (authorization, admission) share one copy.
+    /// Returns the decoded object. Readers share it for about a second, or for the life of the entry if every request
+    /// needs the resource, as with RBAC.
     pub fn object(&self) -> Arc<Value> {
-        self.decoded
-            .get_or_init(|| {
-                Arc::new(self.encoded.decode(self.revision).expect("the entry was validated as JSON on creation"))
-            })
-            .clone()
+        self.decoded.get_or_decode(|| self.parse())
     }
 
-    /// Returns an owned copy of the object without caching the decoded form.
+    /// Returns an owned copy of the object without retaining the decoded form.
     pub fn decode(&self) -> Value {
-        match self.decoded.get() {
-            Some(object) => (**object).clone(),
-            None => self.encoded.decode(self.revision).expect("the entry was validated as JSON on creation"),
-        }
+        self.decoded.get().map_or_else(|| self.parse(), Arc::unwrap_or_clone)
+    }
+
+    fn parse(&self) -> Value {
+        self.encoded.decode(self.revision).expect("the entry was validated as JSON on creation")
     }
 
     /// Returns `metadata.name`.
@@ -146,18 +157,16 @@ impl Entry {
         match field {
             "metadata.name" => self.name(),
             "metadata.namespace" => self.namespace(),
-            other => self.fields.iter().find(|(name, _)| *name == other).map_or("", |(_, value)| value),
+            other => {
+                self.selectable.iter().position(|(name, _)| *name == other).map_or("", |index| &self.fields[index])
+            }
         }
     }
 }
 
-/// Returns `metadata.labels`, skipping values that are not strings.
-pub fn labels_of(object: &Value) -> BTreeMap<String, String> {
-    object
-        .pointer("/metadata/labels")
-        .and_then(Value::as_object)
-        .map(|labels| {
-            labels.iter().filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
-        })
-        .unwrap_or_default()
+/// Converts a JSON object to a map, skipping values that are not strings.
+fn string_map(object: Value) -> Arc<BTreeMap<String, String>> {
+    let Value::Object(object) = object else { return Arc::default() };
+    let string = |(key, value)| if let Value::String(value) = value { Some((key, value)) } else { None };
+    Arc::new(object.into_iter().filter_map(string).collect())
 }

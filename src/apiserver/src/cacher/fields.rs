@@ -1,9 +1,16 @@
 //! Field selector support: the selectable fields of each resource, besides `metadata.name` and `metadata.namespace`.
 
+use std::sync::Arc;
+
 use serde_json::Value;
 
+use super::extract;
+
 /// Pairs of field selector label and JSON pointer.
-type Selectable = &'static [(&'static str, &'static str)];
+pub type Selectable = &'static [(&'static str, &'static str)];
+
+/// The values of a resource's [`Selectable`] fields, in the same order.
+pub type FieldValues = Arc<[Box<str>]>;
 
 const PODS: Selectable = &[
     ("spec.nodeName", "/spec/nodeName"),
@@ -37,7 +44,8 @@ const BOOLEANS: &[&str] = &["spec.hostNetwork", "spec.unschedulable"];
 /// Numeric fields, which match `0` when absent.
 const NUMBERS: &[&str] = &["status.replicas", "status.successful"];
 
-fn table(group: &str, resource: &str) -> Selectable {
+/// Returns the selectable fields of a resource.
+pub fn table(group: &str, resource: &str) -> Selectable {
     match (group, resource) {
         ("", "pods") => PODS,
         ("", "events") => EVENTS,
@@ -57,14 +65,25 @@ fn table(group: &str, resource: &str) -> Selectable {
     }
 }
 
-/// Extracts the selectable fields of `object` as strings.
-pub fn selectable(group: &str, resource: &str, object: &Value) -> Vec<(&'static str, String)> {
-    let read = |(field, pointer): &(&'static str, &str)| match text(field, object.pointer(pointer)) {
-        // Newer events set `reportingComponent` instead of `source`.
-        value if value.is_empty() && *field == "source" => (*field, text(field, object.pointer("/reportingComponent"))),
-        value => (*field, value),
-    };
-    table(group, resource).iter().map(read).collect()
+/// Extracts `metadata.labels`, and the values of the `selectable` fields as strings.
+///
+/// # Errors
+/// Fails if `json` does not decode.
+pub fn read(selectable: Selectable, json: &[u8]) -> Result<(Value, FieldValues), serde_json::Error> {
+    let pointers: Vec<&str> = selectable.iter().map(|(_, pointer)| *pointer).chain(["/metadata/labels"]).collect();
+    let mut values = extract(json, &pointers)?;
+    let labels = values.pop().unwrap_or_default();
+    let mut fields: Vec<Box<str>> =
+        selectable.iter().zip(values).map(|((field, _), value)| text(field, value).into()).collect();
+
+    // Newer events set `reportingComponent` instead of `source`.
+    let position = |field: &str| selectable.iter().position(|(name, _)| *name == field);
+    if let Some(source) = position("source").filter(|source| fields[*source].is_empty())
+        && let Some(component) = position("reportingComponent")
+    {
+        fields[source] = fields[component].clone();
+    }
+    Ok((labels, fields.into()))
 }
 
 /// Returns whether the resource supports `field` in field selectors.
@@ -82,11 +101,11 @@ pub fn unsupported(group: &str, resource: &str, field: &str) -> String {
     }
 }
 
-fn text(field: &str, value: Option<&Value>) -> String {
+fn text(field: &str, value: Value) -> String {
     match value {
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Bool(flag)) => flag.to_string(),
-        Some(Value::Number(number)) => number.to_string(),
+        Value::String(text) => text,
+        Value::Bool(flag) => flag.to_string(),
+        Value::Number(number) => number.to_string(),
         _ if BOOLEANS.contains(&field) => "false".into(),
         _ if NUMBERS.contains(&field) => "0".into(),
         _ => String::new(),
@@ -98,6 +117,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn selectable(group: &str, resource: &str, object: &Value) -> Vec<(&'static str, String)> {
+        let (_, values) = read(table(group, resource), object.to_string().as_bytes()).unwrap();
+        table(group, resource).iter().zip(values.iter()).map(|((name, _), value)| (*name, value.to_string())).collect()
+    }
 
     #[test]
     fn pod_fields_include_node_name_and_default_booleans() {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use storage::{KeyRange, RangeRequest, StoreError};
+use storage::StoreError;
 
 use super::{
     Context, Failure, HandlerResult, Renderer, gojson,
@@ -11,11 +11,10 @@ use super::{
     selectors::Selection,
 };
 use crate::{
-    cacher::{Entry, Scope},
+    cacher::{Entry, ListQuery, Scope},
     core::Core,
     custom::convert_entries,
-    fail, keys,
-    registry::strategy,
+    fail,
     resources::Resource,
 };
 
@@ -51,38 +50,42 @@ pub async fn page(core: &Core, resource: &Resource, scope: &Scope, options: &Lis
 
 async fn read_page(core: &Core, resource: &Resource, scope: &Scope, options: &ListOptions) -> Result<Page, Failure> {
     let selection = Selection::new(resource, options)?;
-    if !options.continue_token.is_empty() {
+    let (revision, start) = resolve_position(core, options).await?;
+
+    // One more object shows whether there is another page. After a conversion, any number may still be rejected.
+    let is_limited = options.limit > 0 && !selection.needs_conversion();
+    let limit = if is_limited { options.limit.saturating_add(1) } else { usize::MAX };
+    let index = selection.index(resource, scope);
+    let query =
+        ListQuery { scope, index: index.as_ref(), start: &start, revision, limit, selects_all: selection.is_all() };
+    let listed = core.cacher.list(&resource.cache(&core.cacher), &query, &mut |entry| selection.may_match(entry)).await;
+    let (listing, revision) = listed.map_err(|error| match error {
+        StoreError::Compacted { .. } if !options.continue_token.is_empty() => expired_continue(&start),
+        StoreError::Compacted { .. } => fail::expired("The resourceVersion for the provided list is too old."),
+        error => fail::store(&error),
+    })?;
+
+    let entries = filter_converted(core, resource, &selection, listing.entries).await?;
+    Ok(paginate(entries, listing.total, revision, options.limit, scope))
+}
+
+/// Returns the exact revision to read at, if any, and the first key. Waits until the watch cache is recent enough.
+async fn resolve_position(core: &Core, options: &ListOptions) -> Result<(Option<u64>, String), Failure> {
+    let (minimum, is_exact, start) = if options.continue_token.is_empty() {
+        (requested_revision(options)?, matches!(options.resource_version_match, Some(Match::Exact)), String::new())
+    } else {
         let token = ContinueToken::decode(&options.continue_token)?;
         if options.resource_version.as_deref().is_some_and(|version| version != "0") {
             return Err(fail::bad_request("specifying resource version is not allowed when using continue").into());
         }
+        (token.revision, true, token.start)
+    };
 
-        return match token.revision {
-            Some(revision) => {
-                page_at_revision(core, resource, scope, &selection, options, revision, &token.start).await
-            }
-            None => {
-                core.cacher.sync().await?;
-                page_from_cache(core, resource, scope, &selection, options.limit, Some(&token.start)).await
-            }
-        };
-    }
-
-    let requested = requested_revision(options)?;
-    match (requested, options.resource_version_match) {
-        (Some(revision), Some(Match::Exact)) => {
-            page_at_revision(core, resource, scope, &selection, options, revision, "").await
-        }
-        (Some(0), _) => page_from_cache(core, resource, scope, &selection, options.limit, None).await,
-        (Some(revision), _) => {
-            wait_for_revision(core, revision).await?;
-            page_from_cache(core, resource, scope, &selection, options.limit, None).await
-        }
-        (None, _) => {
-            core.cacher.sync().await?;
-            page_from_cache(core, resource, scope, &selection, options.limit, None).await
-        }
-    }
+    match minimum {
+        Some(revision) => wait_for_revision(core, revision).await?,
+        None => core.cacher.sync().await?,
+    };
+    Ok((minimum.filter(|_| is_exact), start))
 }
 
 /// Parses the `resourceVersion` option.
@@ -104,21 +107,6 @@ pub fn parse_version(version: &str) -> Result<u64, String> {
     })
 }
 
-async fn page_from_cache(
-    core: &Core,
-    resource: &Resource,
-    scope: &Scope,
-    selection: &Selection,
-    limit: usize,
-    start: Option<&str>,
-) -> Result<Page, Failure> {
-    // Read the revision first, so that the objects are at least this new.
-    let revision = core.cacher.revision();
-    let (entries, changed) = resource.cache(&core.cacher).list(scope, start, |entry| selection.may_match(entry));
-    let entries = filter_converted(core, resource, selection, entries).await?;
-    Ok(paginate(entries, revision.max(changed), limit, scope, selection))
-}
-
 /// Applies the selectors that can only be evaluated after webhook conversion.
 async fn filter_converted(
     core: &Core,
@@ -133,12 +121,11 @@ async fn filter_converted(
     Ok(entries)
 }
 
-fn paginate(mut entries: Vec<Arc<Entry>>, revision: u64, limit: usize, scope: &Scope, selection: &Selection) -> Page {
+fn paginate(mut entries: Vec<Arc<Entry>>, total: Option<usize>, revision: u64, limit: usize, scope: &Scope) -> Page {
     if limit == 0 || entries.len() <= limit {
         return Page { entries, revision, continue_token: String::new(), remaining: None };
     }
 
-    let remaining = (entries.len() - limit) as u64;
     entries.truncate(limit);
     let last = entries.last().map_or("", |entry| entry.key.as_str());
     let prefix = scope.prefix();
@@ -147,7 +134,7 @@ fn paginate(mut entries: Vec<Arc<Entry>>, revision: u64, limit: usize, scope: &S
         entries,
         revision,
         continue_token: ContinueToken { revision: Some(revision), start }.encode(),
-        remaining: selection.is_all().then_some(remaining),
+        remaining: total.map(|total| total.saturating_sub(limit) as u64),
     }
 }
 
@@ -168,57 +155,6 @@ async fn reject_future_revision(core: &Core, revision: u64) -> Result<(), Failur
     }
     let committed = core.store.current_revision().await.map_err(|error| Box::new(fail::store(&error)))?;
     if revision > committed { Err(fail::too_large_version(revision, committed).into()) } else { Ok(()) }
-}
-
-/// Reads a page at an exact, possibly historical, revision.
-async fn page_at_revision(
-    core: &Core,
-    resource: &Resource,
-    scope: &Scope,
-    selection: &Selection,
-    options: &ListOptions,
-    revision: u64,
-    start: &str,
-) -> Result<Page, Failure> {
-    reject_future_revision(core, revision).await?;
-    core.cacher.wait_for_revision(revision).await?;
-    let cache = resource.cache(&core.cacher);
-    let start_key = (!start.is_empty()).then_some(start);
-    let (entries, changed) = cache.list(scope, start_key, |entry| selection.may_match(entry));
-    if changed <= revision {
-        // The resource has not changed since, so the cache still holds that state.
-        let entries = filter_converted(core, resource, selection, entries).await?;
-        return Ok(paginate(entries, revision, options.limit, scope, selection));
-    }
-
-    let (group, name) = strategy::storage_resource(&resource.group, &resource.name);
-    let prefix = keys::prefix(group, name) + &scope.prefix();
-    let end = KeyRange::prefix(prefix.clone()).end;
-    let range = KeyRange { start: (prefix.clone() + start).into_bytes().into(), end };
-    let request = RangeRequest { revision: Some(revision), ..RangeRequest::new(range) };
-    let response = match core.store.range(request).await {
-        Ok(response) => response,
-        Err(StoreError::Compacted { .. }) if !options.continue_token.is_empty() => {
-            return Err(expired_continue(start).into());
-        }
-        Err(StoreError::Compacted { .. }) => {
-            return Err(fail::expired("The resourceVersion for the provided list is too old.").into());
-        }
-        Err(error) => return Err(fail::store(&error).into()),
-    };
-
-    let mut entries = Vec::new();
-    for kv in response.kvs {
-        let Some((_, _, key)) = keys::split(&kv.key) else { continue };
-        let entry = Entry::read(group, name, key.to_owned(), kv.value.clone(), kv.mod_revision);
-        let entry = entry.map_err(|error| Box::new(fail::internal(error)))?;
-        if selection.may_match(&entry) {
-            entries.push(Arc::new(entry));
-        }
-    }
-
-    let entries = filter_converted(core, resource, selection, entries).await?;
-    Ok(paginate(entries, revision, options.limit, scope, selection))
 }
 
 /// Builds the 410 for a compacted continue token. It includes a token that resumes from the same key at the latest

@@ -20,6 +20,9 @@ pub async fn get(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) 
     let Some(entry) = entry else {
         return Err(fail::not_found(&resource.group, &resource.name, &info.name).into());
     };
+    if resource.custom.is_none() {
+        return renderer.entry(&entry);
+    }
     let converted = convert_entries(core, resource, vec![entry.clone()]).await?;
     renderer.entry(converted.first().unwrap_or(&entry))
 }

@@ -1,7 +1,7 @@
 //! Renders objects in the negotiated response format.
 //!
-//! The common case, JSON in the storage version, only copies bytes. Tables, partial metadata, YAML and other versions
-//! are decoded, transformed and re-encoded.
+//! JSON in the storage version only copies bytes, also for partial metadata. A table decodes one object at a time. YAML
+//! and other versions are decoded, transformed and re-encoded.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use apimachinery::tables;
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Value, json, value::RawValue};
 
 use super::{
     Context, Failure, HandlerResult,
@@ -17,6 +18,11 @@ use super::{
     negotiate::{self, Representation, ResponseFormat},
 };
 use crate::{cacher::Entry, convert, core::Core, fail, query::Query, resources::Resource, respond};
+
+/// Approximate size of an object's encoding beyond its stored bytes, in a list or a watch event.
+const ENVELOPE_BYTES: usize = 96;
+/// The API version of tables and partial metadata.
+const META_VERSION: &str = "meta.k8s.io/v1";
 
 /// The `includeObject` option of a `Table` request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,6 +150,13 @@ impl Renderer {
             metadata["remainingItemCount"] = remaining.into();
         }
 
+        let is_custom_table = self.format.representation == Representation::Table && self.resource.custom.is_some();
+        let needs_trees = self.format.yaml || is_custom_table;
+        if !needs_trees && page.entries.iter().all(|entry| convert::is_served_as_stored(&self.resource, entry)) {
+            let list = self.list_from_bytes(&page.entries, &metadata);
+            return Ok(respond::json_bytes(StatusCode::OK, list));
+        }
+
         match self.format.representation {
             Representation::Table => {
                 let objects = page.entries.iter().map(|entry| self.decode(entry)).collect();
@@ -153,9 +166,7 @@ impl Renderer {
                 let objects = page.entries.iter().map(|entry| self.decode(entry)).collect();
                 self.write(StatusCode::OK, &metadata_list(objects, metadata))
             }
-            Representation::Object | Representation::Discovery
-                if self.format.yaml || !page.entries.iter().all(|entry| self.can_copy_bytes(entry)) =>
-            {
+            Representation::Object | Representation::Discovery => {
                 let item = |entry: &Arc<Entry>| {
                     let object = self.decode(entry);
                     if is_custom { object } else { without_kind(object) }
@@ -167,57 +178,87 @@ impl Renderer {
                 });
                 self.write(StatusCode::OK, &list)
             }
-            Representation::Object | Representation::Discovery => {
-                let size: usize = page.entries.iter().map(|entry| entry.encoded.stored().len() + 32).sum();
-                let mut out = Vec::with_capacity(size + 256);
-                let api_version = self.resource.api_version();
-                let head = format!(
-                    "{{\"kind\":\"{}\",\"apiVersion\":\"{api_version}\",\"metadata\":{metadata},\"items\":[",
-                    self.resource.list_kind()
-                );
-                out.extend_from_slice(head.as_bytes());
-
-                for (index, entry) in page.entries.iter().enumerate() {
-                    if index > 0 {
-                        out.push(b',');
-                    }
-                    if is_custom {
-                        entry.encoded.write_object(&mut out, &api_version, &self.resource.kind, entry.revision);
-                    } else {
-                        entry.encoded.write_item(&mut out, entry.revision);
-                    }
-                }
-
-                out.extend_from_slice(b"]}\n");
-                Ok(respond::json_bytes(StatusCode::OK, out))
-            }
         }
     }
 
-    /// Renders a watch event. For a `Table`, only the `first` event has column definitions.
-    pub fn event(&self, kind: &str, entry: &Entry, first: bool) -> Vec<u8> {
-        let mut out = Vec::with_capacity(entry.encoded.stored().len() + 96);
+    /// Encodes a JSON list of entries that are in the resource's version.
+    fn list_from_bytes(&self, entries: &[Arc<Entry>], metadata: &Value) -> Vec<u8> {
+        let (resource, api_version) = (&self.resource, self.resource.api_version());
+        let head = |kind: &str, api_version: &str, rest: &str| {
+            format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{metadata},{rest}:["#).into_bytes()
+        };
+        let mut out = match self.format.representation {
+            Representation::Table => {
+                let columns = tables::columns(&resource.group, &resource.version, &resource.name);
+                head("Table", META_VERSION, &format!(r#""columnDefinitions":{columns},"rows""#))
+            }
+            Representation::Metadata | Representation::MetadataList => {
+                head("PartialObjectMetadataList", META_VERSION, r#""items""#)
+            }
+            Representation::Object | Representation::Discovery => {
+                let mut out = head(&resource.list_kind(), &api_version, r#""items""#);
+                out.reserve_exact(entries.iter().map(|entry| entry.encoded.stored().len() + ENVELOPE_BYTES).sum());
+                out
+            }
+        };
+
+        for (index, entry) in entries.iter().enumerate() {
+            if index > 0 {
+                out.push(b',');
+            }
+            match self.format.representation {
+                Representation::Table => self.write_row(&mut out, entry),
+                Representation::Metadata | Representation::MetadataList => write_partial_metadata(&mut out, entry),
+                _ if resource.custom.is_some() => self.write_object(&mut out, entry),
+                _ => entry.encoded.write_item(&mut out, entry.revision),
+            }
+        }
+
+        out.extend_from_slice(b"]}\n");
+        out
+    }
+
+    fn write_object(&self, out: &mut Vec<u8>, entry: &Entry) {
+        entry.encoded.write_object(out, &self.resource.api_version(), &self.resource.kind, entry.revision);
+    }
+
+    /// Appends the `TableRow` of a built-in kind.
+    fn write_row(&self, out: &mut Vec<u8>, entry: &Entry) {
+        let object = decode_without_managed_fields(entry).unwrap_or_else(|| entry.decode());
+        let row = tables::row(&self.resource.group, &self.resource.name, &object, self.now);
+        write_value(out, &row);
+
+        // Replace the row's closing brace with its last field.
+        out.pop();
+        out.extend_from_slice(b",\"object\":");
+        match self.include {
+            Include::None => out.extend_from_slice(b"null"),
+            Include::Metadata => write_partial_metadata(out, entry),
+            Include::Object => self.write_object(out, entry),
+        }
+        out.push(b'}');
+    }
+
+    /// Appends a watch event. For a `Table`, only the `first` event has column definitions.
+    pub fn write_event(&self, out: &mut Vec<u8>, kind: &str, entry: &Entry, first: bool) {
+        out.reserve(entry.encoded.stored().len() + ENVELOPE_BYTES);
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(kind.as_bytes());
         out.extend_from_slice(b"\",\"object\":");
 
-        if self.can_copy_bytes(entry) {
-            entry.encoded.write_object(&mut out, &self.resource.api_version(), &self.resource.kind, entry.revision);
-        } else {
-            let object = self.decode(entry);
-            let rendered = match self.format.representation {
-                Representation::Table => {
-                    let metadata = json!({"resourceVersion": entry.revision.to_string()});
-                    self.table(vec![object], metadata, first)
-                }
-                Representation::Metadata | Representation::MetadataList => partial_metadata(object),
-                Representation::Object | Representation::Discovery => object,
-            };
-            out.extend_from_slice(rendered.to_string().as_bytes());
+        match (self.format.representation, convert::is_served_as_stored(&self.resource, entry)) {
+            (Representation::Table, _) => {
+                let metadata = json!({"resourceVersion": entry.revision.to_string()});
+                write_value(out, &self.table(vec![self.decode(entry)], metadata, first));
+            }
+            (Representation::Metadata | Representation::MetadataList, true) => write_partial_metadata(out, entry),
+            (Representation::Metadata | Representation::MetadataList, false) => {
+                write_value(out, &partial_metadata(self.decode(entry)));
+            }
+            (Representation::Object | Representation::Discovery, true) => self.write_object(out, entry),
+            (Representation::Object | Representation::Discovery, false) => write_value(out, &self.decode(entry)),
         }
-
         out.extend_from_slice(b"}\n");
-        out
     }
 
     /// Renders a `BOOKMARK` event: all events up to `revision` have been sent.
@@ -276,6 +317,48 @@ impl Renderer {
         }
         table
     }
+}
+
+fn write_value(out: &mut Vec<u8>, value: &Value) {
+    serde_json::to_writer(out, value).expect("writing JSON to a Vec cannot fail");
+}
+
+/// Returns the value of `metadata` in an encoded object, where only `kind` and `apiVersion` precede it.
+fn raw_metadata(object: &[u8]) -> Option<&str> {
+    const KEY: &[u8] = b"\"metadata\":";
+    let start = object.windows(KEY.len()).position(|window| window == KEY)? + KEY.len();
+    let metadata = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_slice(&object[start..]));
+    Some(metadata.ok()?.get())
+}
+
+/// Returns the offset of `part`, which is borrowed from `bytes`.
+fn offset_in(bytes: &[u8], part: &str) -> usize {
+    part.as_ptr().addr() - bytes.as_ptr().addr()
+}
+
+/// Appends an entry as `PartialObjectMetadata`, by cutting its encoding off after the metadata.
+fn write_partial_metadata(out: &mut Vec<u8>, entry: &Entry) {
+    let start = out.len();
+    entry.encoded.write_object(out, META_VERSION, "PartialObjectMetadata", entry.revision);
+    if let Some(end) = raw_metadata(&out[start..]).map(|metadata| offset_in(out, metadata) + metadata.len()) {
+        out.truncate(end);
+        out.push(b'}');
+    }
+}
+
+/// Decodes an entry without `managedFields`, which no built-in column shows and which is half of the cost of a Pod.
+/// Returns `None` if it has none.
+fn decode_without_managed_fields(entry: &Entry) -> Option<Value> {
+    #[derive(Deserialize)]
+    struct Metadata<'a> {
+        #[serde(borrow, rename = "managedFields")]
+        managed_fields: &'a RawValue,
+    }
+
+    let stored = entry.encoded.stored();
+    let managed_fields = serde_json::from_str::<Metadata<'_>>(raw_metadata(stored)?).ok()?.managed_fields.get();
+    let start = offset_in(stored, managed_fields);
+    serde_json::from_slice(&[&stored[..start], b"null", &stored[start + managed_fields.len()..]].concat()).ok()
 }
 
 /// Converts an object to `PartialObjectMetadata`.

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{Failure, options::ListOptions};
 use crate::{
-    cacher::{self, Entry},
+    cacher::{self, Entry, Index, IndexValue, Scope},
     custom::JsonPath,
     fail,
     resources::Resource,
@@ -104,8 +104,24 @@ impl Selection {
 
     /// Returns the name that the field selector pins, if any.
     pub fn name(&self) -> Option<&str> {
-        let pinned = |requirement: &&FieldRequirement| requirement.equal && requirement.field == "metadata.name";
-        self.fields.iter().find(pinned).map(|requirement| requirement.value.as_str())
+        self.pinned("metadata.name")
+    }
+
+    /// Returns the narrowest index value of the watch cache that all selected objects in `scope` have.
+    pub fn index(&self, resource: &Resource, scope: &Scope) -> Option<IndexValue> {
+        let name = self.name().filter(|_| !resource.namespaced || *scope != Scope::All);
+        match (name, self.pinned("spec.nodeName"), scope) {
+            (Some(name), ..) => Some((Index::Key, scope.prefix() + name)),
+            (_, Some(node), _) => Some((Index::Node, node.to_owned())),
+            (.., Scope::Namespace(namespace)) => Some((Index::Namespace, namespace.clone())),
+            (.., Scope::All) => None,
+        }
+    }
+
+    /// Returns the value that a built-in field must have.
+    fn pinned(&self, field: &str) -> Option<&str> {
+        let mut required = self.fields.iter().filter(|requirement| requirement.equal && requirement.path.is_none());
+        required.find(|requirement| requirement.field == field).map(|requirement| requirement.value.as_str())
     }
 }
 

@@ -1,18 +1,17 @@
 //! The `watch` verb.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration, vec};
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::stream;
+use futures::{FutureExt, future::BoxFuture, stream};
 use http::{HeaderValue, Request, Response, header};
 use serde_json::json;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::{Context, Failure, HandlerResult, Renderer, list, options::ListOptions, selectors::Selection};
 use crate::{
-    cacher::{Change, Cursor, Entry, RevisionExpired, Scope},
+    cacher::{Change, ChangeStream, Entry, ListQuery, RevisionExpired, Scope},
     core::Core,
     custom::convert_entries,
     fail,
@@ -24,8 +23,6 @@ use crate::{
 const MIN_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Interval between bookmarks.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum changes read from the history per call.
-const READ_BATCH: usize = 256;
 /// A chunk is flushed once it reaches this many bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -65,30 +62,31 @@ async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -
         Some(version) => Some(list::parse_version(version).map_err(|msg| Box::new(fail::unknown(msg)))?),
     };
 
-    let cache = resource.cache(&core.cacher);
+    let (cache, index) = (resource.cache(&core.cacher), selection.index(resource, &scope));
+    let mut cursor = cache.cursor(index.clone());
     let initial_events = options.send_initial_events.unwrap_or(matches!(requested, None | Some(0)));
-    let (initial, initial_revision, cursor) = if initial_events {
+    let (initial, from) = if initial_events {
         match requested {
             None => core.cacher.sync().await?,
             Some(revision) => core.cacher.wait_for_revision(revision).await?,
         };
-        // Read the revision first, so that the objects are at least this new.
-        let revision = core.cacher.revision();
-        let (mut entries, cursor) = cache.snapshot(&scope);
-        entries.retain(|entry| selection.may_match(entry));
-        let entries = convert_entries(core, resource, entries).await?;
-        (entries, revision.max(cursor.after()), Ok(cursor))
+        let query = ListQuery { index: index.as_ref(), ..ListQuery::new(&scope) };
+        let listed = core.cacher.list(&cache, &query, &mut |entry| selection.may_match(entry)).await;
+        let (listing, revision) = listed.map_err(|error| Box::new(fail::store(&error)))?;
+        (listing.entries, revision)
     } else {
-        let from = match requested {
-            None | Some(0) => core.cacher.sync().await?,
-            Some(revision) => revision,
-        };
-        (Vec::new(), from, cache.watch_from(from).map_err(|RevisionExpired { oldest }| fail::too_old(from, oldest)))
+        match requested {
+            None | Some(0) => (Vec::new(), core.cacher.sync().await?),
+            Some(revision) => (Vec::new(), revision),
+        }
     };
-    let cursor = match cursor {
-        Ok(cursor) => cursor,
-        Err(expired) => return Ok(Body::from(error_event(&expired))),
+
+    cursor.seek(from);
+    let changes = match core.cacher.follow(cursor) {
+        Ok(changes) => changes,
+        Err(RevisionExpired { oldest }) => return Ok(Body::from(error_event(&fail::too_old(from, oldest)))),
     };
+    let initial = convert_entries(core, resource, initial).await?;
 
     let timeout = options.timeout_seconds.filter(|seconds| *seconds > 0).map_or_else(
         || {
@@ -99,21 +97,22 @@ async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -
         Duration::from_secs,
     );
 
+    let (stopping, serving) = (core.tasks.stopping(), core.store.serving());
+    let interrupted = async move { _ = serving.run_until_cancelled(stopping.cancelled()).await };
+    let (deadline, bookmarks) = (Instant::now() + timeout, options.allow_watch_bookmarks);
     let watcher = Watcher {
         core: core.clone(),
         resource: resource.clone(),
         renderer,
         selection,
         scope,
-        cursor,
-        initial: Some(initial),
-        progress: initial_revision,
-        announce_initial_end: options.send_initial_events == Some(true) && options.allow_watch_bookmarks,
-        bookmarks: options.allow_watch_bookmarks,
-        deadline: Instant::now() + timeout,
-        bookmark_at: Instant::now() + BOOKMARK_INTERVAL,
-        stopping: core.tasks.stopping(),
-        serving: core.store.serving(),
+        changes,
+        initial: Some(initial.into_iter()),
+        announce_initial_end: options.send_initial_events == Some(true) && bookmarks,
+        bookmarks,
+        deadline,
+        timer: Box::pin(sleep_until(next_wakeup(deadline, bookmarks))),
+        interrupted: interrupted.boxed(),
         first: true,
         ended: false,
     };
@@ -122,6 +121,11 @@ async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -
         Some((Ok::<_, std::convert::Infallible>(chunk), watcher))
     });
     Ok(Body::from_stream(chunks))
+}
+
+/// Returns the time of the next bookmark, or the deadline.
+fn next_wakeup(deadline: Instant, bookmarks: bool) -> Instant {
+    if bookmarks { deadline.min(Instant::now() + BOOKMARK_INTERVAL) } else { deadline }
 }
 
 fn error_event(status: &apimachinery::status::Status) -> Vec<u8> {
@@ -135,17 +139,16 @@ struct Watcher {
     renderer: Renderer,
     selection: Selection,
     scope: Scope,
-    cursor: Cursor,
-    initial: Option<Vec<Arc<Entry>>>,
-    /// Revision for the next bookmark. All events up to it have been sent once the cursor is drained.
-    progress: u64,
+    changes: ChangeStream,
+    initial: Option<vec::IntoIter<Arc<Entry>>>,
     announce_initial_end: bool,
     bookmarks: bool,
     deadline: Instant,
-    bookmark_at: Instant,
-    stopping: CancellationToken,
-    /// Cancelled when the local store replica stops receiving updates, so that the client reconnects to another server.
-    serving: CancellationToken,
+    /// Fires at the next bookmark or the deadline.
+    timer: Pin<Box<Sleep>>,
+    /// Completes on shutdown, or when the local store replica stops receiving updates. The client then reconnects to
+    /// another server.
+    interrupted: BoxFuture<'static, ()>,
     first: bool,
     ended: bool,
 }
@@ -161,48 +164,18 @@ impl Watcher {
         }
 
         loop {
-            // Read the revision before draining the cursor, so that a bookmark never gets ahead of the events.
-            self.progress = self.progress.max(self.core.cacher.revision());
-
+            // Read the revision before the changes, so that a bookmark never gets ahead of the events.
+            let revision = self.core.cacher.revision();
             let mut chunk = Vec::new();
-            loop {
-                match self.cursor.read(READ_BATCH) {
-                    Ok(changes) if changes.is_empty() => break,
-                    Ok(changes) => {
-                        let changes = match self.convert_changes(changes).await {
-                            Ok(changes) => changes,
-                            Err(failure) => {
-                                self.ended = true;
-                                chunk.extend_from_slice(&error_event(&failure));
-                                return Some(chunk.into());
-                            }
-                        };
-                        for change in &changes {
-                            self.write(change, &mut chunk);
-                            self.progress = self.progress.max(change.revision);
-                        }
-                    }
-                    Err(RevisionExpired { oldest }) => {
-                        self.ended = true;
-                        chunk.extend_from_slice(&error_event(&fail::too_old(oldest.saturating_sub(1), oldest)));
-                        return Some(chunk.into());
-                    }
-                }
-
-                if chunk.len() >= CHUNK_BYTES {
-                    return Some(chunk.into());
-                }
-            }
-
-            let now = Instant::now();
-            if now >= self.deadline {
+            if let Err(failure) = self.write_changes(&mut chunk).await {
                 self.ended = true;
+                chunk.extend_from_slice(&error_event(&failure));
+            } else if chunk.len() < CHUNK_BYTES && Instant::now() >= self.timer.deadline() {
+                self.ended = Instant::now() >= self.deadline;
+                self.timer.as_mut().reset(next_wakeup(self.deadline, self.bookmarks));
                 if self.bookmarks {
-                    chunk.extend_from_slice(&self.renderer.bookmark(self.progress, false));
+                    chunk.extend_from_slice(&self.renderer.bookmark(revision.max(self.changes.after()), false));
                 }
-            } else if self.bookmarks && now >= self.bookmark_at {
-                self.bookmark_at = now + BOOKMARK_INTERVAL;
-                chunk.extend_from_slice(&self.renderer.bookmark(self.progress, false));
             }
 
             if !chunk.is_empty() {
@@ -212,18 +185,32 @@ impl Watcher {
                 return None;
             }
 
-            let wake_at = if self.bookmarks { self.deadline.min(self.bookmark_at) } else { self.deadline };
             tokio::select! {
-                () = self.cursor.changed() => {}
-                () = tokio::time::sleep_until(wake_at) => {}
-                () = self.stopping.cancelled() => return None,
-                () = self.serving.cancelled() => return None,
+                biased;
+                () = &mut self.interrupted => return None,
+                () = self.changes.changed() => {}
+                () = &mut self.timer => {}
             }
         }
     }
 
+    /// Appends events until all changes have been read or the chunk has [`CHUNK_BYTES`].
+    async fn write_changes(&mut self, chunk: &mut Vec<u8>) -> Result<(), Failure> {
+        while chunk.len() < CHUNK_BYTES {
+            let changes = self.changes.read().await;
+            let changes = changes.map_err(|expired| fail::too_old(self.changes.after(), expired.oldest))?;
+            if changes.is_empty() {
+                break;
+            }
+            for change in self.convert_changes(changes).await? {
+                self.write(&change, chunk);
+            }
+        }
+        Ok(())
+    }
+
     /// Converts the entries of `changes` to the watched version, if the CRD has a conversion webhook.
-    async fn convert_changes(&self, mut changes: Vec<Arc<Change>>) -> Result<Vec<Arc<Change>>, Failure> {
+    async fn convert_changes(&mut self, mut changes: Vec<Arc<Change>>) -> Result<Vec<Arc<Change>>, Failure> {
         if self.resource.custom.as_ref().is_none_or(|custom| custom.webhook.is_none()) {
             return Ok(changes);
         }
@@ -239,23 +226,16 @@ impl Watcher {
     fn initial_chunk(&mut self) -> Option<Bytes> {
         let entries = self.initial.as_mut()?;
         let mut chunk = Vec::new();
-        let mut sent = 0;
-        for entry in entries.iter() {
-            sent += 1;
-            if self.selection.selects(entry) {
-                chunk.extend_from_slice(&self.renderer.event("ADDED", entry, std::mem::take(&mut self.first)));
-            }
+        for entry in entries.filter(|entry| self.selection.selects(entry)) {
+            self.renderer.write_event(&mut chunk, "ADDED", &entry, std::mem::take(&mut self.first));
             if chunk.len() >= CHUNK_BYTES {
-                break;
+                return Some(chunk.into());
             }
         }
 
-        entries.drain(..sent);
-        if entries.is_empty() {
-            self.initial = None;
-            if self.announce_initial_end {
-                chunk.extend_from_slice(&self.renderer.bookmark(self.progress, true));
-            }
+        self.initial = None;
+        if self.announce_initial_end {
+            chunk.extend_from_slice(&self.renderer.bookmark(self.changes.after(), true));
         }
         (!chunk.is_empty()).then(|| chunk.into())
     }
@@ -268,21 +248,16 @@ impl Watcher {
         }
 
         let matches = !change.deleted && self.selection.selects(&change.entry);
-        let matched = change.before.as_ref().is_some_and(|before| self.selection.selects(before));
-        let first = self.first;
-        let event = match (matched, matches) {
-            (false, true) => self.renderer.event("ADDED", &change.entry, first),
-            (true, true) => self.renderer.event("MODIFIED", &change.entry, first),
-            (true, false) => {
-                // Send the last matching state with the revision of this change.
-                let before = change.before.as_ref().map(|before| before.with_revision(change.revision));
-                let Some(last) = before else { return };
-                self.renderer.event("DELETED", &last, first)
+        let matched = change.before.as_ref().filter(|before| self.selection.selects(before));
+        match (matched, matches) {
+            (None, true) => self.renderer.write_event(chunk, "ADDED", &change.entry, self.first),
+            (Some(_), true) => self.renderer.write_event(chunk, "MODIFIED", &change.entry, self.first),
+            // Send the last matching state with the revision of this change.
+            (Some(before), false) => {
+                self.renderer.write_event(chunk, "DELETED", &before.with_revision(change.revision), self.first);
             }
-            (false, false) => return,
-        };
-
+            (None, false) => return,
+        }
         self.first = false;
-        chunk.extend_from_slice(&event);
     }
 }

@@ -21,6 +21,10 @@ impl Store for LossyStore {
         self.0.range(request).await
     }
 
+    fn range_local(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
+        self.0.range_local(request)
+    }
+
     fn watch(&self, request: WatchRequest) -> Result<WatchStream, StoreError> {
         self.0.watch(request)
     }

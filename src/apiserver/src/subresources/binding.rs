@@ -76,7 +76,7 @@ async fn apply_binding(
     let labels = core.cacher.resource("", "nodes").and_then(|nodes| nodes.get(&node));
     let topology: Vec<(String, Value)> = labels
         .iter()
-        .flat_map(|entry| &entry.labels)
+        .flat_map(|entry| entry.labels.iter())
         .filter(|(key, _)| matches!(key.as_str(), "topology.kubernetes.io/zone" | "topology.kubernetes.io/region"))
         .map(|(key, value)| (key.clone(), Value::from(value.as_str())))
         .collect();

@@ -180,6 +180,6 @@ fn authorize(cacher: &Cacher, user: &UserInfo, namespace: &str) -> Result<String
 /// Whether a Pod in the namespace is bound to `node`. Mirror Pods do not count: a node can create them anywhere.
 fn has_pod(cacher: &Cacher, node: &str, namespace: &str) -> bool {
     let Some(pods) = cacher.resource("", "pods") else { return false };
-    let (bound, _) = pods.list(&Scope::Namespace(namespace.to_owned()), None, |pod| pod.field("spec.nodeName") == node);
+    let bound = pods.list_on_node(&Scope::Namespace(namespace.to_owned()), node);
     bound.iter().any(|pod| pod.object()["metadata"]["annotations"].get(MIRROR_ANNOTATION).is_none())
 }

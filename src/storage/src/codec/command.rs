@@ -45,6 +45,10 @@ impl Command {
                 writer.u8(kind.number());
                 writer.bool(*raised);
             }
+            Self::SkipRevisions { count } => {
+                writer.u8(7);
+                writer.raw(&count.to_be_bytes());
+            }
         }
 
         *bytes = writer.finish();
@@ -66,6 +70,7 @@ impl Command {
                 alarm: Alarm { member: reader.u64()?, kind: AlarmKind::from_number(reader.u8()?)? },
                 raised: reader.bool()?,
             },
+            7 => Self::SkipRevisions { count: reader.u32()? },
             found => return Err(CodecError::Unknown { what: "command", found }),
         };
 

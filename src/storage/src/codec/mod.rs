@@ -151,6 +151,7 @@ mod tests {
             Command::LeaseGrant { id: 0, ttl_seconds: 5 },
             Command::LeaseGrant { id: 77, ttl_seconds: 5 },
             Command::LeaseRevoke { id: 1 },
+            Command::SkipRevisions { count: 10 },
             Command::Alarm { alarm: Alarm { member: 3, kind: AlarmKind::NoSpace }, raised: true },
             Command::Alarm { alarm: Alarm::CLUSTER_CORRUPT, raised: false },
         ];
@@ -205,6 +206,11 @@ mod tests {
     fn lease_grant_without_id_still_decodes() {
         let written = [&[VERSION, 3][..], &5_u64.to_be_bytes()].concat();
         assert_eq!(Command::decode(&written), Ok(Command::LeaseGrant { id: 0, ttl_seconds: 5 }));
+    }
+
+    #[test]
+    fn skip_revisions_has_a_stable_encoding() {
+        assert_eq!(Command::decode(&[VERSION, 7, 0, 0, 1, 2]), Ok(Command::SkipRevisions { count: 258 }));
     }
 
     #[test]

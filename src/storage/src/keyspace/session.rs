@@ -115,6 +115,7 @@ impl<'a> Session<'a> {
             Command::LeaseGrant { id, ttl_seconds } => self.grant(*id, *ttl_seconds)?,
             Command::LeaseRevoke { id } => self.revoke(*id)?,
             Command::Alarm { alarm, raised } => self.alarm(*alarm, *raised),
+            Command::SkipRevisions { count } => self.skip_revisions(*count),
         };
         Ok(outcome.unwrap_or_else(Outcome::Rejected))
     }
@@ -140,7 +141,8 @@ impl<'a> Session<'a> {
         let database = &inner.database;
         let families = self.view.families();
         let family = database.family(families.state);
-        if !self.changed.is_empty() {
+        let previous_revision = self.keyspace.revision();
+        if self.revision > previous_revision {
             self.batch.put_cf(family, state::REVISION, self.revision.to_be_bytes());
         }
 
@@ -175,7 +177,12 @@ impl<'a> Session<'a> {
             inner.compacted.send_replace(self.compacted);
         }
 
-        inner.hub.publish(&self.changed);
+        if self.revision - previous_revision == self.changed.len() as u64 {
+            inner.hub.publish(&self.changed);
+        } else {
+            // Revisions were skipped. The watches replay, and find that their position is compacted.
+            inner.hub.reset(self.revision);
+        }
         Ok(())
     }
 
@@ -191,6 +198,12 @@ impl<'a> Session<'a> {
             return Err(Rejection::Compacted { requested: revision, compacted: self.compacted });
         }
         self.compacted = revision;
+        self.done()
+    }
+
+    fn skip_revisions(&mut self, count: u32) -> Result<Outcome, Rejection> {
+        self.revision += u64::from(count);
+        self.compacted = self.revision;
         self.done()
     }
 

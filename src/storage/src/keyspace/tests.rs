@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::Keyspace;
 use crate::{
     Command, Compare, CompareOp, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome, RangeRequest, Rejection,
-    StoreError, Txn, TxnResponse, open_database,
+    StoreError, Txn, TxnResponse, WatchRequest, open_database,
 };
 
 pub(crate) fn open() -> (tempfile::TempDir, Keyspace) {
@@ -426,4 +426,40 @@ fn commits_survive_drop_without_shutdown() {
     assert_eq!((keyspace.revision(), keyspace.compacted_revision()), (3, 2));
     assert_eq!(list(&keyspace, "", None), [pair("a", "2")]);
     assert!(!keyspace.reclaim(10).unwrap());
+}
+
+#[tokio::test]
+async fn skipping_revisions_keeps_keys_and_expires_watches() {
+    use futures::StreamExt;
+
+    let (dir, keyspace) = open();
+    let before = txn(&keyspace, vec![put("a", "1")]).revision;
+    let mut watch = keyspace.watch(WatchRequest { range: KeyRange::all(), start_revision: None }).unwrap();
+    assert!(watch.next().await.unwrap().unwrap().events.is_empty(), "the watch is live");
+
+    apply(&keyspace, &Command::SkipRevisions { count: 100 });
+    assert!(matches!(watch.next().await, Some(Err(StoreError::Compacted { .. }))));
+    while keyspace.reclaim(10).unwrap() {}
+    drop((watch, keyspace));
+
+    let keyspace = reopen(dir.path());
+    assert_eq!((keyspace.revision(), keyspace.compacted_revision()), (before + 100, before + 100));
+    assert_eq!(list(&keyspace, "", None), [pair("a", "1")]);
+    assert_eq!(txn(&keyspace, vec![put("b", "2")]).revision, before + 101);
+}
+
+#[test]
+fn releasing_memory_empties_the_memtables() {
+    let (_dir, keyspace) = open();
+    txn(&keyspace, vec![put("a", "1")]);
+    let database = keyspace.database();
+    let entries = || {
+        let property = "rocksdb.num-entries-active-mem-table";
+        database.raw().property_int_value_cf(database.family("revisions"), property).unwrap()
+    };
+    assert_eq!((entries(), database.is_congested()), (Some(1), false));
+
+    database.release_memory().unwrap();
+    assert_eq!(entries(), Some(0));
+    assert_eq!(list(&keyspace, "", None), [pair("a", "1")]);
 }
