@@ -17,6 +17,8 @@
 //!     ├─ SnapshotData   a pinned keyspace: a snapshot is free until a peer reads it
 //!     └─ network        two persistent connections to each peer, over an injected transport
 //!  guard                detects and repairs diverged replicas, disk corruption and lack of space
+//!  lazy                 lets a single member defer the sync of selected keys
+//!  retention            purges the log by size, and releases memory after a burst of writes
 //!  leader_tasks         lease expiry, history compaction and learner promotion
 //!  survivor             disaster recovery: turns one surviving member into a new single-member cluster
 //! ```
@@ -24,7 +26,8 @@
 //! The log and the keyspace are column families of one RocksDB database, whose WAL orders all writes. The state after a
 //! crash is a prefix of what was written, so the keyspace is never ahead of the log, and a purge never survives without
 //! the state that covers the purged entries. A command is acknowledged once a quorum has synced its entry and the
-//! proposing member has applied it. The applied state is not synced, because it can be rebuilt from the log.
+//! proposing member has applied it. The applied state is not synced, because it can be rebuilt from the log. The `lazy`
+//! module describes the one exception to these rules.
 //!
 //! Every member serves all requests. It serves watches from its own keyspace, serves reads after a read index check
 //! (never a leader lease), and forwards writes to the leader. A write whose response is lost is reported as having an
@@ -42,6 +45,7 @@ mod error;
 mod fence;
 mod forward;
 mod guard;
+mod lazy;
 mod leader;
 mod leader_tasks;
 mod lease;
@@ -53,6 +57,7 @@ mod outage_log;
 mod progress;
 mod proposals;
 mod records;
+mod retention;
 mod snapshot;
 mod state_machine;
 mod store;
@@ -66,6 +71,7 @@ mod tests;
 
 pub use self::{
     guard::GuardOptions,
+    lazy::LazyPrefixes,
     member::{LEVEL, Member, Server},
     network::{Connect, NoPeers, PeerError, PeerStream, RejectReason},
     progress::Progress,

@@ -21,6 +21,8 @@ pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const CORRUPT_REASON: &str = "damaged";
 /// The IDs of all members that were ever removed.
 pub(crate) const REMOVED: &str = "removed";
+/// Present while acknowledged writes may be unsynced; see [`crate::lazy`].
+pub(crate) const LAZY: &str = "lazy";
 /// The last membership that was applied.
 pub(crate) const MEMBERSHIP: &str = "membership";
 

@@ -12,7 +12,7 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 use storage::{
-    Command, Keyspace, Lease, Outcome, StoreError,
+    Command, Compare, KeyRange, Keyspace, Lease, Op, Outcome, StoreError,
     keyspace::{Digest, SnapshotError},
 };
 use tokio::{sync::mpsc, task::JoinError};
@@ -24,6 +24,7 @@ use crate::{
     entry,
     error::Failure,
     guard::{Digests, ServiceState},
+    lazy::LazyWrites,
     member::{self, RemovedIds},
     network::{LogEnd, SnapshotCache},
     records::{self, APPLIED, CORRUPT_REASON, INSTALLED, MEMBERSHIP, RAFT, REMOVED},
@@ -34,6 +35,8 @@ use crate::{
 const MAX_BATCH_ENTRIES: usize = 256;
 /// Size at which a write batch is closed. Several copies of it are in memory while it is written.
 const MAX_BATCH_BYTES: usize = 4 << 20;
+/// Size up to which a batch of single-key writes is applied like any other short computation.
+const MAX_INLINE_BYTES: usize = 256 << 10;
 
 /// An applied lease change, sent to the task that owns the lease timers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,12 +84,14 @@ pub(crate) struct SharedState {
     pub(crate) service: ServiceState,
     pub(crate) digests: Digests,
     pub(crate) snapshot_cache: SnapshotCache,
+    pub(crate) lazy: LazyWrites,
 }
 
 impl SharedState {
     fn publish(&self, applied: &AppliedState) {
         self.log_end.raise(applied.last.map(|last| last.index));
         self.removed.set(applied.removed.clone());
+        self.lazy.membership_applied(&applied.membership);
     }
 }
 
@@ -239,6 +244,14 @@ struct BatchResult {
     membership_changed: bool,
 }
 
+/// Whether an entry is a transaction whose work is proportional to its size.
+fn writes_single_keys(entry: &Entry) -> bool {
+    let EntryPayload::Normal(Command::Txn(txn)) = &entry.payload else { return false };
+    let is_single = |op: &Op| matches!(op, Op::Put { .. } | Op::DeleteRange { range: KeyRange { end: None, .. } });
+    !txn.compare.iter().any(|compare| matches!(compare, Compare::Range { .. }))
+        && txn.success.iter().chain(&txn.failure).all(is_single)
+}
+
 fn lease_change(command: &Command, outcome: &Outcome) -> Option<LeaseChange> {
     match (command, outcome) {
         (_, Outcome::Granted(lease)) => Some(LeaseChange::Granted(*lease)),
@@ -274,6 +287,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
 
             self.bytes_since_snapshot += bytes as u64;
+            // Such a batch only fills memtables, which takes less time than moving the thread's other tasks elsewhere.
+            if bytes <= MAX_INLINE_BYTES
+                && batch.iter().all(|(entry, _)| writes_single_keys(entry))
+                && !self.keyspace.database().is_congested()
+            {
+                self.applied =
+                    self.applied.clone().apply(&self.keyspace, &self.leases, &self.published, &self.failure, batch)?;
+                continue;
+            }
+
             let (keyspace, leases, applied) = (self.keyspace.clone(), self.leases.clone(), self.applied.clone());
             let (published, failure) = (self.published.clone(), self.failure.clone());
             let applied = move || applied.apply(&keyspace, &leases, &published, &failure, batch);

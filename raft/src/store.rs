@@ -24,27 +24,21 @@ use crate::{
     fence::FencedStore,
     forward::ReadIndexQueues,
     guard,
+    lazy::{self, LazyPrefixes, LazyWrites},
     leader::{self, Leadership},
     leader_tasks,
     lease::{LeaseCall, LeaseOp},
     log::{LOG, LogStore},
     network::{self, Identity, LocalNode, Network, Peers, SnapshotReceiver},
     proposals::{self, Completion, Proposal},
-    records::{self, CORRUPT_REASON, IDENTITY, INSTALLED, MEMBERSHIP, RAFT, VOTE},
+    records::{self, CORRUPT_REASON, IDENTITY, INSTALLED, LAZY, MEMBERSHIP, RAFT, VOTE},
+    retention,
     state_machine::{SharedState, StateMachine},
     types::{LogId, Raft, StoredMembership, Vote},
 };
 
 /// The member ID of a store from a version that did not persist IDs.
 const FIRST_SERVER: u64 = 1;
-/// The default retention. The history duration matches kube-apiserver's, and is how long clients can resume watches and
-/// paginate. With 4 kB objects, twice this many revisions just fit into the default quota.
-const DEFAULT_LIMITS: Limits = Limits {
-    entries_per_snapshot: 5000,
-    retained_entries: 5000,
-    history: Duration::from_secs(300),
-    revisions: 250_000,
-};
 /// Number of compacted versions deleted per batch.
 const RECLAIM_BATCH: usize = 4096;
 /// How long shutdown waits for peer requests in progress.
@@ -55,17 +49,36 @@ const HEARTBEAT_MS: u64 = 100;
 /// then waits a random time in the range. A failed leader is thus replaced within 700 ms plus the time to vote.
 const ELECTION_TIMEOUT_MS: (u64, u64) = (200, 350);
 
-/// Retention of the Raft log, which bounds the work at startup, and of the MVCC history.
+/// Retention of the Raft log, which bounds the work at startup, of the MVCC history, and of unsynced writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// Number of entries after which a snapshot is taken and the log is purged. Taking a snapshot is free.
     pub entries_per_snapshot: u64,
     /// Number of entries retained after a purge, for slightly lagging followers.
     pub retained_entries: u64,
+    /// Approximate size beyond which fewer entries are retained.
+    pub retained_bytes: u64,
     /// Minimum time that an overwritten version stays readable, unless `revisions` compacts it earlier.
     pub history: Duration,
     /// Once the history has twice this many revisions, it is compacted to this many, regardless of age.
     pub revisions: u64,
+    /// The keys whose puts a cluster of one member acknowledges before they are on disk. A crash may lose the latest of
+    /// them, but never reuses their revisions.
+    pub lazy_prefixes: LazyPrefixes,
+}
+
+impl Limits {
+    /// The default limits, under which every write is synced. The history duration matches kube-apiserver's, and is how
+    /// long clients can resume watches and paginate. With 4 kB objects, twice this many revisions just fit into the
+    /// default quota.
+    pub const DEFAULT: Self = Self {
+        entries_per_snapshot: 5000,
+        retained_entries: 5000,
+        retained_bytes: 64 << 20,
+        history: Duration::from_secs(300),
+        revisions: 250_000,
+        lazy_prefixes: &[],
+    };
 }
 
 /// The identity, transport and settings of a member.
@@ -124,10 +137,10 @@ impl RaftStore {
     // Boxed, like all large futures here: an `async fn` is compiled again, with all of openraft, in every crate that
     // awaits it.
     pub fn open(path: &Path, options: Options) -> BoxFuture<'_, Result<Self, StoreError>> {
-        Self::open_with_limits(path, options, DEFAULT_LIMITS)
+        Self::open_with_limits(path, options, Limits::DEFAULT)
     }
 
-    /// Like [`RaftStore::open`], but with custom retention limits.
+    /// Like [`RaftStore::open`], but with custom limits.
     ///
     /// # Errors
     /// See [`RaftStore::open`].
@@ -141,7 +154,9 @@ impl RaftStore {
         limits: Limits,
         disk: Disk,
     ) -> Result<Self, StoreError> {
-        let (failure, open, published) = (Failure::default(), TaskTracker::new(), SharedState::default());
+        let (failure, open) = (Failure::default(), TaskTracker::new());
+        let published =
+            SharedState { lazy: LazyWrites::new(options.id, limits.lazy_prefixes), ..SharedState::default() };
         let (leases, lease_changes) = mpsc::unbounded_channel();
         let identity = Identity { cluster: options.cluster, id: options.id };
         let incoming = path.join("incoming");
@@ -161,8 +176,7 @@ impl RaftStore {
                 network::clear_incoming_dir(&incoming)
                     .map_err(|error| StoreError::Io(format!("{}: {error}", incoming.display())))?;
                 let keyspace = Keyspace::open(database.clone())?;
-                let log =
-                    LogStore::open(database, disk.clone(), failure.clone(), published.log_end.clone(), open.token())?;
+                let log = LogStore::open(database, disk.clone(), failure.clone(), &published, open.token())?;
                 let machine = StateMachine::open(keyspace.clone(), leases, disk, failure, published, open.token())?;
                 check_log_covers_applied(&path, &keyspace, &log, &machine)?;
                 Ok::<_, StoreError>((keyspace, log, machine))
@@ -241,6 +255,8 @@ impl RaftStore {
         store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposal_queue));
         store.tasks.spawn("raft-duties", leader_tasks::run(store.clone(), lease_changes, lease_queue, limits));
         store.tasks.spawn("raft-reclaim", reclaim(store.clone()));
+        store.tasks.spawn("raft-lazy", lazy::run(store.clone(), published.lazy));
+        store.tasks.spawn("raft-retention", retention::run(store.clone(), limits.retained_bytes));
         guard::spawn(&store, options.guard);
         store.tasks.spawn("raft-serving", availability::run(store.clone()));
         store.tasks.spawn("raft-introduction", store.clone().advertise(options.server));
@@ -274,6 +290,8 @@ impl RaftStore {
         }
 
         let recovered = self.raft.wait_for_recovery(None).await.map_err(|error| stopped(&error))?;
+        self.skip_lost_revisions().await?;
+
         // openraft counts entries towards a snapshot from process start, so a frequently restarted server must purge
         // here.
         let applied = recovered.last_applied.map_or(0, |last| last.index);
@@ -458,7 +476,7 @@ fn step_down(database: &Database, id: u64) -> Result<(), StoreError> {
 }
 
 /// Checks that every applied entry was in the log: the log must reach at least as far as the keyspace, unless the
-/// keyspace came from a peer's snapshot.
+/// keyspace came from a peer's snapshot or the entries were deferred.
 fn check_log_covers_applied(
     path: &Path,
     keyspace: &Keyspace,
@@ -467,7 +485,7 @@ fn check_log_covers_applied(
 ) -> Result<(), StoreError> {
     let applied = machine.applied();
     let installed: Option<LogId> = records::read(keyspace.database(), INSTALLED)?.flatten();
-    if applied <= log.last().max(installed) {
+    if applied <= log.last().max(installed) || records::read::<bool>(keyspace.database(), LAZY)?.is_some() {
         return Ok(());
     }
     let end = |id: Option<LogId>| id.map_or_else(|| "nothing".to_owned(), |id| id.to_string());

@@ -49,7 +49,7 @@ type DigestResponse = Vec<Option<Digest>>;
 pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let local = store.local.clone();
     let (mut applied, mut members) = (local.digests.last(), store.membership());
-    let mut service = local.service.changes();
+    let (mut service, mut alarms) = (local.service.changes(), store.keyspace.alarm_changes());
     // Compare immediately at startup, and whenever a peer reports that this member has diverged.
     let mut fast_retries = FAST_RETRIES;
 
@@ -59,14 +59,16 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
         let index = *applied.borrow_and_update();
         let alone = members.borrow_and_update().len() < 2;
         let out_of_service = service.borrow_and_update().is_some();
-        if alone && !store.keyspace.alarms().is_empty() {
+        let has_alarms = !alarms.borrow_and_update().is_empty();
+        if alone && has_alarms {
             // A single member is its own majority.
             disarm_resolved(&store, &BTreeSet::from([store.id()])).await;
         }
 
         if alone || out_of_service || verified_index == Some(index) {
             tokio::select! {
-                changed = applied.changed() => if changed.is_err() { return },
+                changed = applied.changed(), if !alone || has_alarms => if changed.is_err() { return },
+                _ = alarms.changed() => {}
                 changed = members.changed() => if changed.is_err() { return },
                 _ = service.changed() => {}
                 () = local.compare_now.notified() => (fast_retries, verified_index) = (FAST_RETRIES, None),

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use openraft::EntryPayload;
 use rocksdb::ReadOptions;
 use storage::{Database, StoreError};
 
@@ -23,15 +24,20 @@ pub(crate) fn key(index: u64) -> [u8; 8] {
 pub(super) struct Span {
     pub(super) first: u64,
     pub(super) last: LogId,
+    /// The index of the last membership entry, if any.
+    pub(super) membership: Option<u64>,
 }
 
 /// Reads the whole log, and fails if an entry is corrupt or missing.
 pub(super) fn verify(database: &Database, purged: Option<&LogId>) -> Result<Option<Span>, StoreError> {
     let expected = purged.map_or(0, |purged| purged.index + 1);
     let mut span: Option<Span> = None;
-    scan(database, expected..u64::MAX, |entry| match &mut span {
-        Some(span) => span.last = entry.log_id,
-        None => span = Some(Span { first: entry.log_id.index, last: entry.log_id }),
+    scan(database, expected..u64::MAX, |entry| {
+        let span = span.get_or_insert(Span { first: entry.log_id.index, last: entry.log_id, membership: None });
+        span.last = entry.log_id;
+        if matches!(entry.payload, EntryPayload::Membership(_)) {
+            span.membership = Some(entry.log_id.index);
+        }
     })?;
     Ok(span)
 }

@@ -7,7 +7,7 @@
 //! | column family | key | value |
 //! |---|---|---|
 //! | `raft-log` | index, 8 bytes big-endian | the entry, see [`crate::entry`] |
-//! | `raft` | `vote`, `purged` | see [`crate::records`] |
+//! | `raft` | `vote`, `purged`, `lazy` | see [`crate::records`] |
 
 mod cache;
 mod disk;
@@ -38,8 +38,10 @@ use crate::{
     disk::Disk,
     entry,
     error::Failure,
+    lazy::LazyWrites,
     network::LogEnd,
     records::{self, PURGED, VOTE},
+    state_machine::SharedState,
     types::{Entry, LogId, Vote},
 };
 
@@ -47,6 +49,7 @@ use crate::{
 pub(crate) struct LogStore {
     writer: Writer,
     shared: Arc<LogInner>,
+    lazy: LazyWrites,
 }
 
 /// State shared by the log store, its readers and the writer.
@@ -56,7 +59,7 @@ struct LogInner {
     disk: Disk,
     failure: Failure,
     state: Mutex<State>,
-    /// The sequence number of the last append that was written, though not necessarily synced.
+    /// The sequence number of the last append that was deferred or written, though not necessarily synced.
     written: watch::Sender<u64>,
     // Must be dropped last: releasing it signals that the database handle is gone.
     _open: TaskTrackerToken,
@@ -91,18 +94,22 @@ impl LogStore {
         database: Database,
         disk: Disk,
         failure: Failure,
-        log_end: LogEnd,
+        published: &SharedState,
         open: TaskTrackerToken,
     ) -> Result<Self, StoreError> {
         let purged: Option<LogId> = records::read(&database, PURGED)?;
         let span = disk::verify(&database, purged.as_ref())?;
+        if let Some(index) = span.as_ref().and_then(|span| span.membership) {
+            published.lazy.membership_found(index);
+        }
+
         let state = State {
             vote: records::read(&database, VOTE)?,
             last: span.as_ref().map(|span| span.last).or(purged),
             first: span.map(|span| span.first),
             purged,
             cache: EntryCache::default(),
-            log_end,
+            log_end: published.log_end.clone(),
         };
         state.publish_end();
 
@@ -117,7 +124,7 @@ impl LogStore {
         let (state, written) = (Mutex::new(state), watch::Sender::new(0));
         let shared = Arc::new(LogInner { database, disk, failure, state, written, _open: open });
         let writer = Writer::start(shared.clone())?;
-        Ok(Self { writer, shared })
+        Ok(Self { writer, shared, lazy: published.lazy.clone() })
     }
 
     /// Returns the last entry, or the last purged one if the log is empty.
@@ -151,7 +158,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut records = Vec::new();
+        let entries: Vec<Entry> = entries.into_iter().collect();
+        let durability = self.lazy.classify(&entries);
+
+        let mut records = Vec::with_capacity(entries.len());
         let sequence = {
             let mut state = self.shared.state.lock();
             let sequence = state.cache.begin_append();
@@ -167,7 +177,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             state.publish_end();
             sequence
         };
-        self.writer.send(Write::Append { records, sequence, flushed })
+        self.writer.send(Write::Append { records, sequence, durability, flushed })
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {

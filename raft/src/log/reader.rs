@@ -74,7 +74,7 @@ impl LogReader {
         }
     }
 
-    /// Waits until the entry at `index` is written, though not necessarily synced.
+    /// Waits until the entry at `index` is deferred or written, though not necessarily synced.
     async fn wait_until_written(&self, index: u64) -> io::Result<()> {
         // An entry is evicted from the cache only after it was written.
         let Some(append) = self.shared.state.lock().cache.append_of(index) else { return Ok(()) };

@@ -8,13 +8,14 @@ use std::{
 
 use openraft::storage::IOFlushed;
 use rocksdb::WriteBatch;
-use storage::StoreError;
+use storage::{Database, StoreError};
 use tokio::sync::oneshot;
 
 use super::{LogInner, disk};
 use crate::{
     TypeConfig,
-    records::{self, PURGED, VOTE},
+    lazy::Durability,
+    records::{self, LAZY, PURGED, RAFT, VOTE},
     types::{LogId, Vote},
 };
 
@@ -23,7 +24,7 @@ const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// A change to the log. Changes are written in the order in which they were sent.
 pub(super) enum Write {
-    Append { records: Vec<(u64, Vec<u8>)>, sequence: u64, flushed: IOFlushed<TypeConfig> },
+    Append { records: Vec<(u64, Vec<u8>)>, sequence: u64, durability: Durability, flushed: IOFlushed<TypeConfig> },
     Vote { vote: Vote, saved: oneshot::Sender<io::Result<()>> },
     Truncate { from: u64 },
     Purge { upto: LogId },
@@ -93,17 +94,19 @@ impl Drop for Writer {
 
 /// Writes all queued changes in one batch, syncs once and notifies the callers. Repeats until the channel closes.
 fn run(shared: &LogInner, receiver: &mpsc::Receiver<Write>) {
+    let mut deferred = Deferred::default();
     while let Ok(first) = receiver.recv() {
-        let mut group = WriteGroup::default();
-        group.add(shared, first);
+        let mut group = WriteGroup::new(shared, &mut deferred);
+        group.add(first);
         while group.batch.size_in_bytes() < MAX_BATCH_BYTES
             && let Ok(next) = receiver.try_recv()
         {
-            group.add(shared, next);
+            group.add(next);
         }
-        let written = group.write(shared);
-        group.finish(shared, written);
+        let written = group.write();
+        group.finish(written);
     }
+    deferred.close(shared);
 }
 
 /// Like [`run`], but as a task with simulated disk latency, so that faults can occur between a write and its sync.
@@ -113,66 +116,135 @@ async fn run_simulated(
     mut receiver: tokio::sync::mpsc::UnboundedReceiver<Write>,
     disk: Arc<crate::simulation::SlowDisk>,
 ) {
+    let mut deferred = Deferred::default();
     while let Some(first) = receiver.recv().await {
-        let mut group = WriteGroup::default();
-        group.add(&shared, first);
+        let mut group = WriteGroup::new(&shared, &mut deferred);
+        group.add(first);
         while let Ok(next) = receiver.try_recv() {
-            group.add(&shared, next);
+            group.add(next);
         }
         disk.wait().await;
-        let written = group.write(&shared);
+        let written = group.write();
         disk.wait().await;
-        group.finish(&shared, written);
+        group.finish(written);
+    }
+    deferred.close(&shared);
+}
+
+/// The acknowledged entries that are not written yet; see [`crate::lazy`].
+#[derive(Default)]
+struct Deferred {
+    records: Vec<(u64, Vec<u8>)>,
+    /// Whether this writer has set the [`LAZY`] record.
+    is_recorded: bool,
+}
+
+impl Deferred {
+    /// Moves the entries into `batch`.
+    fn write_to(&mut self, database: &Database, batch: &mut WriteBatch) {
+        put_entries(database, batch, std::mem::take(&mut self.records));
+    }
+
+    /// Syncs the entries and deletes the [`LAZY`] record, which marks the shutdown as clean.
+    fn close(mut self, shared: &LogInner) {
+        if !self.is_recorded {
+            return;
+        }
+
+        let mut batch = WriteBatch::default();
+        self.write_to(&shared.database, &mut batch);
+        batch.delete_cf(shared.database.family(RAFT), LAZY);
+        if let Err(error) = unless_failed(shared, || shared.database.write_synced(batch)) {
+            tracing::warn!(%error, "failed to sync lazy writes on shutdown");
+        }
+    }
+}
+
+fn put_entries(database: &Database, batch: &mut WriteBatch, records: Vec<(u64, Vec<u8>)>) {
+    let log = database.family(disk::LOG);
+    for (index, bytes) in records {
+        batch.put_cf(log, disk::key(index), bytes);
     }
 }
 
 /// Changes that are written and synced together.
-#[derive(Default)]
-struct WriteGroup {
+struct WriteGroup<'a> {
+    shared: &'a LogInner,
+    deferred: &'a mut Deferred,
     batch: WriteBatch,
+    /// The sequence number of the last append.
+    appended: Option<u64>,
     /// The sequence number of the last append in the batch.
-    sequence: Option<u64>,
+    batched: Option<u64>,
     flushed: Vec<IOFlushed<TypeConfig>>,
     saved: Vec<oneshot::Sender<io::Result<()>>>,
 }
 
-impl WriteGroup {
-    fn add(&mut self, shared: &LogInner, write: Write) {
-        let database = &shared.database;
+impl<'a> WriteGroup<'a> {
+    fn new(shared: &'a LogInner, deferred: &'a mut Deferred) -> Self {
+        let batch = WriteBatch::default();
+        Self { shared, deferred, batch, appended: None, batched: None, flushed: Vec::new(), saved: Vec::new() }
+    }
+
+    fn add(&mut self, write: Write) {
+        let database = &self.shared.database;
         let log = database.family(disk::LOG);
         match write {
-            Write::Append { records, sequence, flushed } => {
-                for (index, bytes) in records {
-                    self.batch.put_cf(log, disk::key(index), bytes);
-                }
-                self.sequence = Some(sequence);
+            Write::Append { records, sequence, durability, flushed } => {
+                self.append(records, sequence, durability);
                 self.flushed.push(flushed);
             }
             Write::Vote { vote, saved } => {
                 records::put(database, &mut self.batch, VOTE, &vote);
                 self.saved.push(saved);
             }
+            // Deferred entries are committed, so they are never truncated.
             Write::Truncate { from } => self.batch.delete_range_cf(log, disk::key(from), disk::key(u64::MAX)),
             Write::Purge { upto } => {
+                self.deferred.records.retain(|(index, _)| *index > upto.index);
                 self.batch.delete_range_cf(log, disk::key(0), disk::key(upto.index + 1));
                 records::put(database, &mut self.batch, PURGED, &upto);
             }
         }
     }
 
+    fn append(&mut self, records: Vec<(u64, Vec<u8>)>, sequence: u64, durability: Durability) {
+        let database = &self.shared.database;
+        self.appended = Some(sequence);
+        match durability {
+            Durability::Deferred => return self.deferred.records.extend(records),
+            Durability::BeginDeferring => {
+                records::put(database, &mut self.batch, LAZY, &true);
+                self.deferred.is_recorded = true;
+            }
+            Durability::EndDeferring => {
+                self.batch.delete_cf(database.family(RAFT), LAZY);
+                self.deferred.is_recorded = false;
+            }
+            Durability::Synced => {}
+        }
+
+        self.deferred.write_to(database, &mut self.batch);
+        put_entries(database, &mut self.batch, records);
+        self.batched = Some(sequence);
+    }
+
     /// Writes the batch without syncing it.
-    fn write(&mut self, shared: &LogInner) -> Result<(), StoreError> {
-        unless_failed(shared, || shared.database.write(std::mem::take(&mut self.batch)))?;
-        if let Some(sequence) = self.sequence {
+    fn write(&mut self) -> Result<(), StoreError> {
+        let (shared, batch) = (self.shared, std::mem::take(&mut self.batch));
+        unless_failed(shared, || if batch.is_empty() { Ok(()) } else { shared.database.write(batch) })?;
+        if let Some(sequence) = self.batched {
             shared.state.lock().cache.evict(sequence);
+        }
+        if let Some(sequence) = self.appended {
             shared.written.send_replace(sequence);
         }
         Ok(())
     }
 
     /// Syncs if any caller is waiting for durability, then notifies the callers.
-    fn finish(self, shared: &LogInner, written: Result<(), StoreError>) {
-        let awaited = !self.flushed.is_empty() || !self.saved.is_empty();
+    fn finish(self, written: Result<(), StoreError>) {
+        let (shared, awaited) = (self.shared, self.batched.is_some() || !self.saved.is_empty());
         // The sync is separate from the write, because a synced write would also block the state machine's concurrent
         // writes.
         let sync = || if awaited { unless_failed(shared, || shared.database.sync()) } else { Ok(()) };

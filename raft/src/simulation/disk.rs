@@ -32,6 +32,7 @@ struct State {
     fault: Option<DiskFault>,
     /// The synced length of each WAL file.
     synced: BTreeMap<OsString, u64>,
+    syncs: u64,
 }
 
 /// An injected disk failure.
@@ -46,7 +47,8 @@ pub(super) enum DiskFault {
 impl SlowDisk {
     pub(super) fn new(dir: &Path, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        let state = State { random, max_latency: 1, stall: Duration::ZERO, fault: None, synced: BTreeMap::new() };
+        let state =
+            State { random, max_latency: 1, stall: Duration::ZERO, fault: None, synced: BTreeMap::new(), syncs: 0 };
         Self { dir: dir.to_owned(), state: Mutex::new(state) }
     }
 
@@ -73,6 +75,16 @@ impl SlowDisk {
         if !wait.is_zero() {
             sleep(wait).await;
         }
+    }
+
+    /// Returns the number of syncs.
+    pub(super) fn syncs(&self) -> u64 {
+        self.state.lock().syncs
+    }
+
+    /// Returns the total size of the WAL files.
+    pub(super) fn wal_bytes(&self) -> u64 {
+        self.logs().values().sum()
     }
 
     /// Returns the WAL files and their lengths.
@@ -125,6 +137,7 @@ impl SimulatedDisk for SlowDisk {
         if self.state.lock().fault == Some(DiskFault::Sync) {
             return Err(StoreError::Io("the simulated device cannot sync".to_owned()));
         }
+        self.state.lock().syncs += 1;
         if !flawed(Flaw::LostSync) {
             self.mark_all_durable();
         }

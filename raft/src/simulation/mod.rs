@@ -19,6 +19,7 @@
 
 mod client;
 mod disk;
+mod durability;
 mod flaw;
 mod history;
 mod host;

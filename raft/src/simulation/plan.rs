@@ -96,6 +96,7 @@ impl Plan {
             retained_entries: random.random_range(2..30),
             history: Duration::from_millis(random.random_range(500..5000)),
             revisions: 100,
+            ..Limits::DEFAULT
         };
 
         Self {

@@ -14,21 +14,29 @@ use super::{
 };
 use crate::{RaftStore, forward::PROPOSAL_TIMEOUT, store::Limits};
 
-const LIMITS: Limits =
-    Limits { entries_per_snapshot: 100, retained_entries: 100, history: Duration::from_secs(5), revisions: u64::MAX };
+/// The time until keys under `lazy/` are synced, in milliseconds.
+pub(super) const LAZY_DELAY_MS: u64 = 1000;
+pub(super) const LIMITS: Limits = Limits {
+    entries_per_snapshot: 100,
+    retained_entries: 100,
+    retained_bytes: 256 << 10,
+    history: Duration::from_secs(5),
+    revisions: u64::MAX,
+    lazy_prefixes: &[("lazy/", Duration::from_millis(LAZY_DELAY_MS))],
+};
 /// The timeout of every wait, in milliseconds.
 const TIMEOUT_MS: u64 = 30_000;
 
 /// A simulated cluster with no faults other than those that the test injects.
-struct Scenario {
-    now: u64,
-    net: Net,
-    hosts: Vec<Host>,
+pub(super) struct Scenario {
+    pub(super) now: u64,
+    pub(super) net: Net,
+    pub(super) hosts: Vec<Host>,
     _dir: tempfile::TempDir,
 }
 
 /// Runs a scenario on a fresh thread, which has not drawn any randomness yet.
-fn run_scenario(host_count: usize, scenario: impl FnOnce(Scenario) + Send + 'static) {
+pub(super) fn run_scenario(host_count: usize, scenario: impl FnOnce(Scenario) + Send + 'static) {
     let thread = thread::spawn(move || {
         random::seed(1);
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
@@ -45,13 +53,13 @@ impl Scenario {
         self.hosts.iter_mut().for_each(Host::step);
     }
 
-    fn step_to(&mut self, time: u64) {
+    pub(super) fn step_to(&mut self, time: u64) {
         while self.now < time {
             self.step();
         }
     }
 
-    fn until<T>(&mut self, what: &str, probe: impl Fn(&[Host]) -> Option<T>) -> T {
+    pub(super) fn until<T>(&mut self, what: &str, probe: impl Fn(&[Host]) -> Option<T>) -> T {
         let end = self.now + TIMEOUT_MS;
         loop {
             if let Some(seen) = probe(&self.hosts) {
@@ -62,12 +70,16 @@ impl Scenario {
         }
     }
 
-    fn store(&mut self, host: usize) -> RaftStore {
+    pub(super) fn store(&mut self, host: usize) -> RaftStore {
         self.until("the store opens", |hosts| hosts[host].store())
     }
 
     /// Runs `work` in a host's process and waits for the result.
-    fn call<T: Send + 'static, F>(&mut self, host: usize, work: impl FnOnce(RaftStore) -> F) -> Result<T, StoreError>
+    pub(super) fn call<T: Send + 'static, F>(
+        &mut self,
+        host: usize,
+        work: impl FnOnce(RaftStore) -> F,
+    ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
@@ -81,18 +93,24 @@ impl Scenario {
         self.until("the request returns", |_| slot.lock().take())
     }
 
-    /// Starts server `host + 1` on every host. The first bootstraps the cluster and adds the others.
-    fn form(&mut self) {
-        for host in 0..self.hosts.len() {
-            let id = host as u64 + 1;
-            self.hosts[host].id = Some(id);
-            self.hosts[host].start(&self.net, host == 0, LIMITS);
-            if host > 0 {
-                let server = self.hosts[host].server(id);
-                self.call(0, |store| async move { store.add_learner(id, server).await }).expect("the learner is added");
-            }
-        }
+    /// Starts a server on every host. The first bootstraps the cluster and adds the others.
+    pub(super) fn form(&mut self) {
+        (0..self.hosts.len()).for_each(|host| self.join(host));
+        self.wait_for_promotion();
+    }
 
+    /// Starts server `host + 1`, and adds it to the cluster unless it is the first.
+    pub(super) fn join(&mut self, host: usize) {
+        let id = host as u64 + 1;
+        self.hosts[host].id = Some(id);
+        self.hosts[host].start(&self.net, host == 0, LIMITS);
+        if host > 0 {
+            let server = self.hosts[host].server(id);
+            self.call(0, |store| async move { store.add_learner(id, server).await }).expect("the learner is added");
+        }
+    }
+
+    pub(super) fn wait_for_promotion(&mut self) {
         let odd = (self.hosts.len() - 1) / 2 * 2 + 1;
         self.until("learners are promoted", |hosts| {
             let store = hosts[0].store()?;

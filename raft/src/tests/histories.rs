@@ -72,6 +72,7 @@ async fn through_raft(store: &RaftStore, command: Command) -> Result<Outcome, St
         Command::Alarm { alarm, raised } => {
             store.set_alarm(alarm, raised).await.map(|()| Outcome::Done { revision: store.revision() })
         }
+        Command::SkipRevisions { .. } => unreachable!("only the store proposes it"),
     }
 }
 

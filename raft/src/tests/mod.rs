@@ -17,7 +17,7 @@ mod snapshots;
 mod speed;
 mod suite;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc};
 
 use storage::{KeyRange, Op, RangeRequest, Store, StoreError, Txn, TxnResponse};
 
@@ -25,7 +25,7 @@ use crate::{GuardOptions, NoPeers, Options, RaftStore, Server, store::Limits};
 
 /// Limits small enough that every test triggers snapshots and purges.
 const SMALL_LIMITS: Limits =
-    Limits { entries_per_snapshot: 40, retained_entries: 5, history: Duration::from_secs(300), revisions: u64::MAX };
+    Limits { entries_per_snapshot: 40, retained_entries: 5, revisions: u64::MAX, ..Limits::DEFAULT };
 
 /// Returns the options of a single server without peers.
 fn single_server() -> Options {

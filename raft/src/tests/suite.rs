@@ -27,8 +27,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TempStoreBuil
         let database = open_database(dir.path(), &[LOG, RAFT]).unwrap();
         let keyspace = Keyspace::open(database.clone()).unwrap();
         let (failure, published, open) = (Failure::default(), SharedState::default(), TaskTracker::new());
-        let log =
-            LogStore::open(database, Disk::Real, failure.clone(), published.log_end.clone(), open.token()).unwrap();
+        let log = LogStore::open(database, Disk::Real, failure.clone(), &published, open.token()).unwrap();
         let machine =
             StateMachine::open(keyspace, mpsc::unbounded_channel().0, Disk::Real, failure, published, open.token())
                 .unwrap();

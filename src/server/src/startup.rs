@@ -231,7 +231,8 @@ async fn open_store(
             ..raft::GuardOptions::default()
         },
     };
-    Ok(RaftStore::open(&dirs.store.database(), options).await?)
+    let limits = raft::Limits { lazy_prefixes: apiserver::keys::LAZY_PREFIXES, ..raft::Limits::DEFAULT };
+    Ok(RaftStore::open_with_limits(&dirs.store.database(), options, limits).await?)
 }
 
 /// Rejects a loopback address if another member is on a different host.

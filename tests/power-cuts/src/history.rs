@@ -24,6 +24,16 @@ pub struct History {
     /// The state that the current process has reported so far.
     recovered: Option<RecoveredState>,
     acknowledged: u64,
+    /// Set if there is a lazy writer.
+    lazy: Option<LazyKey>,
+}
+
+/// The revisions of the key with lazy durability.
+#[derive(Debug, Clone, Copy, Default)]
+struct LazyKey {
+    acknowledged: u64,
+    /// The last write that must survive, because a later synced write was acknowledged.
+    durable: u64,
 }
 
 /// The keys and leases of a store.
@@ -38,6 +48,8 @@ struct PendingRequest {
     op: Op,
     /// The highest revision acknowledged before the request was sent.
     after: u64,
+    /// The last lazy write acknowledged before the request was sent.
+    after_lazy: u64,
 }
 
 /// The state that a process reported after opening the store.
@@ -47,10 +59,12 @@ struct RecoveredState {
     compacted: u64,
     state: State,
     past_read: Option<(u64, Vec<KeyState>)>,
+    lazy_key: u64,
 }
 
-impl Default for History {
-    fn default() -> Self {
+impl History {
+    /// Creates the model of an empty store.
+    pub fn new(has_lazy_writer: bool) -> Self {
         Self {
             confirmed: State::default(),
             pending: BTreeMap::new(),
@@ -63,6 +77,7 @@ impl Default for History {
             uncertain: BTreeMap::new(),
             recovered: None,
             acknowledged: 0,
+            lazy: has_lazy_writer.then(LazyKey::default),
         }
     }
 }
@@ -160,17 +175,52 @@ impl History {
                 self.compare(start)?;
             }
             Message::Request { writer, op } => {
-                self.pending.insert(writer, PendingRequest { op, after: self.highest });
+                let after_lazy = self.lazy.map_or(0, |lazy| lazy.acknowledged);
+                self.pending.insert(writer, PendingRequest { op, after: self.highest, after_lazy });
             }
             Message::Acknowledged { writer, revision } => self.acknowledge(writer, revision)?,
+            Message::LazyKey(revision) => {
+                self.recovered.as_mut().ok_or("lazy key reported before the store was open")?.lazy_key = revision;
+            }
+            Message::LazyAcknowledged(revision) => self.acknowledge_lazy(revision)?,
             Message::Failed { .. } | Message::Closed => {}
         }
 
         Ok(())
     }
 
+    fn acknowledge_lazy(&mut self, revision: u64) -> Result<(), Violation> {
+        let lazy = self.lazy.as_mut().ok_or("lazy write without a lazy writer")?;
+        if revision <= lazy.acknowledged || !self.used_revisions.insert(revision) {
+            return Err(format!("a lazy write got revision {revision}, which is already in use or too old"));
+        }
+        lazy.acknowledged = revision;
+        self.highest = self.highest.max(revision);
+        self.changes += 1;
+        Ok(())
+    }
+
+    /// Checks the recovered lazy key. Returns whether the store has skipped revisions, as it must after losing a write.
+    fn compare_lazy(&mut self, start: &RecoveredState) -> Result<bool, Violation> {
+        let Some(lazy) = &mut self.lazy else { return Ok(false) };
+        let has_skipped = start.compacted == start.revision && start.revision > self.highest + 1;
+        if start.lazy_key < lazy.durable {
+            return Err(format!("the lazy key has revision {}, but {} was synced", start.lazy_key, lazy.durable));
+        }
+        if start.lazy_key < lazy.acknowledged && !has_skipped {
+            return Err(format!("the lazy write at {} was lost, but watches can resume from it", lazy.acknowledged));
+        }
+        *lazy = LazyKey { acknowledged: start.lazy_key, durable: start.lazy_key };
+        Ok(has_skipped)
+    }
+
     fn acknowledge(&mut self, writer: u64, revision: Option<u64>) -> Result<(), Violation> {
-        let PendingRequest { op, after } = self.pending.remove(&writer).ok_or("acknowledgement without a request")?;
+        let PendingRequest { op, after, after_lazy } =
+            self.pending.remove(&writer).ok_or("acknowledgement without a request")?;
+        // A compaction is deferred along with lazy writes.
+        if let Some(lazy) = self.lazy.as_mut().filter(|_| !matches!(op, Op::Compact { .. })) {
+            lazy.durable = lazy.durable.max(after_lazy);
+        }
         self.acknowledged += 1;
         if let Some(revision) = revision {
             if revision <= after {
@@ -208,7 +258,8 @@ impl History {
 
     /// Checks the recovered state against the model.
     fn compare(&mut self, start: RecoveredState) -> Result<(), Violation> {
-        let RecoveredState { revision, compacted, state, past_read } = start;
+        let has_skipped = self.compare_lazy(&start)?;
+        let RecoveredState { revision, compacted, state, past_read, .. } = start;
         let unexpected = state.keys.keys().find(|key| writer_of_key(key).is_none());
         if let Some(key) = unexpected {
             return Err(format!("{key} exists but was never written"));
@@ -224,6 +275,9 @@ impl History {
             self.compare_writer(writer, &state.for_writer(writer), compacted)?;
         }
 
+        if has_skipped {
+            (self.compacted, self.changes) = (revision, revision - 1);
+        }
         if compacted != self.compacted {
             return Err(format!("the compacted revision is {compacted}, expected {}", self.compacted));
         }
@@ -255,7 +309,7 @@ impl History {
             return Ok(());
         }
 
-        let Some(PendingRequest { op, after }) = pending else { return Err(actual.difference(&confirmed)) };
+        let Some(PendingRequest { op, after, .. }) = pending else { return Err(actual.difference(&confirmed)) };
         let revision = match &op {
             Op::Put { keys, .. } => keys.first().and_then(|key| actual.keys.get(key)).map(|entry| entry.revision),
             _ => None,

@@ -42,6 +42,13 @@ pub struct Plan {
     pub process: fn(&WriterConfig) -> io::Result<Command>,
 }
 
+impl Plan {
+    /// Whether the life includes lazy writes. The others check that no revision is ever skipped without them.
+    fn has_lazy_writer(&self) -> bool {
+        self.life % 2 == 1
+    }
+}
+
 /// Counters for one or more lives.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tally {
@@ -161,7 +168,7 @@ struct Life<'a> {
 pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
     let mut random = random(plan.seed, plan.life);
     let dir = tempfile::tempdir().expect("failed to create a directory for the mount point");
-    let mut life = Life { plan, history: History::default(), tally: Tally::default(), dir };
+    let mut life = Life { plan, history: History::new(plan.has_lazy_writer()), tally: Tally::default(), dir };
     let (mut disk, mut losses) = (Disk::default(), Vec::new());
     let params = LifeParams::random(&mut random);
     for number in 0..=plan.cuts {
@@ -231,6 +238,7 @@ impl Life<'_> {
             seed: self.plan.seed.wrapping_add(self.plan.life << 32),
             writers: params.writers,
             log: params.log,
+            has_lazy_writer: self.plan.has_lazy_writer(),
         };
         let sync_behavior = SyncBehavior { latency: params.latency, ignore_fsync: self.plan.ignore_fsync };
         Start { number, cut, loss, killed, config, sync_behavior }

@@ -26,6 +26,8 @@ pub struct WriterConfig {
     pub writers: u64,
     /// Raft log entries per snapshot, and entries retained after a snapshot.
     pub log: (u64, u64),
+    /// Whether an additional writer overwrites a key with lazy durability.
+    pub has_lazy_writer: bool,
 }
 
 /// An operation on the store. Each writer has its own keys and leases.
@@ -124,6 +126,10 @@ pub enum Message {
         /// The revision of the change, if the store returns one.
         revision: Option<u64>,
     },
+    /// The mod revision of the lazy key, if the store recovered it.
+    LazyKey(u64),
+    /// A write of the lazy key was acknowledged at this revision.
+    LazyAcknowledged(u64),
     /// The writer's last request failed.
     Failed {
         /// The writer's index.

@@ -22,6 +22,10 @@ const LEASE_TTL: Duration = Duration::from_secs(1_000_000);
 const HISTORY: Duration = Duration::from_secs(1_000_000);
 /// The number of keys of each kind per writer.
 const KEYS: u64 = 25;
+/// The key with lazy durability.
+const LAZY_KEY: &str = "lazy";
+/// The time until it is synced, unless another write does that.
+const LAZY_DELAY: Duration = Duration::from_millis(5);
 
 /// Why the writer process failed.
 #[derive(Debug, thiserror::Error)]
@@ -68,11 +72,13 @@ async fn serve(config: &WriterConfig) -> Result<(), WriterError> {
         retained_entries: config.log.1,
         history: HISTORY,
         revisions: u64::MAX,
+        lazy_prefixes: &[(LAZY_KEY, LAZY_DELAY)],
+        ..Limits::DEFAULT
     };
     let store = RaftStore::open_with_limits(&dir.database(), options, limits).await?;
     let (keys, leases) = report_state(&store, config).await?;
     let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> = (0..config.writers)
+    let mut writers: Vec<_> = (0..config.writers)
         .map(|number| {
             let is_own = |key: &String| writer_of_key(key) == Some(number);
             let writer = Writer {
@@ -87,6 +93,7 @@ async fn serve(config: &WriterConfig) -> Result<(), WriterError> {
             tokio::spawn(writer.write_until(stop.clone()))
         })
         .collect();
+    writers.extend(config.has_lazy_writer.then(|| tokio::spawn(write_lazily(store.clone(), stop.clone()))));
 
     let end = tokio::task::spawn_blocking(|| io::stdin().read_to_end(&mut Vec::new()));
     tokio::select! {
@@ -104,6 +111,17 @@ async fn serve(config: &WriterConfig) -> Result<(), WriterError> {
     Ok(())
 }
 
+/// Overwrites the lazy key until the store fails, which [`serve`] reports.
+async fn write_lazily(store: RaftStore, stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::Relaxed) {
+        let success = vec![StoreOp::Put { key: LAZY_KEY.into(), value: vec![b'x'; 500].into(), lease: 0 }];
+        let Ok(response) = store.txn(Txn { success, ..Txn::default() }).await else { return };
+        Message::LazyAcknowledged(response.revision).emit();
+        // Lazy writes do not wait for the disk, so they would crowd out the others.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
 /// Reports the recovered state. Returns the keys with their lease IDs, and all lease IDs.
 async fn report_state(
     store: &RaftStore,
@@ -114,7 +132,8 @@ async fn report_state(
     let (committed, applied) = (progress.committed, progress.applied);
     Message::Opened { revision: all.revision, compacted, committed, applied }.emit();
     for kv in &all.kvs {
-        Message::Key(key_state(kv)).emit();
+        let message = if kv.key == LAZY_KEY { Message::LazyKey(kv.mod_revision) } else { Message::Key(key_state(kv)) };
+        message.emit();
     }
 
     let leases: Vec<i64> = store.keyspace().leases()?.into_iter().map(|lease| lease.id).collect();
@@ -124,7 +143,8 @@ async fn report_state(
 
     let revision = StdRng::seed_from_u64(config.seed ^ config.start).random_range(compacted.max(1)..=all.revision);
     let past = store.range(RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::all()) }).await?;
-    Message::PastKeys { revision, keys: past.kvs.iter().map(key_state).collect() }.emit();
+    Message::PastKeys { revision, keys: past.kvs.iter().filter(|kv| kv.key != LAZY_KEY).map(key_state).collect() }
+        .emit();
     Message::Ready.emit();
     let key = |kv: &KeyValue| (String::from_utf8_lossy(&kv.key).into_owned(), kv.lease);
     Ok((all.kvs.iter().map(key).collect(), leases))
