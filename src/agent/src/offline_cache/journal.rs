@@ -16,7 +16,7 @@ use std::{
 };
 
 use fs_utils::files;
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 use sha2::{Digest, Sha256};
 
 use super::{request::CacheKey, retention};
@@ -26,8 +26,8 @@ const FORMAT_PREFIX: &[u8] = b"1 ";
 /// A smaller file is not compacted to save space.
 const COMPACTION_MIN_BYTES: u64 = 256 << 10;
 
-/// A cache key, an object's name and the object.
-pub type Record = (CacheKey, String, Value);
+/// A cache key, an object's name and the encoded object.
+pub type Record = (CacheKey, String, Box<RawValue>);
 
 /// The file and an index of its live lines.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct Entry {
     offset: Option<u64>,
     length: u64,
     checksum: u64,
-    dependencies: Vec<CacheKey>,
+    dependencies: Box<[CacheKey]>,
 }
 
 impl Journal {
@@ -77,16 +77,12 @@ impl Journal {
             let length = line.len() as u64;
             if let Some((checksum, (key, name, object))) = decode_line(line) {
                 journal.drop_entry(&key, &name);
-                if object.is_null() {
+                if object.get() == "null" {
                     records.remove(&(key, name));
                 } else {
                     journal.obsolete_bytes -= length;
-                    let entry = Entry {
-                        offset: Some(offset),
-                        length,
-                        checksum,
-                        dependencies: retention::dependencies(&key, &object),
-                    };
+                    let dependencies = retention::dependencies(&key, object.get());
+                    let entry = Entry { offset: Some(offset), length, checksum, dependencies };
                     journal.entries.entry(key.clone()).or_default().insert(name.clone(), entry);
                     records.insert((key, name), object);
                 }
@@ -114,7 +110,8 @@ impl Journal {
 
     /// Stores an object. Returns whether the change should trigger a write.
     pub fn set(&mut self, key: &str, name: &str, object: &Value) -> bool {
-        let (checksum, line) = encode_line(key, name, object);
+        let object = serde_json::value::to_raw_value(object).expect("a `Value` serializes");
+        let (checksum, line) = encode_line(key, name, &object);
         let known = self.entries.get(key).and_then(|objects| objects.get(name));
         if known.is_some_and(|entry| entry.checksum == checksum) {
             return false;
@@ -127,7 +124,7 @@ impl Journal {
             offset: None,
             length: line.len() as u64,
             checksum,
-            dependencies: retention::dependencies(key, object),
+            dependencies: retention::dependencies(key, object.get()),
         };
         self.entries.entry(key.to_owned()).or_default().insert(name.to_owned(), entry);
         self.changes.insert((key.to_owned(), name.to_owned()), line);
@@ -138,7 +135,7 @@ impl Journal {
     pub fn remove(&mut self, key: &str, name: &str) -> bool {
         let was_there = self.drop_entry(key, name);
         if was_there {
-            let (_, line) = encode_line(key, name, &Value::Null);
+            let (_, line) = encode_line(key, name, RawValue::NULL);
             self.changes.insert((key.to_owned(), name.to_owned()), line);
         }
         was_there
@@ -240,8 +237,8 @@ fn slice(text: &[u8], offset: u64, length: u64) -> Option<&[u8]> {
     text.get(usize::try_from(offset).ok()?..usize::try_from(offset + length).ok()?)
 }
 
-fn encode_line(key: &str, name: &str, object: &Value) -> (u64, Vec<u8>) {
-    let text = serde_json::to_vec(&(key, name, object)).expect("a `Value` serializes");
+fn encode_line(key: &str, name: &str, object: &RawValue) -> (u64, Vec<u8>) {
+    let text = serde_json::to_vec(&(key, name, object)).expect("strings and JSON serialize");
     let checksum = checksum(&text);
     (checksum, [FORMAT_PREFIX, format!("{checksum:016x} ").as_bytes(), text.as_slice(), b"\n".as_slice()].concat())
 }

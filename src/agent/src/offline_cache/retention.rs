@@ -81,22 +81,25 @@ fn strip_endpoints(slice: &mut Map<String, Value>) {
     }
 }
 
-/// The keys that stay cached for as long as `object` does.
-pub fn dependencies(key: &str, object: &Value) -> Vec<String> {
-    let of = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    let (namespace, uid) = (of("/metadata/namespace"), of("/metadata/uid"));
+/// The keys that stay cached for as long as the encoded `object` does.
+pub fn dependencies(key: &str, object: &str) -> Box<[String]> {
     match resource(key) {
         "pods" => {
-            let pod: Pod = serde_json::from_value(object.clone()).unwrap_or_default();
+            let pod: Pod = serde_json::from_slice(object.as_bytes()).unwrap_or_default();
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             let needed = kubelet::required_objects(&pod).into_iter().map(|(resource, name)| match resource {
                 "runtimeclasses" => format!("{resource}//{name}"),
                 _ => format!("{resource}/{namespace}/{name}"),
             });
             needed.chain([format!("tokens/{namespace}/{uid}")]).collect()
         }
-        "persistentvolumeclaims" => vec![format!("persistentvolumes//{}", of("/spec/volumeName"))],
-        "networkpolicies" if object.is_object() => vec![POLICY_PEERS.to_owned(), "namespaces//".to_owned()],
-        _ => Vec::new(),
+        "persistentvolumeclaims" => {
+            let claim: Value = serde_json::from_str(object).unwrap_or_default();
+            [format!("persistentvolumes//{}", claim["spec"]["volumeName"].as_str().unwrap_or_default())].into()
+        }
+        "networkpolicies" if object.starts_with('{') => [POLICY_PEERS.to_owned(), "namespaces//".to_owned()].into(),
+        _ => Box::default(),
     }
 }
 
@@ -177,8 +180,8 @@ mod tests {
     #[test]
     fn peers_are_cached_only_while_a_network_policy_exists() {
         assert!(is_pod_dependency(POLICY_PEERS) && !is_pod_dependency("networkpolicies//"));
-        assert_eq!(dependencies("networkpolicies//", &json!({"spec": {}})), [POLICY_PEERS, "namespaces//"]);
-        assert_eq!(dependencies("networkpolicies//", &json!(true)), [""; 0], "the marker of an empty list");
+        assert_eq!(*dependencies("networkpolicies//", r#"{"spec":{}}"#), [POLICY_PEERS, "namespaces//"]);
+        assert_eq!(*dependencies("networkpolicies//", "true"), [""; 0], "the marker of an empty list");
     }
 
     #[test]
@@ -187,7 +190,7 @@ mod tests {
             "containers": [{"name": "c", "envFrom": [{"configMapRef": {"name": "map"}}]}],
             "volumes": [{"name": "s", "secret": {"secretName": "key"}}, {"name": "e", "ephemeral": {}},
                 {"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]}});
-        let mut found = dependencies("pods//n", &pod);
+        let mut found = dependencies("pods//n", &pod.to_string());
         found.sort_unstable();
 
         let expected = [
@@ -198,9 +201,9 @@ mod tests {
             "secrets/n/key",
             "tokens/n/u",
         ];
-        assert_eq!(found, expected);
+        assert_eq!(*found, expected);
 
         let claim = json!({"metadata": {"namespace": "n"}, "spec": {"volumeName": "v"}});
-        assert_eq!(dependencies("persistentvolumeclaims/n/data", &claim), ["persistentvolumes//v"]);
+        assert_eq!(*dependencies("persistentvolumeclaims/n/data", &claim.to_string()), ["persistentvolumes//v"]);
     }
 }

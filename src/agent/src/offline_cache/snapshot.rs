@@ -4,7 +4,10 @@
 //! the status that the kubelet reports for its Pods. When a server is reached, all watches end with 410 Gone, so every
 //! client lists again and no cached data survives.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, LazyLock},
+};
 
 use apimachinery::{
     meta,
@@ -26,9 +29,26 @@ const TOKEN_LIFETIME: SignedDuration = SignedDuration::from_mins(5);
 
 /// The cached objects of the previous run.
 pub struct Snapshot {
-    entries: Mutex<BTreeMap<CacheKey, BTreeMap<String, Entry>>>,
+    /// Decoded on first use, because a server is usually reached before that.
+    contents: LazyLock<Mutex<Contents>, Decode>,
     /// Incremented by every change.
     revision: watch::Sender<u64>,
+}
+
+type Decode = Box<dyn FnOnce() -> Mutex<Contents> + Send>;
+type Entries = BTreeMap<CacheKey, BTreeMap<String, Entry>>;
+
+struct Contents {
+    entries: Entries,
+    /// The EndpointSlices that refer to each Pod, by its UID.
+    slices_by_pod: HashMap<String, Vec<SliceRef>>,
+}
+
+struct SliceRef {
+    key: CacheKey,
+    name: String,
+    /// The Service's `publishNotReadyAddresses`.
+    is_published: bool,
 }
 
 struct Entry {
@@ -59,25 +79,15 @@ fn version(revision: u64) -> String {
 impl Snapshot {
     /// Returns `None` if the node has never listed its Pods.
     pub fn new(records: Vec<Record>) -> Option<Self> {
-        let mut entries: BTreeMap<CacheKey, BTreeMap<String, Entry>> = BTreeMap::new();
-        for (key, name, mut object) in records {
-            if let Some(fields) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-                fields.insert("resourceVersion".to_owned(), version(0).into());
-            }
-            entries.entry(key).or_default().insert(name, Entry { object, revision: 0 });
-        }
-
-        let pods: Vec<Value> = with_prefix(&entries, "pods/").map(|(_, pod)| pod.object.clone()).collect();
-        // Endpoints are not ready until the kubelet reports on their Pods.
-        pods.iter().for_each(|pod| _ = follow(&mut entries, pod, 0));
-        let knows_pods = entries.keys().any(|key| key.starts_with("pods/"));
-        knows_pods.then(|| Self { entries: Mutex::new(entries), revision: watch::Sender::new(0) })
+        let knows_pods = records.iter().any(|(key, ..)| key.starts_with("pods/"));
+        let decode: Decode = Box::new(move || Mutex::new(Contents::decode(records)));
+        knows_pods.then(|| Self { contents: LazyLock::new(decode), revision: watch::Sender::new(0) })
     }
 
     /// Serves a list.
     pub fn list(&self, key: &str) -> Option<Value> {
-        let entries = self.entries.lock();
-        let objects = entries.get(key)?.iter().filter(|(name, _)| *name != LISTED_MARKER);
+        let contents = self.contents.lock();
+        let objects = contents.entries.get(key)?.iter().filter(|(name, _)| *name != LISTED_MARKER);
         let items: Vec<&Value> = objects.map(|(_, entry)| &entry.object).collect();
         let metadata = json!({"resourceVersion": version(*self.revision.borrow())});
         Some(json!({"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": items}))
@@ -85,14 +95,14 @@ impl Snapshot {
 
     /// Serves a get.
     pub fn get(&self, key: &str) -> Option<Value> {
-        let entries = self.entries.lock();
-        let (_, entry) = entries.get(key)?.iter().find(|(name, _)| *name != LISTED_MARKER)?;
+        let contents = self.contents.lock();
+        let (_, entry) = contents.entries.get(key)?.iter().find(|(name, _)| *name != LISTED_MARKER)?;
         Some(entry.object.clone())
     }
 
     /// Serves the last token that the Pod received for these parameters.
     pub fn token(&self, key: &str, parameters: &str, now: Timestamp) -> Option<Value> {
-        let mut token = self.entries.lock().get(key)?.get(parameters)?.object.clone();
+        let mut token = self.contents.lock().entries.get(key)?.get(parameters)?.object.clone();
         token["expirationTimestamp"] = meta::time(now + TOKEN_LIFETIME).into();
         Some(
             json!({"kind": "TokenRequest", "apiVersion": "authentication.k8s.io/v1", "metadata": {}, "spec": {"audiences": []},
@@ -102,8 +112,8 @@ impl Snapshot {
 
     /// Applies a Pod status patch, and returns the Pod.
     pub fn patch_pod_status(&self, name: &str, patch: &Value) -> Option<Value> {
-        let mut entries = self.entries.lock();
-        let (_, entry) = with_prefix(&entries, "pods/").find(|(known, _)| *known == name)?;
+        let mut contents = self.contents.lock();
+        let entry = pod_entries(&mut contents.entries, name).next()?;
         if entry.object["metadata"]["uid"] != patch["metadata"]["uid"] {
             return None;
         }
@@ -111,9 +121,8 @@ impl Snapshot {
         let schema = builtin::of("", "v1", "Pod").expect("pods are built in");
         let pod = strategic::apply(&schema, &entry.object, patch).ok()?;
         let revision = *self.revision.borrow() + 1;
-        let has_changed = follow(&mut entries, &pod, revision);
-        let known = entries.iter_mut().filter(|(key, _)| key.starts_with("pods/"));
-        known.filter_map(|(_, pods)| pods.get_mut(name)).for_each(|known| known.object = pod.clone());
+        let has_changed = contents.follow(&pod, revision);
+        pod_entries(&mut contents.entries, name).for_each(|known| known.object = pod.clone());
 
         // Under the lock, so that no other patch gets the same revision.
         if has_changed {
@@ -145,45 +154,87 @@ impl Snapshot {
     }
 
     fn changes(&self, key: &str, since: u64) -> Bytes {
-        let entries = self.entries.lock();
-        let changed = entries.get(key).into_iter().flat_map(BTreeMap::values).filter(|entry| entry.revision > since);
+        let contents = self.contents.lock();
+        let changed =
+            contents.entries.get(key).into_iter().flat_map(BTreeMap::values).filter(|entry| entry.revision > since);
         // Not `json!`, which sorts keys: `api_client::watcher` needs `type` before `object`.
         let lines = changed.map(|entry| format!("{{\"type\":\"MODIFIED\",\"object\":{}}}\n", entry.object));
         lines.collect::<String>().into()
     }
 }
 
-/// All objects whose key starts with `prefix`.
-fn with_prefix<'a>(
-    entries: &'a BTreeMap<CacheKey, BTreeMap<String, Entry>>,
-    prefix: &'a str,
-) -> impl Iterator<Item = (&'a String, &'a Entry)> {
-    let matching = entries.iter().filter(move |(key, _)| key.starts_with(prefix));
-    matching.flat_map(|(_, objects)| objects).filter(|(name, _)| *name != LISTED_MARKER)
+impl Contents {
+    fn decode(records: Vec<Record>) -> Self {
+        let mut entries = Entries::new();
+        for (key, name, object) in records {
+            let Ok(mut object) = serde_json::from_str::<Value>(object.get()) else { continue };
+            if let Some(fields) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+                fields.insert("resourceVersion".to_owned(), version(0).into());
+            }
+            entries.entry(key).or_default().insert(name, Entry { object, revision: 0 });
+        }
+
+        // Endpoints are not ready until the kubelet reports on their Pods.
+        let pods = entries.extract_if(.., |key, _| key.starts_with("pods/")).collect::<Entries>();
+        let mut contents = Self { slices_by_pod: index_slices(&entries), entries };
+        with_prefix(&pods, "pods/").for_each(|(.., pod)| _ = contents.follow(&pod.object, 0));
+        contents.entries.extend(pods);
+        contents
+    }
+
+    /// Updates all endpoints of `pod`. Returns whether any changed.
+    fn follow(&mut self, pod: &Value, revision: u64) -> bool {
+        let mut has_changed = false;
+        let slices = pod["metadata"]["uid"].as_str().and_then(|uid| self.slices_by_pod.get(uid));
+        for SliceRef { key, name, is_published } in slices.into_iter().flatten() {
+            let Some(slice) = self.entries.get_mut(key).and_then(|slices| slices.get_mut(name)) else { continue };
+            if endpoints::follow(&mut slice.object, pod, *is_published) {
+                slice.revision = revision;
+                slice.object["metadata"]["resourceVersion"] = version(revision).into();
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
 }
 
-/// Updates all endpoints of `pod`. Returns whether any changed.
-fn follow(entries: &mut BTreeMap<CacheKey, BTreeMap<String, Entry>>, pod: &Value, revision: u64) -> bool {
-    let published: Vec<String> = with_prefix(entries, "services/")
-        .filter(|(_, service)| service.object["spec"]["publishNotReadyAddresses"] == true)
-        .map(|(name, _)| name.clone())
+fn index_slices(entries: &Entries) -> HashMap<String, Vec<SliceRef>> {
+    let published: Vec<&String> = with_prefix(entries, "services/")
+        .filter(|(.., service)| service.object["spec"]["publishNotReadyAddresses"] == true)
+        .map(|(_, name, _)| name)
         .collect();
 
-    let mut has_changed = false;
-    let slices = entries.iter_mut().filter(|(key, _)| key.starts_with("endpointslices/"));
-    for slice in slices.flat_map(|(_, slices)| slices.values_mut()) {
+    let mut slices_by_pod: HashMap<String, Vec<SliceRef>> = HashMap::new();
+    for (key, name, slice) in with_prefix(entries, "endpointslices/") {
         let metadata = &slice.object["metadata"];
         let string = |text: &Value| text.as_str().unwrap_or_default().to_owned();
         let service =
             format!("{}/{}", string(&metadata["namespace"]), string(&metadata["labels"]["kubernetes.io/service-name"]));
-        if endpoints::follow(&mut slice.object, pod, published.contains(&service)) {
-            slice.revision = revision;
-            slice.object["metadata"]["resourceVersion"] = version(revision).into();
-            has_changed = true;
+        let is_published = published.contains(&&service);
+
+        let endpoints = slice.object["endpoints"].as_array().into_iter().flatten();
+        for uid in endpoints.filter_map(|endpoint| endpoint["targetRef"]["uid"].as_str()) {
+            let slice = SliceRef { key: key.clone(), name: name.clone(), is_published };
+            slices_by_pod.entry(uid.to_owned()).or_default().push(slice);
         }
     }
+    slices_by_pod
+}
 
-    has_changed
+/// All objects whose key starts with `prefix`, each with its key and name.
+fn with_prefix<'a>(
+    entries: &'a Entries,
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a CacheKey, &'a String, &'a Entry)> {
+    let matching = entries.iter().filter(move |(key, _)| key.starts_with(prefix));
+    let objects = matching.flat_map(|(key, objects)| objects.iter().map(move |(name, entry)| (key, name, entry)));
+    objects.filter(|(_, name, _)| *name != LISTED_MARKER)
+}
+
+/// The entries of the node's Pod `name`.
+fn pod_entries<'a>(entries: &'a mut Entries, name: &'a str) -> impl Iterator<Item = &'a mut Entry> {
+    let lists = entries.range_mut("pods/".to_owned()..).take_while(|(key, _)| key.starts_with("pods/"));
+    lists.filter_map(move |(_, pods)| pods.get_mut(name))
 }
 
 #[cfg(test)]
@@ -205,7 +256,9 @@ mod tests {
                     "addressType": "IPv4", "endpoints": [{"addresses": ["127.64.0.2"], "targetRef": {"uid": "u"}}]}),
             ),
         ];
-        let records = records.map(|(key, name, object)| (key.to_owned(), name.to_owned(), object));
+        let records = records.map(|(key, name, object)| {
+            (key.to_owned(), name.to_owned(), serde_json::value::to_raw_value(&object).expect("JSON"))
+        });
         Arc::new(Snapshot::new(records.into()).expect("it knows its pods"))
     }
 

@@ -1,17 +1,18 @@
 //! Derives the changes to the objects of one cache key from the list and watch responses that pass through.
 //!
 //! Several clients may list and watch the same key. Lists are applied until a watch continues from the last one; from
-//! then on only that watch is applied.
+//! then on only that watch is applied. Objects stay encoded, because most are superseded before they are written.
 
 use std::{collections::BTreeSet, mem};
 
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::value::RawValue;
 
 /// A change to the cached objects.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug)]
 pub enum Change {
-    /// The object was added or modified.
-    Upsert(Value),
+    /// The object with this name was added or modified.
+    Upsert(String, Box<RawValue>),
     /// The object with this name was deleted.
     Delete(String),
     /// A list is complete: all objects but these were deleted.
@@ -38,10 +39,55 @@ struct PendingList {
     names: BTreeSet<String>,
 }
 
-/// `NAMESPACE/NAME`.
-pub fn name(object: &Value) -> String {
-    let of = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
-    format!("{}/{}", of("namespace"), of("name"))
+/// The fields of an object's or a list's metadata that the tracker reads.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    namespace: String,
+    name: String,
+    resource_version: String,
+    r#continue: Option<String>,
+}
+
+impl Metadata {
+    fn of(object: &RawValue) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Object {
+            metadata: Metadata,
+        }
+        serde_json::from_str::<Object>(object.get()).ok().map(|object| object.metadata)
+    }
+
+    /// `NAMESPACE/NAME`.
+    fn full_name(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
+    fn version(&self) -> Option<u64> {
+        self.resource_version.parse().ok()
+    }
+}
+
+#[derive(Deserialize)]
+struct ListPage<'a> {
+    metadata: Metadata,
+    #[serde(borrow)]
+    items: Vec<&'a RawValue>,
+}
+
+#[derive(Deserialize)]
+struct WatchEvent<'a> {
+    r#type: String,
+    #[serde(borrow)]
+    object: &'a RawValue,
+}
+
+impl Change {
+    /// Converts the response to a get. Returns `None` if it is truncated or not an object.
+    pub fn from_get(response: &[u8]) -> Option<Self> {
+        let object: &RawValue = serde_json::from_slice(response).ok()?;
+        Some(Self::Upsert(Metadata::of(object)?.full_name(), object.to_owned()))
+    }
 }
 
 impl Tracker {
@@ -50,12 +96,13 @@ impl Tracker {
         self.watch.is_some()
     }
 
-    /// Handles a list page that was requested with the continue token `after`.
-    pub fn on_list_page(&mut self, after: Option<&str>, mut page: Value) -> Vec<Change> {
+    /// Handles a list page that was requested with the continue token `after`. A truncated page is ignored.
+    pub fn on_list_page(&mut self, after: Option<&str>, page: &[u8]) -> Vec<Change> {
         if self.is_watched() {
             return Vec::new();
         }
 
+        let Ok(page) = serde_json::from_slice::<ListPage<'_>>(page) else { return Vec::new() };
         let mut names = match (after, self.pending_list.take()) {
             (None, _) => BTreeSet::new(),
             (Some(after), Some(pending_list)) if pending_list.next == after => pending_list.names,
@@ -66,13 +113,17 @@ impl Tracker {
             }
         };
 
-        let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) else { return Vec::new() };
-        names.extend(items.iter().map(name));
-        let mut changes: Vec<_> = items.into_iter().map(Change::Upsert).collect();
-        match page["metadata"]["continue"].as_str().filter(|next| !next.is_empty()) {
+        let mut changes = Vec::new();
+        for item in page.items {
+            let Some(name) = Metadata::of(item).map(|metadata| metadata.full_name()) else { continue };
+            names.insert(name.clone());
+            changes.push(Change::Upsert(name, item.to_owned()));
+        }
+
+        match page.metadata.r#continue.as_deref().filter(|next| !next.is_empty()) {
             Some(next) => self.pending_list = Some(PendingList { next: next.to_owned(), names }),
             None => {
-                self.version = version(&page);
+                self.version = page.metadata.version();
                 changes.push(Change::Retain(names));
             }
         }
@@ -102,12 +153,12 @@ impl Tracker {
     }
 
     fn event(&mut self, line: &[u8]) -> Option<Change> {
-        let mut event: Value = serde_json::from_slice(line).ok()?;
-        let object = event.get_mut("object")?.take();
-        self.version = version(&object).or(self.version);
-        match event["type"].as_str()? {
-            "ADDED" | "MODIFIED" => Some(Change::Upsert(object)),
-            "DELETED" => Some(Change::Delete(name(&object))),
+        let event: WatchEvent<'_> = serde_json::from_slice(line).ok()?;
+        let metadata = Metadata::of(event.object)?;
+        self.version = metadata.version().or(self.version);
+        match event.r#type.as_str() {
+            "ADDED" | "MODIFIED" => Some(Change::Upsert(metadata.full_name(), event.object.to_owned())),
+            "DELETED" => Some(Change::Delete(metadata.full_name())),
             _ => None,
         }
     }
@@ -121,16 +172,12 @@ impl Tracker {
     }
 }
 
-fn version(object: &Value) -> Option<u64> {
-    object["metadata"]["resourceVersion"].as_str()?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -140,7 +187,7 @@ mod tests {
     fn apply(known: &mut Objects, changes: Vec<Change>) {
         for change in changes {
             match change {
-                Change::Upsert(object) => _ = known.insert(name(&object), object),
+                Change::Upsert(name, object) => _ = known.insert(name, serde_json::from_str(object.get()).unwrap()),
                 Change::Delete(name) => _ = known.remove(&name),
                 Change::Retain(names) => known.retain(|name, _| names.contains(name)),
             }
@@ -151,8 +198,18 @@ mod tests {
         json!({"metadata": {"name": number.to_string(), "resourceVersion": version.to_string()}})
     }
 
-    fn list(objects: &Objects, version: usize) -> Value {
-        json!({"metadata": {"resourceVersion": version.to_string()}, "items": objects.values().collect::<Vec<_>>()})
+    fn name(object: &Value) -> String {
+        format!("/{}", object["metadata"]["name"].as_str().unwrap())
+    }
+
+    fn encode(value: Value) -> Vec<u8> {
+        value.to_string().into_bytes()
+    }
+
+    fn list(objects: &Objects, version: usize) -> Vec<u8> {
+        encode(
+            json!({"metadata": {"resourceVersion": version.to_string()}, "items": objects.values().collect::<Vec<_>>()}),
+        )
     }
 
     /// An API server's history: the objects at each resource version, and the watch event that led there.
@@ -213,7 +270,7 @@ mod tests {
                     _ => {
                         tracker.end(watches[client]);
                         watches[client] += 2;
-                        apply(&mut known, tracker.on_list_page(None, list(&states[present], present)));
+                        apply(&mut known, tracker.on_list_page(None, &list(&states[present], present)));
                         tracker.begin(watches[client], &present.to_string());
                         clients[client] = Some(present);
                     }
@@ -235,8 +292,8 @@ mod tests {
     #[test]
     fn malformed_responses_are_ignored() {
         let mut tracker = Tracker::default();
-        assert!(tracker.on_list_page(None, json!([])).is_empty());
-        tracker.on_list_page(None, json!({"metadata": {"resourceVersion": "1"}, "items": []}));
+        assert!(tracker.on_list_page(None, b"[]").is_empty());
+        tracker.on_list_page(None, &list(&Objects::new(), 1));
         tracker.begin(1, "1");
         assert!(tracker.is_watched() && tracker.on_watch_data(1, b"[]\n1\n{}\n").is_empty());
     }
@@ -244,12 +301,14 @@ mod tests {
     #[test]
     fn paginated_list_ignores_pages_of_other_lists() {
         let (mut tracker, mut known) = (Tracker::default(), Objects::new());
-        let part = |number: u8, next: &str| json!({"metadata": {"resourceVersion": "9", "continue": next}, "items": [object(number, 1)]});
-        apply(&mut known, vec![Change::Upsert(object(7, 1))]);
-        apply(&mut known, tracker.on_list_page(None, part(1, "a")));
-        apply(&mut known, tracker.on_list_page(Some("b"), part(5, "c")));
+        let part = |number: u8, next: &str| {
+            encode(json!({"metadata": {"resourceVersion": "9", "continue": next}, "items": [object(number, 1)]}))
+        };
+        apply(&mut known, Change::from_get(&encode(object(7, 1))).into_iter().collect());
+        apply(&mut known, tracker.on_list_page(None, &part(1, "a")));
+        apply(&mut known, tracker.on_list_page(Some("b"), &part(5, "c")));
         assert_eq!(known.len(), 2, "nothing is deleted before the last page");
-        apply(&mut known, tracker.on_list_page(Some("a"), part(2, "")));
+        apply(&mut known, tracker.on_list_page(Some("a"), &part(2, "")));
         assert_eq!(known.into_keys().collect::<Vec<_>>(), ["/1", "/2"]);
     }
 }

@@ -1,9 +1,13 @@
 //! Applies observed responses to the journal, and writes them in batches.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    mem,
+    time::Duration,
+};
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde_json::{Value, json, value::RawValue};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
@@ -14,11 +18,13 @@ use super::{
     journal::Journal,
     request::CacheKey,
     retention,
-    tracker::{Change, Tracker, name},
+    tracker::{Change, Tracker},
 };
 
 /// The delay from the first change to the write, so that a Pod and its dependencies are written together.
 const BATCH_DELAY: Duration = Duration::from_secs(5);
+/// The size of the pending objects at which they are moved to the journal early.
+const MAX_PENDING_BYTES: usize = 8 << 20;
 /// The delay before a failed write is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The name of a marker entry that records that a key was listed, even if the list was empty.
@@ -45,12 +51,17 @@ pub enum ObservedResponse {
 pub struct Writer {
     journal: Journal,
     trackers: HashMap<CacheKey, Tracker>,
+    /// The latest version of each object that changed in this batch. Only that version is ever decoded.
+    pending: BTreeMap<(CacheKey, String), Box<RawValue>>,
+    pending_bytes: usize,
+    /// Whether the journal has a change that triggers a write.
+    should_write: bool,
 }
 
 impl Writer {
     /// Continues an existing journal.
     pub fn new(journal: Journal) -> Self {
-        Self { journal, trackers: HashMap::new() }
+        Self { journal, trackers: HashMap::new(), pending: BTreeMap::new(), pending_bytes: 0, should_write: false }
     }
 
     /// Records responses until `stop` is cancelled, then flushes.
@@ -70,14 +81,17 @@ impl Writer {
 
             tokio::select! {
                 Some((key, response)) = responses.recv() => {
-                    if self.observe(key, response) {
+                    self.observe(key, response);
+                    if self.pending_bytes > MAX_PENDING_BYTES {
+                        self = self.run_blocking(Self::apply_pending).await;
+                    }
+                    if self.should_write || !self.pending.is_empty() {
                         due.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
                     }
                 }
                 () = timer => {
-                    let (writer, is_written) = self.write().await;
-                    self = writer;
-                    due = (!is_written).then(|| Instant::now() + RETRY_INTERVAL);
+                    self = self.run_blocking(Self::write).await;
+                    due = self.should_write.then(|| Instant::now() + RETRY_INTERVAL);
                 }
                 () = stop.cancelled() => break,
             }
@@ -86,74 +100,132 @@ impl Writer {
         while let Ok((key, response)) = responses.try_recv() {
             self.observe(key, response);
         }
-        self.write().await;
+        // Changes that could wait are written too.
+        self.should_write = true;
+        self.run_blocking(Self::write).await;
     }
 
-    /// Applies a response. Returns whether it should trigger a write.
-    fn observe(&mut self, key: CacheKey, response: ObservedResponse) -> bool {
-        let tracker = self.trackers.entry(key.clone()).or_default();
+    fn observe(&mut self, key: CacheKey, response: ObservedResponse) {
         let changes = match response {
-            ObservedResponse::List(after, text) => match serde_json::from_slice(&text) {
-                Ok(page) => tracker.on_list_page(after.as_deref(), page),
-                Err(_truncated) => return false,
-            },
-            ObservedResponse::WatchStarted(watch, since) => {
-                tracker.begin(watch, &since);
-                return false;
-            }
-            ObservedResponse::WatchData(watch, bytes) => tracker.on_watch_data(watch, &bytes),
+            ObservedResponse::List(after, text) => self.tracker(&key).on_list_page(after.as_deref(), &text),
+            ObservedResponse::WatchStarted(watch, since) => return self.tracker(&key).begin(watch, &since),
+            ObservedResponse::WatchData(watch, bytes) => self.tracker(&key).on_watch_data(watch, &bytes),
             ObservedResponse::WatchEnded(watch) => {
-                tracker.end(watch);
                 // The watch may have ended because its Pod was deleted.
-                return retention::is_pod_dependency(&key);
+                self.should_write |= retention::is_pod_dependency(&key);
+                return self.tracker(&key).end(watch);
             }
-            ObservedResponse::Get(text) => serde_json::from_slice(&text).map(Change::Upsert).into_iter().collect(),
+            ObservedResponse::Get(text) => Change::from_get(&text).into_iter().collect(),
             ObservedResponse::Token(parameters, text) => {
                 let body = serde_json::from_slice::<Value>(&text).unwrap_or_default();
                 let token = &body["status"]["token"];
-                return token.is_string() && self.journal.set(&key, &parameters, &json!({"token": token}));
+                self.should_write |= token.is_string() && self.journal.set(&key, &parameters, &json!({"token": token}));
+                return;
             }
         };
-
-        let mut should_write = false;
-        for change in changes {
-            should_write |= self.apply(&key, change);
-        }
-        should_write
+        changes.into_iter().for_each(|change| self.apply(&key, change));
     }
 
-    fn apply(&mut self, key: &str, change: Change) -> bool {
+    fn tracker(&mut self, key: &str) -> &mut Tracker {
+        self.trackers.entry(key.to_owned()).or_default()
+    }
+
+    fn apply(&mut self, key: &str, change: Change) {
         match change {
-            Change::Upsert(mut object) => {
-                let name = name(&object);
-                retention::strip(key, &mut object);
-                self.journal.set(key, &name, &object)
+            Change::Upsert(name, object) => {
+                self.pending_bytes += object.get().len();
+                let superseded = self.pending.insert((key.to_owned(), name), object);
+                self.pending_bytes -= superseded.map_or(0, |object| object.get().len());
             }
-            Change::Delete(name) => self.journal.remove(key, &name),
+            Change::Delete(name) => self.remove(key, name),
             Change::Retain(names) => {
-                let mut should_write = self.journal.set(key, LISTED_MARKER, &json!(true));
-                for name in self.journal.names(key) {
-                    if name != LISTED_MARKER && !names.contains(&name) {
-                        should_write |= self.journal.remove(key, &name);
-                    }
+                self.should_write |= self.journal.set(key, LISTED_MARKER, &json!(true));
+                let pending = self.pending.range((key.to_owned(), String::new())..).map(|(id, _)| id);
+                let mut known = self.journal.names(key);
+                known.extend(pending.take_while(|(other, _)| other == key).map(|(_, name)| name.clone()));
+                for name in known.into_iter().filter(|name| name != LISTED_MARKER && !names.contains(name)) {
+                    self.remove(key, name);
                 }
-                should_write
             }
         }
     }
 
-    /// Writes the pending changes. Returns whether that succeeded.
-    async fn write(mut self) -> (Self, bool) {
-        let writing = tokio::task::spawn_blocking(move || {
-            let is_watched = |key: &str| self.trackers.get(key).is_some_and(Tracker::is_watched);
-            self.journal.evict_orphans(is_watched);
-            let written = self.journal.write();
-            self.trackers.retain(|key, tracker| tracker.is_watched() || self.journal.contains(key));
-            if let Err(error) = &written {
-                tracing::warn!(%error, "failed to write the offline cache; retrying");
-            }
-            (self, written.is_ok())
+    fn remove(&mut self, key: &str, name: String) {
+        self.should_write |= self.journal.remove(key, &name);
+        self.pending_bytes -= self.pending.remove(&(key.to_owned(), name)).map_or(0, |object| object.get().len());
+    }
+
+    /// Moves the pending objects to the journal.
+    fn apply_pending(&mut self) {
+        self.pending_bytes = 0;
+        for ((key, name), object) in mem::take(&mut self.pending) {
+            let Ok(mut object) = serde_json::from_str(object.get()) else { continue };
+            retention::strip(&key, &mut object);
+            self.should_write |= self.journal.set(&key, &name, &object);
+        }
+    }
+
+    /// Writes the changes if any of them triggers a write. `should_write` stays set if that fails.
+    fn write(&mut self) {
+        self.apply_pending();
+        if !self.should_write {
+            return;
+        }
+
+        self.journal.evict_orphans(|key| self.trackers.get(key).is_some_and(Tracker::is_watched));
+        match self.journal.write() {
+            Ok(()) => self.should_write = false,
+            Err(error) => tracing::warn!(%error, "failed to write the offline cache; retrying"),
+        }
+        self.trackers.retain(|key, tracker| tracker.is_watched() || self.journal.contains(key));
+        self.trackers.shrink_to_fit();
+    }
+
+    async fn run_blocking(mut self, work: fn(&mut Self)) -> Self {
+        let working = tokio::task::spawn_blocking(move || {
+            work(&mut self);
+            self
         });
-        writing.await.expect("writing does not panic")
+        working.await.expect("the writer does not panic")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PODS: &str = "pods//n";
+
+    fn event(kind: &str, name: &str, status: Value) -> ObservedResponse {
+        let object = json!({"metadata": {"namespace": "d", "name": name, "resourceVersion": "2"}, "status": status});
+        ObservedResponse::WatchData(1, format!("{}\n", json!({"type": kind, "object": object})).into())
+    }
+
+    #[test]
+    fn only_the_last_version_in_a_batch_is_written() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("file");
+        let mut writer = Writer::new(Journal::open(&path).expect("the file need not exist").0);
+        let list = json!({"metadata": {"resourceVersion": "1"}, "items": []}).to_string().into_bytes();
+        let responses = [
+            ObservedResponse::List(None, list),
+            ObservedResponse::WatchStarted(1, "1".to_owned()),
+            event("ADDED", "a", json!({"phase": "Pending"})),
+            event("ADDED", "short-lived", json!({})),
+            event("MODIFIED", "a", json!({"phase": "Running"})),
+            event("DELETED", "short-lived", json!({})),
+        ];
+        responses.into_iter().for_each(|response| writer.observe(PODS.to_owned(), response));
+        assert_eq!((writer.pending.len(), writer.journal.names(PODS)), (1, vec![LISTED_MARKER.to_owned()]));
+
+        writer.write();
+        let written = std::fs::read_to_string(&path).expect("the file was written");
+        assert!(written.contains("Running") && !written.contains("Pending") && !written.contains("short-lived"));
+        assert_eq!((writer.pending_bytes, writer.should_write), (0, false));
+
+        // The field that changes is not cached.
+        writer.observe(PODS.to_owned(), event("MODIFIED", "a", json!({"phase": "Running", "observedGeneration": 2})));
+        writer.write();
+        assert_eq!(std::fs::read_to_string(&path).expect("the file exists"), written);
     }
 }
