@@ -160,14 +160,17 @@ fn log_is_purged_by_size() {
     run_scenario(1, |mut scenario| {
         scenario.form();
         let size = usize::try_from(LIMITS.retained_bytes).expect("the limit is small") / 4;
+        let mut indexes = Vec::new();
         for _ in 0..10 {
             scenario.put("large", size);
-            scenario.wait(3000);
+            scenario.wait(10);
+            indexes.push(scenario.store(0).progress().applied);
+            scenario.wait(2990);
         }
 
         let store = scenario.store(0);
         let purged = store.raft.data_metrics().borrow_watched().purged.expect("the log was purged");
-        let retained = store.progress().applied - purged.index;
-        assert!((4..=6).contains(&retained), "{retained} entries are retained");
+        let retained = indexes.iter().filter(|index| **index > purged.index).count();
+        assert!((4..=6).contains(&retained), "{retained} puts are retained");
     });
 }
