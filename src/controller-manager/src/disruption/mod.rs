@@ -59,6 +59,10 @@ pub fn start(context: &Context, inventory: &Inventory) {
     let (pod_queue, budget_cache, stale_queue, pod_recorder) =
         (queue.clone(), budgets.clone(), stale.clone(), recorder.clone());
     pods.on_change(move |Change { old, new }| {
+        if budget_cache.is_empty() {
+            return;
+        }
+
         let relevant_fields = |pod: &Pod| {
             (pods::is_deleting(pod), pods::is_ready(pod), labels_of(pod).clone(), controller_of(pod).cloned())
         };

@@ -228,6 +228,7 @@ impl Graph {
     pub fn remove(&mut self, uid: &str) -> Work {
         let mut work = Work::default();
         let Some((uid, node)) = self.nodes.remove_entry(uid) else { return work };
+        self.nodes.shrink_to(self.nodes.len() * 4);
         for owner in &node.owners {
             self.remove_dependent(&owner.uid, &uid);
             if self.nodes.get(&owner.uid).is_some_and(|owner| owner.foreground) {

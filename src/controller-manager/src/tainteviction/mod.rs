@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use component_base::SharedClock;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
-    api::core::v1::{Node, Pod, PodCondition},
+    api::core::v1::{Node, Pod, PodCondition, Toleration},
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::ResourceExt;
@@ -51,9 +51,8 @@ pub fn start(context: &Context) {
     });
 
     let pod_queue = queue.clone();
-    let relevant_fields = |pod: &Pod| pod.spec.as_ref().map(|spec| (spec.node_name.clone(), spec.tolerations.clone()));
     pods.on_change(move |Change { old, new }| {
-        if old.as_deref().map(relevant_fields) != new.as_deref().map(relevant_fields) {
+        if old.as_deref().and_then(relevant_fields) != new.as_deref().and_then(relevant_fields) {
             pod_queue.add(Key::of(&**old.as_ref().or(new.as_ref()).expect("a change has an old or a new object")));
         }
     });
@@ -69,6 +68,11 @@ pub fn start(context: &Context) {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
     });
+}
+
+/// Returns the node and tolerations of a Pod that is bound.
+fn relevant_fields(pod: &Pod) -> Option<(&String, Option<&Vec<Toleration>>)> {
+    pod.spec.as_ref().and_then(|spec| Some((spec.node_name.as_ref()?, spec.tolerations.as_ref())))
 }
 
 fn no_execute_taints(node: &Node) -> Vec<k8s_openapi::api::core::v1::Taint> {
