@@ -126,8 +126,11 @@ pub fn block_on<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<
     let _ = rustls::crypto::ring::default_provider().install_default();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
+        .on_thread_park(crate::allocator::collect_thread)
         .build()
         .map_err(|source| CliError::System { action: "start the async runtime", source })?;
+    runtime.spawn(crate::allocator::purge_periodically());
+
     let result = runtime.block_on(future);
     // Do not wait for blocking tasks, such as a pending read.
     runtime.shutdown_background();

@@ -2,6 +2,7 @@
 
 mod agent;
 mod alarm;
+mod allocator;
 mod cluster;
 mod config;
 mod context;

@@ -101,6 +101,8 @@ pub fn run_shim_if_requested(arguments: impl IntoIterator<Item = OsString>) -> O
     if !arguments.into_iter().skip(1).eq(SHIM_ARGUMENTS) {
         return None;
     }
+
+    crate::allocator::enable_huge_pages();
     match ::runtime::run_shim_zygote(Arc::new(SystemClock)) {
         Ok(()) => Some(ExitCode::SUCCESS),
         Err(error) => {
