@@ -8,6 +8,7 @@ mod gateway;
 mod host_network;
 mod ingress;
 pub mod lab;
+mod local_calls;
 mod matrix;
 mod multi_node;
 mod node_address;
