@@ -11,7 +11,7 @@ use nix::{
     sys::socket::{setsockopt, sockopt},
 };
 
-use crate::packet;
+use crate::{Monitor, packet};
 
 /// Larger datagrams may not fit the default send buffer.
 const DEFAULT_SEND_BYTES: usize = 64 << 10;
@@ -74,6 +74,11 @@ impl Connection {
     /// The socket's netlink address, which notifications name as the origin of a change.
     pub fn port_id(&self) -> u32 {
         self.port_id
+    }
+
+    /// Turns this into a receiver of the messages that a request has subscribed the socket to.
+    pub fn into_monitor(self) -> Monitor {
+        Monitor::new(self.socket)
     }
 
     /// Sends requests with their flags, such as `NLM_F_CREATE`, in one datagram, and returns the responses. `NLM_F_ACK` is not

@@ -33,7 +33,11 @@ impl Monitor {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         groups.iter().try_for_each(|group| socket.add_membership(*group))?;
-        Ok(Self { socket, ignored_port_id: None })
+        Ok(Self::new(socket))
+    }
+
+    pub(crate) fn new(socket: Socket) -> Self {
+        Self { socket, ignored_port_id: None }
     }
 
     /// Skips the changes that were requested from this [`port_id`](crate::Connection::port_id).

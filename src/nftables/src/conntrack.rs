@@ -1,4 +1,4 @@
-//! Deletes conntrack entries.
+//! Lists and deletes conntrack entries.
 //!
 //! NAT rules see only the first packet of a flow, and a UDP flow lasts for as long as its client keeps sending. After a rule
 //! changes, the flows that it no longer describes must therefore be deleted.
@@ -9,17 +9,24 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
 };
 
 use netlink::{Connection, NETLINK_NETFILTER, RequestError};
-use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, Nla};
+use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NetlinkDeserializable, NetlinkHeader, Nla};
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
-    conntrack::{self as wire, ConntrackAttribute, ConntrackMessage, ConntrackMessageType, IPTuple, ProtoTuple},
+    conntrack::{
+        self as wire, ConntrackAttribute, ConntrackMessage, ConntrackMessageType, IPTuple, ProtoInfo, ProtoInfoTCP,
+        ProtoTuple,
+    },
 };
 use nix::errno::Errno;
 
-use crate::{Error, Family, Protocol};
+use crate::{
+    Error, Family, Protocol,
+    response::{Extract, Message},
+};
 
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
@@ -28,6 +35,8 @@ const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
 const CTA_FILTER_FLAG_CTA_IP_SRC: u32 = 1 << 0;
 const CTA_FILTER_FLAG_CTA_PROTO_NUM: u32 = 1 << 3;
+/// `SYN_SENT` to `CLOSE_WAIT`, in which at least one peer may still send.
+const OPEN_TCP_STATES: RangeInclusive<u8> = 1..=5;
 
 /// A conntrack entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +53,39 @@ pub struct Flow {
 pub struct Tuple {
     pub source: SocketAddr,
     pub destination: SocketAddr,
+}
+
+/// Lists the TCP connections of both IP families that are opening, established or half-closed.
+///
+/// # Errors
+/// Fails without `CAP_NET_ADMIN` or `CONFIG_NF_CT_NETLINK`.
+pub fn open_tcp_flows() -> Result<Vec<Flow>, Error> {
+    let failed = |source| Error::Rejected { action: "list conntrack entries".into(), source };
+    let list = ConntrackMessage::Other { message_type: ConntrackMessageType::Get.into(), attributes: Vec::new() };
+    let request = NetfilterMessage::new(NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0), list);
+
+    let mut connection = Connection::open(NETLINK_NETFILTER).map_err(failed)?;
+    let entries =
+        connection.dump(Message::<OpenTcpFlow>::Request(request.into())).map_err(|error| failed(error.source))?;
+    Ok(entries.into_iter().filter_map(Message::into_response).map(|open| open.0).collect())
+}
+
+#[derive(Clone)]
+struct OpenTcpFlow(Flow);
+
+impl Extract for OpenTcpFlow {
+    fn extract(header: &NetlinkHeader, payload: &[u8]) -> Option<Self> {
+        let entry = NetfilterMessage::deserialize(header, payload).ok()?;
+        let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = entry.inner else { return None };
+
+        let is_open =
+            |field: &ProtoInfoTCP| matches!(field, ProtoInfoTCP::State(state) if OPEN_TCP_STATES.contains(state));
+        let is_open_tcp = |info: &ProtoInfo| matches!(info, ProtoInfo::TCP(fields) if fields.iter().any(is_open));
+        attributes
+            .iter()
+            .find(|one| matches!(one, ConntrackAttribute::CtaProtoInfo(infos) if infos.iter().any(is_open_tcp)))?;
+        parse_flow(&attributes).map(|(_, flow)| Self(flow))
+    }
 }
 
 /// Deletes the flows of `protocol`, in both IP families, for which `is_stale` returns true. Returns their number.
@@ -126,7 +168,7 @@ fn filter(direction: u16, flag: u32, part: wire::Tuple) -> Vec<DefaultNla> {
     vec![nested(direction, &part), nested(CTA_FILTER, &flags)]
 }
 
-fn nested(kind: u16, inner: &impl Emitable) -> DefaultNla {
+pub(crate) fn nested(kind: u16, inner: &impl Emitable) -> DefaultNla {
     let mut bytes = vec![0; inner.buffer_len()];
     inner.emit(&mut bytes);
     DefaultNla::new(kind | NLA_F_NESTED, bytes)

@@ -64,6 +64,8 @@ const NFTA_TPROXY_REG_PORT: u16 = 3;
 const NFTA_MASQ_FLAGS: u16 = 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
+const NFTA_LOG_GROUP: u16 = 1;
+
 const NFTA_REJECT_TYPE: u16 = 1;
 const NFTA_REJECT_ICMP_CODE: u16 = 2;
 const NFT_REJECT_TCP_RST: u32 = 1;
@@ -203,6 +205,10 @@ pub fn tproxy(family: Family, port_register: u32) -> Expressions {
             integer(NFTA_TPROXY_REG_PORT, port_register),
         ],
     )
+}
+
+pub fn log(group: u16) -> Expressions {
+    other("log", [DefaultNla::new(NFTA_LOG_GROUP, group.to_be_bytes().to_vec())])
 }
 
 pub fn masquerade() -> Expressions {

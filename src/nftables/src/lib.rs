@@ -26,9 +26,12 @@
 
 mod chain;
 pub mod conntrack;
+mod counters;
 mod error;
 mod expression;
 mod field;
+mod packet_log;
+mod response;
 mod rule;
 mod ruleset;
 mod set;
@@ -40,8 +43,10 @@ mod user_data;
 mod value;
 
 pub use chain::{Chain, Hook, priority};
+pub use counters::count_packets;
 pub use error::Error;
 pub use field::{Family, Field, address_type, ct_state, ct_status};
+pub use packet_log::PacketLog;
 pub use rule::{Rule, Verdict};
 pub use set::{Data, SetSpec};
 pub use table::{Table, table_names};

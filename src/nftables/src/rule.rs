@@ -207,6 +207,11 @@ impl Rule {
             .push(expression::tproxy(family, port_register))
     }
 
+    /// `log group GROUP`: copies the packet to a [`PacketLog`](crate::PacketLog). Needs `CONFIG_NFT_LOG`.
+    pub fn log(self, group: u16) -> Self {
+        self.push(expression::log(group))
+    }
+
     /// `masquerade fully-random`.
     pub fn masquerade(self) -> Self {
         self.push(expression::masquerade())

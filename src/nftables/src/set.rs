@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
+use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::{DataAttribute, SetAttribute, SetDescription, SetFlags};
 
-use crate::{Field, Key, Verdict, field::REGISTER_BYTES, user_data};
+use crate::{Field, Key, Verdict, conntrack::nested, field::REGISTER_BYTES, user_data};
 
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 /// The width of each field's type in the type ID of a concatenation, which limits a key to five fields.
 const TYPE_ID_BITS: u32 = 6;
+
+const NFTA_SET_EXPR: u16 = 17;
+const NFTA_EXPR_NAME: u16 = 1;
 
 const HOST_ENDIAN: u32 = 1;
 const BIG_ENDIAN: u32 = 2;
@@ -42,6 +46,7 @@ pub struct SetSpec {
     kind: Kind,
     /// The timeout of elements, and their maximum number.
     dynamic: Option<(Duration, u32)>,
+    is_counted: bool,
     /// Further user data.
     declaration: Option<Vec<u8>>,
 }
@@ -63,7 +68,7 @@ struct Concatenation {
 impl SetSpec {
     /// A set of keys.
     pub fn set(key: &[Field]) -> Self {
-        Self { key: Concatenation::new(key), kind: Kind::Set, dynamic: None, declaration: None }
+        Self { key: Concatenation::new(key), kind: Kind::Set, dynamic: None, is_counted: false, declaration: None }
     }
 
     /// A map from keys to values.
@@ -81,6 +86,11 @@ impl SetSpec {
     /// table is replaced.
     pub fn dynamic(self, timeout: Duration, capacity: u32) -> Self {
         Self { dynamic: Some((timeout, capacity)), ..self }
+    }
+
+    /// Gives each element a [counter](crate::count_packets) of the packets that match it. Kernels before 5.7 ignore this.
+    pub fn counted(self) -> Self {
+        Self { is_counted: true, ..self }
     }
 
     pub(crate) fn to_attributes(&self) -> Vec<SetAttribute> {
@@ -102,6 +112,11 @@ impl SetSpec {
             flags |= SetFlags::Timeout | SetFlags::Eval;
             attributes.push(SetAttribute::Timeout(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)));
             attributes.push(SetAttribute::Description(vec![SetDescription::Size(capacity)]));
+        }
+
+        if self.is_counted {
+            let name = DefaultNla::new(NFTA_EXPR_NAME, b"counter\0".to_vec());
+            attributes.push(SetAttribute::Other(nested(NFTA_SET_EXPR, &name)));
         }
 
         attributes.extend([SetAttribute::Flags(flags), SetAttribute::UserData(annotations)]);
