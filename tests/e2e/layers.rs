@@ -32,6 +32,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "apiserver",
         &[
+            "service-traffic",
             "cluster-network",
             "storage",
             "auth",
@@ -71,6 +72,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "runtime",
         &[
+            "service-traffic",
             "cri",
             "images",
             "cluster-network",
@@ -91,6 +93,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "controller-manager",
         &[
+            "service-traffic",
             "cluster-network",
             "api-client",
             "component-helpers",
@@ -104,6 +107,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "kubelet",
         &[
+            "service-traffic",
             "cluster-network",
             "ingress-config",
             "api-client",
@@ -123,6 +127,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "kube-proxy",
         &[
+            "service-traffic",
             "api-client",
             "cni",
             "apimachinery",
@@ -134,6 +139,7 @@ const EDGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("cluster-network", &[]),
+    ("service-traffic", &["component-base"]),
     ("netlink", &[]),
     ("nftables", &["netlink"]),
     ("node-network", &["api-client", "cluster-network", "component-base", "netlink", "nftables"]),
@@ -144,7 +150,10 @@ const EDGES: &[(&str, &[&str])] = &[
     ("network-policy", &["api-client", "apimachinery", "cluster-network", "component-base", "nftables"]),
     ("ingress-config", &[]),
     ("ingress-controller", &["api-client", "apimachinery", "component-base", "event-recorder", "ingress-config"]),
-    ("ingress-proxy", &["api-client", "cluster-network", "component-base", "ingress-config", "net-utils"]),
+    (
+        "ingress-proxy",
+        &["service-traffic", "api-client", "cluster-network", "component-base", "ingress-config", "net-utils"],
+    ),
     ("dns", &["api-client", "component-base", "net-utils"]),
     (
         "server",
@@ -173,6 +182,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "agent",
         &[
+            "service-traffic",
             "api-client",
             "kubelet",
             "kube-proxy",

@@ -234,6 +234,7 @@ impl Agent {
             listen_port: cni::listen_port,
             tunnel: network::tunnel::kubelet_handler(tunnel),
             network_policy,
+            traffic: network.traffic.clone(),
             version: apimachinery::VERSION.to_owned(),
             log_bytes_max: kubelet::config::LOG_BYTES_MAX,
             log_files_max: kubelet::config::LOG_FILES_MAX,

@@ -11,6 +11,7 @@ use sha2::{Digest, Sha512};
 
 use crate::{
     core::Core,
+    custom_metrics,
     endpoints::Context,
     fail, resource_metrics,
     resources::{Resource, Table},
@@ -76,7 +77,7 @@ pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<B
     };
     let table = core.table();
     let resources = table.resources(group, version);
-    if resources.is_empty() {
+    if resources.is_empty() || custom_metrics::is_built_in(&table, group, version) {
         return None;
     }
 
@@ -96,11 +97,13 @@ pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<B
     Some(response)
 }
 
+/// The custom metrics API has no objects to describe.
 fn versions(table: &Table) -> Vec<(String, String)> {
     let versions = |group: &str| table.versions(group).to_vec();
     table
         .groups()
         .flat_map(|group| versions(group).into_iter().map(move |version| (group.to_owned(), version)))
+        .filter(|(group, version)| !custom_metrics::is_built_in(table, group, version))
         .collect()
 }
 

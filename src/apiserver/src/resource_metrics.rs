@@ -3,18 +3,13 @@
 //! Nothing is cached: each request scrapes the kubelets. The API is not served until a Node reports a kubelet endpoint,
 //! as in a cluster without metrics-server.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+use std::{iter, sync::Arc};
 
 use apimachinery::quantity::{Format, Quantity};
 use component_base::rate::SAMPLE_INTERVAL;
-use futures::{StreamExt, stream};
-use http::{Method, StatusCode};
-use http_body_util::BodyExt;
+use http::StatusCode;
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
@@ -22,17 +17,14 @@ use crate::{
     core::Core,
     endpoints::{Context, HandlerResult, Renderer, options::ListOptions, selectors::Selection},
     fail, keys,
+    kubelet_stats::{path_for_pods, pods_by_node, scrape},
     registry::meta,
     resources::{Resource, Table},
-    subresources,
 };
 
 const GROUP: &str = "metrics.k8s.io";
 const VERSION: &str = "v1beta1";
-/// A node that does not respond within this time is omitted, along with its Pods.
-const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of kubelets scraped concurrently.
-const SCRAPE_CONCURRENCY: usize = 64;
+const SUMMARY_PATH: &str = "/stats/summary";
 
 /// Returns the `nodes` and `pods` resources of the group.
 pub fn resources() -> [Resource; 2] {
@@ -125,41 +117,51 @@ pub async fn handle(core: &Arc<Core>, context: &Context, resource: &Arc<Resource
     renderer.objects(collect_metrics(core, resource, entries).await)
 }
 
-/// Collects the metrics of the given Nodes or Pods.
+/// The parts of a kubelet's `/stats/summary` that the API needs.
+#[derive(Deserialize)]
+struct Summary {
+    node: Stats,
+    pods: Option<Vec<PodStats>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PodStats {
+    pod_ref: PodReference,
+    cpu: Option<Cpu>,
+    containers: Option<Vec<Stats>>,
+}
+
+#[derive(Deserialize)]
+struct PodReference {
+    uid: String,
+}
+
+/// The usage of a node or a container.
+#[derive(Deserialize)]
+struct Stats {
+    name: Option<String>,
+    cpu: Option<Cpu>,
+    memory: Option<Memory>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Cpu {
+    time: Option<String>,
+    usage_nano_cores: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Memory {
+    working_set_bytes: Option<u64>,
+}
+
+/// Collects the metrics of the given Nodes or Pods. A node that does not respond is omitted, along with its Pods.
 async fn collect_metrics(core: &Core, resource: &Resource, entries: Vec<Arc<Entry>>) -> Vec<Value> {
-    let is_nodes = !resource.namespaced;
-    let mut by_node: BTreeMap<String, Vec<Arc<Entry>>> = BTreeMap::new();
-    for entry in entries {
-        let node = if is_nodes { entry.name() } else { entry.field("spec.nodeName") }.to_owned();
-        // An unscheduled Pod has no metrics.
-        if !node.is_empty() {
-            by_node.entry(node).or_default().push(entry);
-        }
-    }
-
-    let scrapes = by_node.into_iter().map(|(node, entries)| async move { (summary(core, &node).await, entries) });
-    let summaries: Vec<_> = stream::iter(scrapes).buffered(SCRAPE_CONCURRENCY).collect().await;
-    let now = core.clock.now();
-    let mut items = Vec::new();
-    for (summary, entries) in summaries {
-        let Some(summary) = summary else { continue };
-        if is_nodes {
-            items.extend(entries.iter().filter_map(|node| node_metrics(node, &summary["node"], now)));
-            continue;
-        }
-
-        let pods: HashMap<&str, &Value> = summary["pods"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|pod| Some((pod["podRef"]["uid"].as_str()?, pod)))
-            .collect();
-        items.extend(entries.iter().filter_map(|pod| {
-            let object = pod.object();
-            pod_metrics(pod, pods.get(meta::str_field(&object, "uid"))?, now)
-        }));
-    }
-
+    let mut items =
+        if resource.namespaced { collect_pods(core, entries).await } else { collect_nodes(core, entries).await };
     for item in &mut items {
         item["apiVersion"] = resource.api_version().into();
         item["kind"] = resource.kind.clone().into();
@@ -167,56 +169,59 @@ async fn collect_metrics(core: &Core, resource: &Resource, entries: Vec<Arc<Entr
     items
 }
 
-/// Fetches a kubelet's `/stats/summary`. Logs the error and returns `None` on failure.
-async fn summary(core: &Core, node: &str) -> Option<Value> {
-    let scrape = async {
-        let location = subresources::locate(core, node).map_err(|status| status.message)?;
-        let request = subresources::request(Method::GET, "/stats/summary").map_err(|status| status.message)?;
-        let response = core.kubelets.send(&location, request).await.map_err(|status| status.message)?;
-        let code = response.status();
-        let body = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
-        if !code.is_success() {
-            return Err(format!("{code}: {}", String::from_utf8_lossy(&body)));
-        }
-        serde_json::from_slice(&body).map_err(|error| error.to_string())
-    };
-    let result = tokio::time::timeout(SCRAPE_TIMEOUT, scrape).await;
-    match result.unwrap_or_else(|_| Err(format!("no response within {} s", SCRAPE_TIMEOUT.as_secs()))) {
-        Ok(summary) => Some(summary),
-        Err(msg) => {
-            tracing::warn!(node, error = msg, "failed to scrape kubelet stats summary");
-            None
-        }
-    }
+async fn collect_nodes(core: &Core, nodes: Vec<Arc<Entry>>) -> Vec<Value> {
+    let path = path_for_pods(SUMMARY_PATH, iter::empty());
+    let requests = nodes.iter().map(|node| (node.name().to_owned(), path.clone())).collect();
+    let summaries = scrape::<Summary>(core, requests).await;
+
+    let now = core.clock.now();
+    nodes.iter().zip(summaries).filter_map(|(node, summary)| node_metrics(node, &summary.ok()?.node, now)).collect()
 }
 
-fn node_metrics(node: &Entry, stats: &Value, now: Timestamp) -> Option<Value> {
+async fn collect_pods(core: &Core, pods: Vec<Arc<Entry>>) -> Vec<Value> {
+    let by_node = pods_by_node(pods);
+    let requests =
+        by_node.iter().map(|(node, pods)| (node.clone(), path_for_pods(SUMMARY_PATH, pods.keys()))).collect();
+    let summaries = scrape::<Summary>(core, requests).await;
+
+    let mut found = Vec::new();
+    for (pods, summary) in by_node.values().zip(&summaries) {
+        let stats = summary.iter().flat_map(|summary| summary.pods.iter().flatten());
+        found.extend(stats.filter_map(|stats| Some((pods.get(&stats.pod_ref.uid)?, stats))));
+    }
+    found.sort_by(|(a, _), (b, _)| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
+
+    let now = core.clock.now();
+    found.into_iter().filter_map(|(pod, stats)| pod_metrics(pod, stats, now)).collect()
+}
+
+fn node_metrics(node: &Entry, stats: &Stats, now: Timestamp) -> Option<Value> {
     Some(json!({
         "metadata": {"name": node.name(), "labels": node.labels, "creationTimestamp": meta::time(now)},
-        "timestamp": stats["cpu"]["time"],
+        "timestamp": stats.cpu.as_ref()?.time,
         "window": window(),
         "usage": usage(stats)?,
     }))
 }
 
 /// Returns `None` if any container lacks metrics, because an autoscaler would mistake a partial sum for the total.
-fn pod_metrics(pod: &Entry, stats: &Value, now: Timestamp) -> Option<Value> {
-    let containers = stats["containers"].as_array().filter(|containers| !containers.is_empty())?;
+fn pod_metrics(pod: &Entry, stats: &PodStats, now: Timestamp) -> Option<Value> {
+    let containers = stats.containers.as_ref().filter(|containers| !containers.is_empty())?;
     let containers: Option<Vec<Value>> =
-        containers.iter().map(|item| Some(json!({"name": item["name"].as_str()?, "usage": usage(item)?}))).collect();
+        containers.iter().map(|item| Some(json!({"name": item.name.as_ref()?, "usage": usage(item)?}))).collect();
     Some(json!({
         "metadata": {
             "name": pod.name(), "namespace": pod.namespace(), "labels": pod.labels, "creationTimestamp": meta::time(now),
         },
-        "timestamp": stats["cpu"]["time"],
+        "timestamp": stats.cpu.as_ref().map(|cpu| &cpu.time),
         "window": window(),
         "containers": containers?,
     }))
 }
 
-fn usage(stats: &Value) -> Option<Value> {
-    let nanocores: Quantity = format!("{}n", stats["cpu"]["usageNanoCores"].as_u64()?).parse().ok()?;
-    let bytes = i64::try_from(stats["memory"]["workingSetBytes"].as_u64()?).ok()?;
+fn usage(stats: &Stats) -> Option<Value> {
+    let nanocores: Quantity = format!("{}n", stats.cpu.as_ref()?.usage_nano_cores?).parse().ok()?;
+    let bytes = i64::try_from(stats.memory.as_ref()?.working_set_bytes?).ok()?;
     Some(json!({"cpu": nanocores.canonical(), "memory": Quantity::from_i64(bytes, Format::BinarySi).canonical()}))
 }
 
@@ -234,11 +239,16 @@ mod tests {
         Entry::read("", "pods", "n/p".into(), object.to_string().into_bytes().into(), 1).unwrap()
     }
 
+    fn metrics_of(mut stats: Value) -> Option<Value> {
+        stats["podRef"] = json!({"uid": "u"});
+        pod_metrics(&pod(), &serde_json::from_value(stats).unwrap(), Timestamp::UNIX_EPOCH)
+    }
+
     #[test]
     fn pod_metrics_list_container_usage() {
         let container_stats = |name: &str, cpu: u64| json!({"name": name, "cpu": {"usageNanoCores": cpu}, "memory": {"workingSetBytes": 2 << 20}});
         let stats = json!({"cpu": {"time": "2026-01-01T00:00:00Z"}, "containers": [container_stats("c", 1_500_000), container_stats("d", 0)]});
-        let metrics = pod_metrics(&pod(), &stats, Timestamp::UNIX_EPOCH).unwrap();
+        let metrics = metrics_of(stats).unwrap();
         assert_eq!(
             metrics["containers"],
             json!([
@@ -252,8 +262,8 @@ mod tests {
     fn pod_with_incomplete_stats_has_no_metrics() {
         let known = json!({"name": "c", "cpu": {"usageNanoCores": 1}, "memory": {"workingSetBytes": 1}});
         for other in [json!({"name": "d", "cpu": {}, "memory": {"workingSetBytes": 1}}), json!({"name": null})] {
-            assert_eq!(pod_metrics(&pod(), &json!({"containers": [known, other]}), Timestamp::UNIX_EPOCH), None);
+            assert_eq!(metrics_of(json!({"containers": [known, other]})), None);
         }
-        assert_eq!(pod_metrics(&pod(), &json!({"containers": []}), Timestamp::UNIX_EPOCH), None);
+        assert_eq!(metrics_of(json!({"containers": []})), None);
     }
 }

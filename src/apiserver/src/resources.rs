@@ -13,7 +13,7 @@ use crate::{
     cacher::{Cacher, ResourceCache, Scope},
     chain::RequestInfo,
     custom::CrdVersion,
-    discovery,
+    custom_metrics, discovery,
     registry::strategy,
     resource_metrics,
 };
@@ -162,12 +162,15 @@ impl Table {
         table
     }
 
-    /// Creates a table of the built-in resources, then `custom` in the given order, then resource metrics if
+    /// Creates a table of the built-in resources, then `custom` in the given order, then the metrics APIs if
     /// `serves_metrics`. An APIService that has been discovered replaces any local group version of the same name.
     pub fn with(custom: Vec<Resource>, api_services: Vec<Arc<ApiService>>, serves_metrics: bool) -> Self {
         let mut table = Self::builtin();
         custom.into_iter().for_each(|resource| table.add(resource));
         resource_metrics::resources().into_iter().filter(|_| serves_metrics).for_each(|resource| table.add(resource));
+        if serves_metrics && api_services.iter().all(|service| service.group != custom_metrics::GROUP) {
+            custom_metrics::resources().for_each(|resource| table.add(resource));
+        }
         for service in &api_services {
             let Some(resources) = &service.resources else { continue };
             table.resources.entry(service.group.clone()).or_default().remove(&service.version);
@@ -283,6 +286,21 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn adapter_of_any_version_replaces_built_in_custom_metrics() {
+        let versions = |adapters| Table::with(Vec::new(), adapters, true).versions(custom_metrics::GROUP).to_vec();
+        let adapter = ApiService {
+            group: custom_metrics::GROUP.into(),
+            version: "v1beta1".into(),
+            spec: serde_json::Value::Null,
+            resources: Some(Vec::new()),
+            openapi_url: None,
+        };
+
+        assert_eq!(versions(Vec::new()), ["v1beta2"]);
+        assert_eq!(versions(vec![Arc::new(adapter)]), ["v1beta1"]);
+    }
 
     #[test]
     fn builtin_table_has_unique_storage_locations() {

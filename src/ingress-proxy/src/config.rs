@@ -44,6 +44,8 @@ pub struct Config {
     pub problems: Problems,
     /// The registry for the proxy's metrics.
     pub metrics: Metrics,
+    /// Receives the requests of each Service and demand for it, and provides its activation.
+    pub traffic: service_traffic::Registry,
 }
 
 /// Opens connections to endpoints in the node's datapath.
@@ -69,6 +71,8 @@ pub struct Limits {
     pub connect_timeout: Duration,
     /// How long a request waits for a Service's first endpoint to become ready.
     pub hold_timeout: Duration,
+    /// The same for a Service that is scaled from zero on demand, whose Pod must also be created and start to listen.
+    pub wake_timeout: Duration,
     /// How long a request keeps trying after all endpoints have failed. EndpointSlices lag behind Pods, and a Pod without a
     /// readiness probe is ready before it listens.
     pub retry_timeout: Duration,
@@ -84,6 +88,7 @@ impl Default for Limits {
             stall_timeout: Duration::from_secs(60),
             connect_timeout: Duration::from_secs(3),
             hold_timeout: Duration::from_secs(10),
+            wake_timeout: Duration::from_secs(30),
             retry_timeout: Duration::from_secs(1),
         }
     }

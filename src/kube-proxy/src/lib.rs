@@ -8,8 +8,10 @@
 //!
 //! A *frontend* is one address of a Service port: a cluster IP, a node port, a load balancer IP or an external IP. The model
 //! follows kube-proxy's nftables mode, with one addition: while a Service has no usable endpoint but one is starting, TCP
-//! connections are held instead of rejected.
+//! connections are held instead of rejected. So are those of a Service that is [scaled to zero](service_traffic).
 
+mod activations;
+mod connections;
 mod health_check;
 mod host_ports;
 mod kernel;
@@ -69,6 +71,8 @@ pub struct Config {
     pub mesh: Option<Arc<dyn Mesh>>,
     /// How long a connection waits for a starting endpoint.
     pub hold_timeout: Duration,
+    /// Receives the activation of Services, demand for them, and the source of their connection counts.
+    pub traffic: service_traffic::Registry,
 }
 
 /// Runs the proxy until `tasks` stops. Its nftables table, `coracle-proxy`, stays in place afterwards.

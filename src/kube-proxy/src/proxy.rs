@@ -1,6 +1,6 @@
 //! The reconcile loop: applies watch events to the model, and the model's changes to the backend.
 
-use std::{future::pending, io::ErrorKind, sync::Arc, time::Duration};
+use std::{future::pending, io::ErrorKind, mem, sync::Arc, time::Duration};
 
 use cluster_network::Datapath;
 use futures::{Stream, StreamExt};
@@ -9,10 +9,12 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use kube::runtime::watcher::Event;
-use tokio::time::MissedTickBehavior;
+use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use crate::{
     Config,
+    activations::Activations,
+    connections::{Counter, FrontendQuery},
     host_ports::HostPorts,
     kernel::KernelBackend,
     listeners::Listeners,
@@ -25,6 +27,7 @@ use crate::{
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit of queued events that share one commit.
 const BATCH_EVENTS_MAX: usize = 256;
+const QUERY_QUEUE_CAPACITY: usize = 16;
 
 pub enum WatchEvent {
     Service(Event<Arc<Service>>),
@@ -37,6 +40,8 @@ pub struct Proxy {
     nodes: Nodes,
     listeners: Listeners,
     host_ports: HostPorts,
+    activations: Activations,
+    queries: mpsc::Receiver<FrontendQuery>,
     /// `None` in the userspace datapath.
     kernel: Option<KernelBackend>,
 }
@@ -46,12 +51,16 @@ impl Proxy {
         let datapath = config.network.datapath();
         let node = LocalNode { name: config.node_name.clone(), ip: config.node_ip, zone: None, datapath };
         let relay = Relay::new(config);
+        let (query_sender, queries) = mpsc::channel(QUERY_QUEUE_CAPACITY);
+        config.traffic.set_counter(Arc::new(Counter::new(datapath, query_sender)));
 
         Self {
             model: Model::new(node, &config.node_local),
             nodes: Nodes::new(config.node_name.clone()),
             listeners: Listeners::new(datapath, config.node_ip, relay.clone()),
             host_ports: HostPorts::new(config),
+            activations: Activations::new(config.traffic.clone()),
+            queries,
             kernel: (datapath == Datapath::Kernel).then(|| KernelBackend::new(config, relay)),
         }
     }
@@ -71,6 +80,11 @@ impl Proxy {
                 },
                 _ = retry.tick(), if needs_retry => self.listeners.retry().await,
                 () = kernel_outdated(&mut self.kernel) => {}
+                service = self.activations.expired_drain() => self.model.expire_drain(service),
+                Some(query) = self.queries.recv() => {
+                    self.respond(query);
+                    continue;
+                }
             }
             self.sync().await;
         }
@@ -89,7 +103,8 @@ impl Proxy {
 
     /// Puts the events so far into effect.
     pub async fn sync(&mut self) {
-        let Some(changes) = self.model.take_changes() else { return };
+        let Some(mut changes) = self.model.take_changes() else { return };
+        self.activations.stage(mem::take(&mut changes.activations));
         for (key, frontend) in &changes.frontends {
             self.listeners.update(*key, frontend.as_ref()).await;
         }
@@ -97,12 +112,21 @@ impl Proxy {
         if let Some(kernel) = &mut self.kernel {
             let in_use = self.listeners.failures().filter(|(_, failure)| failure.error.kind() == ErrorKind::AddrInUse);
             kernel.apply(changes, in_use.map(|(frontend, _)| frontend.key).collect());
-            kernel.commit().await;
+            kernel.commit(self.activations.has_enabled()).await;
             self.listeners.set_healthy(kernel.is_committed());
         }
+        self.activations.publish(self.kernel.as_ref().is_none_or(KernelBackend::is_committed));
 
         let shares_host = self.kernel.is_none() && self.nodes.may_share_host();
         self.host_ports.report(&self.listeners, &self.model, shares_host);
+    }
+
+    fn respond(&self, (service, reply): FrontendQuery) {
+        let mut frontends = self.model.tcp_frontends(&service);
+        // Otherwise the sockets belong to a host process, or to another agent that reports them itself.
+        frontends.retain(|frontend| self.kernel.is_some() || self.listeners.is_bound(frontend.key));
+        // The query may have been cancelled.
+        let _ = reply.send(frontends);
     }
 
     fn needs_retry(&self) -> bool {

@@ -78,6 +78,8 @@ pub struct Config {
     pub tunnel: TunnelHandler,
     /// `None` if the node does not enforce NetworkPolicy.
     pub network_policy: Option<Arc<dyn NetworkPolicyHook>>,
+    /// The statistics of the node's proxies.
+    pub traffic: service_traffic::Registry,
     /// The reported kubelet version, such as `v1.36.0+coracle.1`.
     pub version: String,
     /// The size in bytes above which a container log is rotated.

@@ -407,6 +407,11 @@ impl Pods {
         self.state.lock().workers.values().map(|worker| worker.snapshot.borrow().clone()).collect()
     }
 
+    /// Returns the state of the Pod with this UID.
+    pub fn snapshot(&self, uid: &str) -> Option<Snapshot> {
+        self.state.lock().workers.get(uid).map(|worker| worker.snapshot.borrow().clone())
+    }
+
     /// Subscribes to the state of the Pod with this namespace and name.
     pub fn find(&self, namespace: &str, name: &str) -> Option<watch::Receiver<Snapshot>> {
         let state = self.state.lock();

@@ -302,9 +302,10 @@ impl RuntimeService for CriRuntime {
 
     async fn list_pod_sandbox_metrics(
         &self,
-        _: Request<v1::ListPodSandboxMetricsRequest>,
+        request: Request<v1::ListPodSandboxMetricsRequest>,
     ) -> RpcResult<v1::ListPodSandboxMetricsResponse> {
-        respond(v1::ListPodSandboxMetricsResponse { pod_metrics: self.pods.list_metrics() })
+        let pod_uids = request.metadata().get(service_traffic::stats::CRI_PODS_KEY).and_then(|uids| uids.to_str().ok());
+        respond(v1::ListPodSandboxMetricsResponse { pod_metrics: self.pods.list_metrics(pod_uids) })
     }
 
     async fn runtime_config(&self, _: Request<v1::RuntimeConfigRequest>) -> RpcResult<v1::RuntimeConfigResponse> {

@@ -1,5 +1,6 @@
 //! Tests of the kernel datapath. They run in a [`lab`] of network namespaces and require root.
 
+mod autoscaling;
 mod blocks;
 mod defaults;
 mod dns;

@@ -67,6 +67,7 @@ pub fn start(
         status,
         problems: context.problems.clone(),
         metrics: metrics.clone(),
+        traffic: context.traffic.clone(),
     };
     ingress_proxy::run(Clients { secrets: context.client.clone(), services }, config, tasks);
     receiver

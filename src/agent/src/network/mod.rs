@@ -21,6 +21,7 @@ use kube::{
     Api, Client,
     runtime::{WatchStreamExt, watcher},
 };
+use service_traffic::{Registry, demand};
 use tokio::sync::watch;
 
 use crate::Config;
@@ -40,12 +41,14 @@ pub struct Context {
     pub primary_blocks: watch::Receiver<Vec<IpNet>>,
     /// Whether the cluster has any NetworkPolicy. True until that is known.
     pub has_policies: watch::Sender<bool>,
+    pub traffic: Registry,
 }
 
 impl Context {
     /// Starts watching the agent's own Node and publishing its network problems.
     pub fn start(config: &Config, client: Client, tasks: &Tasks) -> Self {
         let (node, primary_blocks) = (watch::Sender::new(None), watch::Sender::new(Vec::new()));
+        let (traffic, demand_signals) = Registry::new();
         let context = Self {
             client,
             node_name: config.identity.node_name().to_owned(),
@@ -56,6 +59,7 @@ impl Context {
             problems: Problems::default(),
             primary_blocks: primary_blocks.subscribe(),
             has_policies: watch::Sender::new(true),
+            traffic,
         };
 
         let (broadcaster, writer) = Broadcaster::new(config.clock.clone());
@@ -65,6 +69,9 @@ impl Context {
         tasks.spawn("network-problem-events", conditions::record_events(context.clone(), recorder));
         tasks.spawn("network-conditions", conditions::publish(context.clone(), node.subscribe(), config.clock.clone()));
         tasks.spawn("network-node", watch_own_node(context.clone(), node, primary_blocks));
+
+        let (client, node_name) = (config.identity.client(), context.node_name.clone());
+        tasks.spawn("demand", demand::record_events(demand_signals, client, node_name, config.clock.clone()));
         context
     }
 }

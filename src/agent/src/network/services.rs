@@ -36,6 +36,7 @@ pub fn start(
         has_policies: context.has_policies.subscribe(),
         handoff_socket,
         mesh: Some(mesh),
+        traffic: context.traffic.clone(),
         hold_timeout: HOLD_TIMEOUT,
     };
     kube_proxy::spawn(&config, &context.client, tasks);

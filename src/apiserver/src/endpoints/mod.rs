@@ -38,7 +38,7 @@ use crate::{
     aggregator::{self, ApiService},
     chain::RequestInfo,
     core::Core,
-    fail,
+    custom_metrics, fail,
     registry::strategy,
     resource_metrics,
     resources::{Resource, Table},
@@ -117,7 +117,14 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
         return Box::pin(aggregator::forward(core, &context, service, request)).await;
     }
 
+    if info.is_resource && custom_metrics::is_built_in(&table, &info.group, &info.version) {
+        return custom_metrics::handle(core, &context).await;
+    }
+
     if !info.is_resource {
+        if info.path.starts_with(service_traffic::stats::ACTIVITY_PATH) {
+            return custom_metrics::handle_activity(core, &context).await;
+        }
         if info.path.starts_with("/coracle/") {
             return Box::pin(route_extra(core, context, request)).await;
         }

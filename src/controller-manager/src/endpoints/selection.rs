@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use apimachinery::selectors::{LabelSelector, Operator};
 use k8s_openapi::api::core::v1::{Pod, Service};
 
 use super::plan::selects;
@@ -23,6 +24,17 @@ pub fn pods_of(service: &Service, pods: &Informer<Pod>) -> Vec<Arc<Pod>> {
     let rarest = selector_terms(service).min_by_key(|term| pods.count_by_index(BY_LABEL, term));
     let mut selected = rarest.map(|term| pods.by_index(BY_LABEL, &term)).unwrap_or_default();
     selected.retain(|pod| selects(service, pod));
+    selected
+}
+
+/// Returns the Pods that match `selector`. Only a selector without an equality scans the namespace.
+pub fn pods_matching(namespace: &str, selector: &LabelSelector, pods: &Informer<Pod>) -> Vec<Arc<Pod>> {
+    let equalities = selector.requirements().iter().filter(|one| one.operator == Operator::Equals);
+    let labels = equalities.filter_map(|one| Some((one.key.clone(), one.values.first()?.clone()))).collect();
+    let rarest = terms(Some(namespace), Some(&labels)).min_by_key(|term| pods.count_by_index(BY_LABEL, term));
+
+    let mut selected = rarest.map_or_else(|| pods.in_namespace(namespace), |term| pods.by_index(BY_LABEL, &term));
+    selected.retain(|pod| selector.matches(labels_of(&**pod)));
     selected
 }
 

@@ -90,6 +90,12 @@ impl History {
         }
     }
 
+    /// Records a scale-up from zero to one replica on demand, which starts a stabilization window like any other.
+    pub fn record_wake(&mut self, behavior: Option<&HorizontalPodAutoscalerBehavior>, now: Timestamp) {
+        self.recommendations.push((now, 1));
+        self.record_scale_event(behavior, 0, 1, now);
+    }
+
     /// Records a recommendation and applies stabilization, rate limits and bounds to it.
     pub fn normalize(
         &mut self,

@@ -10,12 +10,16 @@ use kube::Client;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
+use service_traffic::stats::{ACTIVITY_PATH, DRAINING_PARAMETER};
 
 use super::{
     client_errors,
     replicas::{Sample, Samples},
 };
-use crate::{framework::format_selector, inventory::Inventory};
+use crate::{
+    framework::{Key, format_selector},
+    inventory::Inventory,
+};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
@@ -81,6 +85,22 @@ impl MetricsClient {
             return self.external(metric, namespace).await.map(Measurement::Value).map_err(add_context);
         }
         Err(format!("unknown metric source type {:?}", spec.type_))
+    }
+
+    /// Returns the number of a Service's open connections and requests in flight. If `is_draining`, all nodes must also confirm that
+    /// they hold new ones.
+    ///
+    /// # Errors
+    /// Fails unless a result of zero would be certain.
+    pub async fn service_activity(&self, service: &Key, is_draining: bool) -> Result<u64, String> {
+        let path = format!(
+            "{ACTIVITY_PATH}/{}/{}?{DRAINING_PARAMETER}={is_draining}",
+            service.namespace,
+            encoded(&service.name)
+        );
+        self.get(&path)
+            .await
+            .map_err(|error| client_errors::format_error(&error, "get", "services", Some(&service.name)))
     }
 
     async fn resource(

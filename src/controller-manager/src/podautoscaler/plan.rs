@@ -15,6 +15,7 @@ use super::{
     behavior::{History, ReplicaRange},
     metrics::Measurement,
     replicas::{self, Proposal, TargetState, Tolerance},
+    zero::SCALED_TO_ZERO,
 };
 use crate::framework::format_selector;
 
@@ -24,7 +25,7 @@ const DEFAULT_TOLERANCE: f64 = 0.1;
 /// The result of checking the replica count against the HPA's bounds, before fetching metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BoundsCheck {
-    /// The target was scaled to zero, which disables autoscaling.
+    /// The user has scaled the target to zero, which disables autoscaling.
     Disabled,
     /// The count is out of bounds. Scale to this count for this reason.
     Clamp(i32, &'static str),
@@ -32,9 +33,10 @@ pub enum BoundsCheck {
     InBounds,
 }
 
-/// Checks `current` against `minReplicas` and `maxReplicas`.
-pub fn check_bounds(current: i32, min: i32, max: i32) -> BoundsCheck {
-    if current == 0 && min != 0 {
+/// Checks `current` against `minReplicas` and `maxReplicas`. `is_scaled_to_zero` is the HPA's `ScaledToZero` condition.
+pub fn check_bounds(range: ReplicaRange, is_scaled_to_zero: bool) -> BoundsCheck {
+    let ReplicaRange { current, min, max } = range;
+    if current == 0 && !is_scaled_to_zero {
         BoundsCheck::Disabled
     } else if current > max {
         BoundsCheck::Clamp(max, "Current number of replicas above Spec.MaxReplicas")
@@ -315,6 +317,15 @@ impl StatusBuilder {
         status.clone_into(&mut condition.status);
         condition.reason = Some(reason.to_owned());
         condition.message = Some(message.into());
+    }
+
+    /// Sets the `ScaledToZero` condition.
+    pub fn scaled_to_zero(&mut self, is_true: bool) {
+        let (reason, message) = match is_true {
+            true => ("ScaledToZero", "the HPA controller scaled the workload to zero"),
+            false => ("NotScaledToZero", "the HPA controller did not scale the workload to zero"),
+        };
+        self.condition(SCALED_TO_ZERO, is_true, reason, message);
     }
 
     /// Sets `currentReplicas` and `currentMetrics`.

@@ -74,11 +74,18 @@ fn conditions_of(draft: &StatusBuilder) -> Vec<String> {
 
 #[test]
 fn out_of_bounds_count_is_clamped_without_metrics() {
-    assert_eq!(check_bounds(0, 1, 3), BoundsCheck::Disabled);
-    assert_eq!(check_bounds(0, 0, 3), BoundsCheck::InBounds, "minReplicas 0 allows scaling up from zero");
-    assert_eq!(check_bounds(1, 2, 3), BoundsCheck::Clamp(2, "Current number of replicas below Spec.MinReplicas"));
-    assert_eq!(check_bounds(4, 2, 3), BoundsCheck::Clamp(3, "Current number of replicas above Spec.MaxReplicas"));
-    assert_eq!(check_bounds(3, 2, 3), BoundsCheck::InBounds);
+    let check = |current, min, max| check_bounds(ReplicaRange { current, min, max }, false);
+    assert_eq!(check(1, 2, 3), BoundsCheck::Clamp(2, "Current number of replicas below Spec.MinReplicas"));
+    assert_eq!(check(4, 2, 3), BoundsCheck::Clamp(3, "Current number of replicas above Spec.MaxReplicas"));
+    assert_eq!(check(3, 2, 3), BoundsCheck::InBounds);
+}
+
+#[test]
+fn target_leaves_zero_only_if_the_hpa_scaled_it_there() {
+    let check = |min, is_scaled_to_zero| check_bounds(ReplicaRange { current: 0, min, max: 3 }, is_scaled_to_zero);
+    assert_eq!([check(0, false), check(1, false)], [BoundsCheck::Disabled; 2]);
+    assert_eq!(check(0, true), BoundsCheck::InBounds);
+    assert_eq!(check(2, true), BoundsCheck::Clamp(2, "Current number of replicas below Spec.MinReplicas"));
 }
 
 #[test]

@@ -64,6 +64,11 @@ impl Summary for SliceSummary {
                 (false, false) => summary.has_starting = true,
             }
         }
+
+        for ips in [&mut summary.ready, &mut summary.terminating] {
+            ips.sort_unstable();
+            ips.shrink_to_fit();
+        }
         Some((service, summary))
     }
 }
@@ -96,6 +101,12 @@ pub fn resolve<'a>(
         let Some((_, target)) = slice.ports.iter().find(|(name, _)| name == port_name) else { continue };
         addresses.ready.extend(slice.ready.iter().map(|ip| SocketAddr::new(*ip, *target)));
         addresses.terminating.extend(slice.terminating.iter().map(|ip| SocketAddr::new(*ip, *target)));
+    }
+
+    for list in [&mut addresses.ready, &mut addresses.terminating] {
+        // The stable sort only has to merge the slices, which are sorted.
+        list.sort();
+        list.dedup();
     }
     addresses
 }

@@ -30,7 +30,7 @@ use virtual_hosts::VirtualHosts;
 
 /// The kernel has no event for a port that becomes free.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The routing table is rebuilt once for up to this many changes that are already queued.
+/// The routing table and the endpoints are rebuilt once for up to this many changes that are already queued.
 const MAX_BATCH: usize = 256;
 
 /// A watch event.
@@ -69,7 +69,8 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
         metrics: ProxyMetrics::register(&config.metrics),
     });
     let mut virtual_hosts = VirtualHosts::new(config.problems.clone());
-    let mut upstreams = Upstreams::new(config.threads.get(), config.limits.max_connections.div_ceil(2));
+    let mut upstreams =
+        Upstreams::new(config.traffic.clone(), config.threads.get(), config.limits.max_connections.div_ceil(2));
     let mut listeners = Listeners::new(config, shared.clone());
 
     let mut secrets = source.secrets().ready_chunks(MAX_BATCH);
@@ -81,7 +82,7 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
         let changes = tokio::select! {
             () = stop.cancelled() => break,
             Some(changes) = secrets.next() => changes,
-            Some(change) = async { StreamExt::next(services.as_mut()?).await } => vec![change],
+            Some(changes) = async { StreamExt::next(services.as_mut()?).await } => changes,
             _ = bind_retry.tick(), if listeners.has_failures() => {
                 listeners.sync(&shared.routes.load_full().ports()).await;
                 continue;
@@ -95,6 +96,7 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
                 Change::Slice(event) => upstreams.apply_slice(event),
             }
         }
+        upstreams.refresh_changed();
         let Some(table) = virtual_hosts.take_changed_table() else { continue };
 
         let ports = table.ports();
@@ -106,7 +108,7 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
             services = None;
             upstreams.clear_objects();
         } else if services.is_none() {
-            services = Some(source.services());
+            services = Some(source.services().ready_chunks(MAX_BATCH));
         }
     }
 

@@ -1,11 +1,8 @@
 //! A watch cache that is indexed by Service.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
-use kube::{ResourceExt, runtime::watcher::Event};
+use kube::{Resource, ResourceExt, runtime::watcher::Event};
 
 /// A namespace and a name.
 pub type ObjectKey = (String, String);
@@ -32,8 +29,8 @@ pub struct ServiceIndex<T> {
 }
 
 struct Objects<T> {
-    /// Summaries by Service and by object name.
-    by_service: HashMap<ObjectKey, BTreeMap<String, T>>,
+    /// Summaries by Service, with their object names. Most lists have one entry, for which a tree would allocate a whole node.
+    by_service: HashMap<ObjectKey, Vec<(String, T)>>,
     /// Each object's Service, which a label change can alter.
     services: HashMap<ObjectKey, ObjectKey>,
 }
@@ -73,7 +70,7 @@ impl<T: Summary> ServiceIndex<T> {
 
     /// Returns `None` before the first list.
     pub fn get(&self, service: &ObjectKey) -> Option<impl Iterator<Item = &T>> {
-        Some(self.current.as_ref()?.by_service.get(service).into_iter().flat_map(BTreeMap::values))
+        Some(self.current.as_ref()?.by_service.get(service).into_iter().flatten().map(|(_, summary)| summary))
     }
 }
 
@@ -82,14 +79,17 @@ impl<T: Summary> Objects<T> {
         let (service_name, summary) = T::summarize(object)?;
         let service = (object.namespace()?, service_name);
         self.services.insert((object.namespace()?, object.name_any()), service.clone());
-        self.by_service.entry(service.clone()).or_default().insert(object.name_any(), summary);
+        self.by_service
+            .entry(service.clone())
+            .or_insert_with(|| Vec::with_capacity(1))
+            .push((object.name_any(), summary));
         Some(service)
     }
 
     fn remove(&mut self, object: &T::Object) -> Option<ObjectKey> {
         let service = self.services.remove(&(object.namespace()?, object.name_any()))?;
         let summaries = self.by_service.get_mut(&service)?;
-        summaries.remove(&object.name_any());
+        summaries.retain(|(name, _)| Some(name) != object.meta().name.as_ref());
         if summaries.is_empty() {
             self.by_service.remove(&service);
         }

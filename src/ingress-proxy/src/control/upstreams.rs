@@ -1,13 +1,15 @@
 //! The Service ports that routes refer to.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
+    mem,
     sync::{Arc, Weak},
 };
 
 use ingress_config::ServiceBackend;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::runtime::watcher::Event;
+use service_traffic::{Registry, ServiceName};
 
 use super::{
     endpoints::{ServiceSummary, SliceSummary, resolve},
@@ -20,15 +22,18 @@ pub struct Upstreams {
     by_service: HashMap<ObjectKey, Vec<Weak<Upstream>>>,
     services: ServiceIndex<ServiceSummary>,
     slices: ServiceIndex<SliceSummary>,
+    /// The Services whose upstreams are outdated.
+    changed: BTreeSet<ObjectKey>,
+    traffic: Registry,
     threads: usize,
     /// The connection limit of each upstream.
     capacity: usize,
 }
 
 impl Upstreams {
-    pub fn new(threads: usize, capacity: usize) -> Self {
-        let (by_service, services, slices) = Default::default();
-        Self { by_service, services, slices, threads, capacity }
+    pub fn new(traffic: Registry, threads: usize, capacity: usize) -> Self {
+        let (by_service, services, slices, changed) = Default::default();
+        Self { by_service, services, slices, changed, traffic, threads, capacity }
     }
 
     /// Returns the upstream of a Service port, and creates it on first use.
@@ -39,7 +44,8 @@ impl Upstreams {
             return upstream;
         }
 
-        let upstream = Arc::new(Upstream::new(service.clone(), self.threads, self.capacity));
+        let traffic = self.traffic.service(&ServiceName { namespace: key.0.clone(), name: key.1.clone() });
+        let upstream = Arc::new(Upstream::new(service.clone(), traffic, self.threads, self.capacity));
         known.push(Arc::downgrade(&upstream));
         self.refresh(&key);
         upstream
@@ -47,12 +53,17 @@ impl Upstreams {
 
     pub fn apply_service(&mut self, event: Event<Arc<Service>>) {
         let affected = self.services.apply(event);
-        self.refresh_affected(affected);
+        self.mark_changed(affected);
     }
 
     pub fn apply_slice(&mut self, event: Event<Arc<EndpointSlice>>) {
         let affected = self.slices.apply(event);
-        self.refresh_affected(affected);
+        self.mark_changed(affected);
+    }
+
+    /// Puts the events so far into effect, once for each Service.
+    pub fn refresh_changed(&mut self) {
+        mem::take(&mut self.changed).iter().for_each(|key| self.refresh(key));
     }
 
     pub fn remove_unused(&mut self) {
@@ -67,10 +78,10 @@ impl Upstreams {
         (self.services, self.slices) = Default::default();
     }
 
-    fn refresh_affected(&self, affected: Affected) {
+    fn mark_changed(&mut self, affected: Affected) {
         match affected {
-            Affected::All => self.by_service.keys().for_each(|key| self.refresh(key)),
-            Affected::Only(keys) => keys.iter().for_each(|key| self.refresh(key)),
+            Affected::All => self.changed.extend(self.by_service.keys().cloned()),
+            Affected::Only(keys) => self.changed.extend(keys),
         }
     }
 

@@ -44,6 +44,8 @@ pub struct Client {
     pub server_name: OnceLock<String>,
     /// The backend connection of a request that got 101. It takes over when the response has been sent.
     pub upgraded: Mutex<Option<Box<http1::Connection>>>,
+    /// Keeps that request in flight for its Service until the connection closes.
+    pub upgraded_request: Mutex<Option<service_traffic::RequestGuard>>,
     activity: activity::Activity,
 }
 

@@ -64,6 +64,7 @@ impl Server {
             ip,
             server_name: OnceLock::new(),
             upgraded: Mutex::new(None),
+            upgraded_request: Mutex::new(None),
             activity: Activity::new(self.started),
         });
         let (abort, abort_registration) = AbortHandle::new_pair();

@@ -7,6 +7,7 @@ use std::{future, net::SocketAddr, time::Duration};
 
 use http::{Response, header, request::Parts};
 use ingress_config::BackendProtocol;
+use service_traffic::{Activation, RequestGuard};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{Payload, ProxyError, RequestBody, headers};
@@ -27,11 +28,19 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// A response, and the deadline for its body.
 type Forwarded = Result<Response<(Payload, Option<Instant>)>, ProxyError>;
 
-pub async fn forward(client: &Client, route: &Route, head: &mut Parts, body: RequestBody) -> Forwarded {
+/// Sets `counted` once the Service is known. The request is in flight for it until that is dropped.
+pub async fn forward(
+    client: &Client,
+    route: &Route,
+    head: &mut Parts,
+    body: RequestBody,
+    counted: &mut Option<RequestGuard>,
+) -> Forwarded {
     let backend = route.pick_backend().ok_or(ProxyError::InvalidBackend)?;
     let upstream = backend.upstream.as_deref().ok_or(ProxyError::InvalidBackend)?;
     route.filter_request(backend, head)?;
     head.headers.entry(header::HOST).or_insert_with(|| upstream.host.clone());
+    *counted = Some(upstream.traffic.start_request());
 
     let is_grpc = headers::is_grpc(head);
     let use_http2 =
@@ -159,12 +168,15 @@ impl Retries {
 
     /// Waits until another round of attempts is worthwhile, or fails.
     async fn wait(&mut self, upstream: &Upstream, limits: &Limits) -> Result<(), ProxyError> {
-        let changed = upstream.changed();
+        let (changed, activation) = (upstream.changed(), upstream.traffic.activation());
         if upstream.pick(&self.failed).is_some() {
             return Ok(());
         }
 
         let (timeout, error) = match (upstream.availability(), self.last_error) {
+            (Availability::Starting | Availability::Settled, error) if activation != Activation::Disabled => {
+                (limits.wake_timeout, error.unwrap_or(ProxyError::NoEndpoints))
+            }
             (Availability::Starting, error) => (limits.hold_timeout, error.unwrap_or(ProxyError::NoEndpoints)),
             (Availability::NoService, _) => return Err(ProxyError::NoService),
             (Availability::Settled, None) => return Err(ProxyError::NoEndpoints),
@@ -176,14 +188,23 @@ impl Retries {
             return Err(error);
         }
 
-        if !self.failed.is_empty() {
+        let has_endpoints = !self.failed.is_empty();
+        if has_endpoints {
             self.failed.clear();
             self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
             until = until.min(now + self.backoff);
         }
         let _permit = upstream.reserve()?;
+        let changed = async {
+            tokio::select! {
+                () = changed => {}
+                () = upstream.traffic.wait_for(|now| now != activation) => {}
+            }
+        };
+
         // The caller picks again in either case.
-        let _ = timeout_at(until, changed).await;
+        let waiting = timeout_at(until, changed);
+        let _ = if has_endpoints { waiting.await } else { upstream.traffic.demand_until(waiting).await };
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ mod response_body;
 
 use std::{borrow::Cow, convert::Infallible, sync::Arc};
 
-use http::{Method, Request, Response, header, request::Parts};
+use http::{Method, Request, Response, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
 use ingress_config::normalize_path;
 
@@ -34,8 +34,11 @@ pub async fn handle(in_flight: InFlight, request: Request<Incoming>) -> Result<R
     let client = in_flight.client();
     let (mut head, body) = request.into_parts();
 
+    let mut counted = None;
     let result = match route(client, &mut head) {
-        Ok(Action::Forward(route)) => forward::forward(client, &route, &mut head, RequestBody::new(body)).await,
+        Ok(Action::Forward(route)) => {
+            forward::forward(client, &route, &mut head, RequestBody::new(body), &mut counted).await
+        }
         Ok(Action::Redirect(response)) => Ok(response.map(|()| (Payload::Empty, None))),
         Err(error) => Err(error),
     };
@@ -44,8 +47,12 @@ pub async fn handle(in_flight: InFlight, request: Request<Incoming>) -> Result<R
         error.response().map(|text| (Payload::Text(text), None))
     });
 
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        *client.upgraded_request.lock() = counted.take();
+    }
+
     client.shared.metrics.count_response(response.status());
-    Ok(response.map(|(payload, deadline)| ResponseBody::new(payload, deadline, in_flight)))
+    Ok(response.map(|(payload, deadline)| ResponseBody::new(payload, deadline, in_flight, counted)))
 }
 
 /// Validates and normalizes a request, and finds its route.

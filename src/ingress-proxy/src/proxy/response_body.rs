@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use service_traffic::RequestGuard;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::ProxyError;
@@ -32,12 +33,23 @@ pub struct ResponseBody {
     payload: Payload,
     deadline: Option<Pin<Box<Sleep>>>,
     in_flight: InFlight,
+    _counted: Option<RequestGuard>,
 }
 
 impl ResponseBody {
-    pub fn new(payload: Payload, deadline: Option<Instant>, mut in_flight: InFlight) -> Self {
+    pub fn new(
+        payload: Payload,
+        deadline: Option<Instant>,
+        mut in_flight: InFlight,
+        counted: Option<RequestGuard>,
+    ) -> Self {
         in_flight.set_sending(true);
-        Self { payload, deadline: deadline.map(|deadline| Box::pin(sleep_until(deadline))), in_flight }
+        Self {
+            payload,
+            deadline: deadline.map(|deadline| Box::pin(sleep_until(deadline))),
+            in_flight,
+            _counted: counted,
+        }
     }
 }
 

@@ -1,5 +1,3 @@
-use std::collections::BTreeSet;
-
 use http::Request;
 use ingress_config::{Backend, Match, PathMatch, ServicePort};
 use proptest::{
@@ -13,12 +11,14 @@ use super::*;
 
 const LISTENER: ListenerKey = (80, Protocol::Http);
 
+fn new_upstream(service: ingress_config::ServiceBackend) -> Upstream {
+    Upstream::new(service, service_traffic::Registry::new().0.service(&Default::default()), 1, 1)
+}
+
 fn compile(host: Host, routes: Vec<ingress_config::Route>) -> Arc<VirtualHost> {
     let config =
         ingress_config::VirtualHost { port: 80, protocol: Protocol::Http, host, certificates: Vec::new(), routes };
-    Arc::new(
-        VirtualHost::compile(&config, &mut |service| Arc::new(Upstream::new(service.clone(), 1, 1))).expect("valid"),
-    )
+    Arc::new(VirtualHost::compile(&config, &mut |service| Arc::new(new_upstream(service.clone()))).expect("valid"))
 }
 
 fn route(config: Value) -> Arc<Route> {
@@ -192,8 +192,8 @@ fn redirect_port_defaults_to_the_scheme_and_then_to_the_listener() {
 
 #[test]
 fn round_robin_spreads_a_failed_endpoints_share_evenly() {
-    let upstream = Upstream::new(backend(1, "web".into()).service.expect("valid"), 1, 1);
-    let addresses: BTreeSet<_> = (1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect();
+    let upstream = new_upstream(backend(1, "web".into()).service.expect("valid"));
+    let addresses: Vec<_> = (1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect();
     let failed = [*addresses.first().expect("three")];
     upstream.update(&crate::upstream::Addresses { ready: addresses, ..Default::default() });
 

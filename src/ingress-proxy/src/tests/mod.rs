@@ -1,5 +1,6 @@
 //! The proxy between real clients and servers on loopback. Channels replace the API server.
 
+mod activation;
 mod backends;
 mod balancing;
 mod clients;
@@ -83,6 +84,8 @@ struct Proxy {
     status: watch::Receiver<ProxyStatus>,
     problems: Problems,
     metrics: Metrics,
+    traffic: service_traffic::Registry,
+    demand: Mutex<tokio::sync::mpsc::Receiver<service_traffic::ServiceName>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -91,6 +94,7 @@ impl Proxy {
     async fn start(limits: Limits, http_port: u16) -> Self {
         let (watches, problems, metrics, stop) = <(Watches, Problems, Metrics, CancellationToken)>::default();
         let (sender, status) = watch::channel(ProxyStatus::default());
+        let (traffic, demand) = service_traffic::Registry::new();
         let config = Config {
             listen_ip: Ipv4Addr::LOCALHOST.into(),
             http_port,
@@ -101,10 +105,11 @@ impl Proxy {
             status: sender,
             problems: problems.clone(),
             metrics: metrics.clone(),
+            traffic: traffic.clone(),
         };
         let task = tokio::spawn(reconcile(watches.clone(), config, stop.clone()));
         until(|| watches.secrets.lock().is_some()).await;
-        Self { watches, status, problems, metrics, stop, task }
+        Self { watches, status, problems, metrics, traffic, demand: demand.into(), stop, task }
     }
 
     /// Serves `HOST` on port 80 with one route, to a Service `web` with these ready endpoints.

@@ -3,7 +3,7 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -22,8 +22,10 @@ const EJECTION_TIME: Duration = Duration::from_secs(5);
 
 pub struct Endpoint {
     pub address: SocketAddr,
-    /// One per thread, because a socket is registered with one thread's event loop. The locks are therefore uncontended.
-    pools: Box<[CacheAligned<Mutex<Pool>>]>,
+    /// One per thread, because a socket is registered with one thread's event loop. The locks are therefore uncontended. They
+    /// are allocated with the first connection, since most endpoints of a large cluster never get one from this node.
+    pools: OnceLock<Box<[CacheAligned<Mutex<Pool>>]>>,
+    threads: usize,
     is_ejected: AtomicBool,
 }
 
@@ -45,12 +47,11 @@ struct Pool {
 impl Endpoint {
     /// With zero `threads`, connections are not reused.
     pub fn new(address: SocketAddr, threads: usize) -> Arc<Self> {
-        let pools = (0..threads).map(|_| CacheAligned::default()).collect();
-        Arc::new(Self { address, pools, is_ejected: AtomicBool::new(false) })
+        Arc::new(Self { address, pools: OnceLock::new(), threads, is_ejected: AtomicBool::new(false) })
     }
 
     pub fn take_http1(&self, thread: usize) -> Option<Box<http1::Connection>> {
-        let mut pool = self.pools.get(thread)?.0.lock();
+        let mut pool = self.pools.get()?.get(thread)?.0.lock();
         let connection = pool.http1.pop();
         pool.http1_unused = pool.http1_unused.min(pool.http1.len());
         connection
@@ -62,7 +63,7 @@ impl Endpoint {
 
     /// Returns a connection that has capacity for another stream.
     pub fn share_http2(&self, thread: usize) -> Option<Arc<http2::Connection>> {
-        let mut pool = self.pools.get(thread)?.0.lock();
+        let mut pool = self.pools.get()?.get(thread)?.0.lock();
         pool.http2.retain(|connection| connection.is_usable());
         pool.http2.iter().find(|connection| connection.has_capacity()).cloned()
     }
@@ -93,7 +94,8 @@ impl Endpoint {
     }
 
     fn add(self: &Arc<Self>, thread: usize, add: impl FnOnce(&mut Pool)) {
-        let Some(pool) = self.pools.get(thread) else { return };
+        let pools = self.pools.get_or_init(|| (0..self.threads).map(|_| CacheAligned::default()).collect());
+        let Some(pool) = pools.get(thread) else { return };
         let mut pool = pool.0.lock();
         add(&mut pool);
         if !pool.has_reaper {
@@ -108,7 +110,8 @@ async fn reap(endpoint: Weak<Endpoint>, thread: usize) {
     loop {
         sleep(REAP_INTERVAL).await;
         let Some(endpoint) = endpoint.upgrade() else { return };
-        let pool = &mut *endpoint.pools[thread].0.lock();
+        let Some(pools) = endpoint.pools.get() else { return };
+        let pool = &mut *pools[thread].0.lock();
 
         pool.http1.drain(..pool.http1_unused);
         pool.http1_unused = pool.http1.len();

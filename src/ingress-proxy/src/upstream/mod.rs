@@ -6,7 +6,6 @@ pub mod http1;
 pub mod http2;
 
 use std::{
-    collections::{BTreeSet, HashMap},
     net::SocketAddr,
     sync::{
         Arc,
@@ -17,6 +16,7 @@ use std::{
 use arc_swap::ArcSwap;
 use http::HeaderValue;
 use ingress_config::ServiceBackend;
+use service_traffic::{Activation, Traffic};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, futures::Notified};
 
 pub use dialer::Dialer;
@@ -24,12 +24,12 @@ pub use dialer::Dialer;
 use crate::{downstream::Client, proxy::ProxyError};
 use endpoint::Endpoint;
 
-/// The addresses of a Service port.
+/// The addresses of a Service port, sorted and without duplicates.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Addresses {
-    pub ready: BTreeSet<SocketAddr>,
+    pub ready: Vec<SocketAddr>,
     /// Terminating, but still serving.
-    pub terminating: BTreeSet<SocketAddr>,
+    pub terminating: Vec<SocketAddr>,
     pub availability: Availability,
 }
 
@@ -50,6 +50,7 @@ pub struct Upstream {
     pub service: ServiceBackend,
     /// The Service's DNS name, for requests without a `Host` header and for SNI.
     pub host: HeaderValue,
+    pub traffic: Arc<Traffic>,
     endpoints: ArcSwap<Endpoints>,
     changed: Notify,
     next: AtomicUsize,
@@ -66,11 +67,12 @@ struct Endpoints {
 }
 
 impl Upstream {
-    pub fn new(service: ServiceBackend, threads: usize, capacity: usize) -> Self {
+    pub fn new(service: ServiceBackend, traffic: Arc<Traffic>, threads: usize, capacity: usize) -> Self {
         let host = HeaderValue::try_from(format!("{}.{}.svc", service.name, service.namespace));
         Self {
             host: host.unwrap_or(HeaderValue::from_static("invalid")),
             service,
+            traffic,
             endpoints: ArcSwap::default(),
             changed: Notify::new(),
             next: AtomicUsize::new(0),
@@ -82,10 +84,11 @@ impl Upstream {
     /// Replaces the endpoints. Those that stay ready keep their pooled connections.
     pub fn update(&self, addresses: &Addresses) {
         let current = self.endpoints.load();
-        let known: HashMap<_, _> = current.ready.iter().map(|endpoint| (endpoint.address, endpoint)).collect();
-        let ready = addresses.ready.iter().map(|address| match known.get(address) {
-            Some(endpoint) => Arc::clone(endpoint),
-            None => Endpoint::new(*address, self.threads),
+        let mut known = current.ready.iter().peekable();
+        let ready = addresses.ready.iter().map(|address| {
+            while known.next_if(|endpoint| endpoint.address < *address).is_some() {}
+            let endpoint = known.next_if(|endpoint| endpoint.address == *address);
+            endpoint.map_or_else(|| Endpoint::new(*address, self.threads), Arc::clone)
         });
         // A terminating endpoint may close an idle connection at any moment, so it gets no pools.
         let terminating = addresses.terminating.iter().map(|address| Endpoint::new(*address, 0));
@@ -100,8 +103,13 @@ impl Upstream {
     }
 
     /// Picks an endpoint by round robin. Endpoints that recently failed to connect come after healthy ones, and terminating ones
-    /// come last.
+    /// come last. A Service that can be woken uses no terminating endpoint, and none at all during a drain.
     pub fn pick(&self, excluded: &[SocketAddr]) -> Option<Arc<Endpoint>> {
+        let activation = self.traffic.activation();
+        if activation == Activation::Draining {
+            return None;
+        }
+
         let endpoints = self.endpoints.load();
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let pick = |from: &[Arc<Endpoint>], allow_ejected: bool| {
@@ -115,7 +123,7 @@ impl Upstream {
 
         pick(&endpoints.ready, false)
             .or_else(|| pick(&endpoints.ready, true))
-            .or_else(|| pick(&endpoints.terminating, true))
+            .or_else(|| pick(&endpoints.terminating, true).filter(|_| activation == Activation::Disabled))
     }
 
     pub fn availability(&self) -> Availability {

@@ -88,13 +88,10 @@ impl Activator {
 impl Shared {
     async fn serve(self: Arc<Self>, client: TcpStream, source: IpAddr) {
         let Some(balancer) = self.find_balancer(&client) else { return reset(client) };
-        let Some(frontend) = self.relay.hold(&balancer, ClientKind::Internal).await else { return reset(client) };
 
-        // The first NetworkPolicy may have been created while the connection was held.
-        if *self.has_policies.borrow() && !has_loopback_endpoint(&frontend) {
-            return reset(client);
-        }
-        self.relay.forward(client, balancer.candidates(frontend.internal.endpoints(), source)).await;
+        // The first NetworkPolicy may be created while the connection is held.
+        let is_allowed = |frontend: &Frontend| !*self.has_policies.borrow() || has_loopback_endpoint(frontend);
+        self.relay.deliver(client, source, ClientKind::Internal, &balancer, is_allowed).await;
     }
 
     /// `None` for a connection that was made to the listener directly.

@@ -4,9 +4,10 @@
 //!   prerouting, output ─► services
 //!     @source-ranges ─► a chain per restricted load balancer address, which drops other clients
 //!     service-ips; then node-ports, for a local destination other than loopback
+//!       @connections-… counts the connection
 //!       @external-… ─► for clients outside the cluster, if a local traffic policy applies
 //!       @masquerade-… marks the packet
-//!       @internal-… ─► pick-…-N, affinity-…, activator, no-endpoints, or drop
+//!       @internal-… ─► pick-…-N, affinity-…, activator, demand, no-endpoints, or drop
 //!     @cluster-ips ─► no-endpoints, for ports that a Service does not have
 //!   postrouting marks connections from a Pod to itself (@hairpin)
 //! ```
@@ -28,6 +29,8 @@ pub const NO_ENDPOINTS_CHAIN: &str = "no-endpoints";
 pub const ACTIVATOR_CHAIN: &str = "activator";
 /// Sends a connection to the activator unconditionally, which relays it to a loopback endpoint.
 pub const RELAY_CHAIN: &str = "relay";
+/// Drops a SYN that the activator cannot hold, and reports it as demand.
+pub const DEMAND_CHAIN: &str = "demand";
 const SERVICES_CHAIN: &str = "services";
 
 /// A group of frontends whose keys have the same type, and which therefore share sets.
@@ -56,6 +59,11 @@ impl Group {
     /// The set of frontends whose clients are all masqueraded.
     pub fn masquerade(self) -> String {
         format!("masquerade-{}", self.name())
+    }
+
+    /// The set of TCP frontends, each with a counter of new connections.
+    pub fn connections(self) -> String {
+        format!("connections-{}", self.name())
     }
 
     /// The rule that picks one of the `count` entries of a frontend in [`Self::endpoints`].
@@ -171,8 +179,10 @@ fn define_group(table: &mut Table, group: Group, pod_cidr: IpNet) {
         table.define_set(&group.endpoints(clients), SetSpec::map(&group.indexed_fields(1), &endpoint));
     }
     table.define_set(&group.masquerade(), SetSpec::set(&fields));
+    table.define_set(&group.connections(), SetSpec::set(&fields).counted());
 
     let rules = [
+        Rule::new().in_set(&fields, &group.connections()),
         Rule::new()
             .not_in_cidr(Field::Saddr, pod_cidr)
             .not_equal(Field::SaddrType, Value::integer(address_type::LOCAL))

@@ -1,8 +1,10 @@
 //! The nftables backend.
 
 mod activator;
+mod demand;
 mod layout;
 mod ruleset;
+mod slots;
 mod stale_flows;
 
 use std::{
@@ -12,10 +14,14 @@ use std::{
 };
 
 use cluster_network::{Problem, ProblemKind, Problems};
+use service_traffic::Registry;
 use tokio::sync::watch;
 
+pub use self::stale_flows::node_port_ips;
 use self::{
     activator::Activator,
+    demand::DroppedSyns,
+    layout::Group,
     ruleset::Ruleset,
     stale_flows::{FlowCleaner, ServingEndpoints},
 };
@@ -27,6 +33,13 @@ use crate::{
 
 const COMMIT_PROBLEM: &str = "kube-proxy/nftables";
 const ACTIVATOR_PROBLEM: &str = "kube-proxy/activator";
+const DEMAND_PROBLEM: &str = "kube-proxy/nflog";
+
+/// The number of connections to the TCP `frontends` since their rules were added. Blocks briefly.
+pub fn count_new_connections(frontends: &[Arc<Frontend>]) -> Result<u64, nftables::Error> {
+    let elements = frontends.iter().map(|one| (Group::of(one.key).connections(), layout::frontend_key(one.key)));
+    nftables::count_packets(ruleset::TABLE, elements)
+}
 
 pub struct KernelBackend {
     frontends: BTreeMap<FrontendKey, Arc<Frontend>>,
@@ -34,6 +47,8 @@ pub struct KernelBackend {
     blocked: BTreeSet<FrontendKey>,
     ruleset: Ruleset,
     activator: Activator,
+    dropped_syns: DroppedSyns,
+    traffic: Registry,
     has_policies: watch::Receiver<bool>,
     cleaner: FlowCleaner,
     /// The UDP frontends whose flows must be checked after the next commit.
@@ -51,6 +66,8 @@ impl KernelBackend {
             blocked: BTreeSet::new(),
             ruleset: Ruleset::new(config.network),
             activator: Activator::new(relay, config.has_policies.clone()),
+            dropped_syns: DroppedSyns::default(),
+            traffic: config.traffic.clone(),
             has_policies: config.has_policies.clone(),
             cleaner: FlowCleaner::spawn(config.problems.clone()),
             unchecked: ServingEndpoints::new(),
@@ -86,14 +103,15 @@ impl KernelBackend {
         changes.cluster_ips.into_iter().for_each(|(ip, owner)| self.ruleset.set_cluster_ip(ip, owner));
     }
 
-    /// Sends the staged changes to the kernel. After a failure they stay staged.
-    pub async fn commit(&mut self) {
+    /// Sends the staged changes to the kernel. After a failure they stay staged. `detects_demand` is whether any Service can be
+    /// woken.
+    pub async fn commit(&mut self, detects_demand: bool) {
         let activator = self.activator.listen().map_err(|error| format!("failed to start the activator: {error}"));
         self.ruleset.set_activator(activator.as_ref().ok().copied(), *self.has_policies.borrow_and_update());
         self.has_activator_failed = activator.is_err();
         self.report(ACTIVATOR_PROBLEM, "ActivatorFailed", activator.err());
 
-        let result = self.ruleset.table.commit().await;
+        let result = self.commit_table(detects_demand).await;
         self.has_commit_failed = result.is_err();
         match &result {
             Ok(()) => self.cleaner.check(mem::take(&mut self.unchecked)),
@@ -101,6 +119,25 @@ impl KernelBackend {
         }
         let failure = result.err().map(|error| format!("failed to update the rules for Services: {error}"));
         self.report(COMMIT_PROBLEM, "ServiceSyncFailed", failure);
+    }
+
+    /// A kernel without NFLOG must not prevent the other rules from being committed.
+    async fn commit_table(&mut self, detects_demand: bool) -> Result<(), nftables::Error> {
+        let group = self.dropped_syns.set_enabled(detects_demand);
+        self.ruleset.set_demand_log(*group.as_ref().unwrap_or(&None));
+        let mut result = self.ruleset.table.commit().await;
+
+        let log_error = match group {
+            Ok(Some(_)) if result.is_err() => {
+                self.ruleset.set_demand_log(None);
+                mem::replace(&mut result, self.ruleset.table.commit().await).err().filter(|_| result.is_ok())
+            }
+            group => group.err(),
+        };
+        let failure = log_error.map(|error| format!("connections that are not held cannot wake a workload: {error}"));
+        self.has_activator_failed |= failure.is_some();
+        self.report(DEMAND_PROBLEM, "ActivatorFailed", failure);
+        result
     }
 
     pub fn is_committed(&self) -> bool {
@@ -111,11 +148,21 @@ impl KernelBackend {
         self.has_commit_failed || self.has_activator_failed
     }
 
-    /// Resolves when a commit is needed although no Service has changed. Cancel safe.
+    /// Resolves when a commit is needed although no Service has changed. Meanwhile, it signals demand for dropped SYNs. Cancel safe.
     pub async fn outdated(&mut self) {
-        tokio::select! {
-            () = self.ruleset.table.drifted() => self.check_all_flows(),
-            Ok(()) = self.has_policies.changed() => {}
+        loop {
+            let destinations = tokio::select! {
+                () = self.ruleset.table.drifted() => return self.check_all_flows(),
+                Ok(()) = self.has_policies.changed() => return,
+                destinations = self.dropped_syns.next() => destinations,
+            };
+
+            for address in destinations {
+                let key = FrontendKey { protocol: Protocol::Tcp, address };
+                if let Some(frontend) = self.frontends.get(&key).or_else(|| self.frontends.get(&key.to_wildcard())) {
+                    self.traffic.service(&frontend.service).signal_demand();
+                }
+            }
         }
     }
 

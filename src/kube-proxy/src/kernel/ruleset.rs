@@ -1,11 +1,11 @@
 //! Translates frontends into the elements and chains of the table.
 //!
 //! An ordinary frontend consists only of set elements: a verdict that leads to the shared chain `pick-…-N` for its number of
-//! endpoints, and N entries in the endpoint map. An update thus sends only the elements of one Service. Only source ranges and
+//! endpoints, and N entries in the endpoint map. An update sends only the [entries](super::slots) of the endpoints that changed. Only source ranges and
 //! session affinity need chains of their own.
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::{BTreeMap, HashMap, hash_map::Entry},
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -17,13 +17,14 @@ use nftables::{Chain, Data, Family, Field, Key, Rule, SetSpec, Table, Value, Ver
 
 use super::{
     activator,
-    layout::{self, ACTIVATOR_CHAIN, Group, NO_ENDPOINTS_CHAIN, RELAY_CHAIN, protocol_rule},
+    layout::{self, ACTIVATOR_CHAIN, DEMAND_CHAIN, Group, NO_ENDPOINTS_CHAIN, RELAY_CHAIN, protocol_rule},
+    slots::{Difference, Slots},
 };
 use crate::model::{
     Action, ClientKind, ClusterIpOwner, Endpoint, Frontend, FrontendKey, FrontendKind, Locality, Protocol,
 };
 
-const TABLE: &str = "coracle-proxy";
+pub const TABLE: &str = "coracle-proxy";
 /// The number of clients with affinity to one endpoint. The kernel preallocates buckets for the low 16 bits of this, so the set
 /// starts small.
 const AFFINITY_CLIENTS_MAX: u32 = 1 << 16;
@@ -35,6 +36,9 @@ pub struct Ruleset {
     frontends: HashMap<FrontendKey, Arc<Frontend>>,
     /// The number of uses of each object, since frontends share some.
     references: HashMap<ObjectName, usize>,
+    slots: HashMap<(FrontendKey, ClientKind), Slots>,
+    /// The number of map entries for each endpoint IP that may be on this node.
+    hairpins: BTreeMap<IpAddr, usize>,
 }
 
 /// A part of the table that a frontend needs.
@@ -55,13 +59,26 @@ impl Ruleset {
     pub fn new(network: ClusterNetwork) -> Self {
         let mut table = Table::new(TABLE);
         layout::define(&mut table, &network);
-        Self { table, network, frontends: HashMap::new(), references: HashMap::new() }
+        Self {
+            table,
+            network,
+            frontends: HashMap::new(),
+            references: HashMap::new(),
+            slots: HashMap::new(),
+            hairpins: BTreeMap::new(),
+        }
     }
 
     /// Returns the frontend that it replaces or removes.
     pub fn set_frontend(&mut self, key: FrontendKey, frontend: Option<Arc<Frontend>>) -> Option<Arc<Frontend>> {
         let pod_cidr = self.pod_cidr(key.address.ip())?;
         let previous = self.frontends.remove(&key);
+
+        for clients in [ClientKind::Internal, ClientKind::External] {
+            let [old, new] =
+                [&previous, &frontend].map(|one| one.as_ref().map_or(&[][..], |one| mapped_endpoints(one, clients)));
+            self.update_endpoints(key, clients, &Difference::of(old, new));
+        }
 
         // The table sends only the net difference.
         if let Some(previous) = &previous {
@@ -91,9 +108,50 @@ impl Ruleset {
     /// Where the activator is unavailable or would bypass NetworkPolicy, the SYN is dropped and the client retransmits it.
     pub fn set_activator(&mut self, listener: Option<SocketAddr>, has_policies: bool) {
         for (chain, listener) in [(RELAY_CHAIN, listener), (ACTIVATOR_CHAIN, listener.filter(|_| !has_policies))] {
-            let rule = listener
-                .map_or_else(|| Rule::new().verdict(Verdict::Drop), |target| protocol_rule(Protocol::Tcp).dnat(target));
+            let rule = listener.map_or_else(
+                || Rule::new().verdict(goto(DEMAND_CHAIN)),
+                |target| protocol_rule(Protocol::Tcp).dnat(target),
+            );
             self.table.set_chain(chain, Chain::regular([rule]));
+        }
+    }
+
+    /// Sets the NFLOG group that receives dropped SYNs.
+    pub fn set_demand_log(&mut self, group: Option<u16>) {
+        let rule = group.map_or_else(Rule::new, |group| Rule::new().log(group));
+        self.table.set_chain(DEMAND_CHAIN, Chain::regular([rule.verdict(Verdict::Drop)]));
+    }
+
+    fn update_endpoints(&mut self, key: FrontendKey, clients: ClientKind, difference: &Difference) {
+        if difference.added.is_empty() && difference.removed.is_empty() {
+            return;
+        }
+
+        let map = Group::of(key).endpoints(clients);
+        let slots = self.slots.entry((key, clients)).or_default();
+        slots.apply(difference, |index, address| match address {
+            Some(address) => self.table.insert(&map, layout::endpoint_key(key, index), Data::Value(address.into())),
+            None => self.table.remove(&map, &layout::endpoint_key(key, index)),
+        });
+        if slots.is_empty() {
+            self.slots.remove(&(key, clients));
+        }
+
+        let set = layout::hairpin(Family::of(key.address.ip()));
+        let local_ip = |endpoint: &Endpoint| (endpoint.locality != Locality::OtherNode).then(|| endpoint.address.ip());
+        let pair = |ip: IpAddr| Key::new([ip.into(), ip.into()]);
+        for ip in difference.added.iter().filter_map(local_ip) {
+            *self.hairpins.entry(ip).or_default() += 1;
+            self.table.insert(&set, pair(ip), Data::None);
+        }
+        for ip in difference.removed.iter().filter_map(local_ip) {
+            match self.hairpins.get_mut(&ip) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => {
+                    self.hairpins.remove(&ip);
+                    self.table.remove(&set, &pair(ip));
+                }
+            }
         }
     }
 
@@ -136,7 +194,22 @@ impl Object {
     }
 }
 
-/// Lists the objects of one frontend.
+/// Whether listeners serve the frontend instead of rules.
+fn has_no_rules(frontend: &Frontend) -> bool {
+    matches!(frontend.kind, FrontendKind::HealthCheck { .. }) || frontend.key.address.ip().is_loopback()
+}
+
+/// The endpoints that the frontend has in the endpoint map for `clients`.
+fn mapped_endpoints(frontend: &Frontend, clients: ClientKind) -> &[Endpoint] {
+    match clients {
+        _ if has_no_rules(frontend) || frontend.kind == FrontendKind::NodeLocal => &[],
+        _ if activator::has_loopback_endpoint(frontend) => &[],
+        ClientKind::Internal => frontend.internal.endpoints(),
+        ClientKind::External => frontend.external.as_ref().map_or(&[], Action::endpoints),
+    }
+}
+
+/// Lists the objects of one frontend, except for its endpoints.
 struct Renderer<'a> {
     frontend: &'a Frontend,
     group: Group,
@@ -146,14 +219,16 @@ struct Renderer<'a> {
 
 impl<'a> Renderer<'a> {
     fn render(frontend: &'a Frontend, pod_cidr: IpNet) -> Vec<Object> {
-        // Listeners serve these.
-        if matches!(frontend.kind, FrontendKind::HealthCheck { .. }) || frontend.key.address.ip().is_loopback() {
+        if has_no_rules(frontend) {
             return Vec::new();
         }
 
         let mut renderer = Self { frontend, group: Group::of(frontend.key), pod_cidr, objects: Vec::new() };
         renderer.add_source_ranges();
         renderer.add_verdicts();
+        if frontend.key.protocol == Protocol::Tcp {
+            renderer.add_element(renderer.group.connections(), Data::None);
+        }
         renderer.objects
     }
 
@@ -193,7 +268,7 @@ impl<'a> Renderer<'a> {
                 Verdict::Goto(self.add_own_chain("node-local", rules))
             }
             Action::Forward(endpoints) => {
-                let pick = self.add_endpoints(clients, endpoints);
+                let pick = self.add_pick_chain(clients, endpoints.len() as u32);
                 Verdict::Goto(match self.frontend.affinity {
                     Some(timeout) => self.add_affinity(clients, endpoints, timeout, pick),
                     None => pick,
@@ -202,24 +277,14 @@ impl<'a> Renderer<'a> {
             Action::Hold if clients == ClientKind::Internal && activator::can_hold(self.frontend) => {
                 goto(ACTIVATOR_CHAIN)
             }
-            Action::Hold | Action::Drop => Verdict::Drop,
+            Action::Hold => goto(DEMAND_CHAIN),
+            Action::Drop => Verdict::Drop,
             Action::Reject => goto(NO_ENDPOINTS_CHAIN),
         }
     }
 
-    /// Returns the name of the chain that picks one of `endpoints` at random.
-    fn add_endpoints(&mut self, clients: ClientKind, endpoints: &[Endpoint]) -> String {
-        for (index, endpoint) in (0..).zip(endpoints) {
-            let (key, target) = (layout::endpoint_key(self.frontend.key, index), Data::Value(endpoint.address.into()));
-            self.objects.push(Object::Element(self.group.endpoints(clients), key, target));
-
-            if endpoint.locality != Locality::OtherNode {
-                let pair = Key::new([endpoint.address.ip().into(), endpoint.address.ip().into()]);
-                self.objects.push(Object::Element(layout::hairpin(self.group.family), pair, Data::None));
-            }
-        }
-
-        let count = endpoints.len() as u32;
+    /// Returns the name of the chain that picks one of `count` endpoints at random.
+    fn add_pick_chain(&mut self, clients: ClientKind, count: u32) -> String {
         let name = format!("pick-{}-{count}", self.group.verdicts(clients));
         let rules = self.masquerade_rule(clients).into_iter().chain([self.group.pick_rule(clients, count)]);
         self.objects.push(Object::Chain(name.clone(), Chain::regular(rules)));

@@ -80,7 +80,7 @@ fn delete_stale_flows(frontends: &ServingEndpoints) -> io::Result<()> {
 }
 
 /// The node's addresses on which DNAT serves node ports.
-fn node_port_ips() -> io::Result<HashSet<IpAddr>> {
+pub fn node_port_ips() -> io::Result<HashSet<IpAddr>> {
     let ips = getifaddrs()?.filter_map(|interface| {
         let address = interface.address?;
         let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));

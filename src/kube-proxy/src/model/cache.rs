@@ -1,7 +1,7 @@
 //! The informer cache of Services and EndpointSlices, indexed by Service.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     sync::Arc,
 };
 
@@ -32,19 +32,25 @@ impl Owned for EndpointSlice {
     }
 }
 
-/// The objects of one kind.
-#[derive(Default)]
-pub struct Cache<K> {
-    by_service: HashMap<ServiceName, BTreeMap<String, Arc<K>>>,
+/// The objects of one kind, each converted to a `V`.
+pub struct Cache<V> {
+    /// Sorted by object name. Most lists have one entry, for which a tree would allocate a whole node.
+    by_service: HashMap<ServiceName, Vec<(String, V)>>,
     owners: HashMap<ObjectKey, ServiceName>,
     /// During a list, the objects that it has not returned yet. Those left at its end were deleted.
     unlisted: HashSet<ObjectKey>,
     is_synced: bool,
 }
 
-impl<K: Owned> Cache<K> {
+impl<V> Default for Cache<V> {
+    fn default() -> Self {
+        Self { by_service: HashMap::new(), owners: HashMap::new(), unlisted: HashSet::new(), is_synced: false }
+    }
+}
+
+impl<V> Cache<V> {
     /// Applies a watch event and returns the Services that it affects.
-    pub fn apply(&mut self, event: Event<Arc<K>>) -> Vec<ServiceName> {
+    pub fn apply<K: Owned>(&mut self, event: Event<Arc<K>>, convert: impl FnOnce(Arc<K>) -> V) -> Vec<ServiceName> {
         match event {
             Event::Init => {
                 self.unlisted = self.owners.keys().cloned().collect();
@@ -54,7 +60,13 @@ impl<K: Owned> Cache<K> {
                 let key = key(&*object);
                 self.unlisted.remove(&key);
                 // A label change can move a slice to another Service.
-                self.remove(&key).into_iter().chain(self.insert(key, object)).collect()
+                let previous = self.remove(&key);
+                let service =
+                    object.service_name().map(|name| ServiceName { namespace: key.0.clone(), name: name.clone() });
+                if let Some(service) = &service {
+                    self.insert(key, service.clone(), convert(object));
+                }
+                previous.into_iter().chain(service).collect()
             }
             Event::Delete(object) => self.remove(&key(&*object)).into_iter().collect(),
             Event::InitDone => {
@@ -69,25 +81,24 @@ impl<K: Owned> Cache<K> {
         self.is_synced
     }
 
-    pub fn of_service(&self, service: &ServiceName) -> impl Iterator<Item = &K> + use<'_, K> {
-        self.by_service.get(service).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
+    pub fn of_service(&self, service: &ServiceName) -> impl Iterator<Item = &V> + use<'_, V> {
+        self.by_service.get(service).into_iter().flatten().map(|(_, value)| value)
     }
 
     pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
         self.by_service.keys()
     }
 
-    fn insert(&mut self, key: ObjectKey, object: Arc<K>) -> Option<ServiceName> {
-        let service = ServiceName { namespace: key.0.clone(), name: object.service_name()?.clone() };
-        self.by_service.entry(service.clone()).or_default().insert(key.1.clone(), object);
-        self.owners.insert(key, service.clone());
-        Some(service)
+    fn insert(&mut self, key: ObjectKey, service: ServiceName, value: V) {
+        let objects = self.by_service.entry(service.clone()).or_insert_with(|| Vec::with_capacity(1));
+        objects.insert(objects.partition_point(|(name, _)| *name < key.1), (key.1.clone(), value));
+        self.owners.insert(key, service);
     }
 
     fn remove(&mut self, key: &ObjectKey) -> Option<ServiceName> {
         let service = self.owners.remove(key)?;
         let objects = self.by_service.get_mut(&service)?;
-        objects.remove(&key.1);
+        objects.retain(|(name, _)| *name != key.1);
         if objects.is_empty() {
             self.by_service.remove(&service);
         }

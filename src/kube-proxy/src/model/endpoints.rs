@@ -5,12 +5,13 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::api::{
-    core::v1::ServicePort,
-    discovery::v1::{Endpoint as SliceEndpoint, EndpointHints, EndpointSlice},
-};
+use k8s_openapi::api::{core::v1::ServicePort, discovery::v1::EndpointHints};
+use service_traffic::Activation;
 
-use super::{Action, Endpoint, LocalNode, Locality, Protocol};
+use super::{
+    Action, Endpoint, LocalNode, Locality, Protocol,
+    slice::{Slice, State},
+};
 
 /// The endpoints of one Service port under each traffic policy.
 pub struct Selection {
@@ -24,15 +25,6 @@ pub struct Selection {
     pub ready_local_ips: Vec<IpAddr>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Ready,
-    /// Terminating but still serving.
-    Draining,
-    /// Neither ready nor terminating.
-    Starting,
-}
-
 struct Candidate<'a> {
     endpoint: Endpoint,
     state: State,
@@ -43,66 +35,53 @@ struct Candidate<'a> {
 pub fn select(
     port: &ServicePort,
     protocol: Protocol,
-    slices: &[&EndpointSlice],
+    slices: &[&Slice],
     node: &LocalNode,
+    activation: Activation,
     is_eligible: impl Fn(IpAddr) -> bool,
 ) -> Selection {
-    let mut candidates = Vec::new();
-    for slice in slices {
-        let target_port = target_port(slice, port, protocol);
-        let endpoints = slice.endpoints.iter().flatten();
-        candidates.extend(endpoints.filter_map(|endpoint| candidate(endpoint, target_port, node)));
-    }
-    candidates.retain(|candidate| is_eligible(candidate.endpoint.address.ip()));
-
+    let candidates = candidates(port, protocol, slices, is_eligible);
     let all: Vec<_> = candidates.iter().collect();
     let local: Vec<_> = candidates.iter().filter(|one| one.endpoint.locality == Locality::ThisNode).collect();
     let ready_local = in_state(&local, State::Ready);
-    let cluster = action(apply_hints(in_state(&all, State::Ready), node), &all, protocol).unwrap_or(Action::Reject);
-    let without_local = if matches!(cluster, Action::Forward(_)) { Action::Drop } else { Action::Reject };
+    let ready_local_ips = ready_local.iter().map(|one| one.endpoint.address.ip()).collect();
 
     let serving = candidates.iter().filter(|one| one.state != State::Starting);
     let mut serving: Vec<_> = serving.map(|one| one.endpoint.address).collect();
-    serving.sort();
     serving.dedup();
 
-    Selection {
-        cluster,
-        ready_local_ips: ready_local.iter().map(|one| one.endpoint.address.ip()).collect(),
-        local: action(ready_local, &local, protocol).unwrap_or(without_local),
-        serving: serving.into(),
+    let activation = if protocol == Protocol::Tcp { activation } else { Activation::Disabled };
+    let cluster = action(&apply_hints(in_state(&all, State::Ready), node), &all, protocol, activation);
+    let cluster = cluster.unwrap_or(if activation == Activation::Disabled { Action::Reject } else { Action::Hold });
+    let local = action(&ready_local, &local, protocol, activation).unwrap_or(match cluster {
+        Action::Forward(_) => Action::Drop,
+        _ if activation == Activation::Disabled => Action::Reject,
+        _ => Action::Hold,
+    });
+    Selection { cluster, local, serving: serving.into(), ready_local_ips }
+}
+
+/// Returns the port's endpoints, sorted.
+fn candidates<'a>(
+    port: &ServicePort,
+    protocol: Protocol,
+    slices: &[&'a Slice],
+    is_eligible: impl Fn(IpAddr) -> bool,
+) -> Vec<Candidate<'a>> {
+    let mut candidates = Vec::with_capacity(slices.iter().map(|slice| slice.endpoints.len()).sum());
+    for slice in slices {
+        let target_port = slice.target_port(port.name.as_deref().unwrap_or_default(), protocol);
+        candidates.extend(slice.endpoints.iter().filter(|one| is_eligible(one.ip)).filter_map(|one| {
+            // A slice whose endpoints are all unready may not list the port yet.
+            let port = target_port.or((one.state == State::Starting).then_some(0))?;
+            let endpoint = Endpoint { address: SocketAddr::new(one.ip, port), locality: one.locality };
+            Some(Candidate { endpoint, state: one.state, hints: one.hints.as_deref() })
+        }));
     }
-}
 
-fn target_port(slice: &EndpointSlice, port: &ServicePort, protocol: Protocol) -> Option<u16> {
-    let target = slice.ports.iter().flatten().find(|target| {
-        target.name.as_deref().unwrap_or_default() == port.name.as_deref().unwrap_or_default()
-            && Protocol::parse(target.protocol.as_deref()) == Some(protocol)
-    })?;
-    u16::try_from(target.port?).ok().filter(|port| *port > 0)
-}
-
-fn candidate<'a>(endpoint: &'a SliceEndpoint, target_port: Option<u16>, node: &LocalNode) -> Option<Candidate<'a>> {
-    let conditions = endpoint.conditions.as_ref();
-    let is_ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
-    let is_serving = conditions.and_then(|conditions| conditions.serving).unwrap_or(is_ready);
-    let is_terminating = conditions.and_then(|conditions| conditions.terminating).unwrap_or(false);
-    let (state, port) = match (is_ready, is_terminating) {
-        (true, _) => (State::Ready, target_port?),
-        (false, true) if is_serving => (State::Draining, target_port?),
-        (false, true) => return None,
-        // A slice whose endpoints are all unready may not list the port yet.
-        (false, false) => (State::Starting, target_port.unwrap_or_default()),
-    };
-
-    let locality = match &endpoint.node_name {
-        Some(name) if *name == node.name => Locality::ThisNode,
-        Some(_) => Locality::OtherNode,
-        None => Locality::Unknown,
-    };
-    // The API defines no meaning for further addresses.
-    let address = SocketAddr::new(endpoint.addresses.first()?.parse().ok()?, port);
-    Some(Candidate { endpoint: Endpoint { address, locality }, state, hints: endpoint.hints.as_ref() })
+    // The stable sort only has to merge the slices, which are sorted.
+    candidates.sort_by_key(|candidate| candidate.endpoint);
+    candidates
 }
 
 fn in_state<'a>(candidates: &[&'a Candidate<'a>], state: State) -> Vec<&'a Candidate<'a>> {
@@ -128,16 +107,25 @@ fn apply_hints<'a>(ready: Vec<&'a Candidate<'a>>, node: &LocalNode) -> Vec<&'a C
 }
 
 /// Forwards to `ready`, or else to the draining endpoints of `all`, or else waits for a starting one.
-fn action<'a>(ready: Vec<&'a Candidate<'a>>, all: &[&'a Candidate<'a>], protocol: Protocol) -> Option<Action> {
-    let usable = if ready.is_empty() { in_state(all, State::Draining) } else { ready };
-    if usable.is_empty() {
+fn action(
+    ready: &[&Candidate<'_>],
+    all: &[&Candidate<'_>],
+    protocol: Protocol,
+    activation: Activation,
+) -> Option<Action> {
+    let mut endpoints: Vec<_> = match activation {
+        Activation::Draining => return Some(Action::Hold),
+        Activation::Disabled if ready.is_empty() => {
+            all.iter().filter(|one| one.state == State::Draining).map(|one| one.endpoint).collect()
+        }
+        Activation::Disabled | Activation::Enabled => ready.iter().map(|one| one.endpoint).collect(),
+    };
+    if endpoints.is_empty() {
         let is_starting = all.iter().any(|candidate| candidate.state == State::Starting);
         return (is_starting && protocol == Protocol::Tcp).then_some(Action::Hold);
     }
 
     // An endpoint that moves between slices is briefly in both.
-    let mut endpoints: Vec<_> = usable.iter().map(|candidate| candidate.endpoint).collect();
-    endpoints.sort();
     endpoints.dedup_by_key(|endpoint| endpoint.address);
     Some(Action::Forward(endpoints.into()))
 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::ObjectReference;
+use service_traffic::ServiceName;
 
 use super::SourceRanges;
 
@@ -85,19 +86,6 @@ pub enum FrontendKind {
     ExternalIp,
 }
 
-/// The namespace and name of a Service.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ServiceName {
-    pub namespace: String,
-    pub name: String,
-}
-
-impl fmt::Display for ServiceName {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.namespace, self.name)
-    }
-}
-
 /// One address of one Service port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frontend {
@@ -142,7 +130,7 @@ impl Frontend {
 }
 
 /// The origin of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ClientKind {
     /// Any Pod, or a process on this node.
     Internal,
@@ -154,7 +142,7 @@ pub enum ClientKind {
 pub enum Action {
     /// Send it to one of these endpoints. The list is sorted and not empty.
     Forward(Arc<[Endpoint]>),
-    /// No endpoint is usable, but one is starting. Only for TCP.
+    /// No endpoint is usable, but one is starting or will be started on demand. Only for TCP.
     Hold,
     /// The Service has endpoints, but the traffic policy excludes them. A load balancer then tries another node.
     Drop,

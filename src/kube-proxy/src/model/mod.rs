@@ -1,11 +1,13 @@
 //! The Service model that both backends implement. It performs no I/O.
 //!
-//! [`Model`] consumes watch events and yields the [`Frontend`]s that changed. An event costs work only for its own Service.
+//! [`Model`] consumes watch events and yields the [`Frontend`]s that changed. An event parses only its own object, and then
+//! makes one pass over the endpoints of its Service.
 
 mod cache;
 mod endpoints;
 mod frontend;
 mod service;
+mod slice;
 mod source_ranges;
 #[cfg(test)]
 mod tests;
@@ -23,11 +25,12 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::runtime::watcher::Event;
+use service_traffic::Activation;
+pub use service_traffic::ServiceName;
 
 use cache::Cache;
-pub use frontend::{
-    Action, ClientKind, Endpoint, Frontend, FrontendKey, FrontendKind, Locality, Protocol, ServiceName,
-};
+pub use frontend::{Action, ClientKind, Endpoint, Frontend, FrontendKey, FrontendKind, Locality, Protocol};
+use slice::Slice;
 pub use source_ranges::SourceRanges;
 
 /// Sends a cluster IP and port to a listener on this node. It needs no Service object, and overrides one that exists.
@@ -63,23 +66,26 @@ pub enum ClusterIpOwner {
 pub struct Changes {
     pub frontends: BTreeMap<FrontendKey, Option<Arc<Frontend>>>,
     pub cluster_ips: BTreeMap<IpAddr, Option<ClusterIpOwner>>,
+    pub activations: BTreeMap<ServiceName, Option<Activation>>,
 }
 
 /// Orders the frontends that have the same key. Within a kind, the oldest Service wins.
 type Priority = (FrontendKind, Option<Time>, ServiceName);
 
 /// The entries that one Service has in the model.
-#[derive(Default)]
 struct Claims {
     frontends: Vec<(FrontendKey, Priority)>,
     cluster_ips: Vec<IpAddr>,
+    activation: Activation,
 }
 
 /// The frontends of all Services.
 pub struct Model {
     node: LocalNode,
-    services: Cache<Service>,
-    slices: Cache<EndpointSlice>,
+    services: Cache<Arc<Service>>,
+    slices: Cache<Slice>,
+    /// The Services whose status still has a drain that has timed out.
+    expired_drains: BTreeSet<ServiceName>,
     dirty: BTreeSet<ServiceName>,
     claims: HashMap<ServiceName, Claims>,
     frontends: Contested<FrontendKey, Priority, Arc<Frontend>>,
@@ -92,6 +98,7 @@ impl Model {
             node,
             services: Cache::default(),
             slices: Cache::default(),
+            expired_drains: BTreeSet::new(),
             dirty: BTreeSet::new(),
             claims: HashMap::new(),
             frontends: Contested::default(),
@@ -106,11 +113,17 @@ impl Model {
     }
 
     pub fn apply_service(&mut self, event: Event<Arc<Service>>) {
-        self.dirty.extend(self.services.apply(event));
+        self.dirty.extend(self.services.apply(event, |service| service));
     }
 
     pub fn apply_slice(&mut self, event: Event<Arc<EndpointSlice>>) {
-        self.dirty.extend(self.slices.apply(event));
+        self.dirty.extend(self.slices.apply(event, |slice| Slice::new(&slice, &self.node.name)));
+    }
+
+    /// Treats the Service's current drain as ended.
+    pub fn expire_drain(&mut self, name: ServiceName) {
+        self.dirty.insert(name.clone());
+        self.expired_drains.insert(name);
     }
 
     pub fn set_zone(&mut self, zone: Option<String>) {
@@ -127,35 +140,70 @@ impl Model {
             return None;
         }
 
+        let mut activations = BTreeMap::new();
         for name in mem::take(&mut self.dirty) {
-            self.release_claims(&name);
-            self.make_claims(name);
+            let previous = self.release_claims(&name);
+            let activation = self.activation(&name);
+            if activation != previous {
+                activations.insert(name.clone(), activation);
+            }
+            self.make_claims(name, activation.unwrap_or_default());
         }
-        Some(Changes { frontends: self.frontends.take_changes(), cluster_ips: self.cluster_ips.take_changes() })
+
+        Some(Changes {
+            frontends: self.frontends.take_changes(),
+            cluster_ips: self.cluster_ips.take_changes(),
+            activations,
+        })
     }
 
     /// A LoadBalancer Service with this port, whether or not it has been assigned to this node. Scans all Services.
     pub fn load_balancer_with_port(&self, protocol: Protocol, port: u16) -> Option<&Service> {
         let services = self.services.services().flat_map(|name| self.services.of_service(name));
         let matching = services.filter(|one| service::load_balancer_ports(one).any(|own| own == (protocol, port)));
-        matching.min_by_key(|service| &service.metadata.creation_timestamp)
+        matching.min_by_key(|service| &service.metadata.creation_timestamp).map(Arc::as_ref)
     }
 
-    fn release_claims(&mut self, name: &ServiceName) {
-        let claims = self.claims.remove(name).unwrap_or_default();
+    /// The frontends that receive the Service's TCP connections.
+    pub fn tcp_frontends(&self, name: &ServiceName) -> Vec<Arc<Frontend>> {
+        let keys: BTreeSet<_> =
+            self.claims.get(name).iter().flat_map(|claims| &claims.frontends).map(|claim| claim.0).collect();
+        let frontends =
+            keys.iter().filter(|key| key.protocol == Protocol::Tcp).filter_map(|key| self.frontends.get(key));
+        frontends
+            .filter(|one| one.service == *name && !matches!(one.kind, FrontendKind::HealthCheck { .. }))
+            .cloned()
+            .collect()
+    }
+
+    /// `None` if the Service does not exist.
+    fn activation(&mut self, name: &ServiceName) -> Option<Activation> {
+        let activation = self.services.of_service(name).next().map(|service| Activation::of(service));
+        if activation != Some(Activation::Draining) {
+            self.expired_drains.remove(name);
+        }
+        if self.expired_drains.contains(name) { Some(Activation::Enabled) } else { activation }
+    }
+
+    /// Returns the activation that the claims were made with.
+    fn release_claims(&mut self, name: &ServiceName) -> Option<Activation> {
+        let claims = self.claims.remove(name)?;
         claims.frontends.iter().for_each(|(key, priority)| self.frontends.release(*key, priority));
         claims.cluster_ips.iter().for_each(|ip| self.cluster_ips.release(*ip, name));
+        Some(claims.activation)
     }
 
-    fn make_claims(&mut self, name: ServiceName) {
+    fn make_claims(&mut self, name: ServiceName, activation: Activation) {
         let Some(service) = self.services.of_service(&name).next() else { return };
-        let slices: Vec<_> = self.slices.of_service(&name).collect();
-        let mut claims = Claims { frontends: Vec::new(), cluster_ips: service::cluster_ips(service) };
+        let mut slices: Vec<_> = self.slices.of_service(&name).collect();
+        // Pod IPs are mostly assigned in order, so this nearly sorts the endpoints.
+        slices.sort_by_key(|slice| slice.endpoints.first().map(|endpoint| endpoint.ip));
+        let mut claims = Claims { frontends: Vec::new(), cluster_ips: service::cluster_ips(service), activation };
 
         let owner = if service::is_delegated(service) { ClusterIpOwner::OtherProxy } else { ClusterIpOwner::ThisProxy };
         claims.cluster_ips.iter().for_each(|ip| self.cluster_ips.claim(*ip, name.clone(), owner));
 
-        for frontend in service::frontends(service, &slices, &self.node) {
+        for frontend in service::frontends(service, &slices, &self.node, activation) {
             let priority = (frontend.kind, service.metadata.creation_timestamp.clone(), name.clone());
             claims.frontends.push((frontend.key, priority.clone()));
             self.frontends.claim(frontend.key, priority, Arc::new(frontend));

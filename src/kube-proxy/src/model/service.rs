@@ -4,15 +4,14 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use apimachinery::load_balancer;
 use cluster_network::Datapath;
-use k8s_openapi::api::{
-    core::v1::{LoadBalancerIngress, Service, ServicePort, ServiceSpec},
-    discovery::v1::EndpointSlice,
-};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort, ServiceSpec};
 use kube::ResourceExt;
+use service_traffic::Activation;
 
 use super::{
     Action, Frontend, FrontendKey, FrontendKind, LocalNode, Protocol, ServiceName, SourceRanges,
     endpoints::{self, Selection},
+    slice::Slice,
 };
 
 /// A Service with this label is implemented by another proxy.
@@ -37,13 +36,13 @@ pub fn load_balancer_ports(service: &Service) -> impl Iterator<Item = (Protocol,
     ports.filter_map(|port| Some((Protocol::parse(port.protocol.as_deref())?, port_number(port.port)?)))
 }
 
-pub fn frontends(service: &Service, slices: &[&EndpointSlice], node: &LocalNode) -> Vec<Frontend> {
+pub fn frontends(service: &Service, slices: &[&Slice], node: &LocalNode, activation: Activation) -> Vec<Frontend> {
     let Some(spec) = service.spec.as_ref().filter(|_| !is_delegated(service)) else { return Vec::new() };
     let name = ServiceName { namespace: service.namespace().unwrap_or_default(), name: service.name_any() };
 
     let mut frontends = Vec::new();
     for cluster_ip in cluster_ips(service) {
-        let family = ServiceFamily { service, spec, name: &name, slices, node, cluster_ip };
+        let family = ServiceFamily { service, spec, name: &name, slices, node, activation, cluster_ip };
         family.add_frontends(&mut frontends);
     }
     frontends
@@ -54,8 +53,9 @@ struct ServiceFamily<'a> {
     service: &'a Service,
     spec: &'a ServiceSpec,
     name: &'a ServiceName,
-    slices: &'a [&'a EndpointSlice],
+    slices: &'a [&'a Slice],
     node: &'a LocalNode,
+    activation: Activation,
     cluster_ip: IpAddr,
 }
 
@@ -65,7 +65,9 @@ impl ServiceFamily<'_> {
         for port in self.spec.ports.iter().flatten() {
             let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
             let Some(number) = port_number(port.port) else { continue };
-            let selection = endpoints::select(port, protocol, self.slices, self.node, |ip| self.is_valid_endpoint(ip));
+            let selection = endpoints::select(port, protocol, self.slices, self.node, self.activation, |ip| {
+                self.is_valid_endpoint(ip)
+            });
 
             let addresses = self.addresses(port, FrontendKey::new(protocol, self.cluster_ip, number));
             frontends.extend(addresses.into_iter().map(|(kind, key)| self.frontend(kind, key, number, &selection)));
@@ -196,8 +198,8 @@ impl ServiceFamily<'_> {
     /// An EndpointSlice must not expose the node's loopback or link-local services. The exception is an API server that listens
     /// only on loopback.
     fn is_valid_endpoint(&self, ip: IpAddr) -> bool {
-        let is_api_server = self.name.namespace == "default" && self.name.name == "kubernetes";
-        self.can_translate(ip) && (self.is_valid_in_datapath(ip) || (is_api_server && ip.is_loopback()))
+        let is_api_server = || self.name.namespace == "default" && self.name.name == "kubernetes";
+        self.can_translate(ip) && (self.is_valid_in_datapath(ip) || (is_api_server() && ip.is_loopback()))
     }
 }
 

@@ -25,7 +25,12 @@ fn web(fields: Value) -> Service {
 
 /// The frontends by address.
 fn frontends_in(datapath: Datapath, service: &Service, endpoints: &[Value]) -> BTreeMap<String, Frontend> {
-    let frontends = service::frontends(service, &[&slice("web", 8080, endpoints)], &node(datapath));
+    let frontends = service::frontends(
+        service,
+        &[&Slice::new(&slice("web", 8080, endpoints), NODE)],
+        &node(datapath),
+        Activation::Disabled,
+    );
     frontends.into_iter().map(|frontend| (frontend.key.address.to_string(), frontend)).collect()
 }
 
@@ -255,6 +260,7 @@ proptest! {
             let changes = model.take_changes().expect("the model is synced");
             accumulate(&mut state.frontends, changes.frontends);
             accumulate(&mut state.cluster_ips, changes.cluster_ips);
+            accumulate(&mut state.activations, changes.activations);
         }
 
         let mut fresh = synced_model(&[]);
@@ -267,7 +273,7 @@ proptest! {
         let is_api_server = service.metadata.name.as_deref() == Some("kubernetes");
         let is_internal_local = service.spec.as_ref().and_then(|spec| spec.internal_traffic_policy.as_deref()) == Some("Local");
 
-        for frontend in service::frontends(&service, &[&slice], &node(Datapath::Kernel)) {
+        for frontend in service::frontends(&service, &[&Slice::new(&slice, NODE)], &node(Datapath::Kernel), Activation::Disabled) {
             let serving: BTreeSet<IpAddr> = slice.endpoints.iter().flatten()
                 .filter(|endpoint| endpoint.conditions.as_ref().is_some_and(|conditions| conditions.serving == Some(true)))
                 .map(|endpoint| endpoint.addresses[0].as_str())

@@ -49,7 +49,7 @@ impl Balancer {
     pub fn candidates<'a>(&'a self, endpoints: &'a [Endpoint], client: IpAddr) -> impl Iterator<Item = Endpoint> + 'a {
         let timeout = self.frontend.borrow().affinity;
         let sticky = timeout.and_then(|timeout| self.affinity.get(client, timeout));
-        let first = endpoints.iter().position(|endpoint| Some(endpoint.address) == sticky);
+        let first = sticky.and_then(|sticky| endpoints.binary_search_by_key(&sticky, |endpoint| endpoint.address).ok());
         let first = first.or_else(|| self.next.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len()));
 
         let (before, after) = endpoints.split_at(first.unwrap_or_default());

@@ -12,6 +12,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use cluster_network::{Datapath, DualStack};
 use runtime_ipc::handoff::HandoffClient;
+use service_traffic::Registry;
 use tokio::sync::Semaphore;
 
 pub use self::{balancer::Balancer, tcp::reset};
@@ -31,6 +32,7 @@ pub struct Relay {
     mesh: Option<Arc<dyn Mesh>>,
     hold_timeout: Duration,
     held: Semaphore,
+    traffic: Registry,
 }
 
 impl Relay {
@@ -44,6 +46,7 @@ impl Relay {
             mesh: config.mesh.clone().filter(|_| is_userspace),
             hold_timeout: config.hold_timeout,
             held: Semaphore::new(HELD_CONNECTIONS_MAX),
+            traffic: config.traffic.clone(),
         })
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the whole proxy with real sockets, and fixtures that the model's tests share.
 
+mod activation;
 pub mod generators;
 mod kernel;
 mod lab;
@@ -38,6 +39,7 @@ fn config(node_ip: &str, pods: DualStack, services: DualStack) -> Config {
         handoff_socket: None,
         mesh: None,
         hold_timeout: TIMEOUT,
+        traffic: service_traffic::Registry::new().0,
     }
 }
 

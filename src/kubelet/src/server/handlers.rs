@@ -16,10 +16,11 @@ use component_helpers::local_volumes;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
 use serde_json::json;
+use service_traffic::stats::{PODS_PATH, SERVICES_PATH};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{access, resource_metrics, runtime_metrics, stats, streams, tls::Caller};
+use super::{access, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats, streams, tls::Caller, traffic};
 use crate::{
     context::Context,
     fs_watch::FsWatch,
@@ -55,6 +56,8 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/metrics/resource", get(metrics_resource))
         .route("/metrics/cadvisor", get(metrics_cadvisor))
         .route("/stats/summary", get(stats_summary))
+        .route(PODS_PATH, get(traffic::pods))
+        .route(&format!("{SERVICES_PATH}/{{namespace}}/{{name}}"), get(traffic::service))
         .route("/exec/{namespace}/{pod}/{container}", get(streams::exec).post(streams::exec))
         .route("/attach/{namespace}/{pod}/{container}", get(streams::attach).post(streams::attach))
         .route("/portForward/{namespace}/{pod}", get(streams::port_forward).post(streams::port_forward))
@@ -99,34 +102,28 @@ async fn metrics(State(api): ApiState) -> Response {
     ([(header::CONTENT_TYPE, kind)], api.metrics.render()).into_response()
 }
 
-async fn stats_summary(State(api): ApiState) -> Response {
-    match stats::summary(&api).await {
+async fn stats_summary(State(api): ApiState, Query(filter): Query<PodFilter>) -> Response {
+    match stats::summary(&api, &filter).await {
         Ok(summary) => Json(summary).into_response(),
         Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)).into_response(),
     }
 }
 
 async fn metrics_resource(State(api): ApiState) -> Response {
-    usage(&api, resource_metrics::render).await
+    let summary = stats::summary(&api, &PodFilter::default()).await;
+    prometheus_text(summary.map(|summary| resource_metrics::render(&summary, api.context.config.clock.now())))
 }
 
 async fn metrics_cadvisor(State(api): ApiState) -> Response {
-    let image = |namespace: &str, pod: &str, container: &str| {
-        let snapshot = api.pods.find(namespace, pod).map(|snapshots| snapshots.borrow().clone());
-        let image = snapshot.and_then(|snapshot| snapshot.pod.find_container(container)?.0.image.clone());
-        image.unwrap_or_default()
-    };
-    let wasm_metrics = runtime_metrics::scrape(&api.context.cri).await;
-    usage(&api, |summary, now| resource_metrics::cadvisor(summary, now, image) + &wasm_metrics).await
+    let all = PodFilter::default();
+    let (summary, wasm_metrics) = tokio::join!(stats::summary(&api, &all), runtime_metrics::scrape(&api.context.cri));
+    let now = api.context.config.clock.now();
+    prometheus_text(summary.map(|summary| resource_metrics::cadvisor(&summary, now) + &wasm_metrics))
 }
 
-/// Renders the stats summary in the Prometheus text format.
-async fn usage(api: &Api, render: impl FnOnce(&serde_json::Value, Timestamp) -> String) -> Response {
-    match stats::summary(api).await {
-        Ok(summary) => {
-            let kind = "text/plain; version=0.0.4; charset=utf-8";
-            ([(header::CONTENT_TYPE, kind)], render(&summary, api.context.config.clock.now())).into_response()
-        }
+fn prometheus_text(text: Result<String, tonic::Status>) -> Response {
+    match text {
+        Ok(text) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response(),
         Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)).into_response(),
     }
 }

@@ -6,11 +6,14 @@
 mod access;
 mod connect;
 mod handlers;
+mod pod_filter;
 mod resource_metrics;
 mod runtime_metrics;
 mod stats;
 mod streams;
+mod summary;
 mod tls;
+mod traffic;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 

@@ -1,75 +1,62 @@
 //! `/metrics/resource` and `/metrics/cadvisor`: resource usage for Prometheus and metrics-server, under the upstream
 //! metric names.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
 use jiff::Timestamp;
-use serde_json::Value;
+
+use super::summary::{ContainerStats, PodReference, ResourceUsage, Summary};
 
 /// The stability marker in upstream help texts.
 const STABLE: &str = "[STABLE]";
 
-/// Renders [`super::stats::summary`] as `/metrics/resource`.
-pub(super) fn render(summary: &Value, now: Timestamp) -> String {
+/// Renders `/metrics/resource`.
+pub(super) fn render(summary: &Summary, now: Timestamp) -> String {
     let mut text = Encoder { out: String::new(), now_ms: now.as_millisecond() };
-    let (mut containers, mut pods) = (Vec::new(), Vec::new());
-    for pod in list(&summary["pods"]) {
-        let name = |field: &str| pod["podRef"][field].as_str().unwrap_or_default().to_owned();
-        let labels = format!("namespace=\"{}\",pod=\"{}\"", name("namespace"), name("name"));
-        for container in list(&pod["containers"]) {
-            // A container that the kubelet has not observed yet has no name.
-            let Some(name) = container["name"].as_str() else { continue };
-            containers.push((format!("{{container=\"{name}\",{labels}}}"), container));
-        }
-        pods.push((format!("{{{labels}}}"), pod));
-    }
+    let pod_labels = |pod: &PodReference| format!("namespace=\"{}\",pod=\"{}\"", pod.namespace, pod.name);
+    let containers = container_series(summary, |name, _, pod| format!("{{container=\"{name}\",{}}}", pod_labels(pod)));
+    let container_usage: Vec<_> = containers.iter().map(|(labels, stats)| (labels.clone(), &stats.usage)).collect();
+    let pods: Vec<_> =
+        summary.pods.iter().map(|pod| (format!("{{{}}}", pod_labels(&pod.pod_ref)), &pod.usage)).collect();
 
-    let node = [(String::new(), &summary["node"])];
-    for (scope, series) in [("container", &containers[..]), ("node", &node[..]), ("pod", &pods[..])] {
+    let node = [(String::new(), &summary.node.usage)];
+    for (scope, series) in [("container", &container_usage[..]), ("node", &node[..]), ("pod", &pods[..])] {
         let help = format!("{STABLE} Cumulative cpu time consumed by the {scope} in core-seconds");
         text.family(&format!("{scope}_cpu_usage_seconds_total"), "counter", &help, series, cpu_seconds);
         let help = format!("{STABLE} Current working set of the {scope} in bytes");
-        text.family(&format!("{scope}_memory_working_set_bytes"), "gauge", &help, series, working_set_bytes);
+        let name = format!("{scope}_memory_working_set_bytes");
+        text.family(&name, "gauge", &help, series, |usage| usage.memory.working_set_bytes);
     }
 
     let help = format!("{STABLE} Start time of the container since unix epoch in seconds");
     text.family("container_start_time_seconds", "gauge", &help, &containers, start_seconds);
     let help = format!("{STABLE} 1 if there was an error while getting container metrics, 0 otherwise");
-    text.family("resource_scrape_error", "gauge", &help, &[(String::new(), &Value::Null)], |_| Some("0".to_owned()));
+    text.family("resource_scrape_error", "gauge", &help, &node, |_| Some(0_u64));
     text.out
 }
 
-/// Renders container usage under cAdvisor's metric names, which dashboards expect. `image` looks up an image by
-/// namespace, Pod and container name.
-pub(super) fn cadvisor(summary: &Value, now: Timestamp, image: impl Fn(&str, &str, &str) -> String) -> String {
+/// Renders container usage under cAdvisor's metric names, which dashboards expect.
+pub(super) fn cadvisor(summary: &Summary, now: Timestamp) -> String {
     let mut text = Encoder { out: String::new(), now_ms: now.as_millisecond() };
-    let (mut all, mut total) = (Vec::new(), Vec::new());
-    for pod in list(&summary["pods"]) {
-        let named = |field: &str| pod["podRef"][field].as_str().unwrap_or_default();
-        let (namespace, name) = (named("namespace"), named("name"));
-        for container in list(&pod["containers"]) {
-            let Some(container_name) = container["name"].as_str() else { continue };
-            let image = escaped(&image(namespace, name, container_name));
-            let rest = format!("image=\"{image}\",namespace=\"{namespace}\",pod=\"{name}\"");
-            all.push((format!("{{container=\"{container_name}\",{rest}}}"), container));
-            total.push((format!("{{container=\"{container_name}\",cpu=\"total\",{rest}}}"), container));
-        }
-    }
+    let series = |cpu: &str| {
+        container_series(summary, |name, stats, pod| {
+            let (image, PodReference { namespace, name: pod, .. }) = (escaped(&stats.image), pod);
+            format!("{{container=\"{name}\",{cpu}image=\"{image}\",namespace=\"{namespace}\",pod=\"{pod}\"}}")
+        })
+    };
 
     let help = "Cumulative cpu time consumed in seconds.";
-    text.family("container_cpu_usage_seconds_total", "counter", help, &total, cpu_seconds);
-    text.family("container_memory_rss", "gauge", "Size of RSS in bytes.", &all, |stats| memory(stats, "rssBytes"));
+    let totals = series("cpu=\"total\",");
+    text.family("container_cpu_usage_seconds_total", "counter", help, &totals, |stats| cpu_seconds(&stats.usage));
+
+    let all = series("");
+    text.family("container_memory_rss", "gauge", "Size of RSS in bytes.", &all, |stats| stats.usage.memory.rss_bytes);
     let help = "Current memory usage in bytes, including all memory regardless of when it was accessed";
-    text.family("container_memory_usage_bytes", "gauge", help, &all, |stats| memory(stats, "usageBytes"));
-
-    text.family(
-        "container_memory_working_set_bytes",
-        "gauge",
-        "Current working set in bytes.",
-        &all,
-        working_set_bytes,
-    );
-
+    text.family("container_memory_usage_bytes", "gauge", help, &all, |stats| stats.usage.memory.usage_bytes);
+    let help = "Current working set in bytes.";
+    text.family("container_memory_working_set_bytes", "gauge", help, &all, |stats| {
+        stats.usage.memory.working_set_bytes
+    });
     let help = "Start time of the container since unix epoch in seconds.";
     text.family("container_start_time_seconds", "gauge", help, &all, start_seconds);
     text.out
@@ -80,8 +67,13 @@ pub(super) fn escaped(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
+/// Pairs each container that has a name with its label set.
+fn container_series(
+    summary: &Summary,
+    labels: impl Fn(&str, &ContainerStats, &PodReference) -> String,
+) -> Vec<(String, &ContainerStats)> {
+    let containers = summary.pods.iter().flat_map(|pod| pod.containers.iter().map(|stats| (stats, &pod.pod_ref)));
+    containers.filter_map(|(stats, pod)| Some((labels(stats.name.as_ref()?, stats, pod), stats))).collect()
 }
 
 struct Encoder {
@@ -91,13 +83,13 @@ struct Encoder {
 
 impl Encoder {
     /// Writes a metric family with one sample for each series that has a value.
-    fn family(
+    fn family<T, V: Display>(
         &mut self,
         name: &str,
         kind: &str,
         help: &str,
-        series: &[(String, &Value)],
-        value: fn(&Value) -> Option<String>,
+        series: &[(String, &T)],
+        value: fn(&T) -> Option<V>,
     ) {
         // Writing into a String cannot fail.
         let _ = writeln!(self.out, "# HELP {name} {help}\n# TYPE {name} {kind}");
@@ -109,43 +101,48 @@ impl Encoder {
     }
 }
 
-fn cpu_seconds(stats: &Value) -> Option<String> {
-    let nanoseconds = stats["cpu"]["usageCoreNanoSeconds"].as_u64()?;
+fn cpu_seconds(usage: &ResourceUsage) -> Option<String> {
+    let nanoseconds = usage.cpu.usage_core_nano_seconds?;
     Some(format!("{}.{:09}", nanoseconds / 1_000_000_000, nanoseconds % 1_000_000_000))
 }
 
-fn working_set_bytes(stats: &Value) -> Option<String> {
-    memory(stats, "workingSetBytes")
-}
-
-fn memory(stats: &Value, field: &str) -> Option<String> {
-    stats["memory"][field].as_u64().map(|bytes| bytes.to_string())
-}
-
-fn start_seconds(container: &Value) -> Option<String> {
-    let started: Timestamp = container["startTime"].as_str()?.parse().ok()?;
-    Some(started.as_second().to_string())
+fn start_seconds(container: &ContainerStats) -> Option<i64> {
+    container.start_time.as_ref().map(|time| time.0.as_second())
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-    use super::*;
+    use super::{
+        super::summary::{Cpu, Memory, NodeStats, PodStats},
+        *,
+    };
 
     #[test]
     fn metrics_use_upstream_names() {
-        let summary = json!({
-            "node": {"cpu": {"usageCoreNanoSeconds": 5_000_000_001_u64}, "memory": {"workingSetBytes": 7}},
-            "pods": [{
-                "podRef": {"name": "p", "namespace": "n"}, "cpu": {}, "memory": {"workingSetBytes": 3},
-                "containers": [
-                    {"name": "c", "startTime": "1970-01-01T00:01:00Z", "cpu": {"usageCoreNanoSeconds": 20_000_000},
-                     "memory": {"workingSetBytes": 3}},
-                    {"name": null, "cpu": {"usageCoreNanoSeconds": 1}},
-                ],
-            }],
-        });
+        let usage = |usage_core_nano_seconds, working_set_bytes| ResourceUsage {
+            cpu: Cpu { usage_core_nano_seconds, ..Cpu::default() },
+            memory: Memory { working_set_bytes, ..Memory::default() },
+        };
+        let container = |name: Option<&str>, usage| ContainerStats {
+            name: name.map(str::to_owned),
+            image: "\"c\\".to_owned(),
+            start_time: Timestamp::from_second(60).ok().map(Time),
+            usage,
+        };
+        let pod = PodStats {
+            pod_ref: PodReference { name: "p".to_owned(), namespace: "n".to_owned(), uid: "u".to_owned() },
+            start_time: None,
+            usage: usage(None, Some(3)),
+            containers: vec![
+                container(Some("c"), usage(Some(20_000_000), Some(3))),
+                container(None, usage(Some(1), None)),
+            ],
+        };
+        let node = NodeStats { node_name: "node".to_owned(), usage: usage(Some(5_000_000_001), Some(7)) };
+        let summary = Summary { node, pods: vec![pod] };
+
         let text = render(&summary, Timestamp::from_second(90).expect("a time"));
         let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
         assert_eq!(
@@ -163,7 +160,7 @@ mod tests {
 
         assert!(text.starts_with("# HELP container_cpu_usage_seconds_total [STABLE] Cumulative cpu time"), "{text}");
 
-        let text = cadvisor(&summary, Timestamp::UNIX_EPOCH, |_, _, name| format!("\"{name}\\"));
+        let text = cadvisor(&summary, Timestamp::UNIX_EPOCH);
         let expected =
             r#"container_cpu_usage_seconds_total{container="c",cpu="total",image="\"c\\",namespace="n",pod="p"} 0.02"#;
         assert!(text.contains(expected), "{text}");

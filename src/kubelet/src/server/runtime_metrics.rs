@@ -11,10 +11,12 @@ const PREFIX: &str = "container_wasm_";
 
 /// Returns the metrics in Prometheus' text format, or nothing if the runtime serves none.
 pub(super) async fn scrape(cri: &cri::Clients) -> String {
-    let mut runtime = cri.runtime.clone();
+    let (mut first, mut second) = (cri.runtime.clone(), cri.runtime.clone());
     let metrics = async {
-        let descriptors = runtime.list_metric_descriptors(v1::ListMetricDescriptorsRequest {}).await?;
-        let metrics = runtime.list_pod_sandbox_metrics(v1::ListPodSandboxMetricsRequest {}).await?;
+        let (descriptors, metrics) = tokio::try_join!(
+            first.list_metric_descriptors(v1::ListMetricDescriptorsRequest {}),
+            second.list_pod_sandbox_metrics(v1::ListPodSandboxMetricsRequest {}),
+        )?;
         Ok(render(&descriptors.get_ref().descriptors, &metrics.get_ref().pod_metrics))
     };
 

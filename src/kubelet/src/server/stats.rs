@@ -4,24 +4,43 @@ use std::collections::HashMap;
 
 use component_base::rate::{RateWindow, SAMPLE_INTERVAL};
 use cri::{labels, v1};
+use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
-use super::handlers::Api;
-use crate::{context::Context, node, pod::traits::PodExt, status::seconds};
+use super::{
+    handlers::Api,
+    pod_filter::PodFilter,
+    summary::{ContainerStats, Cpu, Memory, NodeStats, PodReference, PodStats, ResourceUsage, Summary},
+    traffic::RequestMeters,
+};
+use crate::{
+    context::Context,
+    node,
+    pod::{traits::PodExt, worker::Snapshot},
+    status::seconds,
+};
+
+/// Concurrent CRI calls for the stats of single Pods.
+const CRI_CONCURRENCY: usize = 16;
 
 /// Periodic samples of cumulative CPU time, from which usage rates are derived.
 pub struct Usage {
     node: Mutex<RateWindow>,
     /// Per-container samples, for runtimes that report no rate (containerd before 1.7). `None` until first needed.
     containers: Mutex<Option<HashMap<String, RateWindow>>>,
+    pub(super) requests: RequestMeters,
 }
 
 impl Usage {
     /// Takes the first node sample at `now`.
     pub fn new(now: Timestamp) -> Self {
-        Self { node: Mutex::new(RateWindow::new(nanosecond(now), busy_ns())), containers: Mutex::default() }
+        Self {
+            node: Mutex::new(RateWindow::new(nanosecond(now), busy_ns())),
+            containers: Mutex::default(),
+            requests: RequestMeters::default(),
+        }
     }
 
     /// Samples periodically until the task is cancelled.
@@ -29,10 +48,11 @@ impl Usage {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.node.lock().add(nanosecond(context.config.clock.now()), busy_ns());
+            self.requests.expire();
             if self.containers.lock().is_none() {
                 continue;
             }
-            match containers(context).await {
+            match containers(context, None).await {
                 Ok(stats) => self.sample_containers(&stats, nanosecond(context.config.clock.now())),
                 Err(status) => tracing::debug!(%status, "failed to list container stats"),
             }
@@ -67,8 +87,10 @@ fn id(stats: &v1::ContainerStats) -> &str {
     stats.attributes.as_ref().map(|attributes| attributes.id.as_str()).unwrap_or_default()
 }
 
-async fn containers(context: &Context) -> Result<Vec<v1::ContainerStats>, tonic::Status> {
-    let request = v1::ListContainerStatsRequest { filter: None };
+async fn containers(context: &Context, pod_uid: Option<&str>) -> Result<Vec<v1::ContainerStats>, tonic::Status> {
+    let selector = pod_uid.map(|uid| [(labels::POD_UID.to_owned(), uid.to_owned())].into());
+    let filter = selector.map(|label_selector| v1::ContainerStatsFilter { label_selector, ..Default::default() });
+    let request = v1::ListContainerStatsRequest { filter };
     let mut stats = context.cri.runtime.clone().list_container_stats(request).await?.into_inner().stats;
     // containerd also lists exited containers, without usage.
     stats.retain(|stats| stats.cpu.is_some());
@@ -79,97 +101,92 @@ fn nanosecond(time: Timestamp) -> i64 {
     i64::try_from(time.as_nanosecond()).unwrap_or(i64::MAX)
 }
 
-/// Builds the upstream Summary API response.
-pub(super) async fn summary(api: &Api) -> Result<Value, tonic::Status> {
+/// Builds the Summary API response for the node and the selected Pods.
+pub(super) async fn summary(api: &Api, filter: &PodFilter) -> Result<Summary, tonic::Status> {
     let context = &api.context;
-    let all_stats = containers(context).await?;
+    let all_stats = match filter.uids() {
+        Some(uids) => {
+            let calls: Vec<_> = uids.into_iter().map(|uid| containers(context, Some(uid))).collect();
+            stream::iter(calls).buffer_unordered(CRI_CONCURRENCY).try_concat().await?
+        }
+        None => containers(context, None).await?,
+    };
+
     let now = context.config.clock.now();
     let mut by_pod: HashMap<String, Vec<v1::ContainerStats>> = HashMap::new();
     for mut stats in all_stats {
         api.usage.fill_cpu_rate(&mut stats, nanosecond(now));
-        let uid = stats.attributes.as_ref().and_then(|attributes| attributes.labels.get(labels::POD_UID)).cloned();
+        let uid = stats.attributes.as_mut().and_then(|attributes| attributes.labels.remove(labels::POD_UID));
         by_pod.entry(uid.unwrap_or_default()).or_default().push(stats);
     }
 
-    let mut rendered = Vec::new();
-    for snapshot in api.pods.all() {
-        let pod = &snapshot.pod;
-        let containers = by_pod.remove(pod.uid()).unwrap_or_default();
-        let start = snapshot.status().and_then(|status| status.start_time.clone());
-        rendered.push(json!({
-            "podRef": {"name": pod.name(), "namespace": pod.namespace(), "uid": pod.uid()},
-            "startTime": start,
-            "cpu": sum(now, &containers, cpu),
-            "memory": sum(now, &containers, memory),
-            "containers": containers.iter().map(|stats| {
-                let record = snapshot.observed.containers.iter().find(|container| container.id == id(stats));
-                json!({
-                    "name": record.map(|record| record.name.clone()),
-                    "startTime": record.and_then(|record| seconds(record.started_at)),
-                    "cpu": with_time(now, cpu(stats)),
-                    "memory": with_time(now, memory(stats)),
-                })
-            }).collect::<Vec<_>>(),
-        }));
-    }
-
-    Ok(json!({"node": node(api, now), "pods": rendered}))
+    let time = Time(Timestamp::from_second(now.as_second()).unwrap_or(now));
+    let pods = filter.select(&api.pods);
+    let pods =
+        pods.iter().map(|pod| pod_stats(pod, &by_pod.remove(pod.pod.uid()).unwrap_or_default(), &time)).collect();
+    Ok(Summary { node: node_stats(api, now, time), pods })
 }
 
-type Fields = Vec<(&'static str, u64)>;
-
-fn cpu(stats: &v1::ContainerStats) -> Fields {
-    let cpu = stats.cpu.unwrap_or_default();
-    let fields = [("usageNanoCores", cpu.usage_nano_cores), ("usageCoreNanoSeconds", cpu.usage_core_nano_seconds)];
-    present(fields)
-}
-
-fn memory(stats: &v1::ContainerStats) -> Fields {
-    let memory = stats.memory.unwrap_or_default();
-    present([
-        ("usageBytes", memory.usage_bytes),
-        ("workingSetBytes", memory.working_set_bytes),
-        ("rssBytes", memory.rss_bytes),
-    ])
-}
-
-fn present<const N: usize>(fields: [(&'static str, Option<v1::UInt64Value>); N]) -> Fields {
-    fields.into_iter().filter_map(|(name, value)| Some((name, value?.value))).collect()
-}
-
-fn with_time(now: Timestamp, fields: Fields) -> Value {
-    let mut rendered = json!({"time": now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()});
-    for (name, value) in fields {
-        rendered[name] = json!(value);
-    }
-    rendered
-}
-
-fn sum(now: Timestamp, containers: &[v1::ContainerStats], of: fn(&v1::ContainerStats) -> Fields) -> Value {
-    let mut total: Fields = Vec::new();
-    for (name, value) in containers.iter().flat_map(of) {
-        match total.iter_mut().find(|(known, _)| *known == name) {
-            Some((_, sum)) => *sum += value,
-            None => total.push((name, value)),
+fn pod_stats(snapshot: &Snapshot, containers: &[v1::ContainerStats], time: &Time) -> PodStats {
+    let pod = &snapshot.pod;
+    let container_stats = |stats| {
+        let record = snapshot.observed.containers.iter().find(|container| container.id == id(stats));
+        let image = record.and_then(|record| pod.find_container(&record.name)?.0.image.clone());
+        ContainerStats {
+            name: record.map(|record| record.name.clone()),
+            image: image.unwrap_or_default(),
+            start_time: record.and_then(|record| seconds(record.started_at)),
+            usage: container_usage(stats, time),
         }
+    };
+    let containers: Vec<_> = containers.iter().map(container_stats).collect();
+
+    PodStats {
+        pod_ref: PodReference { name: pod.name().into(), namespace: pod.namespace().into(), uid: pod.uid().into() },
+        start_time: snapshot.status().and_then(|status| status.start_time.clone()),
+        usage: ResourceUsage::sum(time, &containers),
+        containers,
     }
-    with_time(now, total)
 }
 
-fn node(api: &Api, now: Timestamp) -> Value {
+fn container_usage(stats: &v1::ContainerStats, time: &Time) -> ResourceUsage {
+    let (cpu, memory) = (stats.cpu.unwrap_or_default(), stats.memory.unwrap_or_default());
+    let value = |field: Option<v1::UInt64Value>| field.map(|field| field.value);
+
+    ResourceUsage {
+        cpu: Cpu {
+            time: Some(time.clone()),
+            usage_nano_cores: value(cpu.usage_nano_cores),
+            usage_core_nano_seconds: value(cpu.usage_core_nano_seconds),
+        },
+        memory: Memory {
+            time: Some(time.clone()),
+            available_bytes: None,
+            usage_bytes: value(memory.usage_bytes),
+            working_set_bytes: value(memory.working_set_bytes),
+            rss_bytes: value(memory.rss_bytes),
+        },
+    }
+}
+
+fn node_stats(api: &Api, now: Timestamp, time: Time) -> NodeStats {
+    let busy = busy_ns();
+    let rate = api.usage.node.lock().rate(nanosecond(now), busy);
+    let cpu = Cpu { time: Some(time.clone()), usage_nano_cores: rate, usage_core_nano_seconds: Some(busy) };
+
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let bytes = |name: &str| node::meminfo(&meminfo, name).unwrap_or(0);
     let available = bytes("MemAvailable");
-    let used = bytes("MemTotal").saturating_sub(available);
-    let busy = busy_ns();
-    let rate = api.usage.node.lock().rate(nanosecond(now), busy);
-    let cpu = rate.map(|rate| ("usageNanoCores", rate)).into_iter().chain([("usageCoreNanoSeconds", busy)]).collect();
-    let memory = vec![("availableBytes", available), ("usageBytes", used), ("workingSetBytes", used)];
-    json!({
-        "nodeName": api.context.config.node_name,
-        "cpu": with_time(now, cpu),
-        "memory": with_time(now, memory),
-    })
+    let used = Some(bytes("MemTotal").saturating_sub(available));
+    let memory = Memory {
+        time: Some(time),
+        available_bytes: Some(available),
+        usage_bytes: used,
+        working_set_bytes: used,
+        rss_bytes: None,
+    };
+
+    NodeStats { node_name: api.context.config.node_name.clone(), usage: ResourceUsage { cpu, memory } }
 }
 
 /// Returns the total busy time of all CPUs since boot, in nanoseconds.

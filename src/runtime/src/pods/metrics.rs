@@ -29,9 +29,18 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
 }
 
 impl Pods {
-    /// Returns the metrics of all running HTTP components, grouped by sandbox.
-    pub fn list_metrics(&self) -> Vec<v1::PodSandboxMetrics> {
-        let containers: Vec<_> = self.table.lock().containers.values().cloned().collect();
+    /// Returns the metrics of all running HTTP components, grouped by sandbox. `pod_uids` is a comma-separated filter.
+    pub fn list_metrics(&self, pod_uids: Option<&str>) -> Vec<v1::PodSandboxMetrics> {
+        let containers: Vec<_> = {
+            let table = self.table.lock();
+            match pod_uids {
+                Some(uids) => {
+                    uids.split(',').flat_map(|uid| table.with_uid(uid)).flat_map(|pod| pod.containers.clone()).collect()
+                }
+                None => table.containers.values().cloned().collect(),
+            }
+        };
+
         let mut by_sandbox = BTreeMap::<_, Vec<_>>::new();
         for container in &containers {
             if let Some(metrics) = container_metrics(container, self.now()) {

@@ -24,14 +24,18 @@ const FIELDS: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
 ];
 
+/// Whether the spec has a metric that can be measured without Pods.
+pub(super) fn allow_scale_to_zero(spec: &Value) -> bool {
+    list(spec, "metrics").iter().any(|metric| matches!(text(metric, "type"), "Object" | "External"))
+}
+
 /// Validates the metrics of a spec whose `minReplicas` is `min`.
 pub(super) fn check(spec: &Value, min: Option<i64>, path: &Path, errors: &mut ErrorList) {
     let metrics = list(spec, "metrics");
     for (index, metric) in metrics.iter().enumerate() {
         check_metric(metric, &path.index(index), errors);
     }
-    let allows_scale_to_zero = |metric: &Value| matches!(text(metric, "type"), "Object" | "External");
-    if min == Some(0) && !metrics.iter().any(allows_scale_to_zero) {
+    if min == Some(0) && !allow_scale_to_zero(spec) {
         let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
         errors.push(FieldError::forbidden(path, detail));
     }

@@ -16,7 +16,6 @@ use crate::{
     metadata,
 };
 
-const REPLICAS_MIN: i64 = 1;
 const WINDOW_SECONDS_MAX: i64 = 3600;
 const PERIOD_SECONDS_MAX: i64 = 1800;
 
@@ -88,8 +87,9 @@ fn behavior_defaults(behavior: &mut Value) {
 fn validate(spec: &Value, errors: &mut ErrorList) {
     let path = Path::new("spec");
     let (min, max) = (int(spec, "minReplicas"), int(spec, "maxReplicas").unwrap_or_default());
-    if let Some(min) = min.filter(|min| *min < REPLICAS_MIN) {
-        let detail = format!("must be greater than or equal to {REPLICAS_MIN}");
+    let lowest = i64::from(!metrics::allow_scale_to_zero(spec));
+    if let Some(min) = min.filter(|min| *min < lowest) {
+        let detail = format!("must be greater than or equal to {lowest}");
         errors.push(FieldError::invalid(&path.child("minReplicas"), min, detail));
     }
 
@@ -198,6 +198,21 @@ mod tests {
         assert_eq!(object["spec"]["behavior"]["scaleUp"]["selectPolicy"], "Min");
         assert_eq!(object["spec"]["behavior"]["scaleUp"]["policies"][0]["type"], "Pods");
         assert_eq!(object["spec"]["behavior"]["scaleDown"]["selectPolicy"], "Max");
+    }
+
+    #[test]
+    fn zero_min_replicas_needs_an_object_or_external_metric() {
+        let source = json!({"metric": {"name": "m"}, "target": {"type": "Value", "value": "1"}});
+        let with_external_metric = |min: i64| {
+            errors_for(|spec| {
+                spec["minReplicas"] = min.into();
+                spec["metrics"] = json!([{"type": "External", "external": source}]);
+            })
+        };
+
+        assert!(with_external_metric(0).is_empty());
+        assert_eq!(with_external_metric(-1), ["spec.minReplicas: Invalid value"]);
+        assert!(errors_for(|spec| spec["minReplicas"] = 0.into()).contains(&"spec.metrics: Forbidden".to_owned()));
     }
 
     #[test]
