@@ -1,51 +1,148 @@
-//! `bench api`: create, get and list throughput of the API server over TLS.
+//! `bench api`: creates, gets and lists of ConfigMaps with a service account's token, alternating with kube-apiserver.
 
-use std::time::{Duration, Instant};
+use std::{
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::api::{ListParams, PostParams};
+use serde_json::{Value, json};
 
-use crate::{Arguments, cluster::Cluster, error::BenchError, report::Report};
+use crate::{
+    Arguments,
+    cluster::{Cluster, NAMESPACE, core_path, group_path},
+    error::BenchError,
+    peers::Kubernetes,
+    report::{Report, progress},
+    wrk::{self, Target},
+};
 
-const OBJECTS: usize = 5000;
-const CONCURRENCY: usize = 64;
+/// The number of objects that are read.
+const OBJECTS: usize = 1000;
+const SEQUENTIAL_CREATES: usize = 200;
 const LISTS: usize = 20;
 
-pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
-    let api = cluster.api::<ConfigMap>();
-    let name = |number: usize| format!("object-{number}");
-    let create = |number: usize| {
-        let api = api.clone();
-        async move {
-            let data = [("key".to_owned(), "value".repeat(20))].into();
-            let metadata = kube::api::ObjectMeta { name: Some(name(number)), ..Default::default() };
-            let object = ConfigMap { data: Some(data), metadata, ..Default::default() };
-            let before = Instant::now();
-            api.create(&PostParams::default(), &object).await?;
-            Ok::<Duration, kube::Error>(before.elapsed())
-        }
-    };
+/// Gets the objects in turn. The requests are formatted once, since wrk shares the CPUs with the server.
+const GETS: &str = r#"
+local requests, sent = {}, 0
+function init()
+  for n = 0, objects - 1 do requests[n] = wrk.format("GET", wrk.path .. "/object-" .. n) end
+end
+function request()
+  sent = sent + 1
+  return requests[sent % objects]
+end
+"#;
 
-    let started = Instant::now();
-    let times: Vec<Duration> = stream::iter(0..OBJECTS).map(create).buffer_unordered(CONCURRENCY).try_collect().await?;
-    report.record("API creates", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
-    report.record_latencies("an API create, 64 at once", &times);
-    let get = |number: usize| {
-        let api = api.clone();
-        async move { api.get(&name(number)).await.map(|_| ()) }
-    };
+/// Creates objects whose names have the round and a counter.
+const CREATES: &str = r#"
+local head, tail, sent = nil, nil, 100000000
+function init(args)
+  local object = body:gsub("NAME", "load-" .. args[1] .. "-#########")
+  head, tail = wrk.format("POST", nil, nil, object):match("(.*)#########(.*)")
+end
+function request()
+  sent = sent + 1
+  return head .. sent .. tail
+end
+"#;
 
-    let started = Instant::now();
-    stream::iter(0..OBJECTS).map(get).buffer_unordered(CONCURRENCY).try_collect::<Vec<()>>().await?;
-    report.record("API gets", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
-    let started = Instant::now();
-    for _ in 0..LISTS {
-        api.list(&ListParams::default()).await?;
+/// An API server under test.
+struct Server<'a> {
+    name: String,
+    cluster: &'a Cluster,
+    token: String,
+}
+
+/// An existing cluster is measured alone, since it may be on other hardware than the peer.
+pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
+    let peer = if arguments.use_existing_cluster { None } else { Some(Kubernetes::start(arguments).await?) };
+    let mut servers = vec![Server::prepare("Coracle".to_owned(), cluster).await?];
+    if let Some(peer) = &peer {
+        servers.push(Server::prepare(format!("kube-apiserver {}", peer.version), &peer.cluster).await?);
     }
 
-    report.record(format!("API lists of {OBJECTS} objects"), "1/s", LISTS as f64 / started.elapsed().as_secs_f64());
-    let single: Vec<Duration> = stream::iter(OBJECTS..OBJECTS + 200).then(create).try_collect().await?;
-    report.record_latencies("an API create, one at a time", &single);
+    for Server { name, cluster, .. } in &servers {
+        let list = async |_| cluster.get(&core_path("configmaps")).await;
+        report.record_latencies(format!("API list of {OBJECTS} objects, {name}"), &time_each(LISTS, list).await?);
+        let create =
+            async |number| cluster.create(&core_path("configmaps"), &config_map(&format!("single-{number}"))).await;
+        report.record_latencies(
+            format!("API create, one at a time, {name}"),
+            &time_each(SEQUENTIAL_CREATES, create).await?,
+        );
+    }
+
+    let dir = arguments.temp_dir()?;
+    for (what, script) in [("gets", GETS), ("creates", CREATES)] {
+        progress(&format!("api: {what}"));
+        let targets = servers.iter().map(|server| server.target(dir.path(), script)).collect::<Result<Vec<_>, _>>()?;
+        let results = wrk::compare(&targets, wrk::ROUNDS, arguments.load_seconds).await?;
+
+        for (server, throughput) in servers.iter().zip(&results) {
+            throughput.record(report, &format!("API {what}, {}", server.name));
+        }
+        if let [coracle, peer] = results[..] {
+            report.record(format!("API {what}, Coracle / kube-apiserver"), "", coracle.per_second / peer.per_second);
+        }
+    }
     Ok(())
+}
+
+fn config_map(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"key": "value".repeat(20)}})
+}
+
+async fn time_each(
+    count: usize,
+    request: impl AsyncFn(usize) -> Result<String, BenchError>,
+) -> Result<Vec<Duration>, BenchError> {
+    let mut times = Vec::new();
+    for number in 0..count {
+        let started = Instant::now();
+        request(number).await?;
+        times.push(started.elapsed());
+    }
+    Ok(times)
+}
+
+impl<'a> Server<'a> {
+    /// Lets the default ServiceAccount get and create ConfigMaps, requests its token, and creates the objects to read.
+    async fn prepare(name: String, cluster: &'a Cluster) -> Result<Self, BenchError> {
+        let rbac = "rbac.authorization.k8s.io";
+        let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get", "create"]});
+        let role = json!({"metadata": {"name": "load"}, "rules": [rule]});
+        cluster.create(&group_path(&format!("{rbac}/v1"), "roles"), &role).await?;
+        let binding = json!({
+            "metadata": {"name": "load"},
+            "roleRef": {"apiGroup": rbac, "kind": "Role", "name": "load"},
+            "subjects": [{"kind": "ServiceAccount", "name": "default", "namespace": NAMESPACE}],
+        });
+        cluster.create(&group_path(&format!("{rbac}/v1"), "rolebindings"), &binding).await?;
+
+        let response = cluster.create(&core_path("serviceaccounts/default/token"), &json!({"spec": {}})).await?;
+        let token = serde_json::from_value(serde_json::from_str::<Value>(&response)?["status"]["token"].take())?;
+
+        let create = async |number| {
+            cluster.create(&core_path("configmaps"), &config_map(&format!("object-{number}"))).await.map(drop)
+        };
+        stream::iter(0..OBJECTS).map(create).buffer_unordered(16).try_collect::<()>().await?;
+        Ok(Self { name, cluster, token })
+    }
+
+    fn target(&self, dir: &Path, script: &str) -> Result<Target<'a>, BenchError> {
+        let path = dir.join(format!("{}.lua", self.name));
+        // A JSON string of ASCII characters is also a Lua string.
+        let prelude = format!(
+            "wrk.headers['Authorization'] = {}\nwrk.headers['Content-Type'] = 'application/json'\nlocal objects, body = {OBJECTS}, {}\n",
+            json!(format!("Bearer {}", self.token)),
+            json!(config_map("NAME").to_string()),
+        );
+        fs::write(&path, prelude + script).map_err(BenchError::file(&path))?;
+
+        let url =
+            format!("{}{}", self.cluster.config.cluster_url.to_string().trim_end_matches('/'), core_path("configmaps"));
+        Ok(Target { script: Some(path), ..Target::new(url, &self.cluster.processes) })
+    }
 }

@@ -7,9 +7,9 @@ use std::{io, path::PathBuf};
 pub enum BenchError {
     /// A Kubernetes API request failed.
     #[error("failed to call the Kubernetes API: {0}")]
-    Cluster(#[from] kube::Error),
+    Cluster(Box<kube::Error>),
     /// The kubeconfig is missing or invalid.
-    #[error("failed to load kubeconfig: {0}; pass one with --kubeconfig")]
+    #[error("failed to load kubeconfig: {0}; pass one with --kubeconfig, or start a new cluster with --coracle")]
     Kubeconfig(String),
     /// A CRI call failed.
     #[error("failed to call the container runtime: {0}")]
@@ -22,12 +22,29 @@ pub enum BenchError {
         /// The OS error.
         source: io::Error,
     },
+    /// A child process could not be started.
+    #[error("failed to run {}: {source}; `scripts/setup.sh bench` installs the tools", program.display())]
+    Spawn {
+        /// The binary.
+        program: PathBuf,
+        /// The OS error.
+        source: io::Error,
+    },
+    /// A response or manifest has an unexpected shape.
+    #[error("failed to convert JSON: {0}")]
+    Json(#[from] serde_json::Error),
     /// A step timed out; holds what was awaited and the timeout in seconds.
     #[error("timed out after {1} s waiting for {0}")]
     Timeout(String, u64),
     /// Any other failure.
     #[error("{0}")]
     Other(String),
+}
+
+impl From<kube::Error> for BenchError {
+    fn from(error: kube::Error) -> Self {
+        Self::Cluster(Box::new(error))
+    }
 }
 
 impl From<tonic::Status> for BenchError {
@@ -41,5 +58,20 @@ impl BenchError {
     pub fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }
+    }
+
+    /// Returns a `map_err` adapter for a failure to start `program`.
+    pub fn spawn(program: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
+        let program = program.into();
+        move |source| Self::Spawn { program, source }
+    }
+
+    /// Appends `lines` under a heading, unless there are none.
+    pub fn with_details(self, heading: &str, lines: &[impl AsRef<str>]) -> Self {
+        if lines.is_empty() {
+            return self;
+        }
+        let lines: Vec<&str> = lines.iter().map(AsRef::as_ref).collect();
+        Self::Other(format!("{self}\n{heading}:\n  {}", lines.join("\n  ")))
     }
 }

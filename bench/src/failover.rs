@@ -3,23 +3,19 @@
 //!
 //! At the end, the benchmark counts acknowledged writes that are missing, which must be zero.
 
-use std::{collections::BTreeSet, path::Path, time::Instant};
+use std::{collections::BTreeSet, path::Path, process::Stdio, time::Instant};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
     Api, Client,
     api::{ListParams, PostParams},
-    config::Kubeconfig,
 };
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::{
-    Arguments,
-    cluster::{client, free_address, with_deadline},
-    error::BenchError,
-    report::Report,
-    start::spawn_server,
+    Arguments, cluster::connect, command::spawn_server, deadline::with_deadline, error::BenchError, report::Report,
+    testbed::free_address,
 };
 
 const SERVERS: usize = 3;
@@ -36,7 +32,7 @@ struct Servers<'a> {
 pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     let mut servers = with_deadline("three servers to form a cluster", Servers::start_cluster(arguments)).await?;
     let (mut times, mut acknowledged) = (Vec::new(), Vec::new());
-    for round in 0..arguments.rounds {
+    for round in 0..arguments.rounds() {
         let failover = servers.kill_leader(round, &mut acknowledged);
         times.push(with_deadline("the next write", failover).await?);
     }
@@ -56,7 +52,7 @@ fn configmaps(client: Client) -> Api<ConfigMap> {
 
 impl<'a> Servers<'a> {
     async fn start_cluster(arguments: &'a Arguments) -> Result<Self, BenchError> {
-        let dir = tempfile::tempdir().map_err(BenchError::file("temporary directory"))?;
+        let dir = arguments.temp_dir()?;
         let addresses =
             (0..SERVERS).map(|_| Ok(free_address()?.to_string())).collect::<Result<Vec<_>, BenchError>>()?;
         let mut servers = Self { arguments, dir, addresses, processes: Vec::new() };
@@ -96,11 +92,11 @@ impl<'a> Servers<'a> {
         if let Some(token) = token {
             command.args(["--join", &format!("https://{}", self.addresses[0])]).arg("--token-file").arg(token);
         }
-        spawn_server(command, &self.arguments.coracle).await
+        spawn_server(command, Stdio::null()).await
     }
 
     async fn client(&self, server: usize) -> Result<Client, BenchError> {
-        client(Kubeconfig::read_from(self.data_dir(server).join("admin.kubeconfig"))).await
+        connect(&self.data_dir(server).join("admin.kubeconfig")).await
     }
 
     async fn members(&self, server: usize) -> Result<Vec<Value>, BenchError> {

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{
-    Arguments,
-    error::BenchError,
-    processes::{TICKS_PER_SECOND, usage},
-    report::Report,
-};
+use crate::{Arguments, cluster::Cluster, error::BenchError, report::Report};
 
-/// Long enough to cover several runs of tasks with a ten-second period.
-const WINDOW: Duration = Duration::from_secs(60);
+/// Covers two rounds of probes and Lease renewals.
+const SHORT_PERIOD_SECONDS: u64 = 20;
 
-pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    let before = usage(&arguments.process);
+/// The period over which other benchmarks observe an idle cluster.
+pub fn short_period(arguments: &Arguments) -> Duration {
+    Duration::from_secs(arguments.idle_seconds.min(SHORT_PERIOD_SECONDS))
+}
+
+pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
+    let before = cluster.processes.settled_usage(arguments).await;
     if before.processes == 0 {
         return Err(BenchError::Other(format!(
             "failed to find a process named {:?}; set --process",
@@ -22,12 +22,13 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
     }
 
     let started = Instant::now();
-    tokio::time::sleep(WINDOW).await;
-    let after = usage(&arguments.process);
-    let seconds = started.elapsed().as_secs_f64();
-    report.record("idle: memory of all processes (PSS)", "MB", after.memory as f64 / 1e6);
-    let busy = after.ticks.saturating_sub(before.ticks) as f64 / TICKS_PER_SECOND;
-    report.record("idle: processor", "% of a core", 100.0 * busy / seconds);
-    report.record("idle: written", "bytes/s", after.written.saturating_sub(before.written) as f64 / seconds);
+    tokio::time::sleep(Duration::from_secs(arguments.idle_seconds)).await;
+    let (after, seconds) = (cluster.processes.usage(), started.elapsed().as_secs_f64());
+
+    report.record("idle: memory (PSS)", "MB", after.memory / 1e6);
+    report.record("idle: memory, server and agent", "MB", (after.memory - after.runtime_memory) / 1e6);
+    report.record("idle: memory, runtime", "MB", after.runtime_memory / 1e6);
+    report.record("idle: CPU", "% of a core", 100.0 * (after.cpu - before.cpu) / seconds);
+    report.record("idle: disk writes", "kB/s", (after.written - before.written) / 1e3 / seconds);
     Ok(())
 }

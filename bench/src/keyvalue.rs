@@ -12,7 +12,7 @@ use kube::{
 
 use crate::{
     Arguments,
-    cluster::Cluster,
+    cluster::{self, Cluster},
     error::BenchError,
     load,
     report::{Report, p99},
@@ -45,8 +45,9 @@ struct Samples {
 }
 
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
-    cluster.deploy("writer", &arguments.keyvalue_image, arguments.port, 1).await?;
-    let guest = cluster.expose("writer", arguments.port).await?;
+    cluster.import(&arguments.guest_named("probe-keyvalue"), &arguments.keyvalue_image).await?;
+    let writer = cluster::Workload::new("writer", &arguments.keyvalue_image, arguments.port);
+    let guest = cluster.deploy_with_node_port(&writer, cluster.node_ip().await?).await?;
     load::until_ok(guest, "/get/n").await?;
 
     let api = cluster.api::<ConfigMap>();
@@ -57,8 +58,9 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
         let (mut quiet, mut loaded, mut rate) = (Samples::default(), Samples::default(), 0.0);
         for _ in 0..ROUNDS {
             probe(&api, &mut quiet).await?;
-            let (run, ()) = tokio::try_join!(load::run(guest, path, connections, PHASE), probe(&api, &mut loaded))?;
-            rate += run.per_second * writes_per_request / ROUNDS as f64;
+            let (per_second, ()) =
+                tokio::try_join!(load::run(guest, path, connections, PHASE), probe(&api, &mut loaded))?;
+            rate += per_second * writes_per_request / ROUNDS as f64;
         }
 
         report.record(format!("{name}: guest writes"), "1/s", rate);

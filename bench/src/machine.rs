@@ -14,7 +14,7 @@ pub fn describe() -> Value {
     };
 
     json!({
-        "processor": field(&read("/proc/cpuinfo"), "model name"),
+        "cpu": field(&read("/proc/cpuinfo"), "model name"),
         "cores": std::thread::available_parallelism().map(usize::from).ok(),
         "memory": field(&read("/proc/meminfo"), "MemTotal"),
         "kernel": read("/proc/sys/kernel/osrelease").trim(),

@@ -1,69 +1,149 @@
-//! Memory, CPU time and disk writes of processes, read from `/proc`.
+//! Memory, CPU time, file descriptors and disk writes of processes, read from `/proc`.
 
-use std::{collections::HashMap, fs, path::Path};
+use std::{
+    fmt, fs,
+    time::{Duration, Instant},
+};
+
+use crate::{Arguments, deadline::DEADLINE, report::progress};
+
+/// `USER_HZ`, the unit of CPU time in `/proc`.
+const TICKS_PER_SECOND: f64 = 100.0;
+/// The share of a core below which a cluster counts as idle.
+const IDLE_CPU: f64 = 0.15;
+const IDLE_SAMPLE: Duration = Duration::from_millis(500);
+
+/// A set of processes, which is looked up again for every reading.
+#[derive(Debug, Clone)]
+pub enum Processes {
+    /// These processes and their descendants.
+    Trees(Vec<u32>),
+    /// The processes with this command name.
+    Named(String),
+    /// Every process on this host.
+    All,
+}
 
 /// Combined resource usage of a set of processes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
     /// Proportional set size (PSS) in bytes, which counts shared pages once.
-    pub memory: u64,
-    /// Cumulative CPU time in clock ticks.
-    pub ticks: u64,
+    pub memory: f64,
+    /// The PSS of the Coracle runtime alone.
+    pub runtime_memory: f64,
+    /// Cumulative user and system time in seconds.
+    pub cpu: f64,
+    /// The CPU time of the Coracle runtime alone.
+    pub runtime_cpu: f64,
     /// Cumulative bytes written to disk.
-    pub written: u64,
-    /// Number of processes.
+    pub written: f64,
+    pub descriptors: f64,
     pub processes: usize,
 }
 
-/// `USER_HZ`, the unit of CPU time in `/proc`.
-pub const TICKS_PER_SECOND: f64 = 100.0;
-
-fn fields(text: &str) -> HashMap<&str, u64> {
-    let field = |line: &'_ str| -> Option<(usize, u64)> {
-        let colon = line.find(':')?;
-        Some((colon, line[colon + 1..].split_whitespace().next()?.parse().ok()?))
-    };
-    text.lines().filter_map(|line| field(line).map(|(colon, value)| (&line[..colon], value))).collect()
-}
-
-/// Sums the usage of all processes whose command name is `name`.
-pub fn usage(name: &str) -> Usage {
-    usage_where(|command| command == name)
-}
-
-/// Sums the usage of all processes on this host.
-pub fn usage_of_all() -> Usage {
-    usage_where(|command| !command.is_empty())
-}
-
-fn usage_where(matches: impl Fn(&str) -> bool) -> Usage {
-    let mut total = Usage::default();
-    for entry in fs::read_dir("/proc").into_iter().flatten().filter_map(Result::ok) {
-        if matches(fs::read_to_string(entry.path().join("comm")).unwrap_or_default().trim()) {
-            total.add(&entry.path());
+impl Processes {
+    fn pids(&self) -> Vec<u32> {
+        let entries = fs::read_dir("/proc").into_iter().flatten();
+        let all = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        match self {
+            Self::All => all.collect(),
+            Self::Named(name) => all.filter(|&pid| read(pid, "comm").trim() == name).collect(),
+            Self::Trees(roots) => {
+                let parents: Vec<(u32, u64)> = all.map(|pid| (pid, stat(pid, 4..5))).collect();
+                let (mut pids, mut visited) = (roots.clone(), 0);
+                while let Some(&pid) = pids.get(visited) {
+                    pids.extend(parents.iter().filter(|(_, parent)| *parent == u64::from(pid)).map(|(child, _)| child));
+                    visited += 1;
+                }
+                pids
+            }
         }
     }
-    total
-}
 
-/// Returns the usage of the process with the given PID.
-pub fn usage_of(process: u32) -> Usage {
-    let mut usage = Usage::default();
-    usage.add(&Path::new("/proc").join(process.to_string()));
-    usage
-}
-
-impl Usage {
-    /// Adds the process with the `/proc/PID` directory `process`.
-    fn add(&mut self, process: &Path) {
-        let read = |file: &str| fs::read_to_string(process.join(file)).unwrap_or_default();
-        self.processes += 1;
-        self.memory += fields(&read("smaps_rollup")).get("Pss").copied().unwrap_or_default() * 1024;
-        self.written += fields(&read("io")).get("write_bytes").copied().unwrap_or_default();
-        let stat = read("stat");
-        // The command name, in parentheses, may contain any character.
-        let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-        let ticks = after_name.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<u64>().ok());
-        self.ticks += ticks.sum::<u64>();
+    /// The PID of the Coracle runtime.
+    pub fn runtime(&self) -> Option<u32> {
+        self.pids().into_iter().find(|&pid| is_runtime(pid))
     }
+
+    /// Cumulative CPU time in seconds. Much cheaper than [`Self::usage`], for which the kernel walks the page tables.
+    pub fn cpu(&self) -> f64 {
+        self.pids().into_iter().map(cpu).sum()
+    }
+
+    pub fn usage(&self) -> Usage {
+        let mut total = Usage::default();
+        for pid in self.pids() {
+            let (memory, cpu) = (field(&read(pid, "smaps_rollup"), "Pss:") * 1024.0, cpu(pid));
+            total.processes += 1;
+            total.memory += memory;
+            total.cpu += cpu;
+            total.written += field(&read(pid, "io"), "write_bytes:");
+            total.descriptors += fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count) as f64;
+            if is_runtime(pid) {
+                total.runtime_memory += memory;
+                total.runtime_cpu += cpu;
+            }
+        }
+        total
+    }
+
+    /// Sleeps for `period`, and returns the CPU usage during it as a share of one core.
+    pub async fn cpu_share(&self, period: Duration) -> f64 {
+        let (before, started) = (self.cpu(), Instant::now());
+        tokio::time::sleep(period).await;
+        (self.cpu() - before) / started.elapsed().as_secs_f64()
+    }
+
+    /// Waits for background work to end, but at most for [`DEADLINE`].
+    pub async fn until_idle(&self) {
+        let started = Instant::now();
+        while self.cpu_share(IDLE_SAMPLE).await > IDLE_CPU {
+            if started.elapsed() > DEADLINE {
+                return progress(&format!("the cluster is still busy after {} s; continuing", DEADLINE.as_secs()));
+            }
+        }
+    }
+
+    /// Returns the usage `--settle-seconds` after background work has ended.
+    pub async fn settled_usage(&self, arguments: &Arguments) -> Usage {
+        self.until_idle().await;
+        tokio::time::sleep(Duration::from_secs(arguments.settle_seconds)).await;
+        self.usage()
+    }
+}
+
+/// Lists the PIDs, for attaching a profiler.
+impl fmt::Display for Processes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let describe = |pid| {
+            let name = if is_runtime(pid) { "runtime".to_owned() } else { read(pid, "comm") };
+            format!("{} has PID {pid}", name.trim())
+        };
+        f.write_str(&self.pids().into_iter().map(describe).collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// Returns a file of `/proc/PID`, or an empty string if the process has exited.
+fn read(pid: u32, file: &str) -> String {
+    fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
+}
+
+fn field(text: &str, name: &str) -> f64 {
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or_default()
+}
+
+/// Sums fields of `/proc/PID/stat`, numbered as in proc(5).
+fn stat(pid: u32, fields: std::ops::Range<usize>) -> u64 {
+    let stat = read(pid, "stat");
+    // The second field, the command name in parentheses, may contain any character.
+    let from_third = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace();
+    from_third.skip(fields.start - 3).take(fields.len()).filter_map(|field| field.parse::<u64>().ok()).sum()
+}
+
+fn cpu(pid: u32) -> f64 {
+    stat(pid, 14..16) as f64 / TICKS_PER_SECOND
+}
+
+fn is_runtime(pid: u32) -> bool {
+    read(pid, "cmdline").split('\0').skip(1).take(2).eq(["runtime", "serve"])
 }

@@ -1,6 +1,10 @@
 //! Benchmark results, printed as a table and saved as JSON.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -23,6 +27,7 @@ struct Measurement {
 #[derive(Debug)]
 pub struct Report {
     machine: Value,
+    dir: PathBuf,
     figures: Vec<Measurement>,
 }
 
@@ -40,15 +45,22 @@ fn sorted_milliseconds(times: &[Duration]) -> Vec<f64> {
     sorted
 }
 
+/// Returns the median, or NaN if there are no values.
+pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    let mut sorted: Vec<f64> = values.into_iter().collect();
+    sorted.sort_by(f64::total_cmp);
+    quantile(&sorted, 0.5)
+}
+
 /// Returns the 99th percentile of latency samples, in milliseconds.
 pub fn p99(times: &[Duration]) -> f64 {
     quantile(&sorted_milliseconds(times), 0.99)
 }
 
 impl Report {
-    /// Creates an empty report for the host described by `machine`.
-    pub fn new(machine: Value) -> Self {
-        Self { machine, figures: Vec::new() }
+    /// Creates an empty report for the host described by `machine`, to be saved in `dir`.
+    pub fn new(machine: Value, dir: &Path) -> Self {
+        Self { machine, dir: dir.to_owned(), figures: Vec::new() }
     }
 
     /// Records a single value.
@@ -72,16 +84,25 @@ impl Report {
     /// Prints the table.
     #[expect(clippy::print_stdout, reason = "the table is the command's output")]
     pub fn print(&self) {
+        if self.figures.is_empty() {
+            return;
+        }
+
         let width = self.figures.iter().map(|figure| figure.what.len()).max().unwrap_or_default();
-        println!("{:width$}  {:>12}  {:>10}  {:10}  samples", "figure", "median", "p99", "unit");
+        println!("{:width$}  {:>12}  {:>10}  {:11}  samples", "figure", "median", "p99", "unit");
         for Measurement { what, unit, value, p99, samples } in &self.figures {
             let p99 = p99.map(|p99| format!("{p99:.2}")).unwrap_or_default();
-            println!("{what:width$}  {value:>12.2}  {p99:>10}  {unit:10}  {samples}");
+            println!("{what:width$}  {value:>12.2}  {p99:>10}  {unit:11}  {samples}");
         }
     }
 
-    /// Saves the report in `dir`, named by the time of the run.
-    pub fn save(&self, dir: &Path) -> Result<(), BenchError> {
+    /// Saves the figures so far, in a file that is named by the time of the run.
+    pub fn save(&self) -> Result<(), BenchError> {
+        if self.figures.is_empty() {
+            return Ok(());
+        }
+
+        let dir = &self.dir;
         fs::create_dir_all(dir).map_err(BenchError::file(dir))?;
         let time = self.machine["time"].as_str().unwrap_or("unknown").replace(':', "-");
         let path = dir.join(format!("{time}.json"));
@@ -96,11 +117,6 @@ pub fn progress(text: &str) {
     eprintln!("{text}");
 }
 
-/// Prints the error that aborted the run.
-pub fn print_error(error: &BenchError) {
-    progress(&format!("bench: {error}"));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,7 +124,7 @@ mod tests {
     #[test]
     fn latencies_report_median_and_p99() {
         let times: Vec<Duration> = (1..=101).map(Duration::from_millis).collect();
-        let mut report = Report::new(Value::Null);
+        let mut report = Report::new(Value::Null, Path::new("unused"));
         report.record_latencies("t", &times);
         assert!((report.figures[0].value - 51.0).abs() < 1e-6);
         assert!((report.figures[0].p99.expect("latencies have a p99") - 100.0).abs() < 1e-6);

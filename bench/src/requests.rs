@@ -1,61 +1,55 @@
 //! `bench requests`: throughput through a Service, alternating with the same guest in `wasmtime serve`.
 
-use std::{
-    process::{Child, Command, Stdio},
-    time::Duration,
-};
+use tokio::process::Command;
 
 use crate::{
     Arguments,
-    cluster::{Cluster, free_address},
+    cluster::{Cluster, Workload},
+    command,
     error::BenchError,
     load,
-    report::Report,
+    peers::{self, Daemon},
+    report::{Report, progress},
+    testbed::free_address,
+    wrk::{self, Target},
 };
 
-const CONNECTIONS: usize = 32;
-const DURATION: Duration = Duration::from_secs(5);
-const ROUNDS: usize = 3;
-
-/// The `wasmtime serve` process, killed on drop.
-struct Baseline(Child);
-
-impl Drop for Baseline {
-    fn drop(&mut self) {
-        // It may already have exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+/// Each comparison's name, and the number of requests that an instance serves if that is not the default.
+pub const REUSE_SETTINGS: [(&str, Option<u32>); 2] = [("default settings", None), ("128 per instance", Some(128))];
 
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
-    cluster.deploy("load", &arguments.image, arguments.port, 1).await?;
-    let service = cluster.expose("load", arguments.port).await?;
-    load::until_ok(service, "/").await?;
+    let version = command::output(Command::new(arguments.wasmtime()).arg("--version")).await?;
+    let peer_name = version.split_whitespace().take(2).collect::<Vec<_>>().join(" ");
+    cluster.import(&arguments.guest, &arguments.image).await?;
+    let (dir, node) = (arguments.temp_dir()?, cluster.node_ip().await?);
 
-    let wasmtime = free_address()?;
-    let baseline = Command::new(&arguments.wasmtime)
-        .args(["serve", "-Scli", "--addr", &wasmtime.to_string()])
-        .arg(&arguments.guest)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn();
-    let _baseline = Baseline(baseline.map_err(BenchError::file(&arguments.wasmtime))?);
-    load::until_ok(wasmtime, "/").await?;
+    for (number, (setting, reuse)) in REUSE_SETTINGS.into_iter().enumerate() {
+        progress(&format!("requests: {setting}"));
+        let mut workload = Workload::new(&format!("load-{number}"), &arguments.image, arguments.port);
+        let peer_address = free_address()?;
+        let mut serve = Command::new(arguments.wasmtime());
+        serve.args(["serve", "-Scli", "--addr", &peer_address.to_string()]);
+        if let Some(requests) = reuse {
+            workload = workload.reuse(requests);
+            serve.args(["--max-instance-reuse-count", &requests.to_string()]);
+        }
 
-    let (mut service_rates, mut wasmtime_rates, mut times) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..ROUNDS {
-        let run = load::run(service, "/", CONNECTIONS, DURATION).await?;
-        service_rates.push(run.per_second);
-        times.extend(run.times);
-        wasmtime_rates.push(load::run(wasmtime, "/", CONNECTIONS, DURATION).await?.per_second);
+        let service = cluster.deploy_with_node_port(&workload, node).await?;
+        load::until_ok(service, "/").await?;
+        let mut peer = Daemon::spawn(arguments, dir.path(), "wasmtime", serve.arg(&arguments.guest))?;
+        peer.wait_until(load::until_ok(peer_address, "/")).await?;
+
+        let peer_processes = peers::processes([&peer]);
+        let targets = [(service, &cluster.processes), (peer_address, &peer_processes)]
+            .map(|(address, processes)| Target::new(format!("http://{address}/"), processes));
+        let results = wrk::compare(&targets, wrk::ROUNDS, arguments.load_seconds).await?;
+        results[0].record(report, &format!("requests, {setting}, Coracle"));
+        results[1].record(report, &format!("requests, {setting}, {peer_name}"));
+        report.record(
+            format!("requests, {setting}, Coracle / wasmtime"),
+            "",
+            results[0].per_second / results[1].per_second,
+        );
     }
-
-    service_rates.sort_by(f64::total_cmp);
-    wasmtime_rates.sort_by(f64::total_cmp);
-    report.record("requests through a Service", "1/s", service_rates[ROUNDS / 2]);
-    report.record("the same guest in wasmtime serve", "1/s", wasmtime_rates[ROUNDS / 2]);
-    report.record("ratio", "", service_rates[ROUNDS / 2] / wasmtime_rates[ROUNDS / 2]);
-    report.record_latencies("a request through a Service under load", &times);
     Ok(())
 }

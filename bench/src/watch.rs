@@ -14,7 +14,9 @@ use tokio::{
 
 use crate::{
     Arguments,
-    cluster::{NAMESPACE, with_deadline},
+    cluster::{Cluster, NAMESPACE},
+    command,
+    deadline::{with_deadline, with_timeout},
     error::BenchError,
     load,
     report::Report,
@@ -22,19 +24,20 @@ use crate::{
 
 /// The pause between requests, which leaves the CPU to the rollout.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The first build also compiles the dependencies.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Edits the Rust template in each round so that it responds with another status code.
-pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
+pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
     let dir = tempfile::tempdir().map_err(BenchError::file("a temporary directory"))?;
     let project = dir.path().join("watched");
-    let created = Command::new(&arguments.coracle).arg("new").arg(&project).output().await;
-    created.map_err(BenchError::file(&arguments.coracle))?;
+    command::output(Command::new(&arguments.coracle).arg("new").arg(&project)).await?;
     let file = project.join("src/lib.rs");
     let source = fs::read_to_string(&file).map_err(BenchError::file(&file))?;
 
     let mut command = Command::new(&arguments.coracle);
     command.arg("run").arg(&project).args(["--watch", "--namespace", NAMESPACE]);
-    if let Some(kubeconfig) = &arguments.kubeconfig {
+    if let Some(kubeconfig) = &cluster.kubeconfig {
         command.arg("--kubeconfig").arg(kubeconfig);
     }
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
@@ -49,13 +52,13 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
 
     let mut times = Vec::new();
     // Unassigned codes, each used once, so that no version is cached on the node.
-    for code in (520..600).take(arguments.rounds) {
+    for code in (520..600).take(arguments.rounds()) {
         fs::write(&file, source.replacen("(200, ", &format!("({code}, "), 1)).map_err(BenchError::file(&file))?;
         line_with(&mut stderr, "Finished").await?;
 
         let built = Instant::now();
         let served = async {
-            while load::get(address, "/").await.ok() != Some(code) {
+            while load::get(address, "/").await.ok().map(|response| response.status) != Some(code) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
@@ -81,5 +84,5 @@ async fn line_with(lines: &mut Lines<impl AsyncBufRead + Unpin>, part: &str) -> 
         }
         Err(BenchError::Other("`coracle run` exited".to_owned()))
     };
-    with_deadline(&format!("{part:?} from `coracle run`"), found).await
+    with_timeout(BUILD_TIMEOUT, &format!("{part:?} from `coracle run`"), found).await
 }

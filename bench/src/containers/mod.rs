@@ -1,6 +1,6 @@
 //! `bench containers`: Coracle's Linux runtime compared with containerd (runc and crun) and with bare crun.
 //!
-//! The methodology is described in `docs/performance.md`.
+//! The methodology is described in `docs/benchmarks.md`.
 
 mod bare_crun;
 pub mod images;
@@ -22,15 +22,17 @@ use tokio::runtime::Handle;
 use self::{images::Registry, pod::Pod, runtime::Runtime};
 use crate::{
     Arguments,
-    cluster::with_deadline,
+    deadline::{with_deadline, with_timeout},
     error::BenchError,
-    processes,
+    processes::Processes,
     report::{Report, progress},
 };
 
 /// Number of Pods created or deleted concurrently.
 const CONCURRENCY: usize = 16;
 const PULLS: usize = 3;
+/// An operation may start or delete all Pods.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Benchmarks every runtime.
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
@@ -55,7 +57,7 @@ fn hide_unified_cgroups() -> rustix::io::Result<()> {
 }
 
 async fn measure_all(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    let dir = tempfile::tempdir_in(&arguments.store_dir).map_err(BenchError::file(&arguments.store_dir))?;
+    let dir = arguments.temp_dir()?;
     progress("containers: preparing images");
     let registry = Registry::start().await?;
     for name in ["coracle", "containerd with runc", "containerd with crun"] {
@@ -65,7 +67,7 @@ async fn measure_all(arguments: &Arguments, report: &mut Report) -> Result<(), B
         runtime.shut_down().await?;
         outcome?;
     }
-    bare_crun::measure(arguments.rounds, dir.path(), &registry, report).await
+    bare_crun::measure(arguments.rounds(), dir.path(), &registry, report).await
 }
 
 async fn measure_runtime(
@@ -79,9 +81,9 @@ async fn measure_runtime(
     // Warm up, since the first Pod starts with cold caches.
     Pod::start(runtime, registry).await?.delete(runtime).await?;
 
-    progress(&format!("{name}: sequential pods"));
+    progress(&format!("{name}: sequential Pods"));
     let (mut starts, mut execs, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..arguments.rounds {
+    for _ in 0..arguments.rounds() {
         let (pod, elapsed) = timed(Pod::start(runtime, registry)).await?;
         starts.push(elapsed);
         execs.push(timed(pod.exec(runtime)).await?.1);
@@ -93,20 +95,20 @@ async fn measure_runtime(
     report.record_latencies(format!("{name}: deletion"), &deletes);
 
     let count = arguments.containers;
-    progress(&format!("{name}: {count} pods"));
-    let before = processes::usage_of_all();
+    progress(&format!("{name}: {count} Pods"));
+    let before = Processes::All.usage();
     let starting = stream::iter(0..count).map(|_| Pod::start(runtime, registry)).buffer_unordered(CONCURRENCY);
     let (pods, elapsed) = timed(starting.try_collect::<Vec<_>>()).await?;
-    report.record(format!("{name}: {count} pods to running"), "s", elapsed.as_secs_f64());
+    report.record(format!("{name}: {count} Pods to running"), "s", elapsed.as_secs_f64());
 
-    let grown = processes::usage_of_all().memory.saturating_sub(before.memory) as f64;
-    report.record(format!("{name}: memory a pod"), "kB", grown / 1e3 / count as f64);
-    let shims = processes::usage(runtime.shim);
-    let per_shim = shims.memory as f64 / 1e3 / shims.processes.max(1) as f64;
-    report.record(format!("{name}: of that {}", runtime.shim), "kB", per_shim);
+    let grown = Processes::All.usage().memory - before.memory;
+    report.record(format!("{name}: memory per Pod"), "kB", grown / 1e3 / count as f64);
+    let shims = Processes::Named(runtime.shim.to_owned()).usage();
+    let per_shim = shims.memory / 1e3 / shims.processes.max(1) as f64;
+    report.record(format!("{name}: memory per {}", runtime.shim), "kB", per_shim);
     let deletions = stream::iter(pods).map(|pod| pod.delete(runtime)).buffer_unordered(CONCURRENCY);
     let ((), elapsed) = timed(deletions.try_collect()).await?;
-    report.record(format!("{name}: {count} pods to nothing"), "s", elapsed.as_secs_f64());
+    report.record(format!("{name}: deleting {count} Pods"), "s", elapsed.as_secs_f64());
 
     progress(&format!("{name}: pulling"));
     let mut times = Vec::new();
@@ -123,6 +125,6 @@ async fn measure_runtime(
 
 async fn timed<T>(work: impl Future<Output = Result<T, BenchError>>) -> Result<(T, Duration), BenchError> {
     let started = Instant::now();
-    let output = with_deadline("a runtime operation", work).await?;
+    let output = with_timeout(OPERATION_TIMEOUT, "a runtime operation", work).await?;
     Ok((output, started.elapsed()))
 }

@@ -2,22 +2,19 @@
 
 use std::{fs, net::SocketAddr, num::NonZeroUsize, path::Path, process::Stdio, thread};
 
-use k8s_openapi::api::{core::v1::Pod, networking::v1::Ingress};
-use kube::api::{ListParams, PostParams};
+use nemesis::machines::namespaces::Network;
 use serde_json::json;
 use tokio::process::{Child, Command};
 
-use super::{
-    testbed::{NODE_IP, Testbed},
-    wrk,
-};
 use crate::{
     Arguments,
-    cluster::{Cluster, from_json},
+    cluster::{Cluster, Workload, group_path},
+    command::terminate,
     error::BenchError,
     load,
     report::Report,
-    start::terminate,
+    testbed::NODE_IP,
+    wrk::{self, Target, Throughput},
 };
 
 const APP: &str = "ingress";
@@ -25,16 +22,24 @@ const REPLICAS: usize = 2;
 const NGINX_PORT: u16 = 8000;
 const ROUNDS: usize = 5;
 const ROUND_SECONDS: u64 = 5;
-const WARM_UP_SECONDS: u64 = 1;
+const CONNECTIONS: u32 = 64;
 
-pub async fn measure(arguments: &Arguments, testbed: &Testbed, report: &mut Report) -> Result<(), BenchError> {
-    let pods = deploy(arguments, &testbed.cluster).await?;
+/// The requests come from the namespace `outside`.
+pub async fn measure(
+    arguments: &Arguments,
+    cluster: &Cluster,
+    outside: &Network,
+    report: &mut Report,
+) -> Result<(), BenchError> {
+    let pods = deploy(arguments, cluster).await?;
 
-    let mut nginx = start_nginx(&arguments.nginx, testbed.dir(), &pods)?;
-    let rates = compare(testbed, [(NODE_IP, 80).into(), (NODE_IP, NGINX_PORT).into()]).await;
+    let dir = arguments.temp_dir()?;
+    let mut nginx = start_nginx(&arguments.nginx, dir.path(), &pods)?;
+    let results = compare(cluster, outside, [(NODE_IP, 80).into(), (NODE_IP, NGINX_PORT).into()]).await;
     terminate(&mut nginx).await?;
 
-    let [built_in, baseline] = rates?;
+    let results = results?;
+    let (built_in, baseline) = (results[0].per_second, results[1].per_second);
     report.record("requests through the built-in ingress", "1/s", built_in);
     report.record("requests through nginx", "1/s", baseline);
     report.record("ingress / nginx", "", built_in / baseline);
@@ -42,40 +47,36 @@ pub async fn measure(arguments: &Arguments, testbed: &Testbed, report: &mut Repo
 }
 
 /// Starts the Pods behind an Ingress, and returns their addresses.
-async fn deploy(arguments: &Arguments, cluster: &Cluster) -> Result<Vec<String>, BenchError> {
-    cluster.deploy(APP, &arguments.image, arguments.port, REPLICAS).await?;
-    cluster.expose(APP, arguments.port).await?;
+async fn deploy(arguments: &Arguments, cluster: &Cluster) -> Result<Vec<SocketAddr>, BenchError> {
+    cluster.import(&arguments.guest, &arguments.image).await?;
+    cluster.deploy_with_cluster_ip(&Workload::new(APP, &arguments.image, arguments.port).replicas(REPLICAS)).await?;
     let backend = json!({"service": {"name": APP, "port": {"number": arguments.port}}});
     let rule = json!({"http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}});
-    let ingress = from_json(json!({"metadata": {"name": APP}, "spec": {"rules": [rule]}}))?;
-    cluster.api::<Ingress>().create(&PostParams::default(), &ingress).await?;
-    cluster.ready(APP, REPLICAS).await?;
+    let ingress = json!({"metadata": {"name": APP}, "spec": {"rules": [rule]}});
+    cluster.create(&group_path("networking.k8s.io/v1", "ingresses"), &ingress).await?;
 
-    let pods = cluster.api::<Pod>().list(&ListParams::default().labels(&format!("app={APP}"))).await?;
-    Ok(pods.into_iter().filter_map(|pod| Some(format!("{}:{}", pod.status?.pod_ip?, arguments.port))).collect())
+    cluster.ready(APP, REPLICAS).await?.iter().map(|pod| Ok(SocketAddr::new(pod.ip()?, arguments.port))).collect()
 }
 
-/// Returns the median rate of each target.
-async fn compare(testbed: &Testbed, targets: [SocketAddr; 2]) -> Result<[f64; 2], BenchError> {
-    for target in targets {
-        load::until_ok(target, "/").await?;
-        wrk::run(&testbed.client, target, WARM_UP_SECONDS).await?;
+async fn compare(
+    cluster: &Cluster,
+    outside: &Network,
+    proxies: [SocketAddr; 2],
+) -> Result<Vec<Throughput>, BenchError> {
+    for proxy in proxies {
+        load::until_ok(proxy, "/").await?;
     }
 
-    let mut rates = [Vec::new(), Vec::new()];
-    for _ in 0..ROUNDS {
-        for (target, rates) in targets.into_iter().zip(&mut rates) {
-            rates.push(wrk::run(&testbed.client, target, ROUND_SECONDS).await?);
-        }
-    }
-    Ok(rates.map(|mut rates| {
-        rates.sort_by(f64::total_cmp);
-        rates[ROUNDS / 2]
-    }))
+    let targets = proxies.map(|proxy| Target {
+        connections: CONNECTIONS,
+        client_network: Some(outside),
+        ..Target::new(format!("http://{proxy}/"), &cluster.processes)
+    });
+    wrk::compare(&targets, ROUNDS, ROUND_SECONDS).await
 }
 
 /// nginx gets one worker per core and the same forwarded headers. It logs nothing, and never closes a busy keep-alive connection.
-fn start_nginx(binary: &Path, dir: &Path, pods: &[String]) -> Result<Child, BenchError> {
+fn start_nginx(binary: &Path, dir: &Path, pods: &[SocketAddr]) -> Result<Child, BenchError> {
     let workers = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let servers: String = pods.iter().map(|pod| format!("server {pod}; ")).collect();
     let temp_paths =
@@ -106,5 +107,5 @@ fn start_nginx(binary: &Path, dir: &Path, pods: &[String]) -> Result<Child, Benc
 
     let mut command = Command::new(binary);
     command.args(["-e", "stderr", "-p"]).arg(dir).arg("-c").arg(&path).stdin(Stdio::null());
-    command.spawn().map_err(BenchError::file(binary))
+    command.spawn().map_err(BenchError::spawn(binary))
 }

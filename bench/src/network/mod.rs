@@ -4,29 +4,27 @@ mod baseline;
 mod ingress;
 mod services;
 mod tcp;
-mod testbed;
-mod wrk;
 
-use std::thread;
+use crate::{
+    Arguments,
+    cluster::Cluster,
+    containers::images::Registry,
+    error::BenchError,
+    report::Report,
+    testbed::{Role, with_testbed},
+};
 
-use crate::{Arguments, error::BenchError, report::Report};
-use testbed::Testbed;
-
-/// Runs on a thread of its own, because the thread moves into the node's network namespace.
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    let run = || {
-        let client = testbed::enter_node_namespace()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(BenchError::file("the async runtime"))?.block_on(async {
-            let testbed = Testbed::start(arguments, client).await?;
-            let result = measure_all(arguments, &testbed, report).await;
-            result.and(testbed.stop().await)
-        })
-    };
-    thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-}
+    with_testbed(arguments, async |testbed| {
+        let outside = testbed.outside.as_ref();
+        let outside =
+            outside.ok_or_else(|| BenchError::Other("this benchmark needs root and the kernel datapath".to_owned()))?;
+        let registry = Registry::start().await?;
 
-async fn measure_all(arguments: &Arguments, testbed: &Testbed, report: &mut Report) -> Result<(), BenchError> {
-    ingress::measure(arguments, testbed, report).await?;
-    services::measure(testbed, report).await
+        let work = async |cluster: &Cluster| {
+            ingress::measure(arguments, cluster, outside, report).await?;
+            services::measure(cluster, &registry.busybox(), report).await
+        };
+        testbed.run(Role::Up, &["--insecure-registry", &registry.host], work).await
+    })
 }

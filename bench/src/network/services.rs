@@ -19,12 +19,12 @@ use serde_json::json;
 use super::{
     baseline::Baseline,
     tcp::{self, Server},
-    testbed::Testbed,
 };
 use crate::{
-    cluster::{Cluster, DEADLINE, from_json},
+    cluster::{Cluster, from_json},
+    deadline::DEADLINE,
     error::BenchError,
-    report::{Report, progress},
+    report::{Report, median, progress},
 };
 
 const SERVICES: usize = 5_000;
@@ -43,11 +43,11 @@ const PROBE_INTERVAL: Duration = Duration::from_micros(200);
 
 type Load = fn(SocketAddr, Duration) -> io::Result<f64>;
 
-pub async fn measure(testbed: &Testbed, report: &mut Report) -> Result<(), BenchError> {
-    let cluster = &testbed.cluster;
-    let (client, _) = start_pod(testbed, "client").await?;
-    let (server, server_ip) = start_pod(testbed, "server").await?;
-    let (client, baseline) = (Arc::new(client), Baseline::new(SERVER_PORTS[0])?);
+/// The entrypoint of the Linux `image` sleeps.
+pub async fn measure(cluster: &Cluster, image: &str, report: &mut Report) -> Result<(), BenchError> {
+    let (client, _) = start_pod(cluster, image, "client").await?;
+    let (server, server_ip) = start_pod(cluster, image, "server").await?;
+    let (client, baseline) = (Arc::new(client), Baseline::new(SERVER_PORTS[0]).await?);
     let servers = [(&server, 0), (&server, 1), (&baseline.server, 0)]
         .map(|(network, id)| Server::start(network, SERVER_PORTS[usize::from(id)], id));
     let _servers = servers.into_iter().collect::<io::Result<Vec<_>>>().map_err(failed("start the servers"))?;
@@ -90,24 +90,21 @@ fn compare(load: Load, paths: [(&Network, SocketAddr); 2]) -> io::Result<[f64; 2
             results.push(tcp::inside(client, || load(target, ROUND))?);
         }
     }
-    Ok(results.map(|mut results| {
-        results.sort_by(f64::total_cmp);
-        results[ROUNDS / 2]
-    }))
+    Ok(results.map(median))
 }
 
 /// Starts a Pod that only sleeps, and returns its network namespace and IP.
-async fn start_pod(testbed: &Testbed, name: &str) -> Result<(Network, IpAddr), BenchError> {
+async fn start_pod(cluster: &Cluster, image: &str, name: &str) -> Result<(Network, IpAddr), BenchError> {
     // The variable identifies the Pod's process.
-    let marker = testbed.dir().join(name).display().to_string();
-    let container = json!({"name": "c", "image": testbed.linux_image, "env": [{"name": "MARKER", "value": marker}]});
+    let marker = format!("bench-{}-{name}", std::process::id());
+    let container = json!({"name": "c", "image": image, "env": [{"name": "MARKER", "value": marker}]});
     let pod = from_json(json!({
         "metadata": {"name": name, "labels": {"app": name}},
         "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]},
     }))?;
-    let pods = testbed.cluster.api::<Pod>();
+    let pods = cluster.api::<Pod>();
     pods.create(&PostParams::default(), &pod).await?;
-    testbed.cluster.ready(name, 1).await?;
+    cluster.ready(name, 1).await?;
 
     let has_marker = |pid: &u32| {
         let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();

@@ -33,7 +33,7 @@ use tonic::{
 use tower::service_fn;
 
 use super::members::Members;
-use crate::{cluster::with_deadline, error::BenchError};
+use crate::{deadline::with_deadline, error::BenchError};
 
 const CONNECTIONS: usize = 8;
 const VALUE_BYTES: usize = 1 << 10;

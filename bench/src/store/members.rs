@@ -12,13 +12,13 @@ use tokio::{
     process::{Child, Command},
 };
 
-use super::certificates::{self, Certificates};
 use crate::{
     Arguments,
-    cluster::free_address,
+    certificates::{self, Certificates},
+    command::spawn_server,
     error::BenchError,
-    processes::{self, Usage},
-    start::spawn_server,
+    processes::{Processes, Usage},
+    testbed::free_address,
 };
 
 /// The running members of one cluster, killed on drop.
@@ -31,7 +31,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Starts a cluster of `name`, which is `ours` or `etcd`.
+    /// Starts a cluster of `name`, which is `coracle` or `etcd`.
     pub async fn start(
         name: &str,
         arguments: &Arguments,
@@ -39,25 +39,18 @@ impl Members {
         certs: &Certificates,
     ) -> Result<Self, BenchError> {
         match (name, arguments.members) {
-            ("ours", 1) => {
+            ("coracle", 1) => {
                 let (process, port) = start_standalone(dir).await?;
                 Ok(Self { processes: vec![process], ports: vec![port], client: certs.client()? })
             }
-            ("ours", count) => start_servers(arguments, dir, count).await,
+            ("coracle", count) => start_servers(arguments, dir, count).await,
             (_, count) => start_etcd(arguments, dir, count, certs),
         }
     }
 
     /// Sums the memory, CPU time and disk writes of all members.
     pub fn usage(&self) -> Usage {
-        let mut total = Usage::default();
-        for process in self.processes.iter().filter_map(Child::id) {
-            let usage = processes::usage_of(process);
-            total.memory += usage.memory;
-            total.ticks += usage.ticks;
-            total.written += usage.written;
-        }
-        total
+        Processes::Trees(self.processes.iter().filter_map(Child::id).collect()).usage()
     }
 }
 
@@ -65,7 +58,7 @@ impl Members {
 async fn start_standalone(dir: &Path) -> Result<(Child, u16), BenchError> {
     let binary = std::env::current_exe().map_err(BenchError::file("current executable"))?;
     let mut command = Command::new(&binary);
-    command.arg("store-door").arg("--store-folder").arg(dir).stdout(Stdio::piped()).kill_on_drop(true);
+    command.arg("store-server").arg("--work-dir").arg(dir).stdout(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(BenchError::file(&binary))?;
     let output =
         child.stdout.take().ok_or_else(|| BenchError::Other("failed to capture the store's stdout".to_owned()))?;
@@ -76,13 +69,13 @@ async fn start_standalone(dir: &Path) -> Result<(Child, u16), BenchError> {
 
 /// Starts full Coracle servers: the first creates the cluster and the others join with a token.
 async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Result<Members, BenchError> {
-    let data_dir = |server: usize| dir.join(format!("ours-{server}"));
+    let data_dir = |server: usize| dir.join(format!("coracle-{server}"));
     let token = dir.join("token");
     let (mut processes, mut ports, mut first) = (Vec::new(), Vec::new(), String::new());
     for server in 0..count {
         let (api, etcd_address) = (free_address()?, free_address()?);
         let mut command = Command::new(&arguments.coracle);
-        command.args(["server", "--server-name", &format!("ours-{server}"), "--listen", &api.to_string()]);
+        command.args(["server", "--server-name", &format!("coracle-{server}"), "--listen", &api.to_string()]);
         command.args(["--etcd-listen", &etcd_address.to_string(), "--data-dir"]).arg(data_dir(server));
         if server == 0 {
             first = format!("https://{api}");
@@ -90,7 +83,7 @@ async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Resul
             command.args(["--join", &first]).arg("--token-file").arg(&token);
         }
 
-        processes.push(spawn_server(command, &arguments.coracle).await?);
+        processes.push(spawn_server(command, Stdio::null()).await?);
         ports.push(etcd_address.port());
 
         if server == 0 {

@@ -1,8 +1,7 @@
 //! `bench store`: Coracle's store compared with etcd.
 //!
-//! The methodology is described in `docs/performance.md`.
+//! The methodology is described in `docs/benchmarks.md`.
 
-mod certificates;
 mod client;
 mod members;
 mod server;
@@ -11,15 +10,14 @@ use std::time::Duration;
 
 pub use self::server::serve;
 use self::{
-    certificates::Certificates,
     client::{StoreClient, Workload, WorkloadResult},
     members::Members,
 };
 use crate::{
     Arguments,
-    cluster::with_deadline,
+    certificates::Certificates,
+    deadline::with_deadline,
     error::BenchError,
-    processes::TICKS_PER_SECOND,
     report::{Report, progress},
 };
 
@@ -27,11 +25,11 @@ const WATCHERS: usize = 1000;
 
 /// Benchmarks Coracle's store, then etcd.
 pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    let dir = tempfile::tempdir_in(&arguments.store_dir).map_err(BenchError::file(&arguments.store_dir))?;
+    let dir = arguments.temp_dir()?;
     let certificates = Certificates::new()?;
     certificates.write(dir.path())?;
 
-    for name in ["ours", "etcd"] {
+    for name in ["coracle", "etcd"] {
         let starting = Members::start(name, arguments, dir.path(), &certificates);
         let members = with_deadline(&format!("{name} to start"), starting).await?;
         let store = with_deadline(&format!("a response from {name}"), StoreClient::connect(&members)).await?;
@@ -56,11 +54,11 @@ async fn measure_store(
         let result = store.load(Workload::Put, clients, duration).await?;
         let after = members.usage();
         record_result(report, name, "put", clients, &result);
-        let busy = (after.ticks - before.ticks) as f64 / TICKS_PER_SECOND / result.times.len() as f64;
-        report.record(format!("{name}: processor time for a put, {clients} clients"), "µs", busy * 1e6);
+        let busy = (after.cpu - before.cpu) / result.times.len() as f64;
+        report.record(format!("{name}: CPU per put, {clients} clients"), "µs", busy * 1e6);
         if clients == 32 {
-            let written = (after.written - before.written) as f64 / result.times.len() as f64;
-            report.record(format!("{name}: written for a put of 1 KiB"), "bytes", written);
+            let written = (after.written - before.written) / result.times.len() as f64;
+            report.record(format!("{name}: written per put of 1 KiB"), "bytes", written);
         }
     }
 
@@ -80,7 +78,7 @@ async fn measure_store(
     progress(&format!("{name}: watchers"));
     report
         .record_latencies(format!("{name}: put to the last of {WATCHERS} watchers"), &store.watch(WATCHERS, 50).await?);
-    report.record(format!("{name}: memory after all"), "MiB", mebibytes(members.usage().memory));
+    report.record(format!("{name}: memory after all workloads"), "MiB", mebibytes(members.usage().memory));
     Ok(())
 }
 
@@ -90,6 +88,6 @@ fn record_result(report: &mut Report, name: &str, what: &str, clients: usize, re
     report.record_latencies(format!("{name}: a {what}, {clients} clients"), &result.times);
 }
 
-fn mebibytes(bytes: u64) -> f64 {
-    bytes as f64 / f64::from(1 << 20)
+fn mebibytes(bytes: f64) -> f64 {
+    bytes / f64::from(1 << 20)
 }

@@ -15,7 +15,7 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
     let other = |error: &dyn std::error::Error| BenchError::Other(error.to_string());
     let read = |name: &str| fs::read_to_string(dir.join(name)).map_err(BenchError::file(dir.join(name)));
     let tls = etcd::server_config(&read("cert")?, &read("key")?, &read("ca")?).map_err(|error| other(&error))?;
-    let server = Server { name: "ours".to_owned(), ..Server::default() };
+    let server = Server { name: "coracle".to_owned(), ..Server::default() };
     let options = Options {
         id: 1,
         cluster: "bench".to_owned(),
@@ -24,11 +24,11 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
         bootstrap: true,
         guard: GuardOptions::default(),
     };
-    let store = RaftStore::open(&dir.join("ours"), options).await.map_err(|error| other(&error))?;
+    let store = RaftStore::open(&dir.join("coracle"), options).await.map_err(|error| other(&error))?;
     let listener = TcpListener::bind("127.0.0.1:0").await.map_err(BenchError::file("127.0.0.1"))?;
     let port = listener.local_addr().map_err(BenchError::file("127.0.0.1"))?.port();
 
-    let standing = {
+    let status = {
         let store = store.clone();
         move || {
             let progress = store.progress();
@@ -36,7 +36,7 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
             MemberStatus { cluster: 1, id, leader: id, term, index, applied }
         }
     };
-    let members = Arc::new(SingleMember::new("ours", &format!("https://127.0.0.1:{port}"), standing));
+    let members = Arc::new(SingleMember::new("coracle", &format!("https://127.0.0.1:{port}"), status));
     let (keyspace, tasks) = (store.keyspace().clone(), Tasks::new());
     let service = EtcdServer::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), &[], tasks.clone());
     println!("{port}");

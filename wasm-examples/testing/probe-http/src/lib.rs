@@ -89,6 +89,12 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
                 Err(error) => (502, error.to_string().into_bytes()),
             },
             "fetch" => fetch(rest),
+            // Repeats a fetch, and returns the first failure.
+            "fetch-times" => {
+                let (times, target) = rest.split_once('/').unwrap_or_default();
+                let mut responses = (0..times.parse().unwrap_or(1)).map(|_| fetch(target));
+                responses.find(|(status, _)| *status != 200).unwrap_or((200, b"fetched\n".to_vec()))
+            }
             "headers" => {
                 let headers = request.headers().entries();
                 let lines = headers.iter().map(|(name, value)| format!("{name}: {}\n", String::from_utf8_lossy(value)));

@@ -1,4 +1,4 @@
-//! A throwaway CA and certificate, so that both stores and the client use the same TLS setup.
+//! A throwaway CA and certificate, for the stores under test and for kube-apiserver.
 
 use std::{fs, path::Path};
 

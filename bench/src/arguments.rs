@@ -1,0 +1,232 @@
+//! The command line.
+
+use std::{fmt, ops::RangeInclusive, path::PathBuf};
+
+use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum, builder::RangedU64ValueParser, parser::ValueSource};
+use tempfile::TempDir;
+
+use crate::{components::MAX_COMPONENTS, error::BenchError};
+
+/// A benchmark. The variant names are the command-line values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Benchmark {
+    /// Size of the stripped binary
+    Size,
+    /// Memory, CPU and disk writes of an idle cluster
+    Idle,
+    /// Time from applying a Deployment and a Service to the first 200 through the Service
+    FirstAnswer,
+    /// Time from a Wasm guest's crash to its next 200
+    Crash,
+    /// Time for many Pods to become Ready, and the cost of each
+    Pods,
+    /// A full node: many Pods with readiness probes, in many Services
+    Density,
+    /// Memory and first-request latency of many different components on one node
+    Components,
+    /// Requests per second through a Service, compared with `wasmtime serve`
+    Requests,
+    /// Calls per second between two Wasm Pods, through memory and over TCP
+    Calls,
+    /// Time from connecting to a Service with zero replicas to its response
+    ScaleFromZero,
+    /// API creates, gets and lists per second, compared with kube-apiserver
+    Api,
+    /// Pods scheduled per second on simulated nodes, compared with kube-scheduler
+    Scheduling,
+    /// Time, memory and API latency of a control plane with many simulated nodes and Pods
+    ControlPlane,
+    /// Time from the end of a Rust build under `coracle run --watch` to the new version's first response
+    Watch,
+    /// API latency while a guest writes to the key-value store as fast as it can
+    Keyvalue,
+    /// Time from `coracle up` on an empty data directory to a Ready node
+    Start,
+    /// Time from killing the leader of three servers to the next acknowledged write
+    Failover,
+    /// The store through its etcd API, compared with etcd
+    Store,
+    /// Linux containers through CRI, compared with containerd and crun
+    Containers,
+    /// Services and the ingress proxy, compared with plain DNAT and with nginx
+    Network,
+    /// Plots the newest result of `pods` that has several Pod counts
+    Plot,
+    /// Internal: runs the store and its etcd endpoint as the child process of `store`
+    #[value(alias = "store-door", hide = true)]
+    StoreServer,
+}
+
+impl fmt::Display for Benchmark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
+    }
+}
+
+/// The datapath of the clusters that `bench` starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Datapath {
+    /// In new network namespaces; needs root
+    Kernel,
+    /// On the host's loopback interface
+    Userspace,
+}
+
+/// Benchmark Coracle. docs/benchmarks.md describes the methods
+#[derive(Debug, Parser)]
+#[command(name = "bench", version)]
+pub struct Arguments {
+    /// Benchmarks to run, in order
+    #[arg(required = true)]
+    pub benchmarks: Vec<Benchmark>,
+    /// Binary under test. With this flag and without --kubeconfig, every benchmark starts a cluster of its own
+    #[arg(long, default_value = "coracle", value_name = "FILE")]
+    pub coracle: PathBuf,
+    /// Kubeconfig of an existing cluster to measure. Without --coracle, defaults to $KUBECONFIG or ~/.kube/config
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Whether the benchmarks that can measure an existing cluster do so.
+    #[arg(skip)]
+    pub use_existing_cluster: bool,
+    /// Datapath of new clusters. Defaults to kernel as root, and to userspace otherwise
+    #[arg(long)]
+    pub datapath: Option<Datapath>,
+    /// Directory for temporary data; selects the disk under test
+    #[arg(long, alias = "store-folder", default_value = "/var/tmp", value_name = "DIR")]
+    pub work_dir: PathBuf,
+    /// Directory in which to keep the logs of clusters and peers
+    #[arg(long, value_name = "DIR")]
+    pub log_dir: Option<PathBuf>,
+    /// Directory for result files
+    #[arg(long, default_value = "bench/results", value_name = "DIR")]
+    pub results: PathBuf,
+    /// Output of `plot`
+    #[arg(long, default_value = "docs/pods.svg", value_name = "FILE")]
+    pub plot: PathBuf,
+
+    /// Number of samples per latency measurement. Defaults to 100 for `first-answer` and `density`, and otherwise to 20
+    #[arg(long, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
+    rounds: Option<usize>,
+    /// Pod counts for `pods`
+    #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', value_name = "COUNT,...", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
+    pub pods: Vec<usize>,
+    /// Number of Pods for `density`, ten per Service
+    #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
+    pub density_pods: usize,
+    /// Number of components for `components`
+    #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = count(1..=MAX_COMPONENTS), help_heading = "Sizes")]
+    pub components: usize,
+    /// Number of simulated nodes for `scheduling` and `control-plane`
+    #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = count(1..=4000), help_heading = "Sizes")]
+    pub nodes: usize,
+    /// Number of Pods for `scheduling`
+    #[arg(long, default_value_t = 5000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
+    pub scheduling_pods: usize,
+    /// Number of Pods for `control-plane`; at most 110 per node
+    #[arg(long, default_value_t = 100_000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
+    pub control_plane_pods: usize,
+    /// Number of Pods for `containers`
+    #[arg(long, default_value_t = 200, value_name = "COUNT", help_heading = "Sizes")]
+    pub containers: usize,
+    /// Number of members in each cluster that `store` starts
+    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = count(1..=7), help_heading = "Sizes")]
+    pub members: usize,
+    /// Duration of each `store` workload
+    #[arg(long, default_value_t = 10, value_name = "SECONDS", help_heading = "Sizes")]
+    pub store_seconds: u64,
+    /// Duration of each round of load in `api`, `requests` and `calls`
+    #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
+    pub load_seconds: u64,
+    /// Period over which `idle` measures. `density` and `control-plane` use at most 20 s
+    #[arg(long, default_value_t = 120, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Sizes")]
+    pub idle_seconds: u64,
+    /// Time between a cluster becoming idle and the reading of its memory
+    #[arg(long, default_value_t = 5, value_name = "SECONDS", help_heading = "Sizes")]
+    pub settle_seconds: u64,
+
+    /// The `hello-http` component. The other guests are in the same directory
+    #[arg(
+        long,
+        default_value = "wasm-examples/target/guests/hello-http.wasm",
+        value_name = "FILE",
+        help_heading = "Guests"
+    )]
+    pub guest: PathBuf,
+    /// Image of a `wasi:http` guest. An existing cluster must have these images; a new one imports the guests under their names
+    #[arg(long, default_value = "coracle.local/hello-http:v1", value_name = "REFERENCE", help_heading = "Guests")]
+    pub image: String,
+    /// Image of the `probe-http` guest, for `crash` and `calls`
+    #[arg(long, default_value = "coracle.local/probe-http:v1", value_name = "REFERENCE", help_heading = "Guests")]
+    pub crashing_image: String,
+    /// Image of a Wasm command that serves HTTP and traps on a request for /trap
+    #[arg(long, default_value = "coracle.local/probe-server:v1", value_name = "REFERENCE", help_heading = "Guests")]
+    pub crashing_command_image: String,
+    /// Image of the `probe-keyvalue` guest, for `keyvalue`
+    #[arg(long, default_value = "coracle.local/probe-keyvalue:v1", value_name = "REFERENCE", help_heading = "Guests")]
+    pub keyvalue_image: String,
+    /// Port that the guests listen on
+    #[arg(long, default_value_t = 8080, value_name = "PORT", help_heading = "Guests")]
+    pub port: u16,
+    /// Give the Pods of `density` environment variables for every Service (`enableServiceLinks`)
+    #[arg(long, help_heading = "Guests")]
+    pub service_links: bool,
+
+    /// Process name of an existing cluster's processes, for measuring memory and CPU
+    #[arg(long, default_value = "coracle", value_name = "NAME", help_heading = "Binaries")]
+    pub process: String,
+    /// Directory with kube-apiserver, kube-scheduler and their etcd, for `api` and `scheduling`
+    #[arg(long, default_value = ".tools/kubernetes/bin", value_name = "DIR", help_heading = "Binaries")]
+    pub kubernetes_dir: PathBuf,
+    /// Path to `kubectl`, for `density`
+    #[arg(long, default_value = ".tools/bin/kubectl", value_name = "FILE", help_heading = "Binaries")]
+    pub kubectl: PathBuf,
+    /// Path to `wasmtime`, for `requests`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH
+    #[arg(long, value_name = "FILE", help_heading = "Binaries")]
+    wasmtime: Option<PathBuf>,
+    /// Path to `nginx`, for `network`
+    #[arg(long, default_value = ".tools/bin/nginx", value_name = "FILE", help_heading = "Binaries")]
+    pub nginx: PathBuf,
+    /// Path to `etcd`, for `store`
+    #[arg(long, default_value = ".tools/bin/etcd", value_name = "FILE", help_heading = "Binaries")]
+    pub etcd_binary: PathBuf,
+}
+
+fn count(range: RangeInclusive<u64>) -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(range)
+}
+
+impl Arguments {
+    /// Parses the process's arguments, and exits if they are invalid.
+    pub fn from_command_line() -> Self {
+        let matches = Self::command().get_matches();
+        let mut arguments = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        arguments.use_existing_cluster =
+            arguments.kubeconfig.is_some() || matches.value_source("coracle") == Some(ValueSource::DefaultValue);
+        arguments
+    }
+
+    /// The number of latency samples.
+    pub fn rounds(&self) -> usize {
+        self.rounds.unwrap_or(20)
+    }
+
+    /// The number of samples for a latency whose p99 matters.
+    pub fn tail_rounds(&self) -> usize {
+        self.rounds.unwrap_or(100)
+    }
+
+    pub fn wasmtime(&self) -> PathBuf {
+        let installed = || Some(PathBuf::from(".tools/bin/wasmtime")).filter(|path| path.exists());
+        self.wasmtime.clone().or_else(installed).unwrap_or_else(|| "wasmtime".into())
+    }
+
+    /// The file of the guest `name`, next to `--guest`.
+    pub fn guest_named(&self, name: &str) -> PathBuf {
+        self.guest.with_file_name(format!("{name}.wasm"))
+    }
+
+    /// Creates a directory under `--work-dir`, which is removed on drop.
+    pub fn temp_dir(&self) -> Result<TempDir, BenchError> {
+        tempfile::Builder::new().prefix("bench-").tempdir_in(&self.work_dir).map_err(BenchError::file(&self.work_dir))
+    }
+}

@@ -1,0 +1,159 @@
+//! `bench density`: a node with many probed Pods in many Services, while it idles, after its runtime is killed, and after they are deleted.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::process::Command;
+
+use crate::{
+    Arguments,
+    cluster::{Cluster, NAMESPACE, PodSummary, Workload, core_path},
+    command,
+    deadline::with_deadline,
+    error::BenchError,
+    first_answer, idle, load,
+    report::{Report, progress},
+    testbed::with_new_cluster,
+};
+
+const APP: &str = "dense";
+const PODS_PER_SERVICE: usize = 10;
+const CONCURRENCY: usize = 16;
+const KUBECTL_RUNS: usize = 3;
+/// The pause before a failed request is repeated, which leaves the CPU to the recovering node.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// After this many failed requests, a Pod's IP is read again.
+const RETRIES_PER_IP: usize = 50;
+
+pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
+    with_new_cluster(arguments, async |cluster| measure_on(arguments, cluster, report).await)
+}
+
+async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
+    let count = arguments.density_pods;
+    let name = |what: &str| format!("density, {count} Pods: {what}");
+    cluster.import(&arguments.guest, &arguments.image).await?;
+    let empty = cluster.processes.settled_usage(arguments).await;
+    report.record(name("memory before (PSS)"), "MB", empty.memory / 1e6);
+
+    progress(&format!("density: starting {count} Pods"));
+    let started = Instant::now();
+    let (services, pods) = tokio::try_join!(deploy(arguments, cluster), cluster.ready(APP, count))?;
+    report.record(name("time to Ready"), "s", started.elapsed().as_secs_f64());
+
+    progress("density: idling");
+    let full = cluster.processes.settled_usage(arguments).await;
+    report.record(name("memory (PSS)"), "MB", full.memory / 1e6);
+    report.record(name("memory per Pod"), "kB", (full.memory - empty.memory) / 1e3 / count as f64);
+    let idle_cpu = cluster.processes.cpu_share(idle::short_period(arguments)).await;
+    report.record(name("idle CPU"), "% of a core", idle_cpu * 100.0);
+
+    progress("density: sending a request to every Pod and Service");
+    let started = Instant::now();
+    let failed = request_pods(cluster, &pods, arguments.port).await?;
+    report.record(name("one request to every Pod"), "s", started.elapsed().as_secs_f64());
+    report.record(name("Pods that failed their first request"), "", failed as f64);
+    request_services(&services).await?;
+
+    report.record_latencies(name("kubectl get pods"), &list_with_kubectl(arguments, cluster, count).await?);
+    let times = first_answer::sample(arguments, cluster, arguments.service_links).await?;
+    report.record_latencies(name("apply to first response"), &times);
+
+    cluster.processes.until_idle().await;
+    progress("density: killing the runtime");
+    let runtime =
+        cluster.processes.runtime().ok_or_else(|| BenchError::Other("failed to find the runtime".to_owned()))?;
+    let killed = Instant::now();
+    command::signal(runtime, Signal::KILL)?;
+    request_pods(cluster, &pods, arguments.port).await?;
+    report.record(name("runtime killed to a response from every Pod"), "s", killed.elapsed().as_secs_f64());
+    request_services(&services).await?;
+    report.record(name("runtime killed to a response from every Service"), "s", killed.elapsed().as_secs_f64());
+    cluster.processes.until_idle().await;
+    cluster.ready(APP, count).await?;
+
+    progress(&format!("density: deleting; {}", cluster.processes));
+    let started = Instant::now();
+    cluster.delete_namespace().await?;
+    report.record(name("time to delete"), "s", started.elapsed().as_secs_f64());
+    tokio::time::sleep(idle::short_period(arguments)).await;
+    let after = cluster.processes.settled_usage(arguments).await;
+    report.record(name("memory after deletion, above the start"), "MB", (after.memory - empty.memory) / 1e6);
+    let runtime_memory = after.runtime_memory - empty.runtime_memory;
+    report.record(name("memory after deletion, above the start, runtime only"), "MB", runtime_memory / 1e6);
+    report.record(name("429 responses"), "", cluster.throttled_requests().await?);
+    Ok(())
+}
+
+/// Creates the Deployments and their Services, and returns the Services' addresses.
+async fn deploy(arguments: &Arguments, cluster: &Cluster) -> Result<Vec<SocketAddr>, BenchError> {
+    let deploy_one = async |first_pod: usize| {
+        let workload =
+            Workload::new(&format!("{APP}-{}", first_pod / PODS_PER_SERVICE), &arguments.image, arguments.port)
+                .app(APP)
+                .replicas(PODS_PER_SERVICE.min(arguments.density_pods - first_pod))
+                .service_links(arguments.service_links)
+                .container(
+                    "env",
+                    json!([{"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]),
+                )
+                .container("readinessProbe", json!({"httpGet": {"path": "/healthz", "port": arguments.port}}));
+        cluster.deploy_with_cluster_ip(&workload).await
+    };
+    let first_pods = (0..arguments.density_pods).step_by(PODS_PER_SERVICE);
+    stream::iter(first_pods).map(deploy_one).buffer_unordered(CONCURRENCY).try_collect().await
+}
+
+/// Waits until every Pod has responded with its own name, and returns how many needed more than one request.
+async fn request_pods(cluster: &Cluster, pods: &[PodSummary], port: u16) -> Result<usize, BenchError> {
+    let request = async |pod: &PodSummary| {
+        let (mut ip, mut failures) = (pod.ip()?, 0);
+        let served = async {
+            let is_own = |response: load::Response| response.is_ok_with(&format!(" {}\n", pod.name()));
+            while !load::get(SocketAddr::new(ip, port), "/").await.is_ok_and(is_own) {
+                failures += 1;
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                if failures % RETRIES_PER_IP == 0 {
+                    let current = cluster.get(&core_path(&format!("pods/{}", pod.name()))).await?;
+                    ip = serde_json::from_str::<PodSummary>(&current)?.ip().unwrap_or(ip);
+                }
+            }
+            Ok(usize::from(failures > 0))
+        };
+        with_deadline(&format!("a response from Pod {}", pod.name()), served).await
+    };
+    let requests = stream::iter(pods).map(request).buffer_unordered(CONCURRENCY);
+    requests.try_fold(0, async |sum, failed| Ok(sum + failed)).await
+}
+
+async fn request_services(services: &[SocketAddr]) -> Result<(), BenchError> {
+    let requests = stream::iter(services).map(|&service| load::until_ok_every(RETRY_INTERVAL, service, "/"));
+    requests.buffer_unordered(CONCURRENCY).try_collect().await
+}
+
+async fn list_with_kubectl(
+    arguments: &Arguments,
+    cluster: &Cluster,
+    count: usize,
+) -> Result<Vec<Duration>, BenchError> {
+    let cache = arguments.temp_dir()?;
+    let mut kubectl = Command::new(&arguments.kubectl);
+    kubectl.args(["get", "pods", "--no-headers", "--namespace", NAMESPACE, "--cache-dir"]).arg(cache.path());
+    kubectl.arg("--kubeconfig").args(&cluster.kubeconfig);
+
+    let mut times = Vec::new();
+    for _ in 0..KUBECTL_RUNS {
+        let started = Instant::now();
+        let rows = command::output(&mut kubectl).await?.lines().count();
+        times.push(started.elapsed());
+        if rows != count {
+            return Err(BenchError::Other(format!("kubectl listed {rows} Pods instead of {count}")));
+        }
+    }
+    Ok(times)
+}

@@ -1,0 +1,47 @@
+//! The systems that Coracle is compared with, as child processes on the loopback interface.
+
+mod kubernetes;
+
+use std::{path::Path, process::Stdio};
+
+use tokio::process::{Child, Command};
+
+pub use self::kubernetes::Kubernetes;
+use crate::{Arguments, command::Log, deadline::with_deadline, error::BenchError, processes::Processes};
+
+/// A peer's process, killed on drop.
+pub struct Daemon {
+    name: &'static str,
+    child: Child,
+    log: Log,
+}
+
+impl Daemon {
+    /// Starts `command`, with its log in `--log-dir` or else in `dir`.
+    pub fn spawn(
+        arguments: &Arguments,
+        dir: &Path,
+        name: &'static str,
+        command: &mut Command,
+    ) -> Result<Self, BenchError> {
+        let (log, file) = Log::create(arguments, dir, name)?;
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).kill_on_drop(true);
+        let child = command.spawn().map_err(BenchError::spawn(command.as_std().get_program()))?;
+        Ok(Self { name, child, log })
+    }
+
+    /// Awaits `ready`, and fails with the end of the log if the process exits or the deadline passes.
+    pub async fn wait_until<T>(&mut self, ready: impl Future<Output = Result<T, BenchError>>) -> Result<T, BenchError> {
+        let what = format!("{} to start", self.name);
+        let result = tokio::select! {
+            result = with_deadline(&what, ready) => result,
+            _ = self.child.wait() => Err(BenchError::Other(format!("failed to start {}: it exited", self.name))),
+        };
+        result.map_err(|error| self.log.explain(error))
+    }
+}
+
+/// The processes of `daemons`.
+pub fn processes<'a>(daemons: impl IntoIterator<Item = &'a Daemon>) -> Processes {
+    Processes::Trees(daemons.into_iter().filter_map(|daemon| daemon.child.id()).collect())
+}

@@ -1,0 +1,173 @@
+//! Starts a fresh cluster for a benchmark, and stops it afterwards.
+//!
+//! For the kernel datapath, the benchmark's thread moves into a new network namespace, the node's. Every socket and process that
+//! it creates is then on the node, and the host's network is left alone. A veth pair leads to a second namespace for outside clients.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    thread,
+};
+
+use nemesis::machines::namespaces::{self, Network};
+use tokio::process::Command;
+
+use crate::{
+    Arguments,
+    arguments::Datapath,
+    cluster::{Cluster, Installation},
+    command::{self, Log},
+    error::BenchError,
+    processes::Processes,
+    report::progress,
+};
+
+pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 10, 1);
+const OUTSIDE_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 10, 100);
+
+/// The subcommand that runs a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// A server and a node.
+    Up,
+    /// A server without a node.
+    Server,
+}
+
+/// The network in which a benchmark starts its processes.
+pub struct Testbed<'a> {
+    arguments: &'a Arguments,
+    /// The namespace of outside clients. The userspace datapath has none.
+    pub outside: Option<Network>,
+}
+
+/// Runs `work` on a thread of its own, in new network namespaces if the datapath is the kernel's.
+pub fn with_testbed(
+    arguments: &Arguments,
+    work: impl AsyncFnOnce(&Testbed<'_>) -> Result<(), BenchError> + Send,
+) -> Result<(), BenchError> {
+    let kernel = arguments.datapath.map_or_else(namespaces::is_root, |datapath| datapath == Datapath::Kernel);
+    on_new_thread(async || {
+        let outside = if kernel { Some(enter_node_namespace().await?) } else { None };
+        work(&Testbed { arguments, outside }).await
+    })
+}
+
+/// Runs `work` against a new single-node cluster.
+pub fn with_new_cluster(
+    arguments: &Arguments,
+    work: impl AsyncFnOnce(&Cluster) -> Result<(), BenchError> + Send,
+) -> Result<(), BenchError> {
+    with_testbed(arguments, async |testbed| testbed.run(Role::Up, &[], work).await)
+}
+
+/// Runs `work` against the existing cluster if the command line selects one, and otherwise against a new one.
+pub fn with_any_cluster(
+    arguments: &Arguments,
+    work: impl AsyncFnOnce(&Cluster) -> Result<(), BenchError> + Send,
+) -> Result<(), BenchError> {
+    if !arguments.use_existing_cluster {
+        return with_new_cluster(arguments, work);
+    }
+
+    on_new_thread(async || {
+        let processes = Processes::Named(arguments.process.clone());
+        let cluster = Cluster::connect(arguments.kubeconfig.clone(), processes).await?;
+        let result = cluster.explained(work(&cluster).await).await;
+        result.and(cluster.delete_namespace().await)
+    })
+}
+
+/// The runtime has one thread, so that the client takes at most one core from the cluster.
+fn on_new_thread(work: impl AsyncFnOnce() -> Result<(), BenchError> + Send) -> Result<(), BenchError> {
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(BenchError::file("the async runtime"))?.block_on(work())
+    };
+    thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Creates both namespaces, moves the calling thread into the node's, and returns the other.
+async fn enter_node_namespace() -> Result<Network, BenchError> {
+    let failed = |error| {
+        BenchError::Other(format!(
+            "failed to set up a network namespace: {error}; run as root or pass --datapath userspace"
+        ))
+    };
+    let (node, outside) = (Network::new().map_err(failed)?, Network::new().map_err(failed)?);
+
+    let up = |ip| format!("ip link set lo up; ip address add {ip}/24 dev eth0; ip link set eth0 up");
+    let link = format!("ip link add eth0 type veth peer name eth0 netns {}", outside.path());
+    shell(&node, format!("{link}; {}; ip route add default via {OUTSIDE_IP}", up(NODE_IP))).await?;
+    shell(&outside, up(OUTSIDE_IP)).await?;
+
+    node.enter().map_err(failed)?;
+    Ok(outside)
+}
+
+/// Runs a shell script in `network`.
+pub async fn shell(network: &Network, script: String) -> Result<(), BenchError> {
+    command::output(Command::from(network.command("sh")).args(["-ec", &script])).await.map(drop)
+}
+
+/// Returns a loopback address whose port is currently free.
+pub fn free_address() -> Result<SocketAddr, BenchError> {
+    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).map_err(BenchError::file("127.0.0.1:0"))
+}
+
+impl Testbed<'_> {
+    /// Starts Coracle with additional `flags`, runs `work` against it, and stops it.
+    pub async fn run(
+        &self,
+        role: Role,
+        flags: &[&str],
+        work: impl AsyncFnOnce(&Cluster) -> Result<(), BenchError>,
+    ) -> Result<(), BenchError> {
+        let dir = self.arguments.temp_dir()?;
+        let data_dir = dir.path().join("data");
+        let (log, log_file) = Log::create(self.arguments, dir.path(), "coracle")?;
+        let mut command = self.command(role)?;
+        command.args(flags).arg("--data-dir").arg(&data_dir);
+        let mut server = command::spawn_server(command, log_file.into()).await.map_err(|error| log.explain(error))?;
+
+        let processes = Processes::Trees(server.id().into_iter().collect());
+        progress(&format!("started Coracle in {}: {processes}; log in {}", data_dir.display(), log.path().display()));
+        let installation = Installation { binary: self.arguments.coracle.clone(), data_dir, log };
+        let benchmark = async {
+            let kubeconfig = installation.data_dir.join("admin.kubeconfig");
+            let mut cluster = Cluster::connect(Some(kubeconfig), processes).await?;
+            cluster.installation = Some(installation.clone());
+            cluster.explained(work(&cluster).await).await
+        };
+        let result = tokio::select! {
+            result = benchmark => result,
+            status = server.wait() => {
+                Err(BenchError::Other(format!("Coracle exited: {}", status.map_err(BenchError::file("coracle"))?)))
+            }
+        };
+
+        result.and(command::terminate(&mut server).await).map_err(|error| installation.log.explain(error))
+    }
+
+    fn command(&self, role: Role) -> Result<Command, BenchError> {
+        let mut command = Command::new(&self.arguments.coracle);
+        match role {
+            Role::Up => command.args(["up", "--node-name", "node"]),
+            Role::Server => command.arg("server"),
+        };
+
+        if self.outside.is_some() {
+            command.args(["--datapath", "kernel", "--listen", &format!("{NODE_IP}:6443")]);
+            return Ok(command);
+        }
+
+        // The loopback interface is shared with other clusters, so avoid the default ports and CIDRs.
+        let octet = 128 + std::process::id() % 63 * 2;
+        command.args(["--listen", &free_address()?.to_string()]);
+        command.args(["--cluster-cidr", &format!("127.{octet}.0.0/16")]);
+        command.args(["--service-cidr", &format!("127.{}.0.0/16", octet + 1)]);
+        if role == Role::Up {
+            command.args(["--kubelet-listen", "127.0.0.1:0"]);
+        }
+        Ok(command)
+    }
+}
