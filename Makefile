@@ -5,7 +5,7 @@
 # make release  builds the optimised binary for deployment
 # make verify   checks formatting, lints, docs, licences and duplicate dependencies
 # make fix      applies rustfmt and clippy's fixes
-# make bench    runs the benchmarks in BENCHMARKS on the release build, against a temporary cluster
+# make bench    runs the benchmarks in BENCHMARKS on the release build, with the flags in BENCH_FLAGS
 # make clean    deletes the state of the cluster that `make run` started
 #
 # The target directory is outside the checkout so that clones share it.
@@ -13,7 +13,7 @@ export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/coracle/target
 export GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
 export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 DATA ?= $(CURDIR)/data
-BENCHMARKS ?= first-answer crash pods api idle
+BENCHMARKS ?= size idle first-answer crash pods plot density components requests calls scale-from-zero api scheduling control-plane
 
 .PHONY: run build release guests test verify fix bench clean toolchain
 
@@ -57,8 +57,9 @@ fix: toolchain
 	@cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 
 bench: toolchain guests
+	@scripts/setup.sh bench
 	@cargo build --locked --release -p coracle -p bench
-	@scripts/bench.sh "$(CARGO_TARGET_DIR)/release" $(BENCHMARKS)
+	@scripts/bench.sh "$(CARGO_TARGET_DIR)/release" $(BENCHMARKS) $(BENCH_FLAGS)
 
 clean:
 	@rm -rf "$(DATA)"

@@ -5,7 +5,7 @@
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
 #   setup.sh test    also containerd, runc, etcd, oras, Redis, Go and Python's Kubernetes and gRPC clients
-#   setup.sh bench   wrk and nginx, for `bench network`
+#   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime and nginx
 #   setup.sh verify  cargo-deny, shellcheck and the examples' linters
 #
 # Tools that are not system packages go to .tools, which git ignores.
@@ -49,6 +49,7 @@ packages() {
         command -v nft >/dev/null || missing+=(nftables)
         [ -x /bin/busybox ] || missing+=(busybox-static)
         command -v wrk >/dev/null || missing+=(wrk)
+        command -v strip >/dev/null || missing+=(binutils)
     elif [ "$1" = verify ]; then
         command -v shellcheck >/dev/null || missing+=(shellcheck)
     fi
@@ -158,6 +159,27 @@ nginx_binary() {
     install -m 755 "$work/usr/sbin/nginx" .tools/bin/
 }
 
+# The control plane that `bench api` and `bench scheduling` compare with.
+kubernetes_servers() {
+    [ -x .tools/kubernetes/bin/kube-apiserver ] && [ -x .tools/kubernetes/bin/etcd ] && return
+    command -v micromamba >/dev/null || fail "please install micromamba, which fetches kube-apiserver from conda-forge"
+    log "fetching Kubernetes 1.34 and etcd from conda-forge"
+    micromamba create -y -q -p "$PWD/.tools/kubernetes" -c conda-forge kubernetes-server=1.34 etcd
+}
+
+# The major version that Coracle embeds. Neither Debian nor conda-forge has it, so it is compiled unless it is installed.
+wasmtime_cli() {
+    local major=48
+    [[ $(.tools/bin/wasmtime --version 2>/dev/null) != "wasmtime $major."* ]] || return 0
+    mkdir -p .tools/bin
+    if [[ $(wasmtime --version 2>/dev/null) == "wasmtime $major."* ]]; then
+        ln -sf "$(command -v wasmtime)" .tools/bin/wasmtime
+        return
+    fi
+    log "compiling wasmtime $major, which is slow; to skip this, put its official release in PATH"
+    cargo install --locked --force --root .tools "wasmtime-cli@^$major"
+}
+
 # Prefers conda-forge's binary, because compiling cargo-deny takes several minutes.
 cargo_deny() {
     local prefix=${CARGO_TARGET_DIR:-target}/tools version=0.19.0
@@ -204,7 +226,7 @@ case ${1:-} in
         oras_client
         go_toolchain
         ;;
-    bench) packages bench; nginx_binary ;;
+    bench) packages bench; nginx_binary; kubernetes_clients; kubernetes_servers; wasmtime_cli ;;
     verify) packages verify; cargo_deny; example_linters ;;
     *) fail "usage: setup.sh build|guests|client|test|bench|verify" ;;
 esac

@@ -83,7 +83,7 @@ impl PodWatch {
 
     async fn reopen(&mut self) -> Result<(), BenchError> {
         let request = http::Request::get(&self.uri).body(Vec::new()).map_err(kube::Error::HttpError)?;
-        self.events = self.client.request_events(request).await?.into_stream().boxed();
+        self.events = self.client.request_events::<PodSummary>(request).await?.boxed();
         Ok(())
     }
 
