@@ -43,6 +43,21 @@ fn linux_response() -> Option<(u16, String)> {
     Some((200, "linux\n".to_owned()))
 }
 
+/// Finds the namespace with the other end of `client` among those that this process has open, and counts its IPv4 listeners.
+fn count_server_listeners(client: &TcpStream) -> Option<usize> {
+    let SocketAddr::V4(local) = client.local_addr().ok()? else { return None };
+    // The remote address of a row, followed by the state ESTABLISHED.
+    let peer = format!("{:08X}:{:04X} 01 ", u32::from_ne_bytes(local.ip().octets()), local.port());
+
+    let paths = std::fs::read_dir("/proc/self/fd").ok()?.flatten().map(|entry| entry.path());
+    let is_namespace = |path: &PathBuf| path.read_link().is_ok_and(|link| link.to_string_lossy().starts_with("net:"));
+    let read_sockets = |path: PathBuf| {
+        cni::Namespace::open(&path).ok()?.enter(|| std::fs::read_to_string("/proc/thread-self/net/tcp")).ok()?.ok()
+    };
+    let sockets = paths.filter(is_namespace).filter_map(read_sockets).find(|sockets| sockets.contains(&peer))?;
+    Some(sockets.matches(" 00000000:0000 0A ").count())
+}
+
 impl Node {
     /// Runs a Pod that serves HTTP on port 9090 from a Linux container, and returns its sandbox ID.
     async fn linux_server(&self, ip: &str) -> String {
@@ -183,6 +198,10 @@ fn http_pods_share_a_listener_but_keep_their_own_ports() {
         node.start_container(&late).await.expect("the port is free");
         assert!(get(address("10.32.0.3:8080"), "/").await.is_some_and(|(_, body)| body.starts_with("Hello")));
         assert_eq!(get(address("10.32.0.2:8080"), "/").await, probe_response());
+
+        let client = TcpStream::connect("10.32.0.2:8080").expect("a connection");
+        assert_eq!(until("the connection arrives", || async { count_server_listeners(&client) }).await, 1);
+        drop(client);
 
         // A request in flight outlives the port.
         let draining = tokio::spawn(get(address("10.32.0.2:8080"), "/sleep/700"));
