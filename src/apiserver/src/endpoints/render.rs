@@ -17,7 +17,9 @@ use super::{
     list::Page,
     negotiate::{self, Representation, ResponseFormat},
 };
-use crate::{cacher::Entry, convert, core::Core, fail, query::Query, resources::Resource, respond};
+use crate::{
+    cacher::Entry, convert, core::Core, encoding::EncodedObject, fail, query::Query, resources::Resource, respond,
+};
 
 /// Approximate size of an object's encoding beyond its stored bytes, in a list or a watch event.
 const ENVELOPE_BYTES: usize = 96;
@@ -73,18 +75,21 @@ impl Renderer {
     /// # Errors
     /// See [`Self::write`].
     pub fn entry(&self, entry: &Entry) -> HandlerResult {
-        if self.can_copy_bytes(entry) && !self.format.yaml {
-            let api_version = self.resource.api_version();
-            let mut bytes = entry.encoded.object(&api_version, &self.resource.kind, entry.revision);
-            bytes.push(b'\n');
-            return Ok(respond::json_bytes(StatusCode::OK, bytes));
+        if convert::is_served_as_stored(&self.resource, entry)
+            && let Some(response) = self.encoded(StatusCode::OK, &entry.encoded, entry.revision)
+        {
+            return Ok(response);
         }
         self.object(StatusCode::OK, self.decode(entry))
     }
 
-    /// Returns whether the client accepts the whole object as JSON.
-    pub fn is_json_object(&self) -> bool {
-        self.format.representation == Representation::Object && !self.format.yaml
+    /// Renders stored bytes that are in the resource's version. Returns `None` if the format needs a decoded object.
+    pub fn encoded(&self, code: StatusCode, encoded: &EncodedObject, revision: u64) -> Option<Response<Body>> {
+        (self.format.representation == Representation::Object && !self.format.yaml).then(|| {
+            let mut json = encoded.object(&self.resource.api_version(), &self.resource.kind, revision);
+            json.push(b'\n');
+            respond::json_bytes(code, json)
+        })
     }
 
     /// Renders an object that is already in the resource's version.

@@ -8,7 +8,6 @@ use crate::{
     convert,
     encoding::{self, EncodedObject},
     resources::Resource,
-    respond,
 };
 
 /// A created or updated object, in the version of the request.
@@ -38,12 +37,7 @@ impl Written {
     /// # Errors
     /// See [`Renderer::write`].
     pub fn render(self, renderer: &Renderer, code: StatusCode) -> HandlerResult {
-        let Some((encoded, revision)) = self.stored.filter(|_| renderer.is_json_object()) else {
-            return renderer.object(code, self.object);
-        };
-        let kind = self.object["kind"].as_str().unwrap_or_default();
-        let mut json = encoded.object(encoded.api_version(), kind, revision);
-        json.push(b'\n');
-        Ok(respond::json_bytes(code, json))
+        let response = self.stored.and_then(|(encoded, revision)| renderer.encoded(code, &encoded, revision));
+        response.map_or_else(|| renderer.object(code, self.object), Ok)
     }
 }
