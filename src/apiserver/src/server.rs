@@ -92,7 +92,9 @@ impl ApiServer {
         let reader: Arc<dyn auth::ObjectReader> = Arc::new(CacheReader::new(cacher.clone()));
         let authorizers = Arc::new(Authorizers::new(&cacher));
         let followed = authorizers.clone();
-        tasks.spawn("node authorizer", async move { followed.pods.follow().await });
+        tasks.spawn("authorizers", async move {
+            tokio::join!(followed.pods.follow(), followed.rbac.follow());
+        });
 
         let core = Arc::new(Core {
             authenticator: Arc::new(auth::Authenticator::new(tokens.clone(), reader.clone(), clock.clone(), client_ca)),

@@ -127,8 +127,8 @@ impl Entry {
         (result, Some(sender))
     }
 
-    /// Returns the decoded object. Readers share it for about a second, or for the life of the entry if every request
-    /// needs the resource, as with RBAC.
+    /// Returns the decoded object. Readers share it for about a second, or for the life of the entry if every write
+    /// needs the resource, as with admission policies.
     pub fn object(&self) -> Arc<Value> {
         self.decoded.get_or_decode(|| self.parse())
     }

@@ -55,8 +55,8 @@ use crate::keys;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum interval at which decoded objects and old changes are released.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
-/// The groups of the policies that every request evaluates. Their objects are few, and stay decoded.
-const POLICY_GROUPS: [&str; 2] = ["rbac.authorization.k8s.io", "admissionregistration.k8s.io"];
+/// The group of the webhooks and policies that every write evaluates. Its objects are few, and stay decoded.
+const ADMISSION_GROUP: &str = "admissionregistration.k8s.io";
 
 /// The cache did not reach a revision before the timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -340,7 +340,7 @@ impl Cacher {
 
     fn entry(&self, cache: &ResourceCache, kv: &KeyValue) -> Option<Entry> {
         let entry = cache.entry(kv)?;
-        Some(if POLICY_GROUPS.contains(&cache.group.as_str()) { entry } else { entry.pooled(self.decoded.clone()) })
+        Some(if cache.group == ADMISSION_GROUP { entry } else { entry.pooled(self.decoded.clone()) })
     }
 
     fn find(&self, key: &[u8]) -> Option<Arc<ResourceCache>> {

@@ -290,11 +290,6 @@ impl Renderer {
         format!("{}\n", json!({"type": "BOOKMARK", "object": object})).into_bytes()
     }
 
-    /// Returns whether the stored bytes can be sent without decoding.
-    fn can_copy_bytes(&self, entry: &Entry) -> bool {
-        self.format.representation == Representation::Object && convert::is_served_as_stored(&self.resource, entry)
-    }
-
     fn decode(&self, entry: &Entry) -> Value {
         convert::decode_converted(&self.resource, entry)
     }
