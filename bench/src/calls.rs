@@ -11,7 +11,9 @@ use crate::{
 };
 
 /// The calls that the caller makes for each of wrk's requests, so that these are a small part of the cost.
-const CALLS_PER_REQUEST: u32 = 50;
+const CALLS_PER_REQUEST: u32 = 25;
+/// Few, because the calls of requests that are unfinished at the end of a round are not counted.
+const CONNECTIONS: u32 = 8;
 /// Each path's name, and the value of the annotation that selects it.
 const PATHS: [(&str, &str); 2] = [("through memory", "true"), ("over TCP", "false")];
 
@@ -38,7 +40,10 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
         let mut targets = Vec::new();
         for &caller in &callers {
             load::until_ok(caller, &path).await?;
-            targets.push(Target::new(format!("http://{caller}{path}"), &cluster.processes));
+            targets.push(Target {
+                connections: CONNECTIONS,
+                ..Target::new(format!("http://{caller}{path}"), &cluster.processes)
+            });
         }
         let results = wrk::compare(&targets, wrk::ROUNDS, arguments.load_seconds).await?;
 

@@ -28,6 +28,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     report.record("idle: memory (PSS)", "MB", after.memory / 1e6);
     report.record("idle: memory, server and agent", "MB", (after.memory - after.runtime_memory) / 1e6);
     report.record("idle: memory, runtime", "MB", after.runtime_memory / 1e6);
+    report.record("idle: memory, anonymous", "MB", after.anonymous_memory / 1e6);
     report.record("idle: CPU", "% of a core", 100.0 * (after.cpu - before.cpu) / seconds);
     report.record("idle: disk writes", "kB/s", (after.written - before.written) / 1e3 / seconds);
     Ok(())

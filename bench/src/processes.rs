@@ -29,6 +29,8 @@ pub enum Processes {
 pub struct Usage {
     /// Proportional set size (PSS) in bytes, which counts shared pages once.
     pub memory: f64,
+    /// The part of the PSS that is not backed by files, such as the binary.
+    pub anonymous_memory: f64,
     /// The PSS of the Coracle runtime alone.
     pub runtime_memory: f64,
     /// Cumulative user and system time in seconds.
@@ -73,9 +75,11 @@ impl Processes {
     pub fn usage(&self) -> Usage {
         let mut total = Usage::default();
         for pid in self.pids() {
-            let (memory, cpu) = (field(&read(pid, "smaps_rollup"), "Pss:") * 1024.0, cpu(pid));
+            let maps = read(pid, "smaps_rollup");
+            let (memory, cpu) = (field(&maps, "Pss:") * 1024.0, cpu(pid));
             total.processes += 1;
             total.memory += memory;
+            total.anonymous_memory += field(&maps, "Pss_Anon:") * 1024.0;
             total.cpu += cpu;
             total.written += field(&read(pid, "io"), "write_bytes:");
             total.descriptors += fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count) as f64;

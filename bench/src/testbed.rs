@@ -151,7 +151,8 @@ impl Testbed<'_> {
     fn command(&self, role: Role) -> Result<Command, BenchError> {
         let mut command = Command::new(&self.arguments.coracle);
         match role {
-            Role::Up => command.args(["up", "--node-name", "node"]),
+            // On a nearly full disk, imported images would be collected before their Pods start.
+            Role::Up => command.args(["up", "--node-name", "node", "--image-gc-high-threshold", "100"]),
             Role::Server => command.arg("server"),
         };
 
@@ -161,7 +162,7 @@ impl Testbed<'_> {
         }
 
         // The loopback interface is shared with other clusters, so avoid the default ports and CIDRs.
-        let octet = 128 + std::process::id() % 63 * 2;
+        let octet = 100 + std::process::id() % 14 * 2;
         command.args(["--listen", &free_address()?.to_string()]);
         command.args(["--cluster-cidr", &format!("127.{octet}.0.0/16")]);
         command.args(["--service-cidr", &format!("127.{}.0.0/16", octet + 1)]);

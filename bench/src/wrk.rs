@@ -12,7 +12,7 @@ use crate::{
     report::{Report, median},
 };
 
-pub const CONNECTIONS: u32 = 32;
+const CONNECTIONS: u32 = 32;
 pub const ROUNDS: usize = 3;
 const WARM_UP_SECONDS: u64 = 1;
 

@@ -64,10 +64,10 @@ async fn measure_all(arguments: &Arguments, report: &mut Report) -> Result<(), B
         let runtime = with_deadline(name, Runtime::start(name, arguments, dir.path(), &registry)).await?;
         let outcome = measure_runtime(&runtime, arguments, &registry, report).await;
         // Shut down after a failure too, or the containers would keep running.
-        runtime.shut_down().await?;
+        timed(runtime.shut_down()).await?;
         outcome?;
     }
-    bare_crun::measure(arguments.rounds(), dir.path(), &registry, report).await
+    with_timeout(OPERATION_TIMEOUT, "crun", bare_crun::measure(arguments.rounds(), dir.path(), &registry, report)).await
 }
 
 async fn measure_runtime(
@@ -77,9 +77,9 @@ async fn measure_runtime(
     report: &mut Report,
 ) -> Result<(), BenchError> {
     let name = runtime.name;
-    runtime.pull(&registry.busybox()).await?;
+    timed(runtime.pull(&registry.busybox())).await?;
     // Warm up, since the first Pod starts with cold caches.
-    Pod::start(runtime, registry).await?.delete(runtime).await?;
+    timed(async { Pod::start(runtime, registry).await?.delete(runtime).await }).await?;
 
     progress(&format!("{name}: sequential Pods"));
     let (mut starts, mut execs, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
@@ -114,7 +114,7 @@ async fn measure_runtime(
     let mut times = Vec::new();
     for _ in 0..PULLS {
         times.push(timed(runtime.pull(&registry.large())).await?.1);
-        runtime.remove_image(&registry.large()).await?;
+        timed(runtime.remove_image(&registry.large())).await?;
     }
 
     times.sort_unstable();

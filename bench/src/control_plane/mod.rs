@@ -80,12 +80,9 @@ async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Repor
     };
     nodes.during(probe_during(cluster, idle_period)).await?.record(report, &name("idle"));
 
-    let listed = cluster.get("/api/v1/nodes").await?;
-    report.record(
-        name("unreachable Nodes"),
-        "",
-        listed.split(r#""conditions":"#).filter(|rest| rest.contains("NodeStatusUnknown")).count() as f64,
-    );
+    let listed: Value = serde_json::from_str(&cluster.get("/api/v1/nodes").await?)?;
+    let tainted = listed["items"].as_array().into_iter().flatten().filter(|node| node["spec"]["taints"][0].is_object());
+    report.record(name("Nodes tainted as unhealthy"), "", tainted.count() as f64);
     report.record(name("429 responses"), "", cluster.throttled_requests().await?);
     Ok(())
 }

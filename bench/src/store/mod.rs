@@ -16,12 +16,13 @@ use self::{
 use crate::{
     Arguments,
     certificates::Certificates,
-    deadline::with_deadline,
+    deadline::{DEADLINE, with_deadline, with_timeout},
     error::BenchError,
     report::{Report, progress},
 };
 
 const WATCHERS: usize = 1000;
+const WORKLOADS: u32 = 8;
 
 /// Benchmarks Coracle's store, then etcd.
 pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
@@ -35,7 +36,9 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
         let store = with_deadline(&format!("a response from {name}"), StoreClient::connect(&members)).await?;
         let name =
             if arguments.members == 1 { name.to_owned() } else { format!("{name}, {} members", arguments.members) };
-        measure_store(&name, &members, &store, Duration::from_secs(arguments.store_seconds), report).await?;
+        let duration = Duration::from_secs(arguments.store_seconds);
+        let workloads = measure_store(&name, &members, &store, duration, report);
+        with_timeout((duration + DEADLINE) * WORKLOADS, &format!("the workloads of {name}"), workloads).await?;
     }
     Ok(())
 }
