@@ -20,7 +20,7 @@ pub struct Throttles {
 
 impl Default for Throttles {
     fn default() -> Self {
-        Self { starts: Throttle::new(128), stops: Throttle::new(128), writes: Throttle::new(32) }
+        Self { starts: Throttle::new(64), stops: Throttle::new(64), writes: Throttle::new(32) }
     }
 }
 

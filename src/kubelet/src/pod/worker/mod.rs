@@ -234,6 +234,8 @@ impl Worker {
     /// Handles `first` and all other results that are ready, so that they share one sync.
     fn handle_results(&mut self, first: Result<OperationResult, JoinError>) {
         let _span = self.sync_span().entered();
+        self.record_progress();
+
         let mut next = Some(first);
         while let Some(result) = next {
             match result {

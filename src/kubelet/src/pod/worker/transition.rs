@@ -1,8 +1,8 @@
 //! Paces the work that many Pods may need at once: starting, stopping, and recovering from a runtime crash.
 //!
 //! A transition waits for a slot of a [`Throttle`](crate::throttle::Throttle), and lasts until its operations have finished or
-//! [`DURATION_MAX`] has passed. The Pod's status and Events are held back meanwhile. A fast Pod thus needs one status patch,
-//! and a slow one shows its progress and continues without a slot.
+//! prove slow. The Pod's status and Events are held back meanwhile. A fast Pod thus needs one status patch, and a slow one shows
+//! its progress and continues without a slot.
 //!
 //! Recovery takes two transitions. The queue is FIFO, so all Pods serve again before the first one probes and reports.
 
@@ -17,14 +17,23 @@ use crate::{
     throttle::Ticket,
 };
 
-const DURATION_MAX: Duration = Duration::from_millis(500);
+/// How long a transition waits for its next operation. A limit on the total alone would expire for all Pods of an overloaded
+/// node, and their additional patches would add to the load.
+const STEP_DURATION_MAX: Duration = Duration::from_millis(500);
+const DURATION_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Transition {
     kind: Kind,
     ticket: Ticket,
     /// Set once the transition has its slot.
-    deadline: Option<Instant>,
+    deadline: Option<Deadline>,
     events: DeferredEvents,
+}
+
+#[derive(Clone, Copy)]
+struct Deadline {
+    step: Instant,
+    total: Instant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,9 +101,17 @@ impl Worker {
         let throttle = if transition.kind == Kind::Stop { &throttles.stops } else { &throttles.starts };
         let has_slot = transition.ticket.request(throttle);
         if has_slot {
-            transition.deadline.get_or_insert_with(|| Instant::now() + DURATION_MAX);
+            let now = Instant::now();
+            transition.deadline.get_or_insert(Deadline { step: now + STEP_DURATION_MAX, total: now + DURATION_MAX });
         }
         has_slot
+    }
+
+    /// Restarts the step timeout, because an operation has finished.
+    pub(super) fn record_progress(&mut self) {
+        if let Some(deadline) = self.transition.as_mut().and_then(|transition| transition.deadline.as_mut()) {
+            deadline.step = Instant::now() + STEP_DURATION_MAX;
+        }
     }
 
     /// Returns whether the probes of new containers must wait for [`Kind::Verify`].
@@ -119,6 +136,7 @@ impl Worker {
     /// Ends a transition that has finished or expired.
     pub(super) fn advance_transition(&mut self, next_sync: &mut NextSync) {
         let Some(&Transition { kind, deadline: Some(deadline), .. }) = self.transition.as_deref() else { return };
+        let deadline = deadline.step.min(deadline.total);
         if self.has_pending_operations() && Instant::now() < deadline {
             return next_sync.at(deadline);
         }
