@@ -40,7 +40,10 @@ impl HostResources {
         let subdirs = ["runtime/sandboxes", "kubelet/pods"].map(|name| subdirs(&self.agent.join(name)));
         let paths = cgroups.chain(self.mounts()).chain(subdirs.into_iter().flatten());
         let paths = paths.map(|path| path.display().to_string());
-        processes.chain(paths).chain(self.networks()).chain(self.addresses()).collect()
+        // The journal is truncated when the last sandbox is removed.
+        let journal = fs::metadata(self.runtime.join("sandboxes/journal")).ok().filter(|file| file.len() > 0);
+        let records = journal.map(|file| format!("{} bytes of runtime records", file.len()));
+        processes.chain(paths).chain(records).chain(self.networks()).chain(self.addresses()).collect()
     }
 
     /// Returns every path under the agent's data directory, including the runtime's.

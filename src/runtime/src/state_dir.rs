@@ -17,8 +17,8 @@ use std::{
 
 use fs_utils::pid_file::{Holder, PidFile, PidFileError};
 
-/// The layout version that this code reads and writes.
-const FORMAT: u32 = 1;
+/// The layout version that this code writes. `records` migrates version 1, which had no journal.
+const FORMAT: u32 = 2;
 /// The name of the file that a running runtime keeps locked.
 pub const PID_FILE: &str = "runtime.pid";
 /// The name of the file that [`discard_pod_ips`] creates.
@@ -92,11 +92,14 @@ fn check_format(root: &Path) -> Result<(), StateDirError> {
     match fs::read_to_string(&path) {
         Ok(text) if text.trim().parse() == Ok(FORMAT) => Ok(()),
         // An empty file is left by a crash right after creating it, before any other state was written.
-        Ok(text) if !text.is_empty() => {
+        Ok(text) if !text.is_empty() && text.trim() != "1" => {
             Err(StateDirError::Newer { path: root.to_owned(), found: text.trim().to_owned() })
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("read", &path)(error)),
-        _new => fs::write(&path, format!("{FORMAT}\n")).map_err(io_error("write", &path)),
+        // The version changes before the migration, so that an older release never opens a journal.
+        _new_or_older => {
+            fs_utils::files::write_private(&path, format!("{FORMAT}\n").as_bytes()).map_err(io_error("write", &path))
+        }
     }
 }
 
@@ -112,7 +115,7 @@ mod tests {
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
         drop(lock);
         drop(lock_root(dir.path()).expect("free again"));
-        fs::write(dir.path().join("format"), "2\n").expect("write succeeds");
-        assert!(matches!(lock_root(dir.path()), Err(StateDirError::Newer { found, .. }) if found == "2"));
+        fs::write(dir.path().join("format"), "3\n").expect("write succeeds");
+        assert!(matches!(lock_root(dir.path()), Err(StateDirError::Newer { found, .. }) if found == "3"));
     }
 }

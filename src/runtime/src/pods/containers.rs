@@ -57,7 +57,7 @@ impl Pods {
 
         let started_at = self.now();
         // Record the start first, so that after a crash the container is known to have run.
-        self.records.mark_started(sandbox.id(), id, started_at).map_err(failed)?;
+        self.records.mark_started(id, started_at).map_err(failed)?;
 
         let events = workload.start().await.inspect_err(|error| {
             if matches!(*workload, Workload::Linux(_)) {
@@ -66,8 +66,7 @@ impl Pods {
                 let exit = ExitRecord { code, reason, message: error.message().to_owned(), at: self.now() };
                 self.record_exit(&container, exit, |state| matches!(state, Lifecycle::Created(_)));
             } else {
-                // If this fails, the next runtime assumes that the container ran, which is harmless.
-                let _ = self.records.unmark_started(sandbox.id(), id);
+                self.records.unmark_started(id);
             }
         })?;
 
@@ -180,9 +179,7 @@ impl Pods {
                 Lifecycle::Running { workload, started_at } => (*started_at, workload.clone()),
                 Lifecycle::Exited { .. } => return false,
             };
-            if let Err(error) = self.records.mark_exited(container.sandbox.id(), container.id(), &exit) {
-                tracing::warn!(%error, container = container.id(), "failed to persist container exit status");
-            }
+            self.records.mark_exited(container.id(), &exit);
             *state = Lifecycle::Exited { started_at, exit };
             workload
         };

@@ -220,7 +220,7 @@ impl Pods {
     }
 
     fn discard(&self, sandbox: &str, id: &str) {
-        if let Err(error) = self.records.remove_container(sandbox, id) {
+        if let Err(error) = self.records.remove_container_files(sandbox, id) {
             tracing::warn!(%error, container = id, "failed to remove container files; retrying at next startup");
         }
     }

@@ -201,7 +201,7 @@ impl Pods {
     /// Fails if the root directory cannot be read or written, or the datapath cannot be set up.
     pub fn open(parts: PodsConfig) -> Result<Arc<Self>, PodsError> {
         let PodsConfig { root, pod_cidr, images, wasm, linux, network, end_containers, clock, entropy } = parts;
-        let records = Records::open(&root)?;
+        let (records, recovered) = Records::open(&root)?;
         let pods = Self {
             images,
             wasm,
@@ -221,14 +221,13 @@ impl Pods {
             tasks: TaskTracker::new(),
             root,
         };
-        let recovered = pods.records.read()?;
         let lost_ips = pods.recover_ips(pod_cidr.as_deref(), &recovered)?;
 
         pods.linux.remove_orphans(&|id| recovered.iter().any(|recovered| recovered.sandbox.id == id));
         let pods = Arc::new(pods);
         for recovered in recovered {
             let has_lost_ip = lost_ips.contains(&recovered.sandbox.id);
-            pods.adopt(recovered, has_lost_ip)?;
+            pods.adopt(recovered, has_lost_ip);
         }
         pods.remove_orphaned_cni_networks();
         // It exists only after a network migration.

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::{Container, EXIT_KILLED, Lifecycle, Pods, PodsError, Sandbox};
+use super::{Container, EXIT_KILLED, Lifecycle, Pods, Sandbox};
 use crate::{
     records::{ExitRecord, RecoveredContainer, RecoveredSandbox},
     workload::Workload,
@@ -12,12 +12,12 @@ use crate::{
 const REASON_UNKNOWN: &str = "ContainerStatusUnknown";
 
 impl Pods {
-    pub(super) fn adopt(self: &Arc<Self>, recovered: RecoveredSandbox, has_lost_ip: bool) -> Result<(), PodsError> {
+    pub(super) fn adopt(self: &Arc<Self>, recovered: RecoveredSandbox, has_lost_ip: bool) {
         let RecoveredSandbox { sandbox, stopped, containers } = recovered;
         if has_lost_ip {
             // The kubelet will create a new sandbox.
             tracing::warn!(sandbox = sandbox.id, ip = %sandbox.ip, "stopping sandbox that lost its IP");
-            self.records.mark_stopped(&sandbox.id)?;
+            self.records.mark_stopped(&sandbox.id);
         }
 
         let sandbox = Sandbox::new(&sandbox, stopped || has_lost_ip);
@@ -49,7 +49,7 @@ impl Pods {
         }
 
         for recovered in containers {
-            self.adopt_container(&sandbox, recovered)?;
+            self.adopt_container(&sandbox, recovered);
         }
 
         if !sandbox.is_ready() && has_linux {
@@ -57,18 +57,13 @@ impl Pods {
             let (pods, sandbox) = (self.clone(), sandbox.clone());
             self.tasks.spawn(async move { pods.stop(&sandbox).await });
         }
-        Ok(())
     }
 
     fn is_linux(&self, sandbox: &Sandbox, recovered: &RecoveredContainer) -> bool {
         self.records.container_dir(sandbox.id(), &recovered.record.id).join("config.json").exists()
     }
 
-    fn adopt_container(
-        self: &Arc<Self>,
-        sandbox: &Arc<Sandbox>,
-        recovered: RecoveredContainer,
-    ) -> Result<(), PodsError> {
+    fn adopt_container(self: &Arc<Self>, sandbox: &Arc<Sandbox>, recovered: RecoveredContainer) {
         sandbox.is_new.store(false, Ordering::Relaxed);
         let started_at = recovered.started_at;
         let is_linux = self.is_linux(sandbox, &recovered);
@@ -80,7 +75,7 @@ impl Pods {
                     Ok(workload) => Lifecycle::Running { workload: Arc::new(Workload::Linux(workload)), started_at },
                     Err(exit) => {
                         let exit = exit.map_or_else(|| self.unknown_exit(), ExitRecord::from);
-                        self.records.mark_exited(sandbox.id(), &recovered.record.id, &exit)?;
+                        self.records.mark_exited(&recovered.record.id, &exit);
                         Lifecycle::Exited { started_at, exit }
                     }
                 }
@@ -91,7 +86,6 @@ impl Pods {
         if let Lifecycle::Running { workload, .. } = state {
             self.watch_exit(container, &workload);
         }
-        Ok(())
     }
 
     fn unknown_exit(&self) -> ExitRecord {

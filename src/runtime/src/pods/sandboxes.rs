@@ -116,7 +116,7 @@ impl Pods {
         self.close_host_ports(sandbox).await;
         self.kill_containers_in(sandbox).await;
         self.shut_down_linux_pod(sandbox).await?;
-        self.records.mark_stopped(sandbox.id()).map_err(failed)?;
+        self.records.mark_stopped(sandbox.id());
         self.release_network(sandbox.id()).await?;
         if first {
             self.publish(sandbox.id(), sandbox, Event::ContainerStoppedEvent);

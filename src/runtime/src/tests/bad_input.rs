@@ -104,8 +104,7 @@ async fn invalid_wasm_binaries_are_rejected_with_reason() {
         node.create(&sandbox, container("c", "test.local/reactor:v1", &[])).await.expect_err("must be rejected");
     assert!(error.message().contains("_start"), "{error}");
 
-    let left = std::fs::read_dir(node.path("runtime/sandboxes").join(&sandbox)).expect("a directory").count();
-    assert_eq!(left, 1, "only the sandbox's own record is left");
+    assert_eq!(node.sandbox_dirs(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -67,7 +67,7 @@ async fn pod_lifecycle_emits_all_events() {
     node.remove_sandbox(&sandbox).await;
     assert_eq!(node.sandbox_status(&sandbox).await.expect_err("already removed").code(), Code::NotFound);
 
-    let left = std::fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count();
+    let left = node.sandbox_dirs();
     assert_eq!(left, 0, "nothing is left on disk");
 
     use ContainerEventType::{

@@ -119,7 +119,7 @@ async fn linux_container_survives_runtime_restart_and_crash() {
     node.stop(&id, 20).await;
     assert_eq!(node.status(&id).await.expect("it exists").exit_code, 9);
     node.remove_sandbox(&sandbox).await;
-    assert_eq!(fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count(), 0);
+    assert_eq!(node.sandbox_dirs(), 0);
 
     let mounted = fs::read_to_string("/proc/self/mountinfo").expect("a table");
     assert!(!mounted.contains(node.path("runtime").to_str().expect("a path")), "nothing is mounted any more");

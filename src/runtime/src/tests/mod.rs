@@ -184,6 +184,12 @@ impl Node {
         Ok(self.cri.runtime.clone().run_pod_sandbox(request).await?.into_inner().pod_sandbox_id)
     }
 
+    /// Counts the sandboxes that have a directory.
+    fn sandbox_dirs(&self) -> usize {
+        let entries = std::fs::read_dir(self.path("runtime/sandboxes")).expect("a directory");
+        entries.flatten().filter(|entry| entry.file_name() != "journal").count()
+    }
+
     /// Runs a sandbox for the Pod `name` and returns its ID and IP.
     async fn sandbox(&self, name: &str) -> (String, IpAddr) {
         let id = self.run_sandbox(self.sandbox_config(name)).await.expect("a sandbox");

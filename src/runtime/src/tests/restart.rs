@@ -48,8 +48,10 @@ async fn runtime_crash_keeps_sandboxes_and_marks_wasm_containers_exited() {
     let list = node.cri.runtime.clone().list_containers(v1::ListContainersRequest::default()).await.expect("a list");
     assert!(list.into_inner().containers.is_empty());
 
-    let left = std::fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count();
-    assert_eq!(left, 1, "only the other sandbox is left");
+    let node = node.restart().await;
+    let list = node.cri.runtime.clone().list_pod_sandbox(v1::ListPodSandboxRequest::default()).await.expect("a list");
+    assert_eq!(list.into_inner().items.len(), 1, "only the other sandbox is left");
+    assert_eq!(node.sandbox_dirs(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
