@@ -20,6 +20,7 @@ mod features;
 mod full_disk;
 mod host_resources;
 mod http;
+mod idle_files;
 mod keyvalue;
 mod kubectl;
 mod layers;

@@ -11,6 +11,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::v1::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient};
 
+/// The prefix of this client's `user-agent` header.
+pub const USER_AGENT: &str = "coracle";
 /// Listing ten thousand containers with their annotations takes tens of megabytes.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
@@ -31,6 +33,8 @@ pub fn connect(path: impl Into<PathBuf>) -> Clients {
     let path = path.into();
     // The address is never resolved: the connector below ignores it.
     let channel = Endpoint::from_static("http://runtime.invalid")
+        .user_agent(USER_AGENT)
+        .expect("the user agent is a valid header value")
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(8 << 20)
         .connect_with_connector_lazy(tower::service_fn(move |_: Uri| dial(path.clone())));

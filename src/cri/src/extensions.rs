@@ -6,6 +6,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 /// In the request, this key opts in to the initial state. In the response, its value is the number of initial events.
 const INITIAL_EVENTS: &str = "coracle-initial-events";
+const DEFERRED_FILES: &str = "coracle-deferred-files";
 const PROBES: &str = "coracle-probes";
 const SERVICE_ENV: &str = "coracle-service-env";
 
@@ -18,6 +19,8 @@ pub struct Extensions {
     pub probes: bool,
     /// `CreateContainer` accepts the annotations of `runtime_ipc::service_env`.
     pub service_env: bool,
+    /// `CreateContainer` accepts the annotations of `runtime_ipc::deferred_files`.
+    pub deferred_files: bool,
 }
 
 impl Extensions {
@@ -26,7 +29,8 @@ impl Extensions {
         if let Some(count) = self.initial_events {
             metadata.insert(INITIAL_EVENTS, count.into());
         }
-        for (key, _) in [(PROBES, self.probes), (SERVICE_ENV, self.service_env)].into_iter().filter(|(_, on)| *on) {
+        let flags = [(PROBES, self.probes), (SERVICE_ENV, self.service_env), (DEFERRED_FILES, self.deferred_files)];
+        for (key, _) in flags.into_iter().filter(|(_, on)| *on) {
             metadata.insert(key, MetadataValue::from_static("1"));
         }
     }
@@ -37,6 +41,7 @@ impl Extensions {
             initial_events: metadata.get(INITIAL_EVENTS).and_then(|count| count.to_str().ok()?.parse().ok()),
             probes: metadata.contains_key(PROBES),
             service_env: metadata.contains_key(SERVICE_ENV),
+            deferred_files: metadata.contains_key(DEFERRED_FILES),
         }
     }
 }
@@ -60,7 +65,7 @@ mod tests {
         let mut metadata = MetadataMap::new();
         assert_eq!(Extensions::decode(&metadata), Extensions::default());
 
-        let extensions = Extensions { initial_events: Some(0), probes: false, service_env: true };
+        let extensions = Extensions { initial_events: Some(0), probes: false, service_env: true, deferred_files: true };
         extensions.encode(&mut metadata);
         assert_eq!(Extensions::decode(&metadata), extensions);
     }

@@ -20,7 +20,7 @@ use crate::{
     services::Services,
     static_pods::Mirrors,
     throttle::Throttles,
-    volumes::{LocalVolumes, Tokens},
+    volumes::{Deferrals, LocalVolumes, Tokens},
 };
 
 /// The clients, caches and managers that Pod workers and node-level tasks share.
@@ -39,6 +39,8 @@ pub struct Context {
     pub images: Images,
     /// The service account token cache.
     pub tokens: Tokens,
+    /// The volumes that are written on demand.
+    pub deferrals: Deferrals,
     /// The node's provisioned local volumes.
     pub local_volumes: LocalVolumes,
     /// The ConfigMaps that Pods reference.

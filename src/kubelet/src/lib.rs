@@ -81,7 +81,7 @@ use crate::{
     services::Services,
     static_pods::Mirrors,
     throttle::Throttles,
-    volumes::{LocalVolumes, Tokens},
+    volumes::{Deferrals, LocalVolumes, Tokens},
 };
 
 /// An error that prevents the kubelet from starting.
@@ -178,6 +178,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     tasks.spawn("services", async move { shared.services.follow(shared.config.client.clone()).await });
     let shared = context.clone();
     tasks.spawn("probe-socket", async move { shared.prober.run().await });
+    volumes::serve_requests(&context, &pods, tasks);
     for listener in listeners {
         tasks.spawn("kubelet-server", server::serve(listener, acceptor.clone(), api.clone()));
     }
@@ -222,6 +223,7 @@ fn build_context(
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
         images: Images::new(cri.clone(), recorder.clone(), clock.clone()),
         tokens: Tokens::new(config.client.clone(), clock.clone()),
+        deferrals: Deferrals::default(),
         local_volumes,
         config_maps: ObjectCache::new(config.client.clone()),
         secrets: ObjectCache::new(config.client.clone()),

@@ -373,6 +373,14 @@ impl Pods {
         Ok(())
     }
 
+    /// Returns the Pod with this UID and its worker's mailbox.
+    pub fn by_uid(&self, uid: &str) -> Option<(Arc<Pod>, Arc<Mailbox>)> {
+        let state = self.state.lock();
+        let worker = state.workers.get(uid)?;
+        let pod = worker.snapshot.borrow().pod.clone();
+        Some((pod, worker.mailbox.clone()))
+    }
+
     /// Evicts a Pod. Returns a receiver for its state, or `None` if it has no worker.
     pub fn evict(&self, uid: &str, eviction: Eviction) -> Option<watch::Receiver<Snapshot>> {
         let state = self.state.lock();

@@ -11,7 +11,7 @@ use crate::{
     capability_host::CapabilityHost,
     cpu::CpuMeter,
     error::RuntimeError,
-    filesystem::{Filesystem, FilesystemSpec},
+    filesystem::{Filesystem, FilesystemSpec, check_host_access},
     loader::LinkedProgram,
     memory::MemoryBudget,
     network::{NetworkSpec, PodNetwork},
@@ -39,7 +39,7 @@ impl ContainerResources {
         spec: &ContainerSpec,
         filesystem: Arc<Filesystem>,
     ) -> Result<Self, RuntimeError> {
-        let log = CriLog::open(spec.log_path.as_deref(), runtime.config.clock.clone())
+        let log = CriLog::on_demand(spec.log_path.as_deref(), spec.log_limits, runtime.config.clock.clone())
             .map_err(|source| RuntimeError::Log { path: spec.log_path.clone().unwrap_or_default(), source })?;
         let log = Arc::new(log);
 
@@ -86,11 +86,13 @@ impl Environment {
         spec: &ContainerSpec,
         program: Option<&LinkedProgram>,
     ) -> Result<Self, RuntimeError> {
+        check_host_access(spec, program)?;
         let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
             dir: &spec.dir,
             image_files: spec.image_files.as_deref(),
             read_only_root: spec.read_only_root,
             mounts: &spec.mounts,
+            deferred: &spec.deferred,
             working_dir: &spec.working_dir,
             eager: program.is_some_and(|program| program.uses_files() || spec.image_files.is_some()),
         })?);
@@ -154,6 +156,7 @@ impl Environment {
             image_files: files,
             read_only_root: true,
             mounts: &spec.mounts,
+            deferred: &spec.deferred,
             working_dir: "",
             eager: program.uses_files(),
         })?);

@@ -5,10 +5,12 @@ use std::{
     net::{IpAddr, Ipv6Addr},
     num::NonZeroU32,
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
 use images::{Modules, Program, SpinImage};
+use runtime_ipc::deferred_files::DeferredFiles;
 use runtime_ipc::service_env::ServiceEnv;
 
 use crate::{
@@ -51,6 +53,10 @@ pub struct ContainerSpec {
     pub http: HttpOptions,
     /// The CRI log file. Without one, output is discarded.
     pub log_path: Option<PathBuf>,
+    /// Set if the log is created by its first line and rotated by the runtime.
+    pub log_limits: Option<cri::log::rotation::Limits>,
+    /// The mounts whose host paths do not exist yet.
+    pub deferred: Arc<DeferredFiles>,
     /// Whether attached clients can write to the guest's stdin.
     pub stdin: bool,
     /// Whether stdin closes when the first client detaches.

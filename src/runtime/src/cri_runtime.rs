@@ -11,6 +11,7 @@ use futures::{StreamExt, stream};
 use tonic::{Request, Response, Status};
 
 use crate::{
+    deferred_files::create_log_for_client,
     events::EventStream,
     pods::{Pods, metric_descriptors},
     validation::RUNTIME_HANDLERS,
@@ -175,7 +176,8 @@ impl RuntimeService for CriRuntime {
         &self,
         request: Request<v1::ContainerStatusRequest>,
     ) -> RpcResult<v1::ContainerStatusResponse> {
-        let status = self.pods.container_status(&request.into_inner().container_id)?;
+        let status = self.pods.container_status(&request.get_ref().container_id)?;
+        create_log_for_client(request.metadata(), &status);
         respond(v1::ContainerStatusResponse { status: Some(status), ..Default::default() })
     }
 
@@ -286,8 +288,12 @@ impl RuntimeService for CriRuntime {
         }
 
         let initial = self.pods.clone().initial_events();
-        let extensions =
-            Extensions { initial_events: Some(initial.len()), probes: self.serves_probes, service_env: true };
+        let extensions = Extensions {
+            initial_events: Some(initial.len()),
+            probes: self.serves_probes,
+            service_env: true,
+            deferred_files: true,
+        };
         let mut response = Response::new(stream::iter(initial.map(Ok)).chain(events).boxed());
         extensions.encode(response.metadata_mut());
         Ok(response)

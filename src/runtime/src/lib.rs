@@ -20,6 +20,7 @@
 
 mod cri_images;
 mod cri_runtime;
+mod deferred_files;
 mod events;
 mod http_options;
 mod pods;

@@ -9,6 +9,7 @@ use std::{
 
 use cri::v1;
 use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage};
+use runtime_ipc::deferred_files::DeferredFiles;
 use runtime_ipc::service_env::ServiceEnv;
 use runtime_wasm::{ContainerSpec, DnsConfig, Entrypoint, Limits, Mount, NetworkNamespace, PodInfo};
 
@@ -31,6 +32,8 @@ pub struct SandboxContext<'a> {
     pub dir: PathBuf,
     /// The path of the container's log.
     pub log_path: Option<PathBuf>,
+    /// The mounts whose host paths do not exist yet.
+    pub deferred: DeferredFiles,
     /// The Service variables, which override the image's variables but not the container's.
     pub service_env: ServiceEnv,
 }
@@ -49,6 +52,7 @@ pub fn wasm_spec(
     // SpinKube's shim also serves a bare component as an application.
     let is_spin = matches!(entry, Entry::Spin(_)) || context.runtime_handler.contains("spin");
     let http = http_options(&config, &context.sandbox.annotations, is_spin)?;
+    let log_limits = crate::deferred_files::log_limits(&config.annotations)?;
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
 
@@ -97,6 +101,8 @@ pub fn wasm_spec(
         limits,
         http,
         log_path: context.log_path,
+        log_limits,
+        deferred: context.deferred.into(),
         stdin: config.stdin,
         stdin_once: config.stdin_once,
     })

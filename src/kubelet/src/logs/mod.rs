@@ -14,9 +14,10 @@ use std::{
     path::Path,
 };
 
+use k8s_openapi::api::core::v1::{ContainerState, Pod};
 pub use reader::{Options, follow};
 
-use crate::pod::observed_pod::ObservedContainer;
+use crate::pod::{config::log_directory, observed_pod::ObservedContainer};
 
 /// Maximum size of a termination message.
 const MESSAGE_BYTES_MAX: u64 = 4_096;
@@ -53,6 +54,20 @@ pub fn termination_message(container: &ObservedContainer) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
+/// Returns the restart count for a container of which the runtime has no instance. Earlier instances show in the names of their logs
+/// or, if they logged nothing, in the Pod's status.
+pub fn next_restart_count(root: &Path, pod: &Pod, container: &str) -> u32 {
+    let logs = std::fs::read_dir(log_directory(root, pod).join(container)).into_iter().flatten().flatten();
+    let logged = logs.filter_map(|log| log.file_name().to_str()?.split('.').next()?.parse::<u32>().ok());
+
+    let statuses = pod.status.iter().flat_map(|status| [&status.container_statuses, &status.init_container_statuses]);
+    let reported = statuses.flatten().flatten().filter(|status| status.name == container);
+    let has_run = |state: &ContainerState| state.running.is_some() || state.terminated.is_some();
+    let reported = reported.filter(|status| status.state.iter().chain(&status.last_state).any(has_run));
+    let reported = reported.filter_map(|status| u32::try_from(status.restart_count).ok());
+    logged.chain(reported).max().map_or(0, |last| last.saturating_add(1))
+}
+
 fn head(path: &Path, bytes_max: u64) -> Option<String> {
     let mut text = Vec::new();
     std::fs::File::open(path).ok()?.take(bytes_max).read_to_end(&mut text).ok()?;
@@ -73,4 +88,23 @@ fn tail(path: &Path, bytes_max: u64) -> Option<Vec<u8>> {
         text.drain(..next);
     }
     Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn restart_count_continues_from_logs_or_status() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let statuses = json!([{"name": "ran", "restartCount": 2, "state": {"running": {}}}, {"name": "new"}]);
+        let pod = json!({"metadata": {"uid": "u"}, "status": {"containerStatuses": statuses}});
+        let pod: Pod = serde_json::from_value(pod).expect("a pod");
+        assert_eq!(["ran", "new"].map(|name| next_restart_count(root.path(), &pod, name)), [3, 0]);
+
+        cri::log::create(&log_directory(root.path(), &pod).join("ran/7.log")).expect("a log");
+        assert_eq!(next_restart_count(root.path(), &pod, "ran"), 8);
+    }
 }

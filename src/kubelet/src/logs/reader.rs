@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use cri::log::rotation::rotated_files;
 use jiff::Timestamp;
 use tokio::{
     fs::File,
@@ -14,7 +15,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{line, rotation::rotated_files};
+use super::line;
 use crate::fs_watch::FsWatch;
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -154,7 +155,7 @@ impl Output<'_> {
 /// Opens the file to read first and seeks to the start position. This is the most recently rotated file unless the
 /// current log covers the whole tail. Otherwise a request right after a rotation would return nothing.
 async fn open_at_start(path: &Path, mut tail: Option<usize>) -> std::io::Result<File> {
-    let older = rotated_files(path)?.into_iter().max();
+    let older = rotated_files(path)?.pop();
     if let Some(lines) = tail
         && let Ok(mut file) = File::open(path).await
     {

@@ -1,7 +1,8 @@
 //! Container log rotation: an oversized log is renamed and the runtime reopens the original path.
 //!
 //! Log sizes are not polled. A write triggers a one-shot inotify watch, the size is checked ten seconds later, and the
-//! watch is then re-armed. A busy container costs one check every ten seconds and an idle one costs nothing.
+//! watch is then re-armed. A busy container costs one check every ten seconds and an idle one costs nothing. The logs of Wasm
+//! containers have no watch, because Coracle's runtime rotates them as it writes.
 
 use std::{
     collections::HashMap,
@@ -9,18 +10,15 @@ use std::{
     os::fd::OwnedFd,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use component_base::SharedClock;
-use cri::v1;
+use cri::{log::rotation, v1};
 use parking_lot::Mutex;
 use rustix::fs::inotify::{self, WatchFlags};
 use tokio::io::unix::AsyncFd;
 
-use crate::fs_watch;
-
-const CHECK_DELAY: Duration = Duration::from_secs(10);
+use crate::{fs_watch, pod::observed_pod::ObservedContainer};
 
 /// Rotates the logs of this node's containers.
 #[derive(Clone)]
@@ -48,12 +46,17 @@ impl Rotation {
         Ok(Self(Arc::new(Inner { instance, armed: Mutex::default(), cri, clock, bytes_max, files_max })))
     }
 
-    /// Starts watching the log of a running container.
-    pub fn watch(&self, container_id: &str, path: &Path) {
-        let log = Log { container_id: container_id.to_owned(), path: path.to_owned() };
+    /// Starts watching the log of a running container, unless the runtime rotates it.
+    pub fn watch(&self, container: &ObservedContainer) {
+        if !container.is_log_managed {
+            self.arm(Log { container_id: container.id.clone(), path: container.log_path.clone() });
+        }
+    }
+
+    fn arm(&self, log: Log) {
         let mut armed = self.0.armed.lock();
         // A missing log needs no rotation.
-        if let Ok(id) = inotify::add_watch(&self.0.instance, path, WatchFlags::MODIFY | WatchFlags::ONESHOT) {
+        if let Ok(id) = inotify::add_watch(&self.0.instance, &log.path, WatchFlags::MODIFY | WatchFlags::ONESHOT) {
             armed.insert(id, log);
         }
     }
@@ -63,13 +66,13 @@ impl Rotation {
         let outcome = fs_watch::read(&self.0.instance, |id| {
             // A one-shot watch fires a second event (`IN_IGNORED`) when it is removed.
             let Some(log) = self.0.armed.lock().remove(&id) else { return };
-            let rotation = self.clone();
+            let this = self.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(CHECK_DELAY).await;
-                if let Err(error) = rotation.rotate_if_needed(&log).await {
+                tokio::time::sleep(rotation::INTERVAL).await;
+                if let Err(error) = this.rotate_if_needed(&log).await {
                     tracing::warn!(%error, path = %log.path.display(), "failed to rotate container log");
                 }
-                rotation.watch(&log.container_id, &log.path);
+                this.arm(log);
             });
         });
         if let Err(error) = outcome.await {
@@ -85,9 +88,7 @@ impl Rotation {
             Err(error) => return Err(error),
         }
 
-        let stamp = self.0.clock.now().strftime("%Y%m%d-%H%M%S").to_string();
-        let rotated = PathBuf::from(format!("{}.{stamp}", log.path.display()));
-        tokio::fs::rename(&log.path, &rotated).await?;
+        let rotated = rotation::rename(&log.path, &self.0.clock)?;
         let request = v1::ReopenContainerLogRequest { container_id: log.container_id.clone() };
         if let Err(status) = self.0.cri.runtime.clone().reopen_container_log(request).await {
             // The runtime still writes to the old file, so restore its name.
@@ -95,34 +96,15 @@ impl Rotation {
             return Err(io::Error::other(status.message().to_owned()));
         }
 
-        let mut old = rotated_files(&log.path)?;
-        old.sort();
-        let excess = (old.len() + 1).saturating_sub(self.0.files_max);
-        for path in &old[..excess.min(old.len())] {
-            tokio::fs::remove_file(path).await?;
-        }
-        Ok(())
+        let (path, files_max) = (log.path.clone(), self.0.files_max);
+        tokio::task::spawn_blocking(move || rotation::remove_excess(&path, files_max)).await?
     }
 
     /// Removes a log and its rotated files.
     pub async fn remove(&self, path: &Path) {
-        for path in rotated_files(path).unwrap_or_default().iter().map(PathBuf::as_path).chain([path]) {
+        for path in rotation::rotated_files(path).unwrap_or_default().iter().map(PathBuf::as_path).chain([path]) {
             // The file may not exist.
             let _ = tokio::fs::remove_file(path).await;
         }
     }
-}
-
-/// Lists the rotated files of a log, such as `0.log.20261124-023000`.
-pub(super) fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(Vec::new()) };
-    let prefix = format!("{}.", name.to_string_lossy());
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(&prefix) {
-            found.push(entry.path());
-        }
-    }
-    Ok(found)
 }

@@ -1,44 +1,20 @@
 //! The kubelet-managed `/etc/hosts` file.
 
-use std::{
-    fs::{self, Permissions},
-    io,
-    os::unix::fs::PermissionsExt,
-    path::Path,
-};
+use std::{fs, io};
 
-use cri::v1;
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
 
 use super::{
-    config::{fqdn, hostname, pod_directory},
+    config::{fqdn, hostname},
     traits::PodExt,
 };
 
-const HOSTS_PATH: &str = "/etc/hosts";
+pub(super) const HOSTS_PATH: &str = "/etc/hosts";
 
-/// Writes the Pod's hosts file and adds it to `mounts`, unless a volume is mounted at `/etc/hosts`.
-///
-/// # Errors
-/// Fails if the file cannot be written, or if the node's file is needed and cannot be read.
-pub fn mount(root: &Path, pod: &Pod, ips: &[String], domain: &str, mounts: &mut Vec<v1::Mount>) -> io::Result<()> {
-    if mounts.iter().any(|mount| Path::new(&mount.container_path) == Path::new(HOSTS_PATH)) {
-        return Ok(());
-    }
-    let path = pod_directory(root, pod.uid()).join("etc-hosts");
+/// Returns the content of the Pod's hosts file. Fails if the node's file is needed and cannot be read.
+pub(super) fn content(pod: &Pod, ips: &[String], domain: &str) -> io::Result<String> {
     let node_hosts = if pod.is_host_network() { Some(fs::read_to_string(HOSTS_PATH)?) } else { None };
-    let text = text(pod, ips, domain, node_hosts.as_deref());
-
-    // Rewrite the file only if it changed, because other containers may be reading it.
-    if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
-        fs::create_dir_all(pod_directory(root, pod.uid()))?;
-        fs::write(&path, text)?;
-        fs::set_permissions(&path, Permissions::from_mode(0o644))?;
-    }
-
-    let host_path = path.to_string_lossy().into_owned();
-    mounts.push(v1::Mount { container_path: HOSTS_PATH.to_owned(), host_path, ..Default::default() });
-    Ok(())
+    Ok(text(pod, ips, domain, node_hosts.as_deref()))
 }
 
 /// Renders the file: the node's entries for a host-network Pod or else the Pod's names, followed by `hostAliases`.
@@ -97,17 +73,5 @@ mod tests {
         assert!(text(&named, &ips, "cluster.local", None).ends_with("\n127.64.0.9\ta.db.shop.svc.cluster.local\ta\n"));
         let node_hosts = text(&named, &[], "cluster.local", Some("127.0.0.1 localhost\n"));
         assert_eq!(node_hosts, "# Kubernetes-managed hosts file (host network).\n127.0.0.1 localhost\n");
-    }
-
-    #[test]
-    fn existing_mount_at_etc_hosts_is_kept() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let pod = pod(json!({"containers": []}));
-        let mut mounts = Vec::new();
-        mount(dir.path(), &pod, &[], "cluster.local", &mut mounts).expect("write succeeds");
-        let [created] = mounts.as_slice() else { panic!("{mounts:?}") };
-        assert_eq!(fs::read_to_string(&created.host_path).expect("the file"), MANAGED);
-        mount(dir.path(), &pod, &[], "cluster.local", &mut mounts).expect("nothing to do");
-        assert_eq!(mounts.len(), 1);
     }
 }

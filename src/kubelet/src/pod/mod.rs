@@ -6,6 +6,7 @@ pub mod config;
 pub mod dns;
 pub mod environment;
 pub mod fields;
+mod files;
 mod hosts;
 mod non_root;
 pub mod objects;

@@ -54,6 +54,8 @@ pub struct ObservedContainer {
     pub image_id: String,
     /// The absolute path of the log file.
     pub log_path: PathBuf,
+    /// Whether the runtime creates the log on the first line and rotates it.
+    pub is_log_managed: bool,
     /// The host path of the termination message file.
     pub termination_file: Option<PathBuf>,
     /// Whether the policy is `FallbackToLogsOnError`.
@@ -136,6 +138,7 @@ impl ObservedContainer {
                 .unwrap_or_default(),
             image_id: if status.image_ref.is_empty() { status.image_id.clone() } else { status.image_ref.clone() },
             log_path: PathBuf::from(&status.log_path),
+            is_log_managed: status.annotations.contains_key(runtime_ipc::deferred_files::MANAGED_LOG),
             termination_file,
             message_from_log: annotation(labels::CONTAINER_TERMINATION_MESSAGE_POLICY) == "FallbackToLogsOnError",
             message_read: false,
@@ -318,6 +321,7 @@ pub(crate) mod tests {
             image: "image:1".to_owned(),
             image_id: "image@sha256:00".to_owned(),
             log_path: PathBuf::new(),
+            is_log_managed: false,
             termination_file: None,
             message_from_log: false,
             message_read: true,

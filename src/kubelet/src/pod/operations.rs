@@ -15,7 +15,6 @@ use serde_json::Value;
 
 use super::{
     config::{log_directory, sandbox_config},
-    fields::NodeInfo,
     objects::{PodObjects, References},
     observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox},
     resources::PodResources,
@@ -128,9 +127,12 @@ pub async fn create_sandbox(
         linux.resources = Some(v1::LinuxContainerResources { unified, ..PodResources::of(pod).limits });
     }
 
-    let logs = log_directory(&context.config.root_dir, pod);
-    std::fs::create_dir_all(&logs)
-        .map_err(|error| tonic::Status::internal(format!("failed to create {}: {error}", logs.display())))?;
+    if !context.extensions.lock().deferred_files {
+        let logs = log_directory(&context.config.root_dir, pod);
+        std::fs::create_dir_all(&logs)
+            .map_err(|error| tonic::Status::internal(format!("failed to create {}: {error}", logs.display())))?;
+    }
+
     let runtime_handler = runtime_handler(context, pod).await?;
     user_namespace::set_sandbox_options(&mut config, user_namespace::allocate(context, pod, &runtime_handler).await?);
 
@@ -166,16 +168,11 @@ async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::
 }
 
 /// Reads the Pod's ConfigMaps and Secrets and sets up its volumes.
-pub async fn prepare_volumes(
-    context: &Context,
-    pod: &Arc<Pod>,
-    watched: &ObjectWatches,
-    node: &NodeInfo,
-) -> OperationResult {
+pub async fn prepare_volumes(context: &Context, pod: &Arc<Pod>, watched: &ObjectWatches) -> OperationResult {
     let objects = Arc::new(watched.read().await);
     let preparing = async {
         let (pod, read_only) = volumes::with_claims(&context.config.client, &context.local_volumes, pod).await?;
-        let mut prepared = volumes::prepare(&context.config.root_dir, &pod, &objects, node, &context.tokens).await?;
+        let mut prepared = volumes::prepare(context, &pod, &objects).await?;
         for (_, volume) in prepared.volumes.iter_mut().filter(|(name, _)| read_only.contains(*name)) {
             volume.read_only = true;
         }
@@ -345,9 +342,10 @@ pub async fn remove_sandbox(context: &Context, id: String) {
 /// Removes a Pod's containers, sandboxes, volumes and logs from the node.
 pub async fn remove_pod(context: &Context, uid: &str, logs: Option<std::path::PathBuf>) -> Result<(), tonic::Status> {
     Box::pin(remove_from_runtime(context, uid)).await?;
+    context.deferrals.remove(uid).await;
     volumes::remove(&context.config.root_dir, uid).await;
-    if let Some(logs) = logs {
-        // The directory does not exist if nothing was logged.
+    // The directory does not exist if nothing was logged.
+    if let Some(logs) = logs.filter(|logs| logs.exists()) {
         let _ = tokio::fs::remove_dir_all(logs).await;
     }
     Ok(())

@@ -1,22 +1,14 @@
 //! Starts a container: resolves its environment and mounts, creates and starts it through CRI, and runs its postStart
 //! hook.
 
-use std::{
-    error::Error,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
-use runtime_ipc::service_env::ServiceEnv;
+use runtime_ipc::{deferred_files::VolumesRequired, service_env::ServiceEnv};
 
 use super::{
-    config::{
-        ContainerInputs, TERMINATION_MESSAGE_PATH, container_config, log_directory, pod_directory, sandbox_config,
-    },
+    config::{ContainerInputs, container_config, pod_directory, sandbox_config},
     environment::{EnvSources, environment},
     objects::PodObjects,
     observed_pod::{ObservedContainer, ObservedSandbox, Phase},
@@ -155,12 +147,22 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
     }
     let services = context.services.variables(pod);
 
-    let mut config = configure(context, start, container, &services.env).await.map_err(config_error)?;
-    let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, &context.dns);
-    user_namespace::apply_to_container(root, pod, &mut config, &mut sandbox_config)
-        .map_err(|error| config_error(error.to_string()))?;
+    let mut deferral = start.volumes.deferral.as_ref();
+    let created = loop {
+        let mut config = configure(context, start, container, &services.env).await.map_err(config_error)?;
+        let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, &context.dns);
+        user_namespace::apply_to_container(root, pod, &mut config, &mut sandbox_config)
+            .map_err(|error| config_error(error.to_string()))?;
 
-    let created = service_env::create_container(context, &start.sandbox.id, config, sandbox_config, &services).await;
+        let created =
+            service_env::create_container(context, &start.sandbox.id, config, sandbox_config, &services).await;
+        let needs_volumes =
+            created.as_ref().is_err_and(|status| status.message().contains(&VolumesRequired.to_string()));
+        match deferral.take().filter(|_| needs_volumes) {
+            Some(deferral) => Box::pin(deferral.write_with_retries(context, pod)).await,
+            None => break created,
+        }
+    };
     let id = created.map_err(|status| StartError::from_status("CreateContainerError", &status))?;
     context.recorder.container(pod, &container.name, Severity::Normal, "Created", "Container created");
     Ok(id)
@@ -252,22 +254,7 @@ async fn configure(
     bind_subpaths(&context.cri, &pod_directory(root, pod.uid()), &container.name, &mut mounts).await?;
     mounts.extend(image_mounts(&context.images, container, &start.volumes, &environment).await?);
 
-    let logs = log_directory(root, pod).join(&container.name);
-    std::fs::create_dir_all(&logs).map_err(|error| format!("failed to create {}: {error}", logs.display()))?;
-    let message_path = container.termination_message_path.as_deref().unwrap_or(TERMINATION_MESSAGE_PATH);
-    if !message_path.is_empty() {
-        let host_path = termination_file(context, pod, container, root)?;
-        mounts.push(v1::Mount {
-            container_path: message_path.to_owned(),
-            host_path: host_path.to_string_lossy().into_owned(),
-            ..Default::default()
-        });
-    }
-
-    super::hosts::mount(root, pod, &ips, &context.config.cluster_domain, &mut mounts)
-        .map_err(|error| format!("failed to write the pod's hosts file: {error}"))?;
-
-    Ok(container_config(ContainerInputs {
+    let mut config = container_config(ContainerInputs {
         pod,
         container,
         target_id: start.target_id.clone().transpose()?,
@@ -277,24 +264,9 @@ async fn configure(
         mounts,
         memory_capacity: context.memory_capacity,
         root,
-    }))
-}
-
-/// Creates an empty termination message file, unique to this container instance.
-fn termination_file(context: &Context, pod: &Pod, container: &Container, root: &Path) -> Result<PathBuf, String> {
-    let mut random = [0; 4];
-    context.config.entropy.fill(&mut random);
-
-    let dir = pod_directory(root, pod.uid()).join("containers").join(&container.name);
-    let path = dir.join(hex::encode(random));
-    let create_file = || {
-        std::fs::create_dir_all(&dir)?;
-        std::fs::File::create(&path)?;
-        // The container may run as any user.
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666))
-    };
-    create_file().map_err(|error| format!("failed to create {}: {error}", path.display()))?;
-    Ok(path)
+    });
+    super::files::add(context, pod, container, &start.volumes, &ips, &mut config).await?;
+    Ok(config)
 }
 
 #[cfg(test)]

@@ -25,7 +25,11 @@ use crate::{
     context::Context,
     fs_watch::FsWatch,
     logs::{self, Options},
-    pod::{observed_pod::ObservedContainer, traits::PodExt, worker::Snapshot},
+    pod::{
+        observed_pod::{ObservedContainer, Phase},
+        traits::PodExt,
+        worker::Snapshot,
+    },
     pods::Pods,
     volumes::RemoveError,
 };
@@ -147,6 +151,16 @@ async fn container_logs(
         Err(HttpError(code, message)) => return (code, message).into_response(),
     };
     let path = instance.log_path.clone();
+    if instance.is_log_managed && !path.exists() {
+        // The container has logged nothing yet. A follower needs a file to watch.
+        if !options.follow || instance.phase != Phase::Running {
+            return ([(header::CONTENT_TYPE, "text/plain")], "").into_response();
+        }
+        if let Err(error) = cri::log::create(&path) {
+            let message = format!("failed to create {}: {error}", path.display());
+            return (StatusCode::INTERNAL_SERVER_ERROR, message).into_response();
+        }
+    }
     if !path.exists() {
         let message = format!("log file of container \"{container}\" in pod \"{pod}\" not found: {}", path.display());
         return (StatusCode::NOT_FOUND, message).into_response();

@@ -10,6 +10,7 @@
 
 mod atomic_writer;
 mod claims;
+mod deferred;
 mod images;
 mod local;
 mod mounts;
@@ -31,13 +32,17 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 
 pub use claims::{claim, with_claims};
+pub use deferred::{Deferral, Deferrals, prepare, serve_requests};
 pub use images::{image_mounts, image_volumes};
 pub use local::{LocalVolumes, RemoveError};
 pub use mounts::{is_recursive_read_only, mounts};
 pub use subpath::bind as bind_subpaths;
 pub use tokens::Tokens;
 
-use crate::pod::{config::pod_directory, fields::NodeInfo, objects::PodObjects, traits::PodExt};
+use crate::{
+    context::Context,
+    pod::{config::pod_directory, objects::PodObjects, traits::PodExt},
+};
 use ownership::Owners;
 use payload::{Payload, PayloadError};
 
@@ -59,6 +64,8 @@ pub struct PodVolumes {
     pub images: BTreeMap<String, String>,
     /// The earliest time at which a projected token must be refreshed.
     pub renew_at: Option<Timestamp>,
+    /// Set if some volumes were validated but not written.
+    pub deferral: Option<Arc<Deferral>>,
 }
 
 /// A failure to set up a volume.
@@ -71,39 +78,49 @@ pub struct VolumeError {
     pub cause: String,
 }
 
-/// Sets up all volumes of `pod`.
-///
-/// # Errors
-/// Returns the error of the first volume that fails.
-pub async fn prepare(
-    root: &Path,
-    pod: &Arc<Pod>,
-    objects: &PodObjects,
-    node: &NodeInfo,
-    tokens: &Tokens,
-) -> Result<PodVolumes, VolumeError> {
-    let volumes = pod.pod_spec().and_then(|spec| spec.volumes.clone()).unwrap_or_default();
+/// The volumes to write. The others are only validated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// The volumes that cannot be deferred.
+    Immediate,
+    /// The other volumes. The Pod's claims need not be resolved.
+    Deferrable,
+}
+
+fn specified(pod: &Pod) -> &[Volume] {
+    pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
+}
+
+async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope) -> Result<PodVolumes, VolumeError> {
     let mut prepared = PodVolumes::default();
     let mut writes: Vec<(String, PathBuf, Setup)> = Vec::new();
-    let dir = pod_directory(root, pod.uid()).join("volumes");
+    let dir = pod_directory(&context.config.root_dir, pod.uid()).join("volumes");
     let owners = Owners::applicable(pod);
-    for volume in &volumes {
+    for volume in specified(pod) {
+        let is_written = scope == Scope::All || deferred::is_deferrable(pod, volume) == (scope == Scope::Deferrable);
+        if scope == Scope::Deferrable && !is_written {
+            continue;
+        }
+
         if let Some(image) = &volume.image {
             prepared.images.insert(volume.name.clone(), image.reference.clone().unwrap_or_default());
             continue;
         }
 
         let failed = |cause: String| VolumeError { volume: volume.name.clone(), cause };
-        let (plugin, setup) = plan(pod, volume, objects, node, tokens, owners, &mut prepared.renew_at)
-            .await
-            .map_err(|error| failed(error.to_string()))?;
+        let renew_at = is_written.then_some(&mut prepared.renew_at);
+        let (plugin, setup) =
+            plan(context, pod, volume, objects, renew_at).await.map_err(|error| failed(error.to_string()))?;
         let read_only = matches!(setup, Setup::Files(_));
         let path = match &setup {
             Setup::Host(source) => PathBuf::from(&source.path),
             _ => dir.join(format!("kubernetes.io~{plugin}")).join(&volume.name),
         };
         prepared.volumes.insert(volume.name.clone(), HostVolume { path: path.clone(), read_only });
-        writes.push((volume.name.clone(), path, setup));
+        if is_written {
+            writes.push((volume.name.clone(), path, setup));
+        }
     }
 
     if writes.is_empty() {
@@ -125,6 +142,10 @@ pub async fn prepare(
 /// Removes the Pod directory, which holds everything but its logs. Failures are only logged.
 pub async fn remove(root: &Path, uid: &str) {
     let dir = pod_directory(root, uid);
+    if matches!(dir.try_exists(), Ok(false)) {
+        return;
+    }
+
     if let Err(error) = subpath::release_all(&dir) {
         tracing::warn!(%error, dir = %dir.display(), "failed to unmount subPaths, keeping the pod directory");
         return;
@@ -148,15 +169,15 @@ enum Setup {
     Host(HostPathVolumeSource),
 }
 
+/// Returns the volume's plugin name and contents. Tokens are requested only with `renew_at`, which receives their earliest renewal.
 async fn plan(
+    context: &Context,
     pod: &Pod,
     volume: &Volume,
     objects: &PodObjects,
-    node: &NodeInfo,
-    tokens: &Tokens,
-    owners: Owners,
-    renew_at: &mut Option<Timestamp>,
+    mut renew_at: Option<&mut Option<Timestamp>>,
 ) -> Result<(&'static str, Setup), PayloadError> {
+    let node = &*context.node.load_full();
     if let Some(source) = &volume.empty_dir {
         let setup = match source.medium.as_deref().unwrap_or_default() {
             "" => Setup::Directory,
@@ -209,12 +230,14 @@ async fn plan(
             } else if let Some(projection) = &projection.downward_api {
                 files.extend(payload::downward(pod, projection.items.as_deref().unwrap_or_default(), node, mode)?);
             } else if let Some(projection) = &projection.service_account_token {
-                let token = tokens
-                    .get(pod, projection.audience.as_deref(), projection.expiration_seconds)
-                    .await
-                    .map_err(|error| PayloadError::Token(error.to_string()))?;
+                let Some(renew_at) = renew_at.as_deref_mut() else { continue };
+                let token =
+                    Box::pin(context.tokens.get(pod, projection.audience.as_deref(), projection.expiration_seconds))
+                        .await
+                        .map_err(|error| PayloadError::Token(error.to_string()))?;
                 *renew_at = Some(renew_at.map_or(token.renew_at, |known| known.min(token.renew_at)));
                 // As upstream, restrict the token's mode if its user or group is known.
+                let owners = Owners::applicable(pod);
                 let mode = if owners == Owners::default() { mode } else { 0o600 };
                 let data = token.token.clone().into_bytes();
                 files.insert(projection.path.clone(), payload::File { data, mode, owner: owners.user });

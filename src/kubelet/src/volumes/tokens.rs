@@ -27,14 +27,17 @@ pub struct Token {
     pub renew_at: Timestamp,
 }
 
-type Key = (String, Option<String>, Option<i64>);
+/// The audience and lifetime of a token.
+type Key = (Option<String>, Option<i64>);
+
+type PodTokens = Vec<(Key, Token)>;
 
 /// A token cache, keyed by Pod UID, audience and lifetime.
 #[derive(Clone)]
 pub struct Tokens {
     client: Client,
     clock: SharedClock,
-    cache: Arc<Mutex<HashMap<Key, Token>>>,
+    cache: Arc<Mutex<HashMap<String, PodTokens>>>,
 }
 
 impl Tokens {
@@ -45,9 +48,10 @@ impl Tokens {
 
     /// Returns a token for the Pod's service account, bound to the Pod. Requests a new one if needed.
     pub async fn get(&self, pod: &Pod, audience: Option<&str>, seconds: Option<i64>) -> Result<Token, kube::Error> {
-        let key = (pod.uid().to_owned(), audience.map(str::to_owned), seconds);
+        let key = (audience.map(str::to_owned), seconds);
         let now = self.clock.now();
-        if let Some(token) = self.cache.lock().get(&key).filter(|token| now < token.renew_at) {
+        let is_valid = |(known, token): &&(Key, Token)| *known == key && now < token.renew_at;
+        if let Some((_, token)) = self.cache.lock().get(pod.uid()).and_then(|tokens| tokens.iter().find(is_valid)) {
             return Ok(token.clone());
         }
 
@@ -75,12 +79,20 @@ impl Tokens {
         let lifetime = expires.duration_since(now);
         let renew_at = now + (lifetime * 4 / 5).min(AGE_MAX);
         let token = Token { token: status.token.unwrap_or_default(), renew_at };
-        self.cache.lock().insert(key, token.clone());
+
+        let mut cache = self.cache.lock();
+        let tokens = cache.entry(pod.uid().to_owned()).or_insert_with(|| Vec::with_capacity(1));
+        tokens.retain(|(known, _)| *known != key);
+        tokens.push((key, token.clone()));
         Ok(token)
     }
 
     /// Drops the tokens of a deleted Pod.
     pub fn forget(&self, uid: &str) {
-        self.cache.lock().retain(|(pod_uid, _, _), _| pod_uid != uid);
+        let mut cache = self.cache.lock();
+        cache.remove(uid);
+        if cache.len() * 4 < cache.capacity() {
+            cache.shrink_to_fit();
+        }
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! Paths that the host resolves for a guest follow the same rule, and a symlink never leaves its preopen.
 
+mod deferred;
 mod rootfs;
 mod termination_log;
 #[cfg(test)]
@@ -15,17 +16,19 @@ use std::{
     fs, io,
     os::fd::OwnedFd,
     path::{Component, Path, PathBuf},
+    sync::Arc,
 };
 
 use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path, read_regular_file};
 use mount_utils::subpath::open_subpath;
 use parking_lot::Mutex;
+use runtime_ipc::deferred_files::{DeferredFiles, SERVICE_ACCOUNT_DIR, VolumesRequired};
 use rustix::fs::OFlags;
 use wasm_shell::ResolvedPath;
 use wasmtime::error::Context as _;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 
-pub(crate) use self::termination_log::TerminationLog;
+pub(crate) use self::{deferred::check_host_access, termination_log::TerminationLog};
 
 /// The kubelet mounts this file into every container.
 pub(crate) const HOSTS: &str = "/etc/hosts";
@@ -71,6 +74,9 @@ pub enum MountError {
         /// The directory's mount point.
         parent: String,
     },
+    /// The container can read volumes that the kubelet has deferred.
+    #[error(transparent)]
+    Deferred(#[from] VolumesRequired),
     /// The container's private directory cannot be written.
     #[error("failed to {action} {path}: {source}")]
     Prepare {
@@ -91,6 +97,7 @@ pub(crate) struct FilesystemSpec<'a> {
     pub image_files: Option<&'a Path>,
     pub read_only_root: bool,
     pub mounts: &'a [Mount],
+    pub deferred: &'a Arc<DeferredFiles>,
     /// Empty for `/`.
     pub working_dir: &'a str,
     /// Whether the program imports a file API. If not, nothing is created until exec or a host capability needs it.
@@ -104,6 +111,7 @@ pub(crate) struct Filesystem {
     /// Sorted by name, so `/` is first and parents precede their children.
     preopens: Vec<Preopen>,
     file_mounts: Vec<Mount>,
+    deferred: Arc<DeferredFiles>,
     working_dir: PathBuf,
     eager: bool,
     /// Whether the private directories have been created and populated.
@@ -118,8 +126,12 @@ struct Preopen {
 }
 
 impl Filesystem {
-    /// Validates the mounts and, if `spec.eager`, populates the container's root.
+    /// Validates the mounts. The root is populated now if that may be slow or fail, and otherwise by the first instance.
     pub fn new(spec: FilesystemSpec<'_>) -> Result<Self, MountError> {
+        if spec.eager && spec.deferred.volumes.is_some() {
+            return Err(VolumesRequired.into());
+        }
+
         let private = |name: &str, container: &str, read_only| Preopen {
             mount: Mount { host: spec.dir.join(name), container: container.to_owned(), read_only },
             private: true,
@@ -127,7 +139,8 @@ impl Filesystem {
         let mut filesystem = Self {
             image_files: spec.image_files.map(Path::to_owned),
             preopens: vec![private("root", "/", spec.read_only_root)],
-            file_mounts: Vec::new(),
+            file_mounts: Vec::with_capacity(spec.deferred.files.len()),
+            deferred: spec.deferred.clone(),
             working_dir: normalize(Path::new("/"), Path::new(spec.working_dir)),
             eager: spec.eager,
             prepared: Mutex::new(false),
@@ -135,9 +148,14 @@ impl Filesystem {
 
         for mount in spec.mounts {
             let mount = Mount { container: mount_point(&mount.container)?, ..mount.clone() };
-            match fs::metadata(&mount.host) {
-                Ok(metadata) if metadata.is_dir() => filesystem.add_preopen(Preopen { mount, private: false }),
-                Ok(_) => filesystem.file_mounts.push(mount),
+            let is_dir = match Path::new(&mount.container) {
+                path if spec.deferred.file(path).is_some() => Ok(false),
+                path if spec.deferred.pending_volume(path).is_some() => Ok(true),
+                _existing => fs::metadata(&mount.host).map(|metadata| metadata.is_dir()),
+            };
+            match is_dir {
+                Ok(true) => filesystem.add_preopen(Preopen { mount, private: false }),
+                Ok(false) => filesystem.file_mounts.push(mount),
                 Err(source) => return Err(MountError::Source { host: mount.host, container: mount.container, source }),
             }
         }
@@ -148,7 +166,9 @@ impl Filesystem {
             filesystem.add_preopen(private("dev", DEV, false));
         }
 
-        if spec.eager {
+        filesystem.preopens.shrink_to_fit();
+        let is_deferred = |mount: &Mount| spec.deferred.file(Path::new(&mount.container)).is_some();
+        if spec.eager && (spec.image_files.is_some() || !filesystem.file_mounts.iter().all(is_deferred)) {
             filesystem.prepare()?;
         }
         Ok(filesystem)
@@ -157,10 +177,16 @@ impl Filesystem {
     /// Returns the same files for a program that exec runs in the absolute `working_dir`.
     pub fn with_working_dir(&self, working_dir: &Path) -> Result<Self, MountError> {
         self.prepare()?;
+        for preopen in &self.preopens {
+            let Mount { host, container, .. } = preopen.mount.clone();
+            self.request_volume(preopen).map_err(|source| MountError::Source { host, container, source })?;
+        }
+
         Ok(Self {
             image_files: None,
             preopens: self.preopens.clone(),
             file_mounts: self.file_mounts.clone(),
+            deferred: self.deferred.clone(),
             working_dir: working_dir.to_owned(),
             eager: true,
             prepared: Mutex::new(true),
@@ -173,6 +199,7 @@ impl Filesystem {
             return Ok(());
         }
 
+        self.prepare()?;
         for Preopen { mount, .. } in &self.preopens {
             with_source(&mount.host, |host| {
                 builder.preopened_dir(host, &mount.container, permissions(mount.read_only)).map(drop)
@@ -189,9 +216,13 @@ impl Filesystem {
         Ok(())
     }
 
-    /// Reads up to `max_bytes` of a regular file. A relative path starts at the working directory.
+    /// Reads up to `max_bytes` of a regular file. A relative path starts at the working directory. This creates no deferred file and
+    /// requests no volume.
     pub fn read(&self, guest_path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
         let path = normalize(&self.working_dir, guest_path);
+        if let Some(content) = self.deferred_content(&path) {
+            return Ok(content.into());
+        }
         if let Some(mount) = self.file_mount(&path) {
             return with_source(&mount.host, |host| read_regular_file(host, max_bytes));
         }
@@ -226,6 +257,7 @@ impl Filesystem {
         if preopen.private {
             self.prepare().map_err(io::Error::other)?;
         }
+        self.request_volume(preopen)?;
 
         let file_mount = self.file_mount(&path).filter(|_| preopen.private);
         Ok(ResolvedPath {
@@ -275,6 +307,22 @@ impl Filesystem {
     fn preopen_of<'p>(&self, path: &'p Path) -> (&Preopen, &'p Path) {
         let matching = |preopen| Some((preopen, path.strip_prefix(Preopen::name(preopen)).ok()?));
         self.preopens.iter().rev().find_map(matching).unwrap_or((&self.preopens[0], path))
+    }
+
+    /// Returns the content of a file that the kubelet sent instead of writing it.
+    fn deferred_content(&self, path: &Path) -> Option<&str> {
+        let service_account = Path::new(SERVICE_ACCOUNT_DIR);
+        if path.strip_prefix(service_account).is_ok_and(|name| name == Path::new("ca.crt")) {
+            return self.deferred.pending_volume(service_account)?.cluster_ca.as_deref();
+        }
+        self.deferred.file(path).filter(|_| !*self.prepared.lock())
+    }
+
+    /// Blocks until the kubelet has written the volume of `preopen`, if it is deferred.
+    fn request_volume(&self, preopen: &Preopen) -> io::Result<()> {
+        let Some(volumes) = self.deferred.pending_volume(preopen.name()) else { return Ok(()) };
+        // It may have been written for another container.
+        volumes.request().or_else(|error| if preopen.mount.host.exists() { Ok(()) } else { Err(error) })
     }
 
     fn file_mount(&self, path: &Path) -> Option<&Mount> {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use fs_utils::confined_dir::Symlinks;
+use runtime_ipc::deferred_files::create_file;
 use rustix::fs::{AtFlags, CWD};
 
 use super::{Filesystem, HOSTS, Mount, MountError, TMP, with_source};
@@ -44,13 +45,17 @@ pub(super) fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
     }
 
     for mount in &filesystem.file_mounts {
+        if let Some(content) = filesystem.deferred.file(Path::new(&mount.container)) {
+            create_file(&mount.host, content).map_err(prepare_error("create", &mount.host))?;
+        }
         mount_file(filesystem, mount)?;
     }
 
     let (preopen, relative) = filesystem.preopen_of(&filesystem.working_dir);
     if preopen.private || !preopen.mount.read_only {
         // Most guests run without their working directory, and the others report the missing files themselves.
-        let _ = preopen.open(Symlinks::InRoot).and_then(|dir| dir.create_dir_all(relative, 0o755));
+        let dir = filesystem.request_volume(preopen).and_then(|()| preopen.open(Symlinks::InRoot));
+        let _ = dir.and_then(|dir| dir.create_dir_all(relative, 0o755));
     }
     Ok(())
 }

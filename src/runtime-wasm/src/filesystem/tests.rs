@@ -1,6 +1,7 @@
 use std::os::unix::fs::symlink;
 
 use mount_utils::subpath::subpath_host_path;
+use runtime_ipc::deferred_files::DeferredVolumes;
 use tempfile::TempDir;
 
 use super::*;
@@ -35,7 +36,8 @@ impl Host {
     fn filesystem(&self, mounts: &[Mount], read_only_root: bool, eager: bool) -> Result<Filesystem, MountError> {
         let (dir, image) = (self.path("container"), self.dir("image"));
         let image_files = Some(image.as_path());
-        Filesystem::new(FilesystemSpec { dir: &dir, image_files, read_only_root, mounts, working_dir: "/app", eager })
+        let (deferred, working_dir) = (&Arc::default(), "/app");
+        Filesystem::new(FilesystemSpec { dir: &dir, image_files, read_only_root, mounts, deferred, working_dir, eager })
     }
 }
 
@@ -172,4 +174,34 @@ fn subpath_replaced_by_a_symlink_is_not_mounted() {
     // A plain host path is trusted, and may be a symlink.
     host.filesystem(&[read_only(host.path("volume/part"), "/part")], false, true).expect("a file system");
     assert_eq!(host.content("container/root/part"), "host");
+}
+
+#[test]
+fn host_reads_of_deferred_files_create_nothing_and_need_no_kubelet() {
+    let host = Host::new();
+    let mounts = [read_only(host.path("pod/hosts"), HOSTS), read_only(host.path("pod/token"), SERVICE_ACCOUNT_DIR)];
+    let volumes = DeferredVolumes::new(host.path("no.sock"), vec![SERVICE_ACCOUNT_DIR.into()], Some("PEM".into()));
+    let deferred = &Arc::new(DeferredFiles { files: vec![(HOSTS.into(), "names".into())], volumes: Some(volumes) });
+    let (dir, mounts) = (&host.path("container"), &mounts);
+    let spec = FilesystemSpec {
+        dir,
+        image_files: None,
+        read_only_root: false,
+        mounts,
+        deferred,
+        working_dir: "",
+        eager: true,
+    };
+    assert!(matches!(Filesystem::new(spec), Err(MountError::Deferred(_))));
+
+    let filesystem = Filesystem::new(FilesystemSpec { eager: false, ..spec }).expect("a file system");
+    let ca = Path::new(SERVICE_ACCOUNT_DIR).join("ca.crt");
+    assert_eq!(filesystem.read(Path::new(HOSTS), 100).expect("the hosts file"), b"names");
+    assert_eq!(filesystem.read(&ca, 100).expect("the CA"), b"PEM");
+    assert_eq!(fs::read_dir(host.0.path()).expect("a directory").count(), 0);
+
+    filesystem.resolve(Path::new(HOSTS)).expect("exec needs no kubelet for the root");
+    assert_eq!([host.content("pod/hosts"), host.content("container/root/etc/hosts")], ["names", "names"]);
+    let error = filesystem.resolve(&ca).expect_err("exec needs the kubelet for a volume");
+    assert!(error.to_string().contains("the kubelet is unreachable"), "{error}");
 }

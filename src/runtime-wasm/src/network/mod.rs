@@ -41,7 +41,7 @@ use self::{
     tls::CaPaths,
 };
 pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
-pub(crate) use self::{sockets::NetworkState, spin_http::INTERFACES};
+pub(crate) use self::{sockets::NetworkState, spin_http::INTERFACES, tls::ca_locations};
 use crate::{SharedNamespace, filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget, spec::PodInfo};
 
 /// Connect timeout for an address of a host that has further addresses to try.

@@ -52,6 +52,12 @@ impl CaPaths {
     }
 }
 
+/// Returns the guest paths in which a container with `env` may have CA certificates, except the cluster's CA.
+pub(crate) fn ca_locations(env: &[(String, String)]) -> Vec<PathBuf> {
+    let CaPaths { file, directories } = CaPaths::from_env(env);
+    file.into_iter().chain(directories).chain(BUNDLES.into_iter().chain(DIRECTORIES).map(PathBuf::from)).collect()
+}
+
 pub(super) fn client_config(filesystem: &Filesystem, paths: &CaPaths) -> ClientConfig {
     let mut roots: RootCertStore = NODE_ROOTS.roots.iter().map(borrow_anchor).collect();
     let mut certificates = HashSet::new();

@@ -71,8 +71,8 @@ impl Console {
 
     /// Connects a new instance's stdin, stdout and stderr.
     pub fn configure_wasi(self: &Arc<Self>, builder: &mut WasiCtxBuilder) {
-        builder.stdout(ConsoleOutput { console: self.clone(), stream: Stream::Stdout });
-        builder.stderr(ConsoleOutput { console: self.clone(), stream: Stream::Stderr });
+        builder.stdout(ConsoleOutput::new(self.clone(), Stream::Stdout));
+        builder.stderr(ConsoleOutput::new(self.clone(), Stream::Stderr));
         if let Some(stdin) = &self.stdin {
             builder.stdin(stdin.clone());
         }

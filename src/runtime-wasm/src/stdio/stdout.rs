@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cri::log::{Stream, WRITE_BYTES_MAX};
+use cri::log::{LogGuard, Stream, WRITE_BYTES_MAX};
 use tokio::io::AsyncWrite;
 use wasmtime_wasi::{
     cli::{IsTerminal, StdoutStream},
@@ -18,10 +18,23 @@ use wasmtime_wasi::{
 use super::Console;
 
 /// Writes complete at once, so nothing is buffered or lost when the instance is dropped.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct ConsoleOutput {
-    pub console: Arc<Console>,
-    pub stream: Stream,
+    console: Arc<Console>,
+    stream: Stream,
+    /// Keeps the log open from the stream's first write until the guest drops it.
+    log: Option<LogGuard>,
+}
+
+impl ConsoleOutput {
+    pub fn new(console: Arc<Console>, stream: Stream) -> Self {
+        Self { console, stream, log: None }
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        self.log.get_or_insert_with(|| self.console.log.hold());
+        self.console.write(self.stream, bytes);
+    }
 }
 
 impl IsTerminal for ConsoleOutput {
@@ -32,18 +45,18 @@ impl IsTerminal for ConsoleOutput {
 
 impl StdoutStream for ConsoleOutput {
     fn async_stream(&self) -> Box<dyn AsyncWrite + Send + Sync> {
-        Box::new(self.clone())
+        Box::new(Self::new(self.console.clone(), self.stream))
     }
 
     fn p2_stream(&self) -> Box<dyn OutputStream> {
-        Box::new(self.clone())
+        Box::new(Self::new(self.console.clone(), self.stream))
     }
 }
 
 impl OutputStream for ConsoleOutput {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
         // wasmtime does not enforce the size that `check_write` returned.
-        bytes.chunks(WRITE_BYTES_MAX).for_each(|chunk| self.console.write(self.stream, chunk));
+        bytes.chunks(WRITE_BYTES_MAX).for_each(|chunk| self.append(chunk));
         Ok(())
     }
 
@@ -62,10 +75,10 @@ impl Pollable for ConsoleOutput {
 }
 
 impl AsyncWrite for ConsoleOutput {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         // WASI 0.3 passes the guest's whole buffer, which can be as large as its memory.
         let chunk = &bytes[..bytes.len().min(WRITE_BYTES_MAX)];
-        self.console.write(self.stream, chunk);
+        self.append(chunk);
         Poll::Ready(Ok(chunk.len()))
     }
 

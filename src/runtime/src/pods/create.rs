@@ -12,6 +12,7 @@ use cri::{
     v1::{self, ContainerEventType as Event},
 };
 use images::{Entry, IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
+use runtime_ipc::deferred_files::DeferredFiles;
 use runtime_ipc::service_env::ServiceEnv;
 use runtime_oci::ContainerSpec;
 use tonic::Status;
@@ -23,6 +24,7 @@ use super::{
     reserved,
 };
 use crate::{
+    deferred_files,
     records::ContainerRecord,
     spec::{SandboxContext, linux_image, wasm_spec, with_service_env},
     validation::check_container,
@@ -65,6 +67,7 @@ impl Pods {
         let id = self.generate_id();
         let image_guard = self.protect_images(&id, &config);
         let image = self.images.resolve(&requested.image).await.map_err(image_status_error)?;
+        let deferred = deferred_files::take(&mut config, sandbox.uid(), matches!(image, ResolvedImage::Linux(_)))?;
         let sandbox_config = sandbox.record.config();
         let log_path = log_path(&sandbox_config, &config.log_path);
         let image_record = image.record();
@@ -102,7 +105,7 @@ impl Pods {
                     pods.create_linux(&sandbox, &id, &config, &image, network, log_path)
                 }
                 ResolvedImage::Wasm(image) => {
-                    pods.create_wasm(&sandbox, &id, (config, service_env), image, network, log_path)
+                    pods.create_wasm(&sandbox, &id, (config, service_env, deferred), image, network, log_path)
                 }
             });
             let container_result = workload.and_then(|workload| {
@@ -138,7 +141,7 @@ impl Pods {
         &self,
         sandbox: &Sandbox,
         id: &str,
-        (config, service_env): (v1::ContainerConfig, ServiceEnv),
+        (config, service_env, deferred): (v1::ContainerConfig, ServiceEnv, DeferredFiles),
         image: WasmImage,
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
@@ -154,6 +157,7 @@ impl Pods {
             dir: self.records.container_dir(sandbox.id(), id),
             log_path,
             service_env,
+            deferred,
         };
         let spec = wasm_spec(id, config, image, context).map_err(Status::invalid_argument)?;
         self.wasm.create(spec).map(|container| Workload::Wasm(container.into())).map_err(wasm_status)

@@ -17,7 +17,7 @@ async fn event_stream_starts_with_the_current_state_only_on_request() {
     let mut request = tonic::Request::new(v1::GetEventsRequest {});
     request_initial_events(request.metadata_mut());
     let response = node.cri.runtime.clone().get_container_events(request).await.expect("a stream");
-    let expected = Extensions { initial_events: Some(1), probes: true, service_env: true };
+    let expected = Extensions { initial_events: Some(1), probes: true, service_env: true, deferred_files: true };
     assert_eq!(Extensions::decode(response.metadata()), expected);
 
     let (mut extended, mut plain) = (response.into_inner(), node.events().await);

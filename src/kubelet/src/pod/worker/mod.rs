@@ -207,7 +207,7 @@ impl Worker {
         worker.watch_references();
         worker.restore_probe_results();
         for container in worker.observed.alive() {
-            worker.context.rotation.watch(&container.id, &container.log_path);
+            worker.context.rotation.watch(container);
         }
         worker
     }

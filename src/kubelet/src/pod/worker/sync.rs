@@ -11,7 +11,7 @@ use crate::{
     images::ImageError,
     pod::{
         actions::{ActionInputs, Kill, compute_pod_actions},
-        config::{container_hash, log_directory, sandbox_config},
+        config::{container_hash, sandbox_config},
         objects::PodObjects,
         observed_pod::{ObservedContainer, Phase},
         operations::{self, OperationResult},
@@ -155,7 +155,10 @@ impl Worker {
             if remaining.is_positive() { next_sync.after(remaining.unsigned_abs()) } else { self.volumes.stale = true }
         }
 
-        if self.volumes.busy || self.volumes.ready.is_some() && !self.volumes.stale {
+        // Volumes that were written on demand may be outdated, and their tokens need renewing.
+        let deferral = self.volumes.ready.as_ref().and_then(|volumes| volumes.deferral.as_ref());
+        let is_stale = self.volumes.stale || deferral.is_some_and(|deferral| deferral.is_written());
+        if self.volumes.busy || self.volumes.ready.is_some() && !is_stale {
             return;
         }
         if let Some(deadline) = self.volumes.not_before.filter(|deadline| *deadline > Instant::now()) {
@@ -171,10 +174,7 @@ impl Worker {
 
         self.volumes.busy = true;
         let (context, pod, watched) = (self.context.clone(), self.pod.clone(), self.watched.clone());
-        self.spawn(async move {
-            let node = context.node.load_full();
-            operations::prepare_volumes(&context, &pod, &watched, &node).await
-        });
+        self.spawn(async move { operations::prepare_volumes(&context, &pod, &watched).await });
     }
 
     pub(super) fn on_volumes_prepared(
@@ -277,7 +277,7 @@ impl Worker {
         self.resize.applied.insert(name.clone(), resources);
         let restart_count = match &latest {
             Some(latest) => latest.restart_count + 1,
-            None => self.restart_count_from_logs(name),
+            None => crate::logs::next_restart_count(&self.context.config.root_dir, &self.pod, name),
         };
 
         let target_id = self.pod.ephemeral_containers().iter().find(|ephemeral| ephemeral.name == *name);
@@ -380,7 +380,7 @@ impl Worker {
                 self.restarting.remove(&name);
                 self.interrupted.remove(&name);
                 if container.phase == Phase::Running {
-                    self.context.rotation.watch(&container.id, &container.log_path);
+                    self.context.rotation.watch(&container);
                 }
                 self.observed_mut().merge_container(container);
             }
@@ -403,16 +403,6 @@ impl Worker {
                 self.waiting.insert(name, WaitingReason { reason: error.reason.to_owned(), message: error.message });
             }
         }
-    }
-
-    /// Derives the restart count from log file names, for when the runtime has no earlier instance.
-    fn restart_count_from_logs(&self, name: &str) -> u32 {
-        let dir = log_directory(&self.context.config.root_dir, &self.pod).join(name);
-        let number = |entry: std::io::Result<std::fs::DirEntry>| {
-            let file = entry.ok()?.file_name();
-            file.to_str()?.split('.').next()?.parse::<u32>().ok()
-        };
-        std::fs::read_dir(dir).ok().and_then(|files| files.filter_map(number).max()).map_or(0, |last| last + 1)
     }
 
     /// Removes a container whose start was interrupted. The next start waits for this because it may reuse the name.

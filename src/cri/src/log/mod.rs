@@ -9,11 +9,16 @@
 //! rotated at any time: [`CriLog::reopen`] creates a new file at the same path, and a line in progress continues there.
 //! If the log cannot be written (a full disk), lines are dropped and counted, and the container keeps running.
 
+pub mod rotation;
+
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use component_base::SharedClock;
@@ -47,26 +52,76 @@ impl Stream {
 pub struct CriLog {
     clock: SharedClock,
     path: Option<PathBuf>,
+    /// Set if the log rotates itself.
+    limits: Option<rotation::Limits>,
     inner: Mutex<Inner>,
     dropped_writes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    file: Option<File>,
+    /// The open file and its size.
+    file: Option<(File, u64)>,
+    /// The file stays open between writes while this is not zero.
+    holders: usize,
+    /// The time of the last rotation, in Unix seconds.
+    rotated_at: i64,
+    is_finished: bool,
     partial: [Vec<u8>; 2],
     out: Vec<u8>,
 }
 
+impl Inner {
+    /// Frees the descriptor and buffers of a log that nothing holds.
+    fn release(&mut self) {
+        if self.holders == 0 {
+            (self.file, self.out) = (None, Vec::new());
+            self.partial.iter_mut().filter(|line| line.is_empty()).for_each(Vec::shrink_to_fit);
+        }
+    }
+}
+
+/// Keeps the file of a [`CriLog`] open between writes.
+#[derive(Debug)]
+pub struct LogGuard(Arc<CriLog>);
+
+impl Drop for LogGuard {
+    fn drop(&mut self) {
+        let mut inner = self.0.inner.lock();
+        inner.holders -= 1;
+        inner.release();
+    }
+}
+
 impl CriLog {
-    /// Opens the log at `path` for appending. With no path, all output is discarded.
+    /// Opens the log at `path` for appending and keeps it open. With no path, all output is discarded.
     ///
     /// # Errors
     /// Fails if the file or its directory cannot be created.
     pub fn open(path: Option<&Path>, clock: SharedClock) -> io::Result<Self> {
-        let file = path.map(open_append).transpose()?;
-        let inner = Mutex::new(Inner { file, ..Inner::default() });
-        Ok(Self { clock, path: path.map(Path::to_owned), inner, dropped_writes: AtomicU64::new(0) })
+        let inner = Inner { file: path.map(open_append).transpose()?, holders: 1, ..Inner::default() };
+        Ok(Self::new(path, None, clock, inner))
+    }
+
+    /// Returns a log that has no descriptor between writes, except while it is [held](Self::hold). With `limits`, the first line
+    /// creates the file and the log rotates itself. Without them, the file is created now and the kubelet rotates it.
+    ///
+    /// # Errors
+    /// Fails if the file or its directory cannot be created.
+    pub fn on_demand(path: Option<&Path>, limits: Option<rotation::Limits>, clock: SharedClock) -> io::Result<Self> {
+        path.filter(|_| limits.is_none()).map_or(Ok(()), create)?;
+        Ok(Self::new(path, limits, clock, Inner::default()))
+    }
+
+    fn new(path: Option<&Path>, limits: Option<rotation::Limits>, clock: SharedClock, inner: Inner) -> Self {
+        let path = path.map(Path::to_owned);
+        Self { clock, path, limits, inner: Mutex::new(inner), dropped_writes: AtomicU64::new(0) }
+    }
+
+    /// Keeps the file open, from the next write until the guard is dropped.
+    pub fn hold(self: &Arc<Self>) -> LogGuard {
+        self.inner.lock().holders += 1;
+        LogGuard(self.clone())
     }
 
     /// Reopens the path after a log rotation.
@@ -75,8 +130,9 @@ impl CriLog {
     /// Fails if the new file cannot be created, in which case the old one stays in use.
     pub fn reopen(&self) -> io::Result<()> {
         if let Some(path) = &self.path {
-            let file = open_append(path)?;
-            self.inner.lock().file = Some(file);
+            let mut inner = self.inner.lock();
+            inner.file = Some(open_append(path)?);
+            inner.release();
         }
         Ok(())
     }
@@ -85,7 +141,7 @@ impl CriLog {
     pub fn write(&self, stream: Stream, bytes: &[u8]) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
-        if inner.file.is_none() {
+        if self.path.is_none() {
             return;
         }
 
@@ -130,6 +186,7 @@ impl CriLog {
             }
         }
         self.flush(inner);
+        inner.is_finished = true;
     }
 
     /// Returns the number of writes dropped because of I/O errors.
@@ -142,8 +199,7 @@ impl CriLog {
             return;
         }
 
-        if let Some(file) = &mut inner.file
-            && let Err(error) = file.write_all(&inner.out)
+        if let Err(error) = self.append(inner)
             && self.dropped_writes.fetch_add(1, Ordering::Relaxed) == 0
         {
             tracing::warn!(path = ?self.path, %error, "failed to write container log; dropping lines");
@@ -153,6 +209,39 @@ impl CriLog {
         if inner.out.capacity() > 4 * WRITE_BYTES_MAX {
             inner.out = Vec::new();
         }
+        inner.release();
+    }
+
+    fn append(&self, inner: &mut Inner) -> io::Result<()> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let (file, size) = match &mut inner.file {
+            Some(open) => open,
+            // The kubelet may have removed the Pod's directory.
+            None if inner.is_finished && !path.exists() => return Ok(()),
+            closed => closed.insert(open_append(path)?),
+        };
+        file.write_all(&inner.out)?;
+        *size += inner.out.len() as u64;
+
+        if let Some(limits) = self.limits.filter(|limits| *size > limits.bytes_max)
+            && let Err(error) = self.rotate(inner, path, limits)
+        {
+            tracing::warn!(%error, path = %path.display(), "failed to rotate container log");
+        }
+        Ok(())
+    }
+
+    fn rotate(&self, inner: &mut Inner, path: &Path, limits: rotation::Limits) -> io::Result<()> {
+        let now = self.clock.now().as_second();
+        if now.abs_diff(inner.rotated_at) < rotation::INTERVAL.as_secs() {
+            return Ok(());
+        }
+
+        inner.rotated_at = now;
+        rotation::rename(path, &self.clock)?;
+        inner.file = None;
+        create(path)?;
+        rotation::remove_excess(path, limits.files_max)
     }
 }
 
@@ -165,18 +254,30 @@ fn push_line(out: &mut Vec<u8>, timestamp: &str, stream: Stream, tag: char, text
     out.push(b'\n');
 }
 
-fn open_append(path: &Path) -> io::Result<File> {
-    if let Some(dir) = path.parent() {
-        fs::create_dir_all(dir)?;
-    }
-    OpenOptions::new().create(true).append(true).open(path)
+/// Creates an empty log and its directory, unless the log exists.
+///
+/// # Errors
+/// Fails if the file or its directory cannot be created.
+pub fn create(path: &Path) -> io::Result<()> {
+    open_append(path).map(drop)
+}
+
+/// Returns the file and its size.
+fn open_append(path: &Path) -> io::Result<(File, u64)> {
+    let open = || OpenOptions::new().create(true).append(true).open(path);
+    let file = match (open(), path.parent()) {
+        (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
+            fs::create_dir_all(dir).and_then(|()| open())?
+        }
+        (opened, _) => opened?,
+    };
+    let size = file.metadata()?.len();
+    Ok((file, size))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use component_base::clock::ManualClock;
+    use component_base::clock::{Clock, ManualClock};
 
     use super::*;
 
@@ -236,6 +337,50 @@ mod tests {
         log.write(Stream::Stdout, b"un\n");
         assert_eq!(read(&path), "T stdout F begun\n");
         assert_eq!(read(&path.with_extension("1")), "T stdout F old\n");
+    }
+
+    fn managed_log(dir: &Path) -> (Arc<CriLog>, PathBuf, Arc<ManualClock>) {
+        let path = dir.join("pod/container/0.log");
+        let clock = Arc::new(ManualClock::new(TIMESTAMP.parse().expect("a timestamp")));
+        let limits = Some(rotation::Limits { bytes_max: 10, files_max: 3 });
+        (Arc::new(CriLog::on_demand(Some(&path), limits, clock.clone()).expect("a log")), path, clock)
+    }
+
+    #[test]
+    fn on_demand_log_is_created_by_the_first_line_and_open_only_while_held() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (log, _, _) = managed_log(dir.path());
+        let is_open = || log.inner.lock().file.is_some();
+        log.write(Stream::Stdout, b"no line yet");
+        assert!(!dir.path().join("pod").exists());
+
+        log.write(Stream::Stdout, b"\n");
+        assert!(dir.path().join("pod").exists() && !is_open());
+
+        let guard = log.hold();
+        log.write(Stream::Stdout, b"two\n");
+        assert!(is_open());
+        drop(guard);
+        assert!(!is_open());
+
+        log.finish();
+        fs::remove_dir_all(dir.path().join("pod")).expect("remove directory");
+        log.write(Stream::Stdout, b"late\n");
+        assert!(!dir.path().join("pod").exists());
+    }
+
+    #[test]
+    fn managed_log_rotates_once_per_interval_and_keeps_the_newest_files() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (log, path, clock) = managed_log(dir.path());
+        for number in 0..8 {
+            log.write(Stream::Stdout, format!("{number}\n").as_bytes());
+            clock.set(clock.now() + rotation::INTERVAL / 2);
+        }
+
+        let files = rotation::rotated_files(&path).expect("list files").into_iter().chain([path]);
+        let numbers = |file: PathBuf| read(&file).lines().filter_map(|line| line.chars().last()).collect::<String>();
+        assert_eq!(Vec::from_iter(files.map(numbers)), ["34", "56", "7"]);
     }
 
     #[test]
