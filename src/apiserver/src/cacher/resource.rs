@@ -206,6 +206,13 @@ impl ResourceCache {
         (entries, revision)
     }
 
+    /// Lists the objects in `scope` whose `spec.nodeName` is `node`.
+    pub fn list_on_node(&self, scope: &Scope, node: &str) -> Vec<Arc<Entry>> {
+        let index = (Index::Node, node.to_owned());
+        let query = ListQuery { index: Some(&index), ..ListQuery::new(scope) };
+        self.query(&query, &mut |entry| Index::Node.value(entry) == node).unwrap_or_default().entries
+    }
+
     /// Reads the objects that `select` accepts. Returns `None` if only the store has that state.
     pub(super) fn query(&self, query: &ListQuery<'_>, select: &mut dyn FnMut(&Entry) -> bool) -> Option<Listing> {
         let state = self.state.read();
