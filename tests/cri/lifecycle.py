@@ -98,7 +98,9 @@ def check_version_and_status(runtime):
     version = runtime.Version(version="v1")
     assert version.runtime_name and version.runtime_api_version == "v1", version
     conditions = runtime.Status().status.conditions
-    expected = {"RuntimeReady": True, "NetworkReady": True, "CapacityAvailable": True}
+    expected = {"RuntimeReady": True, "NetworkReady": True}
+    if version.runtime_name == "coracle":
+        expected["CapacityAvailable"] = True
     assert {c.type: c.status for c in conditions} == expected, conditions
     assert_error("INVALID_ARGUMENT", "metadata", runtime.RunPodSandbox, config={})
     assert_error("INVALID_ARGUMENT", 'no runtime for "missing" is configured', runtime.RunPodSandbox,
