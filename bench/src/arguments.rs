@@ -138,7 +138,7 @@ pub struct Arguments {
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
     pub load_seconds: u64,
     /// Period over which `idle` measures. `density` and `control-plane` use at most 20 s
-    #[arg(long, default_value_t = 120, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Sizes")]
+    #[arg(long, default_value_t = 300, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Sizes")]
     pub idle_seconds: u64,
     /// Time between a cluster becoming idle and the reading of its memory
     #[arg(long, default_value_t = 5, value_name = "SECONDS", help_heading = "Sizes")]
