@@ -34,7 +34,7 @@ fn wasm_deployment_scales_on_traffic_in_the_userspace_datapath() {
     cluster.apply(&manifest("web", json!({"image": WASM_IMAGE}), json!({"port": 8080, "nodePort": node_port})));
     cluster.wait_for("condition=Available", "deployment/web");
     let web = Workload { name: "web", kubectl: &|arguments| cluster.kubectl(arguments) };
-    let address = SocketAddr::new(cluster.field("service/web", "{.spec.clusterIP}").parse().expect("an IP"), 8080);
+    let address = SocketAddr::new(cluster.field("service/web", ".spec.clusterIP").parse().expect("an IP"), 8080);
 
     http::get_until_ok(address, "/");
     for path in ["pods/*/http_requests_per_second?labelSelector=app=web", "services/web/http_requests_per_second"] {
