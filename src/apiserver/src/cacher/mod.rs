@@ -9,8 +9,8 @@
 //! Each batch from the store holds all events of one revision, so all resources advance together to
 //! [`Cacher::revision`]. A consistent read first waits for the cache to catch up with the store ([`Cacher::sync`]).
 //!
-//! Memory is proportional to the current objects. The history is short ([`history`]), and older states are read from the
-//! store ([`fallback`]). Events outnumber all other objects and are rarely read, so only their history is cached.
+//! Memory is proportional to the current objects. The history is short (`history`), and older states are read from the
+//! store (`fallback`). Events outnumber all other objects and are rarely read, so only their history is cached.
 
 mod cursor;
 mod decoded;
