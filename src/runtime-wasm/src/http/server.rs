@@ -4,6 +4,7 @@ use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use futures::future::select;
 use images::SpinImage;
+use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +18,7 @@ use crate::{
     spec::{ContainerSpec, HttpOptions},
 };
 
-/// A server that has had no request for this long is drained at once.
+/// The pause in requests after which a stopping server is drained.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a stopping server keeps accepting requests.
 const DRAIN_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -80,13 +81,7 @@ impl HttpServer {
     /// Proxies learn of a Pod's termination later than its node, and a request that meets a closing connection is lost. The
     /// server therefore first waits for a pause in the requests, for at most half of `grace`.
     pub async fn drain(&self, grace: Duration) {
-        let quiet_at = || self.context.last_request.lock().map(|last| last + QUIET_PERIOD);
-        let pause = async {
-            while let Some(deadline) = quiet_at().filter(|deadline| *deadline > Instant::now()) {
-                tokio::time::sleep_until(deadline).await;
-            }
-        };
-        let _ = tokio::time::timeout(DRAIN_DELAY_MAX.min(grace / 2), pause).await;
+        let _ = tokio::time::timeout(DRAIN_DELAY_MAX.min(grace / 2), quiet_period(&self.context.last_request)).await;
         self.context.drain.cancel();
     }
 
@@ -124,5 +119,47 @@ impl HttpServer {
             App::Component(handler) => handler.handle(request, None).await,
             App::Spin(app) => app.handle(request, client).await,
         }
+    }
+}
+
+/// Waits until no request has arrived for [`QUIET_PERIOD`], counted from now at the earliest. A server that never had a request
+/// does not wait.
+async fn quiet_period(last_request: &Mutex<Option<Instant>>) {
+    let started = Instant::now();
+    let quiet_at = || last_request.lock().map(|last| last.max(started) + QUIET_PERIOD);
+    while let Some(deadline) = quiet_at().filter(|deadline| *deadline > Instant::now()) {
+        tokio::time::sleep_until(deadline).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn server_with_sparse_traffic_waits_for_proxies() {
+        let last_request = Mutex::new(Some(Instant::now()));
+        tokio::time::sleep(Duration::from_secs(60)).await;
+
+        let stopped = Instant::now();
+        let late_request = async {
+            tokio::time::sleep(QUIET_PERIOD / 2).await;
+            *last_request.lock() = Some(Instant::now());
+        };
+        let (waited, ()) = tokio::join!(
+            async {
+                quiet_period(&last_request).await;
+                stopped.elapsed()
+            },
+            late_request
+        );
+        assert_eq!(waited, QUIET_PERIOD * 3 / 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn server_without_traffic_stops_at_once() {
+        let stopped = Instant::now();
+        quiet_period(&Mutex::new(None)).await;
+        assert_eq!(stopped.elapsed(), Duration::ZERO);
     }
 }
