@@ -10,14 +10,20 @@ use std::{
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use k8s_openapi::api::core::v1::Pod;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// A connection that has not been reset after this long counts as forwarded.
+const RESET_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of nodes that are tried.
 const NODES_MAX: usize = 8;
 
-/// Connects to `port` on the nodes of `pods`, and returns the first address that accepts.
+/// Connects to `port` on the nodes of `pods`, and returns the first address that forwards to a Pod.
 pub async fn find_reachable(pods: &[Arc<Pod>], port: u16) -> Option<SocketAddr> {
     let ips: BTreeSet<IpAddr> =
         pods.iter().filter_map(|pod| pod.status.as_ref()?.host_ip.as_ref()?.parse().ok()).collect();
@@ -26,13 +32,51 @@ pub async fn find_reachable(pods: &[Arc<Pod>], port: u16) -> Option<SocketAddr> 
     timeout(CONNECT_TIMEOUT, reachable.next()).map(Result::ok).await.flatten()
 }
 
-/// Retries while the connection is refused, because no API object reports when a node starts listening.
+/// Retries while the connection is rejected, because no API object reports when a node has applied a Service's endpoints.
 async fn connect(address: SocketAddr) -> Option<SocketAddr> {
+    use io::ErrorKind::{ConnectionRefused, ConnectionReset, NotConnected};
+
     loop {
-        match TcpStream::connect(address).await {
-            Ok(_) => return Some(address),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => tokio::time::sleep(RETRY_DELAY).await,
+        match probe(address).await.map_err(|error| error.kind()) {
+            Ok(()) => return Some(address),
+            Err(ConnectionRefused | ConnectionReset | NotConnected) => tokio::time::sleep(RETRY_DELAY).await,
             Err(_) => return None,
         }
+    }
+}
+
+/// Opens a connection and waits for the peer to close it. Without endpoints, the userspace proxy accepts and then resets it.
+async fn probe(address: SocketAddr) -> io::Result<()> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.shutdown().await?;
+    timeout(RESET_TIMEOUT, stream.read(&mut [0])).await.unwrap_or(Ok(0)).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn port_that_resets_connections_is_retried() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut accepted = 0;
+        let proxy = async {
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                accepted += 1;
+                if accepted < 3 {
+                    stream.set_zero_linger().unwrap();
+                }
+            }
+        };
+
+        tokio::select! {
+            reachable = connect(address) => assert_eq!(reachable, Some(address)),
+            () = proxy => {}
+        }
+        assert_eq!(accepted, 3);
     }
 }
