@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    cacher::{Entry, Scope},
+    cacher::{Entry, Scope, extract},
     core::Core,
     endpoints::{Context, HandlerResult, Renderer, options::ListOptions, selectors::Selection},
     fail, keys,
@@ -47,13 +47,21 @@ pub fn resources() -> [Resource; 2] {
 /// Adds the API to the resource table once any Node reports a kubelet port.
 pub async fn enable_when_ready(core: Arc<Core>) {
     let Some(nodes) = core.cacher.resource("", "nodes") else { return };
-    let (mut changes, stopping) = (nodes.snapshot(&Scope::All).1, core.tasks.stopping());
+    let stopping = core.tasks.stopping();
     let has_kubelet = |node: &Entry| {
-        let port = "/status/daemonEndpoints/kubeletEndpoint/Port";
-        node.object().pointer(port).and_then(Value::as_u64).is_some_and(|port| port > 0)
+        let port = extract(node.encoded.stored(), &["/status/daemonEndpoints/kubeletEndpoint/Port"]);
+        port.is_ok_and(|port| port.iter().any(|port| port.as_u64().is_some_and(|port| port > 0)))
     };
 
-    while nodes.list(&Scope::All, None, has_kubelet).0.is_empty() {
+    // Each version of a Node is read once.
+    let (mut changes, mut checked) = (nodes.cursor(None), 0);
+    loop {
+        let (found, revision) = nodes.list(&Scope::All, None, |node| node.revision > checked && has_kubelet(node));
+        if !found.is_empty() {
+            break;
+        }
+
+        checked = revision;
         tokio::select! {
             () = changes.changed() => {}
             () = stopping.cancelled() => return,
