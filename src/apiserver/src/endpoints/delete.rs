@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use admission::Operation;
 use axum::body::Body;
+use futures::{StreamExt, TryStreamExt, stream};
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
 
@@ -27,6 +28,8 @@ use crate::{
 
 /// Maximum attempts when the object is concurrently modified.
 const MAX_ATTEMPTS: usize = 8;
+/// The number of objects that `deletecollection` deletes at once, so that their commits share a sync.
+const COLLECTION_WORKERS: usize = 32;
 
 /// The result of a delete.
 #[derive(Debug, Clone, PartialEq)]
@@ -226,14 +229,17 @@ pub async fn collection(
     let list_options = ListOptions::parse(&context.uri, false)?;
     let scope = resource.scope_of(&context.info);
     let page = list::page(core, resource, &scope, &list_options).await?;
-    for entry in &page.entries {
-        match delete_object(core, context, resource, entry.name(), &options).await {
-            Ok(_) => {}
-            // Already deleted by another client.
-            Err(failure) if fail::code_of(&failure) == 404 => {}
-            Err(failure) => return Err(failure),
+    let delete = |index: usize| {
+        let (name, options) = (page.entries[index].name(), &options);
+        async move {
+            match delete_object(core, context, resource, name, options).await {
+                // Already deleted by another client.
+                Err(failure) if fail::code_of(&failure) == 404 => Ok(()),
+                result => result.map(drop),
+            }
         }
-    }
+    };
+    stream::iter(0..page.entries.len()).map(Ok).try_for_each_concurrent(COLLECTION_WORKERS, delete).await?;
 
     renderer.list(&page)
 }
