@@ -213,3 +213,35 @@ fn pdb_is_recomputed_when_its_pods_are_adopted() {
     create(&cluster, [set]);
     wait_promptly(&cluster, "jsonpath={.status.disruptionsAllowed}=1", "pdb/web");
 }
+
+fn role(namespace: &str, name: &str) -> Value {
+    json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"namespace": namespace, "name": name}})
+}
+
+#[test]
+fn namespace_deletion_covers_several_pages_and_any_name() {
+    let cluster = server();
+    cluster.kubectl(&["create", "namespace", "full"]);
+    let names = (0..510).map(|number| number.to_string()).chain(["a?b#c d".to_owned()]);
+    create(&cluster, names.map(|name| role("full", &name)));
+
+    cluster.kubectl(&["delete", "namespace", "full", "--wait=false"]);
+    cluster.wait_for("delete", "namespace/full");
+    assert_eq!(cluster.kubectl(&["get", "roles", "--namespace=full", "--output=name"]), "");
+}
+
+#[test]
+fn garbage_collector_deletes_a_dependent_whose_name_needs_escaping() {
+    let cluster = server();
+    cluster.kubectl(&["create", "configmap", "owner"]);
+    let mut dependent = role("default", "a?b#c d");
+    let uid = cluster.field("configmap/owner", ".metadata.uid");
+    dependent["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid}]);
+    create(&cluster, [dependent]);
+
+    cluster.kubectl(&["delete", "configmap", "owner"]);
+    cluster.poll(|| {
+        Some(cluster.kubectl(&["get", "roles", "--output=name"])).filter(|roles| !roles.is_empty()).map_or(Ok(()), Err)
+    });
+}

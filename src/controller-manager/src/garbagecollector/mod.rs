@@ -23,7 +23,9 @@ use self::{
     plan::{OwnerState, Step},
 };
 use crate::{
-    framework::{Context, Outcome, Queue, Recorder, Severity, SyncError, is_conflict, is_not_found, spawn_workers},
+    framework::{
+        Context, Outcome, Queue, Recorder, Severity, SyncError, escape, is_conflict, is_not_found, spawn_workers,
+    },
     inventory::{Inventory, InventoryEvent, Meta, Owner, PartialObject, Resource},
 };
 
@@ -210,7 +212,7 @@ impl Collector {
     }
 
     async fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Meta>, SyncError> {
-        let request = Request::new(resource.path(namespace)).get_metadata(name, &Default::default());
+        let request = Request::new(resource.path(namespace)).get_metadata(&escape(name), &Default::default());
         match api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
             Ok(object) => Ok(Some(object.metadata)),
             Err(error) if is_not_found(&error) => Ok(None),
@@ -220,7 +222,7 @@ impl Collector {
 
     async fn patch(&self, node: &Node, patch: &Value) -> Result<(), SyncError> {
         let request = Request::new(node.resource.path(&node.namespace));
-        let request = request.patch_metadata(&node.name, &PatchParams::default(), &Patch::Merge(patch));
+        let request = request.patch_metadata(&escape(&node.name), &PatchParams::default(), &Patch::Merge(patch));
         match api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
             Err(error) if !is_not_found(&error) => Err(error.into()),
             _ => Ok(()),
@@ -259,7 +261,8 @@ impl Collector {
         field: &str,
         change: impl Fn(&mut Vec<Value>),
     ) -> Result<(), SyncError> {
-        let request = Request::new(node.resource.path(&node.namespace)).get_metadata(&node.name, &Default::default());
+        let request =
+            Request::new(node.resource.path(&node.namespace)).get_metadata(&escape(&node.name), &Default::default());
         let object: Value = match self.client.request(request.map_err(kube::Error::BuildRequest)?).await {
             Err(error) if is_not_found(&error) => return Ok(()),
             response => response?,
@@ -282,7 +285,7 @@ impl Collector {
             Preconditions { uid: Some(latest.uid.clone()), resource_version: Some(latest.resource_version.clone()) };
         let params =
             DeleteParams { propagation_policy: Some(policy), ..DeleteParams::default() }.preconditions(preconditions);
-        let request = Request::new(node.resource.path(&node.namespace)).delete(&node.name, &params);
+        let request = Request::new(node.resource.path(&node.namespace)).delete(&escape(&node.name), &params);
         match self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await {
             Err(error) if is_not_found(&error) => Ok(()),
             // The object has changed, so retry with its new state.

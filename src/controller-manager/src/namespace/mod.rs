@@ -3,40 +3,34 @@
 //! Pods are deleted first, because the objects that they use should outlive them. If graceful deletion or finalizers
 //! delay an object, its deletion event from the inventory requeues the namespace.
 
+mod content;
 pub mod plan;
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use component_base::SharedClock;
 use k8s_openapi::api::core::v1::Namespace;
-use kube::{
-    Client, ResourceExt,
-    api::{DeleteParams, ListParams, PropagationPolicy},
-    core::Request,
-    discovery::verbs,
-};
+use kube::{Client, ResourceExt, core::Request, discovery::verbs};
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::plan::DeletionResult;
 use crate::{
     framework::{Context, Informer, Key, Outcome, Queue, SyncError, is_not_found, spawn_workers},
-    inventory::{Inventory, InventoryEvent, PartialObject, Resource},
+    inventory::{Inventory, InventoryEvent, Resource},
 };
 
 const NAME: &str = "namespace-controller";
 /// Recheck interval while content remains, for resources that cannot be watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// See [`Queue::cool_down`].
+const COOLDOWN_PER_OBJECT: Duration = Duration::from_micros(200);
 
 struct Controller {
     client: Client,
     namespaces: Informer<Namespace>,
     inventory: Inventory,
+    queue: Queue<String>,
     clock: SharedClock,
     /// Namespaces whose content is being deleted.
     terminating: Arc<Mutex<HashSet<String>>>,
@@ -68,17 +62,11 @@ pub fn start(context: &Context, inventory: &Inventory) {
     });
 
     let (inventory, clock) = (inventory.clone(), context.clock.clone());
-    let controller = Arc::new(Controller { client, namespaces, inventory, clock, terminating });
+    let controller = Arc::new(Controller { client, namespaces, inventory, queue: queue.clone(), clock, terminating });
     spawn_workers(context, NAME, 5, &queue, move |name: String| {
         let controller = controller.clone();
         async move { controller.sync(&name).await }
     });
-}
-
-#[derive(Deserialize)]
-struct List {
-    #[serde(default)]
-    items: Vec<PartialObject>,
 }
 
 impl Controller {
@@ -101,6 +89,7 @@ impl Controller {
         self.terminating.lock().insert(name.to_owned());
 
         let result = self.delete_content(name).await;
+        self.queue.cool_down(&name.to_owned(), result.remaining.values().sum(), COOLDOWN_PER_OBJECT);
         let namespace = self.update_status(namespace, &result).await?;
         if !result.failures.is_empty() {
             return Err(SyncError::Other(result.failures.join(", ")));
@@ -154,58 +143,23 @@ impl Controller {
         namespace: &str,
         result: &mut DeletionResult,
     ) -> Result<(), SyncError> {
-        let existing = self.list(resource, namespace).await?;
-        if existing.is_empty() {
+        let remaining = content::delete_all(&self.client, &Request::new(resource.path(namespace))).await?;
+        if remaining.count == 0 {
             return Ok(());
         }
 
-        let request = Request::new(resource.path(namespace));
-        let params =
-            DeleteParams { propagation_policy: Some(PropagationPolicy::Background), ..DeleteParams::default() };
-        if resource.supports(verbs::DELETE_COLLECTION) {
-            let request = request.delete_collection(&params, &ListParams::default());
-            self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await?;
-        } else {
-            for object in &existing {
-                let request = request.delete(&object.metadata.name, &params).map_err(kube::Error::BuildRequest)?;
-                match self.client.request::<Value>(request).await {
-                    Err(error) if !is_not_found(&error) => return Err(error.into()),
-                    _ => {}
-                }
-            }
+        result.remaining.insert(format!("{}.{}", resource.plural, resource.group), remaining.count);
+        for (finalizer, count) in remaining.finalizers {
+            *result.finalizers.entry(finalizer).or_default() += count;
         }
 
-        let remaining = self.list(resource, namespace).await?;
-        if remaining.is_empty() {
-            return Ok(());
-        }
-
-        result.remaining.insert(format!("{}.{}", resource.plural, resource.group), remaining.len());
-        let mut finalizers: BTreeMap<&String, usize> = BTreeMap::new();
-        remaining
-            .iter()
-            .flat_map(|object| &object.metadata.finalizers)
-            .for_each(|finalizer| *finalizers.entry(finalizer).or_default() += 1);
-        for (finalizer, count) in finalizers {
-            *result.finalizers.entry(finalizer.clone()).or_default() += count;
-        }
-
-        if remaining.iter().any(|object| object.metadata.deletion_timestamp.is_none()) {
+        if !remaining.undeleted.is_empty() {
             let api = format!("{}/{}, Resource={}", resource.group, resource.version, resource.plural);
             return Err(SyncError::Other(format!(
                 "unexpected items still remain in namespace: {namespace} for gvr: {api}"
             )));
         }
         Ok(())
-    }
-
-    async fn list(&self, resource: &Resource, namespace: &str) -> Result<Vec<PartialObject>, SyncError> {
-        let request = Request::new(resource.path(namespace)).list_metadata(&ListParams::default());
-        match api_client::request::<List>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
-            // The resource was removed in the meantime or is not served yet.
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => Ok(Vec::new()),
-            response => Ok(response?.items),
-        }
     }
 
     /// Writes the phase and conditions if they have changed.

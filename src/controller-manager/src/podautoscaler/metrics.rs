@@ -7,7 +7,6 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1,
 };
 use kube::Client;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use service_traffic::stats::{ACTIVITY_PATH, DRAINING_PARAMETER};
@@ -17,7 +16,7 @@ use super::{
     replicas::{Sample, Samples},
 };
 use crate::{
-    framework::{Key, format_selector},
+    framework::{Key, escape, format_selector},
     inventory::Inventory,
 };
 
@@ -25,8 +24,6 @@ const CUSTOM: &str = "custom.metrics.k8s.io";
 const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
 /// The window of a sample that does not specify one.
 const DEFAULT_WINDOW: SignedDuration = SignedDuration::from_mins(1);
-/// Percent-encodes everything except the unreserved URI characters.
-const URI_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The result of a metric query.
 #[derive(Debug, Clone, PartialEq)]
@@ -96,7 +93,7 @@ impl MetricsClient {
         let path = format!(
             "{ACTIVITY_PATH}/{}/{}?{DRAINING_PARAMETER}={is_draining}",
             service.namespace,
-            encoded(&service.name)
+            escape(&service.name)
         );
         self.get(&path)
             .await
@@ -111,7 +108,7 @@ impl MetricsClient {
         selector: &str,
     ) -> Result<Samples, String> {
         let path =
-            format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={}", encoded(selector));
+            format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={}", escape(selector));
         let samples = match self.get::<List<PodMetrics>>(&path).await {
             Ok(list) => samples_of(list.items, resource, container, namespace),
             Err(error) => {
@@ -125,8 +122,8 @@ impl MetricsClient {
     async fn pods_metric(&self, metric: &MetricIdentifier, namespace: &str, selector: &str) -> Result<Samples, String> {
         let path = format!(
             "namespaces/{namespace}/pods/*/{}?labelSelector={}{}",
-            encoded(&metric.name),
-            encoded(selector),
+            escape(&metric.name),
+            escape(selector),
             metric_selector('&', metric.selector.as_ref())?,
         );
         let list = self.custom(&path, "pods", "*").await?;
@@ -142,7 +139,7 @@ impl MetricsClient {
         namespace: &str,
         object: &CrossVersionObjectReference,
     ) -> Result<i64, String> {
-        let (name, query) = (encoded(&metric.name), metric_selector('?', metric.selector.as_ref())?);
+        let (name, query) = (escape(&metric.name), metric_selector('?', metric.selector.as_ref())?);
         let group = split_api_version(object.api_version.as_deref().unwrap_or_default()).0;
         let (path, resource) = if group.is_empty() && object.kind == "Namespace" {
             (format!("namespaces/{namespace}/metrics/{name}{query}"), "metrics".to_owned())
@@ -154,7 +151,7 @@ impl MetricsClient {
                 )
             })?;
             let plural = if group.is_empty() { found.plural.clone() } else { format!("{}.{group}", found.plural) };
-            (format!("namespaces/{namespace}/{plural}/{}/{name}{query}", encoded(&object.name)), plural)
+            (format!("namespaces/{namespace}/{plural}/{}/{name}{query}", escape(&object.name)), plural)
         };
         let requested_name = if resource == "metrics" { &metric.name } else { &object.name };
         let list = self.custom(&path, &resource, requested_name).await?;
@@ -187,9 +184,9 @@ impl MetricsClient {
     }
 
     async fn external(&self, metric: &MetricIdentifier, namespace: &str) -> Result<i64, String> {
-        let name = encoded(&metric.name);
+        let name = escape(&metric.name);
         let query = match &metric.selector {
-            Some(selector) => format!("?labelSelector={}", encoded(&selector_string(selector)?)),
+            Some(selector) => format!("?labelSelector={}", escape(&selector_string(selector)?)),
             None => String::new(),
         };
         let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}{query}");
@@ -210,17 +207,13 @@ impl MetricsClient {
     }
 }
 
-fn encoded(text: &str) -> String {
-    utf8_percent_encode(text, URI_ENCODE_SET).to_string()
-}
-
 fn selector_string(selector: &v1::LabelSelector) -> Result<String, String> {
     LabelSelector::from_typed(Some(selector)).map(|selector| selector.to_string()).map_err(|error| error.to_string())
 }
 
 fn metric_selector(before: char, selector: Option<&v1::LabelSelector>) -> Result<String, String> {
     let Some(selector) = selector else { return Ok(String::new()) };
-    Ok(format!("{before}metricLabelSelector={}", encoded(&selector_string(selector)?)))
+    Ok(format!("{before}metricLabelSelector={}", escape(&selector_string(selector)?)))
 }
 
 #[derive(Deserialize)]
@@ -396,6 +389,6 @@ mod tests {
         assert!(metric_selector('?', Some(&selector)).is_err(), "invalid label value");
         let selector: v1::LabelSelector = from_value(json!({"matchLabels": {"a/x": "b"}})).expect("a selector");
         assert_eq!(metric_selector('?', Some(&selector)), Ok("?metricLabelSelector=a%2Fx%3Db".to_owned()));
-        assert_eq!(encoded("a|b:c"), "a%7Cb%3Ac");
+        assert_eq!(escape("a|b:c"), "a%7Cb%3Ac");
     }
 }
