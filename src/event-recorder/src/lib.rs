@@ -4,7 +4,8 @@
 //! if the queue is full. A single writer task passes each event through the correlator, which deduplicates, aggregates
 //! and rate-limits, and then creates or patches the Event object. Failed writes are not retried.
 //!
-//! The writer has few requests in flight, so during a burst of Pod starts the events wait and the Pods do not.
+//! The writer has few requests in flight and slows down while its queue grows, so during a burst of Pod starts the events wait and the
+//! Pods do not.
 
 mod correlator;
 mod writer;

@@ -14,10 +14,10 @@ use kube::{
     core::Request,
 };
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
-    Severity, Source,
+    QUEUE_CAPACITY, Severity, Source,
     correlator::{CorrelatedEvent, Correlator, Occurrence},
 };
 
@@ -25,6 +25,10 @@ use crate::{
 const BATCH_SIZE: usize = 8;
 /// The delay of the first write after a pause. The operation that an event describes is usually still running, and needs the CPU more.
 const INITIAL_DELAY: Duration = Duration::from_millis(20);
+/// The pause after a batch while events arrive faster than they are written.
+const BURST_PAUSE: Duration = Duration::from_millis(100);
+/// The age of a backlog from which it is written without pauses.
+const BURST_DURATION_MAX: Duration = Duration::from_secs(30);
 
 /// The client and source shared by all events of one recorder.
 pub(crate) struct Sink {
@@ -51,17 +55,35 @@ pub(crate) async fn run(mut queue: mpsc::Receiver<PendingEvent>) {
     while let Some(first) = queue.recv().await {
         tokio::time::sleep(INITIAL_DELAY).await;
 
-        let mut next = Some(first);
+        let (mut next, mut backlog) = (Some(first), Backlog { since: Instant::now(), length: usize::MAX });
         while let Some(event) = next {
             if let Some(correlated) = correlator.observe(&event.occurrence()) {
                 if batch.len() == BATCH_SIZE || batch.iter().any(|(_, other)| other.name == correlated.name) {
                     write_batch(&mut batch).await;
+                    backlog.yield_to_burst(queue.len()).await;
                 }
                 batch.push((event, correlated));
             }
             next = queue.try_recv().ok();
         }
         write_batch(&mut batch).await;
+    }
+}
+
+/// The queue, from the time at which it was last empty.
+struct Backlog {
+    since: Instant,
+    /// The length after the previous batch.
+    length: usize,
+}
+
+impl Backlog {
+    /// Pauses if the queue has grown since the last call, which leaves the CPU to the work that causes the events.
+    async fn yield_to_burst(&mut self, length: usize) {
+        let has_grown = length > std::mem::replace(&mut self.length, length);
+        if has_grown && length < QUEUE_CAPACITY / 2 && self.since.elapsed() < BURST_DURATION_MAX {
+            tokio::time::sleep(BURST_PAUSE).await;
+        }
     }
 }
 
@@ -251,6 +273,23 @@ mod tests {
             (0..10_000).for_each(|index| recorder.record(node(&index.to_string()), Severity::Normal, "Started", ""));
         };
         assert_eq!(requests_of(CONTROLLER, 200, record).await.len(), 10_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_growing_backlog_pauses_the_writer_and_only_within_limits() {
+        let mut backlog = Backlog { since: Instant::now(), length: 10 };
+        let mut pauses = async |length| {
+            let started = Instant::now();
+            backlog.yield_to_burst(length).await;
+            !started.elapsed().is_zero()
+        };
+
+        assert!(pauses(20).await);
+        assert!(!pauses(15).await);
+        assert!(!pauses(QUEUE_CAPACITY / 2).await);
+        assert!(!pauses(10).await);
+        tokio::time::sleep(BURST_DURATION_MAX).await;
+        assert!(!pauses(20).await);
     }
 
     #[tokio::test]
