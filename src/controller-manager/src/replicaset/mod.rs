@@ -28,7 +28,7 @@ const WORKERS: usize = 5;
 /// Maximum number of Pods created or deleted in one reconcile.
 const BURST_REPLICAS: usize = 500;
 /// See [`Queue::cool_down`].
-const COOLDOWN_PER_POD: Duration = Duration::from_micros(50);
+const COOLDOWN_PER_POD: Duration = Duration::from_micros(150);
 
 /// Starts the ReplicaSet and ReplicationController controllers.
 pub fn start(context: &Context) {
