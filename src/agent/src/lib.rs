@@ -5,6 +5,7 @@ mod data_dir;
 pub mod files;
 pub mod identity;
 mod keyvalue;
+mod local_server;
 mod network;
 mod offline_cache;
 pub mod pool;
@@ -26,6 +27,7 @@ use tokio::sync::watch;
 
 pub use data_dir::{DataDir, DataDirError};
 pub use identity::{Credentials, Identity, JoinConfig, JoinError};
+pub use local_server::LocalServer;
 pub use network::ingress::IngressPorts;
 use offline_cache::OfflineCache;
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
@@ -39,6 +41,8 @@ pub struct Config {
     pub data_dir: Arc<DataDir>,
     /// The node's credentials and API client.
     pub identity: Arc<Identity>,
+    /// The server in the same process, if there is one.
+    pub local_server: Option<LocalServer>,
     /// The kubelet's listen address; port 0 picks a free port.
     pub kubelet_address: SocketAddr,
     /// Whether the kubelet also listens on 127.0.0.1.
@@ -154,8 +158,12 @@ impl Agent {
 
     async fn start_components(config: Config, tasks: &Tasks) -> Result<kubelet::Kubelet, AgentError> {
         let node_name = config.identity.node_name().to_owned();
-        let cache = open_offline_cache(&config, tasks);
-        let client = cache.as_ref().map_or_else(|| config.identity.client(), OfflineCache::client);
+        let api = match config.local_server.clone() {
+            Some(local) => local_server::client(local, config.identity.client()),
+            None => config.identity.client(),
+        };
+        let cache = open_offline_cache(&config, api.clone(), tasks);
+        let client = cache.as_ref().map_or_else(|| api.clone(), OfflineCache::client);
         let uncached_client = config.identity.client();
         let serving = config.identity.serving();
         let offer = watch::Sender::new(offer(&config));
@@ -198,7 +206,7 @@ impl Agent {
 
         let metrics = Metrics::new();
         let ingress = config.ingress.map(|ports| {
-            let services = cache.as_ref().map_or_else(|| config.identity.client(), OfflineCache::read_only_client);
+            let services = cache.as_ref().map_or(api, OfflineCache::read_only_client);
             network::ingress::start(&network, ports, services, &tunnel, &metrics, tasks)
         });
 
@@ -293,11 +301,10 @@ pub fn clear_cached_network(data_dir: &DataDir) -> std::io::Result<()> {
 
 /// Opens the offline cache, or deletes it if it is disabled. Without it the node still works while a server is
 /// reachable.
-fn open_offline_cache(config: &Config, tasks: &Tasks) -> Option<Arc<OfflineCache>> {
+fn open_offline_cache(config: &Config, client: kube::Client, tasks: &Tasks) -> Option<Arc<OfflineCache>> {
     let dir = config.data_dir.path().join(OFFLINE_CACHE_DIR);
-    let identity = &config.identity;
     let opened = if config.remember_cluster {
-        OfflineCache::open(&dir, identity.client(), identity.node_name(), config.clock.clone(), tasks).map(Some)
+        OfflineCache::open(&dir, client, config.identity.node_name(), config.clock.clone(), tasks).map(Some)
     } else {
         offline_cache::delete(&dir).map(|()| None)
     };

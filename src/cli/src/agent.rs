@@ -328,6 +328,7 @@ async fn config(
         eviction,
         image_gc,
         end_runtime: false,
+        local_server: None,
         resolv_conf: options.resolv_conf.clone(),
         clock: Arc::new(SystemClock),
         entropy: Arc::new(OsEntropy),

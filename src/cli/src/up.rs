@@ -1,5 +1,7 @@
 //! `coracle up`: a single-node cluster, with server and agent in one process.
 
+use std::sync::Arc;
+
 use clap::Args;
 
 use crate::{
@@ -80,6 +82,7 @@ impl Up {
         config.cluster_domain.clone_from(&network.domain);
         config.pod_cidr = server.blocks_of_first_node().map(|blocks| blocks.to_string());
         config.end_runtime = true;
+        config.local_server = Some(Arc::new(server.node_client(&name)));
         Ok(::agent::Agent::start(config).await?)
     }
 }

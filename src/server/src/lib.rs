@@ -272,6 +272,14 @@ impl Server {
         self.api.set_local_node(name);
     }
 
+    /// Returns a source of in-process clients for the node `name`. It yields them only while this is the cluster's only server.
+    pub fn node_client(&self, name: &str) -> impl Fn() -> Option<kube::Client> + Send + Sync + use<> {
+        let groups = vec!["system:nodes".to_owned(), "system:authenticated".to_owned()];
+        let user = UserInfo { name: format!("system:node:{name}"), groups, ..UserInfo::default() };
+        let (client, members) = (kube::Client::new(self.api.client_for(user), "default"), self.store.membership());
+        move || (members.borrow().len() == 1).then(|| client.clone())
+    }
+
     /// The cluster's network configuration.
     pub fn network(&self) -> &Network {
         &self.network
