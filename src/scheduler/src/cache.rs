@@ -20,6 +20,9 @@ use crate::{
     pod::PodInfo,
 };
 
+/// The labels for a node's host name and zone.
+pub const TOPOLOGY_KEYS: [&str; 2] = ["kubernetes.io/hostname", "topology.kubernetes.io/zone"];
+
 /// A node and the Pods assigned to it.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
@@ -27,6 +30,8 @@ pub struct NodeInfo {
     pub name: String,
     /// The node's `metadata.labels`.
     pub labels: Labels,
+    /// The values of [`TOPOLOGY_KEYS`], which most Pods read for hundreds of nodes.
+    pub topology: [Option<String>; TOPOLOGY_KEYS.len()],
     /// The node's `status.allocatable`.
     pub allocatable: Resources,
     /// The sum of its Pods' requests.
@@ -52,6 +57,14 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
+    /// Returns a function that reads the label `key` of any node.
+    pub fn label_reader(key: &str) -> impl Fn(&Self) -> Option<&str> {
+        let index = TOPOLOGY_KEYS.iter().position(|known| *known == key);
+        move |node| {
+            index.map_or_else(|| node.labels.get(key), |index| node.topology[index].as_ref()).map(String::as_str)
+        }
+    }
+
     /// Returns the host ports in use on the node.
     pub fn host_ports(&self) -> impl Iterator<Item = &HostPort> {
         self.pods.values().flat_map(|pod| &pod.host_ports)
@@ -85,6 +98,7 @@ impl NodeInfo {
         let spec = node.spec.as_ref();
         let status = node.status.as_ref();
         self.labels = node.labels().clone();
+        self.topology = TOPOLOGY_KEYS.map(|key| self.labels.get(key).cloned());
         self.allocatable = Resources::from_list(status.and_then(|status| status.allocatable.as_ref()));
         self.taints = spec.and_then(|spec| spec.taints.clone()).unwrap_or_default();
         self.unschedulable = spec.and_then(|spec| spec.unschedulable).unwrap_or_default();

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use crate::{
     cache::{Cache, NodeInfo},
     plugins::{
-        FILTERS, Rejection, SCORES, dynamic_resources, inter_pod_affinity, node_affinity, pod_topology_spread, volumes,
+        self, Filter, Rejection, SCORES, dynamic_resources, inter_pod_affinity, node_affinity, pod_topology_spread,
+        volumes,
     },
     pod::PodInfo,
     preemption::{self, PreemptionResult},
@@ -25,6 +26,7 @@ pub struct Cycle<'a> {
     pub pod_affinity: inter_pod_affinity::PreFilterState,
     /// The Pod's ResourceClaims and the available devices, if it has any claims.
     pub devices: Option<Arc<dynamic_resources::Demand<'a>>>,
+    filters: Vec<Filter>,
 }
 
 impl<'a> Cycle<'a> {
@@ -42,7 +44,7 @@ impl<'a> Cycle<'a> {
     ) -> Self {
         let hard_spread = pod_topology_spread::count(pod, &nodes, cache);
         let pod_affinity = inter_pod_affinity::pre_filter(pod, &nodes, cache);
-        Self { pod, cache, nodes, hard_spread, pod_affinity, devices }
+        Self { pod, cache, nodes, hard_spread, pod_affinity, devices, filters: plugins::filters(pod) }
     }
 
     /// Returns a copy of this cycle in which `changed` replaces the node of the same name.
@@ -53,7 +55,7 @@ impl<'a> Cycle<'a> {
 
     /// Runs the filter plugins on `node` and returns the first rejection.
     fn run_filters(&self, node: &NodeInfo) -> Option<Rejection> {
-        FILTERS.iter().find_map(|filter| filter(self, node).err())
+        self.filters.iter().find_map(|filter| filter(self, node).err())
     }
 
     /// Runs the filter plugins on `node` both with and without the Pods nominated to it. Both runs must pass.

@@ -46,6 +46,8 @@ use crate::{
 
 /// How long to wait for a Pod's PVCs to be bound before rescheduling it.
 const VOLUME_BINDING_TIMEOUT: Duration = Duration::from_secs(600);
+/// The number of scheduling cycles after which other tasks get the thread. The bindings of one turn share a sync of the store.
+const CYCLES_PER_YIELD: usize = 16;
 /// The `spec.schedulerName` that this scheduler handles.
 const SCHEDULER_NAME: &str = "default-scheduler";
 
@@ -130,7 +132,9 @@ impl Scheduler {
 
             if let Some(pod) = self.queue.pop(Instant::now()) {
                 self.schedule(&pod);
-                tokio::task::yield_now().await;
+                if self.round.is_multiple_of(CYCLES_PER_YIELD) {
+                    tokio::task::yield_now().await;
+                }
                 continue;
             }
 

@@ -13,7 +13,7 @@ pub mod pod_topology_spread;
 pub mod taint_toleration;
 pub mod volumes;
 
-use crate::{cache::NodeInfo, framework::Cycle};
+use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 /// The maximum score that a plugin can give a node.
 pub const MAX_SCORE: i64 = 100;
@@ -46,21 +46,25 @@ pub type Filter = fn(&Cycle<'_>, &NodeInfo) -> Result<(), Rejection>;
 /// A score plugin. Returns one score per feasible node, normalized to 0..=[`MAX_SCORE`].
 pub type Score = fn(&Cycle<'_>, &[&NodeInfo]) -> Vec<i64>;
 
-/// The filter plugins in kube-scheduler's order. The first rejection is the one reported.
-pub const FILTERS: &[Filter] = &[
-    node_unschedulable::filter,
-    taint_toleration::filter,
-    node_affinity::filter,
-    node_ports::filter,
-    node_resources::filter,
-    volumes::restrictions,
-    volumes::limits,
-    volumes::binding,
-    volumes::zones,
-    pod_topology_spread::filter,
-    inter_pod_affinity::filter,
-    dynamic_resources::filter,
-];
+/// Returns the filter plugins that can reject a node for `pod`, in kube-scheduler's order. The first rejection is the one reported.
+pub fn filters(pod: &PodInfo) -> Vec<Filter> {
+    let uses_storage = volumes::uses_storage(pod);
+    let all: [(Filter, bool); _] = [
+        (node_unschedulable::filter, true),
+        (taint_toleration::filter, true),
+        (node_affinity::filter, true),
+        (node_ports::filter, !pod.host_ports.is_empty()),
+        (node_resources::filter, true),
+        (volumes::restrictions, uses_storage),
+        (volumes::limits, uses_storage),
+        (volumes::binding, uses_storage),
+        (volumes::zones, uses_storage),
+        (pod_topology_spread::filter, !pod.spread().is_empty()),
+        (inter_pod_affinity::filter, true),
+        (dynamic_resources::filter, true),
+    ];
+    all.into_iter().filter_map(|(filter, applies)| applies.then_some(filter)).collect()
+}
 
 /// The score plugins and their weights in kube-scheduler's default profile.
 pub const SCORES: &[(Score, i64)] = &[

@@ -14,7 +14,7 @@ use kube::ResourceExt;
 
 use super::{MAX_SCORE, Rejection, node_affinity};
 use crate::{
-    cache::{Cache, NodeInfo},
+    cache::{Cache, NodeInfo, TOPOLOGY_KEYS},
     framework::Cycle,
     label_groups::GroupId,
     pod::PodInfo,
@@ -22,9 +22,9 @@ use crate::{
 
 const SKEWED: &str = "node(s) didn't match pod topology spread constraints";
 const NO_KEY: &str = "node(s) didn't match pod topology spread constraints (missing required label)";
-const HOST: &str = "kubernetes.io/hostname";
+const HOST: &str = TOPOLOGY_KEYS[0];
 /// The default constraints, as topology key and `maxSkew`.
-const DEFAULTS: [(&str, i64); 2] = [(HOST, 3), ("topology.kubernetes.io/zone", 5)];
+const DEFAULTS: [(&str, i64); 2] = [(HOST, 3), (TOPOLOGY_KEYS[1], 5)];
 
 /// The Service and workload selectors from which default constraints are derived.
 #[derive(Debug, Default)]
@@ -189,10 +189,6 @@ fn preferred(cycle: &Cycle<'_>) -> (Vec<Constraint>, bool) {
     (defaults.into(), false)
 }
 
-fn domain<'a>(node: &'a NodeInfo, key: &str) -> &'a str {
-    node.labels.get(key).map_or("", String::as_str)
-}
-
 /// Scores nodes higher the fewer matching Pods their domains contain.
 pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let (soft, explicit) = preferred(cycle);
@@ -207,30 +203,32 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     #[expect(clippy::cast_precision_loss, reason = "scores are approximate")]
     let counted = soft.iter().map(|constraint| {
         let mut pods: HashMap<&str, i64> = HashMap::new();
-        if constraint.key != HOST && candidates.iter().any(|node| node.labels.contains_key(&constraint.key)) {
-            pods.extend(candidates.iter().map(|node| (domain(node, &constraint.key), 0)));
+        let (domain, is_host) = (NodeInfo::label_reader(&constraint.key), constraint.key == HOST);
+        if !is_host && candidates.iter().any(|node| domain(node).is_some()) {
+            pods.extend(candidates.iter().map(|node| (domain(node).unwrap_or_default(), 0)));
             for node in &cycle.nodes {
                 let count = constraint.matching(node);
                 if count > 0
                     && is_eligible(node)
                     && constraint.includes(cycle.pod, node)
-                    && let Some(pods) = pods.get_mut(domain(node, &constraint.key))
+                    && let Some(pods) = pods.get_mut(domain(node).unwrap_or_default())
                 {
                     *pods += count;
                 }
             }
         }
 
-        let domains = if constraint.key == HOST { candidates.len() } else { pods.len() };
-        (constraint, ((domains + 2) as f64).ln(), pods)
+        let domains = if is_host { candidates.len() } else { pods.len() };
+        (constraint, ((domains + 2) as f64).ln(), domain, (!is_host).then_some(pods))
     });
     let counted: Vec<_> = counted.collect();
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "scores are approximate")]
     let score_node = |node: &NodeInfo| {
-        let weights = counted.iter().filter_map(|(constraint, weight, pods)| {
-            let count = match node.labels.get(&constraint.key)? {
-                _ if constraint.key == HOST => constraint.matching(node),
-                domain => pods.get(domain.as_str()).copied().unwrap_or_default(),
+        let weights = counted.iter().filter_map(|(constraint, weight, domain, pods)| {
+            let domain = domain(node)?;
+            let count = match pods {
+                Some(pods) => pods.get(domain).copied().unwrap_or_default(),
+                None => constraint.matching(node),
             };
             Some(count as f64 * weight + (constraint.max_skew - 1) as f64)
         });

@@ -262,6 +262,11 @@ pub fn restrictions(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection>
     Ok(())
 }
 
+/// Returns whether the Pod has a PVC or an inline disk. The filters accept every node for other Pods.
+pub fn uses_storage(pod: &PodInfo) -> bool {
+    !claim_names(pod).is_empty() || volumes_of(pod).iter().any(|volume| disk(volume).is_some())
+}
+
 /// Returns the type, identity and read-only flag of an inline disk volume.
 fn disk(volume: &Volume) -> Option<(&'static str, Vec<&str>, bool)> {
     if let Some(disk) = &volume.gce_persistent_disk {
