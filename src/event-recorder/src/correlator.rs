@@ -6,10 +6,11 @@
 //! - A source may report 25 events about an object in a burst, then one every five minutes. The rest are dropped but
 //!   still counted.
 //!
-//! Each of the three stages keeps its state in an LRU cache of 4,096 entries, keyed by hashes.
+//! Each of the three stages keeps its state in a cache of the last 4,096 to 8,192 keys, which are hashes. Entries have no
+//! allocations of their own, which would outlive a burst and keep its heap pages resident.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     hash::{DefaultHasher, Hash, Hasher},
 };
 
@@ -67,8 +68,9 @@ struct EventRecord {
 
 #[derive(Debug)]
 struct AggregateRecord {
-    /// Hashes of the distinct messages.
-    messages: Vec<u64>,
+    /// Hashes of the distinct messages, of which the first `count` are valid.
+    messages: [u64; AGGREGATE_THRESHOLD - 1],
+    count: usize,
     last: Timestamp,
 }
 
@@ -109,19 +111,21 @@ impl Correlator {
     fn aggregate(&mut self, occurrence: &Occurrence<'_>) -> (u64, String) {
         let Occurrence { source, object, severity, reason, message, at, .. } = *occurrence;
         let kind = hash((source, object, severity, reason));
-        let similar = self.similar.entry(kind, || AggregateRecord { messages: Vec::new(), last: at });
+        let similar = self.similar.entry(kind, || AggregateRecord { messages: Default::default(), count: 0, last: at });
         if at.duration_since(similar.last) > AGGREGATE_INTERVAL {
-            similar.messages.clear();
+            similar.count = 0;
         }
 
         similar.last = at;
         let message_hash = hash(message);
-        let is_known = similar.messages.contains(&message_hash);
-        if is_known || similar.messages.len() + 1 < AGGREGATE_THRESHOLD {
-            similar.messages.extend((!is_known).then_some(message_hash));
-            return (hash((kind, occurrence.field_path, message)), message.to_owned());
+        if !similar.messages[..similar.count].contains(&message_hash) {
+            let Some(free) = similar.messages.get_mut(similar.count) else {
+                return (kind, format!("(combined from similar events): {message}"));
+            };
+            *free = message_hash;
+            similar.count += 1;
         }
-        (kind, format!("(combined from similar events): {message}"))
+        (hash((kind, occurrence.field_path, message)), message.to_owned())
     }
 
     fn take_token(&mut self, occurrence: &Occurrence<'_>) -> bool {
@@ -150,41 +154,28 @@ fn event_name(occurrence: &Occurrence<'_>, first: Timestamp) -> String {
     format!("{name}.{:x}", first.as_nanosecond())
 }
 
-/// A map that evicts the least recently used entry when it is full.
+/// An approximate LRU cache that retains at least the `capacity` most recently used entries, and at most twice as many.
 #[derive(Debug)]
 struct LruCache<V> {
-    values: HashMap<u64, (u64, V)>,
-    order: BTreeMap<u64, u64>,
-    tick: u64,
+    current: HashMap<u64, V>,
+    /// Entries that have not been used since `current` was last full.
+    previous: HashMap<u64, V>,
     capacity: usize,
 }
 
 impl<V> LruCache<V> {
     fn new(capacity: usize) -> Self {
-        Self { values: HashMap::new(), order: BTreeMap::new(), tick: 0, capacity }
+        Self { current: HashMap::new(), previous: HashMap::new(), capacity }
     }
 
-    /// Returns the value for `key`, inserting `make()` if absent, and marks it most recently used.
+    /// Returns the value for `key`, inserting `make()` if absent, and marks it as recently used.
     fn entry(&mut self, key: u64, make: impl FnOnce() -> V) -> &mut V {
-        self.tick += 1;
-        let tick = self.tick;
-
-        match self.values.get(&key) {
-            Some((before, _)) => {
-                self.order.remove(before);
-            }
-            None if self.values.len() >= self.capacity => {
-                if let Some((_, oldest)) = self.order.pop_first() {
-                    self.values.remove(&oldest);
-                }
-            }
-            None => {}
+        let retained = self.previous.remove(&key);
+        if self.current.len() >= self.capacity && !self.current.contains_key(&key) {
+            std::mem::swap(&mut self.current, &mut self.previous);
+            self.current.clear();
         }
-
-        self.order.insert(tick, key);
-        let (at, value) = self.values.entry(key).or_insert_with(|| (tick, make()));
-        *at = tick;
-        value
+        self.current.entry(key).or_insert_with(|| retained.unwrap_or_else(make))
     }
 }
 
@@ -263,14 +254,16 @@ mod tests {
     }
 
     #[test]
-    fn lru_cache_evicts_least_recently_used_entry() {
+    fn lru_cache_retains_recently_used_entries_and_evicts_old_ones() {
         let mut cache = LruCache::new(2);
-        *cache.entry(1, || 0) += 1;
-        *cache.entry(2, || 0) += 1;
-        *cache.entry(1, || 0) += 1;
-        cache.entry(3, || 0);
-        assert_eq!(*cache.entry(1, || 0), 2);
-        assert_eq!(*cache.entry(2, || 0), 0, "2 was evicted by 3");
-        assert_eq!((cache.values.len(), cache.order.len()), (2, 2));
+        for round in 1..100 {
+            *cache.entry(0, || 0) += 1;
+            *cache.entry(round, || 0) += 1;
+            assert_eq!(*cache.entry(0, || 0), round);
+            assert!(cache.current.len() + cache.previous.len() <= 4);
+        }
+
+        assert_eq!(*cache.entry(99, || 0), 1);
+        assert_eq!(*cache.entry(1, || 0), 0, "1 was evicted");
     }
 }
