@@ -202,7 +202,7 @@ impl History {
 
     /// Checks the recovered lazy key. Returns whether the store has skipped revisions, as it must after losing a write.
     fn compare_lazy(&mut self, start: &RecoveredState) -> Result<bool, Violation> {
-        let Some(lazy) = &mut self.lazy else { return Ok(false) };
+        let Some(lazy) = self.lazy else { return Ok(false) };
         let has_skipped = start.compacted == start.revision && start.revision > self.highest + 1;
         if start.lazy_key < lazy.durable {
             return Err(format!("the lazy key has revision {}, but {} was synced", start.lazy_key, lazy.durable));
@@ -210,7 +210,12 @@ impl History {
         if start.lazy_key < lazy.acknowledged && !has_skipped {
             return Err(format!("the lazy write at {} was lost, but watches can resume from it", lazy.acknowledged));
         }
-        *lazy = LazyKey { acknowledged: start.lazy_key, durable: start.lazy_key };
+        if start.lazy_key > lazy.acknowledged {
+            // The write that was in flight is durable. Nothing is skipped if it shared a sync with other writes.
+            self.acknowledge_lazy(start.lazy_key)?;
+        }
+
+        self.lazy = Some(LazyKey { acknowledged: start.lazy_key, durable: start.lazy_key });
         Ok(has_skipped)
     }
 
@@ -359,5 +364,26 @@ impl History {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Recovers a store whose only acknowledged write is a lazy one at revision 2.
+    fn recover(revision: u64, lazy_key: u64) -> Result<(), Violation> {
+        let mut history = History::new(true);
+        history.observe(Message::LazyAcknowledged(2))?;
+        history.observe(Message::Opened { revision, compacted: 0, committed: 0, applied: 0 })?;
+        history.observe(Message::LazyKey(lazy_key))?;
+        history.observe(Message::Ready)
+    }
+
+    #[test]
+    fn unacknowledged_lazy_write_explains_exactly_one_revision() {
+        assert_eq!(recover(3, 3), Ok(()));
+        assert!(recover(3, 2).is_err());
+        assert!(recover(4, 4).is_err());
     }
 }
