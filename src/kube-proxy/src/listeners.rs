@@ -5,7 +5,7 @@
 //! connections to loopback, which DNAT cannot do without `route_localnet`.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, VecDeque},
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::fd::OwnedFd,
@@ -13,12 +13,16 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use cluster_network::Datapath;
 use net_utils::accept;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::{
+    net::{TcpListener, TcpStream, UdpSocket},
+    time::{Instant, sleep},
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
@@ -30,6 +34,10 @@ use crate::{
 const BACKLOG: i32 = 1024;
 /// A loopback IP that no Pod or Service has, so only a socket on the wildcard address makes binding it fail.
 const UNUSED_IP: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 253);
+/// How long a closed UDP socket may still occupy its port, because every child process holds a copy between `fork` and
+/// `exec`. Unlike a TCP listener it cannot be shut down, and no event reports that the last copy is closed.
+const UDP_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+const UDP_RELEASE_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// The sockets of all frontends. Dropping this closes them.
 pub struct Listeners {
@@ -38,6 +46,8 @@ pub struct Listeners {
     balancers: HashMap<FrontendKey, Arc<Balancer>>,
     tasks: HashMap<FrontendKey, AbortOnDropHandle<()>>,
     failures: BTreeMap<FrontendKey, BindFailure>,
+    /// Recently closed UDP sockets, oldest first, each with the time by which it is released.
+    closed_udp: VecDeque<(FrontendKey, Instant)>,
 }
 
 /// The reason why a frontend has no socket.
@@ -57,10 +67,17 @@ struct Server {
 impl Listeners {
     pub fn new(datapath: Datapath, node_ip: IpAddr, relay: Arc<Relay>) -> Self {
         let server = Arc::new(Server { datapath, relay, is_healthy: AtomicBool::new(true) });
-        Self { node_ip, server, balancers: HashMap::new(), tasks: HashMap::new(), failures: BTreeMap::new() }
+        Self {
+            node_ip,
+            server,
+            balancers: HashMap::new(),
+            tasks: HashMap::new(),
+            failures: BTreeMap::new(),
+            closed_udp: VecDeque::new(),
+        }
     }
 
-    /// Adds, updates or removes a frontend. A removed frontend's port is free when this returns.
+    /// Adds, updates or removes a frontend. A removed frontend's socket is closed when this returns.
     pub async fn update(&mut self, key: FrontendKey, frontend: Option<&Arc<Frontend>>) {
         match (frontend.filter(|frontend| self.needs_socket(frontend)), self.balancers.get(&key)) {
             (Some(frontend), Some(balancer)) => balancer.update(frontend.clone()),
@@ -117,19 +134,47 @@ impl Listeners {
         let keys = if on_node_ip.to_wildcard() == key { &[key, on_node_ip][..] } else { &[key] };
 
         for key in keys {
-            if let Some(task) = self.tasks.remove(key) {
-                task.abort();
-                let _cancelled = task.await;
-            }
+            self.close(*key).await;
         }
-        keys.iter().for_each(|key| self.open(*key));
+        for key in keys {
+            self.open(*key).await;
+        }
     }
 
-    fn open(&mut self, key: FrontendKey) {
+    async fn close(&mut self, key: FrontendKey) {
+        let Some(task) = self.tasks.remove(&key) else { return };
+        task.abort();
+        let _cancelled = task.await;
+
+        if key.protocol == Protocol::Udp {
+            let now = Instant::now();
+            self.closed_udp.drain(..self.closed_udp.partition_point(|(_, released)| *released <= now));
+            self.closed_udp.push_back((key, now + UDP_RELEASE_TIMEOUT));
+        }
+    }
+
+    /// Binds `key`, and waits for a socket of this proxy that may still occupy the port.
+    async fn bind_after_release(&self, key: FrontendKey) -> io::Result<OwnedFd> {
+        let may_occupy = |(closed, released): &(FrontendKey, Instant)| {
+            let overlaps = *closed == key || *closed == key.to_wildcard() || closed.to_wildcard() == key;
+            overlaps && *released > Instant::now()
+        };
+        loop {
+            match bind(key) {
+                Err(error) if error.kind() == ErrorKind::AddrInUse && self.closed_udp.iter().any(may_occupy) => {
+                    sleep(UDP_RELEASE_RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn open(&mut self, key: FrontendKey) {
         let previous_failure = self.failures.remove(&key);
         let Some(balancer) = self.balancers.get(&key).filter(|_| !self.is_bound(key)) else { return };
 
-        match self.server.clone().spawn(key, balancer.clone()) {
+        let socket = self.bind_after_release(key).await;
+        match socket.and_then(|socket| self.server.clone().spawn(key.protocol, socket, balancer.clone())) {
             Ok(task) => drop(self.tasks.insert(key, task)),
             Err(error) => {
                 if previous_failure.is_none() {
@@ -146,9 +191,13 @@ impl Listeners {
 }
 
 impl Server {
-    fn spawn(self: Arc<Self>, key: FrontendKey, balancer: Arc<Balancer>) -> io::Result<AbortOnDropHandle<()>> {
-        let socket = bind(key)?;
-        let task = if key.protocol == Protocol::Udp {
+    fn spawn(
+        self: Arc<Self>,
+        protocol: Protocol,
+        socket: OwnedFd,
+        balancer: Arc<Balancer>,
+    ) -> io::Result<AbortOnDropHandle<()>> {
+        let task = if protocol == Protocol::Udp {
             let socket = UdpSocket::from_std(socket.into())?;
             tokio::spawn(async move { self.relay.serve_udp(socket, &balancer, |client| self.relays(client)).await })
         } else {

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use rustix::net::sockopt;
+use rustix::net::{Shutdown, shutdown, sockopt};
 use tokio::net::{TcpListener, TcpStream};
 
 /// Delay after a failed `accept`.
@@ -14,10 +14,25 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes. The connection is dropped after four unanswered probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Accepts connections until the future is dropped, and calls `on_connection` with each one and its peer address.
-pub async fn accept(listener: TcpListener, mut on_connection: impl FnMut(TcpStream, SocketAddr)) {
+/// Accepts connections until the future is dropped, and calls `on_connection` with each one and its peer address. The
+/// port is free as soon as the future is dropped.
+pub fn accept(listener: TcpListener, on_connection: impl FnMut(TcpStream, SocketAddr)) -> impl Future<Output = ()> {
+    accept_loop(ShutdownOnDrop(listener), on_connection)
+}
+
+/// Closing a listener is not enough to free its port: every child process holds a copy between `fork` and `exec`.
+struct ShutdownOnDrop(TcpListener);
+
+impl Drop for ShutdownOnDrop {
+    fn drop(&mut self) {
+        // On failure, the port is freed when the last copy is closed.
+        let _ = shutdown(&self.0, Shutdown::Read);
+    }
+}
+
+async fn accept_loop(listener: ShutdownOnDrop, mut on_connection: impl FnMut(TcpStream, SocketAddr)) {
     loop {
-        match listener.accept().await {
+        match listener.0.accept().await {
             Ok((stream, from)) => {
                 if let Err(errno) = enable_keepalive(&stream) {
                     tracing::debug!(%errno, %from, "failed to enable TCP keepalive");
@@ -38,4 +53,23 @@ fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, 4)?;
     sockopt::set_socket_keepalive(stream, true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn port_is_freed_while_a_copy_of_the_listener_is_open() {
+        // Other tests bind to 127.0.0.1, so none of them can take the port.
+        let listener = TcpListener::bind("127.0.0.2:0").await.expect("listen");
+        let address = listener.local_addr().expect("an address");
+        let _inherited = listener.as_fd().try_clone_to_owned().expect("dup");
+
+        drop(accept(listener, |_, _| {}));
+
+        TcpListener::bind(address).await.expect("the port is free");
+    }
 }

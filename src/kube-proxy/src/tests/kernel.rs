@@ -529,5 +529,8 @@ async fn any_sequence_of_changes_commits_incrementally_to_the_same_table() {
     let mut fresh = listed_proxy(&lab.config);
     changes.iter().for_each(|change| fresh.apply(event(change)));
     fresh.sync().await;
+    // A process that another test is starting may still hold the UDP sockets of the first proxy.
+    fresh.run_in_background();
+    eventually(async || problems(&lab.config).is_empty()).await;
     assert_eq!(contents(), incremental);
 }

@@ -18,7 +18,7 @@ use kube::runtime::watcher::Event;
 use serde_json::{Value, from_value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream, UdpSocket},
+    net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
     time::timeout,
 };
 
@@ -52,8 +52,12 @@ fn config() -> Config {
     super::config(NODE_IP, cidr("127.64.0.0/12"), cidr("127.96.0.0/16"))
 }
 
+/// The socket never listens, so a copy in a process that another test is starting does not occupy the port.
 fn free_port() -> u16 {
-    std::net::TcpListener::bind("0.0.0.0:0").and_then(|listener| listener.local_addr()).expect("a free port").port()
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind(SocketAddr::from(([0; 4], 0))).expect("a free port");
+    socket.set_reuseaddr(true).expect("set SO_REUSEADDR");
+    socket.local_addr().expect("an address").port()
 }
 
 impl Fixture {
@@ -281,6 +285,25 @@ async fn port_in_use_is_withheld_from_the_offer_until_it_is_free() {
     proxy.run_in_background();
     eventually(async || config.offer.borrow().refusal("TCP", port).is_none()).await;
     assert_eq!(problems(&config), []);
+}
+
+#[tokio::test]
+async fn udp_port_is_bound_again_once_a_child_process_releases_it() {
+    let config = config();
+    let mut proxy = listed_proxy(&config);
+    let address = SocketAddr::from(([127, 121, 0, 10], free_port()));
+    let dns =
+        service("dns", json!({"clusterIP": address.ip(), "ports": [{"port": address.port(), "protocol": "UDP"}]}));
+    proxy.set_service(dns.clone()).await;
+    proxy.delete_service(dns.clone()).await;
+
+    // This socket stands for the child's copy. Binding fails if another test's child holds a real one.
+    let copy = std::net::UdpSocket::bind(address);
+    tokio::spawn(async { drop(copy) });
+    proxy.set_service(dns).await;
+
+    assert_eq!(problems(&config), []);
+    assert!(UdpSocket::bind(address).await.is_err());
 }
 
 #[tokio::test]
