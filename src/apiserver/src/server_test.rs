@@ -299,6 +299,7 @@ async fn bookmark_is_not_older_than_sent_events() {
     let cluster = Cluster::start().await;
     cluster.call("POST", CONFIG_MAPS, Some(config_map("a"))).await;
     let cacher = cluster.server.cacher().clone();
+    cacher.sync().await.unwrap();
     let next = cacher.revision() + 1;
     let path =
         format!("{CONFIG_MAPS}?watch=true&resourceVersion={}&allowWatchBookmarks=true&timeoutSeconds=1", next - 1);
