@@ -158,8 +158,13 @@ fn no_connection_is_lost_to_a_scale_down(workload: &Workload<'_>, request: &(dyn
         reconciled.expect("the HPA is updated");
         assert_eq!(client.join().expect("no panic"), Ok(()));
     });
-    assert_eq!(request(), Ok(()));
-    workload.wait_for_condition("ScaledToZero", "NotScaledToZero");
+
+    // The last reconcile may still be running, and scale the workload to zero after any single request.
+    let woken = poll(TIMEOUT, || {
+        assert_eq!(request(), Ok(()));
+        Some(workload.condition_reason("ScaledToZero")).filter(|reason| reason != "NotScaledToZero").map_or(Ok(()), Err)
+    });
+    assert_eq!(woken, Ok(()));
 }
 
 impl Workload<'_> {
@@ -190,11 +195,13 @@ impl Workload<'_> {
         self.wait_for_condition("ScaledToZero", "ScaledToZero");
     }
 
-    fn wait_for_condition(&self, kind: &str, reason: &str) {
+    fn condition_reason(&self, kind: &str) -> String {
         let path = format!("jsonpath={{.status.conditions[?(@.type=='{kind}')].reason}}");
-        let found = poll(TIMEOUT, || {
-            if (self.kubectl)(&["get", "hpa", self.name, "-o", &path]) == reason { Ok(()) } else { Err(()) }
-        });
+        (self.kubectl)(&["get", "hpa", self.name, "-o", &path])
+    }
+
+    fn wait_for_condition(&self, kind: &str, reason: &str) {
+        let found = poll(TIMEOUT, || if self.condition_reason(kind) == reason { Ok(()) } else { Err(()) });
         assert!(found.is_ok(), "{kind} is not {reason}: {}", (self.kubectl)(&["describe", "hpa", self.name]));
     }
 }
