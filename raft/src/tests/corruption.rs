@@ -137,8 +137,10 @@ async fn bit_flip_in_sst_is_harmless_or_fails_with_the_file_name() {
 
     let mut errors = 0;
     for table in tables {
-        let length = fs::metadata(&table).unwrap().len() as usize;
-        for at in [10, length / 3, length / 2, length - 10] {
+        let bytes = fs::read(&table).unwrap();
+        // A flip in this name puts the table's properties out of order.
+        let property = bytes.windows(15).rposition(|window| window == b"range-deletions").unwrap();
+        for at in [10, bytes.len() / 3, bytes.len() / 2, property, bytes.len() - 10] {
             let copy = copy_dir(dir.path());
             let corrupted = copy.path().join(table.file_name().unwrap());
             flip(&corrupted, at, 6);

@@ -23,7 +23,7 @@ use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, IngestExternalFileOptions, LogLevel, Options, WriteBatch,
 };
 
-use crate::{Ballast, StoreError, wal};
+use crate::{Ballast, StoreError, sst_probe, wal};
 
 /// Block cache size, shared by all column families. Reads are rare because the API server has a watch cache.
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
@@ -97,7 +97,15 @@ pub fn open_database(path: &Path, extra_families: &[&str]) -> Result<Database, S
     let families: Arc<[String]> = families.chain([DEFAULT_COLUMN_FAMILY_NAME]).map(str::to_owned).collect();
     let descriptors = families.iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache)));
     let db =
-        DB::open_cf_descriptors(&database_options(), path, descriptors).map_err(|error| map_error(path, &error))?;
+        DB::open_cf_descriptors(&database_options(), path, descriptors).map_err(
+            |error| match sst_probe::find_culprit(path, error.as_ref()) {
+                Some(file) => StoreError::Corrupt {
+                    file: file.display().to_string(),
+                    message: "invalid table properties".to_owned(),
+                },
+                None => map_error(path, &error),
+            },
+        )?;
     // Everything that exists is durable: `repair` synced the WAL, and RocksDB syncs SST files.
     let synced = Arc::new(AtomicU64::new(db.latest_sequence_number()));
     Ok(Database {

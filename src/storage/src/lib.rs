@@ -25,6 +25,7 @@ mod data_dir;
 mod database;
 mod error;
 pub mod keyspace;
+mod sst_probe;
 mod store;
 mod types;
 mod wal;
