@@ -1,7 +1,8 @@
-//! Networking helpers shared by the servers and proxies: listeners, TCP and UDP relays, and TLS configuration.
+//! Networking helpers shared by the servers and proxies: listeners, connection limits, TCP and UDP relays, and TLS configuration.
 
 mod accept;
 mod coalesce;
+pub mod connections;
 mod listen;
 mod relay;
 pub mod tls;
