@@ -19,6 +19,7 @@
 //!  guard                detects and repairs diverged replicas, disk corruption and lack of space
 //!  lazy                 lets a single member defer the sync of selected keys
 //!  retention            purges the log by size, and releases memory after a burst of writes
+//!  erase                removes every copy of compacted values from the disk
 //!  leader_tasks         lease expiry, history compaction and learner promotion
 //!  survivor             disaster recovery: turns one surviving member into a new single-member cluster
 //! ```
@@ -41,6 +42,7 @@ mod availability;
 mod coalesce;
 mod disk;
 mod entry;
+mod erase;
 mod error;
 mod fence;
 mod forward;

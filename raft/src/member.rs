@@ -13,7 +13,8 @@ use crate::types::StoredMembership;
 /// | level | adds |
 /// |---|---|
 /// | 1 | alarms in the log; digest comparisons; resumable snapshot transfers |
-pub const LEVEL: u32 = 1;
+/// | 2 | encrypted Secrets |
+pub const LEVEL: u32 = 2;
 
 /// A server's metadata, as stored in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -40,7 +40,7 @@ use crate::{
 /// The member ID of a store from a version that did not persist IDs.
 const FIRST_SERVER: u64 = 1;
 /// Number of compacted versions deleted per batch.
-const RECLAIM_BATCH: usize = 4096;
+pub(crate) const RECLAIM_BATCH: usize = 4096;
 /// How long shutdown waits for peer requests in progress.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The heartbeat interval in milliseconds.

@@ -17,7 +17,8 @@ use fs_utils::{
 };
 
 /// The format version that this build writes. Version 2 added keyspace generations, which older builds cannot open.
-const FORMAT: u32 = 2;
+/// Version 3 added encrypted Secrets, which older builds would skip as undecodable.
+const FORMAT: u32 = 3;
 const FORMAT_NAME: &str = "coracle-store";
 
 /// An error opening a data directory.
@@ -173,7 +174,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("FORMAT"), "coracle-store 1\n").unwrap();
         drop(DataDir::open(directory.path()).unwrap());
-        assert_eq!(fs::read_to_string(directory.path().join("FORMAT")).unwrap(), "coracle-store 2\n");
+        assert_eq!(fs::read_to_string(directory.path().join("FORMAT")).unwrap(), "coracle-store 3\n");
     }
 
     #[test]

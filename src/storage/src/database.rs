@@ -19,8 +19,9 @@ use std::{
 use fs_utils::files;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
-    DEFAULT_COLUMN_FAMILY_NAME, IngestExternalFileOptions, LogLevel, Options, WriteBatch,
+    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
+    DBCompressionType, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, IngestExternalFileOptions, LogLevel, Options,
+    WriteBatch,
 };
 
 use crate::{Ballast, StoreError, sst_probe, wal};
@@ -269,6 +270,40 @@ impl Database {
         cache.set_capacity(0);
         cache.set_capacity(BLOCK_CACHE_BYTES);
         Ok(())
+    }
+
+    /// Returns whether an open snapshot is older than `sequence`, and so preserves data that was deleted by then.
+    ///
+    /// # Errors
+    /// Fails if RocksDB does not report it.
+    pub fn has_snapshot_before(&self, sequence: u64) -> Result<bool, StoreError> {
+        let oldest = self.db.property_int_value("rocksdb.oldest-snapshot-sequence");
+        // 0 means that there is no snapshot.
+        Ok(oldest.map_err(|error| self.map_error(&error))?.is_some_and(|oldest| (1..sequence).contains(&oldest)))
+    }
+
+    /// Replaces the WAL and every SST file, which leaves deleted data only where an open snapshot needs it. Does not
+    /// block reads or writes.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn rewrite_files(&self) -> Result<(), StoreError> {
+        // RocksDB deletes a WAL file once all column families are flushed.
+        self.release_memory()?;
+        let old_files = self.db.live_files().map_err(|error| self.map_error(&error))?;
+
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        for family in self.families.iter() {
+            self.db.compact_range_cf_opt(self.family(family), None::<&[u8]>, None::<&[u8]>, &options);
+        }
+
+        // A manual compaction does not return its errors.
+        let files = self.db.live_files().map_err(|error| self.map_error(&error))?;
+        match files.iter().find(|file| old_files.iter().any(|old| old.name == file.name)) {
+            Some(file) => Err(StoreError::Io(format!("failed to rewrite {}{}", self.path().display(), file.name))),
+            None => Ok(()),
+        }
     }
 
     fn flush_wal(&self, sync: bool) -> Result<(), StoreError> {
