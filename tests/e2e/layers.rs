@@ -19,6 +19,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("net-utils", &[]),
     ("mount-utils", &["fs-utils"]),
     ("bootstrap-token", &["component-base"]),
+    ("encryption", &["component-base", "fs-utils"]),
     ("cel", &["apimachinery"]),
     ("apis", &["cel", "apimachinery"]),
     ("storage", &["apimachinery", "fs-utils"]),
@@ -160,6 +161,7 @@ const EDGES: &[(&str, &[&str])] = &[
         &[
             "cluster-network",
             "raft",
+            "encryption",
             "etcd",
             "keyvalue",
             "runtime-ipc",
@@ -187,6 +189,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "kubelet",
             "kube-proxy",
             "dns",
+            "encryption",
             "cluster-network",
             "event-recorder",
             "node-network",

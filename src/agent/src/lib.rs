@@ -29,7 +29,7 @@ pub use data_dir::{DataDir, DataDirError};
 pub use identity::{Credentials, Identity, JoinConfig, JoinError};
 pub use local_server::LocalServer;
 pub use network::ingress::IngressPorts;
-use offline_cache::OfflineCache;
+use offline_cache::{LineCodec, OfflineCache};
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
 const OFFLINE_CACHE_DIR: &str = "memory";
@@ -304,7 +304,8 @@ pub fn clear_cached_network(data_dir: &DataDir) -> std::io::Result<()> {
 fn open_offline_cache(config: &Config, client: kube::Client, tasks: &Tasks) -> Option<Arc<OfflineCache>> {
     let dir = config.data_dir.path().join(OFFLINE_CACHE_DIR);
     let opened = if config.remember_cluster {
-        OfflineCache::open(&dir, client, config.identity.node_name(), config.clock.clone(), tasks).map(Some)
+        let codec = LineCodec::open(config.data_dir.path().join(encryption::KEY_FILE), config.entropy.clone());
+        OfflineCache::open(&dir, codec, client, config.identity.node_name(), config.clock.clone(), tasks).map(Some)
     } else {
         offline_cache::delete(&dir).map(|()| None)
     };

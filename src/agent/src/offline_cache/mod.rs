@@ -11,6 +11,7 @@
 
 mod endpoints;
 mod journal;
+mod line;
 mod request;
 mod retention;
 mod snapshot;
@@ -44,6 +45,7 @@ use tokio::{
 };
 
 use journal::Journal;
+pub use line::LineCodec;
 use request::{CacheKey, CacheableRequest};
 use snapshot::Snapshot;
 use tee_body::TeeBody;
@@ -86,12 +88,19 @@ impl OfflineCache {
     ///
     /// # Errors
     /// If I/O fails.
-    pub fn open(dir: &Path, client: Client, node: &str, clock: SharedClock, tasks: &Tasks) -> io::Result<Arc<Self>> {
+    pub fn open(
+        dir: &Path,
+        codec: LineCodec,
+        client: Client,
+        node: &str,
+        clock: SharedClock,
+        tasks: &Tasks,
+    ) -> io::Result<Arc<Self>> {
         files::create_private_dir(dir)?;
-        let (journal, records, unreadable) = Journal::open(&dir.join("answers"))?;
+        let (journal, records, unreadable) = Journal::open(&dir.join("answers"), codec)?;
         if unreadable > 0 {
             let dir = dir.display();
-            tracing::warn!(unreadable, %dir, "skipped offline cache entries that are damaged or from a newer version");
+            tracing::warn!(unreadable, %dir, "skipped offline cache entries that are corrupt, from a newer version, or encrypted with a missing key");
         }
 
         let (writer, responses) = mpsc::unbounded_channel();

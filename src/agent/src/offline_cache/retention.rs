@@ -114,6 +114,11 @@ pub fn is_secret(key: &str) -> bool {
     resource(key) == "secrets"
 }
 
+/// Whether the objects are encrypted on disk.
+pub fn is_confidential(key: &str) -> bool {
+    matches!(resource(key), "secrets" | "tokens")
+}
+
 /// Whether an update can wait for the next write. Tokens are renewed too often to trigger one.
 pub fn can_wait(key: &str) -> bool {
     resource(key) == "tokens"

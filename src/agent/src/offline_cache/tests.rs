@@ -3,7 +3,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use component_base::clock::ManualClock;
+use component_base::{OsEntropy, clock::ManualClock};
 use futures::{StreamExt, stream::BoxStream};
 use http::StatusCode;
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -74,7 +74,8 @@ struct Agent {
 impl Agent {
     fn start(dir: &Path, server: &Arc<Server>) -> Self {
         let (tasks, clock) = (Tasks::new(), Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH)));
-        let cache = OfflineCache::open(dir, server.client(), "n", clock, &tasks).expect("a temporary directory");
+        let codec = LineCodec::open(dir.join("keys"), Arc::new(OsEntropy));
+        let cache = OfflineCache::open(dir, codec, server.client(), "n", clock, &tasks).expect("a temporary directory");
         Self { cache, tasks }
     }
 
@@ -125,8 +126,9 @@ async fn offline_node_is_served_from_the_cache_until_a_server_responds() {
     assert!(agent.cache.has_listed_pods());
 
     agent.tasks.drain().await;
+    let journal = std::fs::read_to_string(dir.path().join("answers")).expect("text");
     assert!(
-        !std::fs::read_to_string(dir.path().join("answers")).expect("text").contains("dg=="),
+        !journal.contains("dg==") && !journal.lines().any(|text| line::is_encrypted(text.as_bytes())),
         "the Secret is evicted with its Pod"
     );
 }

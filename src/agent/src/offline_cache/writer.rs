@@ -192,7 +192,11 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::sync::Arc;
+
+    use component_base::OsEntropy;
+
+    use super::{super::LineCodec, *};
 
     const PODS: &str = "pods//n";
 
@@ -205,7 +209,8 @@ mod tests {
     fn only_the_last_version_in_a_batch_is_written() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("file");
-        let mut writer = Writer::new(Journal::open(&path).expect("the file need not exist").0);
+        let codec = LineCodec::open(dir.path().join("keys"), Arc::new(OsEntropy));
+        let mut writer = Writer::new(Journal::open(&path, codec).expect("the file need not exist").0);
         let list = json!({"metadata": {"resourceVersion": "1"}, "items": []}).to_string().into_bytes();
         let responses = [
             ObservedResponse::List(None, list),
