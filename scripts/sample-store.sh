@@ -2,7 +2,7 @@
 # Saves a store written by the given binary as a fixture for the compatibility tests of later versions
 # (tests/e2e/servers/formats.rs). Run it once for each new on-disk format.
 #
-#   sample-store.sh CORACLE
+#   sample-store.sh CORACLE [NAME]     NAME defaults to the format's number
 set -euo pipefail
 coracle=$(realpath "$1")
 cd "$(dirname "$0")/.."
@@ -23,14 +23,21 @@ stop_with() {
 start
 kubectl create namespace sample
 for name in changed deleted kept; do kubectl -n sample create configmap "$name" --from-literal life=first; done
+kubectl -n sample create secret generic changed --from-literal value=overwritten-Hp4iSj6KcU0eAv9RmF2nXb7TgW5y
+kubectl -n sample create secret generic deleted --from-literal value=deleted-Lt8wOd3PzI6rBy1QkV4mJh9EsC2x
+kubectl -n sample create secret generic kept --from-literal value=kept-Qm7vXz2LpR9aTc4WyH8dNf3JsB6g
 stop_with -TERM
 start
 kubectl -n sample patch configmap changed --type merge --patch '{"data": {"life": "second"}}'
-kubectl -n sample delete configmap deleted
+kubectl -n sample patch secret changed --patch '{"stringData": {"value": "changed-Zk5uEo1VbM8qGx3YtD7hCr2LwN9f"}}'
+kubectl -n sample delete configmap,secret deleted
 stop_with -KILL
 
-# Leave out the private keys: a server that bootstrapped its cluster generates new ones.
+# Leave out the private keys: a server that bootstrapped its cluster generates new ones. Only the key of the sample's
+# Secrets is included.
+mapfile -t keys < <(cd "$data" && find server -path server/encryption/keys)
 read -r _ format <"$data/server/store/FORMAT"
-sample=tests/e2e/servers/formats/$format.tar.gz
-tar -czf "$sample" -C "$data" --owner 0 --group 0 --exclude 'LOG*' --exclude ballast server/identity.json server/store
+sample=tests/e2e/servers/formats/${2:-$format}.tar.gz
+tar -czf "$sample" -C "$data" --owner 0 --group 0 --exclude 'LOG*' --exclude ballast \
+    server/identity.json server/store "${keys[@]}"
 echo "$sample"

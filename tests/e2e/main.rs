@@ -32,6 +32,7 @@ mod network;
 mod node_join;
 mod node_limits;
 mod offline_cache;
+mod plaintext;
 mod pod_files;
 mod pod_network;
 mod pod_status;

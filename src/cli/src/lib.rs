@@ -6,6 +6,7 @@ mod allocator;
 mod cluster;
 mod config;
 mod context;
+mod encryption;
 mod eviction;
 mod image;
 mod keyvalue;
@@ -83,6 +84,9 @@ enum Command {
     /// List and disarm store alarms
     #[command(subcommand)]
     Alarm(alarm::Alarm),
+    /// Show the encryption of Secrets at rest, and rotate its key
+    #[command(subcommand)]
+    Encryption(encryption::Encryption),
     /// Print a kubeconfig with one context per server
     Kubeconfig(kubeconfig::Kubeconfig),
     /// Create, list and delete join tokens
@@ -184,6 +188,7 @@ impl Command {
             Self::Network(command) => context::block_on(command.run()),
             Self::Member(command) => context::block_on(command.run()),
             Self::Alarm(command) => context::block_on(command.run()),
+            Self::Encryption(command) => context::block_on(command.run()),
             Self::Image(command) => context::block_on(command.run()),
             Self::Version(command) => command.run(),
             Self::Completion { shell } => {

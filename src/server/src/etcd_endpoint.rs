@@ -1,6 +1,6 @@
 //! The optional etcd API, served on its own port with `--etcd-listen`.
 //!
-//! An etcd client bypasses RBAC and can read everything, including Secrets. So the endpoint has its own CA, and a
+//! An etcd client bypasses RBAC and can read everything, though Secrets only as ciphertext. So the endpoint has its own CA, and a
 //! client certificate is written next to the admin kubeconfig.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
@@ -56,7 +56,7 @@ pub async fn serve(
         store.keyspace().clone(),
         members,
         config.entropy.clone(),
-        &[apiserver::keys::ROOT, keyvalue::PREFIX, registry::PREFIX],
+        &[apiserver::keys::ROOT, keyvalue::PREFIX, registry::PREFIX, crate::secret_encryption::PREFIX],
         tasks.clone(),
     );
     tasks.spawn_graceful("etcd", etcd::serve(listener, Arc::new(tls), etcd_server, tasks.clone()));

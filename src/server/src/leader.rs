@@ -26,9 +26,9 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs the leader's tasks during each term that this server leads, until `tasks` stop. `node_address` is this
-/// server's second address, if it has one.
+/// server's second address, if it has one. `fenced_api` returns the API server whose writes are fenced by a term.
 pub async fn run(
-    api: ApiServer,
+    fenced_api: impl Fn(u64) -> ApiServer,
     store: RaftStore,
     config: Config,
     network: Network,
@@ -47,7 +47,7 @@ pub async fn run(
         tracing::info!(term, "became the leader");
 
         let term_tasks = Tasks::new();
-        let fenced = api.with_store(store.fenced(term));
+        let fenced = fenced_api(term);
         fenced.spawn_event_expiry(&term_tasks);
         term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone(), node_address));
         term_tasks.spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone()));

@@ -12,6 +12,7 @@
 //!  image_registry    connects the cluster registry to the API server's access control
 //!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
 //!  certificates      certificate rotation; `kubeconfig` keeps the admin credentials on disk current
+//!  secret_encryption encryption of Secrets at rest, and key rotation
 //!  etcd_endpoint     the optional etcd API
 //!  leader            controllers and scheduler, which run on the Raft leader
 //!  reset             recovery from a permanent loss of quorum
@@ -36,6 +37,7 @@ mod network;
 mod peers;
 mod reachability;
 mod reset;
+mod secret_encryption;
 mod single_use_token;
 mod startup;
 mod tls;
@@ -73,6 +75,7 @@ pub use network::{
 pub use raft::Member;
 pub use reachability::is_loopback;
 pub use reset::{ResetError, reset_members};
+pub use secret_encryption::{EncryptionError, EncryptionStatus, Phase as RotationPhase};
 
 /// The configuration of a server.
 #[derive(Clone)]
@@ -121,6 +124,9 @@ pub enum ServerError {
     /// The store's directory could not be opened or locked.
     #[error(transparent)]
     DataDir(#[from] storage::DataDirError),
+    /// The keys that encrypt Secrets could not be loaded.
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
     /// The API server failed to start.
     #[error("failed to start the API server: {0}")]
     Api(#[from] apiserver::StartError),

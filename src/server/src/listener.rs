@@ -14,7 +14,10 @@ use tokio::{
 };
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::peers::{self, ALPN, REGISTRY_ALPN};
+use crate::{
+    peers::{self, ALPN, ENCRYPTION_ALPN, REGISTRY_ALPN},
+    secret_encryption::Encryption,
+};
 
 /// Time limit for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,6 +39,7 @@ pub fn listen_freely(address: SocketAddr) -> io::Result<TcpListener> {
 pub struct Dispatcher {
     pub store: RaftStore,
     pub registry: Arc<Registry>,
+    pub encryption: Arc<Encryption>,
     /// The TLS configuration for API clients, once the network configuration is known.
     pub api_tls: watch::Receiver<Option<Arc<ServerConfig>>>,
     /// The TLS configuration for Raft peers.
@@ -76,7 +80,7 @@ impl Dispatcher {
 
         let handshake = async {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let is_peer_protocol = |offer: &[u8]| offer == ALPN || offer == REGISTRY_ALPN;
+            let is_peer_protocol = |offer: &[u8]| [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN].contains(&offer);
             let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_peer_protocol));
             let config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
             Ok::<_, io::Error>((is_peer, hello.into_stream(config).await?))
@@ -107,6 +111,10 @@ impl Dispatcher {
         if stream.get_ref().1.alpn_protocol() == Some(REGISTRY_ALPN) {
             let served = self.registry.serve_peer(Box::new(stream), from);
             return stopping.run_until_cancelled(served).await.unwrap_or(Ok(()));
+        }
+
+        if stream.get_ref().1.alpn_protocol() == Some(ENCRYPTION_ALPN) {
+            return self.encryption.serve_peer(stream, from).await;
         }
 
         // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating

@@ -37,6 +37,8 @@ use crate::{
 pub const ALPN: &[u8] = b"coracle-peer/1";
 /// The ALPN protocol of peer connections that copy the registry's blobs.
 pub const REGISTRY_ALPN: &[u8] = b"coracle-registry/1";
+/// The ALPN protocol of peer connections that copy encryption keys.
+pub const ENCRYPTION_ALPN: &[u8] = b"coracle-encryption/1";
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer certificate's name is the member ID followed by this suffix.
@@ -46,6 +48,7 @@ const SUFFIX: &str = ".server.coracle";
 pub struct Peers {
     client: TlsConnector,
     registry_client: TlsConnector,
+    encryption_client: TlsConnector,
     /// The configuration for incoming connections.
     pub server: Arc<ServerConfig>,
     /// The current membership, available once the store is open.
@@ -67,13 +70,16 @@ impl Peers {
         let cert = RotatingCert::new("peer", clock, None, move |now| ca.peer(&name, now))?;
         let client = tls::client(cert.clone(), &ca_pem, &[ALPN], clock)?;
         let registry_client = tls::client(cert.clone(), &ca_pem, &[REGISTRY_ALPN], clock)?;
-        let mut server = server_config_with_resolver(cert, &ca_pem, ClientAuth::Required, &[ALPN, REGISTRY_ALPN])
-            .map_err(TlsError::from)?;
+        let encryption_client = tls::client(cert.clone(), &ca_pem, &[ENCRYPTION_ALPN], clock)?;
+        let mut server =
+            server_config_with_resolver(cert, &ca_pem, ClientAuth::Required, &[ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN])
+                .map_err(TlsError::from)?;
         server.time_provider = Arc::new(ClockTime(clock.clone()));
 
         Ok(Self {
             client: TlsConnector::from(client),
             registry_client: TlsConnector::from(registry_client),
+            encryption_client: TlsConnector::from(encryption_client),
             server: Arc::new(server),
             members: OnceLock::new(),
             skew_logged: AtomicBool::new(false),
@@ -133,6 +139,16 @@ pub struct RegistryPeers(pub Arc<Peers>);
 impl Connect for RegistryPeers {
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
         self.0.dial(&self.0.registry_client, id, server).await
+    }
+}
+
+/// Connects to peers with [`ENCRYPTION_ALPN`].
+pub struct EncryptionPeers(pub Arc<Peers>);
+
+#[async_trait]
+impl Connect for EncryptionPeers {
+    async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
+        self.0.dial(&self.0.encryption_client, id, server).await
     }
 }
 

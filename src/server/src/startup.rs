@@ -32,8 +32,10 @@ use crate::{
     leader,
     listener::{Dispatcher, listen_freely},
     network::{cluster_info, migration, record::Record},
-    peers::{Peers, RegistryPeers},
-    reachability, subject_alt_names, tls,
+    peers::{EncryptionPeers, Peers, RegistryPeers},
+    reachability,
+    secret_encryption::{self, Encryption},
+    subject_alt_names, tls,
 };
 
 /// The `iss` claim of service account tokens.
@@ -85,9 +87,11 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     check_reachable(&store, &addresses, &identity)?;
     pki.peers.follow(store.membership());
     identity.mark_store_opened(&dirs.server)?;
+    let key_peers = Arc::new(EncryptionPeers(pki.peers.clone()));
+    let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
 
     // Raft peers share the port with API clients, so it is served before the API server exists.
-    let startup = Startup { config, addresses, dirs, identity, pki, store, tasks: cleanup.tasks.clone() };
+    let startup = Startup { config, addresses, dirs, identity, pki, store, encryption, tasks: cleanup.tasks.clone() };
     let (api_ready, pending_api) = watch::channel(None);
     let registry = startup.open_registry();
     let (api_tls, pending_api_tls) = watch::channel(None);
@@ -101,6 +105,7 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     api_tls.send_replace(Some(startup.api_tls(network, node_address)?));
 
     startup.wait_for_leader().await;
+    startup.start_encryption().await?;
     let api = startup.start_api_server(network, node_address, pending_api).await?;
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
     api_ready.send_replace(Some(image_registry::mount(&api, &registry)));
@@ -250,6 +255,7 @@ struct Startup {
     identity: Identity,
     pki: Pki,
     store: RaftStore,
+    encryption: Arc<Encryption>,
     tasks: Tasks,
 }
 
@@ -280,6 +286,7 @@ impl Startup {
         let dispatcher = Arc::new(Dispatcher {
             store: self.store.clone(),
             registry,
+            encryption: self.encryption.clone(),
             api_tls,
             peer_tls: self.pki.peers.server.clone(),
             api,
@@ -349,6 +356,16 @@ impl Startup {
         let _ = leader.wait_for(Option::is_some).await;
     }
 
+    /// Loads the keys that the API server needs to read Secrets, and spawns the task that rotates them.
+    async fn start_encryption(&self) -> Result<(), ServerError> {
+        tokio::select! {
+            loaded = self.encryption.load_keys() => loaded?,
+            error = self.store.failed() => return Err(error.into()),
+        }
+        self.tasks.spawn("encryption", self.encryption.clone().run());
+        Ok(())
+    }
+
     /// Starts the API server. Coracle's own routes call back into it through `api` once it is ready.
     async fn start_api_server(
         &self,
@@ -392,14 +409,17 @@ impl Startup {
                 front_proxy: Some(front_proxy),
                 cluster_ca: ca_pem.to_owned(),
             },
-            store: Arc::new(store.clone()),
+            store: self.encryption.wrap(Arc::new(store.clone())),
             clock: config.clock.clone(),
             entropy: config.entropy.clone(),
             tasks: self.tasks.clone(),
             metrics,
             tokens: pki.tokens.clone(),
             client_ca: tls::der(ca_pem)?,
-            extra_routes: cluster_api::routes(cluster).merge(alarms::routes(store.clone())).merge(keyvalue),
+            extra_routes: cluster_api::routes(cluster)
+                .merge(alarms::routes(store.clone()))
+                .merge(secret_encryption::routes(self.encryption.clone()))
+                .merge(keyvalue),
         };
 
         // The API server waits for a quorum, which a failed store never reaches.
@@ -440,7 +460,16 @@ impl Startup {
 
     fn run_controllers_while_leader(&self, api: ApiServer, network: &Network, node_address: Option<SocketAddr>) {
         let (store, config, ca) = (self.store.clone(), self.config.clone(), self.pki.ca.clone());
-        let task = leader::run(api, store, config, network.clone(), node_address, ca, self.tasks.clone());
+        let task = leader::run(
+            api,
+            store,
+            self.encryption.clone(),
+            config,
+            network.clone(),
+            node_address,
+            ca,
+            self.tasks.clone(),
+        );
         self.tasks.spawn_graceful("leader", task);
     }
 

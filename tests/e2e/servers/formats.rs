@@ -15,19 +15,30 @@ fn current_format() -> u32 {
     line.split_whitespace().last().and_then(|number| number.parse().ok()).expect("parse format version")
 }
 
+/// Returns a cluster without running servers, whose first data directory holds the sample `name`.
+pub(super) fn unpack(name: &str) -> Servers {
+    let servers = Servers::form(0);
+    let sample = File::open(root().join(format!("tests/e2e/servers/formats/{name}.tar.gz")));
+    let sample = sample.expect("each format has a sample: scripts/sample-store.sh writes it");
+    tar::Archive::new(GzDecoder::new(sample)).unpack(servers.data(0)).expect("unpack sample");
+    servers
+}
+
 #[test]
 fn every_store_format_opens_and_replicates_to_new_servers() {
     for format in 1..=current_format() {
-        let mut servers = Servers::form(0);
-        let sample = File::open(root().join(format!("tests/e2e/servers/formats/{format}.tar.gz")));
-        let sample = sample.expect("each format has a sample: scripts/sample-store.sh writes it");
-        tar::Archive::new(GzDecoder::new(sample)).unpack(servers.data(0)).expect("unpack sample");
+        let mut servers = unpack(&format.to_string());
         servers.grow_to(3);
         servers.create(2, &["-n", "sample", "configmap", "new", "--from-literal", "life=third"]);
         let template = "jsonpath={range .items[?(.data.life)]}{.metadata.name}={.data.life} {end}";
         for server in servers.running() {
             let listed = servers.retry_kubectl(server, &["-n", "sample", "get", "configmaps", "-o", template]);
             assert_eq!(listed, "changed=second kept=first new=third ", "format {format}, server {server}");
+        }
+
+        // The earlier samples have no Secrets.
+        if format >= 3 {
+            servers.assert_sample_secrets();
         }
     }
 }

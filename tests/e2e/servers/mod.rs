@@ -1,5 +1,6 @@
 //! Clusters with multiple servers.
 
+mod encryption;
 mod etcdctl;
 mod formats;
 mod membership;
