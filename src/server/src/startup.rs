@@ -460,16 +460,9 @@ impl Startup {
 
     fn run_controllers_while_leader(&self, api: ApiServer, network: &Network, node_address: Option<SocketAddr>) {
         let (store, config, ca) = (self.store.clone(), self.config.clone(), self.pki.ca.clone());
-        let task = leader::run(
-            api,
-            store,
-            self.encryption.clone(),
-            config,
-            network.clone(),
-            node_address,
-            ca,
-            self.tasks.clone(),
-        );
+        let (raft, encryption) = (store.clone(), self.encryption.clone());
+        let fenced_api = move |term| api.with_store(encryption.wrap(raft.fenced(term)));
+        let task = leader::run(fenced_api, store, config, network.clone(), node_address, ca, self.tasks.clone());
         self.tasks.spawn_graceful("leader", task);
     }
 
