@@ -54,7 +54,11 @@ impl Kind for StatefulSet {
         with_field(object, "spec", |spec| {
             default(spec, "replicas", 1);
             default_string(spec, "podManagementPolicy", "OrderedReady");
-            workload::rolling_defaults(spec, "updateStrategy", &[("partition", json!(0))]);
+            // Unlike in other workloads, an explicit `type: RollingUpdate` does not get a `rollingUpdate`.
+            let strategy = field(spec, "updateStrategy");
+            if text(strategy, "type").is_empty() || has(strategy, "rollingUpdate") {
+                workload::rolling_defaults(spec, "updateStrategy", &[("partition", json!(0))]);
+            }
             if let Some(policy) = object_at(spec, "persistentVolumeClaimRetentionPolicy") {
                 default_string(policy, "whenDeleted", "Retain");
                 default_string(policy, "whenScaled", "Retain");

@@ -181,6 +181,11 @@ fn validate_series(event: &Value, errors: &mut ErrorList) {
 }
 
 impl Kind for Event {
+    fn check_name(&self, name: &str) -> Vec<String> {
+        // A core Event is named after its object, such as the ClusterRole `system:node`.
+        if self.strict { names::is_dns1123_subdomain(name) } else { names::is_path_segment_name(name) }
+    }
+
     fn defaults(&self, _version: &str, object: &mut Value) {
         if self.strict {
             return;

@@ -14,11 +14,6 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
     sync_service_account(spec);
     default_string(spec, "dnsPolicy", "ClusterFirst");
     default_string(spec, "restartPolicy", "Always");
-    if flag(spec, "hostNetwork") {
-        for name in ["containers", "initContainers"] {
-            for_each_item(spec, name, default_host_ports);
-        }
-    }
 
     default(spec, "securityContext", json!({}));
     default(spec, "terminationGracePeriodSeconds", 30);
@@ -42,12 +37,19 @@ fn sync_service_account(spec: &mut Value) {
     }
 }
 
-/// Applies the defaults that Pods get and templates do not: missing requests default to the limits.
+/// Applies the defaults that Pods get and templates do not: missing requests default to the limits, and with
+/// `hostNetwork` each `hostPort` to its `containerPort`.
 pub(crate) fn pod_defaults(spec: &mut Value) {
     for name in ["containers", "initContainers"] {
         for_each_item(spec, name, |container| with_field(container, "resources", requests_from_limits));
     }
     default_pod_requests(spec);
+
+    if flag(spec, "hostNetwork") {
+        for name in ["containers", "initContainers"] {
+            for_each_item(spec, name, default_host_ports);
+        }
+    }
 }
 
 /// Defaults a Pod's status.
