@@ -123,6 +123,12 @@ impl Plan {
             }
         };
         self.requeue_at = schedule.next(now, &zone);
+        if self.requeue_at.is_none() {
+            // The schedule names a date that does not exist. The message is Kubernetes'.
+            let cause = "time difference between two schedules is less than 1 second";
+            let message = format!("invalid schedule: {} : {cause}", spec.schedule);
+            return self.add_event(Severity::Warning, "InvalidSchedule", message);
+        }
 
         let since = self.since(cron, spec, now);
         let Some((due, missed)) = due(&schedule, &zone, since, now) else { return };
