@@ -33,8 +33,8 @@ impl Cacher {
         let latest = self.revision();
         if let Some(listing) = cache.query(query, select) {
             let revision = query.revision.unwrap_or(latest.max(listing.changed));
-            // A compacted revision is rejected regardless of what the history retains.
-            if listing.changed <= revision || revision >= self.store.compacted_revision() {
+            // A compacted revision is rejected even if the cache still has that state.
+            if query.revision.is_none() || revision >= self.store.compacted_revision() {
                 return Ok((listing, revision));
             }
         }
