@@ -123,11 +123,11 @@ impl Chain {
         Self { reader, entropy, authorizer }
     }
 
-    /// Runs the mutating plugins and returns their warnings.
+    /// Runs the mutating plugins.
     ///
     /// # Errors
     /// Returns the Status of the first plugin that rejects the request.
-    pub fn admit(&self, request: &mut Request<'_>) -> Result<Vec<String>, Status> {
+    pub fn admit(&self, request: &mut Request<'_>) -> Result<(), Status> {
         let pods = PodCache::default();
         self.check_namespace(request)?;
         limit_ranger::admit(request, &*self.reader);
@@ -138,25 +138,24 @@ impl Chain {
         storage::admit(request, &*self.reader);
         runtime_class::admit(request, &pods, &*self.reader)?;
         ingress_class::admit(request, &*self.reader);
-        Ok(Vec::new())
+        Ok(())
     }
 
-    /// Runs the validating plugins and returns their warnings.
+    /// Runs the validating plugins. Warnings go to `warn`, even if a later plugin rejects the request.
     ///
     /// # Errors
     /// Returns the Status of the first plugin that rejects the request.
-    pub fn validate(&self, request: &Request<'_>) -> Result<Vec<String>, Status> {
+    pub fn validate(&self, request: &Request<'_>, warn: impl FnMut(String)) -> Result<(), Status> {
         let pods = PodCache::default();
         namespace_lifecycle::validate(request)?;
         limit_ranger::validate(request, &*self.reader)?;
         node_restriction::validate(request, &pods, &*self.reader)?;
-        let warnings = pod_security::validate(request, &pods, &*self.reader)?;
+        pod_security::validate(request, &pods, &*self.reader)?.into_iter().for_each(warn);
         service_account::validate(request, &pods, &*self.reader)?;
         priority::validate(request, &*self.reader)?;
         storage::validate(request, &*self.reader)?;
         runtime_class::validate(request, &pods, &*self.reader)?;
-        certificates::validate(request, &*self.authorizer)?;
-        Ok(warnings)
+        certificates::validate(request, &*self.authorizer)
     }
 
     /// Computes the request's charges against ResourceQuotas. Call it last, and again on every retry of the write: the

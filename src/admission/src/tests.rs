@@ -62,12 +62,16 @@ fn pod_request<'a>(user: &'a UserInfo, pod: &'a mut Value, old: Option<&'a Value
     }
 }
 
+fn no_warning(warning: String) {
+    panic!("unexpected warning: {warning}");
+}
+
 #[test]
 fn undecodable_pod_is_rejected_in_both_phases() {
     let (chain, user) = (chain(), UserInfo::default());
     let mut pod = json!({"spec": {"containers": [{"name": "c", "securityContext": {"privileged": "true"}}]}});
     let mut request = pod_request(&user, &mut pod, None);
-    for status in [chain.admit(&mut request).unwrap_err(), chain.validate(&request).unwrap_err()] {
+    for status in [chain.admit(&mut request).unwrap_err(), chain.validate(&request, no_warning).unwrap_err()] {
         assert!(status.message.contains("is forbidden: failed to decode Pod"), "{}", status.message);
     }
 }
@@ -92,9 +96,11 @@ fn pod_security_checks_only_significant_updates() {
     let update = |change: fn(&mut Value)| {
         let mut pod = old.clone();
         change(&mut pod);
-        chain().validate(&pod_request(&UserInfo::default(), &mut pod, Some(&old))).map_err(|status| status.message)
+        chain()
+            .validate(&pod_request(&UserInfo::default(), &mut pod, Some(&old)), no_warning)
+            .map_err(|status| status.message)
     };
-    assert_eq!(update(|pod| pod["spec"]["activeDeadlineSeconds"] = 1.into()), Ok(Vec::new()));
+    assert_eq!(update(|pod| pod["spec"]["activeDeadlineSeconds"] = 1.into()), Ok(()));
     assert!(update(|pod| pod["spec"]["containers"][0]["image"] = "b".into()).unwrap_err().contains("hostPID=true"));
 }
 
@@ -105,9 +111,9 @@ fn node_updates_status_of_its_own_pods_without_changing_labels() {
         let old = json!({"metadata": {}, "spec": {"nodeName": node}});
         let mut pod = json!({"metadata": {"labels": labels}, "spec": {"nodeName": "a"}});
         let request = Request { subresource: "status", ..pod_request(&user, &mut pod, Some(&old)) };
-        chain().validate(&request).map_err(|status| status.message)
+        chain().validate(&request, no_warning).map_err(|status| status.message)
     };
-    assert_eq!(update("a", json!({})), Ok(Vec::new()));
+    assert_eq!(update("a", json!({})), Ok(()));
     assert!(update("b", json!({})).unwrap_err().contains("spec.nodeName set to itself"));
     assert!(update("a", json!({"k": "v"})).unwrap_err().contains("cannot update labels"));
 }

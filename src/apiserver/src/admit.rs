@@ -58,10 +58,8 @@ impl<'a> Admission<'a> {
         let name = self.object_name(Some(object));
         let options = json!({});
         let mut request = self.request(operation, &name, Some(object), old, &options);
-        for warning in self.core.admission.admit(&mut request)? {
-            self.context.warnings.add(warning);
-        }
-        policies::mutate(&self.attributes(operation, &name), object, old)?;
+        self.core.admission.admit(&mut request)?;
+        policies::mutate(&self.attributes(operation, &name), object, old).await?;
         webhooks::mutate(&self.attributes(operation, &name), object, old).await
     }
 
@@ -85,8 +83,21 @@ impl<'a> Admission<'a> {
         if self.writes_unenforced_network_policy(operation) {
             self.context.warnings.add(UNENFORCED_NETWORK_POLICY.to_owned());
         }
-        policies::validate(&self.attributes(operation, &name), object, old)?;
+        policies::validate(&self.attributes(operation, &name), object, old).await?;
         webhooks::validate(&self.attributes(operation, &name), object, old).await
+    }
+
+    /// Runs policies and webhooks on the argument of a subresource that stores nothing: the options of a `CONNECT`, an
+    /// Eviction or a TokenRequest.
+    ///
+    /// # Errors
+    /// Returns the rejection of a policy or webhook.
+    pub async fn action(&self, operation: Operation, argument: &mut Value) -> Result<(), Failure> {
+        let attributes = self.attributes(operation, &self.context.info.name);
+        policies::mutate(&attributes, argument, None).await?;
+        webhooks::mutate(&attributes, argument, None).await?;
+        policies::validate(&attributes, Some(argument), None).await?;
+        webhooks::validate(&attributes, Some(argument), None).await
     }
 
     /// Runs only the built-in validating plugins. The object is not modified.
@@ -101,10 +112,8 @@ impl<'a> Admission<'a> {
     ) -> Result<(), Failure> {
         let name = self.object_name(object.as_deref());
         let options = json!({});
-        for warning in self.core.admission.validate(&self.request(operation, &name, object, old, &options))? {
-            self.context.warnings.add(warning);
-        }
-        Ok(())
+        let request = self.request(operation, &name, object, old, &options);
+        Ok(self.core.admission.validate(&request, |warning| self.context.warnings.add(warning))?)
     }
 
     fn writes_unenforced_network_policy(&self, operation: Operation) -> bool {

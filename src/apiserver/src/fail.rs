@@ -131,6 +131,13 @@ pub fn not_acceptable() -> Status {
     status(406, "NotAcceptable", message, Some(json!({})))
 }
 
+/// 406 `NotAcceptable` for a known format that the requested kind does not have.
+pub fn unsupported_format() -> Status {
+    let message = "only the following media types are accepted: application/json, application/yaml, \
+                   application/vnd.kubernetes.protobuf";
+    status(406, "NotAcceptable", message, None)
+}
+
 /// 415 `UnsupportedMediaType` for an object body.
 pub fn unknown_body() -> Status {
     let message = "the body of the request was in an unknown format - accepted media types include: application/json, \

@@ -10,10 +10,12 @@ use bytes::Bytes;
 
 use crate::{
     aggregator::ApiService,
-    cacher::{Cacher, ResourceCache, Scope},
+    cacher::{Cacher, Entry, ResourceCache, Scope},
     chain::RequestInfo,
-    custom::CrdVersion,
+    custom::{CrdVersion, compare_versions},
     custom_metrics, discovery,
+    endpoints::Failure,
+    fail,
     registry::strategy,
     resource_metrics,
 };
@@ -109,6 +111,14 @@ impl Resource {
         let cache = cacher.resource(group, name);
         cache.expect("a stored resource's cache is created before it is served and never removed")
     }
+
+    /// Looks up the object with the cache key `key`.
+    ///
+    /// # Errors
+    /// Fails if the resource is read from the store, and the store fails.
+    pub fn get(&self, cacher: &Cacher, key: &str) -> Result<Option<Arc<Entry>>, Failure> {
+        self.cache(cacher).try_get(key).map_err(|error| Box::new(fail::store(&error)))
+    }
 }
 
 /// An immutable snapshot of all served resources.
@@ -162,11 +172,17 @@ impl Table {
         table
     }
 
-    /// Creates a table of the built-in resources, then `custom` in the given order, then the metrics APIs if
+    /// Creates a table of the built-in resources, then `custom` by group name, then the metrics APIs if
     /// `serves_metrics`. An APIService that has been discovered replaces any local group version of the same name.
     pub fn with(custom: Vec<Resource>, api_services: Vec<Arc<ApiService>>, serves_metrics: bool) -> Self {
         let mut table = Self::builtin();
+        let built_in = table.groups.len();
         custom.into_iter().for_each(|resource| table.add(resource));
+        // Clients resolve an ambiguous name to the first group, and prefer a group's first version.
+        let custom_groups = &mut table.groups[built_in..];
+        custom_groups.sort();
+        custom_groups.iter_mut().for_each(|(_, versions)| versions.sort_by(|a, b| compare_versions(a, b)));
+
         resource_metrics::resources().into_iter().filter(|_| serves_metrics).for_each(|resource| table.add(resource));
         if serves_metrics && api_services.iter().all(|service| service.group != custom_metrics::GROUP) {
             custom_metrics::resources().for_each(|resource| table.add(resource));

@@ -129,6 +129,9 @@ impl ApiServer {
 
         // Bootstrap is idempotent, so it is safe to retry whatever the outcome of an earlier attempt.
         retry_while_unavailable(|| bootstrap::bootstrap(&core)).await?;
+
+        // Its RBAC role is one of the bootstrap objects.
+        core.tasks.spawn("policy type checking", crate::policies::type_checking::run(core.clone()));
         Ok(Self { core, mount: None })
     }
 

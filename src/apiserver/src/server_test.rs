@@ -10,8 +10,8 @@ mod dual_stack;
 mod flow_schemas;
 mod network_policy;
 mod request_span;
+mod store_faults;
 mod subresources;
-mod unknown_outcome;
 mod watch_cache;
 mod webhooks;
 mod write_response;
@@ -49,6 +49,15 @@ impl Cluster {
     }
 
     async fn start_with(alarms: &[Alarm], service_cidrs: cluster_network::DualStack) -> Self {
+        Self::start_on(alarms, service_cidrs, |store| store).await
+    }
+
+    /// Starts a server on the view of the store that `wrap` returns.
+    async fn start_on(
+        alarms: &[Alarm],
+        service_cidrs: cluster_network::DualStack,
+        wrap: impl FnOnce(storage::SharedStore) -> storage::SharedStore,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock: SharedClock = Arc::new(SystemClock);
         let entropy: SharedEntropy = Arc::new(OsEntropy);
@@ -83,7 +92,7 @@ impl Cluster {
 
         let server = ApiServer::start(Parts {
             config,
-            store: Arc::new(store.clone()),
+            store: wrap(Arc::new(store.clone())),
             clock,
             entropy,
             tasks: tasks.clone(),

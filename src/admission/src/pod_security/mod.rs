@@ -64,6 +64,18 @@ impl Policy {
         Self { level, version: version.unwrap_or("latest").to_owned() }
     }
 
+    /// Reads the `warn` policy, which defaults to a valid `enforce` policy.
+    fn for_warnings(namespace: &ObjectMeta) -> Self {
+        let mode_label = |mode: &str| label(namespace, &format!("{LABEL_PREFIX}{mode}"));
+        let warn = Self::from_labels(namespace, "warn");
+        if mode_label("warn").is_some() || !matches!(mode_label("enforce"), Some("baseline" | "restricted")) {
+            return warn;
+        }
+
+        let enforce = Self::from_labels(namespace, "enforce");
+        if mode_label("warn-version").is_some() { Self { level: enforce.level, ..warn } } else { enforce }
+    }
+
     fn violations(&self, pod: &PodView) -> Vec<Violation> {
         checks::violations(self.level, pod)
     }
@@ -208,7 +220,7 @@ fn template_decoder(group: &str, resource: &str) -> Option<TemplateDecoder> {
 fn validate_workload(request: &Request<'_>, object: &Value, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
     let Some(decode_template) = template_decoder(request.group, request.resource) else { return Ok(Vec::new()) };
     let Some(namespace) = namespace_metadata(request, reader)? else { return Ok(Vec::new()) };
-    let warn = Policy::from_labels(&namespace, "warn");
+    let warn = Policy::for_warnings(&namespace);
     if warn.level == Level::Privileged {
         return Ok(Vec::new());
     }

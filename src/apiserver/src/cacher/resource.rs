@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use storage::{KeyRange, RangeRequest, SharedStore};
+use storage::{KeyRange, RangeRequest, SharedStore, StoreError};
 use tokio::time::Instant;
 
 use super::{Change, Cursor, Entry, Index, IndexValue, Scope, history::History, objects::Objects};
@@ -168,11 +168,19 @@ impl ResourceCache {
         self.state.write().history.trim(now)
     }
 
-    /// Returns the object with the cache key `key`.
+    /// Returns the object with the cache key `key`. A store error is logged, and the object treated as absent.
     pub fn get(&self, key: &str) -> Option<Arc<Entry>> {
+        self.try_get(key).inspect_err(|error| self.log_read_error(error)).ok()?
+    }
+
+    /// Returns the object with the cache key `key`.
+    ///
+    /// # Errors
+    /// Fails if only the history is cached, as for Events, and the store cannot be read.
+    pub fn try_get(&self, key: &str) -> Result<Option<Arc<Entry>>, StoreError> {
         match &self.store {
-            None => self.state.read().objects.get(key).cloned(),
-            Some(store) => self.read_local(store, KeyRange::key(self.store_key(key))).0.pop(),
+            None => Ok(self.state.read().objects.get(key).cloned()),
+            Some(store) => Ok(self.read_local(store, KeyRange::key(self.store_key(key)))?.0.pop()),
         }
     }
 
@@ -201,7 +209,10 @@ impl ResourceCache {
             return (listing.entries, listing.changed);
         };
 
-        let (mut entries, revision) = self.read_local(store, self.store_range(&query));
+        let (mut entries, revision) = self.read_local(store, self.store_range(&query)).unwrap_or_else(|error| {
+            self.log_read_error(&error);
+            (Vec::new(), store.revision())
+        });
         entries.retain(|entry| select(entry));
         (entries, revision)
     }
@@ -255,14 +266,13 @@ impl ResourceCache {
     }
 
     /// Reads from the local replica, which is at least as recent as the cache. Also returns its revision.
-    fn read_local(&self, store: &SharedStore, range: KeyRange) -> (Vec<Arc<Entry>>, u64) {
-        match store.range_local(&RangeRequest::new(range)) {
-            Ok(found) => (found.kvs.iter().filter_map(|kv| self.entry(kv)).map(Arc::new).collect(), found.revision),
-            Err(error) => {
-                tracing::error!(resource = self.resource, %error, "failed to read objects from the store");
-                (Vec::new(), store.revision())
-            }
-        }
+    fn read_local(&self, store: &SharedStore, range: KeyRange) -> Result<(Vec<Arc<Entry>>, u64), StoreError> {
+        let found = store.range_local(&RangeRequest::new(range))?;
+        Ok((found.kvs.iter().filter_map(|kv| self.entry(kv)).map(Arc::new).collect(), found.revision))
+    }
+
+    fn log_read_error(&self, error: &StoreError) {
+        tracing::error!(resource = self.resource, %error, "failed to read objects from the store");
     }
 
     /// Converts a stored version to an entry. An undecodable object is reported and treated as absent.

@@ -42,6 +42,7 @@ pub struct PeerCertificate(pub Arc<[u8]>);
 pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     let info = RequestInfo::parse(request.method(), request.uri());
     let pretty_print = pretty::is_requested(&request);
+    let prefers_protobuf = endpoints::negotiate::prefers_protobuf(request.headers());
     let warnings = Warnings::default();
     let id = request_id(&core, request.headers());
     let started = core.clock.now();
@@ -56,6 +57,9 @@ pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
         let text = "This request caused apiserver to panic. Look in the logs for details.\n";
         respond::text(StatusCode::INTERNAL_SERVER_ERROR, text)
     });
+    if prefers_protobuf {
+        response = endpoints::protobuf::transcode_error(response).await;
+    }
     if pretty_print {
         response = pretty::print(response).await;
     }

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
-use apimachinery::{json::str_field, kinds};
+use apimachinery::{json::str_field, kinds, schema::parse_unique};
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::{Context, Failure, UpdatedObject, Written, body, create, options::WriteOptions, update};
+use super::{
+    Context, Failure, UpdatedObject, Warnings, Written, body, create,
+    options::{FieldValidation, WriteOptions},
+    update, yaml_duplicates,
+};
 use crate::{
     chain::{self, authorize},
     core::Core,
@@ -47,10 +51,10 @@ pub async fn apply(
     };
 
     let key = keys::object(&namespace, &context.info.name);
-    let exists = || resource.cache(&core.cacher).get(&key).is_some();
+    let exists = || resource.get(&core.cacher, &key).map(|entry| entry.is_some());
     for _ in 0..MAX_ATTEMPTS {
         core.cacher.sync().await?;
-        if !exists() && subresource.is_none() {
+        if !exists()? && subresource.is_none() {
             let object = transform(None)?;
             let uid = meta::str_field(&object, "uid");
             if !uid.is_empty() {
@@ -63,7 +67,7 @@ pub async fn apply(
             attributes.verb = "create".into();
             authorize::require(core, &attributes)?;
             match create::create_object(core, context, resource, object, &options).await {
-                Err(failure) if fail::code_of(&failure) == 409 && exists() => continue,
+                Err(failure) if fail::code_of(&failure) == 409 && exists()? => continue,
                 created => return Ok((StatusCode::CREATED, created?)),
             }
         }
@@ -72,7 +76,7 @@ pub async fn apply(
         match update::update_object(core, context, resource, subresource, UpdatedObject::Computed(&transform), &options)
             .await
         {
-            Err(failure) if fail::code_of(&failure) == 404 && subresource.is_none() && !exists() => {}
+            Err(failure) if fail::code_of(&failure) == 404 && subresource.is_none() && !exists()? => {}
             updated => return Ok((StatusCode::OK, updated?)),
         }
     }
@@ -89,16 +93,40 @@ pub async fn apply(
 /// Parses an apply patch body.
 ///
 /// # Errors
-/// Returns 400 if it is not YAML or does not have the target's group, version and kind.
-pub fn read(target: &body::Target, bytes: &Bytes) -> Result<Value, Failure> {
-    let json =
-        body::to_json(bytes).map_err(|msg| Box::new(fail::bad_request(format!("error decoding YAML: {msg}"))))?;
-    let config: Value = serde_json::from_slice(&json)
-        .map_err(|msg| Box::new(fail::bad_request(format!("error decoding YAML: {msg}"))))?;
+/// Returns 400 if it is not YAML, has duplicate keys under strict validation, or does not have the target's group,
+/// version and kind.
+pub fn read(
+    target: &body::Target,
+    bytes: &Bytes,
+    validation: FieldValidation,
+    warnings: &Warnings,
+) -> Result<Value, Failure> {
+    // Most clients send JSON, which is much cheaper to parse.
+    let config = parse_unique(bytes).map_or_else(|| parse_yaml(bytes, validation, warnings), Ok)?;
     let (group, version) = kinds::split_api_version(str_field(&config, "apiVersion"));
     if (group, version, str_field(&config, "kind")) != (&target.group, &target.version, &target.kind) {
         let msg = format!("invalid object type: {group}/{version}, Kind={}", str_field(&config, "kind"));
         return Err(fail::bad_request(msg).into());
+    }
+    Ok(config)
+}
+
+fn parse_yaml(bytes: &Bytes, validation: FieldValidation, warnings: &Warnings) -> Result<Value, Failure> {
+    let malformed = |msg: String| Box::new(fail::bad_request(format!("error decoding YAML: {msg}")));
+    let json = body::to_json(bytes).map_err(malformed)?;
+    let config = serde_json::from_slice(&json).map_err(|error| malformed(error.to_string()))?;
+
+    match validation {
+        FieldValidation::Ignore => {}
+        FieldValidation::Warn => yaml_duplicates::find(bytes).into_iter().for_each(|message| warnings.add(message)),
+        FieldValidation::Strict => {
+            let duplicates = yaml_duplicates::find(bytes);
+            if !duplicates.is_empty() {
+                let error = yaml_duplicates::error(&duplicates);
+                let msg = format!("error strict decoding YAML: error converting YAML to JSON: {error}");
+                return Err(fail::bad_request(msg).into());
+            }
+        }
     }
     Ok(config)
 }

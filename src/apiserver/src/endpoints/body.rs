@@ -14,6 +14,7 @@ use super::{
     negotiate::{self, BodyType},
     options::FieldValidation,
     protobuf::{self, ProtobufError},
+    yaml_duplicates,
 };
 use crate::{core::Core, custom::CrdVersion, fail, resources::Resource, schemas};
 
@@ -76,13 +77,19 @@ pub fn decode(
     validation: FieldValidation,
     warnings: &Warnings,
 ) -> Result<Value, Failure> {
-    let json = match negotiate::body_type(headers) {
+    let body_type = negotiate::body_type(headers);
+    let json = match body_type {
         Some(BodyType::Json) => bytes.clone(),
         Some(BodyType::Yaml) => to_json(bytes).map_err(|msg| Box::new(unrecognized(target, &msg, bytes)))?,
         Some(BodyType::Protobuf) => from_protobuf(target, bytes)?,
         None => return Err(fail::unknown_body().into()),
     };
-    let canonical = parse_canonical(target, &json);
+    let duplicates = match (body_type, validation) {
+        (Some(BodyType::Yaml), FieldValidation::Warn | FieldValidation::Strict) => yaml_duplicates::find(bytes),
+        _ => Vec::new(),
+    };
+
+    let canonical = if duplicates.is_empty() { parse_canonical(target, &json) } else { None };
     let is_canonical = canonical.is_some();
     let mut object = canonical.map_or_else(|| parse(target, &json), Ok)?;
     if target.custom.is_some() {
@@ -92,7 +99,7 @@ pub fn decode(
     }
 
     if !is_canonical {
-        check(target, &json, &mut object, validation, warnings)?;
+        check(target, &json, &mut object, duplicates, validation, warnings)?;
     }
     apis::set_defaults(&target.group, &target.version, &target.kind, &mut object);
     Ok(object)
@@ -121,7 +128,7 @@ pub fn decode_options(headers: &HeaderMap, bytes: &Bytes) -> Result<Option<Value
         return Err(fail::bad_request(format!("decoded object cannot be converted to DeleteOptions: {kind}")).into());
     }
 
-    check(&target, &json, &mut options, FieldValidation::Ignore, &Warnings::default())?;
+    check(&target, &json, &mut options, Vec::new(), FieldValidation::Ignore, &Warnings::default())?;
     Ok(Some(options))
 }
 
@@ -268,6 +275,7 @@ fn check(
     target: &Target,
     json: &Bytes,
     object: &mut Value,
+    yaml_duplicates: Vec<String>,
     validation: FieldValidation,
     warnings: &Warnings,
 ) -> Result<(), Failure> {
@@ -279,9 +287,13 @@ fn check(
     let problems = schemas::check(target, json, object).map_err(reject)?;
     match validation {
         FieldValidation::Ignore => {}
-        FieldValidation::Warn => problems.into_iter().for_each(|problem| warnings.add(problem)),
-        FieldValidation::Strict if problems.is_empty() => {}
-        FieldValidation::Strict => return Err(reject(format!("strict decoding error: {}", problems.join(", ")))),
+        FieldValidation::Warn => yaml_duplicates.into_iter().chain(problems).for_each(|problem| warnings.add(problem)),
+        FieldValidation::Strict if yaml_duplicates.is_empty() && problems.is_empty() => {}
+        FieldValidation::Strict => {
+            let yaml_error = (!yaml_duplicates.is_empty()).then(|| yaml_duplicates::error(&yaml_duplicates));
+            let errors: Vec<String> = yaml_error.into_iter().chain(problems).collect();
+            return Err(reject(format!("strict decoding error: {}", errors.join(", "))));
+        }
     }
 
     Ok(())

@@ -139,9 +139,9 @@ async fn try_create(
 
     let (group, stored_name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::full(group, stored_name, namespace, &name);
-    let exists = || resource.cache(&core.cacher).get(&keys::object(namespace, &name)).is_some();
+    let exists = || resource.get(&core.cacher, &keys::object(namespace, &name)).map(|entry| entry.is_some());
     if options.dry_run {
-        if exists() {
+        if exists()? {
             return Err(fail::already_exists(&resource.group, &resource.name, &name).into());
         }
         services::on_create(core, resource, &mut object, true)?;
@@ -174,7 +174,7 @@ async fn try_create(
             Outcome::Conflict => {
                 // Either the name is taken or another precondition changed.
                 core.cacher.sync().await?;
-                if exists() {
+                if exists()? {
                     return Err(fail::already_exists(&resource.group, &resource.name, &name).into());
                 }
                 object = original.unwrap_or(created);

@@ -95,12 +95,11 @@ pub async fn delete_object(
     options: &DeleteOptions,
 ) -> Result<DeleteOutcome, Failure> {
     let namespace = resource.namespace_of(&context.info).to_owned();
-    let cache = resource.cache(&core.cacher);
     let cache_key = keys::object(&namespace, name);
     for _ in 0..MAX_ATTEMPTS {
         core.cacher.sync().await?;
         let missing = || Box::new(fail::not_found(&resource.group, &resource.name, name));
-        let entry = cache.get(&cache_key).ok_or_else(missing)?;
+        let entry = resource.get(&core.cacher, &cache_key)?.ok_or_else(missing)?;
         if let Some(deleted) = try_delete(core, context, resource, &entry, options).await? {
             return Ok(deleted);
         }

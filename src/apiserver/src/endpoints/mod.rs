@@ -10,13 +10,14 @@ pub mod negotiate;
 pub mod options;
 pub mod patch;
 mod paths;
-mod protobuf;
+pub(crate) mod protobuf;
 mod read;
 mod render;
 pub mod selectors;
 mod update;
 mod watch;
 mod written;
+mod yaml_duplicates;
 
 use std::sync::Arc;
 

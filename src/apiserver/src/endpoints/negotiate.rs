@@ -2,6 +2,8 @@
 
 use http::{HeaderMap, header};
 
+use super::protobuf;
+
 /// The representation requested with the `as=` media type parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Representation {
@@ -18,17 +20,31 @@ pub enum Representation {
     Discovery,
 }
 
+/// The encoding of a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Encoding {
+    /// JSON, as in the watch cache.
+    #[default]
+    Json,
+    /// YAML.
+    Yaml,
+    /// Kubernetes' protobuf envelope.
+    Protobuf,
+}
+
 /// The negotiated response format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResponseFormat {
     /// The representation of the object.
     pub representation: Representation,
-    /// YAML if true, otherwise JSON.
-    pub yaml: bool,
+    /// The encoding of that representation.
+    pub encoding: Encoding,
 }
 
 /// Picks the supported format with the highest quality in `Accept`; `None` means 406.
-pub fn accept(headers: &HeaderMap) -> Option<ResponseFormat> {
+///
+/// Protobuf is transcoded from JSON, so JSON is chosen instead if it is accepted with the same quality.
+pub fn accept(headers: &HeaderMap, is_supported: impl Fn(ResponseFormat) -> bool) -> Option<ResponseFormat> {
     let mut ranges = Vec::new();
     for value in headers.get_all(header::ACCEPT) {
         ranges.extend(value.to_str().unwrap_or_default().split(',').map(MediaRange::parse));
@@ -38,7 +54,23 @@ pub fn accept(headers: &HeaderMap) -> Option<ResponseFormat> {
         return Some(ResponseFormat::default());
     }
     ranges.sort_by(|a, b| b.quality.total_cmp(&a.quality));
-    ranges.iter().find_map(MediaRange::accepted)
+
+    ranges.iter().find_map(|range| {
+        let format = range.accepted()?;
+        let json = ResponseFormat { encoding: Encoding::Json, ..format };
+        let is_equal_json = |other: &MediaRange<'_>| other.quality >= range.quality && other.accepted() == Some(json);
+        let format =
+            if format.encoding == Encoding::Protobuf && ranges.iter().any(is_equal_json) { json } else { format };
+        is_supported(format).then_some(format)
+    })
+}
+
+/// Returns whether a plain object, such as a `Status`, is sent as protobuf. Most requests are ruled out without parsing.
+pub fn prefers_protobuf(headers: &HeaderMap) -> bool {
+    let mut values = headers.get_all(header::ACCEPT).iter();
+    values.any(|value| value.to_str().is_ok_and(|value| value.contains(protobuf::MEDIA_TYPE)))
+        && accept(headers, |format| format.representation == Representation::Object)
+            .is_some_and(|format| format.encoding == Encoding::Protobuf)
 }
 
 struct MediaRange<'a> {
@@ -68,9 +100,10 @@ impl<'a> MediaRange<'a> {
     }
 
     fn accepted(&self) -> Option<ResponseFormat> {
-        let yaml = match self.media {
-            "application/json" | "*/*" | "application/*" => false,
-            "application/yaml" => true,
+        let encoding = match self.media {
+            "application/json" | "*/*" | "application/*" => Encoding::Json,
+            "application/yaml" => Encoding::Yaml,
+            protobuf::MEDIA_TYPE => Encoding::Protobuf,
             _ => return None,
         };
 
@@ -82,7 +115,8 @@ impl<'a> MediaRange<'a> {
             ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2") => Representation::Discovery,
             _ => return None,
         };
-        Some(ResponseFormat { representation, yaml })
+        let has_message = !matches!(representation, Representation::Table | Representation::Discovery);
+        (encoding != Encoding::Protobuf || has_message).then_some(ResponseFormat { representation, encoding })
     }
 }
 
@@ -108,7 +142,7 @@ pub fn body_type(headers: &HeaderMap) -> Option<BodyType> {
     match content_type(headers) {
         "" | "application/json" | "*/*" => Some(BodyType::Json),
         "application/yaml" | "application/x-yaml" | "text/yaml" => Some(BodyType::Yaml),
-        "application/vnd.kubernetes.protobuf" => Some(BodyType::Protobuf),
+        protobuf::MEDIA_TYPE => Some(BodyType::Protobuf),
         _ => None,
     }
 }
@@ -120,7 +154,7 @@ mod tests {
     fn accepted(value: &str) -> Option<ResponseFormat> {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, value.parse().unwrap());
-        accept(&headers)
+        accept(&headers, |_| true)
     }
 
     #[test]
@@ -131,14 +165,31 @@ mod tests {
             accepted("application/vnd.kubernetes.protobuf,application/json").unwrap(),
             ResponseFormat::default()
         );
-        assert!(accepted("application/json;as=Nothing;g=x;v=v1, application/yaml").unwrap().yaml);
-        assert!(!accepted("application/yaml;q=0.5,application/json").unwrap().yaml);
-        assert_eq!(accept(&HeaderMap::new()), Some(ResponseFormat::default()));
+        assert_eq!(
+            accepted("application/json;as=Nothing;g=x;v=v1, application/yaml").unwrap().encoding,
+            Encoding::Yaml
+        );
+        assert_eq!(accepted("application/yaml;q=0.5,application/json").unwrap().encoding, Encoding::Json);
+        assert_eq!(accept(&HeaderMap::new(), |_| true), Some(ResponseFormat::default()));
     }
 
     #[test]
     fn rejects_unsupported_media_types() {
         assert_eq!(accepted("text/html"), None);
-        assert_eq!(accepted("application/vnd.kubernetes.protobuf"), None);
+        assert_eq!(accepted("application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io"), None);
+    }
+
+    #[test]
+    fn protobuf_is_chosen_unless_json_has_the_same_quality_and_representation() {
+        let metadata = "as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
+        for (rest, expected) in [
+            (String::new(), Encoding::Protobuf),
+            (", */*".to_owned(), Encoding::Json),
+            (",application/json;q=0.9".to_owned(), Encoding::Protobuf),
+            (format!(";{metadata},application/json"), Encoding::Protobuf),
+            (format!(";{metadata},application/json;{metadata},application/json"), Encoding::Json),
+        ] {
+            assert_eq!(accepted(&format!("{}{rest}", protobuf::MEDIA_TYPE)).unwrap().encoding, expected, "{rest}");
+        }
     }
 }

@@ -49,7 +49,7 @@ pub async fn patch(
     let bytes = body::read(request).await?;
     let target = body::Target::for_resource(resource);
     if media == APPLY_YAML {
-        let config = apply::read(&target, &bytes)?;
+        let config = apply::read(&target, &bytes, options.field_validation, &context.warnings)?;
         let (code, applied) = apply::apply(core, context, resource, subresource, &config, options).await?;
         return applied.render(&renderer, code);
     }

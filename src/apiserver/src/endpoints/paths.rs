@@ -9,6 +9,7 @@ use serde_json::json;
 use super::{
     Context, HandlerResult,
     negotiate::{self, Representation},
+    protobuf,
 };
 use crate::{core::Core, discovery, fail, health, openapi, respond, version};
 
@@ -26,15 +27,17 @@ pub fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
     match parts.as_slice() {
         [] => Ok(respond::json(StatusCode::OK, &json!({"paths": root_paths(core)}))),
         ["api"] | ["apis"] => discovery_root(core, context, parts == ["api"]),
-        ["api", "v1"] => Ok(json_or_not_found(discovery::resources(&table, "", "v1"))),
+        ["api", "v1"] => {
+            Ok(discovery::resources(&table, "", "v1").map_or_else(not_found, |body| document(context, &body)))
+        }
         ["api", _] => Err(fail::no_resource().into()),
         ["apis", group] => match discovery::group(&table, group) {
-            Some(body) => Ok(respond::json(StatusCode::OK, &body)),
+            Some(body) => Ok(document(context, &body)),
             None => Ok(not_found()),
         },
         ["apis", group, _] if table.versions(group).is_empty() => Ok(not_found()),
         ["apis", group, version] => match discovery::resources(&table, group, version) {
-            Some(body) => Ok(respond::json(StatusCode::OK, &body)),
+            Some(body) => Ok(document(context, &body)),
             None => Err(fail::no_resource().into()),
         },
         ["openapi", "v2"] => Ok(openapi::v2(core, context)),
@@ -72,19 +75,24 @@ fn not_found() -> Response<Body> {
     respond::text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-fn json_or_not_found(body: Option<serde_json::Value>) -> Response<Body> {
-    body.map_or_else(not_found, |body| respond::json(StatusCode::OK, &body))
+/// Responds with a legacy discovery document.
+fn document(context: &Context, body: &serde_json::Value) -> Response<Body> {
+    if negotiate::prefers_protobuf(&context.headers) {
+        protobuf::transcode(StatusCode::OK, body.to_string().as_bytes())
+    } else {
+        respond::json(StatusCode::OK, body)
+    }
 }
 
 fn discovery_root(core: &Core, context: &Context, is_core: bool) -> HandlerResult {
-    let accepted = negotiate::accept(&context.headers).ok_or_else(|| Box::new(fail::not_acceptable()))?;
+    let accepted = negotiate::accept(&context.headers, |_| true).ok_or_else(|| Box::new(fail::not_acceptable()))?;
     if accepted.representation != Representation::Discovery {
         let body = if is_core {
             discovery::versions(&core.config.advertised.to_string())
         } else {
             discovery::groups(&core.table())
         };
-        return Ok(respond::json(StatusCode::OK, &body));
+        return Ok(document(context, &body));
     }
 
     let table = core.table();

@@ -16,7 +16,7 @@ pub async fn get(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) 
 
     let info = &context.info;
     let namespace = resource.namespace_of(info);
-    let entry = resource.cache(&core.cacher).get(&keys::object(namespace, &info.name));
+    let entry = resource.get(&core.cacher, &keys::object(namespace, &info.name))?;
     let Some(entry) = entry else {
         return Err(fail::not_found(&resource.group, &resource.name, &info.name).into());
     };

@@ -1,7 +1,7 @@
 //! Renders objects in the negotiated response format.
 //!
 //! JSON in the storage version only copies bytes, also for partial metadata. A table decodes one object at a time. YAML
-//! and other versions are decoded, transformed and re-encoded.
+//! and other versions are decoded, transformed and re-encoded. Protobuf is transcoded from the finished JSON.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use serde_json::{Value, json, value::RawValue};
 use super::{
     Context, Failure, HandlerResult,
     list::Page,
-    negotiate::{self, Representation, ResponseFormat},
+    negotiate::{self, Encoding, Representation, ResponseFormat},
+    protobuf,
 };
 use crate::{
     cacher::Entry, convert, core::Core, encoding::EncodedObject, fail, query::Query, resources::Resource, respond,
@@ -49,10 +50,30 @@ impl Renderer {
     /// # Errors
     /// Returns 406 if no accepted format is supported, and 400 for an invalid `includeObject`.
     pub fn negotiate(core: &Core, context: &Context, resource: &Arc<Resource>) -> Result<Self, Failure> {
-        let format = negotiate::accept(&context.headers).ok_or_else(|| Box::new(fail::not_acceptable()))?;
-        if format.representation == Representation::Discovery {
-            return Err(fail::not_acceptable().into());
-        }
+        Self::new(core, context, resource, true)
+    }
+
+    /// Like [`Self::negotiate`], for a response that has no `Table` form, such as a review.
+    ///
+    /// # Errors
+    /// Returns 406 if no accepted format is supported.
+    pub fn negotiate_without_table(core: &Core, context: &Context, resource: &Arc<Resource>) -> Result<Self, Failure> {
+        Self::new(core, context, resource, false)
+    }
+
+    fn new(core: &Core, context: &Context, resource: &Arc<Resource>, has_table: bool) -> Result<Self, Failure> {
+        let is_supported = |format: ResponseFormat| match (format.representation, format.encoding) {
+            (Representation::Discovery, _) => false,
+            (Representation::Table, _) => has_table,
+            (Representation::Object, Encoding::Protobuf) => {
+                resource.custom.is_none() && protobuf::has_message(&resource.api_version(), &resource.kind)
+            }
+            _ => true,
+        };
+        let format = negotiate::accept(&context.headers, is_supported).ok_or_else(|| {
+            let is_known = negotiate::accept(&context.headers, |_| true).is_some();
+            Box::new(if is_known { fail::unsupported_format() } else { fail::not_acceptable() })
+        })?;
 
         let include = match Query::from_uri(&context.uri).text("includeObject") {
             _ if format.representation != Representation::Table => Include::Metadata,
@@ -70,6 +91,15 @@ impl Renderer {
         Ok(Self { resource: resource.clone(), format, include, now: core.clock.now() })
     }
 
+    /// Returns whether the response is protobuf. Watch events are rendered as JSON regardless.
+    pub fn is_protobuf(&self) -> bool {
+        self.format.encoding == Encoding::Protobuf
+    }
+
+    fn respond(&self, code: StatusCode, json: Vec<u8>) -> Response<Body> {
+        if self.is_protobuf() { protobuf::transcode(code, &json) } else { respond::json_bytes(code, json) }
+    }
+
     /// Renders a watch cache entry.
     ///
     /// # Errors
@@ -85,10 +115,10 @@ impl Renderer {
 
     /// Renders stored bytes that are in the resource's version. Returns `None` if the format needs a decoded object.
     pub fn encoded(&self, code: StatusCode, encoded: &EncodedObject, revision: u64) -> Option<Response<Body>> {
-        (self.format.representation == Representation::Object && !self.format.yaml).then(|| {
+        (self.format.representation == Representation::Object && self.format.encoding != Encoding::Yaml).then(|| {
             let mut json = encoded.object(&self.resource.api_version(), &self.resource.kind, revision);
             json.push(b'\n');
-            respond::json_bytes(code, json)
+            self.respond(code, json)
         })
     }
 
@@ -108,14 +138,17 @@ impl Renderer {
         self.write(code, &rendered)
     }
 
-    /// Serializes a value as JSON or YAML without transforming it.
+    /// Serializes a value in the negotiated encoding without transforming it.
     ///
     /// # Errors
     /// Returns 500 if YAML serialization fails.
     pub fn write(&self, code: StatusCode, value: &Value) -> HandlerResult {
-        if !self.format.yaml {
-            return Ok(respond::json(code, value));
+        match self.format.encoding {
+            Encoding::Json => return Ok(respond::json(code, value)),
+            Encoding::Protobuf => return Ok(protobuf::transcode(code, value.to_string().as_bytes())),
+            Encoding::Yaml => {}
         }
+
         let text = serde_yaml_ng::to_string(value).map_err(|error| Box::new(fail::internal(error)))?;
         let mut response = Response::new(Body::from(text));
         *response.status_mut() = code;
@@ -156,10 +189,10 @@ impl Renderer {
         }
 
         let is_custom_table = self.format.representation == Representation::Table && self.resource.custom.is_some();
-        let needs_trees = self.format.yaml || is_custom_table;
+        let needs_trees = self.format.encoding == Encoding::Yaml || is_custom_table;
         if !needs_trees && page.entries.iter().all(|entry| convert::is_served_as_stored(&self.resource, entry)) {
             let list = self.list_from_bytes(&page.entries, &metadata);
-            return Ok(respond::json_bytes(StatusCode::OK, list));
+            return Ok(self.respond(StatusCode::OK, list));
         }
 
         match self.format.representation {

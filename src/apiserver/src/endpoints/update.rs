@@ -67,11 +67,11 @@ pub async fn update(
     }
 
     let key = keys::object(namespace, &context.info.name);
-    let exists = || resource.cache(&core.cacher).get(&key).is_some();
+    let exists = || resource.get(&core.cacher, &key).map(|entry| entry.is_some());
     for _ in 0..MAX_ATTEMPTS {
-        if !exists() {
+        if !exists()? {
             core.cacher.sync().await?;
-            if !exists() {
+            if !exists()? {
                 let mut new = provided()?;
                 check_uid(resource, &new, &Value::Null)?;
                 // Like kube-apiserver, ignore the resourceVersion in a create-on-update.
@@ -126,13 +126,13 @@ pub async fn update_object(
     let namespace = resource.namespace_of(&context.info);
     let name = &context.info.name;
     let key = keys::object(namespace, name);
-    let cache = resource.cache(&core.cacher);
+    let get = || resource.get(&core.cacher, &key);
     let missing = || Box::new(fail::not_found(&resource.group, &resource.name, name));
 
     // Admission lookups and no-op detection must also see all acknowledged writes.
     core.cacher.sync().await?;
 
-    let mut entry = cache.get(&key).ok_or_else(missing)?;
+    let mut entry = get()?.ok_or_else(missing)?;
     let mut is_retry = false;
     for _ in 0..MAX_ATTEMPTS {
         let result = try_update(core, context, resource, subresource, &updated, &entry, options).await;
@@ -145,7 +145,7 @@ pub async fn update_object(
             // On the first attempt, the error may be caused by an outdated object, so check before returning it.
             Err(failure) => {
                 core.cacher.sync().await?;
-                match cache.get(&key) {
+                match get()? {
                     Some(current) if current.revision == entry.revision => return Err(failure),
                     _ => {}
                 }
@@ -153,7 +153,7 @@ pub async fn update_object(
         }
 
         core.cacher.sync().await?;
-        entry = cache.get(&key).ok_or_else(missing)?;
+        entry = get()?.ok_or_else(missing)?;
         is_retry = true;
     }
 
@@ -279,7 +279,7 @@ async fn try_update(
         Ok(Outcome::Conflict) => {
             core.cacher.sync().await?;
             // The conflict may be on another key in the transaction, such as a quota.
-            let current = resource.cache(&core.cacher).get(&entry.key);
+            let current = resource.get(&core.cacher, &entry.key)?;
             if conditional && current.is_none_or(|current| current.revision != entry.revision) {
                 return Err(fail::modified(&resource.group, &resource.name, name).into());
             }

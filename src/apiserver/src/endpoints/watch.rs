@@ -9,7 +9,7 @@ use http::{HeaderValue, Request, Response, header};
 use serde_json::json;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::{Context, Failure, HandlerResult, Renderer, list, options::ListOptions, selectors::Selection};
+use super::{Context, Failure, HandlerResult, Renderer, list, options::ListOptions, protobuf, selectors::Selection};
 use crate::{
     cacher::{Change, ChangeStream, Entry, ListQuery, RevisionExpired, Scope},
     core::Core,
@@ -26,24 +26,37 @@ const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 /// A chunk is flushed once it reaches this many bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Handles a watch request. Streams one event per line, or one per message over WebSocket.
+/// Handles a watch request. Streams one event per line or protobuf frame, or one per message over WebSocket.
 pub async fn watch(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
     request: Request<Body>,
 ) -> HandlerResult {
-    let events = events(core, context, resource).await?;
+    let renderer = Renderer::negotiate(core, context, resource)?;
+    let is_protobuf = renderer.is_protobuf();
+    let events = events(core, context, resource, renderer).await?;
     if websocket::is_websocket(&context.headers) {
-        return websocket::send_events(request, events).await;
+        return websocket::send_events(request, events, is_protobuf).await;
     }
-    let mut response = Response::new(events);
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+
+    let (body, media_type) = if is_protobuf {
+        (protobuf::frame_events(events), protobuf::WATCH_MEDIA_TYPE)
+    } else {
+        (events, "application/json")
+    };
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
     Ok(response)
 }
 
-async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> Result<Body, Failure> {
-    let renderer = Renderer::negotiate(core, context, resource)?;
+/// Starts the watch, and returns its events as lines of JSON.
+async fn events(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    renderer: Renderer,
+) -> Result<Body, Failure> {
     let mut options = ListOptions::parse(&context.uri, true)?;
     let name = &context.info.name;
     if !name.is_empty() && options.field_selector.is_empty() {

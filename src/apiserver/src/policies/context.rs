@@ -7,14 +7,10 @@ use cel::{
     Activation, AuthorizationAttributes as AccessCheck, Authorizer, Decision, EvalError, PER_CALL_LIMIT,
     PER_OBJECT_LIMIT, Value as CelValue,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::cache::{CompiledExpressions, Expression};
-use crate::{
-    chain::authorize::Authorizers,
-    reviews,
-    webhooks::{self, AdmissionAttributes},
-};
+use crate::{chain::authorize::Authorizers, webhooks::AdmissionAttributes};
 
 /// The CEL variables of a request (`object`, `request`, `authorizer` and others) and its remaining cost budget.
 pub struct EvalContext<'c> {
@@ -85,28 +81,12 @@ impl<'c> EvalContext<'c> {
         namespace: Option<&Value>,
         compiled: &'c CompiledExpressions,
     ) -> Self {
-        let resource = attrs.resource;
-        let (kind, plural) = webhooks::kind_and_resource(resource);
-        let (requested_kind, requested_plural) = webhooks::kind_and_resource(attrs.requested);
+        let resource = attrs.requested;
         let request_namespace = resource.namespace_of(&attrs.context.info);
-
-        let mut request = json!({
-            "kind": kind, "resource": plural, "requestKind": requested_kind, "requestResource": requested_plural,
-            "name": attrs.name, "operation": webhooks::operation(attrs.operation),
-            "userInfo": reviews::user_body(&attrs.context.user), "dryRun": attrs.dry_run, "options": {},
-        });
-        if !request_namespace.is_empty() {
-            request["namespace"] = request_namespace.into();
-        }
-
-        if !attrs.subresource.is_empty() {
-            request["subResource"] = attrs.subresource.into();
-            request["requestSubResource"] = attrs.subresource.into();
-        }
 
         let value = |json: Option<&Value>| json.map_or(CelValue::Null, CelValue::from_json);
         Self {
-            request: CelValue::from_json(&request),
+            request: CelValue::from_json(&attrs.admission_request()),
             object: value(object),
             old: value(old),
             namespace: value(namespace),

@@ -5,13 +5,15 @@
 //! once per `resourceVersion`. Without policies, the cost per request is one emptiness check.
 
 mod cache;
+mod cel_types;
 mod context;
 mod mutating_policy;
+pub(crate) mod type_checking;
 mod validating_policy;
 
 use std::sync::Arc;
 
-use apimachinery::kinds;
+use apimachinery::{json::array_field, kinds};
 use serde_json::Value;
 
 pub use self::{
@@ -22,7 +24,7 @@ pub use self::{
 };
 use crate::{
     cacher::{Entry, Scope},
-    webhooks::{AdmissionAttributes, matcher},
+    webhooks::{AdmissionAttributes, MatchedVersion, matcher},
 };
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -54,25 +56,36 @@ fn bound_policies(attrs: &AdmissionAttributes<'_>, policies: &str, bindings: &st
     policies.into_iter().flat_map(with_bindings).collect()
 }
 
-/// Returns whether a policy's `matchConstraints` or a binding's `matchResources` match the request. Absent constraints
-/// match everything.
-fn matches(
+/// Returns the version of the resource in which a policy sees the request, if both it and its binding match.
+fn matched_version(
     attrs: &AdmissionAttributes<'_>,
-    constraints: Option<&Value>,
+    policy: &Value,
+    binding: &Value,
     object: Option<&Value>,
     old: Option<&Value>,
-) -> bool {
-    let Some(constraints) = constraints.filter(|constraints| constraints.is_object()) else { return true };
-    let subject = attrs.subject();
-    let any = |field: &str| matcher::matches_any_rule(&constraints[field], &subject, attrs.name);
-    let listed = constraints["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty());
-    if listed && !any("resourceRules") || any("excludeResourceRules") {
-        return false;
+) -> Option<MatchedVersion> {
+    let version = match_resources(attrs, &policy["spec"]["matchConstraints"], object, old)?;
+    match_resources(attrs, &binding["spec"]["matchResources"], object, old).map(|_| version)
+}
+
+/// Matches the request against a `MatchResources`. Absent constraints match everything.
+fn match_resources(
+    attrs: &AdmissionAttributes<'_>,
+    constraints: &Value,
+    object: Option<&Value>,
+    old: Option<&Value>,
+) -> Option<MatchedVersion> {
+    let match_rules = |field: &str| attrs.match_rules(&constraints[field], &constraints["matchPolicy"]);
+    let has_rules = |field: &str| !array_field(constraints, field).is_empty();
+    let version = if has_rules("resourceRules") { match_rules("resourceRules")? } else { MatchedVersion::Requested };
+    if has_rules("excludeResourceRules") && match_rules("excludeResourceRules").is_some() {
+        return None;
     }
+
     let objects: Vec<&Value> = object.into_iter().chain(old).collect();
-    let namespace_object = namespace(attrs, object, old);
-    namespace_object.is_none_or(|namespace| matcher::matches_selector(constraints, "namespaceSelector", &[&namespace]))
-        && matcher::matches_selector(constraints, "objectSelector", &objects)
+    let selects_namespace = namespace(attrs, object, old)
+        .is_none_or(|namespace| matcher::matches_selector(constraints, "namespaceSelector", &[&namespace]));
+    (selects_namespace && matcher::matches_selector(constraints, "objectSelector", &objects)).then_some(version)
 }
 
 /// Returns the request's Namespace, which is the object itself in a request for a Namespace.

@@ -1,18 +1,22 @@
 //! MutatingAdmissionPolicy evaluation.
 
+use admission::Operation;
 use apimachinery::status::{GroupResource, Status};
 use cel::{Key, Value as CelValue};
 use serde_json::{Value, json};
 
 use super::{
-    EvalContext, MatchResult, bound_policies, cache::Expression, evaluate_conditions, matches, namespace, params,
+    EvalContext, MatchResult, bound_policies, cache::Expression, evaluate_conditions, matched_version, namespace,
+    params,
 };
 use crate::{
+    convert,
     endpoints::{Failure, body::Target},
     managed_fields,
     registry::meta,
+    resources::Resource,
     schemas,
-    webhooks::AdmissionAttributes,
+    webhooks::{AdmissionAttributes, MatchedVersion},
 };
 
 /// Applies all bound policies in name order. A policy with `reinvocationPolicy: IfNeeded` runs once more if the object
@@ -20,11 +24,11 @@ use crate::{
 ///
 /// # Errors
 /// Fails if a policy fails and its `failurePolicy` is not `Ignore`.
-pub fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Option<&Value>) -> Result<(), Failure> {
+pub async fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Option<&Value>) -> Result<(), Failure> {
     let bound = bound_policies(attrs, "mutatingadmissionpolicies", "mutatingadmissionpolicybindings");
     let mut invoked: Vec<(usize, Value)> = Vec::new();
     for (index, (policy, binding)) in bound.iter().enumerate() {
-        if invoke(attrs, &policy.object(), binding, object, old)? {
+        if Box::pin(dispatch(attrs, &policy.object(), binding, object, old)).await? {
             invoked.push((index, object.clone()));
         }
     }
@@ -33,44 +37,67 @@ pub fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Option<&
         let (policy, binding) = &bound[index];
         let policy = policy.object();
         if policy["spec"]["reinvocationPolicy"] == "IfNeeded" && after_invocation != *object {
-            invoke(attrs, &policy, binding, object, old)?;
+            Box::pin(dispatch(attrs, &policy, binding, object, old)).await?;
         }
     }
     Ok(())
 }
 
-/// Applies one policy. Returns whether it matched the request.
-fn invoke(
+/// Applies one policy, converting versions as needed. Returns whether it matched the request.
+async fn dispatch(
     attrs: &AdmissionAttributes<'_>,
     policy: &Value,
     binding: &Value,
     object: &mut Value,
     old: Option<&Value>,
 ) -> Result<bool, Failure> {
-    let matched = matches(attrs, policy["spec"].get("matchConstraints"), Some(object), old)
-        && matches(attrs, binding["spec"].get("matchResources"), Some(object), old);
-    if !matched {
-        return Ok(false);
-    }
+    let result = match matched_version(attrs, policy, binding, Some(object), old) {
+        None => return Ok(false),
+        Some(MatchedVersion::Requested) => invoke(attrs, policy, binding, object, old),
+        Some(MatchedVersion::Equivalent(other)) => invoke_converted(attrs, &other, policy, binding, object, old).await,
+    };
 
-    let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    let reject = |msg: String| -> Result<bool, Failure> {
-        if policy["spec"]["failurePolicy"] == "Ignore" {
-            return Ok(true);
+    match result {
+        Err(msg) if policy["spec"]["failurePolicy"] != "Ignore" => {
+            let (policy, binding) = (meta::str_field(policy, "name"), meta::str_field(binding, "name"));
+            let msg = format!("MutatingAdmissionPolicy '{policy}' with binding '{binding}' denied request: {msg}");
+            let resource = GroupResource::new(&attrs.resource.group, &attrs.resource.name);
+            Err(Box::new(Status::forbidden(&resource, attrs.name, &msg)))
         }
-        let resource = GroupResource::new(&attrs.resource.group, &attrs.resource.name);
-        let msg = format!(
-            "MutatingAdmissionPolicy '{}' with binding '{}' denied request: {msg}",
-            name(policy),
-            name(binding)
-        );
-        Err(Box::new(Status::forbidden(&resource, attrs.name, &msg)))
-    };
-    let param_objects = match params(attrs, policy, binding) {
-        Ok(param_objects) => param_objects,
-        Err(msg) => return reject(format!("failed to configure binding: {msg}")),
-    };
+        _ => Ok(true),
+    }
+}
 
+/// Like [`invoke`], but converts the object to the version of `resource` and back.
+async fn invoke_converted(
+    attrs: &AdmissionAttributes<'_>,
+    resource: &Resource,
+    policy: &Value,
+    binding: &Value,
+    object: &mut Value,
+    old: Option<&Value>,
+) -> Result<(), String> {
+    let failed = |failure: Failure| format!("failed to convert object version: {}", failure.message);
+    let before = convert::between(attrs.core, attrs.resource, resource, object.clone()).await.map_err(failed)?;
+    let old = attrs.convert_to(resource, old).await.map_err(failed)?;
+
+    let mut converted = before.clone();
+    invoke(&AdmissionAttributes { resource, ..*attrs }, policy, binding, &mut converted, old.as_ref())?;
+    if converted != before {
+        *object = convert::between(attrs.core, resource, attrs.resource, converted).await.map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Applies the mutations of a policy, once for each parameter object of its binding.
+fn invoke(
+    attrs: &AdmissionAttributes<'_>,
+    policy: &Value,
+    binding: &Value,
+    object: &mut Value,
+    old: Option<&Value>,
+) -> Result<(), String> {
+    let param_objects = params(attrs, policy, binding).map_err(|msg| format!("failed to configure binding: {msg}"))?;
     let compiled = attrs.core.policies.policy(policy);
     for params in param_objects {
         for (index, (is_patch, expression)) in compiled.mutations.iter().enumerate() {
@@ -81,26 +108,22 @@ fn invoke(
                 match evaluate_conditions(&eval) {
                     MatchResult::Match => {}
                     MatchResult::NoMatch => break,
-                    MatchResult::Error(msg) => return reject(msg),
+                    MatchResult::Error(msg) => return Err(msg),
                 }
             }
 
-            let changed = if *is_patch {
-                apply_json_patch(&eval, expression, object)
+            *object = if *is_patch {
+                apply_json_patch(&eval, expression, object)?
             } else {
-                apply_configuration(attrs, &eval, expression, object)
+                apply_configuration(attrs, &eval, expression, object)?
             };
-            match changed {
-                Ok(changed) => *object = changed,
-                Err(msg) => return reject(msg),
-            }
         }
     }
 
-    let target = Target::for_resource(attrs.resource);
-    schemas::canonicalize(&target, object).or_else(|msg| reject(msg).map(|_| Vec::new()))?;
+    let target = attrs.target();
+    schemas::canonicalize(&target, object)?;
     apis::set_defaults(&target.group, &target.version, &target.kind, object);
-    Ok(true)
+    Ok(())
 }
 
 /// Evaluates a `JSONPatch` mutation and returns the patched object.
@@ -110,6 +133,9 @@ fn apply_json_patch(eval: &EvalContext<'_>, expression: &Expression, object: &Va
         serde_json::from_value(operations).map_err(|error| format!("invalid JSONPatch: {error}"))?;
     let mut changed = object.clone();
     json_patch::patch(&mut changed, &patch).map_err(|error| format!("JSON Patch: {error}"))?;
+    if !changed.is_object() {
+        return Err("JSON Patch: the result is not an object".to_owned());
+    }
     Ok(changed)
 }
 
@@ -120,6 +146,10 @@ fn apply_configuration(
     expression: &Expression,
     object: &Value,
 ) -> Result<Value, String> {
+    if attrs.operation == Operation::Connect {
+        return Err("an ApplyConfiguration cannot change the options of a CONNECT request; use a JSONPatch".to_owned());
+    }
+
     let value = eval.run(expression)?;
     check_type_names(&value, "Object")?;
     let mut config = value.to_json().map_err(|error| error.to_string())?;
@@ -146,7 +176,9 @@ fn apply_configuration(
 
     let now = attrs.core.clock.now();
     let manager = "mutatingadmissionpolicy";
-    let mut changed = managed_fields::apply(attrs.resource, None, Some(object), &config, manager, true, now)
+    let Target { group, version, kind, .. } = attrs.target();
+    let resource = Resource { group, version, kind, ..attrs.resource.clone() };
+    let mut changed = managed_fields::apply(&resource, None, Some(object), &config, manager, true, now)
         .map_err(|failure| failure.message)?;
     // Field ownership stays with the client, not the policy.
     match object.pointer("/metadata/managedFields") {

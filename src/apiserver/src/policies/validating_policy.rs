@@ -4,10 +4,14 @@ use apimachinery::status::{GroupResource, Status, StatusCause};
 use serde_json::Value;
 
 use super::{
-    EvalContext, MatchResult, bound_policies, cache::CompiledExpressions, evaluate_conditions, matches, namespace,
-    params,
+    EvalContext, MatchResult, bound_policies, cache::CompiledExpressions, evaluate_conditions, matched_version,
+    namespace, params,
 };
-use crate::{endpoints::Failure, webhooks::AdmissionAttributes};
+use crate::{
+    endpoints::Failure,
+    resources::Resource,
+    webhooks::{AdmissionAttributes, MatchedVersion},
+};
 
 /// Maximum length in bytes of a `messageExpression` result.
 const MESSAGE_MAX: usize = 5 * 1024;
@@ -28,38 +32,33 @@ impl Violation {
 ///
 /// # Errors
 /// Fails if a policy denies the request.
-pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Option<&Value>) -> Result<(), Failure> {
+pub async fn validate(
+    attrs: &AdmissionAttributes<'_>,
+    object: Option<&Value>,
+    old: Option<&Value>,
+) -> Result<(), Failure> {
     let bound = bound_policies(attrs, "validatingadmissionpolicies", "validatingadmissionpolicybindings");
     if bound.is_empty() {
         return Ok(());
     }
 
-    let namespace_object = namespace(attrs, object, old);
     let mut denied: Vec<Violation> = Vec::new();
     for (policy, binding) in bound {
         let policy = policy.object();
-        let matched = matches(attrs, policy["spec"].get("matchConstraints"), object, old)
-            && matches(attrs, binding["spec"].get("matchResources"), object, old);
-        if !matched {
-            continue;
-        }
+        let Some(version) = matched_version(attrs, &policy, &binding, object, old) else { continue };
 
         let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let (policy_name, binding_name) = (name(&policy), name(&binding));
-        let fail_closed = policy["spec"]["failurePolicy"] != "Ignore";
-        let violations = match params(attrs, &policy, &binding) {
-            Err(msg) if fail_closed => vec![Violation::new(format!("failed to configure binding: {msg}"))],
-            Err(_) => continue,
-            Ok(params) => {
-                let compiled = attrs.core.policies.policy(&policy);
-                let mut eval = EvalContext::new(attrs, object, old, namespace_object.as_deref(), &compiled);
-                let mut violations = Vec::new();
-                for params in params {
-                    eval.set_params(params.as_deref());
-                    evaluate(&eval, &compiled, &policy, fail_closed, &mut violations);
-                }
-                violations
+        let violations = match version {
+            MatchedVersion::Requested => evaluate_binding(attrs, &policy, &binding, object, old),
+            MatchedVersion::Equivalent(other) => {
+                Box::pin(evaluate_converted(attrs, &other, &policy, &binding, object, old)).await
             }
+        };
+        let violations = match violations {
+            Ok(violations) => violations,
+            Err(_) if policy["spec"]["failurePolicy"] == "Ignore" => continue,
+            Err(msg) => vec![Violation::new(format!("failed to configure binding: {msg}"))],
         };
 
         let actions: Vec<&str> =
@@ -100,6 +99,41 @@ pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Op
         details.causes = denied.iter().map(cause).collect();
     }
     Err(Box::new(status))
+}
+
+/// Like [`evaluate_binding`], with the objects converted to the version of `resource`.
+async fn evaluate_converted(
+    attrs: &AdmissionAttributes<'_>,
+    resource: &Resource,
+    policy: &Value,
+    binding: &Value,
+    object: Option<&Value>,
+    old: Option<&Value>,
+) -> Result<Vec<Violation>, String> {
+    let failed = |failure: Failure| format!("failed to convert object version: {}", failure.message);
+    let object = attrs.convert_to(resource, object).await.map_err(failed)?;
+    let old = attrs.convert_to(resource, old).await.map_err(failed)?;
+    evaluate_binding(&AdmissionAttributes { resource, ..*attrs }, policy, binding, object.as_ref(), old.as_ref())
+}
+
+/// Evaluates a policy once for each parameter object of a binding. Fails if the parameters cannot be resolved.
+fn evaluate_binding(
+    attrs: &AdmissionAttributes<'_>,
+    policy: &Value,
+    binding: &Value,
+    object: Option<&Value>,
+    old: Option<&Value>,
+) -> Result<Vec<Violation>, String> {
+    let fail_closed = policy["spec"]["failurePolicy"] != "Ignore";
+    let compiled = attrs.core.policies.policy(policy);
+    let mut eval = EvalContext::new(attrs, object, old, namespace(attrs, object, old).as_deref(), &compiled);
+
+    let mut violations = Vec::new();
+    for params in params(attrs, policy, binding)? {
+        eval.set_params(params.as_deref());
+        evaluate(&eval, &compiled, policy, fail_closed, &mut violations);
+    }
+    Ok(violations)
 }
 
 /// Evaluates one policy and appends its violations.

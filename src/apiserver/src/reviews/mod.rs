@@ -36,7 +36,7 @@ pub async fn route(
         return subresources::bind_named(core, context, request).await;
     }
 
-    let renderer = Renderer::negotiate(core, context, resource)?;
+    let renderer = Renderer::negotiate_without_table(core, context, resource)?;
     let options = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
     let target = body::Target::for_resource(resource);
@@ -68,7 +68,7 @@ pub async fn route(
         _ => return Err(fail::no_method().into()),
     };
     review["status"] = status;
-    renderer.write(StatusCode::CREATED, &review)
+    renderer.object(StatusCode::CREATED, review)
 }
 
 /// Serializes a user as an `authentication.k8s.io` `UserInfo`.

@@ -8,11 +8,10 @@ use serde_json::{Value, json};
 
 use crate::{
     core::Core,
-    endpoints::{Context, Failure, HandlerResult, UpdatedObject, body, options::WriteOptions, update_object},
+    endpoints::{Context, Failure, HandlerResult, Renderer, UpdatedObject, body, options::WriteOptions, update_object},
     fail,
     registry::meta,
     resources::Resource,
-    respond,
 };
 
 /// Binds a Pod to the node named in the body.
@@ -56,6 +55,7 @@ async fn apply_binding(
     binding: &Value,
     options: &WriteOptions,
 ) -> HandlerResult {
+    let renderer = Renderer::negotiate_without_table(core, context, resource)?;
     let name = context.info.name.as_str();
     if meta::str_field(binding, "name") != name {
         return Err(fail::bad_request("name in URL does not match name in Binding object").into());
@@ -137,5 +137,5 @@ async fn apply_binding(
     update_object(core, context, resource, Some("binding"), UpdatedObject::Computed(&transform), options).await?;
 
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-    Ok(respond::json(StatusCode::CREATED, &status))
+    renderer.write(StatusCode::CREATED, &status)
 }

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use admission::Operation;
 use apimachinery::selectors::LabelSelector;
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
 
 use crate::{
+    admit::Admission,
     cacher::{Entry, Scope},
     core::Core,
     encoding,
     endpoints::{
-        Context, Failure, HandlerResult, UpdatedObject, body, delete_object,
+        Context, Failure, HandlerResult, Renderer, UpdatedObject, body, delete_object,
         options::{DeleteOptions, WriteOptions},
         update_object,
     },
@@ -22,7 +24,6 @@ use crate::{
         meta,
     },
     resources::Resource,
-    respond,
 };
 
 /// Maximum attempts when the PDB is concurrently modified.
@@ -37,18 +38,23 @@ pub async fn evict(
     resource: &Arc<Resource>,
     request: Request<Body>,
 ) -> HandlerResult {
+    let renderer = Renderer::negotiate_without_table(core, context, resource)?;
     let write = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
     let target = body::Target { group: "policy".into(), version: "v1".into(), kind: "Eviction".into(), custom: None };
-    let eviction = body::decode(core, &target, &context.headers, &bytes, write.field_validation, &context.warnings)?;
+    let mut eviction =
+        body::decode(core, &target, &context.headers, &bytes, write.field_validation, &context.warnings)?;
     let info = &context.info;
     if meta::str_field(&eviction, "name") != info.name {
         return Err(fail::bad_request("name in URL does not match name in Eviction object").into());
     }
 
+    core.cacher.sync().await?;
+    let admission = Admission::new(core, context, resource, Some("eviction"), write.dry_run);
+    admission.action(Operation::Create, &mut eviction).await?;
+
     let mut options = DeleteOptions::parse(&context.uri, eviction.get("deleteOptions"))?;
     options.dry_run |= write.dry_run;
-    core.cacher.sync().await?;
     let pod = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let pod = pod.ok_or_else(|| Box::new(fail::not_found("", "pods", &info.name)))?;
     if is_subject_to_pdb(&pod.object()) {
@@ -60,7 +66,7 @@ pub async fn evict(
 
     delete_object(core, context, resource, &info.name, &options).await?;
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-    Ok(respond::json(StatusCode::CREATED, &status))
+    renderer.write(StatusCode::CREATED, &status)
 }
 
 /// Terminal, pending and terminating Pods are exempt from PDBs.

@@ -14,7 +14,7 @@ pub mod websocket;
 use std::sync::Arc;
 
 use axum::body::Body;
-use http::Request;
+use http::{Method, Request};
 
 pub use self::{
     binding::bind_named,
@@ -45,8 +45,9 @@ pub async fn route(
         return Err(fail::no_method().into());
     }
 
-    // Streaming subresources list both `get` and `create` as verbs.
-    if !sub.verbs.contains(&info.verb) {
+    // `OPTIONS` has no verb, but the proxy forwards it.
+    let is_proxied_options = sub.name == "proxy" && request.method() == Method::OPTIONS;
+    if !sub.verbs.contains(&info.verb) && !is_proxied_options {
         return Err(fail::no_method().into());
     }
 

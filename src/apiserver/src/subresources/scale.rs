@@ -66,7 +66,7 @@ pub async fn scale(
     };
 
     if info.verb == "patch" && media == APPLY_YAML {
-        let scale = apply::read(&target, &bytes)?;
+        let scale = apply::read(&target, &bytes, options.field_validation, &context.warnings)?;
         check(resource, &scale, &info.name)?;
         let (code, applied) =
             apply::apply(core, context, resource, Some("scale"), &workload_config(resource, &scale), options).await?;

@@ -4,18 +4,24 @@
 //! directions, so the stream protocol (WebSocket or SPDY) is opaque to the API server. Kubelet errors are passed
 //! through unchanged.
 
-use std::sync::Arc;
+use std::{
+    num::{IntErrorKind, ParseIntError},
+    sync::Arc,
+};
 
+use admission::Operation;
+use apimachinery::json::{array_field, str_field, strs_field};
 use auth::Attributes;
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, Request, Response, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use net_utils::relay;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{kubelet, log};
 use crate::{
+    admit::Admission,
     chain::{self, authorize},
     core::Core,
     endpoints::{Context, Failure, HandlerResult},
@@ -26,6 +32,9 @@ use crate::{
 
 /// The header in which SPDY clients offer stream protocols.
 const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
+
+/// The boolean options of exec and attach, and their names in the kubelet API.
+const STREAM_FLAGS: [(&str, &str); 4] = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
 
 /// Handles an exec, attach or port-forward request.
 pub async fn stream(
@@ -41,9 +50,13 @@ pub async fn stream(
     let attributes = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
     authorize::require(core, &attributes)?;
 
+    let mut options = options(&info.subresource, &Query::from_uri(&context.uri))?;
+    let admission = Admission::new(core, context, resource, Some(&info.subresource), false);
+    admission.action(Operation::Connect, &mut options).await?;
+
     let entry = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let pod = entry.ok_or_else(|| Box::new(fail::not_found("", "pods", &info.name)))?.object();
-    let path = path(context, &pod)?;
+    let path = path(context, &options, &pod)?;
     let node = pod.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
     if node.is_empty() {
         return Err(fail::bad_request(format!("pod {} does not have a host assigned", info.name)).into());
@@ -99,29 +112,60 @@ fn upgrade_headers(headers: &HeaderMap) -> HeaderMap {
     headers.iter().filter(|(name, _)| is_forwarded(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Builds the kubelet path and query for the request.
-fn path(context: &Context, pod: &Value) -> Result<String, Failure> {
+/// Decodes the query as `PodExecOptions`, `PodAttachOptions` or `PodPortForwardOptions`.
+fn options(subresource: &str, query: &Query) -> Result<Value, Failure> {
+    let mut options = json!({"apiVersion": "v1"});
+    if subresource == "portforward" {
+        options["kind"] = "PodPortForwardOptions".into();
+        let ports = query.all("ports").into_iter().flat_map(|ports| ports.split(',')).map(parse_port);
+        let ports: Vec<u16> = ports.collect::<Result<_, _>>()?;
+        if !ports.is_empty() {
+            options["ports"] = ports.into();
+        }
+        return Ok(options);
+    }
+
+    if subresource == "exec" {
+        options["kind"] = "PodExecOptions".into();
+        options["command"] = query.all("command").into();
+    } else {
+        options["kind"] = "PodAttachOptions".into();
+    }
+    if let Some(container) = query.text("container") {
+        options["container"] = container.into();
+    }
+    for (flag, _) in STREAM_FLAGS.iter().filter(|(flag, _)| query.flag(flag)) {
+        options[*flag] = true.into();
+    }
+    Ok(options)
+}
+
+fn parse_port(port: &str) -> Result<u16, Failure> {
+    port.parse().map_err(|error: ParseIntError| {
+        let cause = if *error.kind() == IntErrorKind::PosOverflow { "value out of range" } else { "invalid syntax" };
+        fail::bad_request(format!("cannot convert to []int32: strconv.ParseUint: parsing {port:?}: {cause}")).into()
+    })
+}
+
+/// Builds the kubelet path and query from the admitted options.
+fn path(context: &Context, options: &Value, pod: &Value) -> Result<String, Failure> {
     let info = &context.info;
-    let query = Query::from_uri(&context.uri);
-    let mut parameters: Vec<(&str, &str)> = Vec::new();
+    let mut parameters = Vec::new();
     let base = match info.subresource.as_str() {
         "portforward" => {
-            parameters.extend(query.all("ports").into_iter().map(|port| ("port", port)));
+            let ports = array_field(options, "ports").iter().filter_map(Value::as_u64);
+            parameters.extend(ports.map(|port| format!("port={port}")));
             format!("/portForward/{}/{}", info.namespace, info.name)
         }
         kind => {
-            let container = log::container(pod, query.text("container"), &info.name)?;
-            for (option, parameter) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")] {
-                if query.flag(option) {
-                    parameters.push((parameter, "1"));
-                }
-            }
-            parameters.extend(query.all("command").into_iter().map(|argument| ("command", argument)));
+            let requested = Some(str_field(options, "container")).filter(|name| !name.is_empty());
+            let container = log::container(pod, requested, &info.name)?;
+            let flags = STREAM_FLAGS.iter().filter(|(flag, _)| options[*flag] == true);
+            parameters.extend(flags.map(|(_, parameter)| format!("{parameter}=1")));
+            parameters.extend(strs_field(options, "command").map(|word| format!("command={}", query::encode(word))));
             format!("/{kind}/{}/{}/{container}", info.namespace, info.name)
         }
     };
 
-    let parameters: Vec<String> =
-        parameters.iter().map(|(name, value)| format!("{name}={}", query::encode(value))).collect();
     Ok(if parameters.is_empty() { base } else { format!("{base}?{}", parameters.join("&")) })
 }

@@ -32,7 +32,7 @@ pub async fn request(
     resource: &Arc<Resource>,
     request: Request<Body>,
 ) -> HandlerResult {
-    let renderer = Renderer::negotiate(core, context, resource)?;
+    let renderer = Renderer::negotiate_without_table(core, context, resource)?;
     let options = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
     let target = body::Target {
@@ -53,6 +53,7 @@ pub async fn request(
     managed_fields::on_create(&review, &mut token_request, &manager, core.clock.now());
     core.cacher.sync().await?;
     let admission = Admission::new(core, context, resource, Some("token"), options.dry_run);
+    admission.action(Operation::Create, &mut token_request).await?;
     admission.validate_builtin(Operation::Create, Some(&mut token_request), None)?;
 
     let account = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));

@@ -15,7 +15,7 @@ use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, Request, header};
 
 use crate::{
-    endpoints::{Failure, HandlerResult},
+    endpoints::{Failure, HandlerResult, protobuf},
     fail,
 };
 
@@ -54,13 +54,19 @@ pub async fn send_log(request: Request<Body>, log: Body) -> HandlerResult {
 ///
 /// # Errors
 /// Returns 400 for an invalid handshake.
-pub async fn send_events(request: Request<Body>, events: Body) -> HandlerResult {
+pub async fn send_events(request: Request<Body>, events: Body, is_protobuf: bool) -> HandlerResult {
     let (upgrade, headers) = upgrade(request).await?;
     let offered = headers.get(header::SEC_WEBSOCKET_PROTOCOL).and_then(|offered| offered.to_str().ok());
     let offered: Vec<String> =
         offered.into_iter().flat_map(|all| all.split(',')).map(|protocol| protocol.trim().to_owned()).collect();
     let upgrade = upgrade.protocols(offered);
-    let to_messages = |chunk: Bytes| String::from_utf8_lossy(&chunk).lines().map(Message::text).collect::<Vec<_>>();
+    let to_messages = move |chunk: Bytes| -> Vec<Message> {
+        if is_protobuf {
+            protobuf::transcode_events(&chunk).map(Message::binary).collect()
+        } else {
+            String::from_utf8_lossy(&chunk).lines().map(Message::text).collect()
+        }
+    };
     Ok(upgrade.on_upgrade(move |socket| forward(events.into_data_stream(), to_messages, socket)).into_response())
 }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 /// The request attributes that rules match on.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
-    /// `CREATE`, `UPDATE` or `DELETE`.
+    /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
     pub operation: &'a str,
     /// API group.
     pub group: &'a str,
@@ -18,11 +18,6 @@ pub struct Subject<'a> {
     pub subresource: &'a str,
     /// Namespace; empty for a cluster-scoped object.
     pub namespace: &'a str,
-}
-
-/// Returns whether any of the webhook's rules matches the request.
-pub fn matches_rules(webhook: &Value, subject: &Subject<'_>) -> bool {
-    webhook.get("rules").is_some_and(|rules| matches_any_rule(rules, subject, ""))
 }
 
 /// Returns whether any of `rules` matches the request. `name` is compared with `resourceNames`.
@@ -66,6 +61,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn matches_rules(webhook: &Value, subject: &Subject<'_>) -> bool {
+        matches_any_rule(&webhook["rules"], subject, "")
+    }
 
     #[test]
     fn rules_match_resources_subresources_and_scope() {

@@ -1,8 +1,10 @@
 //! Mutating and validating admission webhooks.
 
+mod attributes;
 mod call;
 pub mod matcher;
 
+pub use attributes::{AdmissionAttributes, MatchedVersion};
 pub use call::{call, roots};
 
 use std::sync::Arc;
@@ -10,57 +12,18 @@ use std::sync::Arc;
 use admission::Operation;
 use apimachinery::{json::str_field, status::Status};
 use base64::Engine;
+use futures::future::join_all;
 use serde_json::{Value, json};
 
-use self::matcher::Subject;
 use crate::{
     cacher::Scope,
-    convert,
-    core::Core,
-    endpoints::{Context, Failure, body::Target},
+    endpoints::Failure,
     fail,
     policies::{self, MatchResult},
-    registry::strategy,
-    resources::Resource,
-    reviews, schemas,
+    schemas,
 };
 
 const GROUP: &str = "admissionregistration.k8s.io";
-
-/// The attributes of an admission request, shared by webhooks and policies.
-#[derive(Debug, Clone, Copy)]
-pub struct AdmissionAttributes<'a> {
-    /// Shared server state.
-    pub core: &'a Core,
-    /// The request and its user.
-    pub context: &'a Context,
-    /// The resource in the version sent to the webhook, which differs from `requested` under `matchPolicy: Equivalent`.
-    pub resource: &'a Resource,
-    /// The resource in the version of the original request.
-    pub requested: &'a Resource,
-    /// Empty for a request on the object itself.
-    pub subresource: &'a str,
-    /// Object name.
-    pub name: &'a str,
-    /// Create, update, delete or connect.
-    pub operation: Operation,
-    /// Whether the request is a dry run.
-    pub dry_run: bool,
-}
-
-impl<'a> AdmissionAttributes<'a> {
-    /// Returns the attributes that rules match on.
-    pub fn subject(&self) -> Subject<'a> {
-        Subject {
-            operation: operation(self.operation),
-            group: &self.resource.group,
-            version: &self.resource.version,
-            resource: &self.resource.name,
-            subresource: self.subresource,
-            namespace: self.resource.namespace_of(&self.context.info),
-        }
-    }
-}
 
 /// Calls the mutating webhooks, ordered by configuration name.
 ///
@@ -85,7 +48,7 @@ pub async fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Op
     Ok(())
 }
 
-/// Calls the validating webhooks. For a delete, it first calls the mutating ones, which can only deny it.
+/// Calls the validating webhooks concurrently. For a delete, it first calls the mutating ones, which can only deny it.
 ///
 /// # Errors
 /// Fails if a webhook denies the request, or fails and its `failurePolicy` is not `Ignore`.
@@ -94,21 +57,36 @@ pub async fn validate(
     object: Option<&Value>,
     old: Option<&Value>,
 ) -> Result<(), Failure> {
-    let mut all = Vec::new();
     if attrs.operation == Operation::Delete {
-        all.extend(webhooks(attrs, "mutatingwebhookconfigurations"));
-    }
-
-    all.extend(webhooks(attrs, "validatingwebhookconfigurations"));
-    for (configuration, webhook) in all {
-        let mut copy = object.cloned();
-        Box::pin(dispatch(attrs, &configuration, &webhook, copy.as_mut(), old)).await?;
-        if copy.as_ref() != object {
-            let msg = format!("admission webhook {:?} may not change the object", webhook_name(&webhook));
-            return Err(fail::internal(msg).into());
+        for (configuration, webhook) in webhooks(attrs, "mutatingwebhookconfigurations") {
+            Box::pin(check(attrs, configuration, webhook, object, old)).await?;
         }
     }
 
+    // A denial does not cancel the other calls, so that the response has all of their warnings.
+    let mut calls = Vec::new();
+    for (configuration, webhook) in webhooks(attrs, "validatingwebhookconfigurations") {
+        if attrs.match_rules(&webhook["rules"], &webhook["matchPolicy"]).is_some() {
+            calls.push(Box::pin(check(attrs, configuration, webhook, object, old)));
+        }
+    }
+    join_all(calls).await.into_iter().collect()
+}
+
+/// Calls a webhook that may only allow or deny the request.
+async fn check(
+    attrs: &AdmissionAttributes<'_>,
+    configuration: Arc<Value>,
+    webhook: Value,
+    object: Option<&Value>,
+    old: Option<&Value>,
+) -> Result<(), Failure> {
+    let mut copy = object.cloned();
+    dispatch(attrs, &configuration, &webhook, copy.as_mut(), old).await?;
+    if copy.as_ref() != object {
+        let msg = format!("admission webhook {:?} may not change the object", webhook_name(&webhook));
+        return Err(fail::internal(msg).into());
+    }
     Ok(())
 }
 
@@ -134,37 +112,6 @@ fn webhooks(attrs: &AdmissionAttributes<'_>, configurations: &str) -> Vec<(Arc<V
     list.iter().flat_map(|entry| with_webhooks(entry.object())).collect()
 }
 
-/// Returns the operation's name in an AdmissionReview.
-pub fn operation(operation: Operation) -> &'static str {
-    match operation {
-        Operation::Create => "CREATE",
-        Operation::Update => "UPDATE",
-        Operation::Delete => "DELETE",
-        Operation::Connect => "CONNECT",
-    }
-}
-
-/// Implements `matchPolicy: Equivalent`: finds another version of the resource that the webhook's rules match.
-fn equivalent_resource(attrs: &AdmissionAttributes<'_>, webhook: &Value) -> Option<Arc<Resource>> {
-    if webhook["matchPolicy"] == "Exact" {
-        return None;
-    }
-
-    let (resource, table) = (attrs.resource, attrs.core.table());
-    let storage = strategy::storage_resource(&resource.group, &resource.name);
-    let groups = table.groups().filter(|group| strategy::storage_resource(group, &resource.name) == storage);
-    let versions = groups.flat_map(|group| table.versions(group).iter().map(move |version| (group, version)));
-    let others = versions.filter_map(|(group, version)| table.find(group, version, &resource.name));
-    let others: Vec<&Arc<Resource>> = others.filter(|other| ***other != *resource).collect();
-    let rules = webhook["rules"].as_array()?;
-    let found = rules.iter().find_map(|rule| {
-        others
-            .iter()
-            .find(|other| matcher::matches_rule(rule, &AdmissionAttributes { resource: other, ..*attrs }.subject(), ""))
-    });
-    found.map(|other| Arc::clone(other))
-}
-
 /// Calls the webhook if its rules and selectors match, converting versions as needed. Returns whether it was called.
 async fn dispatch(
     attrs: &AdmissionAttributes<'_>,
@@ -173,11 +120,7 @@ async fn dispatch(
     object: Option<&mut Value>,
     old: Option<&Value>,
 ) -> Result<bool, Failure> {
-    let is_exact = matcher::matches_rules(webhook, &attrs.subject());
-    let other = if is_exact { None } else { equivalent_resource(attrs, webhook) };
-    if !is_exact && other.is_none() {
-        return Ok(false);
-    }
+    let Some(version) = attrs.match_rules(&webhook["rules"], &webhook["matchPolicy"]) else { return Ok(false) };
 
     let namespace = attrs.resource.namespace_of(&attrs.context.info);
     let is_namespace = attrs.resource.group.is_empty() && attrs.resource.name == "namespaces";
@@ -199,19 +142,17 @@ async fn dispatch(
         return Ok(false);
     }
 
-    let Some(other) = other else { return invoke(attrs, configuration, webhook, object, old).await };
-    let convert = async |from: &Resource, to: &Resource, object: Option<&Value>| match object {
-        Some(object) => convert::between(attrs.core, from, to, object.clone()).await.map(Some),
-        None => Ok(None),
+    let MatchedVersion::Equivalent(other) = version else {
+        return invoke(attrs, configuration, webhook, object, old).await;
     };
-    let mut converted = convert(attrs.resource, &other, object.as_deref()).await?;
-    let (before, converted_old) = (converted.clone(), convert(attrs.resource, &other, old).await?);
+    let mut converted = attrs.convert_to(&other, object.as_deref()).await?;
+    let (before, converted_old) = (converted.clone(), attrs.convert_to(&other, old).await?);
     let converted_attrs = AdmissionAttributes { resource: &other, ..*attrs };
     let was_called =
         invoke(&converted_attrs, configuration, webhook, converted.as_mut(), converted_old.as_ref()).await?;
 
     if let Some(object) = object.filter(|_| converted != before)
-        && let Some(changed) = convert(&other, attrs.resource, converted.as_ref()).await?
+        && let Some(changed) = converted_attrs.convert_to(attrs.resource, converted.as_ref()).await?
     {
         *object = changed;
     }
@@ -267,12 +208,6 @@ fn match_conditions(
     policies::evaluate_conditions(&policies::EvalContext::new(attrs, object, old, None, &compiled))
 }
 
-/// Returns the `GroupVersionKind` and `GroupVersionResource` for an AdmissionReview.
-pub fn kind_and_resource(resource: &Resource) -> (Value, Value) {
-    let build = |field: &str, name: &str| json!({"group": resource.group, "version": resource.version, field: name});
-    (build("kind", &resource.kind), build("resource", &resource.name))
-}
-
 /// Sends an AdmissionReview and returns its `response`.
 async fn send_review(
     attrs: &AdmissionAttributes<'_>,
@@ -280,32 +215,11 @@ async fn send_review(
     object: Option<&Value>,
     old: Option<&Value>,
 ) -> Result<Value, String> {
-    let resource = attrs.resource;
-    let (kind, plural) = kind_and_resource(resource);
-    let (requested_kind, requested_plural) = kind_and_resource(attrs.requested);
     let uid = attrs.core.entropy.uuid();
-    let options = match attrs.operation {
-        Operation::Create => "CreateOptions",
-        Operation::Update => "UpdateOptions",
-        _ => "DeleteOptions",
-    };
-
-    let mut request = json!({
-        "uid": uid, "kind": kind, "resource": plural, "requestKind": requested_kind,
-        "requestResource": requested_plural, "name": attrs.name,
-        "operation": operation(attrs.operation), "userInfo": reviews::user_body(&attrs.context.user),
-        "object": object, "oldObject": old, "dryRun": attrs.dry_run,
-        "options": {"kind": options, "apiVersion": "meta.k8s.io/v1"},
-    });
-    let namespace = resource.namespace_of(&attrs.context.info);
-    if !namespace.is_empty() {
-        request["namespace"] = namespace.into();
-    }
-
-    if !attrs.subresource.is_empty() {
-        request["subResource"] = attrs.subresource.into();
-        request["requestSubResource"] = attrs.subresource.into();
-    }
+    let mut request = attrs.admission_request();
+    request["uid"] = uid.as_str().into();
+    request["object"] = json!(object);
+    request["oldObject"] = json!(old);
 
     let review = json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "request": request});
     let config = webhook.get("clientConfig").unwrap_or(&Value::Null);
@@ -347,8 +261,11 @@ fn apply_response(
         base64::engine::general_purpose::STANDARD.decode(patch).map_err(|error| invalid_patch(error.to_string()))?;
     let patch: json_patch::Patch = serde_json::from_slice(&bytes).map_err(|error| invalid_patch(error.to_string()))?;
     json_patch::patch(object, &patch).map_err(|error| invalid_patch(error.to_string()))?;
+    if !object.is_object() {
+        return Err(invalid_patch("the result is not an object".to_owned()));
+    }
 
-    let target = Target::for_resource(attrs.resource);
+    let target = attrs.target();
     schemas::canonicalize(&target, object).map_err(invalid_patch)?;
     apis::set_defaults(&target.group, &target.version, &target.kind, object);
     Ok(())

@@ -2,33 +2,47 @@
 //!
 //! The name in the URL has the form `SCHEME:NAME:PORT`, `NAME:PORT` or `NAME`.
 
+mod html;
+mod links;
+mod path;
+
 use std::sync::Arc;
 
+use admission::Operation;
+use apimachinery::json::str_field;
 use auth::Attributes;
 use axum::body::Body;
-use http::{HeaderMap, Request, Response, Uri, header, uri::PathAndQuery};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, pki_types::ServerName};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio_rustls::TlsConnector;
 
+use self::{
+    links::Links,
+    path::{ProxyPath, encode_path},
+};
 use super::{
     kubelet::{self, Backend, Stream},
     stream,
 };
 use crate::{
+    admit::Admission,
     cacher::Scope,
     chain::{self, authorize},
     core::Core,
     endpoints::{Context, Failure, HandlerResult},
-    fail, keys,
+    fail, keys, query,
     resources::Resource,
 };
 
 /// Hop-by-hop headers, which a proxy must not forward.
 const HOP_BY_HOP: &[&str] =
     &["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"];
+
+/// Tells the backend the path that the client requested.
+const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
 /// A parsed proxy name. Omitted parts are empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,12 +71,16 @@ impl<'n> Target<'n> {
 }
 
 /// Handles a proxy request.
-pub async fn proxy(core: &Arc<Core>, context: &Context, resource: &Resource, request: Request<Body>) -> HandlerResult {
+pub async fn proxy(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Resource,
+    mut request: Request<Body>,
+) -> HandlerResult {
     let info = &context.info;
     let target = Target::parse(&info.name)
         .ok_or_else(|| Box::new(fail::bad_request(format!("invalid {} request {:?}", resource.singular, info.name))))?;
     core.cacher.sync().await?;
-    let uri = path(context)?;
     let upgrade = request.headers().contains_key(header::UPGRADE);
     if upgrade && resource.name == "nodes" {
         // A WebSocket GET can run commands on a kubelet, so `get` permission is not enough.
@@ -70,22 +88,77 @@ pub async fn proxy(core: &Arc<Core>, context: &Context, resource: &Resource, req
         authorize::require(core, &attributes)?;
     }
 
-    let backend = match resource.name.as_str() {
-        "nodes" => {
-            let mut location = kubelet::locate(core, target.name)?;
-            let kubelet_port = location.port.to_string();
-            if target.scheme != "http" && (target.port.is_empty() || target.port == kubelet_port) {
-                return forward(request, uri, |outgoing| core.kubelets.send(&location, outgoing)).await;
-            }
-            if !target.port.is_empty() {
-                location.port = parse_port(target.port)?;
-            }
-            Backend { host: location.host, port: location.port, node: None }
+    let ProxyPath { prefix, backend: requested_path } = ProxyPath::split(info);
+    let path = admit(core, context, resource, requested_path).await?;
+    let destination = Destination::resolve(core, context, resource, &target)?;
+    let query = context.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    if path.is_empty() && !upgrade && matches!(*request.method(), Method::GET | Method::HEAD) {
+        // Without the slash, a browser would resolve relative links outside the proxy.
+        return redirect(&format!("{prefix}/{query}"));
+    }
+
+    let path = format!("/{}", path.strip_prefix('/').unwrap_or(&path));
+    let uri = Uri::from(PathAndQuery::try_from(format!("{path}{query}")).map_err(invalid_path)?);
+    request.headers_mut().insert(FORWARDED_URI, format!("{prefix}{path}").parse().map_err(invalid_path)?);
+    let (response, authority) = match &destination {
+        Destination::Kubelet(location) => {
+            let response = forward(request, uri, |outgoing| core.kubelets.send(location, outgoing)).await?;
+            (response, format!("{}:{}", location.host, location.port))
         }
-        "pods" => pod_backend(core, context, &target)?,
-        _ => backend(core, &context.info.namespace, target.name, target.port)?,
+        Destination::Backend(backend) => {
+            let response = forward(request, uri, |outgoing| send(core, backend, target.tls(backend), outgoing)).await?;
+            (response, format!("{}:{}", backend.host, backend.port))
+        }
     };
-    forward(request, uri, |outgoing| send(core, &backend, target.tls(&backend), outgoing)).await
+    Ok(Links { prefix, authority }.rewrite_response(response))
+}
+
+/// Runs admission on the proxy options, and returns the backend's path, which admission may have changed.
+async fn admit(core: &Core, context: &Context, resource: &Resource, path: &str) -> Result<String, Failure> {
+    let decoded = query::decode_path(path);
+    let mut options = json!({"apiVersion": "v1", "kind": format!("{}ProxyOptions", resource.kind)});
+    if !decoded.is_empty() {
+        options["path"] = decoded.as_str().into();
+    }
+
+    Admission::new(core, context, resource, Some("proxy"), false).action(Operation::Connect, &mut options).await?;
+    let admitted = str_field(&options, "path");
+    Ok(if admitted == decoded { path.to_owned() } else { encode_path(admitted) })
+}
+
+fn redirect(location: &str) -> HandlerResult {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
+    response.headers_mut().insert(header::LOCATION, HeaderValue::try_from(location).map_err(invalid_path)?);
+    Ok(response)
+}
+
+fn invalid_path(error: impl std::fmt::Display) -> Failure {
+    fail::bad_request(format!("invalid proxy path: {error}")).into()
+}
+
+/// The server that receives a proxied request.
+enum Destination {
+    /// A kubelet's API, to which the API server authenticates.
+    Kubelet(kubelet::Location),
+    Backend(Backend),
+}
+
+impl Destination {
+    fn resolve(core: &Core, context: &Context, resource: &Resource, target: &Target<'_>) -> Result<Self, Failure> {
+        Ok(Self::Backend(match resource.name.as_str() {
+            "nodes" => {
+                let location = kubelet::locate(core, target.name)?;
+                let port = if target.port.is_empty() { location.port } else { parse_port(target.port)? };
+                if target.scheme != "http" && port == location.port {
+                    return Ok(Self::Kubelet(location));
+                }
+                Backend { host: location.host, port, node: None }
+            }
+            "pods" => pod_backend(core, context, target)?,
+            _ => backend(core, &context.info.namespace, target.name, target.port)?,
+        }))
+    }
 }
 
 /// Forwards a request to `uri` using `send`, and returns the response. If the backend accepts an upgrade, the two
@@ -117,16 +190,6 @@ where
         parts.headers.remove(*name);
     }
     Ok(Response::from_parts(parts, Body::new(body)))
-}
-
-/// Returns the path after `/proxy`, with the query.
-fn path(context: &Context) -> Result<Uri, Failure> {
-    let full_path = context.uri.path();
-    let rest = full_path.split_once("/proxy").map_or("", |(_, rest)| rest);
-    let rest = if rest.is_empty() { "/" } else { rest };
-    let text = context.uri.query().map_or_else(|| rest.to_owned(), |query| format!("{rest}?{query}"));
-    let path = PathAndQuery::try_from(text).map_err(|error| Box::new(fail::bad_request(error.to_string())))?;
-    Ok(Uri::from(path))
 }
 
 fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {

@@ -1,17 +1,14 @@
-//! Decodes request bodies in the Kubernetes protobuf encoding, which typed Go clients such as kubectl send.
-//!
-//! Field numbers come from `data/protobuf.tsv`. A body is transcoded to the equivalent JSON and then handled like a
-//! JSON request. Responses are never protobuf, since all such clients also accept JSON.
-
-use std::{collections::HashMap, sync::OnceLock};
+//! Transcodes protobuf request bodies to JSON.
 
 use base64::Engine;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-const TABLE: &str = include_str!("../../data/protobuf.tsv");
-/// Magic prefix of the envelope.
-const MAGIC: &[u8] = b"k8s\0";
+use super::{
+    MAGIC,
+    messages::{Cardinality, JSON_SCHEMA, Type, fields, message_name},
+};
+
 /// Maximum message nesting depth.
 const DEPTH_MAX: usize = 100;
 
@@ -35,105 +32,6 @@ pub enum ProtobufError {
 }
 
 type DecodeResult<T> = Result<T, ProtobufError>;
-
-/// A field's type, including the Kubernetes types with a custom JSON form.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Type {
-    Text,
-    Bytes,
-    Bool,
-    Signed,
-    Unsigned,
-    Double,
-    Message(&'static str),
-    Time,
-    MicroTime,
-    Quantity,
-    IntOrString,
-    Raw,
-    Duration,
-    StringList,
-    SchemaOrBool,
-    SchemaOrSchemas,
-    SchemaOrStrings,
-}
-
-/// Whether a field is singular, repeated or a map.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cardinality {
-    Single,
-    List,
-    Map,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Field {
-    /// JSON name; empty for an inlined message.
-    name: &'static str,
-    cardinality: Cardinality,
-    kind: Type,
-}
-
-type Messages = HashMap<&'static str, HashMap<u64, Field>>;
-
-fn messages() -> &'static Messages {
-    static MESSAGES: OnceLock<Messages> = OnceLock::new();
-    MESSAGES.get_or_init(|| {
-        let mut messages = Messages::new();
-        let mut current = "";
-        for line in TABLE.lines().filter(|line| !line.starts_with('#')) {
-            let Some(field) = line.strip_prefix('\t') else {
-                current = line;
-                continue;
-            };
-            let mut parts = field.split('\t');
-            let (Some(Ok(number)), Some(name), Some(code)) = (parts.next().map(str::parse), parts.next(), parts.next())
-            else {
-                continue;
-            };
-
-            let (cardinality, code) = match code.as_bytes().first() {
-                Some(b'*') => (Cardinality::List, &code[1..]),
-                Some(b'{') => (Cardinality::Map, &code[1..]),
-                _ => (Cardinality::Single, code),
-            };
-
-            let kind = match code {
-                "s" => Type::Text,
-                "y" => Type::Bytes,
-                "b" => Type::Bool,
-                "i" => Type::Signed,
-                "u" => Type::Unsigned,
-                "d" => Type::Double,
-                "!T" => Type::Time,
-                "!U" => Type::MicroTime,
-                "!Q" => Type::Quantity,
-                "!I" => Type::IntOrString,
-                "!R" => Type::Raw,
-                "!D" => Type::Duration,
-                "!L" => Type::StringList,
-                "!B" => Type::SchemaOrBool,
-                "!A" => Type::SchemaOrSchemas,
-                "!S" => Type::SchemaOrStrings,
-                other => Type::Message(other.trim_start_matches('&')),
-            };
-            messages.entry(current).or_default().insert(number, Field { name, cardinality, kind });
-        }
-
-        messages
-    })
-}
-
-/// Returns the name of the protobuf message for a kind.
-fn message_name(api_version: &str, kind: &str) -> Option<&'static str> {
-    let name = if kind == "DeleteOptions" {
-        "meta/v1.DeleteOptions".to_owned()
-    } else {
-        let (group, version) = api_version.rsplit_once('/').unwrap_or(("core", api_version));
-        format!("{}/{version}.{kind}", group.split('.').next().unwrap_or_default())
-    };
-    messages().get_key_value(name.as_str()).map(|(name, _)| *name)
-}
 
 /// Decodes a protobuf envelope to the equivalent JSON object.
 ///
@@ -258,10 +156,9 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
         return Err(ProtobufError::Malformed("exceeded max nesting depth"));
     }
 
-    // Messages that are not in the table (empty or newer ones) decode to nothing.
-    let Some(fields) = messages().get(name) else { return Ok(()) };
+    let fields = fields(name);
     for_each_field(bytes, |number, wire| {
-        let Some(field) = fields.get(&number) else { return Ok(()) };
+        let Some(field) = fields.iter().find(|field| field.number == number) else { return Ok(()) };
         if field.name.is_empty() {
             if let Type::Message(inner) = field.kind {
                 message(inner, wire.bytes()?, object, depth + 1)?;
@@ -280,7 +177,7 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
                 let Some(list) = list.as_array_mut() else { return Ok(()) };
                 match (field.kind, wire) {
                     // Numbers may be packed.
-                    (Type::Signed | Type::Unsigned | Type::Bool, Wire::Bytes(mut packed)) => {
+                    (Type::Signed | Type::Bool, Wire::Bytes(mut packed)) => {
                         while !packed.is_empty() {
                             list.push(value(field.kind, Wire::Varint(varint(&mut packed)?), depth)?);
                         }
@@ -313,7 +210,6 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
         Type::Bytes => base64::engine::general_purpose::STANDARD.encode(wire.bytes()?).into(),
         Type::Bool => (wire.number()? != 0).into(),
         Type::Signed => wire.number()?.cast_signed().into(),
-        Type::Unsigned => wire.number()?.into(),
         Type::Double => f64::from_bits(wire.number()?).into(),
         Type::Message(name) => {
             let mut object = Map::new();
@@ -355,18 +251,6 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
             })?;
             raw
         }
-        Type::Duration => {
-            let mut nanoseconds = 0;
-            for_each_field(wire.bytes()?, |number, wire| {
-                if number == 1 {
-                    nanoseconds = wire.number()?.cast_signed();
-                }
-                Ok(())
-            })?;
-            #[expect(clippy::cast_precision_loss, reason = "durations of the API are whole seconds")]
-            let seconds = nanoseconds as f64 / 1e9;
-            format!("{seconds}s").into()
-        }
         Type::StringList => {
             let mut items = Vec::new();
             for_each_field(wire.bytes()?, |number, wire| {
@@ -382,13 +266,12 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
 }
 
 fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> DecodeResult<Value> {
-    const SCHEMA: Type = Type::Message("apiextensions/v1.JSONSchemaProps");
     let (mut allows, mut schema, mut items) = (false, None, Vec::new());
     for_each_field(bytes, |number, wire| {
         match (kind, number) {
             (Type::SchemaOrBool, 1) => allows = wire.number()? != 0,
-            (Type::SchemaOrBool, 2) | (_, 1) => schema = Some(value(SCHEMA, wire, depth)?),
-            (Type::SchemaOrSchemas, 2) => items.push(value(SCHEMA, wire, depth)?),
+            (Type::SchemaOrBool, 2) | (_, 1) => schema = Some(value(JSON_SCHEMA, wire, depth)?),
+            (Type::SchemaOrSchemas, 2) => items.push(value(JSON_SCHEMA, wire, depth)?),
             (Type::SchemaOrStrings, 2) => items.push(text(wire)?.into()),
             _ => {}
         }
