@@ -4,6 +4,7 @@
 //! feature. Tests wait for an event (a line of output, `kubectl wait`, a watch) with a timeout, or use [`poll`] where
 //! there is none. They never rely on a fixed delay.
 
+mod api;
 mod bad_containers;
 mod bad_input;
 mod cluster;

@@ -1,0 +1,10 @@
+//! The API server's behaviour at the HTTP level: proxying, admission, pagination, decoding and content negotiation.
+
+mod admission;
+mod client;
+mod manifests;
+mod mock;
+mod policies;
+mod protobuf;
+mod proxy;
+mod requests;
