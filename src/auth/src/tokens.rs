@@ -18,6 +18,11 @@ use crate::{
     pki::{self, PkiError},
 };
 
+/// The lifetime that the ServiceAccount admission plugin requests for a Pod's default token.
+const POD_TOKEN_SECONDS: i64 = 3607;
+/// The actual lifetime of that token, so that applications that never reload it keep working.
+const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
+
 /// The service account that a token is issued for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceAccountRef {
@@ -68,6 +73,9 @@ pub struct KubernetesClaims {
     /// The bound Node, or the node of the bound Pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Reference>,
+    /// The requested expiry time of a token whose lifetime was extended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warnafter: Option<i64>,
 }
 
 /// The JWT claims of a service account token. Times are Unix timestamps in seconds.
@@ -177,7 +185,8 @@ impl TokenSigner {
         self.jwks.clone()
     }
 
-    /// Issues a token for `account` that is valid for `seconds` from `now`.
+    /// Issues a token for `account` that is valid for `seconds` from `now`. A Pod's default token for the API server
+    /// is valid for a year instead (upstream: `--service-account-extend-token-expiration`).
     ///
     /// # Errors
     /// Fails if the JWT cannot be encoded or signed.
@@ -196,9 +205,12 @@ impl TokenSigner {
 
         let pod_node = bound.and_then(|bound| bound.node.clone()).map(|(name, uid)| Reference { name, uid });
         let now = now.as_second();
+        let is_extended = seconds == POD_TOKEN_SECONDS
+            && bound.is_some_and(|bound| bound.kind == "Pod")
+            && audiences.iter().all(|audience| *audience == self.issuer);
         let claims = Claims {
             aud: audiences.to_vec(),
-            exp: now.saturating_add(seconds),
+            exp: now.saturating_add(if is_extended { EXTENDED_SECONDS } else { seconds }),
             iat: now,
             iss: self.issuer.clone(),
             jti: self.entropy.uuid(),
@@ -208,6 +220,7 @@ impl TokenSigner {
                 pod: bound_ref("Pod"),
                 secret: bound_ref("Secret"),
                 node: bound_ref("Node").or(pod_node),
+                warnafter: is_extended.then(|| now.saturating_add(seconds)),
             },
             nbf: now,
             sub: format!("system:serviceaccount:{}:{}", account.namespace, account.name),
