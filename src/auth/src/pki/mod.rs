@@ -3,18 +3,26 @@
 //! All files live in one directory that only its owner can read. The CA is created once. Leaf certificates are issued
 //! on demand: at every start, and again when they near expiry.
 
+mod subject;
+
 use std::{
     fs, io,
     net::IpAddr,
     path::{Path, PathBuf},
 };
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use component_base::Clock;
 use fs_utils::files;
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo,
+};
+use x509_parser::{
+    certification_request::X509CertificationRequest,
+    extensions::{GeneralName, ParsedExtension},
+    prelude::FromDer,
 };
 
 /// Validity of the CA certificate, chosen to outlast the hardware.
@@ -49,6 +57,9 @@ pub enum PkiError {
     /// Key generation or signing failed, or the CSR or a name is invalid.
     #[error("failed to create certificate: {0}")]
     Certificate(#[from] rcgen::Error),
+    /// A CSR is malformed, or has a subject that this CA does not sign.
+    #[error("failed to sign CSR: {0}")]
+    Request(String),
     /// A CSR requests a key usage that this CA does not sign.
     #[error("failed to sign CSR: unsupported usage {0:?}; request \"client auth\" or \"server auth\"")]
     Usage(String),
@@ -81,7 +92,7 @@ impl ClusterCa {
         if !certificate_path.exists() {
             let key = KeyPair::generate()?;
             let mut params = CertificateParams::default();
-            params.distinguished_name = distinguished_name("coracle-ca", &[]);
+            params.distinguished_name = distinguished_name("coracle-ca");
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.key_usages =
                 vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
@@ -114,10 +125,9 @@ impl ClusterCa {
     /// Fails if a name is not valid in a certificate.
     pub fn client(&self, user: &str, groups: &[&str], now: Timestamp) -> Result<CertKeyPair, PkiError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name(user, groups);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        self.issue_leaf(params, now)
+        self.issue_leaf(params, &subject::encode(user, groups), now)
     }
 
     /// Issues a serving certificate with `names` (DNS names and IP addresses) as its SANs.
@@ -126,7 +136,6 @@ impl ClusterCa {
     /// Fails if a name is not valid in a certificate.
     pub fn server(&self, common_name: &str, names: &[String], now: Timestamp) -> Result<CertKeyPair, PkiError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name(common_name, &[]);
         for san in names {
             params.subject_alt_names.push(match san.parse::<IpAddr>() {
                 Ok(address) => SanType::IpAddress(address),
@@ -135,7 +144,7 @@ impl ClusterCa {
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        self.issue_leaf(params, now)
+        self.issue_leaf(params, &subject::encode(common_name, &[]), now)
     }
 
     /// Issues a peer certificate for `name`, valid for both client and server authentication.
@@ -144,14 +153,14 @@ impl ClusterCa {
     /// Fails if the name is not valid in a certificate.
     pub fn peer(&self, name: &str, now: Timestamp) -> Result<CertKeyPair, PkiError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name(name, &[]);
         params.subject_alt_names.push(SanType::DnsName(name.try_into()?));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        self.issue_leaf(params, now)
+        self.issue_leaf(params, &subject::encode(name, &[]), now)
     }
 
-    /// Signs a PEM CSR, keeping its subject, SANs and public key. `usages` are the names of the Kubernetes CSR API.
+    /// Signs a PEM CSR, keeping its subject, SANs and public key, and no other extension. `usages`
+    /// are the names of the Kubernetes CSR API.
     ///
     /// The certificate is valid for `seconds`, capped at a year. Without `seconds` it is backdated by a day like every
     /// other leaf, so a node's certificate stays valid when a server clock that was on local time is corrected.
@@ -165,9 +174,16 @@ impl ClusterCa {
         seconds: Option<i64>,
         now: Timestamp,
     ) -> Result<String, PkiError> {
-        let mut request = CertificateSigningRequestParams::from_pem(request)?;
-        let params = &mut request.params;
-        set_validity(params, now, LEAF_VALIDITY_DAYS);
+        let invalid = |error: &dyn std::error::Error| PkiError::Request(error.to_string());
+        let (_, pem) = x509_parser::pem::parse_x509_pem(request.as_bytes()).map_err(|error| invalid(&error))?;
+        let (_, request) = X509CertificationRequest::from_der(&pem.contents).map_err(|error| invalid(&error))?;
+        request.verify_signature().map_err(|error| invalid(&error))?;
+        let info = &request.certification_request_info;
+        subject::check_unambiguous(&info.subject)?;
+
+        let mut params = CertificateParams::default();
+        params.subject_alt_names = requested_names(&request)?;
+        set_validity(&mut params, now, LEAF_VALIDITY_DAYS);
 
         // Use second rather than day precision: clients that renew at a fraction of the lifetime depend on both bounds.
         let from_unix = |second: i64| {
@@ -179,9 +195,6 @@ impl ClusterCa {
             params.not_after = params.not_after.min(from_unix(now.as_second().saturating_add(seconds)));
         }
 
-        params.is_ca = IsCa::NoCa;
-        (params.key_usages, params.extended_key_usages) = (Vec::new(), Vec::new());
-
         for usage in usages {
             match usage.as_str() {
                 "digital signature" | "signing" => params.key_usages.push(KeyUsagePurpose::DigitalSignature),
@@ -191,29 +204,59 @@ impl ClusterCa {
                 other => return Err(PkiError::Usage(other.to_owned())),
             }
         }
-        Ok(request.signed_by(&self.issuer)?.pem())
+        self.sign(&params, info.subject.as_raw(), &SubjectPublicKeyInfo::from_der(info.subject_pki.raw)?)
     }
 
-    fn issue_leaf(&self, mut params: CertificateParams, now: Timestamp) -> Result<CertKeyPair, PkiError> {
+    fn issue_leaf(
+        &self,
+        mut params: CertificateParams,
+        subject: &[u8],
+        now: Timestamp,
+    ) -> Result<CertKeyPair, PkiError> {
         set_validity(&mut params, now, LEAF_VALIDITY_DAYS);
         let key = KeyPair::generate()?;
-        let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(CertKeyPair { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(CertKeyPair { certificate: self.sign(&params, subject, &key)?, key: key.serialize_pem() })
+    }
+
+    /// Signs a certificate with the DER `subject`, and returns it as PEM.
+    fn sign(&self, params: &CertificateParams, subject: &[u8], key: &impl PublicKeyData) -> Result<String, PkiError> {
+        let der = subject::replace(&params.signed_by(key, &self.issuer)?, subject, self.issuer.key())?;
+        let encoded = STANDARD.encode(der);
+        let lines: String = encoded.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line) + "\n").collect();
+        Ok(format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n"))
     }
 }
 
-fn distinguished_name(common_name: &str, organizations: &[&str]) -> DistinguishedName {
+fn distinguished_name(common_name: &str) -> DistinguishedName {
     let mut name = DistinguishedName::new();
-    for organization in organizations {
-        name.push(DnType::OrganizationName, *organization);
-    }
     name.push(DnType::CommonName, common_name);
     name
 }
 
+/// Returns the SANs of the four types that Kubernetes' signers copy.
+fn requested_names(request: &X509CertificationRequest<'_>) -> Result<Vec<SanType>, PkiError> {
+    let mut names = Vec::new();
+    for extension in request.requested_extensions().into_iter().flatten() {
+        let ParsedExtension::SubjectAlternativeName(requested) = extension else { continue };
+        for name in &requested.general_names {
+            names.push(match *name {
+                GeneralName::DNSName(name) => SanType::DnsName(name.try_into()?),
+                GeneralName::RFC822Name(name) => SanType::Rfc822Name(name.try_into()?),
+                GeneralName::URI(uri) => SanType::URI(uri.try_into()?),
+                GeneralName::IPAddress(bytes) => {
+                    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                    let ip = ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                    SanType::IpAddress(ip.map_err(|_| rcgen::Error::InvalidIpAddressOctetLength(bytes.len()))?)
+                }
+                _ => continue,
+            });
+        }
+    }
+    Ok(names)
+}
+
 /// Returns the subject organizations (Kubernetes groups) of a PEM CSR, or none if it cannot be parsed.
 pub fn csr_organizations(csr_pem: &[u8]) -> Vec<String> {
-    use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(csr_pem) else { return Vec::new() };
     let Ok((_, request)) = X509CertificationRequest::from_der(&pem.contents) else { return Vec::new() };
     let organizations = request.certification_request_info.subject.iter_organization();
@@ -241,7 +284,6 @@ pub const SERVERS_EXTENSION: &str = "coracle.dev/servers";
 
 /// Renders a YAML kubeconfig that points at the first URL in `servers` and lists all of them in [`SERVERS_EXTENSION`].
 pub fn kubeconfig(servers: &[String], ca_pem: &str, user: &str, client: &CertKeyPair) -> String {
-    use base64::{Engine, engine::general_purpose::STANDARD};
     let encode = |pem: &str| STANDARD.encode(pem);
     let server = servers.first().map_or("", String::as_str);
     let all: String = servers.iter().map(|server| format!("      - {server}\n")).collect();
@@ -319,7 +361,7 @@ mod tests {
         let ca = ClusterCa::open_or_create(dir.path(), &SystemClock).expect("create CA");
         let key = KeyPair::generate().expect("create key");
         let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name("system:node:n", &["system:nodes"]);
+        params.distinguished_name = distinguished_name("system:node:n");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
 
         let request = params.serialize_request(&key).and_then(|request| request.pem()).expect("create CSR");
