@@ -50,7 +50,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("registry", &["raft", "storage", "auth", "component-base", "fs-utils"]),
     ("spin-app", &[]),
     ("wasm-capabilities", &["spin-app", "runtime-ipc", "fs-utils", "component-base"]),
-    ("images", &["spin-app", "component-base", "apimachinery", "fs-utils", "mount-utils"]),
+    ("images", &["net-utils", "spin-app", "component-base", "apimachinery", "fs-utils", "mount-utils"]),
     (
         "runtime-wasm",
         &[

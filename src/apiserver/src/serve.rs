@@ -38,15 +38,12 @@ pub fn server_config(certificates: &str, key: &str, client_ca: &str) -> Result<A
     tls::server_config(certificates, key, client_ca, ClientAuth::Optional, &PROTOCOLS)
 }
 
-/// Like [`server_config`], for a serving certificate that is rotated at runtime.
-///
-/// # Errors
-/// Fails if the client CA is invalid.
+/// Like [`server_config`], for a serving certificate and client CAs that are rotated at runtime.
 pub fn rotating_server_config(
     resolver: Arc<dyn ResolvesServerCert>,
-    client_ca: &str,
-) -> Result<ServerConfig, ServingError> {
-    tls::server_config_with_resolver(resolver, client_ca, ClientAuth::Optional, &PROTOCOLS)
+    client_cas: Arc<tls::TrustBundle>,
+) -> ServerConfig {
+    tls::server_config_with_resolver(resolver, client_cas, ClientAuth::Optional, &PROTOCOLS)
 }
 
 /// Another API on the same port. See [`ApiServer::with_mount`](crate::ApiServer::with_mount).

@@ -44,15 +44,9 @@ pub fn server_config(certificates: &str, key: &str, client_ca: &str) -> Result<A
     tls::server_config(certificates, key, client_ca, ClientAuth::Required, &PROTOCOLS)
 }
 
-/// Like [`server_config`], but with a resolver for a serving certificate that is rotated at run time.
-///
-/// # Errors
-/// Fails if the CA certificate is invalid.
-pub fn dynamic_server_config(
-    resolver: Arc<dyn ResolvesServerCert>,
-    client_ca: &str,
-) -> Result<ServerConfig, ServingError> {
-    tls::server_config_with_resolver(resolver, client_ca, ClientAuth::Required, &PROTOCOLS)
+/// Like [`server_config`], for a serving certificate and client CAs that are rotated at run time.
+pub fn dynamic_server_config(resolver: Arc<dyn ResolvesServerCert>, client_cas: Arc<tls::TrustBundle>) -> ServerConfig {
+    tls::server_config_with_resolver(resolver, client_cas, ClientAuth::Required, &PROTOCOLS)
 }
 
 /// Serves etcd's API on `listener` until `tasks` stop.

@@ -7,6 +7,7 @@
 mod client;
 mod layer;
 mod progress;
+mod remote;
 
 use std::{future::Future, io, sync::Arc, time::Duration};
 
@@ -155,7 +156,7 @@ impl Pull<'_> {
             return Ok(digest);
         }
 
-        let (_, mut stream) = match self.with_timeout(self.client.blob(self.reference, digest.as_str(), 0)).await {
+        let (_, mut stream) = match self.with_timeout(self.client.blob(digest.as_str(), 0)).await {
             Err(ImageError::Absent { .. }) => {
                 return Err(self.registry_error(format!("layer {digest} is missing from the registry; push it again")));
             }

@@ -1,13 +1,11 @@
 //! Registry configuration and pull credentials.
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{collections::BTreeMap, fs, io, path::PathBuf, sync::Arc};
 
+use net_utils::tls::TrustBundle;
 use serde::Deserialize;
 
 use crate::ImageError;
-
-/// A CA file may hold several certificates, but the HTTP client takes them one at a time.
-const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// Registry settings by host (`registry.local:5000`). Unlisted registries use HTTPS and the system's CA roots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -64,15 +62,16 @@ impl Registries {
         self.registries.get(host).cloned().unwrap_or_default()
     }
 
-    /// Loads the additional CA certificates for `registry`, each as PEM.
-    pub(crate) fn ca_certificates(&self, registry: &Registry) -> Result<Vec<Vec<u8>>, ImageError> {
-        let mut ca_certificates = Vec::new();
+    /// Loads the host's CA certificates and the additional ones for `registry`.
+    pub(crate) fn trust_bundle(&self, registry: &Registry) -> Result<Arc<TrustBundle>, ImageError> {
+        let mut extra = Vec::new();
         for path in registry.ca_file.iter().chain(&self.ca_files) {
-            let text = fs::read_to_string(path).map_err(ImageError::io("read", path))?;
-            let certificates = text.split_inclusive(CERTIFICATE_END).filter(|part| part.ends_with(CERTIFICATE_END));
-            ca_certificates.extend(certificates.map(|certificate| certificate.as_bytes().to_vec()));
+            let pem = fs::read(path).map_err(ImageError::io("read", path))?;
+            TrustBundle::from_pem(&pem).map_err(io::Error::other).map_err(ImageError::io("load", path))?;
+            extra.extend(pem);
+            extra.push(b'\n');
         }
-        Ok(ca_certificates)
+        Ok(TrustBundle::system_and(&extra).expect("every file has been parsed"))
     }
 }
 
@@ -92,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn loads_ca_bundle_and_reports_missing_file() {
+    fn missing_or_invalid_ca_file_is_named() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let path = dir.path().join("ca.pem");
-        let one = |body: &str| format!("-----BEGIN CERTIFICATE-----\n{body}\n{CERTIFICATE_END}\n");
-        fs::write(&path, format!("{}{}", one("YQ=="), one("Yg=="))).expect("write succeeds");
-        let all = Registries { ca_files: vec![path], ..Registries::default() };
-        assert_eq!(all.ca_certificates(&Registry::default()).expect("read succeeds").len(), 2);
-        let missing = Registry { ca_file: Some(dir.path().join("none.pem")), ..Registry::default() };
-        assert!(all.ca_certificates(&missing).expect_err("missing").to_string().contains("none.pem"));
+        fs::write(dir.path().join("invalid.pem"), "nonsense").expect("write succeeds");
+
+        for name in ["invalid.pem", "missing.pem"] {
+            let registry = Registry { ca_file: Some(dir.path().join(name)), ..Registry::default() };
+            let error = Registries::default().trust_bundle(&registry).expect_err("must be rejected");
+            assert!(error.to_string().contains(name), "{error}");
+        }
     }
 }

@@ -140,8 +140,6 @@ impl Store {
     /// # Errors
     /// Fails if the root directory is unusable or the index cannot be read.
     pub fn open(config: Config) -> Result<Self, ImageError> {
-        // The registry client uses rustls, which needs a process-wide crypto provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let root = &config.root;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(ImageError::io("create", root))?;
 

@@ -42,7 +42,7 @@ pub async fn serve(
     let (issuer, ca_pem) = (ca.clone(), ca.certificate_pem().to_owned());
     let serving = RotatingCert::new("etcd-server", &config.clock, None, move |now| issuer.server("etcd", &sans, now))?;
     let client = RotatingCert::new("etcd-client", &config.clock, None, move |now| ca.client("etcd-client", &[], now))?;
-    let mut tls = etcd::dynamic_server_config(serving, &ca_pem)?;
+    let mut tls = etcd::dynamic_server_config(serving, crate::tls::trust(&ca_pem)?);
     tls.time_provider = Arc::new(ClockTime(config.clock.clone()));
 
     let client = EtcdClient { dir: config.data_dir.join("etcd"), ca_pem, client };

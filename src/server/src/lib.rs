@@ -161,9 +161,6 @@ pub enum ServerError {
         /// The underlying error.
         source: std::io::Error,
     },
-    /// The TLS configuration of the etcd API could not be built.
-    #[error("failed to configure TLS for the etcd API: {0}")]
-    Etcd(#[from] net_utils::tls::ServingError),
     /// The server once had a store, and it is missing.
     #[error(
         "server {id} has lost its store: no database in {}. It must not rejoin under the same ID: run `coracle member \

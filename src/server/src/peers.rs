@@ -30,7 +30,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::{
     ServerError,
     certificates::{ClockTime, RotatingCert},
-    tls::{self, TlsError},
+    tls,
 };
 
 /// The ALPN protocol of peer connections.
@@ -71,9 +71,8 @@ impl Peers {
         let client = tls::client(cert.clone(), &ca_pem, &[ALPN], clock)?;
         let registry_client = tls::client(cert.clone(), &ca_pem, &[REGISTRY_ALPN], clock)?;
         let encryption_client = tls::client(cert.clone(), &ca_pem, &[ENCRYPTION_ALPN], clock)?;
-        let mut server =
-            server_config_with_resolver(cert, &ca_pem, ClientAuth::Required, &[ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN])
-                .map_err(TlsError::from)?;
+        let protocols = [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN];
+        let mut server = server_config_with_resolver(cert, tls::trust(&ca_pem)?, ClientAuth::Required, &protocols);
         server.time_provider = Arc::new(ClockTime(clock.clone()));
 
         Ok(Self {

@@ -341,7 +341,7 @@ impl Startup {
         // The chain includes the CA certificate, because joining hosts only know its hash.
         let certificate =
             RotatingCert::new("apiserver", clock, Some(ca_pem), move |now| ca.server("kube-apiserver", &sans, now))?;
-        let mut api_tls = apiserver::serve::rotating_server_config(certificate, ca_pem).map_err(tls::TlsError::from)?;
+        let mut api_tls = apiserver::serve::rotating_server_config(certificate, tls::trust(ca_pem)?);
         api_tls.time_provider = Arc::new(ClockTime(clock.clone()));
         Ok(Arc::new(api_tls))
     }

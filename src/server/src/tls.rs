@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use component_base::SharedClock;
+use net_utils::tls::{TrustBundle, TrustError};
 use rustls::{
-    ClientConfig, RootCertStore,
+    ClientConfig,
     client::Resumption,
     pki_types::{CertificateDer, pem::PemObject},
 };
@@ -23,14 +24,19 @@ pub enum TlsError {
     /// A certificate's validity period could not be read.
     #[error("failed to parse certificate: {0}")]
     Unreadable(String),
-    /// A server configuration could not be built.
+    /// A CA bundle is invalid.
     #[error(transparent)]
-    Serving(#[from] net_utils::tls::ServingError),
+    Trust(#[from] TrustError),
 }
 
 /// Decodes the first certificate in `pem` to DER.
 pub fn der(pem: &str) -> Result<Vec<u8>, TlsError> {
     Ok(CertificateDer::from_pem_slice(pem.as_bytes())?.to_vec())
+}
+
+/// Parses a CA bundle.
+pub fn trust(ca_pem: &str) -> Result<Arc<TrustBundle>, TlsError> {
+    Ok(TrustBundle::from_pem(ca_pem)?)
 }
 
 /// Builds a client configuration that presents `client`, trusts `ca_pem` and offers the ALPN `protocols`.
@@ -40,13 +46,7 @@ pub fn client(
     protocols: &[&[u8]],
     clock: &SharedClock,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes())?)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_client_cert_resolver(client);
+    let mut config = trust(ca_pem)?.client_config().with_client_cert_resolver(client);
 
     // A resumed session would keep using the certificates that it started with.
     config.resumption = Resumption::disabled();

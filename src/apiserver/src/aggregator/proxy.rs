@@ -7,7 +7,7 @@ use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use rustls::{ClientConfig, crypto::ring};
+use rustls::ClientConfig;
 use serde_json::Value;
 
 use super::ApiService;
@@ -101,13 +101,10 @@ async fn send(core: &Core, service: &ApiService, request: Request<Body>) -> Resu
 
 /// Builds the TLS configuration: server verification as in `spec`, and the front-proxy client certificate.
 fn tls(core: &Core, spec: &Value) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
     let builder = if spec["insecureSkipTLSVerify"] == true {
-        builder.dangerous().with_custom_certificate_verifier(net_utils::tls::insecure_verifier())
+        net_utils::tls::client_config(net_utils::tls::insecure_verifier())
     } else {
-        builder.with_root_certificates(webhooks::roots(spec)?)
+        webhooks::roots(spec)?.client_config()
     };
     Ok(match &core.config.front_proxy {
         Some(resolver) => builder.with_client_cert_resolver(resolver.clone()),

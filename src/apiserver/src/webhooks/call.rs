@@ -9,10 +9,8 @@ use http::{Request, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use rustls::{
-    CertificateError, ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, ServerName, pem::PemObject},
-};
+use net_utils::tls::TrustBundle;
+use rustls::{CertificateError, pki_types::ServerName};
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
 
@@ -63,28 +61,14 @@ fn resolve(core: &Core, config: &Value, seconds: u64) -> Result<Endpoint, String
     Ok(Endpoint { name: dns, backend, path: path.to_owned(), url })
 }
 
-/// Parses `caBundle`. No system roots are added, so an empty bundle trusts no server.
+/// Parses `caBundle`. An empty one means the host's CAs.
 ///
 /// # Errors
 /// Fails if the bundle is not base64-encoded PEM certificates.
-pub fn roots(config: &Value) -> Result<RootCertStore, String> {
+pub fn roots(config: &Value) -> Result<Arc<TrustBundle>, String> {
     let bundle = str_at(config, "/caBundle");
     let pem = base64::engine::general_purpose::STANDARD.decode(bundle).map_err(|error| format!("caBundle: {error}"))?;
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&pem) {
-        let certificate = certificate.map_err(|error| format!("caBundle: {error}"))?;
-        roots.add(certificate).map_err(|error| format!("caBundle: {error}"))?;
-    }
-    Ok(roots)
-}
-
-fn tls_config(config: &Value) -> Result<ClientConfig, String> {
-    let roots = roots(config)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
-    Ok(config.with_root_certificates(roots).with_no_client_auth())
+    TrustBundle::from_pem_or_system(&pem).map_err(|error| format!("unable to load root certificates: {error}"))
 }
 
 /// Posts `review` to the webhook described by `config`, a `clientConfig`, with a timeout of `seconds`.
@@ -113,7 +97,7 @@ fn tls_error(error: &std::io::Error) -> String {
 }
 
 async fn post(core: &Core, endpoint: &Endpoint, config: &Value, seconds: u64, review: &Value) -> Result<Value, String> {
-    let tls = TlsConnector::from(Arc::new(tls_config(config)?));
+    let tls = TlsConnector::from(Arc::new(roots(config)?.client_config().with_no_client_auth()));
     let Backend { host, port, .. } = &endpoint.backend;
     let tcp = dial(core, &endpoint.backend).await.map_err(|error| format!("dial tcp {host}:{port}: {error}"))?;
     let name = ServerName::try_from(endpoint.name.clone()).map_err(|error| error.to_string())?;

@@ -8,15 +8,10 @@ use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
-use oci_client::{
-    Reference,
-    client::{BlobResponse, Certificate, CertificateEncoding, ClientConfig, ClientProtocol},
-    errors::OciDistributionError,
-    secrets::RegistryAuth,
-};
+use oci_client::{Reference, errors::OciDistributionError};
 use tokio::net::UnixStream;
 
-use super::{ACCEPTED, CONNECT_TIMEOUT, MANIFEST_BYTES_MAX, causes};
+use super::{CONNECT_TIMEOUT, MANIFEST_BYTES_MAX, causes, remote::RemoteClient};
 use crate::{
     Credentials, ImageError, ImageRecord, Registries, Store,
     cluster::{HOST, Location},
@@ -33,7 +28,7 @@ pub enum Source {
 }
 
 pub enum Client {
-    Remote(Box<oci_client::Client>, RegistryAuth),
+    Remote(Box<RemoteClient>),
     Cluster(ClusterClient),
 }
 
@@ -80,47 +75,31 @@ impl Store {
         }
 
         let settings = registries.for_host(image.registry());
-        let config = ClientConfig {
-            protocol: if settings.plain_http { ClientProtocol::Http } else { ClientProtocol::Https },
-            extra_root_certificates: registries
-                .ca_certificates(&settings)?
-                .into_iter()
-                .map(|data| Certificate { encoding: CertificateEncoding::Pem, data })
-                .collect(),
-            connect_timeout: Some(CONNECT_TIMEOUT),
-            read_timeout: Some(self.config.idle_timeout),
-            user_agent: concat!("coracle/", env!("CARGO_PKG_VERSION")),
-            ..ClientConfig::default()
-        };
-        let client = oci_client::Client::try_from(config)
-            .map_err(|error| failed(format!("failed to create the registry client: {}", causes(&error))))?;
-
-        let auth = match credentials.or(settings.credentials) {
-            None => RegistryAuth::Anonymous,
-            Some(Credentials::Basic { username, password }) => RegistryAuth::Basic(username, password),
-            Some(Credentials::Bearer(token)) => RegistryAuth::Bearer(token),
-        };
-        Ok(Source::Registry(Client::Remote(Box::new(client), auth)))
+        let trust = registries.trust_bundle(&settings)?;
+        let credentials = credentials.or(settings.credentials);
+        let client = RemoteClient::new(image, settings.plain_http, trust, credentials, self.config.idle_timeout)
+            .map_err(|error| failed(format!("failed to create the registry client: {}", causes(&*error))))?;
+        Ok(Source::Registry(Client::Remote(Box::new(client))))
     }
 }
 
 impl Client {
     pub async fn manifest(&self, image: &Reference) -> Result<Bytes, RequestError> {
         match self {
-            Self::Remote(client, auth) => Ok(client.pull_manifest_raw(image, auth, &ACCEPTED).await?.0),
+            Self::Remote(client) => client.manifest(image).await,
             Self::Cluster(client) => read_body(check(client.get_manifest(image).await?).await?).await,
         }
     }
 
     /// Requests a blob from `offset` on. Returns the offset at which the stream starts, which is 0 if the registry
     /// ignores the range.
-    pub async fn blob(&self, image: &Reference, digest: &str, offset: u64) -> Result<(u64, BlobStream), RequestError> {
+    pub async fn blob(&self, digest: &str, offset: u64) -> Result<(u64, BlobStream), RequestError> {
         match self {
-            Self::Remote(client, _) if offset == 0 => Ok((0, client.pull_blob_stream(image, digest).await?.stream)),
-            Self::Remote(client, _) => match client.pull_blob_stream_partial(image, digest, offset, None).await? {
-                BlobResponse::Partial(partial) => Ok((offset, partial.stream)),
-                BlobResponse::Full(full) => Ok((0, full.stream)),
-            },
+            Self::Remote(client) => {
+                let response = client.blob(digest, offset).await?;
+                let start = if response.status() == StatusCode::PARTIAL_CONTENT { offset } else { 0 };
+                Ok((start, response.bytes_stream().map_err(io::Error::other).boxed()))
+            }
             Self::Cluster(client) => {
                 let response = check(client.get(&format!("blobs/{digest}"), offset).await?).await?;
                 let start = if response.status() == StatusCode::PARTIAL_CONTENT { offset } else { 0 };

@@ -48,7 +48,7 @@ impl Pull<'_> {
     /// Sends a layer's bytes from offset `sent` onwards.
     async fn send(&self, layer: &Descriptor, sent: &mut u64, sink: &mpsc::Sender<Bytes>) -> Result<(), ImageError> {
         // The descriptor's `urls` are ignored: only the requested registry is contacted.
-        let (start, mut stream) = self.with_timeout(self.client.blob(self.reference, &layer.digest, *sent)).await?;
+        let (start, mut stream) = self.with_timeout(self.client.blob(&layer.digest, *sent)).await?;
         // If the registry ignored the range, skip what was already sent.
         let mut to_skip = *sent - start;
 

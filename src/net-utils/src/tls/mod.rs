@@ -1,5 +1,7 @@
-//! rustls configuration for servers, and for clients that do not have the server's CA certificate: they either skip
-//! verification or pin the CA's hash.
+//! rustls configuration for servers and clients. A client verifies its server against a [`TrustBundle`], pins the
+//! CA's hash, or skips verification.
+
+mod trust;
 
 use std::{
     io,
@@ -7,21 +9,23 @@ use std::{
 };
 
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore,
+    ServerConfig, SignatureScheme,
     client::{
-        WebPkiServerVerifier,
+        WantsClientCert, WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::{
-        ResolvesServerCert, VerifierBuilderError, WebPkiClientVerifier,
+        NoServerSessionStorage, ResolvesServerCert,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use sha2::{Digest, Sha256};
+
+use self::trust::PROVIDER;
+pub use self::trust::{TrustBundle, TrustError};
 
 /// The reason a TLS server configuration could not be built.
 #[derive(Debug, thiserror::Error)]
@@ -37,9 +41,9 @@ pub enum ServingError {
     /// rustls rejected a certificate or key, for example because they do not match.
     #[error("invalid serving certificate: {0}")]
     Certificate(#[from] rustls::Error),
-    /// No client verifier could be built from the client CA bundle.
+    /// The client CA bundle is invalid.
     #[error("invalid client CA: {0}")]
-    ClientCa(#[from] VerifierBuilderError),
+    ClientCa(#[from] TrustError),
 }
 
 /// The client certificate policy of a server.
@@ -48,6 +52,8 @@ pub enum ClientAuth {
     /// A certificate is optional, and the handshake only proves that the client has its key. The caller must verify the
     /// certificate itself, as kube-apiserver does.
     Optional,
+    /// A certificate is optional, but the handshake fails if it is not signed by the client CA.
+    VerifyIfGiven,
     /// The handshake fails unless the client presents a certificate signed by the client CA.
     Required,
 }
@@ -68,62 +74,60 @@ pub fn server_config(
         .collect::<Result<_, _>>()
         .map_err(pem("serving certificate"))?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(pem("serving key"))?;
-    let certified = CertifiedKey::from_der(chain, key, &ring::default_provider())?;
-    let config =
-        server_config_with_resolver(Arc::new(SingleCertAndKey::from(certified)), client_ca, client_auth, protocols)?;
-    Ok(Arc::new(config))
+    let resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::from_der(chain, key, &PROVIDER)?));
+    Ok(Arc::new(server_config_with_resolver(resolver, TrustBundle::from_pem(client_ca)?, client_auth, protocols)))
 }
 
-/// Like [`server_config`], for a certificate that is rotated at runtime.
-///
-/// # Errors
-/// Fails if the client CA is invalid.
+/// Like [`server_config`], for a certificate and client CAs that are rotated at runtime.
 pub fn server_config_with_resolver(
     resolver: Arc<dyn ResolvesServerCert>,
-    client_ca: &str,
+    client_cas: Arc<TrustBundle>,
     client_auth: ClientAuth,
     protocols: &[&[u8]],
-) -> Result<ServerConfig, ServingError> {
-    let pem = |what: &'static str| move |source| ServingError::Pem { what, source };
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(client_ca.as_bytes()) {
-        roots.add(certificate.map_err(pem("client CA"))?)?;
-    }
-
-    let provider = Arc::new(ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
-    let verifier: Arc<dyn ClientCertVerifier> = match client_auth {
-        ClientAuth::Optional => Arc::new(DeferredVerifier(verifier)),
-        ClientAuth::Required => verifier,
-    };
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(verifier)
+) -> ServerConfig {
+    let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default versions")
+        .with_client_cert_verifier(Arc::new(ClientVerifier { client_cas, client_auth }))
         .with_cert_resolver(resolver);
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
-    Ok(config)
+
+    // A resumed session skips verification, so its client certificate would outlive a retired CA.
+    if client_auth != ClientAuth::Optional {
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+    }
+    config
 }
 
-/// Checks only the handshake signature of an optional client certificate, and leaves chain validation to the caller.
 #[derive(Debug)]
-struct DeferredVerifier(Arc<dyn ClientCertVerifier>);
+struct ClientVerifier {
+    client_cas: Arc<TrustBundle>,
+    client_auth: ClientAuth,
+}
 
-impl ClientCertVerifier for DeferredVerifier {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        false
+        self.client_auth == ClientAuth::Required
     }
 
+    /// The CAs can change, so none is named. Clients then send whichever certificate they have.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
+        &[]
     }
 
     fn verify_client_cert(
         &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _now: UnixTime,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        Ok(ClientCertVerified::assertion())
+        match self.client_auth {
+            ClientAuth::Optional => Ok(ClientCertVerified::assertion()),
+            ClientAuth::VerifyIfGiven | ClientAuth::Required => {
+                self.client_cas.verify_client(end_entity, intermediates, now)
+            }
+        }
     }
 
     fn verify_tls12_signature(
@@ -132,7 +136,7 @@ impl ClientCertVerifier for DeferredVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls12_signature(message, certificate, signed)
+        InsecureVerifier.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -141,32 +145,36 @@ impl ClientCertVerifier for DeferredVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls13_signature(message, certificate, signed)
+        InsecureVerifier.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        InsecureVerifier.supported_verify_schemes()
     }
 }
 
 /// Builds a client configuration that accepts any server certificate, as Kubernetes' probes and proxy do for Pods.
 /// Handshake signatures are still checked, so the peer must have the certificate's key.
 pub fn insecure_client_config() -> ClientConfig {
-    ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions")
-        .dangerous()
-        .with_custom_certificate_verifier(insecure_verifier())
-        .with_no_client_auth()
+    client_config(insecure_verifier()).with_no_client_auth()
 }
 
 /// Returns the verifier that [`insecure_client_config`] uses.
 pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
-    Arc::new(InsecureVerifier(Arc::new(ring::default_provider())))
+    Arc::new(InsecureVerifier)
+}
+
+/// Starts a client configuration that verifies servers with `verifier`.
+pub fn client_config(verifier: Arc<dyn ServerCertVerifier>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder_with_provider(PROVIDER.clone())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default versions")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
 }
 
 #[derive(Debug)]
-struct InsecureVerifier(Arc<CryptoProvider>);
+struct InsecureVerifier;
 
 impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
@@ -186,7 +194,12 @@ impl ServerCertVerifier for InsecureVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+        rustls::crypto::verify_tls12_signature(
+            message,
+            certificate,
+            signed,
+            &PROVIDER.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -195,11 +208,16 @@ impl ServerCertVerifier for InsecureVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
+        rustls::crypto::verify_tls13_signature(
+            message,
+            certificate,
+            signed,
+            &PROVIDER.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        PROVIDER.signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -227,7 +245,6 @@ impl CaMismatch {
 pub struct PinnedCaVerifier {
     hash: [u8; 32],
     matched: OnceLock<CertificateDer<'static>>,
-    provider: Arc<CryptoProvider>,
 }
 
 impl PinnedCaVerifier {
@@ -240,15 +257,8 @@ impl PinnedCaVerifier {
 /// Builds a client configuration that accepts a server whose chain includes a CA certificate with this SHA-256 and
 /// validates against that CA. A server that does not send its root certificate is rejected.
 pub fn pinned_client_config(hash: [u8; 32]) -> (ClientConfig, Arc<PinnedCaVerifier>) {
-    let provider = Arc::new(ring::default_provider());
-    let verifier = Arc::new(PinnedCaVerifier { hash, matched: OnceLock::new(), provider: provider.clone() });
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("ring supports the default versions")
-        .dangerous()
-        .with_custom_certificate_verifier(verifier.clone())
-        .with_no_client_auth();
-    (config, verifier)
+    let verifier = Arc::new(PinnedCaVerifier { hash, matched: OnceLock::new() });
+    (client_config(verifier.clone()).with_no_client_auth(), verifier)
 }
 
 impl ServerCertVerifier for PinnedCaVerifier {
@@ -269,7 +279,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
 
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone().into_owned())?;
-        let chain_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
+        let chain_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), PROVIDER.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?;
         let verified = chain_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
@@ -283,7 +293,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        InsecureVerifier(self.provider.clone()).verify_tls12_signature(message, certificate, signed)
+        InsecureVerifier.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -292,10 +302,10 @@ impl ServerCertVerifier for PinnedCaVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        InsecureVerifier(self.provider.clone()).verify_tls13_signature(message, certificate, signed)
+        InsecureVerifier.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        PROVIDER.signature_verification_algorithms.supported_schemes()
     }
 }
