@@ -9,7 +9,7 @@ use apimachinery::{
 };
 use auth::ObjectReader;
 use component_base::SharedEntropy;
-use k8s_openapi::api::core::v1::{PodSpec, ServiceAccount, Volume};
+use k8s_openapi::api::core::v1::{PodSpec, ServiceAccount};
 use serde_json::{Value, json};
 
 use crate::{
@@ -88,10 +88,7 @@ fn check_mirror_pod(spec: &PodSpec) -> Result<(), &'static str> {
         return Err("a mirror pod may not reference service accounts");
     }
 
-    let has_driver_secret = |volume: &Volume| {
-        volume.azure_file.is_some() || volume.csi.as_ref().is_some_and(|csi| csi.node_publish_secret_ref.is_some())
-    };
-    if pod_spec::secret_names(spec).next().is_some() || spec.volumes.iter().flatten().any(has_driver_secret) {
+    if pod_spec::secret_names(spec).next().is_some() {
         return Err("a mirror pod may not reference secrets");
     }
 

@@ -82,10 +82,8 @@ pub fn projections(spec: &PodSpec) -> impl Iterator<Item = &VolumeProjection> {
     projected.flat_map(|projected| projected.sources.iter().flatten())
 }
 
-/// Iterates over the names of the Secrets that image pulls, the environment, `secret` and `projected` volumes, and the
-/// `secretRef` of in-tree volume plugins reference.
-///
-/// `csi.nodePublishSecretRef` and `azureFile.secretName` are not included.
+/// Iterates over the names of the Secrets that image pulls, the environment, `secret` and `projected` volumes, and
+/// volume plugins reference.
 pub fn secret_names(spec: &PodSpec) -> impl Iterator<Item = &str> {
     let pull_secrets = spec.image_pull_secrets.iter().flatten().map(|secret| secret.name.as_str());
     let environment = all_containers(spec).flat_map(ContainerView::secret_refs).map(|(_, secret)| secret);
@@ -97,6 +95,7 @@ pub fn secret_names(spec: &PodSpec) -> impl Iterator<Item = &str> {
 fn volume_secret_names(volume: &Volume) -> impl Iterator<Item = &str> {
     let plugin_refs = [
         volume.cephfs.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.csi.as_ref().and_then(|source| source.node_publish_secret_ref.as_ref()),
         volume.cinder.as_ref().and_then(|source| source.secret_ref.as_ref()),
         volume.flex_volume.as_ref().and_then(|source| source.secret_ref.as_ref()),
         volume.iscsi.as_ref().and_then(|source| source.secret_ref.as_ref()),
@@ -107,7 +106,8 @@ fn volume_secret_names(volume: &Volume) -> impl Iterator<Item = &str> {
     ];
 
     let mounted = volume.secret.as_ref().map(|source| source.secret_name.as_deref().unwrap_or_default());
-    mounted.into_iter().chain(plugin_refs.into_iter().flatten().map(|secret| secret.name.as_str()))
+    let azure_file = volume.azure_file.as_ref().map(|source| source.secret_name.as_str());
+    mounted.into_iter().chain(azure_file).chain(plugin_refs.into_iter().flatten().map(|secret| secret.name.as_str()))
 }
 
 /// Iterates over the names of the ConfigMaps that the environment and `configMap` and `projected` volumes reference.

@@ -90,10 +90,10 @@ impl ApiServer {
         let load = || Cacher::start(store.clone(), &tasks, table.stored());
         let cacher = retry_while_unavailable(load).await?;
         let reader: Arc<dyn auth::ObjectReader> = Arc::new(CacheReader::new(cacher.clone()));
-        let authorizers = Arc::new(Authorizers::new(&cacher));
+        let authorizers = Arc::new(Authorizers::new(&cacher, config.datapath));
         let followed = authorizers.clone();
         tasks.spawn("authorizers", async move {
-            tokio::join!(followed.pods.follow(), followed.rbac.follow());
+            tokio::join!(followed.nodes.follow(), followed.rbac.follow());
         });
 
         let core = Arc::new(Core {

@@ -11,6 +11,7 @@ pub mod pki;
 mod pod_graph;
 pub mod rbac;
 pub mod tokens;
+mod volume_graph;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,6 +24,7 @@ pub use self::{
     pod_graph::PodGraph,
     rbac::RbacAuthorizer,
     tokens::TokenSigner,
+    volume_graph::VolumeGraph,
 };
 
 /// An authenticated user (upstream: `user.Info`).
@@ -57,6 +59,10 @@ pub struct Attributes {
     pub name: String,
     /// The namespace. Empty for cluster-scoped and all-namespaces requests.
     pub namespace: String,
+    /// The unparsed field selector of a request on a collection.
+    pub field_selector: String,
+    /// The unparsed label selector of a request on a collection.
+    pub label_selector: String,
     /// The URL path of a non-resource request.
     pub path: String,
     /// `true` for API resources, `false` for non-resource URLs such as `/healthz`.

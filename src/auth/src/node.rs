@@ -1,7 +1,11 @@
 //! The Node authorizer: a kubelet may manage its own node's objects and read the objects that its Pods reference.
+//!
+//! The agent also runs the Service proxy, the Pod network and the ingress proxy, so it may read more than upstream's
+//! kubelet. `docs/security.md` lists the differences.
 
 use std::sync::LazyLock;
 
+use apimachinery::selectors::FieldSelector;
 use k8s_openapi::api::rbac::v1::PolicyRule;
 
 use crate::{Attributes, Decision, bootstrap, rbac::rule_allows};
@@ -13,6 +17,15 @@ const INGRESS_NAMESPACE: &str = "coracle-system";
 /// Rules for the resources without a special case, from the `system:node` ClusterRole (which has no subjects).
 static RULES: LazyLock<Vec<PolicyRule>> = LazyLock::new(bootstrap::node_rules);
 
+/// The cluster state that the Node authorizer depends on.
+pub trait NodeGraph {
+    /// Returns whether the requested object is bound to `node`, or is referenced by a Pod that is.
+    fn is_related(&self, node: &str, attributes: &Attributes) -> bool;
+
+    /// Returns whether nodes currently enforce a NetworkPolicy, for which they watch all Pods.
+    fn enforces_network_policy(&self) -> bool;
+}
+
 /// Returns the node name if `user` is a node identity.
 pub fn node_name(user: &crate::UserInfo) -> Option<&str> {
     let name = user.name.strip_prefix("system:node:")?;
@@ -20,98 +33,179 @@ pub fn node_name(user: &crate::UserInfo) -> Option<&str> {
 }
 
 /// Authorizes users named `system:node:NAME` in the group `system:nodes`. Has no opinion on other users, and never
-/// denies. `is_referenced` returns whether a Pod on the given node references the requested object (see
-/// [`PodGraph`](crate::PodGraph)).
-pub fn authorize(attributes: &Attributes, is_referenced: impl FnOnce(&str) -> bool) -> Decision {
-    let Some(node) = node_name(&attributes.user) else { return Decision::NoOpinion(String::new()) };
-    if !attributes.resource_request {
-        return Decision::NoOpinion(String::new());
-    }
-
-    let allowed = match (attributes.api_group.as_str(), attributes.resource.as_str()) {
-        ("", "secrets") if attributes.namespace == INGRESS_NAMESPACE && attributes.name.is_empty() => {
-            matches!(attributes.verb.as_str(), "list" | "watch")
-        }
-        ("", "secrets" | "configmaps" | "persistentvolumeclaims" | "serviceaccounts") => {
-            return authorize_referenced_object(node, attributes, is_referenced);
-        }
-        ("", "nodes") => allows_node_access(node, attributes),
-        ("", "pods") => match attributes.subresource.as_str() {
-            "" => matches!(attributes.verb.as_str(), "get" | "list" | "watch" | "create" | "delete"),
-            "status" => matches!(attributes.verb.as_str(), "update" | "patch"),
-            "eviction" => attributes.verb == "create",
-            _ => false,
-        },
-        ("coordination.k8s.io", "leases") => {
-            attributes.namespace == "kube-node-lease"
-                && (attributes.verb == "create"
-                    || attributes.name == node
-                        && matches!(attributes.verb.as_str(), "get" | "update" | "patch" | "delete"))
-        }
-        ("", "events") | ("events.k8s.io", "events") => {
-            matches!(attributes.verb.as_str(), "create" | "patch" | "update")
-        }
-        ("", "services")
-        | ("discovery.k8s.io", "endpointslices")
-        | ("node.k8s.io", "runtimeclasses")
-        | ("", "persistentvolumes") => {
-            matches!(attributes.verb.as_str(), "get" | "list" | "watch")
-        }
-        ("certificates.k8s.io", "certificatesigningrequests") => {
-            matches!(attributes.verb.as_str(), "create" | "get" | "list" | "watch")
-        }
-        ("authentication.k8s.io", "tokenreviews")
-        | ("authorization.k8s.io", "subjectaccessreviews" | "localsubjectaccessreviews") => attributes.verb == "create",
-        ("storage.k8s.io", "csinodes") => {
-            let own = attributes.name == node || attributes.name.is_empty() && attributes.verb == "create";
-            attributes.subresource.is_empty()
-                && own
-                && matches!(attributes.verb.as_str(), "get" | "create" | "update" | "patch" | "delete")
-        }
-        _ => RULES.iter().any(|rule| rule_allows(rule, attributes)),
+/// denies.
+pub fn authorize(attributes: &Attributes, graph: &dyn NodeGraph) -> Decision {
+    let result = match node_name(&attributes.user) {
+        Some("") => Err(format!("unknown node for user {:?}", attributes.user.name)),
+        Some(node) if attributes.resource_request => NodeRequest { node, attributes, graph }.authorize(),
+        _ => Err(String::new()),
     };
-    if allowed { Decision::Allow(String::new()) } else { Decision::NoOpinion(String::new()) }
+    result.map_or_else(Decision::NoOpinion, |()| Decision::Allow(String::new()))
 }
 
-fn allows_node_access(node: &str, attributes: &Attributes) -> bool {
-    match (attributes.subresource.as_str(), attributes.verb.as_str()) {
-        ("", "create" | "get" | "list" | "watch") => true,
-        ("" | "status", "update" | "patch") => attributes.name == node,
-        _ => false,
-    }
+/// The error is the reason for having no opinion.
+type Verdict = Result<(), String>;
+
+fn require(condition: bool, reason: &str) -> Verdict {
+    if condition { Ok(()) } else { Err(reason.to_owned()) }
 }
 
-/// Authorizes access to an object that a Pod on the node must reference.
-fn authorize_referenced_object(
-    node: &str,
-    attributes: &Attributes,
-    is_referenced: impl FnOnce(&str) -> bool,
-) -> Decision {
-    let no_opinion = |reason: &str| Decision::NoOpinion(reason.to_owned());
-    if attributes.resource == "serviceaccounts" {
-        let requests_token = attributes.verb == "create" && attributes.subresource == "token";
-        return if requests_token && is_referenced(node) {
-            Decision::Allow(String::new())
-        } else {
-            no_opinion("can only create tokens for individual service accounts")
-        };
+struct NodeRequest<'a> {
+    node: &'a str,
+    attributes: &'a Attributes,
+    graph: &'a dyn NodeGraph,
+}
+
+impl NodeRequest<'_> {
+    fn authorize(&self) -> Verdict {
+        let Attributes { api_group, resource, subresource, verb, namespace, name, .. } = self.attributes;
+        let (subresource, verb) = (subresource.as_str(), verb.as_str());
+        match (api_group.as_str(), resource.as_str()) {
+            ("", "secrets") if namespace == INGRESS_NAMESPACE && name.is_empty() => {
+                require(matches!(verb, "list" | "watch"), "")
+            }
+            ("", "secrets" | "configmaps") => {
+                require(matches!(verb, "get" | "list" | "watch"), "can only read resources of this type")?;
+                require(subresource.is_empty(), "cannot read subresource")?;
+                require(!namespace.is_empty(), "can only read namespaced object of this type")?;
+                self.related()
+            }
+            ("", "persistentvolumeclaims") if subresource == "status" => {
+                require(matches!(verb, "update" | "patch"), "can only get/update/patch this type")?;
+                self.related()
+            }
+            ("", "serviceaccounts") if verb != "get" => {
+                require(
+                    verb == "create" && !name.is_empty(),
+                    "can only create tokens for individual service accounts",
+                )?;
+                require(subresource == "token", "can only create token subresource of serviceaccount")?;
+                self.related()
+            }
+            ("", "persistentvolumeclaims" | "persistentvolumes" | "serviceaccounts")
+            | ("resource.k8s.io", "resourceclaims")
+            | ("storage.k8s.io", "volumeattachments") => {
+                require(verb == "get", "can only get individual resources of this type")?;
+                require(subresource.is_empty(), "cannot get subresource")?;
+                self.related()
+            }
+            ("", "pods") if subresource.is_empty() && matches!(verb, "get" | "list" | "watch") => self.read_pods(),
+            ("", "nodes") if matches!(verb, "update" | "patch") => {
+                require(matches!(subresource, "" | "status") && name == self.node, "")
+            }
+            ("coordination.k8s.io", "leases") => {
+                require(
+                    namespace == "kube-node-lease",
+                    "can only access leases in the \"kube-node-lease\" system namespace",
+                )?;
+                self.own_object("node lease")
+            }
+            ("storage.k8s.io", "csinodes") => self.own_object("CSINode"),
+            ("resource.k8s.io", "resourceslices") => self.resource_slices(),
+            ("discovery.k8s.io", "endpointslices") => require(matches!(verb, "get" | "list" | "watch"), ""),
+            _ => require(RULES.iter().any(|rule| rule_allows(rule, self.attributes)), ""),
+        }
     }
 
-    if !matches!(attributes.verb.as_str(), "get" | "list" | "watch") || !attributes.subresource.is_empty() {
-        return no_opinion("can only read resources of this type");
+    fn related(&self) -> Verdict {
+        require(!self.attributes.name.is_empty(), "No Object name found")?;
+        if self.graph.is_related(self.node, self.attributes) {
+            return Ok(());
+        }
+        Err(format!("no relationship found between node '{}' and this object", self.node))
     }
-    if attributes.name.is_empty() {
-        return no_opinion("No Object name found");
+
+    fn selects_own_node(&self) -> bool {
+        let selector = FieldSelector::parse(&self.attributes.field_selector).unwrap_or_default();
+        selector.requirements().any(|requirement| requirement == ("spec.nodeName", true, self.node))
     }
-    if is_referenced(node) {
-        return Decision::Allow(String::new());
+
+    fn read_pods(&self) -> Verdict {
+        let is_collection = self.attributes.verb != "get";
+        if is_collection && (self.selects_own_node() || self.graph.enforces_network_policy()) {
+            return Ok(());
+        }
+        require(!self.attributes.name.is_empty(), "can only list/watch pods with spec.nodeName field selector")?;
+        self.related()
     }
-    Decision::NoOpinion(format!("no relationship found between node {node:?} and this object"))
+
+    /// Authorizes access to an object that is named after the node. NodeRestriction checks the name of a new one.
+    fn own_object(&self, kind: &str) -> Verdict {
+        let Attributes { verb, subresource, name, .. } = self.attributes;
+        if !subresource.is_empty() || !matches!(verb.as_str(), "get" | "create" | "update" | "patch" | "delete") {
+            return Err(format!("can only get, create, update, patch, or delete a {kind}"));
+        }
+        if verb != "create" && name != self.node {
+            return Err(format!("can only access {kind} with the same name as the requesting node"));
+        }
+        Ok(())
+    }
+
+    fn resource_slices(&self) -> Verdict {
+        require(self.attributes.subresource.is_empty(), "cannot authorize ResourceSlice subresources")?;
+        match self.attributes.verb.as_str() {
+            // NodeRestriction checks the node name.
+            "create" => Ok(()),
+            "get" | "update" | "patch" | "delete" => self.related(),
+            "list" | "watch" | "deletecollection" => require(
+                self.selects_own_node(),
+                "can only list/watch/deletecollection resourceslices with nodeName field selector",
+            ),
+            _ => Err(String::new()),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Relates the node only to objects named `own`.
+    struct FakeGraph {
+        enforces_network_policy: bool,
+    }
+
+    const GRAPH: FakeGraph = FakeGraph { enforces_network_policy: false };
+
+    impl NodeGraph for FakeGraph {
+        fn is_related(&self, _node: &str, attributes: &Attributes) -> bool {
+            attributes.name == "own"
+        }
+
+        fn enforces_network_policy(&self) -> bool {
+            self.enforces_network_policy
+        }
+    }
+
+    #[test]
+    fn node_lists_other_nodes_pods_only_to_enforce_network_policy() {
+        let user = crate::UserInfo {
+            name: "system:node:a".into(),
+            groups: vec!["system:nodes".into()],
+            ..crate::UserInfo::default()
+        };
+
+        for (selector, enforces_network_policy, expected) in [
+            ("spec.nodeName=a", false, true),
+            ("status.phase=Running,spec.nodeName==a", false, true),
+            ("spec.nodeName=b", false, false),
+            ("spec.nodeName!=a", false, false),
+            ("spec.nodeName=a,invalid", false, false),
+            ("", false, false),
+            ("", true, true),
+        ] {
+            let attributes = Attributes {
+                user: user.clone(),
+                verb: "watch".into(),
+                resource: "pods".into(),
+                field_selector: selector.into(),
+                resource_request: true,
+                ..Attributes::default()
+            };
+            let decision = authorize(&attributes, &FakeGraph { enforces_network_policy });
+            assert_eq!(matches!(decision, Decision::Allow(_)), expected, "{selector}");
+        }
+    }
 
     #[test]
     fn node_manages_own_objects_and_reads_shared_ones() {
@@ -131,6 +225,15 @@ mod tests {
             ("list", "", "services", "", true),
             ("get", "", "secrets", "x", false),
             ("list", "", "secrets", "", false),
+            ("get", "", "pods", "own", true),
+            ("get", "", "pods", "x", false),
+            ("get", "", "persistentvolumes", "own", true),
+            ("get", "", "persistentvolumes", "x", false),
+            ("list", "", "persistentvolumes", "", false),
+            ("get", "storage.k8s.io", "volumeattachments", "x", false),
+            ("get", "resource.k8s.io", "resourceclaims", "x", false),
+            ("deletecollection", "resource.k8s.io", "resourceslices", "", false),
+            ("delete", "resource.k8s.io", "resourceslices", "own", true),
             ("get", "apps", "deployments", "x", false),
             ("create", "certificates.k8s.io", "certificatesigningrequests", "", true),
         ] {
@@ -144,7 +247,7 @@ mod tests {
                 resource_request: true,
                 ..Attributes::default()
             };
-            let allowed = matches!(authorize(&attributes, |_| false), Decision::Allow(_));
+            let allowed = matches!(authorize(&attributes, &GRAPH), Decision::Allow(_));
             assert_eq!(allowed, expected, "{verb} {resource} {name}");
         }
     }
@@ -173,7 +276,7 @@ mod tests {
                 resource_request: true,
                 ..Attributes::default()
             };
-            assert_eq!(matches!(authorize(&attributes, |_| false), Decision::Allow(_)), expected, "{verb} {namespace}");
+            assert_eq!(matches!(authorize(&attributes, &GRAPH), Decision::Allow(_)), expected, "{verb} {namespace}");
         }
     }
 }

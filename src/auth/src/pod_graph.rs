@@ -7,12 +7,12 @@ use std::{
 };
 
 use apimachinery::pod_spec;
-use k8s_openapi::api::core::v1::PodSpec;
+use k8s_openapi::api::core::v1::{PodResourceClaimStatus, PodSpec};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-/// An index of the references from nodes to Secrets, ConfigMaps, PVCs and ServiceAccounts. The cost of an update or a
-/// lookup does not depend on the number of Pods.
+/// An index of the references from nodes to Secrets, ConfigMaps, PVCs, ResourceClaims and ServiceAccounts. The cost of
+/// an update or a lookup does not depend on the number of Pods.
 #[derive(Debug, Default)]
 pub struct PodGraph {
     /// Pods by `namespace/name`.
@@ -23,7 +23,7 @@ pub struct PodGraph {
 
 #[derive(Debug)]
 struct IndexedPod {
-    /// Keyed hash of the encoded spec. Most updates change only the status, and are not decoded.
+    /// Keyed hash of the encoded spec and the generated claims. Most updates change neither, and are not decoded.
     spec_hash: u64,
     edges: Box<[Arc<Edge>]>,
 }
@@ -47,14 +47,44 @@ impl Edge {
 struct EncodedPod<'a> {
     #[serde(borrow)]
     spec: &'a RawValue,
+    #[serde(default)]
+    metadata: Metadata,
+    #[serde(default)]
+    status: Status,
+}
+
+#[derive(Default, Deserialize)]
+struct Metadata {
+    annotations: Option<Annotations>,
+}
+
+#[derive(Deserialize)]
+struct Annotations {
+    #[serde(rename = "kubernetes.io/config.mirror")]
+    mirror: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+struct Status {
+    #[serde(rename = "resourceClaimStatuses")]
+    claims: Option<Vec<PodResourceClaimStatus>>,
 }
 
 impl PodGraph {
-    /// Adds or replaces a Pod, given as JSON. A Pod that fails to decode references nothing.
+    /// Adds or replaces a Pod, given as JSON. A Pod that fails to decode references nothing. Nor does a mirror Pod,
+    /// because the node itself chose its contents.
     pub fn insert(&mut self, namespace: &str, name: &str, json: &[u8]) {
-        let Ok(EncodedPod { spec }) = serde_json::from_slice(json) else { return self.remove(namespace, name) };
+        let Ok(EncodedPod { spec, metadata, status }) = serde_json::from_slice(json) else {
+            return self.remove(namespace, name);
+        };
+        if metadata.annotations.is_some_and(|annotations| annotations.mirror.is_some()) {
+            return self.remove(namespace, name);
+        }
+
         let key = key(namespace, name);
-        let spec_hash = self.pods.hasher().hash_one(spec.get());
+        let claims: Vec<_> =
+            status.claims.into_iter().flatten().filter_map(|claim| claim.resource_claim_name).collect();
+        let spec_hash = self.pods.hasher().hash_one((spec.get(), &claims));
         if self.pods.get(&*key).is_some_and(|pod| pod.spec_hash == spec_hash) {
             return;
         }
@@ -66,6 +96,7 @@ impl PodGraph {
         visit_references(name, &spec, |resource, name| {
             edges.push(self.add(Edge::new(node, resource, namespace, name)))
         });
+        edges.extend(claims.iter().map(|claim| self.add(Edge::new(node, "resourceclaims", namespace, claim))));
         self.pods.insert(key.into(), IndexedPod { spec_hash, edges: edges.into() });
     }
 
@@ -111,7 +142,10 @@ fn visit_references(pod_name: &str, spec: &PodSpec, mut visit: impl FnMut(&str, 
     let account = spec.service_account_name.as_deref().filter(|account| !account.is_empty());
     visit("serviceaccounts", account.unwrap_or("default"));
     pod_spec::secret_names(spec).for_each(|name| visit("secrets", name));
-    pod_spec::config_map_names(spec).chain(["kube-root-ca.crt"]).for_each(|name| visit("configmaps", name));
+    pod_spec::config_map_names(spec).for_each(|name| visit("configmaps", name));
+
+    let claims = spec.resource_claims.iter().flatten();
+    claims.filter_map(|claim| claim.resource_claim_name.as_deref()).for_each(|name| visit("resourceclaims", name));
 
     for volume in spec.volumes.iter().flatten() {
         if let Some(source) = &volume.persistent_volume_claim {
@@ -150,7 +184,6 @@ mod tests {
             ("secrets", "keys"),
             ("secrets", "word"),
             ("configmaps", "settings"),
-            ("configmaps", "kube-root-ca.crt"),
             ("persistentvolumeclaims", "p-own"),
             ("serviceaccounts", "default"),
         ] {
@@ -159,6 +192,20 @@ mod tests {
         }
         assert!(!graph.references("a", "secrets", "ns", "settings"));
         assert!(!graph.references("a", "configmaps", "ns", "keys"));
+    }
+
+    #[test]
+    fn generated_resource_claims_count_but_mirror_pods_do_not() {
+        let mut graph = PodGraph::default();
+        let mut pod = json!({"spec": {"nodeName": "a"}});
+        graph.insert("ns", "p", pod.to_string().as_bytes());
+        pod["status"] = json!({"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "p-gpu"}]});
+        graph.insert("ns", "p", pod.to_string().as_bytes());
+        assert!(graph.references("a", "resourceclaims", "ns", "p-gpu"));
+
+        pod["metadata"] = json!({"annotations": {"kubernetes.io/config.mirror": ""}});
+        graph.insert("ns", "p", pod.to_string().as_bytes());
+        assert!(graph.edges.is_empty());
     }
 
     #[test]

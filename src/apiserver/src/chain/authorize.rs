@@ -1,8 +1,12 @@
 //! Request authorization.
 
-use apimachinery::status::Status;
-use auth::{Attributes, Decision, PodGraph, RbacAuthorizer, node, rbac};
+use std::sync::Arc;
 
+use apimachinery::status::Status;
+use auth::{Attributes, Decision, RbacAuthorizer, node, rbac};
+use cluster_network::Datapath;
+
+use super::node_graph::CachedNodeGraph;
 use crate::{
     cacher::{Cacher, Entry},
     core::Core,
@@ -12,16 +16,16 @@ use crate::{
 
 /// The authorizer chain, equivalent to `--authorization-mode=Node,RBAC`.
 pub struct Authorizers {
-    /// The references of Pods, for the Node authorizer.
-    pub pods: Indexed<PodGraph>,
+    /// The state of the Node authorizer.
+    pub nodes: CachedNodeGraph,
     /// Authorizes by Roles and ClusterRoles.
     pub rbac: Indexed<RbacAuthorizer>,
 }
 
 impl Authorizers {
     /// Creates authorizers that follow the objects in `cacher`.
-    pub fn new(cacher: &Cacher) -> Self {
-        Self { pods: Indexed::new(cacher), rbac: Indexed::new(cacher) }
+    pub fn new(cacher: &Arc<Cacher>, datapath: Datapath) -> Self {
+        Self { nodes: CachedNodeGraph::new(cacher, datapath), rbac: Indexed::new(cacher) }
     }
 
     /// Returns the first decision other than `NoOpinion`. Members of `system:masters` are always allowed.
@@ -30,9 +34,7 @@ impl Authorizers {
             return Decision::Allow(String::new());
         }
 
-        let Attributes { resource, namespace, name, .. } = attributes;
-        let is_referenced = |node: &str| self.pods.read(|pods| pods.references(node, resource, namespace, name));
-        let node_reason = match node::authorize(attributes, is_referenced) {
+        let node_reason = match node::authorize(attributes, &self.nodes) {
             Decision::NoOpinion(reason) => reason,
             decision => return decision,
         };
@@ -43,23 +45,6 @@ impl Authorizers {
             }
             decision => decision,
         }
-    }
-}
-
-impl Index for PodGraph {
-    const GROUP: &str = "";
-    const RESOURCES: &[&str] = &["pods"];
-
-    fn put(&mut self, resource: &str, pod: &Entry) {
-        if pod.field("spec.nodeName").is_empty() {
-            self.delete(resource, pod);
-        } else {
-            self.insert(pod.namespace(), pod.name(), pod.encoded.stored());
-        }
-    }
-
-    fn delete(&mut self, _resource: &str, pod: &Entry) {
-        self.remove(pod.namespace(), pod.name());
     }
 }
 

@@ -10,6 +10,7 @@
 pub mod authorize;
 pub mod impersonate;
 pub mod inflight;
+pub mod node_graph;
 pub mod request_info;
 
 use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
@@ -261,6 +262,8 @@ pub fn attributes(info: &RequestInfo, user: &UserInfo) -> Attributes {
         subresource: info.subresource.clone(),
         name: info.name.clone(),
         namespace: info.namespace.clone(),
+        field_selector: info.field_selector.clone(),
+        label_selector: info.label_selector.clone(),
         path: info.path.clone(),
         resource_request: info.is_resource,
     }

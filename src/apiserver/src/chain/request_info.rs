@@ -23,6 +23,10 @@ pub struct RequestInfo {
     pub subresource: String,
     /// Object name; empty for a collection, unless a field selector pins the name.
     pub name: String,
+    /// The `fieldSelector` of a request on a collection.
+    pub field_selector: String,
+    /// The `labelSelector` of a request on a collection.
+    pub label_selector: String,
     /// Path segments after the subresource, as in a proxy request.
     pub rest: Vec<String>,
 }
@@ -76,8 +80,10 @@ impl RequestInfo {
             if info.verb == "list" && query.flag("watch") {
                 info.verb = "watch".into();
             }
+            info.field_selector = query.get("fieldSelector").unwrap_or_default().to_owned();
+            info.label_selector = query.get("labelSelector").unwrap_or_default().to_owned();
             if info.name.is_empty()
-                && let Some(name) = query.get("fieldSelector").and_then(single_name)
+                && let Some(name) = single_name(&info.field_selector)
             {
                 info.name = name;
             }

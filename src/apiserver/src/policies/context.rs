@@ -61,6 +61,7 @@ impl Authorizer for UserAuthorizer {
             namespace: check.namespace.clone(),
             path: check.path.clone(),
             resource_request: check.path.is_empty(),
+            ..Attributes::default()
         };
 
         match self.authorizers.decide(&attributes) {

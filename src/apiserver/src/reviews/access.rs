@@ -48,6 +48,8 @@ pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Resu
         subresource: attribute("subresource"),
         name: attribute("name"),
         namespace: attribute("namespace"),
+        field_selector: resource.map(field_selector).unwrap_or_default(),
+        label_selector: resource.map(label_selector).unwrap_or_default(),
         path: attribute("path"),
         resource_request: resource.is_some(),
     };
@@ -70,6 +72,33 @@ pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Resu
         status["evaluationError"] = ignored.join("; ").into();
     }
     Ok(status)
+}
+
+/// Formats the review's field selector as a query. Invalid requirements are dropped, which widens the request.
+fn field_selector(resource: &Value) -> String {
+    let escape = |value: &str| value.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=");
+    join_requirements(&resource["fieldSelector"], |requirement| {
+        let key = Some(str_field(requirement, "key")).filter(|key| !key.contains([',', '=', '!', '\\']))?;
+        match (str_field(requirement, "operator"), array_field(requirement, "values")) {
+            ("In", [value]) => Some(format!("{key}={}", escape(value.as_str()?))),
+            ("NotIn", [value]) => Some(format!("{key}!={}", escape(value.as_str()?))),
+            _ => None,
+        }
+    })
+}
+
+/// Like [`field_selector`], for the label selector.
+fn label_selector(resource: &Value) -> String {
+    join_requirements(&resource["labelSelector"], |requirement| {
+        LabelSelector::from_value(&json!({"matchExpressions": [requirement]})).ok().map(|parsed| parsed.to_string())
+    })
+}
+
+fn join_requirements(selector: &Value, format: impl Fn(&Value) -> Option<String>) -> String {
+    match array_field(selector, "requirements") {
+        [] => str_field(selector, "rawSelector").to_owned(),
+        requirements => requirements.iter().filter_map(format).collect::<Vec<_>>().join(","),
+    }
 }
 
 fn spec_field<'v>(review: &'v Value, field: &str) -> Option<&'v Value> {
