@@ -5,6 +5,7 @@
 //! there is none. They never rely on a fixed delay.
 
 mod api;
+mod auth;
 mod bad_containers;
 mod bad_input;
 mod cluster;
