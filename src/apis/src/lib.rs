@@ -56,6 +56,7 @@ pub use apiextensions::{
 };
 
 pub use core::pod::references::object_reference;
+pub use flowcontrol::mandatory::{MANDATORY_FLOW_CONTROL, mandatory_flow_control_spec};
 
 use crate::kind::Kind;
 

@@ -99,6 +99,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     for (index, rule) in list(spec, "rules").iter().enumerate() {
         check_rule(rule, &path.child("rules").index(index), errors);
     }
+    super::mandatory::check("FlowSchema", object, errors);
     check_status(object, errors);
 }
 

@@ -1,6 +1,7 @@
 //! The `flowcontrol.apiserver.k8s.io` API group.
 
 mod flow_schema;
+pub(crate) mod mandatory;
 mod priority_level_configuration;
 
 use std::collections::HashSet;

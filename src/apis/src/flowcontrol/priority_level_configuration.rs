@@ -98,6 +98,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         other => checks::one_of(errors, &path.child("type"), other, &["Exempt", "Limited"]),
     }
 
+    super::mandatory::check("PriorityLevelConfiguration", object, errors);
     check_status(object, errors);
 }
 
