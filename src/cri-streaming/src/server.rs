@@ -2,8 +2,10 @@
 
 use std::{
     collections::HashMap,
+    future::pending,
     io,
     net::{Ipv4Addr, SocketAddr},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -16,7 +18,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
-use net_utils::accept;
+use net_utils::{accept, connections::ConnectionLimiter};
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncWriteExt,
@@ -135,17 +137,20 @@ impl StreamingServer {
 
     /// Serves the issued URLs until the future is dropped.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, runtime: Arc<impl StreamingRuntime>) {
-        accept(listener, |connection, _| {
-            let (server, runtime) = (self.clone(), runtime.clone());
+        let limiter = ConnectionLimiter::default();
+        accept(listener, |stream, peer| {
+            let (server, runtime, connection) = (self.clone(), runtime.clone(), limiter.admit(peer.ip()));
             tokio::spawn(async move {
+                // A valid request upgrades the connection at once, so none counts as activity.
                 let service = service_fn(|request| {
                     let response = server.handle(request, runtime.clone()).map(|text| Full::new(Bytes::from(text)));
                     async { Ok::<_, std::convert::Infallible>(response) }
                 });
                 // Interactive sessions need keystrokes sent immediately.
-                let _ = connection.set_nodelay(true);
-                let served = http1::Builder::new().serve_connection(TokioIo::new(connection), service);
-                if let Err(error) = served.with_upgrades().await {
+                let _ = stream.set_nodelay(true);
+                let http = pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades());
+                let served = connection.drive(http, http1::UpgradeableConnection::graceful_shutdown, pending());
+                if let Some(Err(error)) = connection.until_evicted(served).await {
                     tracing::debug!(%error, "streaming connection failed");
                 }
             });

@@ -1,8 +1,10 @@
 //! The gRPC listener: HTTP/2 over mutual TLS.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use component_base::Tasks;
+use futures::TryFutureExt;
+use hyper::service::{Service, service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
@@ -10,6 +12,7 @@ use hyper_util::{
 };
 use net_utils::{
     CoalescingStream, accept,
+    connections::{Connection, ConnectionLimiter, Trust},
     tls::{self, ClientAuth, ServingError},
 };
 use rustls::{ServerConfig, server::ResolvesServerCert};
@@ -27,8 +30,6 @@ use crate::{
 
 /// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long running requests may take to finish during shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum inbound message size: the request limit plus 512 KiB, as in etcd.
 const MAX_MESSAGE_BYTES: usize = storage::MAX_REQUEST_BYTES + (512 << 10);
 /// Maximum concurrent streams per connection. Clients multiplex all of a process's watches on one connection.
@@ -52,10 +53,13 @@ pub fn dynamic_server_config(resolver: Arc<dyn ResolvesServerCert>, client_cas: 
 /// Serves etcd's API on `listener` until `tasks` stop.
 pub async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, server: EtcdServer, tasks: Tasks) {
     let (acceptor, routes, stopping) = (TlsAcceptor::from(tls), routes(&server), tasks.stopping());
-    let on_accept = |stream, from| {
-        let served = connection(stream, acceptor.clone(), routes.clone(), tasks.clone());
+    let limiter = ConnectionLimiter::default();
+    let on_accept = |stream, from: SocketAddr| {
+        let connection = limiter.admit(from.ip());
+        let served =
+            Box::pin(serve_connection(stream, connection.clone(), acceptor.clone(), routes.clone(), tasks.clone()));
         tasks.spawn_graceful("etcd-connection", async move {
-            if let Err(error) = served.await {
+            if let Some(Err(error)) = connection.until_evicted(served).await {
                 tracing::debug!(%from, %error, "etcd client connection failed");
             }
         });
@@ -76,25 +80,28 @@ fn routes(server: &EtcdServer) -> Routes {
         .prepare()
 }
 
-async fn connection(stream: TcpStream, acceptor: TlsAcceptor, routes: Routes, tasks: Tasks) -> io::Result<()> {
+async fn serve_connection(
+    stream: TcpStream,
+    connection: Connection,
+    acceptor: TlsAcceptor,
+    routes: Routes,
+    tasks: Tasks,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let stopping = tasks.stopping();
     let stream = tokio::select! {
         accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)) => accepted??,
         () = stopping.cancelled() => return Ok(()),
     };
+    connection.promote(Trust::User);
+
+    let (routes, tracked) = (TowerToHyperService::new(routes), connection.clone());
+    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+        let in_flight = tracked.start_request();
+        routes.call(request).map_ok(|response| in_flight.until_sent(response))
+    });
     let mut builder = auto::Builder::new(TokioExecutor::new()).http2_only();
     builder.http2().max_concurrent_streams(MAX_STREAMS);
-    let connection =
-        builder.serve_connection(TokioIo::new(CoalescingStream::new(stream)), TowerToHyperService::new(routes));
-    tokio::pin!(connection);
-
-    let result = tokio::select! {
-        result = connection.as_mut() => result,
-        () = stopping.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(DRAIN_TIMEOUT, connection).await.unwrap_or(Ok(()))
-        }
-    };
-    result.map_err(io::Error::other)
+    let http = pin!(builder.serve_connection(TokioIo::new(CoalescingStream::new(stream)), service));
+    connection.drive(http, |http| http.graceful_shutdown(), stopping.cancelled()).await.map_err(io::Error::other)
 }

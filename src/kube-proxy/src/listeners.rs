@@ -17,7 +17,7 @@ use std::{
 };
 
 use cluster_network::Datapath;
-use net_utils::accept;
+use net_utils::{accept, connections::ConnectionLimiter};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
@@ -62,11 +62,13 @@ struct Server {
     datapath: Datapath,
     relay: Arc<Relay>,
     is_healthy: AtomicBool,
+    health_checks: ConnectionLimiter,
 }
 
 impl Listeners {
     pub fn new(datapath: Datapath, node_ip: IpAddr, relay: Arc<Relay>) -> Self {
-        let server = Arc::new(Server { datapath, relay, is_healthy: AtomicBool::new(true) });
+        let server =
+            Arc::new(Server { datapath, relay, is_healthy: AtomicBool::new(true), health_checks: Default::default() });
         Self {
             node_ip,
             server,
@@ -213,7 +215,8 @@ impl Server {
         let frontend = balancer.frontend();
         if let FrontendKind::HealthCheck { local_endpoints } = frontend.kind {
             let is_healthy = self.is_healthy.load(Ordering::Relaxed);
-            health_check::serve(client, &frontend.service, local_endpoints, is_healthy).await;
+            let served = Box::pin(health_check::serve(client, &frontend.service, local_endpoints, is_healthy));
+            self.health_checks.admit(source).until_evicted(served).await;
         } else if client.local_addr().is_ok_and(|destination| self.relays(destination.ip())) {
             self.relay.serve_tcp(client, source, &balancer).await;
         } else {

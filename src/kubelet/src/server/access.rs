@@ -18,6 +18,7 @@ use k8s_openapi::api::{
     authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
 };
 use kube::{Api, Client, api::PostParams};
+use net_utils::connections::{Connection, Trust};
 
 use super::{handlers, tls::Caller};
 
@@ -25,6 +26,7 @@ use super::{handlers, tls::Caller};
 pub(super) async fn check(
     State(api): State<Arc<handlers::Api>>,
     Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -39,6 +41,8 @@ pub(super) async fn check(
         let Some(user) = authenticate(&config.client, caller, token).await? else {
             return Ok(Some((StatusCode::UNAUTHORIZED, "Unauthorized".to_owned())));
         };
+        connection.promote(Trust::User);
+
         for subresource in subresources {
             if authorize(&config.client, &user, verb, &config.node_name, subresource).await? {
                 return Ok(None);

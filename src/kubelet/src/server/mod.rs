@@ -15,10 +15,10 @@ mod summary;
 mod tls;
 mod traffic;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, pin::pin, sync::Arc, time::Duration};
 
 use axum::Router;
-use futures::future::Either;
+use futures::{TryFutureExt, future::Either};
 use hyper::{
     Request,
     body::Incoming,
@@ -29,7 +29,10 @@ use hyper_util::{
     server::conn::auto,
     service::TowerToHyperService,
 };
-use net_utils::accept;
+use net_utils::{
+    accept,
+    connections::{Connection, ConnectionLimiter, Trust},
+};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -52,10 +55,13 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn serve(listener: TcpListener, acceptor: TlsAcceptor, api: Arc<Api>) {
     let tunnel = api.context.config.tunnel.clone();
     let router = handlers::router(api);
+    let limiter = ConnectionLimiter::default();
     accept(listener, |stream, peer| {
+        let connection = limiter.admit(peer.ip());
         let (acceptor, router, tunnel) = (acceptor.clone(), router.clone(), tunnel.clone());
         tokio::spawn(async move {
-            if let Err(error) = connection(stream, acceptor, router, tunnel).await {
+            let served = pin!(serve_connection(stream, &connection, acceptor, router, tunnel));
+            if let Some(Err(error)) = connection.until_evicted(served).await {
                 tracing::debug!(%error, %peer, "kubelet API connection failed");
             }
         });
@@ -65,8 +71,9 @@ pub async fn serve(listener: TcpListener, acceptor: TlsAcceptor, api: Arc<Api>) 
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn connection(
+async fn serve_connection(
     stream: tokio::net::TcpStream,
+    connection: &Connection,
     acceptor: TlsAcceptor,
     router: Router,
     tunnel: TunnelHandler,
@@ -76,13 +83,25 @@ async fn connection(
 
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
     let caller = tls::caller(&stream);
-    let router = TowerToHyperService::new(router.layer(axum::Extension(caller.clone())));
+    if caller.is_trusted() || caller.node_name().is_some() {
+        connection.promote(Trust::Member);
+    } else if !caller.name.is_empty() {
+        connection.promote(Trust::User);
+    }
+
+    let router = router.layer(axum::Extension(caller.clone())).layer(axum::Extension(connection.clone()));
+    let (router, tracked) = (TowerToHyperService::new(router), connection.clone());
     let service = service_fn(move |request: Request<Incoming>| {
-        if !connect::is_tunnel_request(&request) {
-            return Either::Left(router.call(request));
-        }
-        let (tunnel, caller) = (tunnel.clone(), caller.clone());
-        Either::Right(async move { Ok::<_, Infallible>(connect::connect(&tunnel, &caller, request.map(drop)).await) })
+        let in_flight = tracked.start_request();
+        let response = if connect::is_tunnel_request(&request) {
+            let (tunnel, caller) = (tunnel.clone(), caller.clone());
+            Either::Right(
+                async move { Ok::<_, Infallible>(connect::connect(&tunnel, &caller, request.map(drop)).await) },
+            )
+        } else {
+            Either::Left(router.call(request))
+        };
+        response.map_ok(|response| in_flight.until_sent(response))
     });
 
     let mut server = auto::Builder::new(TokioExecutor::new());
@@ -95,5 +114,6 @@ async fn connection(
         .initial_connection_window_size(STREAMS_MAX * STREAM_BYTES)
         .keep_alive_interval(KEEP_ALIVE_TIMEOUT / 2)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT / 2);
-    server.serve_connection_with_upgrades(TokioIo::new(stream), service).await
+    let http = pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    connection.drive(http, |http| http.graceful_shutdown(), pending()).await
 }
