@@ -85,6 +85,16 @@ async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Re-creates the missing default objects of an API group.
+///
+/// # Errors
+/// Fails on a store error.
+pub async fn restore_group(core: &Core, group: &str) -> Result<(), StoreError> {
+    let mut objects = auth::bootstrap::objects();
+    objects.retain(|object| object["apiVersion"].as_str().is_some_and(|version| version.starts_with(group)));
+    create_missing(core, &objects).await
+}
+
 /// Returns once the `kubernetes` Service, Endpoints or EndpointSlice is missing, as after `kubectl delete services
 /// --all`.
 pub async fn wait_for_service_deletion(core: &Core) {

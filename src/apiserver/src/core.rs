@@ -17,10 +17,7 @@ use rustls::client::ResolvesClientCert;
 use storage::SharedStore;
 
 use crate::{
-    cacher::Cacher,
-    chain::{authorize::Authorizers, inflight::InFlight},
-    metrics::ServerMetrics,
-    resources::Table,
+    cacher::Cacher, chain::authorize::Authorizers, flow_control::FlowControl, metrics::ServerMetrics, resources::Table,
     subresources::KubeletClient,
 };
 
@@ -35,6 +32,8 @@ pub struct Config {
     pub datapath: Datapath,
     /// Inclusive NodePort range.
     pub node_ports: (u16, u16),
+    /// The concurrency limit that the priority levels divide among themselves.
+    pub seats: u32,
     /// Issuer (`iss`) of ServiceAccount tokens.
     pub issuer: String,
     /// TLS client configuration for kubelet connections. Without it, logs and streams are unavailable.
@@ -89,8 +88,8 @@ pub struct Core {
     pub policies: Arc<crate::policies::ExpressionCache>,
     /// Signs ServiceAccount tokens.
     pub tokens: Arc<auth::TokenSigner>,
-    /// Max-in-flight limiter.
-    pub inflight: InFlight,
+    /// API Priority and Fairness.
+    pub(crate) flow_control: Arc<FlowControl>,
     /// Client for the kubelet API.
     pub kubelets: KubeletClient,
     /// Handles the paths under `/coracle/`.

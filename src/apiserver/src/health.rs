@@ -1,9 +1,11 @@
-//! `/livez`, `/readyz` and `/healthz`, and their individual checks.
+//! `/livez`, `/readyz` and `/healthz`, their individual checks, and the metrics of those checks.
 
 use axum::body::Body;
+use component_base::metrics::Metrics;
 use http::{Response, StatusCode};
+use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 
-use crate::{core::Core, endpoints::Context, query::Query, respond};
+use crate::{core::Core, endpoints::Context, metrics::open_metrics, query::Query, respond};
 
 /// A named health check, which returns the reason on failure.
 type Check = (&'static str, fn(&Core) -> Result<(), &'static str>);
@@ -41,15 +43,50 @@ fn running(core: &Core) -> Result<(), &'static str> {
     if core.tasks.stopping().is_cancelled() { Err("process is shutting down") } else { Ok(()) }
 }
 
+/// The results of the health checks that clients have requested, for `/metrics/slis`.
+#[derive(Debug, Clone)]
+pub struct HealthMetrics {
+    registry: Metrics,
+    latest: Family<[(&'static str, &'static str); 2], Gauge>,
+    results: Family<[(&'static str, &'static str); 3], Counter>,
+}
+
+impl Default for HealthMetrics {
+    fn default() -> Self {
+        let metrics = Self { registry: Metrics::new(), latest: Family::default(), results: Family::default() };
+        metrics.registry.register("kubernetes", |registry| {
+            registry.register("healthcheck", "Whether the latest run of a check passed", metrics.latest.clone());
+            registry.register("healthchecks", "Results of a check", metrics.results.clone());
+        });
+        metrics
+    }
+}
+
+impl HealthMetrics {
+    /// Returns the response of `/metrics/slis`.
+    pub fn render(&self) -> Response<Body> {
+        open_metrics(&self.registry)
+    }
+
+    fn run(&self, core: &Core, kind: &str, &(name, probe): &Check) -> Result<(), &'static str> {
+        let result = probe(core);
+        let kind = ["livez", "readyz"].into_iter().find(|known| *known == kind).unwrap_or("healthz");
+        let status = if result.is_ok() { "success" } else { "error" };
+        self.latest.get_or_create(&[("name", name), ("type", kind)]).set(result.is_ok().into());
+        self.results.get_or_create(&[("name", name), ("status", status), ("type", kind)]).inc();
+        result
+    }
+}
+
 /// Runs all checks of `kind` (`livez`, `readyz` or `healthz`), or only `check`.
 pub fn handle(core: &Core, context: &Context, kind: &str, check: Option<&str>) -> Response<Body> {
     let checks = if kind == "readyz" { READY } else { LIVE };
     let query = Query::from_uri(&context.uri);
     if let Some(check) = check {
-        let Some((_, probe)) = checks.iter().find(|(name, _)| *name == check) else {
+        let Some(check) = checks.iter().find(|(name, _)| *name == check) else {
             return respond::text(StatusCode::NOT_FOUND, "404 page not found\n");
         };
-        return match probe(core) {
+        return match core.metrics.health.run(core, kind, check) {
             Ok(()) => respond::text(StatusCode::OK, "ok"),
             Err(msg) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {msg}\n")),
         };
@@ -58,12 +95,12 @@ pub fn handle(core: &Core, context: &Context, kind: &str, check: Option<&str>) -
     let excluded = query.all("exclude");
     let mut lines = String::new();
     let mut healthy = true;
-    for (name, probe) in checks {
+    for check @ (name, _) in checks {
         if excluded.contains(name) {
             lines.push_str(&format!("[+]{name} excluded: ok\n"));
             continue;
         }
-        match probe(core) {
+        match core.metrics.health.run(core, kind, check) {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
             Err(_) => {
                 healthy = false;

@@ -12,6 +12,7 @@ use auth::UserInfo;
 use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, header};
+use tokio::time::Instant;
 use tower::{BoxError, Service};
 
 use crate::{chain, core::Core};
@@ -58,7 +59,12 @@ where
         request.extensions_mut().insert(self.user.clone());
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| self.agent.clone());
         let core = self.core.clone();
-        Box::pin(async move { Ok(chain::handle(core, request).await) })
+        Box::pin(async move {
+            let (method, started) = (request.method().clone(), Instant::now());
+            let response = chain::handle(core.clone(), request).await;
+            core.metrics.clients.record(method.as_str(), Some(response.status().as_u16()), started.elapsed());
+            Ok(response)
+        })
     }
 }
 

@@ -4,7 +4,7 @@
 //! serve (TLS) ─┐                ┌─ paths: discovery, OpenAPI, health, version, metrics
 //!              ├─► chain ─► endpoints ─► registry ─► store (one transaction)
 //! inprocess ───┘        │       └─ cacher (lists, gets, watches: bytes)  ◄── one watch of the store
-//!                       └─ authentication, in-flight limits, authorization
+//!                       └─ authentication, flow control, authorization
 //! ```
 //!
 //! One table ([`resources::Table`]) drives storage, list, watch and discovery for every resource. Kind-specific logic
@@ -16,6 +16,7 @@ mod bootstrap;
 pub mod cacher;
 pub mod chain;
 mod conditions;
+mod connection_trust;
 pub mod convert;
 pub mod core;
 pub mod custom;
@@ -25,7 +26,7 @@ pub mod encoding;
 pub mod endpoints;
 mod event_ttl;
 pub mod fail;
-mod flow_schemas;
+mod flow_control;
 mod health;
 pub mod indexed;
 pub mod inprocess;

@@ -1,6 +1,6 @@
 //! HTTPS serving: HTTP/1.1 and HTTP/2, with optional client certificates.
 
-use std::{io, pin::Pin, sync::Arc, time::Duration};
+use std::{io, pin::pin, sync::Arc};
 
 use axum::{Router, body::Body};
 use http::Request;
@@ -10,22 +10,27 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use net_utils::tls::{self, ClientAuth, ServingError};
+use net_utils::{
+    connections::Connection,
+    tls::{self, ClientAuth, ServingError},
+};
 use rustls::{ServerConfig, server::ResolvesServerCert};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
-use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::{
     chain::{self, PeerCertificate},
+    connection_trust,
     core::Core,
 };
 
-/// Time that in-flight requests get to finish on shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent streams per HTTP/2 connection.
 const STREAMS_MAX: u32 = 1000;
+/// The HTTP/2 window of a connection. The unread bodies of queued requests must not block those of running requests.
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// The response data that is buffered per HTTP/2 stream for a client that does not read.
+const SEND_BUFFER_BYTES: usize = 128 << 10;
 /// ALPN protocols, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
@@ -59,23 +64,37 @@ impl Mount {
     }
 }
 
-/// Serves one connection until it closes or the server shuts down.
-pub(crate) async fn connection(core: Arc<Core>, mount: Option<Mount>, stream: TlsStream<TcpStream>) -> io::Result<()> {
-    let stopping = core.tasks.stopping();
+/// Serves one connection until it closes, times out, or the server shuts down.
+pub(crate) async fn connection(
+    core: Arc<Core>,
+    mount: Option<Mount>,
+    stream: TlsStream<TcpStream>,
+    connection: Connection,
+) -> io::Result<()> {
+    let stopping = core.tasks.stopping().cancelled_owned();
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let certificate = certificate.map(|certificate| PeerCertificate(Arc::from(certificate.as_ref())));
+    if let Some(certificate) = &certificate {
+        connection_trust::record_certificate(&core, &connection, &certificate.0);
+    }
+
+    let tracked = connection.clone();
     let service = service_fn(move |request: Request<Incoming>| {
-        let core = core.clone();
+        let (core, in_flight) = (core.clone(), tracked.start_request());
         let mut request = request.map(Body::new);
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
+        if tracked.is_anonymous() {
+            request.extensions_mut().insert(tracked.clone());
+        }
         let mounted = mount.as_ref().filter(|mount| mount.contains(request.uri().path())).cloned();
         async move {
-            match mounted {
+            let response = match mounted {
                 Some(mount) => mount.router.oneshot(request).await,
                 None => Ok(chain::handle(core, request).await),
-            }
+            };
+            response.map(|response| in_flight.until_sent(response))
         }
     });
 
@@ -84,32 +103,20 @@ pub(crate) async fn connection(core: Arc<Core>, mount: Option<Mount>, stream: Tl
 
     // Choose by ALPN rather than by sniffing the preface, so that a client that has sent nothing yet also gets a
     // graceful shutdown.
-    if is_http2 {
+    let result = if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder.max_concurrent_streams(STREAMS_MAX);
-        serve(builder.serve_connection(stream, service), http2::Connection::graceful_shutdown, stopping).await
+        builder
+            .max_concurrent_streams(STREAMS_MAX)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_send_buf_size(SEND_BUFFER_BYTES);
+        let http = pin!(builder.serve_connection(stream, service));
+        connection.drive(http, http2::Connection::graceful_shutdown, stopping).await
     } else {
         let mut builder = http1::Builder::new();
         // Match Go's capitalization, since some clients compare header names case-sensitively.
         builder.title_case_headers(true);
-        let connection = builder.serve_connection(stream, service).with_upgrades();
-        serve(connection, http1::UpgradeableConnection::graceful_shutdown, stopping).await
-    }
-}
-
-/// Drives a connection to completion. On shutdown, drains it for at most `DRAIN_TIMEOUT`.
-async fn serve<C: Future<Output = hyper::Result<()>>>(
-    connection: C,
-    graceful_shutdown: impl Fn(Pin<&mut C>),
-    stopping: CancellationToken,
-) -> io::Result<()> {
-    tokio::pin!(connection);
-    let result = tokio::select! {
-        result = connection.as_mut() => result,
-        () = stopping.cancelled() => {
-            graceful_shutdown(connection.as_mut());
-            tokio::time::timeout(DRAIN_TIMEOUT, connection).await.unwrap_or(Ok(()))
-        }
+        let http = pin!(builder.serve_connection(stream, service).with_upgrades());
+        connection.drive(http, http1::UpgradeableConnection::graceful_shutdown, stopping).await
     };
     result.map_err(io::Error::other)
 }

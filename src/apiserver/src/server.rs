@@ -14,6 +14,7 @@ use axum::{Router, body::Body};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, request};
+use net_utils::connections::Connection;
 use storage::{SharedStore, StoreError};
 use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::server::TlsStream;
@@ -21,9 +22,10 @@ use tokio_rustls::server::TlsStream;
 use crate::{
     aggregator, bootstrap,
     cacher::{CacheReader, Cacher},
-    chain::{self, RequestInfo, authorize::Authorizers, inflight::InFlight},
+    chain::{self, RequestInfo, authorize::Authorizers},
     core::{Config, Core},
-    custom, event_ttl, flow_schemas,
+    custom, event_ttl,
+    flow_control::{self, FlowControl},
     inprocess::InProcess,
     metrics::ServerMetrics,
     resource_metrics,
@@ -101,7 +103,7 @@ impl ApiServer {
             admission: Arc::new(admission::Chain::new(reader, entropy.clone(), authorizers.clone())),
             authorizers,
             kubelets: KubeletClient::new(config.kubelet_tls.clone(), config.has_kubelet_relays.then(|| cacher.clone())),
-            inflight: InFlight::default(),
+            flow_control: FlowControl::new(config.seats, &metrics),
             metrics: ServerMetrics::new(metrics),
             extra_routes,
             policies: Arc::default(),
@@ -122,13 +124,12 @@ impl ApiServer {
         core.tasks.spawn("custom resources", async move { custom::run(crds).await });
         let nodes = core.clone();
         core.tasks.spawn("resource metrics", async move { resource_metrics::enable_when_ready(nodes).await });
-        let schemas = core.clone();
-        core.tasks.spawn("flow schemas", async move { flow_schemas::run(schemas).await });
         let services = core.clone();
         core.tasks.spawn("aggregator", async move { aggregator::run(services).await });
 
         // Bootstrap is idempotent, so it is safe to retry whatever the outcome of an earlier attempt.
         retry_while_unavailable(|| bootstrap::bootstrap(&core)).await?;
+        flow_control::controller::start(&core);
 
         // Its RBAC role is one of the bootstrap objects.
         core.tasks.spawn("policy type checking", crate::policies::type_checking::run(core.clone()));
@@ -207,18 +208,26 @@ impl ApiServer {
         InProcess::new(self.core.clone(), identity)
     }
 
-    /// Exempts the node `name`, whose agent runs in this process, from the in-flight limits. Only the first call has an
-    /// effect.
+    /// Exempts the node `name`, whose agent runs in this process, from flow control. Only the first call has an effect.
     pub fn set_local_node(&self, name: &str) {
-        self.core.inflight.set_local_node(name);
+        self.core.flow_control.set_local_node(name);
     }
 
     /// Serves a connection accepted with [`serve::server_config`], until it closes or the server shuts down.
     ///
     /// # Errors
     /// Fails on a connection or HTTP protocol error.
-    pub fn serve_connection(&self, stream: TlsStream<TcpStream>) -> BoxFuture<'static, io::Result<()>> {
-        serve::connection(self.core.clone(), self.mount.clone(), stream).boxed()
+    pub fn serve_connection(
+        &self,
+        stream: TlsStream<TcpStream>,
+        connection: Connection,
+    ) -> BoxFuture<'static, io::Result<()>> {
+        serve::connection(self.core.clone(), self.mount.clone(), stream, connection).boxed()
+    }
+
+    /// Returns the registry that `/metrics` renders.
+    pub fn metrics(&self) -> &Metrics {
+        &self.core.metrics.registry
     }
 
     /// Returns the watch cache, for in-process readers.

@@ -83,6 +83,7 @@ impl Cluster {
             service_cidrs,
             datapath: if service_cidrs.ipv4.addr().is_loopback() { Datapath::Userspace } else { Datapath::Kernel },
             node_ports: (30000, 30003),
+            seats: 600,
             issuer: issuer.into(),
             kubelet_tls: None,
             has_kubelet_relays: false,

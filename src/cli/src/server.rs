@@ -59,6 +59,13 @@ pub struct ServerOptions {
     /// objects are deleted
     #[arg(long, env = "CORACLE_STORE_QUOTA", default_value_t = 2 << 30, value_name = "BYTES")]
     pub store_quota: u64,
+    /// Concurrency limit of the API server, in seats. It is added to --max-mutating-requests-inflight, and the priority levels
+    /// divide the sum
+    #[arg(long, env = "CORACLE_MAX_REQUESTS_INFLIGHT", default_value_t = 400, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub max_requests_inflight: u32,
+    /// Seats that are added to --max-requests-inflight
+    #[arg(long, env = "CORACLE_MAX_MUTATING_REQUESTS_INFLIGHT", default_value_t = 200, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(0..=100_000))]
+    pub max_mutating_requests_inflight: u32,
     #[command(flatten)]
     pub keyvalue: KeyValueOptions,
     /// Size limit of the cluster registry in bytes; 0 is unlimited. Above it, pushes are rejected until images are deleted
@@ -97,6 +104,7 @@ impl ServerOptions {
             advertise,
             etcd_listen: self.etcd_listen,
             store_quota: self.store_quota,
+            api_seats: self.max_requests_inflight + self.max_mutating_requests_inflight,
             keyvalue: self.keyvalue.limits(),
             registry_quota: self.registry_quota,
             join,

@@ -92,6 +92,8 @@ pub struct Config {
     pub etcd_listen: Option<SocketAddr>,
     /// The store's size limit in bytes, including history and before compression. 0 means unlimited.
     pub store_quota: u64,
+    /// The API server's concurrency limit, which the priority levels divide among themselves.
+    pub api_seats: u32,
     /// The quotas and rate limits of the key-value service.
     pub keyvalue: KeyValueLimits,
     /// The size limit of the cluster registry's blobs on this server, in bytes. 0 means unlimited.
@@ -270,7 +272,7 @@ impl Server {
         credentials::issue(&self.ca, &servers, name, self.config.clock.now())
     }
 
-    /// Exempts the node `name`, whose agent runs in this process, from the API server's in-flight limits.
+    /// Exempts the node `name`, whose agent runs in this process, from the API server's flow control.
     pub fn set_local_node(&self, name: &str) {
         self.api.set_local_node(name);
     }

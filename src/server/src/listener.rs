@@ -1,10 +1,13 @@
 //! The server's main port. API clients and Raft peers share it and are distinguished by ALPN.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use apiserver::ApiServer;
 use component_base::Tasks;
-use net_utils::accept;
+use net_utils::{
+    accept,
+    connections::{Connection, ConnectionLimiter, Trust},
+};
 use raft::RaftStore;
 use registry::Registry;
 use rustls::{ServerConfig, server::Acceptor};
@@ -46,6 +49,7 @@ pub struct Dispatcher {
     pub peer_tls: Arc<ServerConfig>,
     /// The API server, once it is ready. Peers must be able to connect before then.
     pub api: watch::Receiver<Option<ApiServer>>,
+    pub connections: ConnectionLimiter,
     pub tasks: Tasks,
 }
 
@@ -54,10 +58,11 @@ impl Dispatcher {
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
         let stopping = self.tasks.stopping();
 
-        let on_connection = |stream, from| {
-            let handler = self.clone();
+        let on_connection = |stream, from: SocketAddr| {
+            let (handler, connection) = (self.clone(), self.connections.admit(from.ip()));
             self.tasks.spawn_graceful("connection", async move {
-                if let Err(error) = handler.serve_connection(stream).await {
+                let served = pin!(handler.serve_connection(stream, &connection));
+                if let Some(Err(error)) = connection.until_evicted(served).await {
                     tracing::debug!(%from, %error, "connection failed");
                 }
             });
@@ -74,7 +79,7 @@ impl Dispatcher {
         config.ok_or_else(|| io::Error::other("the server failed to start"))
     }
 
-    async fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
+    async fn serve_connection(&self, stream: TcpStream, connection: &Connection) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let stopping = self.tasks.stopping();
 
@@ -100,13 +105,14 @@ impl Dispatcher {
             };
             // `wait_for` guarantees `Some`.
             let Some(api) = ready else { return Ok(()) };
-            return api.serve_connection(stream).await;
+            return api.serve_connection(stream, connection.clone()).await;
         }
 
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let Some(from) = certificate.and_then(|certificate| peers::member_id(certificate)) else {
             return Err(io::Error::other("peer certificate contains no member ID"));
         };
+        connection.promote(Trust::Member);
 
         if stream.get_ref().1.alpn_protocol() == Some(REGISTRY_ALPN) {
             let served = self.registry.serve_peer(Box::new(stream), from);

@@ -290,6 +290,7 @@ impl Startup {
             api_tls,
             peer_tls: self.pki.peers.server.clone(),
             api,
+            connections: Default::default(),
             tasks: self.tasks.clone(),
         });
         self.tasks.spawn_graceful("listener", dispatcher.clone().run(listener));
@@ -403,6 +404,7 @@ impl Startup {
                 service_cidrs: network.cluster.services,
                 datapath: network.cluster.datapath(),
                 node_ports: NODE_PORTS,
+                seats: config.api_seats,
                 issuer: ISSUER.to_owned(),
                 kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
                 has_kubelet_relays: network.cluster.backend == Backend::Tls,

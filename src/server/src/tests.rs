@@ -31,6 +31,7 @@ fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>) -> Config 
         advertise: advertise.map(str::to_owned),
         etcd_listen: None,
         store_quota: 0,
+        api_seats: 600,
         keyvalue: KeyValueLimits::default(),
         registry_quota: 0,
         join: None,

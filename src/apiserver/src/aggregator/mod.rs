@@ -147,6 +147,9 @@ async fn check_all(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
         core.tables.rcu(|table| Table::with(table.cloned_custom(), services.clone(), table.serves_metrics()));
     }
 
+    let availability = entries.iter().zip(&conditions).map(|(entry, condition)| (entry.name(), condition.0 == "True"));
+    core.metrics.record_api_services(availability);
+
     // Set conditions after the table: a client that waits for `Available` may send a request immediately.
     for (entry, condition) in entries.iter().zip(conditions) {
         update_condition(core, (GROUP, RESOURCE), entry, "Available", condition).await;

@@ -1,15 +1,14 @@
 //! The handler chain: the filters that every request passes, in kube-apiserver's order, before it reaches an endpoint.
 //!
 //! ```text
-//! panic guard ► request info ► timeout ► authentication ► impersonation ► in-flight limit ► authorization ► endpoint
+//! panic guard ► request info ► timeout ► authentication ► impersonation ► flow control ► authorization ► endpoint
 //! ```
 //!
-//! In-process clients pass their identity as a request extension. They skip authentication and the in-flight limits;
+//! In-process clients pass their identity as a request extension. They skip authentication and flow control;
 //! authorization and metrics apply as usual.
 
 pub mod authorize;
 pub mod impersonate;
-pub mod inflight;
 pub mod node_graph;
 pub mod request_info;
 
@@ -20,13 +19,17 @@ use auth::{Attributes, AuthError, UserInfo};
 use axum::body::Body;
 use futures::FutureExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header, request::Parts};
+use tokio::time::Instant;
 use tracing::{Instrument, Span, field};
 
 pub use self::request_info::RequestInfo;
 use crate::{
+    connection_trust,
     core::Core,
     endpoints::{self, Context, Warnings},
-    fail, pretty, respond,
+    fail,
+    metrics::{self, RequestLabels, Terminated},
+    pretty, respond,
 };
 
 /// Timeout for requests that are not long-running.
@@ -46,13 +49,13 @@ pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     let prefers_protobuf = endpoints::negotiate::prefers_protobuf(request.headers());
     let warnings = Warnings::default();
     let id = request_id(&core, request.headers());
-    let started = core.clock.now();
-    let observation = core.metrics.begin(&info);
+    let started = Instant::now();
+    let labels = RequestLabels::new(&info, request.uri(), request.headers());
     let span = request_span(&info);
-    let result = {
+    let (result, timing) = {
         // Pinned first, so that the combinators hold a pointer instead of moving the future.
         let handler = pin!(with_timeout(&core, info, request, warnings.clone(), &span));
-        AssertUnwindSafe(handler.instrument(span.clone())).catch_unwind().await
+        metrics::measure(AssertUnwindSafe(handler.instrument(span.clone())).catch_unwind()).await
     };
     let mut response = result.unwrap_or_else(|_| {
         let text = "This request caused apiserver to panic. Look in the logs for details.\n";
@@ -73,7 +76,7 @@ pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
 
     response.headers_mut().insert(AUDIT_ID, id);
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
-    core.metrics.end(observation, response.status(), core.clock.now().duration_since(started));
+    core.metrics.record_request(&core, labels, &response, started.elapsed(), &timing);
     response
 }
 
@@ -117,9 +120,13 @@ async fn with_timeout(
     }
     match tokio::time::timeout(TIMEOUT, handler).await {
         Ok(result) => into_response(result),
-        Err(_) => respond::status(&fail::timeout(
-            "request did not complete within the allotted timeout of 60s; the work it began may still complete",
-        )),
+        Err(_) => {
+            let message =
+                "request did not complete within the allotted timeout of 60s; the work it began may still complete";
+            let mut response = respond::status(&fail::timeout(message));
+            response.extensions_mut().insert(Terminated);
+            response
+        }
     }
 }
 
@@ -140,19 +147,27 @@ async fn filter_and_route(
     let request = Request::from_parts(head, body);
     span.record("user", user.name.as_str());
 
-    let read = info.is_read();
-    let permit = if is_in_process || info.is_long_running(request.uri()) {
-        None
-    } else {
-        let Some(permit) = core.inflight.try_acquire(read, &user) else {
-            let mut response =
-                respond::text(StatusCode::TOO_MANY_REQUESTS, "Too many requests, please try again later.\n");
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-            return Ok(response);
-        };
-        Some(permit)
+    let admitted =
+        if is_in_process { Ok(None) } else { core.flow_control.admit(&core.cacher, &info, request.uri(), &user).await };
+    let permit = match admitted {
+        Ok(permit) => permit,
+        Err(rejection) => return Ok(*rejection),
     };
 
+    let result = authorize_and_route(core, info, user, request, warnings).await;
+    match permit {
+        Some(permit) => Ok(permit.finish(into_response(result))),
+        None => result,
+    }
+}
+
+async fn authorize_and_route(
+    core: &Arc<Core>,
+    info: RequestInfo,
+    user: UserInfo,
+    request: Request<Body>,
+    warnings: Warnings,
+) -> Result<Response<Body>, Box<Status>> {
     if info.is_resource {
         // If the local replica of the store is not serving, the watch cache may be just as wrong.
         core.store.check_serving().map_err(|error| fail::store(&error))?;
@@ -161,9 +176,7 @@ async fn filter_and_route(
     check_permission(core, &attributes(&info, &user)).await?;
 
     let context = Context { info, user, uri: request.uri().clone(), headers: request.headers().clone(), warnings };
-    let result = endpoints::route(core, context, request).await;
-    drop(permit);
-    result
+    endpoints::route(core, context, request).await
 }
 
 /// Authenticates a request, removes its credentials, and applies impersonation.
@@ -178,6 +191,8 @@ pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Part
             }
         },
     };
+
+    connection_trust::record_user(&mut request.extensions, &user);
 
     // Credentials are not needed past this point and must not leak into proxied requests.
     strip_token(&mut request.headers);

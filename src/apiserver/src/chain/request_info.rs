@@ -91,7 +91,7 @@ impl RequestInfo {
         info
     }
 
-    /// Returns whether the request is exempt from the timeout and the in-flight limits.
+    /// Returns whether the request is exempt from the timeout, and occupies no seats once its response has started.
     pub fn is_long_running(&self, uri: &Uri) -> bool {
         self.verb == "watch"
             || matches!(self.subresource.as_str(), "exec" | "attach" | "portforward" | "proxy")

@@ -48,12 +48,8 @@ pub fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
             let check = rest.join("/");
             Ok(health::handle(core, context, parts[0], Some(check.as_str()).filter(|check| !check.is_empty())))
         }
-        ["metrics"] => {
-            let mut response = Response::new(Body::from(core.metrics.render(core)));
-            let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-            response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-            Ok(response)
-        }
+        ["metrics"] => Ok(core.metrics.render(core)),
+        ["metrics", "slis"] => Ok(core.metrics.health.render()),
         [".well-known", "openid-configuration"] => {
             let issuer = &core.config.issuer;
             let body = json!({
@@ -125,6 +121,7 @@ fn root_paths(core: &Core) -> Vec<String> {
         "/healthz",
         "/livez",
         "/metrics",
+        "/metrics/slis",
         "/openapi/v2",
         "/openapi/v3",
         "/openid/v1/jwks",

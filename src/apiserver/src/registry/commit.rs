@@ -2,6 +2,9 @@
 
 use bytes::Bytes;
 use storage::{Compare, CompareOp, KeyRange, Op, SharedStore, StoreError, Txn};
+use tokio::time::Instant;
+
+use crate::metrics;
 
 /// A conditional write: preconditions, and the operations to apply if they all hold.
 #[derive(Debug, Default)]
@@ -61,7 +64,11 @@ impl Mutation {
     /// # Errors
     /// Fails on a store error. A failed precondition is not an error.
     pub async fn commit(self, store: &SharedStore) -> Result<Outcome, StoreError> {
-        let response = store.txn(Txn { compare: self.compare, success: self.ops, failure: Vec::new() }).await?;
+        let started = Instant::now();
+        let response = store.txn(Txn { compare: self.compare, success: self.ops, failure: Vec::new() }).await;
+        metrics::record_transaction(started.elapsed());
+
+        let response = response?;
         Ok(if response.succeeded { Outcome::Done(response.revision) } else { Outcome::Conflict })
     }
 }

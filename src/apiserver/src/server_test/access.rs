@@ -87,11 +87,11 @@ async fn node_gets_secrets_and_tokens_only_for_its_own_pods() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_process_requests_take_no_in_flight_slots() {
+async fn in_process_requests_take_no_seats() {
     let cluster = Cluster::start().await;
     let kubelet = node("a");
     // Each of these requests stays in flight, waiting for its body.
-    let stalled = (0..=crate::chain::inflight::WRITES_MAX).map(|_| {
+    let stalled = (0..1000).map(|_| {
         let body = Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>());
         Box::pin(cluster.send(&kubelet, Request::post("/api/v1/namespaces/default/events").body(body).unwrap()))
     });
@@ -102,6 +102,9 @@ async fn in_process_requests_take_no_in_flight_slots() {
 
     let anonymous = Request::post(CONFIG_MAPS).body(Body::empty()).unwrap();
     assert_eq!(cluster.server.router().oneshot(anonymous).await.unwrap().status(), StatusCode::FORBIDDEN);
+    assert!(
+        cluster.server.metrics().render().contains("apiserver_current_inflight_requests{request_kind=\"mutating\"} 0")
+    );
     drop(stalled);
     cluster.stop().await;
 }

@@ -17,6 +17,7 @@ use tokio_rustls::TlsConnector;
 use crate::{
     core::Core,
     endpoints::body::LIMIT,
+    metrics::ExcludedTime,
     subresources::{Backend, backend, dial},
 };
 
@@ -76,6 +77,7 @@ pub fn roots(config: &Value) -> Result<Arc<TrustBundle>, String> {
 /// # Errors
 /// Returns connection, TLS, HTTP and JSON errors, formatted like Go's HTTP client.
 pub async fn call(core: &Core, config: &Value, seconds: u64, review: &Value) -> Result<Value, String> {
+    let _excluded = ExcludedTime::start();
     let endpoint = resolve(core, config, seconds)?;
     let failed = |msg: String| format!("Post \"{}?timeout={seconds}s\": {msg}", endpoint.url);
     let result = tokio::time::timeout(Duration::from_secs(seconds), post(core, &endpoint, config, seconds, review));
