@@ -34,6 +34,7 @@ mod network;
 mod node_join;
 mod node_limits;
 mod offline_cache;
+mod overload;
 mod plaintext;
 mod pod_files;
 mod pod_network;

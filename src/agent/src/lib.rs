@@ -201,10 +201,21 @@ impl Agent {
 
         let dns = network::cluster_dns::start(&network, &config, tasks)?;
 
-        let load_balancer = config.load_balancer.then(|| offer.subscribe());
-        network::services::start(&network, dns, offer, handoff_socket, network::tunnel::proxy_mesh(&tunnel), tasks);
-
         let metrics = Metrics::new();
+        metrics.register_process(apimachinery::VERSION);
+        config.identity.client_metrics().register(&metrics);
+
+        let load_balancer = config.load_balancer.then(|| offer.subscribe());
+        network::services::start(
+            &network,
+            dns,
+            offer,
+            handoff_socket,
+            network::tunnel::proxy_mesh(&tunnel),
+            &metrics,
+            tasks,
+        );
+
         let ingress = config.ingress.map(|ports| {
             let services = cache.as_ref().map_or(api, OfflineCache::read_only_client);
             network::ingress::start(&network, ports, services, &tunnel, &metrics, tasks)

@@ -73,6 +73,8 @@ pub struct Config {
     pub clock: SharedClock,
     /// Source of randomness.
     pub entropy: SharedEntropy,
+    /// Receives the metrics of the work queues.
+    pub metrics: framework::WorkqueueMetrics,
     /// PEM certificate of the API server's CA, published in each namespace as `kube-root-ca.crt`.
     pub root_ca: String,
     /// The cluster CIDR from which node Pod CIDRs are allocated. `None` disables the node IPAM controller.

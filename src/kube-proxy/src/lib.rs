@@ -17,6 +17,7 @@ mod host_ports;
 mod kernel;
 mod listeners;
 mod mesh;
+mod metrics;
 mod model;
 mod nodes;
 mod proxy;
@@ -28,7 +29,7 @@ use std::{future::ready, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use apimachinery::load_balancer::Offer;
 use cluster_network::{ClusterNetwork, Datapath, Problems};
-use component_base::Tasks;
+use component_base::{Tasks, metrics::Metrics};
 use futures::{
     StreamExt,
     stream::{self, BoxStream},
@@ -73,6 +74,8 @@ pub struct Config {
     pub hold_timeout: Duration,
     /// Receives the activation of Services, demand for them, and the source of their connection counts.
     pub traffic: service_traffic::Registry,
+    /// The registry for the proxy's metrics.
+    pub metrics: Metrics,
 }
 
 /// Runs the proxy until `tasks` stops. Its nftables table, `coracle-proxy`, stays in place afterwards.

@@ -9,7 +9,10 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 use kube::runtime::watcher::Event;
-use tokio::{sync::mpsc, time::MissedTickBehavior};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, MissedTickBehavior},
+};
 
 use crate::{
     Config,
@@ -18,6 +21,7 @@ use crate::{
     host_ports::HostPorts,
     kernel::KernelBackend,
     listeners::Listeners,
+    metrics::ProxyMetrics,
     model::{LocalNode, Model},
     nodes::Nodes,
     relay::Relay,
@@ -44,6 +48,7 @@ pub struct Proxy {
     queries: mpsc::Receiver<FrontendQuery>,
     /// `None` in the userspace datapath.
     kernel: Option<KernelBackend>,
+    metrics: ProxyMetrics,
 }
 
 impl Proxy {
@@ -62,6 +67,7 @@ impl Proxy {
             activations: Activations::new(config.traffic.clone()),
             queries,
             kernel: (datapath == Datapath::Kernel).then(|| KernelBackend::new(config, relay)),
+            metrics: ProxyMetrics::new(&config.metrics),
         }
     }
 
@@ -91,6 +97,7 @@ impl Proxy {
     }
 
     pub fn apply(&mut self, event: WatchEvent) {
+        self.metrics.count(&event);
         match event {
             WatchEvent::Service(event) => self.model.apply_service(event),
             WatchEvent::Slice(event) => self.model.apply_slice(event),
@@ -103,6 +110,7 @@ impl Proxy {
 
     /// Puts the events so far into effect.
     pub async fn sync(&mut self) {
+        let started = Instant::now();
         let Some(mut changes) = self.model.take_changes() else { return };
         self.activations.stage(mem::take(&mut changes.activations));
         for (key, frontend) in &changes.frontends {
@@ -119,6 +127,7 @@ impl Proxy {
 
         let shares_host = self.kernel.is_none() && self.nodes.may_share_host();
         self.host_ports.report(&self.listeners, &self.model, shares_host);
+        self.metrics.syncs.observe(started.elapsed().as_secs_f64());
     }
 
     fn respond(&self, (service, reply): FrontendQuery) {

@@ -11,6 +11,7 @@ pub mod cache;
 pub mod framework;
 mod informers;
 pub mod label_groups;
+mod metrics;
 pub mod plugins;
 pub mod pod;
 mod preemption;
@@ -31,6 +32,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{ResourceExt, runtime::watcher::Event};
 use tokio::sync::mpsc;
 
+pub use crate::metrics::SchedulerMetrics;
 use crate::{
     binding::{BindFailure, Binder, UnschedulableStatus},
     cache::Cache,
@@ -58,6 +60,8 @@ pub struct Config {
     pub client: kube::Client,
     /// The wall clock, for the timestamps of events.
     pub clock: SharedClock,
+    /// Receives the scheduler's metrics.
+    pub metrics: SchedulerMetrics,
 }
 
 /// Runs the scheduler until `tasks` stops.
@@ -65,7 +69,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     let (broadcaster, event_writer) = Broadcaster::new(config.clock);
     let recorder = broadcaster.recorder(config.client.clone(), Source { component: SCHEDULER_NAME, host: None });
     tasks.spawn("scheduler-events", event_writer);
-    tasks.spawn("scheduler", Scheduler::new(config.client, recorder).run());
+    tasks.spawn("scheduler", Scheduler::new(config.client, recorder, config.metrics).run());
 }
 
 /// An assumed Pod that is waiting for its PVCs to be bound.
@@ -92,10 +96,17 @@ struct Scheduler {
     waiting: HashMap<String, WaitingPod>,
     /// Pods kept out of the queue until their ResourceClaims exist, by UID.
     gated: HashMap<String, Arc<PodInfo>>,
+    metrics: SchedulerMetrics,
+}
+
+impl Drop for Scheduler {
+    fn drop(&mut self) {
+        self.metrics.set_pending([0; 3]);
+    }
 }
 
 impl Scheduler {
-    fn new(client: kube::Client, recorder: Recorder) -> Self {
+    fn new(client: kube::Client, recorder: Recorder, metrics: SchedulerMetrics) -> Self {
         let (sender, failures) = mpsc::unbounded_channel();
         Self {
             binder: Binder::new(client.clone(), recorder, sender),
@@ -109,6 +120,7 @@ impl Scheduler {
             known_pods: HashSet::new(),
             waiting: HashMap::new(),
             gated: HashMap::new(),
+            metrics,
         }
     }
 
@@ -130,7 +142,9 @@ impl Scheduler {
                 continue;
             }
 
-            if let Some(pod) = self.queue.pop(Instant::now()) {
+            let next = self.queue.pop(Instant::now());
+            self.metrics.set_pending(self.queue.lengths());
+            if let Some(pod) = next {
                 self.schedule(&pod);
                 if self.round.is_multiple_of(CYCLES_PER_YIELD) {
                     tokio::task::yield_now().await;
@@ -156,7 +170,11 @@ impl Scheduler {
 
     fn schedule(&mut self, pod: &Arc<PodInfo>) {
         self.round = self.round.wrapping_add(1);
-        match framework::decide(pod, &self.cache, self.round) {
+        let started = Instant::now();
+        let decision = framework::decide(pod, &self.cache, self.round);
+        self.metrics.record_decision(&decision, started.elapsed());
+
+        match decision {
             Decision::Node { node, volumes, devices } => {
                 self.cache.add_pod(&node, pod.clone());
                 self.cache.devices.assume(&pod.uid, &devices);
@@ -214,6 +232,7 @@ impl Scheduler {
 
     /// Reverts an assumed Pod's reservations and requeues it with backoff.
     fn unreserve(&mut self, uid: &str, now: Instant) {
+        self.metrics.record_binding(self.queue.in_flight(uid), false);
         self.waiting.remove(uid);
         self.cache.volumes.forget(uid);
         self.cache.devices.forget(uid);
@@ -335,6 +354,7 @@ impl Scheduler {
 
         match pod.node_name() {
             Some(node) => {
+                self.metrics.record_binding(self.queue.in_flight(&pod.uid), true);
                 self.queue.remove(&pod.uid);
                 self.waiting.remove(&pod.uid);
                 self.cache.volumes.forget(&pod.uid);

@@ -35,6 +35,19 @@ struct QueuedPod {
     attempts: u32,
     backoff_expiry: Instant,
     sequence: u64,
+    queued: Instant,
+    attempted: Instant,
+}
+
+/// A scheduling attempt.
+#[derive(Debug, Clone, Copy)]
+pub struct Attempt {
+    /// Counts from 1.
+    pub number: u32,
+    /// When the Pod entered the queue.
+    pub queued: Instant,
+    /// When this attempt started.
+    pub started: Instant,
 }
 
 impl QueuedPod {
@@ -98,7 +111,15 @@ impl Queue {
                 let sequence = self.next_sequence;
                 self.pods.insert(
                     uid.clone(),
-                    QueuedPod { pod, state: State::Active, attempts: 0, backoff_expiry: now, sequence },
+                    QueuedPod {
+                        pod,
+                        state: State::Active,
+                        attempts: 0,
+                        backoff_expiry: now,
+                        sequence,
+                        queued: now,
+                        attempted: now,
+                    },
                 );
                 self.activate(&uid);
             }
@@ -121,6 +142,7 @@ impl Queue {
                 // Keep the entry during the attempt, so that an update is not mistaken for a new Pod.
                 queued.state = State::InFlight;
                 queued.attempts += 1;
+                queued.attempted = now;
                 return Some(queued.pod.clone());
             }
         }
@@ -160,6 +182,17 @@ impl Queue {
         let requeued = self.topology_dependent.drain().filter_map(|uid| self.pods.get_mut(&uid)?.move_to_backoff());
         self.backing_off.extend(requeued);
         self.flush_backoff(now);
+    }
+
+    /// Returns the attempt of a Pod that is being scheduled or bound.
+    pub fn in_flight(&self, uid: &str) -> Option<Attempt> {
+        let queued = self.pods.get(uid).filter(|queued| queued.state == State::InFlight)?;
+        Some(Attempt { number: queued.attempts, queued: queued.queued, started: queued.attempted })
+    }
+
+    /// Returns the numbers of active, backing off and unschedulable Pods. The first two include stale entries.
+    pub fn lengths(&self) -> [usize; 3] {
+        [self.active.len(), self.backing_off.len(), self.unschedulable.len()]
     }
 
     /// Returns when the next backoff expires.

@@ -13,8 +13,12 @@ use apiserver::ApiServer;
 use auth::{ClusterCa, UserInfo};
 use cluster_network::Datapath;
 use component_base::{SharedClock, Tasks};
-use controller_manager::{CertificateSigner, PodRange, SignError, framework::Clients};
+use controller_manager::{
+    CertificateSigner, PodRange, SignError,
+    framework::{Clients, WorkqueueMetrics},
+};
 use raft::{Member, RaftStore};
+use scheduler::SchedulerMetrics;
 use tokio::{net::lookup_host, sync::watch};
 
 use crate::{
@@ -38,6 +42,7 @@ pub async fn run(
 ) {
     let stopping = tasks.stopping();
     let mut leadership = store.leadership();
+    let mut metrics = None;
     loop {
         let term = tokio::select! {
             term = leadership.wait_for(Option::is_some) => term.ok().and_then(|term| *term),
@@ -52,7 +57,10 @@ pub async fn run(
         term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone(), node_address));
         term_tasks.spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone()));
         term_tasks.spawn("dns-service", create_dns_service(fenced.clone(), network.dns_ip()));
-        start_controllers(&fenced, &config, &network, &ca, &term_tasks).await;
+
+        let register = || (WorkqueueMetrics::new(fenced.metrics()), SchedulerMetrics::new(fenced.metrics()));
+        let metrics = metrics.get_or_insert_with(register).clone();
+        start_controllers(&fenced, &config, &network, &ca, metrics, &term_tasks).await;
         tokio::select! {
             // An error means that the store is closed.
             _ = leadership.wait_for(|now| *now != Some(term)) => tracing::info!(term, "no longer the leader"),
@@ -144,7 +152,14 @@ async fn create_dns_service(api: ApiServer, dns_ip: IpAddr) {
 }
 
 /// Starts the controllers and the scheduler as in-process clients of the API server.
-async fn start_controllers(api: &ApiServer, config: &Config, network: &Network, ca: &Arc<ClusterCa>, tasks: &Tasks) {
+async fn start_controllers(
+    api: &ApiServer,
+    config: &Config,
+    network: &Network,
+    ca: &Arc<ClusterCa>,
+    (workqueues, scheduling): (WorkqueueMetrics, SchedulerMetrics),
+    tasks: &Tasks,
+) {
     let server = api.clone();
     let as_user = move |name: String, groups: Vec<String>| {
         kube::Client::new(server.client_for(UserInfo { name, groups, ..UserInfo::default() }), "default")
@@ -161,6 +176,7 @@ async fn start_controllers(api: &ApiServer, config: &Config, network: &Network, 
         clients: Clients::new(move |identity| as_user(identity.name, identity.groups)),
         clock: config.clock.clone(),
         entropy: config.entropy.clone(),
+        metrics: workqueues,
         root_ca: ca.certificate_pem().to_owned(),
         pod_range: Some(PodRange {
             cidrs: network.cluster.pods,
@@ -170,7 +186,7 @@ async fn start_controllers(api: &ApiServer, config: &Config, network: &Network, 
         signer: Some(Arc::new(Signer { ca: ca.clone(), clock: config.clock.clone() })),
     };
     controller_manager::run(controllers, tasks).await;
-    scheduler::run(scheduler::Config { client, clock: config.clock.clone() }, tasks).await;
+    scheduler::run(scheduler::Config { client, clock: config.clock.clone(), metrics: scheduling }, tasks).await;
     ingress_controller::start(ingress, tasks);
 }
 

@@ -283,6 +283,11 @@ impl Identity {
         self.client.clone()
     }
 
+    /// The metrics of the node's API requests.
+    pub fn client_metrics(&self) -> &component_base::metrics::RestClientMetrics {
+        self.pool.metrics()
+    }
+
     /// Opens a separate pool with the node's identity, for bulk transfers that would delay API requests.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use apimachinery::load_balancer::Offer;
-use component_base::Tasks;
+use component_base::{Tasks, metrics::Metrics};
 use kube_proxy::{Mesh, NodeLocalEndpoint, Protocol};
 use tokio::sync::watch;
 
@@ -18,6 +18,7 @@ pub fn start(
     offer: watch::Sender<Offer>,
     handoff_socket: Option<PathBuf>,
     mesh: Arc<dyn Mesh>,
+    metrics: &Metrics,
     tasks: &Tasks,
 ) {
     let node_local = [(Protocol::Udp, dns.udp), (Protocol::Tcp, dns.tcp)].map(|(protocol, target)| NodeLocalEndpoint {
@@ -38,6 +39,7 @@ pub fn start(
         mesh: Some(mesh),
         traffic: context.traffic.clone(),
         hold_timeout: HOLD_TIMEOUT,
+        metrics: metrics.clone(),
     };
     kube_proxy::spawn(&config, &context.client, tasks);
 }

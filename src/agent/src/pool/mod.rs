@@ -23,7 +23,7 @@ use std::{
 };
 
 use bootstrap_token::JoinToken;
-use component_base::SharedEntropy;
+use component_base::{SharedEntropy, metrics::RestClientMetrics};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use kube::{
     Client,
@@ -85,6 +85,7 @@ struct PoolInner {
     user_agent: &'static str,
     connect_timeout: Duration,
     connections: Mutex<Vec<Arc<Connection>>>,
+    metrics: RestClientMetrics,
 }
 
 impl Pool {
@@ -103,7 +104,14 @@ impl Pool {
         let dialer = Arc::new(connection::Dialer::new(config.servers, tls, config.first, config.entropy));
         let connections = Mutex::new(vec![Connection::open(dialer.clone())]);
         let (user_agent, connect_timeout) = (config.user_agent, config.connect_timeout);
-        Ok(Self(Arc::new(PoolInner { dialer, bearer, user_agent, connect_timeout, connections })))
+        Ok(Self(Arc::new(PoolInner {
+            dialer,
+            bearer,
+            user_agent,
+            connect_timeout,
+            connections,
+            metrics: Default::default(),
+        })))
     }
 
     /// An API client that uses this pool.
@@ -111,6 +119,11 @@ impl Pool {
         let base = http::Uri::from_static("https://kubernetes");
         let service = ServiceBuilder::new().layer(BaseUriLayer::new(base)).service(self.clone());
         Client::new(service, "default")
+    }
+
+    /// The metrics of the pool's requests.
+    pub fn metrics(&self) -> &RestClientMetrics {
+        &self.0.metrics
     }
 
     /// The server that was connected last.
@@ -151,8 +164,12 @@ impl Pool {
         let mut retries = 0;
         loop {
             let retry = if retries < RETRIES_MAX { try_clone(&request) } else { None };
-            let connection = self.connection();
-            let response = connection.send(request, Instant::now() + self.0.connect_timeout).await?;
+            let (connection, method, started) = (self.connection(), request.method().clone(), Instant::now());
+            let response = connection.send(request, started + self.0.connect_timeout).await;
+            let code = response.as_ref().ok().map(|response| response.status().as_u16());
+            self.0.metrics.record(method.as_str(), code, started.elapsed());
+
+            let response = response?;
             let (Some(backoff), Some(try_clone)) = (retry_after(&response), retry) else { return Ok(response) };
             retries += 1;
             request = try_clone;

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 
-use super::{Clients, Informers, Recorder, clock_jumps::ClockJumpHandlers};
+use super::{Clients, Informers, Recorder, WorkqueueMetrics, clock_jumps::ClockJumpHandlers};
 use crate::Config;
 
 /// Dependencies shared by all controllers, like upstream's `ControllerContext`.
@@ -26,19 +26,20 @@ pub struct Context {
     pub tasks: Tasks,
     /// PEM certificate of the CA that signed the API server's serving certificate.
     pub root_ca: String,
+    pub(super) metrics: WorkqueueMetrics,
     events: Broadcaster,
 }
 
 impl Context {
     /// Builds the context. No watch starts until a controller requests an informer.
     pub fn new(config: Config, tasks: &Tasks) -> Self {
-        let Config { clients, clock, entropy, root_ca, .. } = config;
+        let Config { clients, clock, entropy, root_ca, metrics, .. } = config;
         let informers = Informers::new(clients.manager(), tasks.clone());
         let clock_jumps = ClockJumpHandlers::default();
         tasks.spawn("clock-jumps", clock_jumps.clone().run(clock.clone()));
         let (events, event_writer) = Broadcaster::new(clock.clone());
         tasks.spawn("events", event_writer);
-        Self { informers, events, clients, clock, entropy, clock_jumps, tasks: tasks.clone(), root_ca }
+        Self { informers, events, clients, clock, entropy, clock_jumps, tasks: tasks.clone(), root_ca, metrics }
     }
 
     /// Returns the client and event recorder for a controller such as `deployment-controller`.

@@ -17,6 +17,8 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
+use super::queue_metrics::QueueMetrics;
+
 /// Bounds of the per-key exponential backoff, as in client-go.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
@@ -44,6 +46,14 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
     /// Creates an empty queue. `clock` is used by [`Queue::add_at`].
     pub fn new(clock: SharedClock) -> Self {
         Self(Arc::new(QueueInner { state: Mutex::new(State::default()), changed: Notify::new(), clock }))
+    }
+
+    /// Starts recording the queue's metrics.
+    pub(super) fn instrument(&self, metrics: QueueMetrics) {
+        let mut state = self.0.state.lock();
+        metrics.adds.inc_by(state.ready.len() as u64);
+        metrics.depth.inc_by(state.ready.len() as i64);
+        state.metrics = Some(metrics);
     }
 
     /// Enqueues `key` unless it is already queued. A key that is being processed is requeued when it is done.
@@ -155,7 +165,8 @@ fn first_deadline<T>(heap: &BinaryHeap<Reverse<(Instant, T)>>) -> Option<Instant
 }
 
 struct State<T> {
-    ready: VecDeque<T>,
+    /// Keys for the workers, and when they became ready.
+    ready: VecDeque<(T, Instant)>,
     /// Keys that are ready, or that will be requeued when their processing is done.
     dirty: HashSet<T>,
     processing: HashSet<T>,
@@ -166,6 +177,15 @@ struct State<T> {
     cooldowns: HashMap<T, Duration>,
     /// Keys that stay in `processing` until their cooldown ends.
     cooling: BinaryHeap<Reverse<(Instant, T)>>,
+    metrics: Option<QueueMetrics>,
+}
+
+impl<T> Drop for State<T> {
+    fn drop(&mut self) {
+        if let Some(metrics) = &self.metrics {
+            metrics.depth.dec_by(self.ready.len() as i64);
+        }
+    }
 }
 
 impl<T: Ord> Default for State<T> {
@@ -179,6 +199,7 @@ impl<T: Ord> Default for State<T> {
             failures: HashMap::new(),
             cooldowns: HashMap::new(),
             cooling: BinaryHeap::new(),
+            metrics: None,
         }
     }
 }
@@ -189,8 +210,16 @@ impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
         if !self.dirty.insert(key.clone()) || self.processing.contains(&key) {
             return false;
         }
-        self.ready.push_back(key);
+        self.push_ready(key);
         true
+    }
+
+    fn push_ready(&mut self, key: T) {
+        self.ready.push_back((key, Instant::now()));
+        if let Some(metrics) = &self.metrics {
+            metrics.adds.inc();
+            metrics.depth.inc();
+        }
     }
 
     fn add_at(&mut self, key: T, time: Instant) {
@@ -214,7 +243,12 @@ impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
             }
         }
 
-        let key = self.ready.pop_front()?;
+        let (key, since) = self.ready.pop_front()?;
+        if let Some(metrics) = &self.metrics {
+            metrics.depth.dec();
+            metrics.waits.observe(now.duration_since(since).as_secs_f64());
+        }
+
         self.dirty.remove(&key);
         self.dirty.shrink_to(self.dirty.len() * 4 + 8);
         if self.ready.is_empty() {
@@ -243,7 +277,7 @@ impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
         self.processing.remove(key);
         let requeue = self.dirty.contains(key);
         if requeue {
-            self.ready.push_back(key.clone());
+            self.push_ready(key.clone());
         }
         requeue
     }

@@ -2,6 +2,7 @@
 
 use std::{fmt::Debug, future::Future, hash::Hash, sync::Arc, time::Duration};
 
+use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{Context, Queue, is_conflict, is_terminating_namespace};
@@ -42,17 +43,24 @@ where
     Fut: Future<Output = Result<Outcome, SyncError>> + Send + 'static,
 {
     let sync = Arc::new(sync);
+    let metrics = context.metrics.of_controller(name);
+    queue.instrument(metrics.clone());
     let delayed = queue.clone();
     context.clock_jumps.add(move || delayed.requeue_delayed());
 
     for _ in 0..count {
-        let (queue, sync, informers) = (queue.clone(), sync.clone(), context.informers.clone());
+        let (queue, sync, informers, metrics) =
+            (queue.clone(), sync.clone(), context.informers.clone(), metrics.clone());
         context.tasks.spawn(name, async move {
             informers.synced().await;
             loop {
                 let key = queue.get().await;
+                let started = Instant::now();
                 let span = tracing::info_span!("reconcile", controller = name, ?key);
                 let result = async { sync(key.clone()).await }.instrument(span.clone()).await;
+                metrics.work.observe(started.elapsed().as_secs_f64());
+                metrics.retries.inc_by(result.is_err().into());
+
                 span.in_scope(|| handle_result(&queue, &key, result));
                 queue.done(&key);
             }

@@ -29,6 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn config(node_ip: &str, pods: DualStack, services: DualStack) -> Config {
     Config {
+        metrics: Default::default(),
         node_name: objects::NODE.to_owned(),
         node_ip: node_ip.parse().expect("an IP"),
         network: ClusterNetwork { pods, services, backend: Backend::Auto },
