@@ -36,6 +36,7 @@ mod node_limits;
 mod offline_cache;
 mod overload;
 mod plaintext;
+mod overload;
 mod pod_files;
 mod pod_network;
 mod pod_status;

@@ -1,0 +1,101 @@
+//! Connection limits and timeouts.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::json;
+
+use super::{https::Connection, sample, server_metrics, token};
+use crate::cluster::Cluster;
+
+/// More than a listener keeps without authentication.
+const ANONYMOUS_CONNECTIONS: usize = 1100;
+
+/// Opens connections that each make one anonymous request, so that only the limit closes them within a test's timeout.
+fn open_idle_connections(url: &str) -> Vec<Connection> {
+    let open = |_| {
+        let mut connection = Connection::open(url);
+        assert_eq!(connection.call("GET /healthz", "", None).code, 200);
+        connection
+    };
+    (0..ANONYMOUS_CONNECTIONS).map(open).collect()
+}
+
+#[test]
+fn idle_anonymous_connections_displace_only_each_other() {
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).expect("raise the soft limit");
+    let mut cluster = Cluster::split();
+    let token = token(&cluster, "user");
+
+    let listeners = [(cluster.kubelet_url(), "GET /pods"), (cluster.url(), "GET /api")];
+    let _idle = listeners.map(|(url, request)| {
+        let mut user = Connection::open(&url);
+        assert_eq!(user.call(request, &token, None).code, 200);
+
+        let mut idle = open_idle_connections(&url);
+        assert!(idle[0].is_closed_by_server(), "{url}");
+        assert_eq!(user.call(request, &token, None).code, 200, "{url}");
+        idle
+    });
+
+    // The node connects again, and the API server connects to it.
+    cluster.stop_agent();
+    cluster.kubectl(&["delete", "node", "node"]);
+    cluster.start_agent();
+    cluster.wait_for("condition=Ready", "node/node");
+    cluster.kubectl(&["get", "--raw", "/api/v1/nodes/node/proxy/healthz"]);
+}
+
+#[test]
+fn silent_clients_and_unfinished_headers_time_out() {
+    let cluster = Cluster::up();
+    let token = token(&cluster, "user");
+    let mut watch = Connection::open(&cluster.url());
+    assert_eq!(watch.call("GET /api/v1/namespaces/default/configmaps?watch=1", &token, None).code, 200);
+
+    let mut silent = Vec::new();
+    for url in [cluster.url(), cluster.kubelet_url()] {
+        let mut unfinished = Connection::open(&url);
+        unfinished.write("GET /healthz HTTP/1.1\r\nHost:");
+        silent.extend([unfinished, Connection::open(&url), Connection::open_with_protocol(&url, "h2")]);
+    }
+    for (index, connection) in silent.iter_mut().enumerate() {
+        assert!(connection.is_closed_by_server(), "connection {index}");
+    }
+
+    cluster.kubectl(&["create", "configmap", "later"]);
+    assert!(watch.lines().any(|line| line.contains(r#""name":"later""#)));
+}
+
+#[test]
+fn watchers_that_do_not_read_buffer_little_and_lose_no_event() {
+    const WATCHERS: usize = 40;
+    const UPDATES: usize = 64;
+    const OBJECT_BYTES: usize = 256 << 10;
+
+    let cluster = Cluster::server();
+    let (token, path) = (token(&cluster, "user"), "/api/v1/namespaces/default/configmaps");
+    let memory = || sample(&server_metrics(&cluster), "process_resident_memory_bytes", &[]);
+    cluster.kubectl(&["create", "configmap", "large"]);
+    let watch = |_| {
+        let mut connection = Connection::open(&cluster.url());
+        assert_eq!(
+            connection.call(&format!("GET {path}?watch=1&fieldSelector=metadata.name%3Dlarge"), &token, None).code,
+            200
+        );
+        connection
+    };
+    let mut watchers: Vec<_> = (0..WATCHERS).map(watch).collect();
+
+    let (before, mut writer) = (memory(), Connection::open(&cluster.url()));
+    for number in 0..UPDATES {
+        let object =
+            json!({"metadata": {"name": "large"}, "data": {"key": format!("{number:03}{}", "x".repeat(OBJECT_BYTES))}});
+        assert_eq!(writer.call(&format!("PUT {path}/large"), &token, Some(&object)).code, 200);
+    }
+    let (growth, unread) = (memory() - before, (WATCHERS * UPDATES * OBJECT_BYTES) as f64);
+    assert!(before > 0.0 && growth < unread / 2.0, "memory grew by {growth} bytes");
+
+    let events =
+        watchers[0].lines().filter_map(|line| line.split_once(r#""key":""#)?.1.get(..3)?.parse::<usize>().ok());
+    assert_eq!(events.take(UPDATES).collect::<Vec<_>>(), Vec::from_iter(0..UPDATES));
+}
