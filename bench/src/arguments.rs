@@ -36,6 +36,8 @@ pub enum Benchmark {
     Scheduling,
     /// Time, memory and API latency of a control plane with many simulated nodes and Pods
     ControlPlane,
+    /// Latency of a node's Lease updates, and memory, while the API server is overloaded
+    Overload,
     /// Time from the end of a Rust build under `coracle run --watch` to the new version's first response
     Watch,
     /// API latency while a guest writes to the key-value store as fast as it can
@@ -134,6 +136,12 @@ pub struct Arguments {
     /// Duration of each `store` workload
     #[arg(long, default_value_t = 10, value_name = "SECONDS", help_heading = "Sizes")]
     pub store_seconds: u64,
+    /// Duration of the load in `overload`. Its webhook calls time out after 30 s
+    #[arg(long, default_value_t = 20, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=25), help_heading = "Sizes")]
+    pub overload_seconds: u64,
+    /// Idle connections in `overload`
+    #[arg(long, default_value_t = 10_000, value_name = "COUNT", help_heading = "Sizes")]
+    pub overload_connections: usize,
     /// Duration of each round of load in `api`, `requests` and `calls`
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
     pub load_seconds: u64,

@@ -28,6 +28,7 @@ mod keyvalue;
 mod load;
 mod machine;
 mod network;
+mod overload;
 mod peers;
 mod plot;
 mod pods;
@@ -48,7 +49,7 @@ use crate::{
     arguments::{Arguments, Benchmark},
     error::BenchError,
     report::{Report, progress},
-    testbed::with_any_cluster,
+    testbed::{with_any_cluster, with_new_cluster},
 };
 
 fn main() -> ExitCode {
@@ -94,6 +95,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Api => with_any_cluster(arguments, async |c| api::measure(arguments, c, report).await),
         Benchmark::Keyvalue => with_any_cluster(arguments, async |c| keyvalue::measure(arguments, c, report).await),
         Benchmark::Idle => with_any_cluster(arguments, async |c| idle::measure(arguments, c, report).await),
+        Benchmark::Overload => with_new_cluster(arguments, async |c| overload::measure(arguments, c, report).await),
         Benchmark::Pods => pods::measure(arguments, report),
         Benchmark::Density => density::measure(arguments, report),
         Benchmark::Components => components::measure(arguments, report),

@@ -9,6 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use http::Method;
 use serde_json::{Value, json};
 
+pub use self::nodes::RaisedFileLimit;
 use self::nodes::{IMAGE, Nodes, PODS_PER_NODE};
 use crate::{
     Arguments,

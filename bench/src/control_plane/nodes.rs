@@ -92,7 +92,7 @@ impl Node {
     /// Creates the Node and its Lease, and also returns the Lease.
     async fn register(cluster: &Cluster, number: u32) -> Result<(Self, Value), BenchError> {
         let name = format!("node-{number}");
-        // Impersonation applies the Node authorizer, NodeRestriction and the in-flight limits, as a kubelet's certificate would.
+        // Impersonation applies the Node authorizer, NodeRestriction and flow control, as a kubelet's certificate would.
         let mut config = cluster.config.clone();
         config.auth_info.impersonate = Some(format!("system:node:{name}"));
         config.auth_info.impersonate_groups = Some(vec!["system:nodes".to_owned()]);
@@ -190,11 +190,11 @@ fn format_now(format: &str) -> String {
     jiff::Timestamp::now().strftime(format).to_string()
 }
 
-/// Raises the limit on open files for the nodes' connections. The old limit is restored on drop, since later clusters inherit it.
-struct RaisedFileLimit(Rlimit);
+/// Raises the limit on open files for many connections. The old limit is restored on drop, since later clusters inherit it.
+pub struct RaisedFileLimit(Rlimit);
 
 impl RaisedFileLimit {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let limit = getrlimit(Resource::Nofile);
         // If this fails, so will a connection, with a clear error.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
