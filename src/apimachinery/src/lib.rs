@@ -22,6 +22,7 @@ pub mod pod_spec;
 pub mod quantity;
 pub mod quota_scopes;
 pub mod quota_usage;
+pub mod re2;
 pub mod schema;
 pub mod selectors;
 pub mod status;

@@ -199,7 +199,7 @@ fn check_value_validations(schema: &Value, skip_any: bool, skip_first: bool, pat
 
     let pattern = text(schema, "pattern");
     if !pattern.is_empty()
-        && let Err(detail) = regex::Regex::new(pattern)
+        && let Err(detail) = apimachinery::re2::compile(pattern)
     {
         let detail = format!("must be a valid regular expression, but isn't: {detail}");
         errors.push(FieldError::invalid(&path.child("pattern"), pattern, detail));

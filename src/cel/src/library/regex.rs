@@ -13,7 +13,7 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
 
 /// Compiles a pattern.
 pub(crate) fn compile(pattern: &str) -> Result<Regex, EvalError> {
-    Regex::new(pattern).map_err(|_| EvalError::other(format!("error parsing regexp: `{pattern}`")))
+    apimachinery::re2::compile(pattern).map_err(|_| EvalError::other(format!("error parsing regexp: `{pattern}`")))
 }
 
 fn matches(args: &[Value]) -> EvalResult {

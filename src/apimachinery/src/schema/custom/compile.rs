@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use regex::Regex;
 use serde_json::{Map, Value};
 
 use super::{Rules, format::is_known_format};
 use crate::{
     json::str_field,
+    re2,
     schema::{Field, Kind, Merge, Patch, Schema, Struct, StructRef, builtin},
 };
 
@@ -167,7 +167,7 @@ fn rules(definition: &Value) -> Rules {
         allowed: definition.get("enum").and_then(Value::as_array).cloned(),
         format: string("format").filter(|format| is_known_format(kind, format)).map(str::to_owned),
         // An invalid pattern is ignored here. CRD validation rejects it.
-        pattern: string("pattern").and_then(|pattern| Some((Regex::new(pattern).ok()?, pattern.to_owned()))),
+        pattern: string("pattern").and_then(|pattern| Some((re2::compile(pattern).ok()?, pattern.to_owned()))),
         minimum: number("minimum").map(|bound| (bound, flag("exclusiveMinimum"))),
         maximum: number("maximum").map(|bound| (bound, flag("exclusiveMaximum"))),
         multiple_of: number("multipleOf"),
