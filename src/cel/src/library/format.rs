@@ -69,7 +69,7 @@ static FORMATS: [NamedFormat; 13] = [
         pattern_size: 30,
     },
     NamedFormat { name: "labelValue", check: names::is_label_value, pattern_size: 40 },
-    NamedFormat { name: "uri", check: |text| Url::parse(text).err().into_iter().collect(), pattern_size: 4156 },
+    NamedFormat { name: "uri", check: |text| Url::check(text).err().into_iter().collect(), pattern_size: 4156 },
     NamedFormat {
         name: "uuid",
         check: |text| error_unless(is_uuid(text), "does not match the UUID format"),
