@@ -15,6 +15,7 @@ mod conformance;
 mod containerd;
 mod control_plane;
 mod crashes;
+mod crds;
 mod cri_client;
 mod developer_loop;
 mod fault_injection;

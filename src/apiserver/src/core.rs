@@ -94,8 +94,7 @@ pub struct Core {
     pub kubelets: KubeletClient,
     /// Handles the paths under `/coracle/`.
     pub extra_routes: Router,
-    /// Identifies the set of CRDs that the resource table was built from.
-    pub(crate) crd_fingerprint: Arc<tokio::sync::Mutex<crate::custom::CrdFingerprint>>,
+    pub(crate) crds: Arc<crate::custom::CrdIndex>,
     pub(crate) bootstrapped: Arc<AtomicBool>,
 }
 

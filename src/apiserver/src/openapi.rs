@@ -1,13 +1,17 @@
-//! `/openapi/v2` and `/openapi/v3`. Documents are generated on demand, and v3 URLs contain a content hash.
+//! `/openapi/v2` and `/openapi/v3`. Documents are generated on demand, and never cached. Clients cache
+//! them by ETag, which is also the hash in a v3 URL.
+
+use std::sync::Arc;
 
 use apimachinery::{
     VERSION, kinds,
-    openapi::{ResourceSpec, SpecVersion, document as build_document, to_protobuf},
+    openapi::{ResourceSpec, SpecVersion, to_json, to_protobuf},
 };
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
+use tokio::sync::Semaphore;
 
 use crate::{
     core::Core,
@@ -27,7 +31,7 @@ const PROTOBUF_MEDIA_TYPES: [&str; 3] = [
 ];
 
 /// Serves the OpenAPI v2 document, which covers all groups.
-pub fn v2(core: &Core, context: &Context) -> Response<Body> {
+pub async fn v2(core: &Core, context: &Context) -> Response<Body> {
     let accepted = context.headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or("*/*");
     let protobuf = PROTOBUF_MEDIA_TYPES.iter().any(|media| accepted.contains(media));
     if !protobuf && !["*/*", "application/*", "application/json"].iter().any(|media| accepted.contains(media)) {
@@ -35,19 +39,9 @@ pub fn v2(core: &Core, context: &Context) -> Response<Body> {
     }
 
     let table = core.table();
-    let all: Vec<ResourceSpec> = versions(&table)
-        .iter()
-        .flat_map(|(group, version)| table.resources(group, version))
-        .map(|resource| describe(resource))
-        .collect();
-    let document = build_document(SpecVersion::V2, &all);
-    if !protobuf {
-        return respond::json(StatusCode::OK, &document);
-    }
-
-    let mut response = Response::new(Body::from(to_protobuf(&document)));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROTOBUF));
-    response
+    let versions = versions(&table);
+    let all = versions.iter().flat_map(|(group, version)| table.resources(group, version)).cloned().collect();
+    serve(context, if protobuf { Format::Protobuf } else { Format::Json(SpecVersion::V2) }, all).await
 }
 
 /// Serves the index of OpenAPI v3 documents. Aggregated APIs are listed with the URL of their own server's document.
@@ -60,7 +54,7 @@ pub fn index(core: &Core) -> Response<Body> {
             let url = match table.api_service(&group, &version) {
                 // Omit a server without an OpenAPI v3 document; clients then fall back to v2.
                 Some(service) => service.openapi_url.clone()?,
-                None => format!("/openapi/v3{path}?hash={}", hash(&table, &group, &version)),
+                None => format!("/openapi/v3{path}?hash={}", hash(table.resources(&group, &version))),
             };
             Some((path.trim_start_matches('/').to_owned(), json!({"serverRelativeURL": url})))
         })
@@ -69,7 +63,7 @@ pub fn index(core: &Core) -> Response<Body> {
 }
 
 /// Serves the OpenAPI v3 document of one group version; `path` is relative to `/openapi/v3`.
-pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<Body>> {
+pub async fn document(core: &Core, context: &Context, path: &str) -> Option<Response<Body>> {
     let (group, version) = match path.split('/').collect::<Vec<_>>()[..] {
         ["api", version] => ("", version),
         ["apis", group, version] => (group, version),
@@ -81,20 +75,55 @@ pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<B
         return None;
     }
 
-    let etag = format!("\"{}\"", hash(&table, group, version));
+    Some(serve(context, Format::Json(SpecVersion::V3), resources.to_vec()).await)
+}
+
+#[derive(Clone, Copy)]
+enum Format {
+    Json(SpecVersion),
+    Protobuf,
+}
+
+async fn serve(context: &Context, format: Format, resources: Vec<Arc<Resource>>) -> Response<Body> {
+    let etag = format!("\"{}\"", hash(&resources));
     let matches = context.headers.get(header::IF_NONE_MATCH).is_some_and(|value| value.as_bytes() == etag.as_bytes());
     let mut response = if matches {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else {
-        let described: Vec<ResourceSpec> = resources.iter().map(|resource| describe(resource)).collect();
-        respond::json(StatusCode::OK, &build_document(SpecVersion::V3, &described))
+        match generate(format, resources).await {
+            Ok(response) => response,
+            Err(error) => return respond::status(&fail::internal(error)),
+        }
     };
+
     if let Ok(etag) = HeaderValue::from_str(&etag) {
         response.headers_mut().insert(header::ETAG, etag);
     }
-    Some(response)
+    response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
+    response
+}
+
+/// Generates a document off the request threads, since it takes a second with hundreds of CRDs.
+async fn generate(format: Format, resources: Vec<Arc<Resource>>) -> Result<Response<Body>, tokio::task::JoinError> {
+    /// Bounds the CPU and memory that concurrent requests use.
+    static GENERATORS: Semaphore = Semaphore::const_new(2);
+
+    let permit = GENERATORS.acquire().await;
+    let task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        let mut described = resources.iter().map(|resource| describe(resource));
+        match format {
+            Format::Json(spec_version) => respond::json_bytes(StatusCode::OK, to_json(spec_version, &mut described)),
+            Format::Protobuf => {
+                let mut response = Response::new(Body::from(to_protobuf(&mut described)));
+                response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROTOBUF));
+                response
+            }
+        }
+    });
+    task.await
 }
 
 /// The custom metrics API has no objects to describe.
@@ -108,13 +137,15 @@ fn versions(table: &Table) -> Vec<(String, String)> {
 }
 
 /// Hashes the inputs of a document, so that it need not be generated to compute its ETag.
-fn hash(table: &Table, group: &str, version: &str) -> String {
+fn hash(resources: &[Arc<Resource>]) -> String {
     let mut digest = Sha512::new();
     digest.update(VERSION);
-    for resource in table.resources(group, version) {
-        digest.update(format!("\0{}\0{}", resource.name, resource.kind));
-        if let Some(schema) = resource.custom.as_ref().and_then(|custom| custom.schema.as_ref()) {
-            digest.update(schema.to_string());
+    for resource in resources {
+        let Resource { group, version, name, kind, namespaced, subresources, .. } = &**resource;
+        digest.update(format!("\0{group}/{version}/{name}/{kind}/{}/{namespaced}", resource.list_kind()));
+        subresources.iter().for_each(|subresource| digest.update(&subresource.name));
+        if let Some(custom) = &resource.custom {
+            digest.update(custom.schema.digest());
         }
     }
     hex::encode_upper(digest.finalize())
@@ -145,10 +176,8 @@ fn describe(resource: &Resource) -> ResourceSpec {
         },
         list_kind: resource.list_kind(),
         custom: match &resource.custom {
-            Some(custom) => Some(custom.schema.clone().unwrap_or_else(|| json!({"type": "object"}).into())),
-            None => {
-                resource_metrics::is_metrics_resource(resource).then(|| resource_metrics::schema(&resource.kind).into())
-            }
+            Some(custom) => Some(custom.schema.decode().unwrap_or_default()),
+            None => resource_metrics::is_metrics_resource(resource).then(|| resource_metrics::schema(&resource.kind)),
         },
     }
 }

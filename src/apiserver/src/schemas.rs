@@ -11,7 +11,7 @@ use crate::endpoints::body::Target;
 /// Returns the schema of a built-in or custom kind.
 pub fn lookup(target: &Target) -> Option<Schema> {
     if let Some(custom) = &target.custom {
-        return Some(custom.compiled.schema().clone());
+        return Some(custom.schema.compiled().schema.clone());
     }
     if target.group == "meta.k8s.io" {
         return builtin::named(&format!("io.k8s.apimachinery.pkg.apis.meta.{}.{}", target.version, target.kind));

@@ -71,7 +71,7 @@ pub struct Parts {
 /// A running API server.
 #[derive(Debug, Clone)]
 pub struct ApiServer {
-    core: Arc<Core>,
+    pub(crate) core: Arc<Core>,
     mount: Option<Mount>,
 }
 
@@ -107,7 +107,7 @@ impl ApiServer {
             metrics: ServerMetrics::new(metrics),
             extra_routes,
             policies: Arc::default(),
-            crd_fingerprint: Arc::default(),
+            crds: Arc::default(),
             bootstrapped: Arc::new(AtomicBool::new(false)),
             config,
             clock,
@@ -122,6 +122,8 @@ impl ApiServer {
 
         let crds = core.clone();
         core.tasks.spawn("custom resources", async move { custom::run(crds).await });
+        let compiled = core.crds.schemas.clone();
+        core.tasks.spawn("CRD schema eviction", async move { compiled.evict_idle().await });
         let nodes = core.clone();
         core.tasks.spawn("resource metrics", async move { resource_metrics::enable_when_ready(nodes).await });
         let services = core.clone();

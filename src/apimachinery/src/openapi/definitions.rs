@@ -1,8 +1,10 @@
 //! Builds the schema definitions of an OpenAPI document.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value, json};
 
-use super::{Docs, ResourceSpec, SpecVersion, definition_name};
+use super::{Docs, ResourceSpec, SpecVersion, custom, definition_name};
 use crate::schema::{Field, Kind, Merge, Schema, Struct, builtin};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
@@ -21,21 +23,32 @@ const API_VERSION: &str = "APIVersion defines the versioned schema of this repre
 const KIND: &str = "Kind is a string value representing the REST resource this object represents. Servers may infer this from \
     the endpoint the client submits requests to. Cannot be updated. In CamelCase. More info: \
     https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds";
+const METADATA: &str = "Standard object's metadata. More info: \
+    https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#metadata";
 
 /// Collects the definitions of a document, keyed by name.
 pub(super) struct Definitions<'a> {
     spec_version: SpecVersion,
     docs: &'a Docs,
-    definitions: Map<String, Value>,
+    /// The names of all definitions so far. The first definition of a name wins.
+    names: HashSet<String>,
+    /// The definitions added since the last [`Self::take_new`].
+    new: Vec<(String, Value)>,
 }
 
 impl<'a> Definitions<'a> {
     pub(super) fn new(spec_version: SpecVersion, docs: &'a Docs) -> Self {
-        Self { spec_version, docs, definitions: Map::new() }
+        Self { spec_version, docs, names: HashSet::new(), new: Vec::new() }
     }
 
-    pub(super) fn into_value(self) -> Value {
-        Value::Object(self.definitions)
+    pub(super) fn take_new(&mut self) -> Vec<(String, Value)> {
+        std::mem::take(&mut self.new)
+    }
+
+    fn insert(&mut self, name: &str, definition: Value) {
+        if self.names.insert(name.to_owned()) {
+            self.new.push((name.to_owned(), definition));
+        }
     }
 
     /// Adds a resource's kind and list kind, and returns the name of the kind's definition.
@@ -43,11 +56,8 @@ impl<'a> Definitions<'a> {
         let info = &resource.info;
         let name = definition_name(&info.group, &info.version, &info.kind);
         match (&resource.custom, builtin::of(&info.group, &info.version, &info.kind)) {
-            (None, Some(schema)) => self.add(&schema),
-            (custom, _) => {
-                let schema = custom.as_deref().cloned().unwrap_or_else(|| json!({"type": "object"}));
-                self.add_custom(&name, resource, schema);
-            }
+            (_, Some(schema)) => self.add(&schema),
+            (custom, None) => self.add_custom(&name, resource, custom.clone().unwrap_or_default()),
         }
 
         // The request and response bodies of a DELETE.
@@ -61,17 +71,17 @@ impl<'a> Definitions<'a> {
         name
     }
 
-    fn add_custom(&mut self, name: &str, resource: &ResourceSpec, mut schema: Value) {
+    fn add_custom(&mut self, name: &str, resource: &ResourceSpec, schema: Value) {
         self.add_named(&format!("{META}.ObjectMeta"));
-        if !schema["properties"].is_object() {
-            schema["properties"] = json!({});
-        }
-        let metadata = self.reference_to(&format!("{META}.ObjectMeta"), "Standard object's metadata.");
-        schema["properties"]["apiVersion"] = json!({"type": "string", "description": API_VERSION});
-        schema["properties"]["kind"] = json!({"type": "string", "description": KIND});
-        schema["properties"]["metadata"] = metadata;
-        schema["x-kubernetes-group-version-kind"] = json!([gvk(resource, &resource.info.kind)]);
-        self.definitions.insert(name.to_owned(), schema);
+        let standard_fields = Map::from_iter([
+            ("apiVersion".to_owned(), json!({"type": "string", "description": API_VERSION})),
+            ("kind".to_owned(), json!({"type": "string", "description": KIND})),
+            ("metadata".to_owned(), self.reference_to(&format!("{META}.ObjectMeta"), METADATA)),
+        ]);
+
+        let mut definition = custom::publish(self.spec_version, schema, &standard_fields);
+        definition["x-kubernetes-group-version-kind"] = json!([gvk(resource, &resource.info.kind)]);
+        self.insert(name, definition);
     }
 
     fn add_list(&mut self, item: &str, resource: &ResourceSpec) {
@@ -91,7 +101,7 @@ impl<'a> Definitions<'a> {
             },
             "x-kubernetes-group-version-kind": [gvk(resource, kind)],
         });
-        self.definitions.insert(name, list);
+        self.insert(&name, list);
     }
 
     fn add_named(&mut self, name: &str) {
@@ -108,12 +118,11 @@ impl<'a> Definitions<'a> {
     }
 
     fn add_struct(&mut self, structure: &Struct) {
-        if self.definitions.contains_key(&*structure.name) {
+        // Record the name first, because structs can be recursive.
+        if !self.names.insert(structure.name.to_string()) {
             return;
         }
 
-        // Insert a placeholder first, because structs can be recursive.
-        self.definitions.insert(structure.name.to_string(), Value::Null);
         let mut definition = json!({"type": "object"});
         self.describe(&mut definition, &structure.name, "");
 
@@ -153,7 +162,7 @@ impl<'a> Definitions<'a> {
             });
             definition["x-kubernetes-group-version-kind"] = kinds.collect();
         }
-        self.definitions.insert(structure.name.to_string(), definition);
+        self.new.push((structure.name.to_string(), definition));
     }
 
     fn describe(&self, definition: &mut Value, name: &str, field: &str) {
@@ -174,10 +183,10 @@ impl<'a> Definitions<'a> {
 
     /// Adds the definition of a named non-struct type, such as `Quantity`, and returns a reference to it.
     fn named_type(&mut self, name: &str, definition: Value) -> Value {
-        if !self.definitions.contains_key(name) {
+        if !self.names.contains(name) {
             let mut definition = definition;
             self.describe(&mut definition, name, "");
-            self.definitions.insert(name.to_owned(), definition);
+            self.insert(name, definition);
         }
         self.reference_to(name, "")
     }

@@ -6,26 +6,36 @@
 
 use serde_json::{Map, Value};
 
-/// Encodes a [`super::SpecVersion::V2`] document as protobuf.
-pub fn encode(document: &Value) -> Vec<u8> {
-    let mut out = Message::default();
-    out.string(1, &document["swagger"]);
-    let mut info = Message::default();
-    info.string(1, &document["info"]["title"]);
-    info.string(2, &document["info"]["version"]);
-    out.message(2, info);
-    let mut paths = Message::default();
-    for (name, item) in fields(&document["paths"]) {
-        paths.named(2, name, path_item(item));
+use super::Section;
+use crate::VERSION;
+
+/// An `openapi.v2.Document` under construction.
+#[derive(Default)]
+pub(super) struct Document {
+    paths: Message,
+    definitions: Message,
+}
+
+impl Document {
+    pub(super) fn add(&mut self, section: Section, name: &str, value: &Value) {
+        match section {
+            Section::Paths => self.paths.named(2, name, path_item(value)),
+            Section::Definitions => self.definitions.named(1, name, schema(value)),
+        }
     }
 
-    out.message(8, paths);
-    let mut definitions = Message::default();
-    for (name, definition) in fields(&document["definitions"]) {
-        definitions.named(1, name, schema(definition));
+    pub(super) fn finish(self) -> Vec<u8> {
+        let mut info = Message::default();
+        info.bytes(1, b"Kubernetes");
+        info.bytes(2, VERSION.as_bytes());
+
+        let mut out = Message::default();
+        out.bytes(1, b"2.0");
+        out.message(2, info);
+        out.message(8, self.paths);
+        out.message(9, self.definitions);
+        out.0
     }
-    out.message(9, definitions);
-    out.0
 }
 
 /// The encoded bytes of a protobuf message under construction.
@@ -243,14 +253,16 @@ mod tests {
     #[test]
     fn kinds_and_parameters_use_the_expected_field_numbers() {
         let document = json!({
-            "swagger": "2.0", "info": {"title": "Kubernetes", "version": "v1"},
             "paths": {"/x": {"patch": {
                 "x-kubernetes-group-version-kind": {"group": "", "version": "v1", "kind": "X"},
                 "parameters": [{"name": "fieldValidation", "in": "query", "type": "string"}],
             }, "parameters": [{"name": "name", "in": "path", "type": "string", "required": true}]}},
             "definitions": {"v1.X": {"type": "object", "description": "d".repeat(200), "properties": {"a": {"$ref": "#/definitions/v1.Y"}}}},
         });
-        let bytes = encode(&document);
+        let mut encoded = Document::default();
+        encoded.add(Section::Paths, "/x", &document["paths"]["/x"]);
+        encoded.add(Section::Definitions, "v1.X", &document["definitions"]["v1.X"]);
+        let bytes = encoded.finish();
         assert_eq!(get(&bytes, &[2, 1]), b"Kubernetes");
 
         let item = get(&bytes, &[8, 2, 2]);

@@ -1,7 +1,7 @@
 //! The CRD controller: accepts or rejects names, serves established CRDs, and deletes the custom resources of a
 //! terminating CRD.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use apimachinery::{
     json::{str_at, string_vec_at},
@@ -12,7 +12,11 @@ use http::HeaderMap;
 use serde_json::{Value, json};
 use storage::StoreError;
 
-use super::resources;
+use super::{
+    GROUP, RESOURCE,
+    index::{Summaries, condition, sync_table},
+    outline::Outline,
+};
 use crate::{
     cacher::{Entry, Scope},
     chain::RequestInfo,
@@ -21,7 +25,7 @@ use crate::{
     endpoints::{Context, Warnings, delete_object, options::DeleteOptions},
     fail, keys,
     registry::{commit::Mutation, meta},
-    resources::{Resource, Table},
+    resources::Resource,
 };
 
 /// Blocks the removal of a CRD until its custom resources are deleted.
@@ -29,9 +33,6 @@ const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 /// Retry delay after a failed write, for example during a leader election.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-const GROUP: &str = "apiextensions.k8s.io";
-const RESOURCE: &str = "customresourcedefinitions";
 
 /// Adds the cleanup finalizer and the `Terminating` condition to a CRD on its first deletion.
 pub fn mark_terminating(crd: &mut Value, now: jiff::Timestamp) {
@@ -55,49 +56,16 @@ pub fn mark_terminating(crd: &mut Value, now: jiff::Timestamp) {
     set_condition(&mut crd["status"], "Terminating", pending, &meta::time(now));
 }
 
-fn list_crds(core: &Core) -> Vec<Arc<Entry>> {
-    let Some(cache) = core.cacher.resource(GROUP, RESOURCE) else { return Vec::new() };
-    cache.list(&Scope::All, None, |_| true).0
-}
-
-/// Detects changes to the set of CRDs by their count and highest revision.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct CrdFingerprint(usize, Option<u64>);
-
-/// Updates the resource table to serve all established CRDs in the watch cache. Request handlers call this too, because
-/// a client that has seen `Established` may use the resource before the controller runs.
-pub async fn sync_table(core: &Core) {
-    let mut last = core.crd_fingerprint.lock().await;
-    let crds = list_crds(core);
-    let fingerprint = CrdFingerprint(crds.len(), crds.iter().map(|entry| entry.revision).max());
-    if *last == fingerprint {
-        return;
-    }
-
-    let established =
-        crds.iter().map(|entry| entry.object()).filter(|crd| condition(crd, "Established") == Some("True"));
-    let served: Vec<Resource> = established.flat_map(|crd| resources(&crd)).collect();
-    if served != served_resources(&core.table()) {
-        core.tables
-            .rcu(|table| Table::with(served.clone(), table.api_services().cloned().collect(), table.serves_metrics()));
-    }
-    *last = fingerprint;
-}
-
-fn condition<'d>(crd: &'d Value, kind: &str) -> Option<&'d str> {
-    let conditions = crd.pointer("/status/conditions").and_then(Value::as_array)?;
-    conditions.iter().find(|condition| condition["type"] == kind)?["status"].as_str()
-}
-
 /// Reconciles CRDs until shutdown.
 pub async fn run(core: Arc<Core>) {
     let Some(cache) = core.cacher.resource(GROUP, RESOURCE) else { return };
     let stopping = core.tasks.stopping();
-    let mut changes = cache.snapshot(&Scope::All).1;
+    let mut changes = cache.cursor(None);
+    let mut settled = Settled::new();
     loop {
         let mut progress = core.cacher.progress();
         progress.mark_unchanged();
-        let Requeue { terminating, failed } = reconcile_all(&core).await;
+        let Requeue { terminating, failed } = reconcile_all(&core, &mut settled).await;
         tokio::select! {
             () = changes.changed() => {}
             // A terminating CRD waits for its custom resources, so wake on any write.
@@ -117,78 +85,67 @@ struct Requeue {
     failed: bool,
 }
 
-/// Reconciles every CRD once.
-async fn reconcile_all(core: &Arc<Core>) -> Requeue {
+/// The revisions of the CRDs that need no reconcile until they change.
+type Settled = HashMap<String, u64>;
+
+/// Reconciles every CRD that is not settled.
+async fn reconcile_all(core: &Arc<Core>, settled: &mut Settled) -> Requeue {
     let mut requeue = Requeue::default();
-    let crds = list_crds(core);
-    for entry in &crds {
-        let crd = entry.object();
+    let mut crds = sync_table(core).await;
+    settled.retain(|name, revision| crds.get(name).is_some_and(|crd| crd.entry.revision == *revision));
+
+    let pending: Vec<String> = crds.keys().filter(|name| !settled.contains_key(*name)).cloned().collect();
+    for name in pending {
+        let Some(entry) = crds.get(&name).map(|crd| crd.entry.clone()) else { continue };
+        // The index reports an undecodable CRD.
+        let Ok(Outline { crd, .. }) = Outline::parse(entry.encoded.stored()) else { continue };
+
         let status = desired_status(core, &crd, &crds);
-        if crd["status"] != status {
-            let mut changed = (*crd).clone();
-            changed["status"] = status;
-            if let Err(error) = write(core, entry, &changed).await {
-                tracing::warn!(%error, crd = entry.name(), "failed to update CRD status");
+        let is_current = crd["status"] == status;
+        if !is_current {
+            if let Err(error) = write_status(core, &entry, status).await {
+                tracing::warn!(%error, crd = name, "failed to update CRD status");
                 requeue.failed = true;
             }
-        }
-    }
 
-    sync_table(core).await;
-    for entry in &crds {
-        let crd = entry.object();
+            // The next CRD must see the names that this one may have taken.
+            if let Err(error) = core.cacher.sync().await {
+                tracing::warn!(%error, crd = name, "failed to read back CRD status");
+                return Requeue { failed: true, ..requeue };
+            }
+            crds = sync_table(core).await;
+        }
+
         if !str_at(&crd, "/metadata/deletionTimestamp").is_empty()
             && meta::list(&crd, "finalizers").contains(&FINALIZER)
         {
-            finalize(core, entry, &crd, &mut requeue).await;
+            finalize(core, &entry, &crd, &mut requeue).await;
+        } else if is_current && condition(&crd, "NamesAccepted") == Some("True") {
+            settled.insert(name, entry.revision);
         }
     }
     requeue
 }
 
-fn served_resources(table: &Table) -> Vec<Resource> {
-    table.custom().map(|resource| (**resource).clone()).collect()
-}
+async fn write_status(core: &Core, entry: &Entry, status: Value) -> Result<(), StoreError> {
+    let mut crd = entry.decode();
+    crd["status"] = status;
 
-async fn write(core: &Core, entry: &Entry, object: &Value) -> Result<(), StoreError> {
     let key = keys::full(GROUP, RESOURCE, "", entry.name());
     let mut mutation = Mutation::default();
-    mutation.unchanged(key.clone(), entry.revision).put(key, encoding::encode(object).stored().clone());
+    mutation.unchanged(key.clone(), entry.revision).put(key, encoding::encode(&crd).stored().clone());
     // A conflict needs no retry, since the conflicting write triggers another reconcile.
     mutation.commit(&core.store).await.map(drop)
 }
 
-/// Names already accepted for the other CRDs of a group.
-struct NamesInUse {
-    names: Vec<String>,
-    kinds: Vec<String>,
-}
-
-fn names_in_use(group: &str, name: &str, crds: &[Arc<Entry>]) -> NamesInUse {
-    let mut used = NamesInUse { names: Vec::new(), kinds: Vec::new() };
-    for entry in crds.iter().filter(|entry| entry.name() != name) {
-        let other = entry.object();
-        if str_at(&other, "/spec/group") != group {
-            continue;
-        }
-        let accepted = &other["status"]["acceptedNames"];
-        used.names.extend([str_at(accepted, "/plural"), str_at(accepted, "/singular")].map(str::to_owned));
-        used.names.extend(string_vec_at(accepted, "/shortNames"));
-        used.kinds.extend([str_at(accepted, "/kind"), str_at(accepted, "/listKind")].map(str::to_owned));
-    }
-
-    used.names.retain(|name| !name.is_empty());
-    used.kinds.retain(|kind| !kind.is_empty());
-    used
-}
-
 /// Computes the desired status of a CRD.
-fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
+fn desired_status(core: &Core, crd: &Value, crds: &Summaries) -> Value {
     let now = meta::time(core.clock.now());
     let mut status = if crd["status"].is_object() { crd["status"].clone() } else { json!({}) };
     let names = requested_names(crd);
     let mut accepted = if status["acceptedNames"].is_object() { status["acceptedNames"].clone() } else { json!({}) };
-    let used = names_in_use(str_at(crd, "/spec/group"), str_at(crd, "/metadata/name"), crds);
+    let (group, own_name) = (str_at(crd, "/spec/group"), str_at(crd, "/metadata/name"));
+    let others = || crds.values().filter(|other| other.group == group && other.entry.name() != own_name);
     let mut conflict = None;
     for (field, is_kind, reason) in [
         ("plural", false, "PluralConflict"),
@@ -201,10 +158,9 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
             Value::String(name) => vec![name.clone()],
             _ => string_vec_at(&names, &format!("/{field}")),
         };
-        let taken = if is_kind { &used.kinds } else { &used.names };
         let conflicts: Vec<String> = requested
             .iter()
-            .filter(|name| taken.contains(name))
+            .filter(|name| others().any(|other| if is_kind { &other.kinds } else { &other.names }.contains(name)))
             .map(|name| format!("{name:?} is already in use"))
             .collect();
         match apimachinery::field::aggregate(&conflicts) {
@@ -322,7 +278,6 @@ async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Re
         }
     }
 
-    let mut updated = crd.clone();
     let finalizers: Vec<String> = meta::list(crd, "finalizers")
         .into_iter()
         .filter(|finalizer| *finalizer != FINALIZER)
@@ -335,6 +290,7 @@ async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Re
     if finalizers.is_empty() {
         mutation.delete(key);
     } else {
+        let mut updated = entry.decode();
         meta::set_finalizers(&mut updated, finalizers);
         mutation.put(key, encoding::encode(&updated).stored().clone());
     }

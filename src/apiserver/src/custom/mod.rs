@@ -2,34 +2,41 @@
 //!
 //! ```text
 //! CRD ──► controller: names accepted? ──► status conditions
-//!              └─► rebuilt resource table ──► discovery, endpoints
+//!  └────► index: established? ──► resource table ──► discovery, endpoints
 //! ```
 //!
 //! Custom resources use the same handlers as built-in kinds. The CRD's schema takes the place of the per-kind
-//! defaulting and validation in the `apis` crate.
+//! defaulting and validation in the `apis` crate. No CRD stays decoded, and a schema is compiled only while its
+//! resource is in use.
 
 mod controller;
 mod conversion;
+mod index;
+mod outline;
 pub mod paths;
 mod rules;
+mod schema;
 mod strategy;
 mod table;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use apimachinery::{
-    json::{str_at, string_vec_at},
-    schema::{self, Schema},
-};
+use apimachinery::json::{str_at, string_vec_at};
 use serde_json::Value;
 
+pub(crate) use self::index::{CrdIndex, sync_table};
 pub use self::{
-    controller::{CrdFingerprint, mark_terminating, run, set_condition, sync_table},
+    controller::{mark_terminating, run, set_condition},
     conversion::{Webhook, convert_entries},
     paths::JsonPath,
     rules::Rules,
+    schema::{CompiledSchema, LazySchema},
 };
+use self::{outline::Outline, schema::SchemaPool};
 use crate::resources::{Resource, Subresource};
+
+const GROUP: &str = "apiextensions.k8s.io";
+const RESOURCE: &str = "customresourcedefinitions";
 
 /// Everything needed to serve one version of a CRD.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,11 +46,7 @@ pub struct CrdVersion {
     /// `listKind`.
     pub list_kind: String,
     /// This version's `openAPIV3Schema`.
-    pub schema: Option<Arc<Value>>,
-    /// The same schema, compiled for validation, pruning and defaulting.
-    pub compiled: CompiledSchema,
-    /// CEL validation rules (`x-kubernetes-validations`).
-    pub rules: CompiledRules,
+    pub schema: Arc<LazySchema>,
     /// Whether the `status` subresource is enabled.
     pub has_status: bool,
     /// Field paths of the `scale` subresource, if it is enabled.
@@ -55,11 +58,11 @@ pub struct CrdVersion {
     /// Name of the storage version.
     pub storage_version: String,
     /// Schema of the storage version.
-    pub stored: CompiledSchema,
+    pub stored: Arc<LazySchema>,
     /// Whether the storage version's schema differs from this version's.
     pub differs_from_storage: bool,
     /// Schemas of all versions, since an old object may be stored in any of them.
-    pub versions: Arc<BTreeMap<String, CompiledSchema>>,
+    pub versions: Arc<BTreeMap<String, Arc<LazySchema>>>,
     /// The conversion webhook. Without one, conversion only changes `apiVersion` and prunes.
     pub webhook: Option<Arc<Webhook>>,
     /// Revision of the CRD that this was built from.
@@ -69,35 +72,6 @@ pub struct CrdVersion {
     /// Whether the CRD is being deleted.
     pub is_terminating: bool,
 }
-
-/// A structural schema compiled from a CRD version's `openAPIV3Schema`.
-#[derive(Debug, Clone)]
-pub struct CompiledSchema {
-    source: Option<Arc<Value>>,
-    schema: Arc<Schema>,
-}
-
-impl CompiledSchema {
-    fn new(source: Option<Arc<Value>>, preserve_unknown: bool) -> Self {
-        let any = || Arc::new(serde_json::json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
-        let schema = schema::custom::compile(&source.clone().unwrap_or_else(any), preserve_unknown);
-        Self { source, schema: Arc::new(schema) }
-    }
-
-    /// Returns the compiled schema.
-    pub fn schema(&self) -> &Schema {
-        &self.schema
-    }
-}
-
-/// Compares the source schemas, from which the compiled ones are derived.
-impl PartialEq for CompiledSchema {
-    fn eq(&self, b: &Self) -> bool {
-        self.source == b.source
-    }
-}
-
-impl Eq for CompiledSchema {}
 
 /// The revision at which a CRD's current spec was observed. Older objects may have been written under a different
 /// schema.
@@ -112,19 +86,6 @@ impl PartialEq for CrdRevision {
 }
 
 impl Eq for CrdRevision {}
-
-/// The compiled CEL rules of a schema, if it has any.
-#[derive(Debug, Clone)]
-pub struct CompiledRules(pub Option<Arc<Rules>>);
-
-/// Always equal: the rules are derived from the schema, which is compared instead.
-impl PartialEq for CompiledRules {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for CompiledRules {}
 
 /// Field paths of the `scale` subresource.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -153,7 +114,8 @@ fn verbs(verbs: &[&str]) -> Vec<String> {
 }
 
 /// Returns one resource per served version of an accepted CRD, highest version priority first.
-pub fn resources(crd: &Value) -> Vec<Resource> {
+fn resources(outline: &Outline, revision: u64, pool: &Arc<SchemaPool>) -> Vec<Resource> {
+    let crd = &outline.crd;
     let group = str_at(crd, "/spec/group");
     let names = &crd["status"]["acceptedNames"];
     let kind = str_at(names, "/kind");
@@ -167,15 +129,12 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
     let mut served: Vec<&Value> = all.iter().copied().filter(|version| version["served"] == true).collect();
     served.sort_by(|a, b| compare_versions(str_at(a, "/name"), str_at(b, "/name")));
 
-    let schema_of = |version: &Value| version.pointer("/schema/openAPIV3Schema").cloned().map(Arc::new);
-    let preserve_unknown = crd["spec"]["preserveUnknownFields"] == true;
-    let compiled = |version: &&Value| {
-        (str_at(version, "/name").to_owned(), CompiledSchema::new(schema_of(version), preserve_unknown))
-    };
-    let versions: Arc<BTreeMap<String, CompiledSchema>> = Arc::new(all.iter().map(compiled).collect());
-    let compiled =
-        |name: &str| versions.get(name).cloned().unwrap_or_else(|| CompiledSchema::new(None, preserve_unknown));
-    let stored = compiled(storage);
+    let lazy = |source| Arc::new(LazySchema::new(source, crd["spec"]["preserveUnknownFields"] == true, pool.clone()));
+    let version_names = all.iter().map(|version| str_at(version, "/name").to_owned());
+    let versions: Arc<BTreeMap<_, _>> =
+        Arc::new(version_names.zip(outline.schemas.iter().cloned().map(lazy)).collect());
+    let schema_of = |name: &str| versions.get(name).cloned().unwrap_or_else(|| lazy(None));
+    let stored = schema_of(storage);
     let webhook = Webhook::from_crd(crd).map(Arc::new);
     let transform = |version: &Value| {
         let name = str_at(version, "/name");
@@ -219,19 +178,16 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
             Some((path.trim_start_matches('.').to_owned(), JsonPath::parse(path)?))
         });
 
-        let schema = schema_of(version);
-        let rules = schema.as_deref().and_then(Rules::from_schema).map(Arc::new);
+        let schema = schema_of(name);
         let custom = CrdVersion {
-            rules: CompiledRules(rules),
             crd_name: str_at(crd, "/metadata/name").to_owned(),
             list_kind: list_kind.clone(),
-            differs_from_storage: stored.source != schema,
+            differs_from_storage: stored != schema,
             stored: stored.clone(),
-            compiled: compiled(name),
             versions: versions.clone(),
             webhook: webhook.clone(),
             schema,
-            crd_revision: CrdRevision(str_at(crd, "/metadata/resourceVersion").parse().unwrap_or_default()),
+            crd_revision: CrdRevision(revision),
             has_status: sub("status").is_some(),
             scale,
             columns: table::columns(version),
@@ -296,6 +252,10 @@ mod tests {
 
     use super::*;
 
+    pub(super) fn resources_of(crd: &Value) -> Vec<Resource> {
+        resources(&Outline::parse(&crd.to_string().into()).unwrap(), 0, &Arc::default())
+    }
+
     #[test]
     fn versions_sort_by_priority() {
         let mut versions = ["foo1", "v1", "v10", "v2beta1", "v1beta2", "v1alpha1", "v2", "bar"];
@@ -315,7 +275,7 @@ mod tests {
                 {"name": "v2", "served": false, "storage": false}]},
             "status": {"acceptedNames": names},
         });
-        let resources = resources(&crd);
+        let resources = resources_of(&crd);
         let versions: Vec<&str> = resources.iter().map(|resource| resource.version.as_str()).collect();
         assert_eq!(versions, ["v1", "v1beta1"]);
 

@@ -4,11 +4,11 @@
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
     gotext, kinds, names,
-    schema::{Schema, custom as schema},
+    schema::custom as schema,
 };
 use serde_json::{Value, json};
 
-use super::{CrdVersion, JsonPath};
+use super::{CompiledSchema, CrdVersion, JsonPath, LazySchema};
 use crate::registry::meta;
 
 impl CrdVersion {
@@ -18,29 +18,29 @@ impl CrdVersion {
     }
 
     /// Returns the schema for the object's `apiVersion`, or else the storage version's.
-    fn schema_for(&self, object: &Value) -> &Schema {
+    fn schema_for(&self, object: &Value) -> &LazySchema {
         let (_, version) = kinds::split_api_version(object["apiVersion"].as_str().unwrap_or_default());
-        self.versions.get(version).unwrap_or(&self.stored).schema()
+        self.versions.get(version).unwrap_or(&self.stored)
     }
 
     /// Removes the fields that the object's own version does not declare.
     pub fn prune(&self, mut object: Value) -> Value {
-        schema::conform(self.schema_for(&object), &mut object);
+        schema::conform(&self.schema_for(&object).compiled().schema, &mut object);
         object
     }
 
     /// Prunes a stored object and applies defaults, which may have been added since it was written.
     pub fn prune_and_default(&self, object: Value) -> Value {
         let mut object = self.prune(object);
-        schema::fill_defaults(self.schema_for(&object), &mut object);
+        schema::fill_defaults(&self.schema_for(&object).compiled().schema, &mut object);
         object
     }
 
     /// Prepares a stored object for serving in this version when no webhook conversion is needed.
     pub fn from_storage(&self, object: Value) -> Value {
         let mut object = self.prune_and_default(object);
-        if !std::ptr::eq(self.schema_for(&object), self.compiled.schema()) {
-            schema::conform(self.compiled.schema(), &mut object);
+        if *self.schema_for(&object) != *self.schema {
+            schema::conform(&self.schema.compiled().schema, &mut object);
         }
         object
     }
@@ -48,26 +48,28 @@ impl CrdVersion {
     /// Prunes an object to the storage version's schema.
     pub fn to_storage(&self, mut object: Value) -> Value {
         if self.differs_from_storage {
-            schema::conform(self.stored.schema(), &mut object);
+            schema::conform(&self.stored.compiled().schema, &mut object);
         }
         object
     }
 
     /// Validates a new object against the schema and the CEL rules.
     pub fn validate_create(&self, object: &Value) -> ErrorList {
-        let schema = self.compiled.schema();
+        let compiled = self.schema.compiled();
+        let schema = &compiled.schema;
         let mut errors = apis::validate_custom(object);
         errors.extend(schema::validate(schema, object, None));
         self.check_scale(None, object, &mut errors);
         apis::validate_embedded(schema, object, &Path::root(), &mut errors);
         errors.extend(schema::validate_lists(schema, object));
-        self.check_rules(object, None, &mut errors);
+        Self::check_rules(&compiled, object, None, &mut errors);
         errors
     }
 
     /// Validates an update. Returns the errors and the ratcheted warnings.
     pub fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value) -> (ErrorList, Vec<String>) {
-        let schema = self.compiled.schema();
+        let compiled = self.schema.compiled();
+        let schema = &compiled.schema;
         let mut errors = if subresource == Some("status") {
             schema::validate_status(schema, new, old)
         } else {
@@ -82,13 +84,13 @@ impl CrdVersion {
         if schema::validate_lists(schema, old).is_empty() {
             errors.extend(schema::validate_lists(schema, new));
         }
-        let warnings = self.check_rules(new, Some(old), &mut errors);
+        let warnings = Self::check_rules(&compiled, new, Some(old), &mut errors);
         (apis::validate_custom_update(new, old).into_iter().chain(errors).collect(), warnings)
     }
 
     /// Evaluates the CEL rules, unless schema errors make the object unsafe to evaluate.
-    fn check_rules(&self, new: &Value, old: Option<&Value>, errors: &mut ErrorList) -> Vec<String> {
-        let Some(rules) = &self.rules.0 else { return Vec::new() };
+    fn check_rules(compiled: &CompiledSchema, new: &Value, old: Option<&Value>, errors: &mut ErrorList) -> Vec<String> {
+        let Some(rules) = &compiled.rules else { return Vec::new() };
         let blocks = |error: &FieldError| {
             matches!(
                 error.kind,
@@ -271,7 +273,7 @@ mod tests {
         let crd = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true,
             "schema": {"openAPIV3Schema": schema},
             "subresources": {"status": {}, "scale": {"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"}}}]}});
-        super::super::resources(&crd)[0].custom.clone().unwrap()
+        super::super::tests::resources_of(&crd)[0].custom.clone().unwrap()
     }
 
     fn texts(errors: &ErrorList) -> Vec<String> {
@@ -325,7 +327,7 @@ mod tests {
     #[test]
     fn status_subresource_is_isolated_and_does_not_bump_generation() {
         let crd = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}}]}});
-        let resources = super::super::resources(&crd);
+        let resources = super::super::tests::resources_of(&crd);
         let custom = resources[0].custom.as_ref().unwrap();
         let old = json!({"metadata": {"generation": 1}, "spec": {"a": 1}, "status": {"s": 1}});
         let mut new = json!({"metadata": {}, "spec": {"a": 2}, "status": {"s": 2}});

@@ -108,8 +108,10 @@ impl Context {
 pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -> HandlerResult {
     let info = &context.info;
     let mut table = core.table();
-    // Discovery and unknown resources may depend on a CRD that was only just established.
-    if info.path.starts_with("/apis") && table.find(&info.group, &info.version, &info.resource).is_none() {
+    // Discovery, OpenAPI and unknown resources may depend on a CRD that was only just established.
+    if (info.path.starts_with("/apis") || info.path.starts_with("/openapi"))
+        && table.find(&info.group, &info.version, &info.resource).is_none()
+    {
         Box::pin(crate::custom::sync_table(core)).await;
         table = core.table();
     }
@@ -129,7 +131,7 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
         if info.path.starts_with("/coracle/") {
             return Box::pin(route_extra(core, context, request)).await;
         }
-        return paths::route(core, &context);
+        return Box::pin(paths::route(core, &context)).await;
     }
 
     let Some(resource) = table.find(&info.group, &info.version, &info.resource) else {

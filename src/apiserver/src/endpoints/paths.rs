@@ -14,7 +14,7 @@ use super::{
 use crate::{core::Core, discovery, fail, health, openapi, respond, version};
 
 /// Handles a request for a non-resource URL.
-pub fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
+pub async fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
     let path = context.info.path.trim_end_matches('/');
     let table = core.table();
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
@@ -40,9 +40,11 @@ pub fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
             Some(body) => Ok(document(context, &body)),
             None => Err(fail::no_resource().into()),
         },
-        ["openapi", "v2"] => Ok(openapi::v2(core, context)),
+        ["openapi", "v2"] => Ok(openapi::v2(core, context).await),
         ["openapi", "v3"] => Ok(openapi::index(core)),
-        ["openapi", "v3", rest @ ..] => Ok(openapi::document(core, context, &rest.join("/")).unwrap_or_else(not_found)),
+        ["openapi", "v3", rest @ ..] => {
+            Ok(openapi::document(core, context, &rest.join("/")).await.unwrap_or_else(not_found))
+        }
         ["version"] => Ok(respond::json(StatusCode::OK, &version::body())),
         ["healthz" | "livez" | "readyz", rest @ ..] => {
             let check = rest.join("/");

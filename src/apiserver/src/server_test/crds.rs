@@ -68,3 +68,52 @@ async fn failed_crd_status_update_is_retried() {
     cluster.wait_for_established("seconds", "True").await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_one_of_several_concurrent_crds_gets_a_kind() {
+    let cluster = Cluster::start().await;
+    let plurals = ["as", "bs", "cs", "ds", "es", "fs", "gs", "hs"];
+    futures::future::join_all(plurals.map(|plural| cluster.create_crd(plural, "Same"))).await;
+
+    let has_conditions = |crd: &Value| crd["status"]["conditions"].is_array();
+    let crds = until(&cluster, CRDS, |crds| crds["items"].as_array().unwrap().iter().all(has_conditions)).await;
+    let accepted =
+        crds["items"].as_array().unwrap().iter().filter(|crd| crd["status"]["acceptedNames"]["kind"] == "Same");
+    assert_eq!(accepted.count(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schema_is_not_compiled_before_the_first_custom_resource() {
+    let cluster = Cluster::start().await;
+    cluster.create_crd("things", "Thing").await;
+    cluster.wait_for_established("things", "True").await;
+    let things = "/apis/example.test/v1/things";
+    for path in [things, "/apis/example.test/v1", "/openapi/v3", "/openapi/v3/apis/example.test/v1"] {
+        assert_eq!(cluster.call("GET", path, None).await.0, StatusCode::OK, "{path}");
+    }
+    assert!(cluster.server.core.crds.schemas.is_empty());
+
+    let thing = json!({"apiVersion": "example.test/v1", "kind": "Thing", "metadata": {"name": "a"}, "unknown": 1});
+    let (status, created) = cluster.call("POST", things, Some(thing)).await;
+    assert_eq!((status, created.get("unknown")), (StatusCode::CREATED, None));
+    assert!(!cluster.server.core.crds.schemas.is_empty());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn openapi_etag_changes_with_the_crds() {
+    let cluster = Cluster::start().await;
+    let get = async |etag: &str| {
+        let request = Request::get("/openapi/v2").header(header::IF_NONE_MATCH, etag).body(Body::empty()).unwrap();
+        let response = cluster.send(&admin(), request).await;
+        (response.status(), response.headers()[header::ETAG].to_str().unwrap().to_owned())
+    };
+    let (_, etag) = get("none").await;
+    assert_eq!(get(&etag).await.0, StatusCode::NOT_MODIFIED);
+
+    cluster.create_crd("things", "Thing").await;
+    cluster.wait_for_established("things", "True").await;
+    assert_eq!(get(&etag).await.0, StatusCode::OK);
+    cluster.stop().await;
+}
