@@ -95,38 +95,53 @@ pub fn parse_go(text: &str) -> Option<i64> {
         return None;
     }
 
-    let mut total = 0f64;
+    let mut total = 0_i128;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let number: f64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-
-        let length = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        let unit = match &rest[..length] {
-            "ns" => 1f64,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
+        let number;
+        (number, rest) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+        let unit;
+        (unit, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len()));
+        let unit: i128 = match unit {
+            "ns" => 1,
+            "us" | "µs" | "μs" => 1_000,
+            "ms" => 1_000_000,
+            "s" => 1_000_000_000,
+            "m" => 60_000_000_000,
+            "h" => 3_600_000_000_000,
             _ => return None,
         };
 
-        rest = &rest[length..];
-        total += number * unit;
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
+            return None;
+        }
+        let whole: u64 = format!("0{whole}").parse().ok()?;
+        let attos: u64 = format!("{fraction:0<18.18}").parse().ok()?;
+        total = total.checked_add(i128::from(whole) * unit + i128::from(attos) * unit / 10_i128.pow(18))?;
     }
 
-    if total > 9.2e18 {
-        return None;
-    }
-    #[expect(clippy::cast_possible_truncation, reason = "the range is checked above")]
-    let nanos = total as i64;
-    Some(if negative { -nanos } else { nanos })
+    i64::try_from(if negative { -total } else { total }).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn go_durations_are_exact_over_the_whole_range() {
+        for (text, nanos) in [
+            ("2562047h47m16.854775807s", Some(i64::MAX)),
+            ("-2562047h47m16.854775808s", Some(i64::MIN)),
+            ("2562047h47m16.854775808s", None),
+            ("4.35s", Some(4_350_000_000)),
+            ("1.h.5m", Some(3_630_000_000_000)),
+            (".s", None),
+            ("1.2.3s", None),
+            ("1", None),
+        ] {
+            assert_eq!(parse_go(text), nanos, "{text}");
+        }
+    }
 
     #[test]
     fn ages_match_kubectl() {

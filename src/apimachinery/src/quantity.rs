@@ -13,6 +13,8 @@ use serde_json::Value;
 
 /// The number of decimal digits that always fit in an `i128`.
 const MAX_DIGITS: usize = 38;
+/// The largest power of ten that fits in an `i128`.
+const MAX_SHIFT: i32 = 38;
 /// The smallest scale. Finer values are rounded up to 1e-9.
 const NANO: i32 = -9;
 /// The most digits that Go's `int64` fast path parses.
@@ -129,7 +131,7 @@ impl Quantity {
     pub fn as_f64(&self) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "the result is documented as approximate")]
         let mantissa = self.mantissa as f64;
-        mantissa * 10f64.powi(self.scale)
+        if self.is_zero() { 0.0 } else { mantissa * 10f64.powi(self.scale) }
     }
 
     /// Rounds away from zero to a multiple of `10^scale`. Returns whether the value was already exact.
@@ -150,7 +152,7 @@ impl Quantity {
         if self.is_zero() {
             self.format = other.format;
         }
-        self.combine(other, i128::saturating_add);
+        self.combine(other, i128::checked_add);
     }
 
     /// Subtracts `other`. If `self` is zero, it adopts the format of `other`.
@@ -159,13 +161,13 @@ impl Quantity {
         if self.is_zero() {
             self.format = other.format;
         }
-        self.combine(other, i128::saturating_sub);
+        self.combine(other, i128::checked_sub);
     }
 
     /// Negates the value in place.
     pub fn neg(&mut self) {
         self.text = None;
-        self.mantissa = -self.mantissa;
+        self.mantissa = self.mantissa.saturating_neg();
     }
 
     /// Multiplies by an integer. Saturates on overflow.
@@ -249,18 +251,27 @@ impl Quantity {
         (if rest == 0 { quotient } else { quotient + rest.signum() }, rest == 0)
     }
 
-    fn combine(&mut self, other: &Self, operation: fn(i128, i128) -> i128) {
+    fn combine(&mut self, other: &Self, operation: fn(i128, i128) -> Option<i128>) {
         if other.is_zero() {
             return;
         }
         if self.is_zero() {
             self.scale = other.scale;
         }
-        let scale = self.scale.min(other.scale);
-        let (left, _) = self.at_scale(scale);
-        let (right, _) = other.at_scale(scale);
-        self.mantissa = operation(left, right);
-        self.scale = scale;
+
+        // If the result has too many digits, the smaller operand loses its last ones.
+        let coarsest = self.scale.max(other.scale);
+        let finest = self.scale.min(other.scale).max(coarsest - MAX_SHIFT);
+        for scale in finest..=coarsest + 1 {
+            let at_scale = |quantity: &Self| match quantity.at_scale(scale) {
+                (_, false) if quantity.scale >= scale => None,
+                (mantissa, _) => Some(mantissa),
+            };
+            if let Some(result) = at_scale(self).zip(at_scale(other)).and_then(|(left, right)| operation(left, right)) {
+                (self.mantissa, self.scale) = (result, scale);
+                return;
+            }
+        }
     }
 }
 
@@ -338,7 +349,9 @@ fn parse_suffix(suffix: &str) -> Result<(Base, Format), ParseError> {
         "Ei" => binary(60),
         other => {
             let exponent = other.strip_prefix(['e', 'E']).and_then(|digits| digits.parse::<i32>().ok());
-            let exponent = exponent.filter(|exponent| exponent.abs() <= MAX_EXPONENT).ok_or(ParseError::Suffix)?;
+            let exponent = exponent
+                .filter(|exponent| (-MAX_EXPONENT..=MAX_EXPONENT).contains(exponent))
+                .ok_or(ParseError::Suffix)?;
             Ok((Base::Ten(exponent), Format::DecimalExponent))
         }
     }
@@ -391,6 +404,12 @@ impl FromStr for Quantity {
             if !quantity.is_zero() && quantity.cmp_i64(1) == Ordering::Less {
                 format = Format::DecimalSi;
             }
+        }
+
+        // The canonical form must parse too.
+        let log = quantity.mantissa.checked_ilog10().map(|log| quantity.scale.saturating_add_unsigned(log));
+        if log.is_some_and(|log| log > MAX_EXPONENT) {
+            return Err(ParseError::Numeric);
         }
 
         quantity.format = format;
@@ -511,6 +530,21 @@ mod tests {
 
     fn q(text: &str) -> Quantity {
         text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
+    }
+
+    #[test]
+    fn extreme_exponents_are_rejected() {
+        assert_eq!("1e-2147483648".parse::<Quantity>(), Err(ParseError::Suffix));
+        assert_eq!("1000e10000".parse::<Quantity>(), Err(ParseError::Numeric));
+        assert_eq!("0e9999".parse::<Quantity>().map(|zero| zero.as_f64()), Ok(0.0));
+    }
+
+    #[test]
+    fn sum_of_distant_magnitudes_keeps_the_larger_one() {
+        let parse = |text: &str| text.parse::<Quantity>().unwrap();
+        let mut sum = parse("1e100");
+        sum.add(&parse("1n"));
+        assert!(parse("1e100") < sum && sum < parse("1.000001e100"), "{sum}");
     }
 
     #[test]
