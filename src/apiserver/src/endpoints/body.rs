@@ -147,8 +147,9 @@ fn from_protobuf(target: &Target, bytes: &Bytes) -> Result<Bytes, Failure> {
 /// Returns the parse error in the format of Go's YAML decoder.
 pub fn to_json(bytes: &Bytes) -> Result<Bytes, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| format!("yaml: {error}"))?;
-    let value: Value =
-        serde_yaml_ng::from_str(text).map_err(|error| format!("error converting YAML to JSON: {}", go_yaml(&error)))?;
+    let value: Value = super::yaml_aliases::check(text)
+        .and_then(|()| serde_yaml_ng::from_str(text))
+        .map_err(|error| format!("error converting YAML to JSON: {}", go_yaml(&error)))?;
     Ok(Bytes::from(value.to_string()))
 }
 

@@ -4,7 +4,10 @@ pub mod apply;
 pub mod body;
 mod create;
 mod delete;
+#[cfg(test)]
+mod fuzz;
 pub mod gojson;
+mod json_patch;
 mod list;
 pub mod negotiate;
 pub mod options;
@@ -17,6 +20,7 @@ pub mod selectors;
 mod update;
 mod watch;
 mod written;
+mod yaml_aliases;
 mod yaml_duplicates;
 
 use std::sync::Arc;

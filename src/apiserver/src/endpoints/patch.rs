@@ -25,9 +25,9 @@ use crate::{core::Core, fail, resources::Resource, schemas};
 /// Maximum number of operations in a JSON patch.
 const OPERATIONS_MAX: usize = 10_000;
 
-const JSON_PATCH: &str = "application/json-patch+json";
-const MERGE_PATCH: &str = "application/merge-patch+json";
-const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
+pub(super) const JSON_PATCH: &str = "application/json-patch+json";
+pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
+pub(super) const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 
 /// Media type of server-side apply.
 pub const APPLY_YAML: &str = "application/apply-patch+yaml";
@@ -173,7 +173,7 @@ fn merge(target: &body::Target, media: &str, current: &Value, patch: &Value) -> 
                 );
                 return Err(fail::status(413, "RequestEntityTooLarge", message, None).into());
             }
-            json_patch(current, patch).ok_or_else(|| Box::new(fail::unprocessable()))?
+            super::json_patch::apply(current, patch).ok_or_else(|| Box::new(fail::unprocessable()))?
         }
         MERGE_PATCH | STRATEGIC_PATCH if !patch.is_object() => {
             let msg =
@@ -196,14 +196,6 @@ fn merge(target: &body::Target, media: &str, current: &Value, patch: &Value) -> 
     patched["apiVersion"] = target.api_version().into();
     patched["kind"] = target.kind.clone().into();
     Ok(patched)
-}
-
-/// Applies a JSON patch (RFC 6902); `None` if it is malformed or an operation fails.
-fn json_patch(object: &Value, patch: &Value) -> Option<Value> {
-    let patch: json_patch::Patch = serde_json::from_value(patch.clone()).ok()?;
-    let mut patched = object.clone();
-    json_patch::patch(&mut patched, &patch).ok()?;
-    Some(patched)
 }
 
 fn strategic_patch(target: &body::Target, current: &Value, patch: &Value) -> Result<Value, Failure> {
