@@ -10,9 +10,14 @@ use regex::{Error, Regex};
 /// # Errors
 /// Fails if the pattern is invalid, or compiles to more than 10 MiB.
 pub fn compile(pattern: &str) -> Result<Regex, Error> {
+    Regex::new(&translate(pattern))
+}
+
+/// Rewrites an RE2 pattern in the syntax of the `regex` crate.
+pub fn translate(pattern: &str) -> String {
     let mut translator = Translator { rest: pattern, out: String::with_capacity(pattern.len()) };
     translator.pattern();
-    Regex::new(&translator.out)
+    translator.out
 }
 
 /// Copies whatever is invalid, so that the `regex` crate reports it.

@@ -41,6 +41,8 @@ pub(crate) struct Call {
     pub(crate) args: Vec<Expr>,
     /// The implementation, resolved by the type checker.
     pub(crate) run: Option<&'static Function>,
+    /// The compiled pattern of a regex function, if it is a valid literal.
+    pub(crate) regex: Option<Box<regex::Regex>>,
 }
 
 #[derive(Debug, Clone)]

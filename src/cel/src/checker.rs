@@ -7,10 +7,16 @@ use crate::{
     env::{Environment, Extension},
     error::Issue,
     functions::{self, Function},
+    library::{lists, regex},
+    parser::is_identifier,
+    schema::escape,
     types::Type,
     unify::{Substitutions, most_general},
     value::Value,
 };
+
+/// Maximum number of literal patterns in an expression that compile to up to 10 MiB each.
+const LARGE_PATTERNS_MAX: usize = 16;
 
 /// Type-checks an expression, and resolves qualified names of variables, functions and types in place.
 ///
@@ -19,19 +25,27 @@ use crate::{
 pub(crate) fn check(expr: &mut Expr, nodes: u32, env: &Environment) -> Result<TypeInfo, Vec<Issue>> {
     let nodes = nodes as usize;
     let type_info = TypeInfo { types: vec![None; nodes], overloads: vec![Vec::new(); nodes] };
-    let mut checker =
-        Checker { env, type_info, substitutions: Substitutions::default(), locals: HashMap::new(), issues: Vec::new() };
+    let mut checker = Checker {
+        env,
+        type_info,
+        substitutions: Substitutions::default(),
+        locals: HashMap::new(),
+        issues: Vec::new(),
+        format_depth: 0,
+        large_patterns: 0,
+    };
     checker.check(expr);
-    if !checker.issues.is_empty() {
-        checker.issues.sort_by_key(|issue| issue.offset);
-        return Err(checker.issues);
-    }
 
-    let Checker { mut type_info, substitutions, .. } = checker;
+    let Checker { mut type_info, substitutions, mut issues, large_patterns, .. } = checker;
     for ty in type_info.types.iter_mut().flatten() {
         *ty = substitutions.resolve(ty, true);
     }
-    Ok(type_info)
+    if substitutions.is_exhausted() || large_patterns > LARGE_PATTERNS_MAX {
+        return Err(vec![Issue::too_complex()]);
+    }
+
+    issues.sort_by_key(|issue| issue.offset);
+    if issues.is_empty() { Ok(type_info) } else { Err(issues) }
 }
 
 struct Checker<'e> {
@@ -40,6 +54,9 @@ struct Checker<'e> {
     substitutions: Substitutions,
     locals: HashMap<Arc<str>, Vec<Type>>,
     issues: Vec<Issue>,
+    /// The number of enclosing calls of `format`, whose list and map literals may mix types.
+    format_depth: usize,
+    large_patterns: usize,
 }
 
 impl Checker<'_> {
@@ -93,7 +110,13 @@ impl Checker<'_> {
                 }
             },
             Kind::Select { .. } => self.select(expr),
-            Kind::Call(_) => self.call(expr),
+            Kind::Call(call) => {
+                let is_format = usize::from(&*call.function == "format");
+                self.format_depth += is_format;
+                let ty = self.call(expr);
+                self.format_depth -= is_format;
+                ty
+            }
             Kind::List(elements) => {
                 let mut joined = None;
                 for (element, optional) in elements {
@@ -166,12 +189,12 @@ impl Checker<'_> {
         }
 
         let Kind::Select { operand, field, test } = &mut expr.kind else { return Type::Error };
-        let (field, test) = (field.clone(), *test);
-        let ty = self.field(expr.offset, operand, &field, false);
-        if test { Type::Bool } else { self.substitutions.resolve(&ty, false) }
+        let ty = self.field(expr.offset, operand, field, false);
+        if *test { Type::Bool } else { self.substitutions.resolve(&ty, false) }
     }
 
-    fn field(&mut self, offset: u32, operand: &mut Expr, field: &str, optional: bool) -> Type {
+    /// Checks a field selection. A reserved word such as `namespace` is replaced with its escaped name.
+    fn field(&mut self, offset: u32, operand: &mut Expr, field: &mut Arc<str>, optional: bool) -> Type {
         let ty = self.check(operand);
         let ty = self.substitutions.resolve(&ty, false);
         let (target, is_optional) = match ty.optional_inner() {
@@ -179,9 +202,16 @@ impl Checker<'_> {
             None => (ty, false),
         };
 
+        if let Type::Struct(inner) = &target
+            && !is_identifier(field)
+            && inner.fields.contains_key(&escape(field))
+        {
+            *field = escape(field).into();
+        }
+
         let field_type = match &target {
             Type::Map(_, value) => (**value).clone(),
-            Type::Struct(inner) => match inner.fields.get(field) {
+            Type::Struct(inner) => match inner.fields.get(&**field) {
                 Some(ty) => ty.clone(),
                 None if inner.open => Type::Dyn,
                 None => {
@@ -221,6 +251,9 @@ impl Checker<'_> {
         if self.substitutions.assign(&previous, &ty) {
             return most_general(&previous, &ty);
         }
+        if self.format_depth > 0 {
+            return Type::Dyn;
+        }
         self.report_mismatch(offset, &previous, &ty);
         Type::Error
     }
@@ -239,7 +272,7 @@ impl Checker<'_> {
         let (id, offset) = (expr.id, expr.offset);
         let Kind::Call(call) = &mut expr.kind else { return Type::Error };
         if &*call.function == operators::OPTIONAL_SELECT {
-            return self.optional_select(offset, call);
+            return self.optional_select(id, offset, call);
         }
 
         let mut types: Vec<Type> = call.args.iter_mut().map(|arg| self.check(arg)).collect();
@@ -265,12 +298,13 @@ impl Checker<'_> {
         self.resolve(id, offset, call, function, &types)
     }
 
-    fn optional_select(&mut self, offset: u32, call: &mut Call) -> Type {
+    fn optional_select(&mut self, id: u32, offset: u32, call: &mut Call) -> Type {
         call.run = functions::find(operators::OPTIONAL_SELECT);
+        self.type_info.overloads[id as usize] = vec![0];
         let [operand, field] = call.args.as_mut_slice() else { return Type::Error };
-        let Kind::Literal(Value::String(name)) = field.kind.clone() else { return Type::Error };
         self.check(field);
-        let ty = self.field(offset, operand, &name, true);
+        let Kind::Literal(Value::String(name)) = &mut field.kind else { return Type::Error };
+        let ty = self.field(offset, operand, name, true);
         self.substitutions.resolve(&ty, false)
     }
 
@@ -312,6 +346,9 @@ impl Checker<'_> {
             });
         }
 
+        if let Some(result) = &result {
+            self.specialize(call, result);
+        }
         result.unwrap_or_else(|| {
             let mut names: Vec<String> =
                 types.iter().map(|ty| self.substitutions.resolve(ty, true).to_string()).collect();
@@ -320,6 +357,23 @@ impl Checker<'_> {
             self.report(offset, format!("found no matching overload for '{}' applied to '{signature}'", function.name));
             Type::Error
         })
+    }
+
+    /// Gives a call what the evaluator would otherwise lack or compute each time.
+    fn specialize(&mut self, call: &mut Call, result: &Type) {
+        if &*call.function == "sum" {
+            call.args.push(Expr { id: 0, offset: 0, kind: Kind::Literal(lists::zero(result)) });
+        }
+
+        let pattern = call.args.get(usize::from(call.target.is_none())).map(|pattern| &pattern.kind);
+        if regex::takes_pattern(&call.function)
+            && self.large_patterns <= LARGE_PATTERNS_MAX
+            && let Some(Kind::Literal(Value::String(pattern))) = pattern
+        {
+            let compiled = regex::compile(pattern).ok();
+            self.large_patterns += usize::from(compiled.as_ref().is_none_or(|(_, is_large)| *is_large));
+            call.regex = compiled.map(|(regex, _)| Box::new(regex));
+        }
     }
 
     fn message(&mut self, offset: u32, name: &str, fields: &mut [Field]) -> Type {

@@ -47,8 +47,7 @@ fn by_domain(driver: &str, named_values: &Json, convert: fn(&Json) -> Option<Val
         }
     }
     let entries = domains.into_iter().map(|(domain, values)| (Key::String(domain.into()), Value::map(values)));
-    let entries = entries.collect();
-    Value::Map(Arc::new(Map { entries, missing: Some(Value::map([])), ..Map::default() }))
+    Value::Map(Arc::new(Map { missing: Some(Value::map([])), ..entries.collect() }))
 }
 
 /// Converts an attribute, which holds one value or a list of values of one type.

@@ -4,6 +4,9 @@ use std::fmt::Write as _;
 
 use thiserror::Error;
 
+/// Maximum number of issues in a message, each of which quotes a line of the source.
+const ISSUES_MAX: usize = 100;
+
 /// A syntax or type error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Issue {
@@ -15,6 +18,10 @@ pub(crate) struct Issue {
 impl Issue {
     pub(crate) fn new(offset: usize, message: String) -> Self {
         Self { offset: Some(offset), message }
+    }
+
+    pub(crate) fn too_complex() -> Self {
+        Self::unlocated("expression is too complex".into())
     }
 
     pub(crate) fn unlocated(message: String) -> Self {
@@ -33,11 +40,14 @@ pub struct CompileError(String);
 impl CompileError {
     pub(crate) fn new(source: &str, issues: &[Issue]) -> Self {
         let mut message = String::new();
-        for (index, issue) in issues.iter().enumerate() {
+        for (index, issue) in issues.iter().take(ISSUES_MAX).enumerate() {
             if index > 0 {
                 message.push('\n');
             }
             write_issue(&mut message, source, issue);
+        }
+        if issues.len() > ISSUES_MAX {
+            let _ = write!(message, "\n{} more errors were truncated", issues.len() - ISSUES_MAX);
         }
         Self(message)
     }

@@ -2,13 +2,19 @@
 
 use std::sync::Arc;
 
+use regex::Regex;
+
 use crate::{
     ast::{Call, Comprehension, Expr, Kind, operators},
     cost::{self, LIST_CREATE_COST, MAP_CREATE_COST, MESSAGE_CREATE_COST},
     error::EvalError,
     library,
-    value::{Key, List, Map, Value},
+    limits::{Extent, Usage},
+    value::{Key, Map, Value},
 };
+
+/// The cost of compiling a small and a large pattern that is not a literal. Kubernetes charges nothing for it.
+const PATTERN_COMPILE_COSTS: (u64, u64) = (100, 50_000);
 
 /// Supplies the values of an expression's variables.
 pub trait Activation {
@@ -32,7 +38,8 @@ type EvalResult = Result<Value, EvalError>;
 
 /// Evaluates an expression, and returns the result and its cost.
 pub(crate) fn evaluate(expr: &Expr, activation: &dyn Activation, limit: u64) -> (EvalResult, u64) {
-    let mut evaluator = Evaluator { activation, limit, cost: 0, locals: Vec::new() };
+    let mut evaluator =
+        Evaluator { activation, limit, cost: 0, locals: Vec::new(), usage: Usage::default(), last_pattern: None };
     let result = evaluator.eval(expr);
     (result, evaluator.cost)
 }
@@ -43,6 +50,9 @@ struct Evaluator<'a> {
     cost: u64,
     /// Variables bound by macros. They may hold errors, which `&&` and `||` can still absorb.
     locals: Vec<(Arc<str>, EvalResult)>,
+    usage: Usage,
+    /// The latest pattern that was not a literal.
+    last_pattern: Option<(Arc<str>, Regex)>,
 }
 
 impl Evaluator<'_> {
@@ -74,6 +84,7 @@ impl Evaluator<'_> {
                     items.extend(unwrap_element(self.eval(element)?, *optional)?);
                 }
                 self.charge(LIST_CREATE_COST)?;
+                Extent::of(&items).check()?;
                 Ok(Value::list(items))
             }
             Kind::Map(entries) => {
@@ -82,15 +93,13 @@ impl Evaluator<'_> {
                     let key = self.eval(&entry.key)?;
                     let key = Key::from_value(&key)
                         .ok_or_else(|| EvalError::other(format!("unsupported key type: {}", key.type_of().name())))?;
-                    if let Some(value) = unwrap_element(self.eval(&entry.value)?, entry.optional)?
-                        && map.entries.insert(key.clone(), value).is_some()
-                    {
-                        let key = library::conversions::stringify(&key.value()).unwrap_or_default();
-                        return Err(EvalError::other(format!("Failed with repeated key: {key}")));
+                    if let Some(value) = unwrap_element(self.eval(&entry.value)?, entry.optional)? {
+                        map.insert(key, value);
                     }
                 }
 
                 self.charge(MAP_CREATE_COST)?;
+                map.extent.check()?;
                 Ok(Value::Map(Arc::new(map)))
             }
             Kind::Struct { name, fields } => {
@@ -98,10 +107,11 @@ impl Evaluator<'_> {
                 let mut map = Map { name: Some(name), ..Map::default() };
                 for field in fields {
                     if let Some(value) = unwrap_element(self.eval(&field.value)?, field.optional)? {
-                        map.entries.insert(Key::String(field.name.clone()), value);
+                        map.insert(Key::String(field.name.clone()), value);
                     }
                 }
                 self.charge(MESSAGE_CREATE_COST)?;
+                map.extent.check()?;
                 Ok(Value::Map(Arc::new(map)))
             }
             Kind::Comprehension(comprehension) => self.comprehension(comprehension),
@@ -126,8 +136,8 @@ impl Evaluator<'_> {
 
         let lookup = |value: &Value| match value {
             Value::Map(map) => Ok(map.entries.get(&Key::String(field.clone())).or(map.missing.as_ref()).cloned()),
-            _ if test => Ok(None),
-            _ => Err(EvalError::NoSuchOverload),
+            Value::List(_) if !test => Err(EvalError::other("unsupported index type 'string' in list")),
+            _ => Ok(None),
         };
 
         if let Value::Optional(optional) = &value {
@@ -185,9 +195,33 @@ impl Evaluator<'_> {
             args.push(self.eval(arg)?);
         }
         let function = call.run.ok_or(EvalError::NoSuchOverload)?;
-        let result = (function.run)(&args)?;
-        self.charge(cost::runtime_cost(function.name, &args, &result))?;
+        self.charge(cost::call_cost(function.name, &args))?;
+        self.usage.before_call(function.name, &args)?;
+
+        let result = match (&call.regex, args.get(1)) {
+            (Some(regex), _) => library::regex::call(function.name, regex, &args)?,
+            (None, Some(Value::String(pattern))) if library::regex::takes_pattern(function.name) => {
+                library::regex::call(function.name, self.regex(pattern)?, &args)?
+            }
+            _ => (function.run)(&args)?,
+        };
+        self.charge(cost::result_cost(function.name, &result))?;
+        self.usage.after_call(&result)?;
         Ok(result)
+    }
+
+    /// Compiles a pattern, unless it is the previous one.
+    fn regex(&mut self, pattern: &Arc<str>) -> Result<&Regex, EvalError> {
+        let regex = match self.last_pattern.take().filter(|(last, _)| last == pattern) {
+            Some((_, regex)) => regex,
+            None => {
+                let compiled = library::regex::compile(pattern);
+                let (small, large) = PATTERN_COMPILE_COSTS;
+                self.charge(if matches!(compiled, Ok((_, false))) { small } else { large })?;
+                compiled?.0
+            }
+        };
+        Ok(&self.last_pattern.insert((pattern.clone(), regex)).1)
     }
 
     /// Evaluates `&&` or `||`. If either side is `short_circuit`, an error on the other side is ignored.
@@ -296,9 +330,9 @@ impl Evaluator<'_> {
                     if let (Ok(Value::List(accumulated)), Value::List(appended)) =
                         (&mut self.locals[accumulator].1, appended)
                     {
-                        let List { items, .. } = Arc::make_mut(accumulated);
-                        items.extend(appended.items.iter().cloned());
-                        return Ok(());
+                        let accumulated = Arc::make_mut(accumulated);
+                        appended.items.iter().for_each(|item| accumulated.push(item.clone()));
+                        return accumulated.extent.check();
                     }
                     return Err(EvalError::NoSuchOverload);
                 }
@@ -306,7 +340,8 @@ impl Evaluator<'_> {
                     let operands: Vec<Value> = operands.iter().map(|arg| self.eval(arg)).collect::<Result<_, _>>()?;
                     self.charge(2)?;
                     if let Ok(Value::Map(accumulated)) = &mut self.locals[accumulator].1 {
-                        return library::insert(&mut Arc::make_mut(accumulated).entries, &operands);
+                        self.usage.before_insert(&operands)?;
+                        return library::insert(Arc::make_mut(accumulated), &operands);
                     }
                     return Err(EvalError::NoSuchOverload);
                 }

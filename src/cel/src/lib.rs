@@ -17,14 +17,18 @@ mod checker;
 mod cost;
 pub mod device;
 mod env;
+mod equality;
 mod error;
 mod eval;
 mod functions;
 mod lexer;
 mod library;
+mod limits;
 mod macros;
+mod nodes;
 mod parser;
 mod schema;
+mod timestamp;
 mod types;
 mod unify;
 mod value;
@@ -45,6 +49,7 @@ pub use crate::{
     library::authorizer::{AuthorizationAttributes, Authorizer, Decision},
     parser::is_identifier,
     schema::{Decl, escape},
+    timestamp::Timestamp,
     types::{Struct, Type},
     value::{Key, ListKind, Opaque, Value},
 };
@@ -138,11 +143,11 @@ fn check_literals(expr: &Expr, issues: &mut Vec<Issue>) {
         && let (name @ ("duration" | "timestamp" | "matches"), Some(arg)) = (&*call.function, call.args.last())
         && let Kind::Literal(text @ Value::String(_)) = &arg.kind
     {
-        let run = match name {
-            "matches" => functions::find("matches").map(|function| (function.run)(&[Value::string(""), text.clone()])),
-            _ => call.run.map(|function| (function.run)(std::slice::from_ref(text))),
+        let is_invalid = match name {
+            "matches" => call.regex.is_none(),
+            _ => call.run.is_some_and(|function| (function.run)(std::slice::from_ref(text)).is_err()),
         };
-        if matches!(run, Some(Err(_))) {
+        if is_invalid {
             issues.push(Issue::new(arg.offset as usize, format!("invalid {name} argument")));
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     ast::{ACCUMULATOR, Comprehension, Entry, Expr, Kind, operators},
     env::Macros,
-    parser::NodeFactory,
+    nodes::NodeFactory,
     value::Value,
 };
 

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use crate::{
-    ast::{Call, Entry, Expr, Field, Kind, operators},
+    ast::{Entry, Expr, Field, Kind, operators},
     env::Macros,
     error::Issue,
     lexer::{self, Token, TokenKind},
     macros,
+    nodes::NodeFactory,
     value::Value,
 };
 
@@ -65,7 +66,7 @@ pub(crate) fn parse(text: &str, macros: Macros) -> Result<(Expr, u32), Vec<Issue
         tokens,
         position: 0,
         depth: 0,
-        nodes: NodeFactory { next: 1 },
+        nodes: NodeFactory::new(),
         macros,
         issues: Vec::new(),
         stopped: false,
@@ -75,70 +76,15 @@ pub(crate) fn parse(text: &str, macros: Macros) -> Result<(Expr, u32), Vec<Issue
         .extend(errors.into_iter().map(|(offset, message)| Issue::new(offset, format!("Syntax error: {message}"))));
 
     let expr = parser.parse_all();
+    if parser.nodes.is_truncated && !parser.stopped {
+        return Err(vec![Issue::too_complex()]);
+    }
     if parser.issues.is_empty() {
-        return Ok((expr, parser.nodes.next));
+        return Ok((expr, parser.nodes.count()));
     }
 
     parser.issues.sort_by_key(|issue| issue.offset);
     Err(parser.issues)
-}
-
-/// Creates nodes with unique IDs.
-pub(crate) struct NodeFactory {
-    next: u32,
-}
-
-impl NodeFactory {
-    pub(crate) fn node(&mut self, offset: u32, kind: Kind) -> Expr {
-        let id = self.next;
-        self.next += 1;
-        Expr { id, offset, kind }
-    }
-
-    pub(crate) fn call(&mut self, offset: u32, function: &str, target: Option<Expr>, args: Vec<Expr>) -> Expr {
-        self.node(offset, Kind::Call(Call { function: function.into(), target: target.map(Box::new), args, run: None }))
-    }
-
-    /// Copies a subtree with fresh IDs.
-    pub(crate) fn copy(&mut self, expr: &Expr) -> Expr {
-        let kind = match &expr.kind {
-            Kind::Literal(_) | Kind::Ident(_) => expr.kind.clone(),
-            Kind::Select { operand, field, test } => {
-                Kind::Select { operand: Box::new(self.copy(operand)), field: field.clone(), test: *test }
-            }
-            Kind::Call(call) => Kind::Call(Call {
-                function: call.function.clone(),
-                target: call.target.as_ref().map(|target| Box::new(self.copy(target))),
-                args: call.args.iter().map(|arg| self.copy(arg)).collect(),
-                run: None,
-            }),
-            Kind::List(elements) => {
-                Kind::List(elements.iter().map(|(e, optional)| (self.copy(e), *optional)).collect())
-            }
-            Kind::Map(entries) => Kind::Map(
-                entries
-                    .iter()
-                    .map(|entry| Entry {
-                        key: self.copy(&entry.key),
-                        value: self.copy(&entry.value),
-                        optional: entry.optional,
-                    })
-                    .collect(),
-            ),
-            Kind::Struct { name, fields } => Kind::Struct {
-                name: name.clone(),
-                fields: fields.iter().map(|field| Field { value: self.copy(&field.value), ..field.clone() }).collect(),
-            },
-            Kind::Comprehension(comprehension) => {
-                let mut copy = comprehension.clone();
-                for part in [&mut copy.range, &mut copy.init, &mut copy.condition, &mut copy.step, &mut copy.result] {
-                    *part = self.copy(part);
-                }
-                Kind::Comprehension(copy)
-            }
-        };
-        self.node(expr.offset, kind)
-    }
 }
 
 struct Parser<'a> {

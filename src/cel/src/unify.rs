@@ -1,8 +1,13 @@
 //! Type unification: assignability, and inference of type variables.
 
-use std::sync::Arc;
+use std::{cell::Cell, sync::Arc};
 
 use crate::types::Type;
+
+/// Maximum number of composite types and variables that one operation visits. Inferred types can grow exponentially.
+const OPERATION_STEPS_MAX: u32 = 1000;
+/// The same for all operations on an expression.
+const TOTAL_STEPS_MAX: u32 = 2_000_000;
 
 /// The current bindings of the type variables.
 #[derive(Debug, Default)]
@@ -10,9 +15,26 @@ pub(crate) struct Substitutions {
     bindings: Vec<Option<Type>>,
     /// Previous bindings, for undoing a failed unification.
     trail: Vec<(u32, Option<Type>)>,
+    operation_steps: Cell<u32>,
+    total_steps: Cell<u32>,
 }
 
 impl Substitutions {
+    /// Whether a limit was reached, after which all results are meaningless.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.total_steps.get() > TOTAL_STEPS_MAX
+    }
+
+    /// Counts a visit of `ty`, and returns whether it is within the limits.
+    fn visit(&self, ty: &Type) -> bool {
+        if matches!(ty, Type::List(_) | Type::Map(..) | Type::Type(_) | Type::Opaque(..) | Type::Param(_)) {
+            self.operation_steps.update(|steps| steps + 1);
+            let is_too_large = self.operation_steps.get() > OPERATION_STEPS_MAX;
+            self.total_steps.update(|steps| if is_too_large { u32::MAX } else { steps.saturating_add(1) });
+        }
+        !self.is_exhausted()
+    }
+
     /// Creates an unbound type variable.
     pub(crate) fn fresh(&mut self) -> Type {
         let number = u32::try_from(self.bindings.len()).unwrap_or(u32::MAX);
@@ -36,6 +58,7 @@ impl Substitutions {
     }
 
     fn attempt(&mut self, unify_types: impl FnOnce(&mut Self) -> bool) -> bool {
+        self.operation_steps.set(0);
         let mark = self.trail.len();
         let succeeded = unify_types(self);
         while !succeeded && self.trail.len() > mark {
@@ -60,6 +83,10 @@ impl Substitutions {
     }
 
     fn is_assignable(&mut self, one: &Type, other: &Type) -> bool {
+        if !self.visit(one) || !self.visit(other) {
+            return false;
+        }
+
         if matches!(other, Type::Param(_)) {
             match self.try_bind(one, other) {
                 (true, _) => return true,
@@ -124,7 +151,7 @@ impl Substitutions {
 
     /// The occurs check: whether `param` does not appear in `within`.
     fn is_free_of(&self, param: &Type, within: &Type) -> bool {
-        if param.is_exactly(within) {
+        if param.is_exactly(within) || !self.visit(within) {
             return false;
         }
         match within {
@@ -138,19 +165,26 @@ impl Substitutions {
 
     /// Substitutes the bound variables in a type. With `unbound_to_dyn`, the others become `dyn`.
     pub(crate) fn resolve(&self, ty: &Type, unbound_to_dyn: bool) -> Type {
+        self.operation_steps.set(0);
+        self.substitute(ty, unbound_to_dyn)
+    }
+
+    fn substitute(&self, ty: &Type, unbound_to_dyn: bool) -> Type {
         match ty {
+            _ if !self.visit(ty) => Type::Error,
             Type::Param(_) => match self.find(ty) {
-                Some(bound) => self.resolve(&bound, unbound_to_dyn),
+                Some(bound) => self.substitute(&bound, unbound_to_dyn),
                 None if unbound_to_dyn => Type::Dyn,
                 None => ty.clone(),
             },
-            Type::List(inner) => Type::List(Arc::new(self.resolve(inner, unbound_to_dyn))),
-            Type::Type(inner) => Type::Type(Arc::new(self.resolve(inner, unbound_to_dyn))),
-            Type::Map(key, value) => {
-                Type::Map(Arc::new(self.resolve(key, unbound_to_dyn)), Arc::new(self.resolve(value, unbound_to_dyn)))
-            }
+            Type::List(inner) => Type::List(Arc::new(self.substitute(inner, unbound_to_dyn))),
+            Type::Type(inner) => Type::Type(Arc::new(self.substitute(inner, unbound_to_dyn))),
+            Type::Map(key, value) => Type::Map(
+                Arc::new(self.substitute(key, unbound_to_dyn)),
+                Arc::new(self.substitute(value, unbound_to_dyn)),
+            ),
             Type::Opaque(name, params) if !params.is_empty() => {
-                Type::Opaque(name.clone(), params.iter().map(|inner| self.resolve(inner, unbound_to_dyn)).collect())
+                Type::Opaque(name.clone(), params.iter().map(|inner| self.substitute(inner, unbound_to_dyn)).collect())
             }
             other => other.clone(),
         }

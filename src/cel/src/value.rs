@@ -4,13 +4,14 @@ use std::{cmp::Ordering, collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use apimachinery::quantity::Quantity;
 use base64::Engine;
-use jiff::Timestamp;
 use serde_json::Value as Json;
 
 use crate::{
     error::EvalError,
     library::{authorizer::Check, format::NamedFormat, url::Url},
+    limits::Extent,
     schema::{Decl, Shape},
+    timestamp::Timestamp,
     types::Type,
 };
 
@@ -52,6 +53,7 @@ pub enum Value {
 pub struct List {
     pub(crate) items: Vec<Value>,
     pub(crate) kind: ListKind,
+    pub(crate) extent: Extent,
 }
 
 /// A list's `x-kubernetes-list-type`.
@@ -74,6 +76,7 @@ pub struct Map {
     pub(crate) name: Option<Arc<str>>,
     /// The value of any absent key, for maps whose lookups never fail.
     pub(crate) missing: Option<Value>,
+    pub(crate) extent: Extent,
 }
 
 /// A map key.
@@ -143,7 +146,34 @@ impl Key {
     }
 }
 
+impl List {
+    pub(crate) fn new(items: Vec<Value>, kind: ListKind) -> Self {
+        Self { extent: Extent::of(&items), items, kind }
+    }
+
+    pub(crate) fn push(&mut self, item: Value) {
+        self.extent.add(&item);
+        self.items.push(item);
+    }
+}
+
+impl FromIterator<(Key, Value)> for Map {
+    fn from_iter<I: IntoIterator<Item = (Key, Value)>>(entries: I) -> Self {
+        let entries: BTreeMap<Key, Value> = entries.into_iter().collect();
+        let mut extent = Extent::of(entries.values());
+        entries.keys().for_each(|key| extent.add(&key.value()));
+        Self { entries, extent, name: None, missing: None }
+    }
+}
+
 impl Map {
+    /// Inserts an entry, and returns whether its key is new.
+    pub(crate) fn insert(&mut self, key: Key, value: Value) -> bool {
+        self.extent.add(&key.value());
+        self.extent.add(&value);
+        self.entries.insert(key, value).is_none()
+    }
+
     /// Looks up a key. Equal `int` and `uint` keys match each other.
     pub(crate) fn get(&self, key: &Key) -> Option<&Value> {
         self.entries.get(key).or_else(|| match key {
@@ -166,13 +196,12 @@ impl Value {
 
     /// Creates an atomic list.
     pub fn list(items: Vec<Self>) -> Self {
-        Self::List(Arc::new(List { items, kind: ListKind::Atomic }))
+        Self::List(Arc::new(List::new(items, ListKind::Atomic)))
     }
 
     /// Creates a map with string keys.
     pub fn map(entries: impl IntoIterator<Item = (String, Self)>) -> Self {
-        let entries = entries.into_iter().map(|(key, value)| (Key::String(key.into()), value)).collect();
-        Self::Map(Arc::new(Map { entries, ..Map::default() }))
+        Self::Map(Arc::new(entries.into_iter().map(|(key, value)| (Key::String(key.into()), value)).collect()))
     }
 
     /// Creates an optional value.
@@ -240,14 +269,14 @@ impl Value {
                     Some((Key::String(escaped.as_str().into()), Self::typed(value, &field.decl)))
                 });
                 let name = decl.ty.name().into();
-                Self::Map(Arc::new(Map { entries: fields.collect(), name: Some(name), missing: None }))
+                Self::Map(Arc::new(Map { name: Some(name), ..fields.collect() }))
             }
             (Shape::Map(value), Json::Object(object)) => {
                 Self::map(object.iter().map(|(name, json)| (name.clone(), Self::typed(json, value))))
             }
             (Shape::List(element, kind), Json::Array(items)) => {
                 let items = items.iter().map(|item| Self::typed(item, element)).collect();
-                Self::List(Arc::new(List { items, kind: kind.clone() }))
+                Self::List(Arc::new(List::new(items, kind.clone())))
             }
             (Shape::Scalar, json) => match (&decl.ty, json) {
                 (Type::Double, Json::Number(number)) => Self::Double(number.as_f64().unwrap_or_default()),
@@ -258,8 +287,8 @@ impl Value {
                     apimachinery::duration::parse_go(text).map_or_else(|| Self::string(text), Self::Duration)
                 }
                 (Type::Timestamp, Json::String(text)) => {
-                    let text = if decl.is_date { format!("{text}T00:00:00Z") } else { text.clone() };
-                    text.parse().map_or_else(|_| Self::string(&text), Self::Timestamp)
+                    let text = if decl.is_date { format!("{text}T00:00:00Z") } else { text.to_ascii_uppercase() };
+                    Timestamp::parse(&text).map_or_else(|| Self::string(&text), Self::Timestamp)
                 }
                 _ => Self::from_json(json),
             },
@@ -366,67 +395,6 @@ impl Opaque {
             Self::Semver(_) => "kubernetes.Semver",
             Self::Format(_) => "kubernetes.NamedFormat",
             Self::Authorizer(check) => check.type_name(),
-        }
-    }
-}
-
-impl PartialEq for Value {
-    fn eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Null, Self::Null) | (Self::Optional(None), Self::Optional(None)) => true,
-            (Self::Bool(one), Self::Bool(other)) => one == other,
-            (Self::String(one), Self::String(other)) => one == other,
-            (Self::Bytes(one), Self::Bytes(other)) => one == other,
-            (Self::List(one), Self::List(other)) => one == other,
-            (Self::Map(one), Self::Map(other)) => {
-                one.entries.len() == other.entries.len()
-                    && one.entries.iter().all(|(key, value)| other.get(key).is_some_and(|candidate| candidate == value))
-            }
-            (Self::Duration(one), Self::Duration(other)) => one == other,
-            (Self::Timestamp(one), Self::Timestamp(other)) => one == other,
-            (Self::Type(one), Self::Type(other)) => one.name() == other.name(),
-            (Self::Optional(Some(one)), Self::Optional(Some(other))) => one == other,
-            (Self::Opaque(one), Self::Opaque(other)) => one == other,
-            _ => self.compare_numbers(other) == Some(Ordering::Equal),
-        }
-    }
-}
-
-impl PartialEq for List {
-    fn eq(&self, other: &Self) -> bool {
-        let (one, two) = (&self.items, &other.items);
-        if one.len() != two.len() {
-            return false;
-        }
-        match &self.kind {
-            ListKind::Atomic => one == two,
-            ListKind::Set => one.iter().all(|item| two.contains(item)) && two.iter().all(|item| one.contains(item)),
-            ListKind::Map(keys) => {
-                one.iter().all(|item| two.iter().any(|candidate| same_keys(keys, item, candidate) && item == candidate))
-            }
-        }
-    }
-}
-
-/// Whether two elements of a map list have equal key fields.
-pub(crate) fn same_keys(keys: &[String], one: &Value, other: &Value) -> bool {
-    let (Value::Map(one), Value::Map(other)) = (one, other) else { return false };
-    keys.iter().all(|key| {
-        let key = crate::schema::escape(key);
-        one.field(&key) == other.field(&key)
-    })
-}
-
-impl PartialEq for Opaque {
-    fn eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Quantity(one), Self::Quantity(other)) => one == other,
-            (Self::Ip(one), Self::Ip(other)) => one == other,
-            (Self::Cidr(one), Self::Cidr(other)) => one == other,
-            (Self::Url(one), Self::Url(other)) => one == other,
-            (Self::Semver(one), Self::Semver(other)) => one.cmp_precedence(other) == Ordering::Equal,
-            (Self::Format(one), Self::Format(other)) => one.name == other.name,
-            _ => false,
         }
     }
 }

@@ -1,9 +1,7 @@
 //! Type conversion functions.
 
-use jiff::{Timestamp, tz::TimeZone};
-
 use super::{EvalResult, fail, no_overload};
-use crate::{error::EvalError, functions::Declaration, value::Value};
+use crate::{error::EvalError, functions::Declaration, timestamp::Timestamp, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
     ("type", |args| Ok(Value::Type(args[0].type_of())), &["(A) type(A)"]),
@@ -63,9 +61,10 @@ fn to_double(args: &[Value]) -> EvalResult {
         [Value::Double(_)] => Ok(args[0].clone()),
         [Value::Int(value)] => Ok(Value::Double(*value as f64)),
         [Value::Uint(value)] => Ok(Value::Double(*value as f64)),
-        [Value::String(text)] => match text.parse() {
-            Ok(value) => Ok(Value::Double(value)),
-            Err(_) => conversion_error("string", "double"),
+        [Value::String(text)] => match text.parse::<f64>() {
+            // A number that is too large does not become infinity.
+            Ok(value) if value.is_finite() || !text.contains(|c: char| c.is_ascii_digit()) => Ok(Value::Double(value)),
+            _ => conversion_error("string", "double"),
         },
         _ => no_overload(),
     }
@@ -90,7 +89,7 @@ fn to_int(args: &[Value]) -> EvalResult {
         [Value::Double(value)] if *value > i64::MIN as f64 && *value < i64::MAX as f64 => Ok(Value::Int(*value as i64)),
         [Value::Double(_)] => fail("integer overflow"),
         [Value::Duration(nanos)] => Ok(Value::Int(*nanos)),
-        [Value::Timestamp(timestamp)] => Ok(Value::Int(timestamp.as_second())),
+        [Value::Timestamp(timestamp)] => Ok(Value::Int(timestamp.seconds())),
         [Value::Uint(value)] => match i64::try_from(*value) {
             Ok(value) => Ok(Value::Int(value)),
             Err(_) => fail("integer overflow"),
@@ -119,29 +118,24 @@ fn to_uint(args: &[Value]) -> EvalResult {
         [Value::Double(value)] if *value >= 0.0 && *value < u64::MAX as f64 => Ok(Value::Uint(*value as u64)),
         [Value::Double(_)] => fail("unsigned integer overflow"),
         [Value::String(text)] => match text.parse() {
-            Ok(value) => Ok(Value::Uint(value)),
-            Err(_) => conversion_error("string", "uint"),
+            Ok(value) if !text.starts_with('+') => Ok(Value::Uint(value)),
+            _ => conversion_error("string", "uint"),
         },
         _ => no_overload(),
     }
 }
 
-/// Whether a timestamp is within CEL's range, the years 1 to 9999.
-pub(crate) fn is_in_range(timestamp: Timestamp) -> bool {
-    (1..=9999).contains(&timestamp.to_zoned(TimeZone::UTC).year())
-}
-
 fn to_timestamp(args: &[Value]) -> EvalResult {
     let parsed = match args {
         [Value::Timestamp(_)] => return Ok(args[0].clone()),
-        [Value::Int(seconds)] => Timestamp::from_second(*seconds).ok(),
-        [Value::String(text)] => match text.parse::<Timestamp>() {
-            Ok(timestamp) if text.contains('T') => Some(timestamp),
-            _ => return conversion_error("string", "google.protobuf.Timestamp"),
+        [Value::Int(seconds)] => Timestamp::from_seconds(*seconds),
+        [Value::String(text)] => match Timestamp::parse(text) {
+            Some(timestamp) => Some(timestamp),
+            None => return conversion_error("string", "google.protobuf.Timestamp"),
         },
         _ => return no_overload(),
     };
-    match parsed.filter(|timestamp| is_in_range(*timestamp)) {
+    match parsed.filter(|timestamp| timestamp.is_in_range()) {
         Some(timestamp) => Ok(Value::Timestamp(timestamp)),
         None => fail("timestamp overflow"),
     }
@@ -172,12 +166,12 @@ pub(crate) fn stringify(value: &Value) -> Result<String, EvalError> {
 
 /// Formats a double like Go's `%g`.
 fn format_double(value: f64) -> String {
-    if value.is_nan() {
-        "NaN".into()
-    } else if value.is_infinite() {
-        if value > 0.0 { "+Inf".into() } else { "-Inf".into() }
-    } else {
-        apimachinery::gotext::float(value)
+    let scientific = format!("{value:e}");
+    match scientific.split_once('e').map(|(digits, exponent)| (digits, exponent.parse::<i32>().unwrap_or_default())) {
+        Some((_, -4..6)) => value.to_string(),
+        Some((digits, exponent)) => format!("{digits}e{exponent:+03}"),
+        None if value.is_nan() => "NaN".into(),
+        None => if value > 0.0 { "+Inf" } else { "-Inf" }.into(),
     }
 }
 

@@ -4,12 +4,13 @@ use std::sync::LazyLock;
 
 use apimachinery::names;
 use base64::Engine;
-use jiff::{Timestamp, civil::Date};
+use jiff::civil::Date;
 use regex::Regex;
 
 use super::{EvalResult, no_overload, url::Url};
 use crate::{
     functions::Declaration,
+    timestamp::Timestamp,
     value::{Opaque, Value},
 };
 
@@ -104,7 +105,7 @@ fn is_date(text: &str) -> bool {
 }
 
 fn is_datetime(text: &str) -> bool {
-    text.get(10..11).is_some_and(|separator| separator.eq_ignore_ascii_case("t")) && text.parse::<Timestamp>().is_ok()
+    Timestamp::parse(&text.to_ascii_uppercase()).is_some()
 }
 
 fn named(args: &[Value]) -> EvalResult {

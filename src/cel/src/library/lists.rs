@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::{EvalResult, fail, no_overload};
-use crate::{error::EvalError, functions::Declaration, value::Value};
+use crate::{error::EvalError, functions::Declaration, limits::ELEMENTS_MAX, types::Type, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
     (
@@ -78,9 +78,6 @@ const EXTREMES: &[&str] = &[
     "list(bytes).() bytes",
 ];
 
-/// Maximum length of the list that `lists.range` creates.
-const RANGE_LENGTH_MAX: i64 = 1_000_000;
-
 fn items(value: Option<&Value>) -> Result<&[Value], EvalError> {
     match value {
         Some(Value::List(list)) => Ok(&list.items),
@@ -97,12 +94,28 @@ fn is_sorted(args: &[Value]) -> EvalResult {
     Ok(Value::Bool(true))
 }
 
+/// Returns the sum of an empty list whose elements have the type `ty`.
+pub(crate) fn zero(ty: &Type) -> Value {
+    match ty {
+        Type::Uint => Value::Uint(0),
+        Type::Double => Value::Double(0.0),
+        Type::Duration => Value::Duration(0),
+        _ => Value::Int(0),
+    }
+}
+
+/// The type checker adds the result of [`zero`] as a second argument.
 fn sum(args: &[Value]) -> EvalResult {
     let add = crate::functions::find("_+_").map(|function| function.run).ok_or(EvalError::NoSuchOverload)?;
-    let mut rest = items(args.first())?.iter().cloned();
-    // The element type is not known at runtime, so an empty list sums to the int 0.
-    let Some(first) = rest.next() else { return Ok(Value::Int(0)) };
-    rest.try_fold(first, |total, item| add(&[total, item]))
+    let [Value::List(list), zero] = args else { return no_overload() };
+    let mut rest = list.items.iter().cloned();
+    match rest.next() {
+        None => Ok(zero.clone()),
+        Some(first @ (Value::Int(_) | Value::Uint(_) | Value::Double(_) | Value::Duration(_))) => {
+            rest.try_fold(first, |total, item| add(&[total, item]))
+        }
+        Some(_) => no_overload(),
+    }
 }
 
 fn extreme(args: &[Value], ordering: Ordering, name: &str) -> EvalResult {
@@ -169,20 +182,17 @@ fn flatten(args: &[Value]) -> EvalResult {
 
 /// Returns the indexes of `keys` in sorted order.
 fn sorted_indexes(keys: &[Value]) -> Result<Vec<usize>, EvalError> {
-    let mut error = None;
-    if let [first, ..] = keys {
-        first.compare(first).map_err(|_| EvalError::other("list elements must be comparable"))?;
+    for key in keys {
+        if std::mem::discriminant(key) != std::mem::discriminant(&keys[0]) {
+            return Err(EvalError::other("list elements must have the same type"));
+        }
+        let order = key.compare(key).map_err(|_| EvalError::other("list elements must be comparable"))?;
+        order.ok_or_else(|| EvalError::other("NaN values cannot be ordered"))?;
     }
 
     let mut indexes: Vec<usize> = (0..keys.len()).collect();
-    indexes.sort_by(|one, other| match keys[*one].compare(&keys[*other]) {
-        Ok(order) if keys[*one].type_of().is_exactly(&keys[*other].type_of()) => order.unwrap_or(Ordering::Equal),
-        _ => {
-            error = Some(EvalError::other("list elements must have the same type"));
-            Ordering::Equal
-        }
-    });
-    error.map_or(Ok(indexes), Err)
+    indexes.sort_by(|one, other| keys[*one].compare(&keys[*other]).ok().flatten().unwrap_or(Ordering::Equal));
+    Ok(indexes)
 }
 
 fn sort(args: &[Value]) -> EvalResult {
@@ -205,7 +215,9 @@ fn sort_by_keys(args: &[Value]) -> EvalResult {
 fn range(args: &[Value]) -> EvalResult {
     match args {
         // A longer list would exceed the cost limit anyway.
-        [Value::Int(count)] if *count > RANGE_LENGTH_MAX => Err(EvalError::CostExceeded),
+        [Value::Int(count)] if usize::try_from(*count).is_ok_and(|count| count > ELEMENTS_MAX) => {
+            Err(EvalError::CostExceeded)
+        }
         [Value::Int(count)] => Ok(Value::list((0..*count).map(Value::Int).collect())),
         _ => no_overload(),
     }

@@ -2,13 +2,12 @@
 
 use std::{cmp::Ordering, sync::Arc};
 
-use jiff::{SignedDuration, Timestamp};
-
 use super::{EvalResult, fail, no_overload};
 use crate::{
     error::EvalError,
     functions::Declaration,
-    value::{Key, List, ListKind, Opaque, Value, same_keys},
+    timestamp::Timestamp,
+    value::{Key, Map, Opaque, Value},
 };
 
 macro_rules! comparison_signatures {
@@ -96,7 +95,7 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
             "(optional(map(K, V)), K) optional(V)",
         ],
     ),
-    ("_?._", optional_select, &["(dyn, string) optional(V)"]),
+    ("_?._", optional_index, &["(dyn, string) optional(V)"]),
     (
         "size",
         size,
@@ -137,7 +136,7 @@ fn negate(args: &[Value]) -> EvalResult {
 
 fn compare(args: &[Value], accepts: fn(Ordering) -> bool) -> EvalResult {
     let [one, other] = args else { return no_overload() };
-    Ok(Value::Bool(one.compare(other)?.is_some_and(accepts)))
+    one.compare(other)?.map_or_else(|| fail("NaN values cannot be ordered"), |order| Ok(Value::Bool(accepts(order))))
 }
 
 fn int(value: Option<i64>) -> EvalResult {
@@ -149,14 +148,11 @@ fn uint(value: Option<u64>) -> EvalResult {
 }
 
 fn duration(value: Option<i64>) -> EvalResult {
-    value.map(Value::Duration).ok_or_else(|| EvalError::other("duration overflow"))
+    value.map(Value::Duration).ok_or_else(|| EvalError::other("integer overflow"))
 }
 
-fn add_duration(timestamp: &Timestamp, nanos: i64) -> EvalResult {
-    match timestamp.checked_add(SignedDuration::from_nanos(nanos)) {
-        Ok(result) if super::conversions::is_in_range(result) => Ok(Value::Timestamp(result)),
-        _ => fail("timestamp overflow"),
-    }
+fn add_duration(timestamp: Timestamp, nanos: i128) -> EvalResult {
+    timestamp.checked_add(nanos).map_or_else(|| fail("timestamp overflow"), |sum| Ok(Value::Timestamp(sum)))
 }
 
 fn add(args: &[Value]) -> EvalResult {
@@ -166,30 +162,12 @@ fn add(args: &[Value]) -> EvalResult {
         [Value::Double(one), Value::Double(other)] => Ok(Value::Double(one + other)),
         [Value::String(one), Value::String(other)] => Ok(Value::string(&format!("{one}{other}"))),
         [Value::Bytes(one), Value::Bytes(other)] => Ok(Value::Bytes([&**one, &**other].concat().into())),
-        [Value::List(one), Value::List(other)] => Ok(Value::List(Arc::new(concat_lists(one, other)))),
+        [Value::List(one), Value::List(other)] => Ok(Value::List(Arc::new(one.concat(other)))),
         [Value::Duration(one), Value::Duration(other)] => duration(one.checked_add(*other)),
         [Value::Duration(nanos), Value::Timestamp(timestamp)]
-        | [Value::Timestamp(timestamp), Value::Duration(nanos)] => add_duration(timestamp, *nanos),
+        | [Value::Timestamp(timestamp), Value::Duration(nanos)] => add_duration(*timestamp, (*nanos).into()),
         _ => no_overload(),
     }
-}
-
-/// Concatenates lists. A set skips duplicates, and a map list replaces the element with the same keys.
-fn concat_lists(one: &List, other: &List) -> List {
-    let mut items = one.items.clone();
-    for item in &other.items {
-        match &one.kind {
-            ListKind::Atomic => items.push(item.clone()),
-            ListKind::Set if items.contains(item) => {}
-            ListKind::Set => items.push(item.clone()),
-            ListKind::Map(keys) => match items.iter_mut().find(|existing| same_keys(keys, existing, item)) {
-                Some(existing) => *existing = item.clone(),
-                None => items.push(item.clone()),
-            },
-        }
-    }
-
-    List { items, kind: one.kind.clone() }
 }
 
 fn subtract(args: &[Value]) -> EvalResult {
@@ -198,12 +176,9 @@ fn subtract(args: &[Value]) -> EvalResult {
         [Value::Uint(one), Value::Uint(other)] => uint(one.checked_sub(*other)),
         [Value::Double(one), Value::Double(other)] => Ok(Value::Double(one - other)),
         [Value::Duration(one), Value::Duration(other)] => duration(one.checked_sub(*other)),
-        [Value::Timestamp(timestamp), Value::Duration(nanos)] => match nanos.checked_neg() {
-            Some(nanos) => add_duration(timestamp, nanos),
-            None => fail("timestamp overflow"),
-        },
+        [Value::Timestamp(timestamp), Value::Duration(nanos)] => add_duration(*timestamp, -i128::from(*nanos)),
         [Value::Timestamp(one), Value::Timestamp(other)] => {
-            duration(i64::try_from(one.as_nanosecond() - other.as_nanosecond()).ok())
+            duration(i64::try_from(one.nanoseconds() - other.nanoseconds()).ok())
         }
         _ => no_overload(),
     }
@@ -258,13 +233,14 @@ fn list_index(index: &Value) -> Option<i64> {
 fn element_at(container: &Value, index: &Value) -> Result<Option<Value>, EvalError> {
     match container {
         Value::List(list) => {
-            let position = list_index(index).ok_or_else(|| {
-                EvalError::other(format!("unsupported index type '{}' in list", index.type_of().name()))
+            let position = list_index(index).ok_or_else(|| match index {
+                Value::Double(number) => EvalError::other(format!("unsupported index value {number} in list")),
+                _ => EvalError::other(format!("unsupported index type '{}' in list", index.type_of().name())),
             })?;
             Ok(usize::try_from(position).ok().and_then(|position| list.items.get(position).cloned()))
         }
         Value::Map(map) => Ok(Key::from_value(index).and_then(|key| map.get(&key).or(map.missing.as_ref()).cloned())),
-        _ => Err(EvalError::NoSuchOverload),
+        _ => Ok(None),
     }
 }
 
@@ -296,13 +272,6 @@ fn optional_index(args: &[Value]) -> EvalResult {
     Ok(element_at(container, index)?.map_or(Value::Optional(None), Value::some))
 }
 
-fn optional_select(args: &[Value]) -> EvalResult {
-    match args {
-        [Value::Map(_) | Value::Optional(_), Value::String(_)] => optional_index(args),
-        _ => no_overload(),
-    }
-}
-
 fn size(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_)] => {
@@ -315,29 +284,25 @@ fn size(args: &[Value]) -> EvalResult {
 fn map_insert(args: &[Value]) -> EvalResult {
     let Some(Value::Map(map)) = args.first() else { return no_overload() };
     let mut map = (**map).clone();
-    insert(&mut map.entries, &args[1..])?;
+    insert(&mut map, &args[1..])?;
     Ok(Value::Map(Arc::new(map)))
 }
 
 /// Inserts a key and value, or all entries of a map. Fails if a key already exists.
-pub(crate) fn insert(
-    entries: &mut std::collections::BTreeMap<Key, Value>,
-    operands: &[Value],
-) -> Result<(), EvalError> {
-    let mut insert_one = |key: Key, value: Value| match entries.insert(key.clone(), value) {
-        None => Ok(()),
-        Some(_) => Err(EvalError::other(format!(
-            "insert failed: key {} already exists",
-            super::conversions::stringify(&key.value()).unwrap_or_default()
-        ))),
+pub(crate) fn insert(map: &mut Map, operands: &[Value]) -> Result<(), EvalError> {
+    let mut insert_one = |key: &Key, value: &Value| {
+        if map.insert(key.clone(), value.clone()) {
+            return map.extent.check();
+        }
+        let key = super::conversions::stringify(&key.value()).unwrap_or_default();
+        Err(EvalError::other(format!("insert failed: key {key} already exists")))
     };
 
     match operands {
         [key, value] => {
-            let key = Key::from_value(key).ok_or_else(|| EvalError::other("unsupported key type"))?;
-            insert_one(key, value.clone())
+            insert_one(&Key::from_value(key).ok_or_else(|| EvalError::other("unsupported key type"))?, value)
         }
-        [Value::Map(other)] => other.entries.iter().try_for_each(|(key, value)| insert_one(key.clone(), value.clone())),
+        [Value::Map(other)] => other.entries.iter().try_for_each(|(key, value)| insert_one(key, value)),
         _ => Err(EvalError::NoSuchOverload),
     }
 }

@@ -20,12 +20,7 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
 
 fn of_non_zero(args: &[Value]) -> EvalResult {
     let is_zero = match &args[0] {
-        Value::Null
-        | Value::Bool(false)
-        | Value::Int(0)
-        | Value::Uint(0)
-        | Value::Duration(0)
-        | Value::Optional(None) => true,
+        Value::Null | Value::Bool(false) | Value::Int(0) | Value::Uint(0) | Value::Duration(0) => true,
         Value::Double(value) => *value == 0.0,
         Value::String(text) => text.is_empty(),
         Value::Bytes(bytes) => bytes.is_empty(),

@@ -13,7 +13,11 @@ use crate::{
 pub(super) const FUNCTIONS: &[Declaration] = &[
     ("quantity", new_quantity, &["(string) kubernetes.Quantity"]),
     ("isQuantity", is_quantity, &["(string) bool"]),
-    ("sign", |args| map_quantity(args, |quantity| Value::Int(quantity.sign().into())), &["kubernetes.Quantity.() int"]),
+    (
+        "sign",
+        |args| map_quantity(args, |quantity| Value::Int(quantity.sign().into())),
+        &["kubernetes.Quantity.() int", "(kubernetes.Quantity) int"],
+    ),
     (
         "isInteger",
         |args| map_quantity(args, |quantity| Value::Bool(quantity.as_i64().is_some())),

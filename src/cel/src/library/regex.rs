@@ -1,45 +1,46 @@
 //! Regular expression functions, with RE2 syntax.
 
-use regex::Regex;
+use apimachinery::re2;
+use regex::{Regex, RegexBuilder};
 
 use super::{EvalResult, no_overload};
-use crate::{error::EvalError, functions::Declaration, value::Value};
+use crate::{error::EvalError, functions::Declaration, limits, value::Value};
 
+/// The evaluator calls [`call`] instead, with a compiled pattern.
 pub(super) const FUNCTIONS: &[Declaration] = &[
-    ("matches", matches, &["string.(string) bool", "(string, string) bool"]),
-    ("find", find, &["string.(string) string"]),
-    ("findAll", find_all, &["string.(string) list(string)", "string.(string, int) list(string)"]),
+    ("matches", |_| no_overload(), &["string.(string) bool", "(string, string) bool"]),
+    ("find", |_| no_overload(), &["string.(string) string"]),
+    ("findAll", |_| no_overload(), &["string.(string) list(string)", "string.(string, int) list(string)"]),
 ];
 
-/// Compiles a pattern.
-pub(crate) fn compile(pattern: &str) -> Result<Regex, EvalError> {
-    apimachinery::re2::compile(pattern).map_err(|_| EvalError::other(format!("error parsing regexp: `{pattern}`")))
+/// A pattern is large if it compiles to more than this.
+const SMALL_BYTES: usize = 64 << 10;
+
+/// Whether the function's second operand is a pattern.
+pub(crate) fn takes_pattern(function: &str) -> bool {
+    matches!(function, "matches" | "find" | "findAll")
 }
 
-fn matches(args: &[Value]) -> EvalResult {
-    match args {
-        [Value::String(text), Value::String(pattern)] => Ok(Value::Bool(compile(pattern)?.is_match(text))),
-        _ => no_overload(),
-    }
+/// Compiles a pattern, and also returns whether it is large.
+pub(crate) fn compile(pattern: &str) -> Result<(Regex, bool), EvalError> {
+    let translated = re2::translate(pattern);
+    let compiled = match RegexBuilder::new(&translated).size_limit(SMALL_BYTES).build() {
+        Err(regex::Error::CompiledTooBig(_)) => Regex::new(&translated).map(|regex| (regex, true)),
+        small => small.map(|regex| (regex, false)),
+    };
+    compiled.map_err(|_| EvalError::other(format!("error parsing regexp: `{pattern}`")))
 }
 
-fn find(args: &[Value]) -> EvalResult {
-    match args {
-        [Value::String(text), Value::String(pattern)] => {
-            Ok(Value::string(compile(pattern)?.find(text).map_or("", |found| found.as_str())))
-        }
-        _ => no_overload(),
-    }
-}
-
-fn find_all(args: &[Value]) -> EvalResult {
-    let (text, pattern, limit) = match args {
-        [Value::String(text), Value::String(pattern)] => (text, pattern, usize::MAX),
-        [Value::String(text), Value::String(pattern), Value::Int(limit)] => {
-            (text, pattern, usize::try_from(*limit).unwrap_or(usize::MAX))
-        }
+/// Runs one of the functions. `regex` is the compiled form of `args[1]`.
+pub(crate) fn call(function: &str, regex: &Regex, args: &[Value]) -> EvalResult {
+    let (text, limit) = match args {
+        [Value::String(text), _] => (text, usize::MAX),
+        [Value::String(text), _, Value::Int(limit)] => (text, usize::try_from(*limit).unwrap_or(usize::MAX)),
         _ => return no_overload(),
     };
-    let regex = compile(pattern)?;
-    Ok(Value::list(regex.find_iter(text).take(limit).map(|found| Value::string(found.as_str())).collect()))
+    match function {
+        "matches" => Ok(Value::Bool(regex.is_match(text))),
+        "find" => Ok(Value::string(regex.find(text).map_or("", |found| found.as_str()))),
+        _ => limits::string_list(regex.find_iter(text).take(limit).map(|found| found.as_str())),
+    }
 }

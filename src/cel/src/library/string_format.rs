@@ -6,6 +6,7 @@ use super::{EvalResult, fail, no_overload};
 use crate::{
     error::EvalError,
     functions::Declaration,
+    limits,
     value::{Key, Value},
 };
 
@@ -25,6 +26,7 @@ fn format(args: &[Value]) -> EvalResult {
     let mut out = String::new();
     let mut rest = &**pattern;
     while let Some(index) = rest.find('%') {
+        limits::check_length(out.len())?;
         out.push_str(&rest[..index]);
         rest = &rest[index + 1..];
         if let Some(after) = rest.strip_prefix('%') {
@@ -91,6 +93,14 @@ fn unsupported_operand(clause: &str, supported: &str, value: &Value) -> EvalErro
     ))
 }
 
+fn unsupported_base(base: &str, supported: &str, value: &Value) -> EvalError {
+    let ty = value.type_of();
+    format_error(format!(
+        "error during formatting: only {supported} can be formatted as {base}, was given {}",
+        ty.name()
+    ))
+}
+
 fn format_string(value: &Value) -> Result<String, EvalError> {
     match value {
         Value::Null => Ok("null".into()),
@@ -123,11 +133,10 @@ fn format_element(value: &Value) -> Result<String, EvalError> {
     Ok(match value {
         Value::String(text) => gotext::quote(text),
         Value::Bytes(bytes) => format!("b{}", gotext::quote(&String::from_utf8_lossy(bytes))),
-        Value::Double(number) if !number.is_finite() => gotext::quote(&fixed(value, PRECISION)?),
+        Value::Double(number) if !number.is_finite() => gotext::quote(&super::conversions::stringify(value)?),
         Value::Double(number) => format!("{number:.PRECISION$}"),
         Value::Timestamp(_) => format!("timestamp({})", gotext::quote(&super::conversions::stringify(value)?)),
         Value::Duration(_) => format!("duration({})", gotext::quote(&super::conversions::stringify(value)?)),
-        Value::Type(ty) => format!("type({})", ty.name()),
         other => format_string(other)?,
     })
 }
@@ -161,21 +170,31 @@ fn format_non_finite(number: f64) -> Option<String> {
     number.is_infinite().then(|| if number > 0.0 { "∞".into() } else { "-∞".into() })
 }
 
+/// Formats a number for the `en-US` locale, as Kubernetes does: `1,234.50`.
 fn fixed(value: &Value, precision: usize) -> Result<String, EvalError> {
     let number = number(value).ok_or_else(|| unsupported_operand("fixed-point", "doubles", value))?;
-    Ok(format_non_finite(number).unwrap_or_else(|| format!("{number:.precision$}")))
+    Ok(format_non_finite(number).unwrap_or_else(|| {
+        let mut text = format!("{number:.precision$}");
+        let (start, end) = (usize::from(text.starts_with('-')), text.find('.').unwrap_or(text.len()));
+        (start + 1..end).rev().skip(2).step_by(3).for_each(|position| text.insert(position, ','));
+        text
+    }))
 }
 
-fn scientific(value: &Value, precision: usize) -> Result<String, EvalError> {
+/// Formats a number like `1.234500×10⁰³`. Kubernetes uses the clause's precision as the minimum width.
+fn scientific(value: &Value, width: usize) -> Result<String, EvalError> {
+    const SUPERSCRIPTS: [char; 10] = ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'];
+
     let number = number(value).ok_or_else(|| unsupported_operand("scientific", "doubles", value))?;
-    if let Some(format_non_finite) = format_non_finite(number) {
-        return Ok(format_non_finite);
-    }
-    let text = format!("{number:.precision$e}");
-    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-    let exponent: i32 = exponent.parse().unwrap_or_default();
-    let sign = if exponent < 0 { '-' } else { '+' };
-    Ok(format!("{digits}e{sign}{:02}", exponent.unsigned_abs()))
+    let text = format_non_finite(number).unwrap_or_else(|| {
+        let text = format!("{number:.PRECISION$e}");
+        let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+        let (sign, exponent) = exponent.strip_prefix('-').map_or(("", exponent), |exponent| ("⁻", exponent));
+        let exponent: String =
+            format!("{exponent:0>2}").bytes().map(|digit| SUPERSCRIPTS[usize::from(digit - b'0')]).collect();
+        format!("{digits}×10{sign}{exponent}")
+    });
+    Ok(format!("{text:>width$}"))
 }
 
 fn signed(number: i64, digits: &str) -> String {
@@ -187,11 +206,7 @@ fn binary(value: &Value) -> Result<String, EvalError> {
         Value::Int(number) => Ok(signed(*number, &format!("{:b}", number.unsigned_abs()))),
         Value::Uint(number) => Ok(format!("{number:b}")),
         Value::Bool(value) => Ok(u8::from(*value).to_string()),
-        _ => Err(unsupported_operand(
-            "only integers and bools can be formatted as binary; binary",
-            "integers and bools",
-            value,
-        )),
+        _ => Err(unsupported_base("binary", "integers and bools", value)),
     }
 }
 
@@ -210,7 +225,7 @@ fn hexadecimal(value: &Value, upper: bool) -> Result<String, EvalError> {
         Value::Uint(number) => format!("{number:x}"),
         Value::String(text) => hex(text.as_bytes()),
         Value::Bytes(bytes) => hex(bytes),
-        _ => return Err(unsupported_operand("hex", "integers, byte buffers, and strings", value)),
+        _ => return Err(unsupported_base("hex", "integers, byte buffers, and strings", value)),
     };
     Ok(if upper { text.to_uppercase() } else { text })
 }

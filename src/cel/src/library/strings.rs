@@ -1,7 +1,7 @@
 //! String functions.
 
 use super::{EvalResult, fail, no_overload};
-use crate::{error::EvalError, functions::Declaration, value::Value};
+use crate::{error::EvalError, functions::Declaration, limits, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
     ("contains", |args| test(args, |text, part| text.contains(part)), &["string.(string) bool"]),
@@ -99,25 +99,20 @@ fn last_index_of(args: &[Value]) -> EvalResult {
     };
 
     // A match must start at or before `last`, but may extend past it.
-    let mut end = (last + part.len()).min(text.len());
-    while !text.is_char_boundary(end) {
-        end += 1;
-    }
-    let found = text[..end].rfind(&**part).filter(|position| *position <= last);
+    let found = text[..text.floor_char_boundary(last + part.len())].rfind(&**part);
     Ok(found.map_or(Value::Int(-1), |position| char_index_at(text, position)))
 }
 
 fn replace(args: &[Value]) -> EvalResult {
-    match args {
-        [Value::String(text), Value::String(from), Value::String(to)] => Ok(Value::string(&text.replace(&**from, to))),
-        [Value::String(text), Value::String(from), Value::String(to), Value::Int(times)] => {
-            Ok(Value::string(&match usize::try_from(*times) {
-                Ok(times) => text.replacen(&**from, to, times),
-                Err(_) => text.replace(&**from, to),
-            }))
-        }
-        _ => no_overload(),
-    }
+    let [Value::String(text), Value::String(from), Value::String(to), limit @ ..] = args else { return no_overload() };
+    let limit = match limit {
+        [] => usize::MAX,
+        [Value::Int(limit)] => usize::try_from(*limit).unwrap_or(usize::MAX),
+        _ => return no_overload(),
+    };
+
+    limits::check_length(text.matches(&**from).take(limit).count().saturating_mul(to.len()))?;
+    Ok(Value::string(&text.replacen(&**from, to, limit)))
 }
 
 fn split(args: &[Value]) -> EvalResult {
@@ -129,28 +124,15 @@ fn split(args: &[Value]) -> EvalResult {
         _ => return no_overload(),
     };
 
-    let parts: Vec<Value> = if limit == 0 {
-        Vec::new()
-    } else if separator.is_empty() {
-        // Split into characters. At the limit, the last part holds the remainder.
-        let mut parts = Vec::new();
-        let mut rest = &**text;
-        while let Some(first) = rest.chars().next() {
-            if parts.len() + 1 == limit {
-                break;
-            }
-            parts.push(Value::string(&rest[..first.len_utf8()]));
-            rest = &rest[first.len_utf8()..];
-        }
+    if !separator.is_empty() {
+        return limits::string_list(text.splitn(limit, &**separator));
+    }
 
-        if !rest.is_empty() {
-            parts.push(Value::string(rest));
-        }
-        parts
-    } else {
-        text.splitn(limit, &**separator).map(Value::string).collect()
-    };
-    Ok(Value::list(parts))
+    // Split into characters. At the limit, the last part holds the remainder.
+    let characters = text.char_indices().take(limit).enumerate();
+    limits::string_list(characters.map(|(index, (start, c))| {
+        if index + 1 == limit { &text[start..] } else { &text[start..start + c.len_utf8()] }
+    }))
 }
 
 fn substring(args: &[Value]) -> EvalResult {
@@ -173,6 +155,7 @@ fn join(args: &[Value]) -> EvalResult {
         [Value::List(list), Value::String(separator)] => (list, &**separator),
         _ => return no_overload(),
     };
+    limits::check_length(list.items.len().saturating_mul(separator.len()))?;
     let parts: Option<Vec<&str>> = list.items.iter().map(Value::as_str).collect();
     match parts {
         Some(parts) => Ok(Value::string(&parts.join(separator))),

@@ -1,8 +1,8 @@
 //! Timestamp and duration accessors.
 
-use jiff::{Zoned, tz::TimeZone};
+use jiff::{civil::DateTime, tz::TimeZone};
 
-use super::{EvalResult, fail, no_overload};
+use super::EvalResult;
 use crate::{error::EvalError, functions::Declaration, value::Value};
 
 macro_rules! timestamp_signatures {
@@ -42,7 +42,11 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
         |args| component_or_total(args, 1_000_000_000, |time| time.second().into()),
         timestamp_and_duration_signatures!(),
     ),
-    ("getMilliseconds", milliseconds, timestamp_and_duration_signatures!()),
+    (
+        "getMilliseconds",
+        |args| component_or_total(args, 1_000_000, |time| time.millisecond().into()),
+        timestamp_and_duration_signatures!(),
+    ),
 ];
 
 /// Parses an IANA time zone name or a UTC offset such as `-08:00`.
@@ -53,7 +57,7 @@ fn zone(name: &str) -> Result<TimeZone, EvalError> {
         let hours: i32 = hours.trim_start_matches(['+', '-']).parse().map_err(|_| unknown())?;
         let minutes: i32 = minutes.parse().map_err(|_| unknown())?;
         let offset = hours.checked_mul(3600).and_then(|seconds| seconds.checked_add(minutes.checked_mul(60)?));
-        let offset = offset.and_then(|seconds| jiff::tz::Offset::from_seconds(sign * seconds).ok());
+        let offset = offset.and_then(|seconds| jiff::tz::Offset::from_seconds(seconds.checked_mul(sign)?).ok());
         return offset.map(TimeZone::fixed).ok_or_else(unknown);
     }
 
@@ -64,31 +68,23 @@ fn zone(name: &str) -> Result<TimeZone, EvalError> {
     TimeZone::tzif(name, data).map_err(|_| unknown())
 }
 
-fn zoned(args: &[Value]) -> Result<Zoned, EvalError> {
-    match args {
-        [Value::Timestamp(time)] => Ok(time.to_zoned(TimeZone::UTC)),
-        [Value::Timestamp(time), Value::String(name)] => Ok(time.to_zoned(zone(name)?)),
-        _ => Err(EvalError::NoSuchOverload),
-    }
+fn local_time(args: &[Value]) -> Result<DateTime, EvalError> {
+    let local = match args {
+        [Value::Timestamp(time)] => time.in_zone(&TimeZone::UTC),
+        [Value::Timestamp(time), Value::String(name)] => time.in_zone(&zone(name)?),
+        _ => return Err(EvalError::NoSuchOverload),
+    };
+    local.ok_or_else(|| EvalError::other("timestamp overflow"))
 }
 
-fn component(args: &[Value], getter: fn(&Zoned) -> i64) -> EvalResult {
-    Ok(Value::Int(getter(&zoned(args)?)))
+fn component(args: &[Value], getter: fn(&DateTime) -> i64) -> EvalResult {
+    Ok(Value::Int(getter(&local_time(args)?)))
 }
 
 /// Returns a component of a timestamp, or a duration in whole multiples of `unit` nanoseconds.
-fn component_or_total(args: &[Value], unit: i64, getter: fn(&Zoned) -> i64) -> EvalResult {
+fn component_or_total(args: &[Value], unit: i64, getter: fn(&DateTime) -> i64) -> EvalResult {
     match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / unit)),
         _ => component(args, getter),
-    }
-}
-
-fn milliseconds(args: &[Value]) -> EvalResult {
-    match args {
-        [Value::Duration(nanos)] => Ok(Value::Int(nanos / 1_000_000)),
-        [Value::Timestamp(_), ..] => component(args, |time| time.millisecond().into()),
-        [Value::String(_)] => fail("no such overload"),
-        _ => no_overload(),
     }
 }
