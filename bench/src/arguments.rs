@@ -38,6 +38,8 @@ pub enum Benchmark {
     ControlPlane,
     /// Latency of a node's Lease updates, and memory, while the API server is overloaded
     Overload,
+    /// Memory of a server with hundreds of large CRDs, and after their deletion
+    Crds,
     /// Time from the end of a Rust build under `coracle run --watch` to the new version's first response
     Watch,
     /// API latency while a guest writes to the key-value store as fast as it can
@@ -151,6 +153,9 @@ pub struct Arguments {
     /// Time between a cluster becoming idle and the reading of its memory
     #[arg(long, default_value_t = 5, value_name = "SECONDS", help_heading = "Sizes")]
     pub settle_seconds: u64,
+    /// Manifest that `crds` applies. Defaults to 408 generated CRDs
+    #[arg(long, value_name = "FILE", help_heading = "Sizes")]
+    pub crd_manifest: Option<PathBuf>,
 
     /// The `hello-http` component. The other guests are in the same directory
     #[arg(
@@ -185,7 +190,7 @@ pub struct Arguments {
     /// Directory with kube-apiserver, kube-scheduler and their etcd, for `api` and `scheduling`
     #[arg(long, default_value = ".tools/kubernetes/bin", value_name = "DIR", help_heading = "Binaries")]
     pub kubernetes_dir: PathBuf,
-    /// Path to `kubectl`, for `density`
+    /// Path to `kubectl`, for `density` and `crds`
     #[arg(long, default_value = ".tools/bin/kubectl", value_name = "FILE", help_heading = "Binaries")]
     pub kubectl: PathBuf,
     /// Path to `wasmtime`, for `requests`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH

@@ -18,6 +18,7 @@ mod components;
 mod containers;
 mod control_plane;
 mod crash;
+mod crds;
 mod deadline;
 mod density;
 mod error;
@@ -101,6 +102,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Components => components::measure(arguments, report),
         Benchmark::Scheduling => control_plane::scheduling::measure(arguments, report),
         Benchmark::ControlPlane => control_plane::measure(arguments, report),
+        Benchmark::Crds => crds::measure(arguments, report),
         Benchmark::Network => network::measure(arguments, report),
         Benchmark::Size => block_on(size::measure(arguments, report)),
         Benchmark::Start => block_on(start::measure(arguments, report)),
