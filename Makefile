@@ -6,6 +6,7 @@
 # make verify   checks formatting, lints, docs, licences and duplicate dependencies
 # make fix      applies rustfmt and clippy's fixes
 # make bench    runs the benchmarks in BENCHMARKS on the release build, with the flags in BENCH_FLAGS
+# make fuzz     runs each fuzz target whose name starts with TARGET for FUZZ_SECONDS
 # make clean    deletes the state of the cluster that `make run` started
 #
 # The target directory is outside the checkout so that clones share it.
@@ -15,7 +16,7 @@ export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 DATA ?= $(CURDIR)/data
 BENCHMARKS ?= size idle first-answer crash pods plot density components requests calls scale-from-zero api scheduling control-plane
 
-.PHONY: run build release guests test verify fix bench clean toolchain
+.PHONY: run build release guests test fuzz verify fix bench clean toolchain
 
 run: toolchain
 	@scripts/guests.sh demo
@@ -40,6 +41,10 @@ guests:
 test: toolchain guests
 	@scripts/setup.sh test
 	@cargo test --locked --workspace --tests --no-fail-fast
+
+fuzz: toolchain
+	@FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600) FUZZ_SEED=$(or $(FUZZ_SEED),$$(date +%s)) \
+		cargo test --locked --workspace --tests --no-fail-fast -- --show-output fuzz::$(TARGET)
 
 verify: toolchain
 	@scripts/setup.sh verify

@@ -230,6 +230,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("bench", &["etcd", "raft", "cri", "component-base", "net-utils", "nemesis"]),
     ("power-cuts", &["raft", "storage"]),
     ("nemesis", &["etcd"]),
+    ("fuzzer", &[]),
     ("test-support", &[]),
     ("base2histogram", &[]),
     ("workspace-hack", &[]),

@@ -9,6 +9,8 @@ pub mod cidr;
 pub mod cron;
 pub mod duration;
 pub mod field;
+#[cfg(test)]
+mod fuzz;
 pub mod gotext;
 pub mod intstr;
 pub mod json;

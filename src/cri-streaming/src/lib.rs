@@ -12,6 +12,8 @@
 
 mod command;
 mod frames;
+#[cfg(test)]
+mod fuzz;
 mod headers;
 mod mux;
 mod port_forward;

@@ -1,35 +1,7 @@
 //! Allocation budgets of the requests that start a Pod. Each has less headroom than one more copy of the Pod
 //! would take.
 
-use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    cell::Cell,
-};
-
 use super::*;
-
-thread_local! {
-    static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
-}
-
-struct CountingAllocator;
-
-// SAFETY: Every call is forwarded to the system allocator.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: The caller upholds the same contract.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: The caller upholds the same contract.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Sends a request and returns the allocations of its handler, which runs on this thread. The store and the watch cache
 /// run on others.
@@ -38,9 +10,9 @@ async fn count(cluster: &Cluster, user: &UserInfo, method: &str, path: &str, bod
     let request = Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, media);
     let request = request.body(Body::from(body.to_string())).unwrap();
 
-    let before = ALLOCATIONS.get();
+    let before = fuzzer::allocations();
     let response = cluster.send(user, request).await;
-    let allocations = ALLOCATIONS.get() - before;
+    let allocations = fuzzer::allocations() - before;
     assert!(response.status().is_success(), "{method} {path}: {}", response.status());
     allocations
 }

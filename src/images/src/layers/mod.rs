@@ -13,6 +13,8 @@
 
 pub mod entries;
 mod finalize;
+#[cfg(test)]
+mod fuzz;
 mod lower;
 pub mod metadata;
 mod pax;

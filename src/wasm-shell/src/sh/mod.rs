@@ -4,6 +4,8 @@ mod ast;
 mod builtins;
 mod expand;
 mod fields;
+#[cfg(test)]
+mod fuzz;
 mod interpreter;
 mod parser;
 mod variables;

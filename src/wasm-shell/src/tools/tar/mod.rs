@@ -5,6 +5,8 @@
 
 mod create;
 mod extract;
+#[cfg(test)]
+mod fuzz;
 mod reader;
 
 use std::{io, path::Path};
