@@ -39,8 +39,13 @@ fn assert_sees_services(cluster: &Cluster, pod: &str) {
     assert!(response.body.contains(&cluster.field("service/s0", ".spec.clusterIP")), "{response:?}");
 }
 
-/// Kills the runtime, and returns the Pod's readiness in each version up to the one that reports the restart.
-fn readiness_during_runtime_crash(cluster: &Cluster, pod: &str) -> Vec<String> {
+fn kill_runtime(cluster: &Cluster) {
+    let killed = Command::new("kill").args(["-9", &cluster.runtime_pid().to_string()]).status();
+    assert!(killed.expect("run kill").success());
+}
+
+/// Calls `restart`, and returns the Pod's readiness in each version up to the one that reports the restart.
+fn readiness_during(cluster: &Cluster, pod: &str, restart: impl FnOnce()) -> Vec<String> {
     let restarts = cluster.field(pod, ".status.containerStatuses[0].restartCount");
     let template = "jsonpath={.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}{\"\\n\"}";
     let mut command = cluster.kubectl_command(&["get", pod, "--watch", "--request-timeout=60s", "-o", template]);
@@ -48,9 +53,7 @@ fn readiness_during_runtime_crash(cluster: &Cluster, pod: &str) -> Vec<String> {
     let mut lines = BufReader::new(watch.stdout.take().expect("stdout is piped")).lines().map_while(Result::ok);
     lines.next().expect("the current version");
 
-    assert!(
-        Command::new("kill").args(["-9", &cluster.runtime_pid().to_string()]).status().expect("run kill").success()
-    );
+    restart();
     let mut versions = Vec::new();
     for line in lines {
         let (count, ready) = line.split_once(' ').expect("two fields");
@@ -89,7 +92,7 @@ fn fast_pod_is_reported_once_and_readiness_stays_truthful_across_restarts() {
     // Each attempt uses a new Pod, whose first restart has no backoff.
     let restored = cluster.poll(|| {
         let pod = start_pod(&cluster, &names.next().expect("an endless range"), "tcpSocket: {port: 8080}");
-        match readiness_during_runtime_crash(&cluster, &pod).as_slice() {
+        match readiness_during(&cluster, &pod, || kill_runtime(&cluster)).as_slice() {
             [only] if only == "true" => Ok(pod),
             versions => Err(format!("readiness went through {versions:?}")),
         }
@@ -107,4 +110,43 @@ fn fast_pod_is_reported_once_and_readiness_stays_truthful_across_restarts() {
     assert_ne!(status, "true 0", "the readiness of the previous container is still shown");
     cluster.wait_for("condition=Ready", "pod/slow");
     assert_sees_services(&cluster, "pod/slow");
+}
+
+#[test]
+fn pod_stays_ready_through_a_fast_image_change() {
+    let cluster = Cluster::up();
+    for tag in ["v1", "v2"] {
+        cluster.import("probe-http.wasm", &format!("coracle.local/probe-http:{tag}"));
+    }
+
+    // On a busy host a replacement may be slow enough to be reported in steps.
+    let mut names = (0..).map(|n| format!("pod-{n}"));
+    let pod = cluster.poll(|| {
+        let pod = start_pod(&cluster, &names.next().expect("an endless range"), "httpGet: {port: 8080}");
+        let change = || _ = cluster.kubectl(&["set", "image", &pod, "c=coracle.local/probe-http:v2"]);
+        match readiness_during(&cluster, &pod, change) {
+            versions if versions.iter().all(|ready| ready == "true") => Ok(pod),
+            versions => Err(format!("readiness went through {versions:?}")),
+        }
+    });
+    assert_eq!(cluster.field(&pod, ".status.containerStatuses[0].image"), "coracle.local/probe-http:v2");
+
+    cluster.kubectl(&["set", "image", &pod, "c=127.0.0.1:1/Invalid"]);
+    cluster.wait_for("condition=Ready=false", &pod);
+}
+
+#[test]
+fn created_container_of_a_pod_with_init_containers_waits_as_pod_initializing() {
+    let cluster = Cluster::up();
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+
+    // A container counts as created until its postStart hook returns.
+    cluster.apply(
+        "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {terminationGracePeriodSeconds: 60, \
+         containers: [{name: c, image: 'coracle.local/probe-http:v1'}], \
+         initContainers: [{name: sidecar, image: 'coracle.local/probe-http:v1', restartPolicy: Always, \
+         lifecycle: {postStart: {sleep: {seconds: 60}}}}]}}",
+    );
+    cluster.wait_for("jsonpath={.status.initContainerStatuses[0].containerID}", "pod/p");
+    assert_eq!(cluster.field("pod/p", ".status..waiting.reason"), "PodInitializing PodInitializing");
 }

@@ -55,7 +55,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         ..Default::default()
     };
 
-    let default_reason = if pod.init_containers().is_empty() { "ContainerCreating" } else { "PodInitializing" };
+    let default_reason = default_waiting_reason(pod);
     let mut status = ContainerStatus {
         name: container.name.clone(),
         image: container.image.clone().unwrap_or_default(),
@@ -73,8 +73,8 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         status.image_id = newest.image_id.clone();
         status.container_id = Some(format!("{}://{}", inputs.runtime_name, newest.id));
         status.restart_count = i32::try_from(newest.restart_count).unwrap_or(i32::MAX);
-        let state = state(newest, inputs);
-        let previous = instances.next().map(|previous| self::state(previous, inputs));
+        let state = state(pod, newest, inputs);
+        let previous = instances.next().map(|previous| self::state(pod, previous, inputs));
         status.last_state = Some(previous.or(status.last_state).unwrap_or_default());
 
         // A container that will restart is reported as waiting, with its exit in `lastState`.
@@ -88,7 +88,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         // Never report a forced restart as terminated. Under some restart policies that state is final.
         let is_replaced = restarts && inputs.restarting.contains(&container.name);
         let reason = reason.map(|reason| waiting(&reason.reason, Some(&reason.message)));
-        match reason.or_else(|| is_replaced.then(|| waiting("ContainerCreating", None))) {
+        match reason.or_else(|| is_replaced.then(|| waiting(default_reason, None))) {
             Some(reason) if restarts || newest.phase == Phase::Created => {
                 if restarts {
                     status.last_state = Some(state);
@@ -149,14 +149,22 @@ fn old_status<'a>(pod: &'a Pod, name: &str, kind: Kind) -> Option<&'a ContainerS
     list.as_ref()?.iter().find(|status| status.name == name)
 }
 
-fn state(container: &ObservedContainer, inputs: &StatusInputs<'_>) -> ContainerState {
+/// Returns the reason of a container that is about to start.
+fn default_waiting_reason(pod: &Pod) -> &'static str {
+    if pod.init_containers().is_empty() { "ContainerCreating" } else { "PodInitializing" }
+}
+
+fn state(pod: &Pod, container: &ObservedContainer, inputs: &StatusInputs<'_>) -> ContainerState {
     match container.phase {
         Phase::Running => ContainerState {
             running: Some(ContainerStateRunning { started_at: seconds(container.started_at) }),
             ..Default::default()
         },
         Phase::Created | Phase::Unknown => ContainerState {
-            waiting: Some(ContainerStateWaiting { reason: Some("ContainerCreating".to_owned()), message: None }),
+            waiting: Some(ContainerStateWaiting {
+                reason: Some(default_waiting_reason(pod).to_owned()),
+                message: None,
+            }),
             ..Default::default()
         },
         Phase::Exited => ContainerState {

@@ -353,6 +353,7 @@ impl Worker {
         }
         if spec_changed {
             self.watch_references();
+            self.replace_changed_containers();
         }
 
         let uses_downward_api = |pod: &Pod| {

@@ -1,4 +1,4 @@
-//! Paces the work that many Pods may need at once: starting, stopping, and recovering from a runtime crash.
+//! Paces the work that many Pods may need at once: starting, stopping, changing images, and recovering from a runtime crash.
 //!
 //! A transition waits for a slot of a [`Throttle`](crate::throttle::Throttle), and lasts until its operations have finished or
 //! prove slow. The Pod's status and Events are held back meanwhile. A fast Pod thus needs one status patch, and a slow one shows
@@ -8,12 +8,13 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Container;
 use tokio::time::Instant;
 
 use super::{Image, NextSync, Stage, Worker};
 use crate::{
     events::DeferredEvents,
-    pod::{observed_pod::Phase, traits::PodExt},
+    pod::{config::container_hash, observed_pod::Phase, traits::PodExt},
     throttle::Ticket,
 };
 
@@ -44,6 +45,8 @@ pub(super) enum Kind {
     Restore { running: usize },
     /// Runs the first probes of restored containers, so that a Pod that passes them never leaves its Services.
     Verify,
+    /// Replaces the containers whose image has changed, so that a Pod that is quickly ready again never leaves its Services.
+    Replace,
     /// Stops a deleted Pod.
     Stop,
 }
@@ -75,6 +78,18 @@ impl Worker {
         let is_busy = matches!(self.transition_kind(), Some(Kind::Stop | Kind::Restore { .. }));
         if self.stage_is_running() && !is_busy && self.running_containers() < running {
             self.begin_transition(Kind::Restore { running });
+        }
+    }
+
+    /// Begins the replacement if a running container of a ready Pod no longer matches its spec.
+    pub(super) fn replace_changed_containers(&mut self) {
+        let has_changed = |container: &Container| {
+            let running = self.observed.current(&container.name).filter(|current| current.phase == Phase::Running);
+            running.is_some_and(|running| running.hash != container_hash(container))
+        };
+        let is_settled = self.stage_is_running() && self.transition.is_none() && self.pod.is_ready();
+        if is_settled && self.pod.init_containers().iter().chain(self.pod.containers()).any(has_changed) {
+            self.begin_transition(Kind::Replace);
         }
     }
 
@@ -119,7 +134,7 @@ impl Worker {
         self.transition.as_ref().is_some_and(|transition| match transition.kind {
             Kind::Restore { .. } => true,
             Kind::Verify => transition.deadline.is_none(),
-            Kind::Start | Kind::Stop => false,
+            Kind::Start | Kind::Replace | Kind::Stop => false,
         })
     }
 
@@ -129,7 +144,7 @@ impl Worker {
             None => false,
             // An earlier kubelet reported the Pod as ready. If that is no longer true, it has been wrong for an unknown time.
             Some(Kind::Start) => !self.pod.is_ready(),
-            Some(Kind::Restore { .. } | Kind::Verify | Kind::Stop) => true,
+            Some(Kind::Restore { .. } | Kind::Verify | Kind::Replace | Kind::Stop) => true,
         }
     }
 
@@ -161,6 +176,7 @@ impl Worker {
             || self.is_awaiting_network_policy()
             || self.images.values().any(|image| matches!(image, Image::Busy))
             || !self.starting.is_empty()
+            || !self.killing.is_empty()
             || self.is_awaiting_first_probe()
     }
 }
