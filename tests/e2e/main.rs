@@ -8,6 +8,7 @@ mod api;
 mod auth;
 mod bad_containers;
 mod bad_input;
+mod cgroups;
 mod cluster;
 mod cluster_registry;
 mod configuration;

@@ -16,6 +16,7 @@ mod member;
 mod network;
 mod new;
 mod node;
+mod oom_score;
 mod open_files;
 mod push;
 mod run;
@@ -171,6 +172,7 @@ impl Command {
     fn run(self, effective: &config::EffectiveOptions) -> Result<(), CliError> {
         if matches!(self, Self::Up(_) | Self::Server(_) | Self::Agent(_) | Self::Runtime(_)) {
             open_files::raise_limit();
+            oom_score::adjust(if matches!(self, Self::Runtime(_)) { oom_score::RUNTIME } else { oom_score::NODE });
         }
 
         match self {

@@ -67,6 +67,8 @@ pub struct Context {
     pub dns: DnsSettings,
     /// The node's memory capacity in bytes.
     pub memory_capacity: i64,
+    /// Whether the host supports `memory.oom.group`.
+    pub oom_group: bool,
     /// Admission checks for sysctls, AppArmor and unsupported features.
     pub admission: Admission,
     /// Container log rotation.

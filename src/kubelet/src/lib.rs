@@ -241,6 +241,7 @@ fn build_context(
             host: config.host_dns.clone(),
         },
         memory_capacity: i64::try_from(capacity.memory).unwrap_or(i64::MAX),
+        oom_group: pod::config::supports_oom_group(),
         admission,
         rotation,
         recorder,

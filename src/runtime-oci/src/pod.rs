@@ -374,6 +374,8 @@ impl Pod {
 /// Applies limits to a Pod's cgroup, adding headroom for the shim, which is in it too.
 fn apply_pod_limits(cgroup: &Cgroup, resources: &v1::LinuxContainerResources) -> Result<(), CgroupError> {
     let mut resources = resources.clone();
+    // The upstream kubelet repeats this setting of containers for the sandbox, where it would also kill the shim.
+    resources.unified.remove("memory.oom.group");
     if resources.memory_limit_in_bytes > 0 {
         resources.memory_limit_in_bytes = resources.memory_limit_in_bytes.saturating_add(SHIM_MEMORY_BYTES);
     }

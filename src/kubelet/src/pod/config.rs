@@ -116,8 +116,16 @@ pub struct ContainerInputs<'a> {
     pub mounts: Vec<v1::Mount>,
     /// The node's memory in bytes, for `oom_score_adj`.
     pub memory_capacity: i64,
+    /// Whether an OOM kill takes all of the container's processes. See [`supports_oom_group`].
+    pub oom_group: bool,
     /// The kubelet's root directory, which holds localhost seccomp profiles.
     pub root: &'a Path,
+}
+
+/// Returns whether the host has `memory.oom.group`, which needs the memory controller of cgroup v2.
+pub fn supports_oom_group() -> bool {
+    let controllers = std::fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").unwrap_or_default();
+    controllers.split_whitespace().any(|controller| controller == "memory")
 }
 
 /// Builds the CRI configuration of a container.
@@ -138,6 +146,11 @@ pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
     {
         options.set_pid(v1::NamespaceMode::Target);
         options.target_id = target_id;
+    }
+
+    let mut resources = resources::for_container(pod, container, parts.memory_capacity);
+    if parts.oom_group {
+        resources.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
     }
 
     v1::ContainerConfig {
@@ -162,10 +175,7 @@ pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
         stdin: container.stdin.unwrap_or(false),
         stdin_once: container.stdin_once.unwrap_or(false),
         tty: container.tty.unwrap_or(false),
-        linux: Some(v1::LinuxContainerConfig {
-            resources: Some(resources::for_container(pod, container, parts.memory_capacity)),
-            security_context: Some(security),
-        }),
+        linux: Some(v1::LinuxContainerConfig { resources: Some(resources), security_context: Some(security) }),
         ..Default::default()
     }
 }

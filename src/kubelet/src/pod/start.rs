@@ -263,6 +263,7 @@ async fn configure(
         environment,
         mounts,
         memory_capacity: context.memory_capacity,
+        oom_group: context.oom_group,
         root,
     });
     super::files::add(context, pod, container, &start.volumes, &ips, &mut config).await?;

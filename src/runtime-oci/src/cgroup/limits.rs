@@ -16,11 +16,30 @@ type Setting = (String, String);
 const MEMSW_LIMIT: &str = "memory.memsw.limit_in_bytes";
 
 impl Cgroup {
+    /// Drops the huge pages limits of zero on a host without the hugetlb controller. The upstream kubelet sends one for
+    /// each page size with every container.
+    ///
+    /// # Errors
+    /// Fails if such a host is to allow some huge pages, which it could not limit.
+    pub fn applicable(
+        &self,
+        mut resources: v1::LinuxContainerResources,
+    ) -> Result<v1::LinuxContainerResources, CgroupError> {
+        if !resources.hugepage_limits.is_empty() && !self.has_controller("hugetlb") {
+            if resources.hugepage_limits.iter().any(|pages| pages.limit > 0) {
+                return Err(CgroupError::NoLimit("hugetlb controller, which huge pages limits need".to_owned()));
+            }
+            resources.hugepage_limits.clear();
+        }
+        Ok(resources)
+    }
+
     /// Applies `resources`. Zero or empty fields are left unchanged, and -1 means unlimited.
     ///
     /// # Errors
     /// Fails if a write fails or the host lacks the controller.
     pub fn limit(&self, resources: &v1::LinuxContainerResources) -> Result<(), CgroupError> {
+        let resources = &self.applicable(resources.clone())?;
         let settings = if self.is_unified() {
             let cpu = self.file("cpu.max").and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
             v2_settings(resources, self.swap(), &cpu)

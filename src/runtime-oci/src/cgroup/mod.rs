@@ -27,6 +27,8 @@ use crate::{mounts::mount_table, spec::resources::Swap};
 pub use usage::Usage;
 
 const ROOT: &str = "/sys/fs/cgroup";
+/// This file exists only in a v2 hierarchy.
+const CONTROLLERS: &str = "cgroup.controllers";
 /// Maximum passes over a cgroup whose processes fork faster than they are killed.
 const KILL_ROUNDS_MAX: usize = 64;
 /// A cgroup stays busy briefly after its last process exits. These retries add up to half a second.
@@ -113,10 +115,19 @@ impl Cgroup {
         }
     }
 
-    /// Returns the controller list and directory of each hierarchy. Empty on a v2-only host.
-    pub fn hierarchies(&self) -> impl Iterator<Item = (&str, PathBuf)> {
-        let current = if self.is_unified() { &[] } else { self.mounts.as_slice() };
-        current.iter().filter_map(|mount| Some((mount.file_name()?.to_str()?, self.dir(mount))))
+    /// Returns the controller list and directory of each v1 hierarchy.
+    pub fn v1_hierarchies(&self) -> impl Iterator<Item = (&str, PathBuf)> {
+        let v1_mounts = self.mounts.iter().filter(|mount| !mount.join(CONTROLLERS).exists());
+        v1_mounts.filter_map(|mount| Some((mount.file_name()?.to_str()?, self.dir(mount))))
+    }
+
+    /// Returns whether limits of `controller` can be set. The v2 hierarchy of a hybrid host is not used for limits.
+    pub fn has_controller(&self, controller: &str) -> bool {
+        if self.is_unified() {
+            let controllers = fs::read_to_string(Path::new(ROOT).join(CONTROLLERS)).unwrap_or_default();
+            return controllers.split_whitespace().any(|name| name == controller);
+        }
+        self.v1_hierarchies().any(|(controllers, _)| controllers.split(',').any(|name| name == controller))
     }
 
     fn dir(&self, mount: &Path) -> PathBuf {
@@ -134,7 +145,7 @@ impl Cgroup {
 
     /// Returns the cgroup's v2 directory, if the host mounts v2.
     pub fn unified_dir(&self) -> Option<PathBuf> {
-        self.dirs().find(|dir| dir.join("cgroup.controllers").exists())
+        self.dirs().find(|dir| dir.join(CONTROLLERS).exists())
     }
 
     /// Creates the cgroup if it does not exist.

@@ -70,7 +70,8 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, String> {
     let SpecInputs { config, image, root, cgroup, pod_files, host_name, .. } = inputs;
     let linux = config.linux.clone().unwrap_or_default();
     let security = linux.security_context.unwrap_or_default();
-    let requested_resources = linux.resources.unwrap_or_default();
+    let requested_resources =
+        cgroup.applicable(linux.resources.unwrap_or_default()).map_err(|error| error.to_string())?;
     let privileged = security.privileged;
     let user = user::user(root, &security, &image.user).map_err(|error| error.to_string())?;
     if let Some(users) = inputs.users {

@@ -110,11 +110,12 @@ fn default_mounts(context: &MountContext<'_>) -> Vec<(String, Value)> {
         return all;
     }
 
-    // Bind-mount the container's cgroup of each hierarchy, where programs read their limits. libcontainer's `cgroup`
-    // mount type would make the limits writable, and fails for co-mounted controllers.
+    // Bind-mount the container's cgroup of each v1 hierarchy, where programs read their limits. libcontainer's `cgroup`
+    // mount type would make the limits writable, and fails for co-mounted controllers. Like runc, omit the v2 hierarchy
+    // of a hybrid host: programs that see it look for their limits there.
     all.push(mount("/sys/fs/cgroup", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755", "size=64k"]));
 
-    for (controllers, dir) in context.cgroup.hierarchies() {
+    for (controllers, dir) in context.cgroup.v1_hierarchies() {
         let shared = controllers.split(',').filter(|one| *one != controllers);
         for name in std::iter::once(controllers).chain(shared) {
             let destination = format!("/sys/fs/cgroup/{name}");

@@ -181,7 +181,15 @@ impl Sandbox {
 
 impl Container {
     fn new(mut record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
-        let resources = Mutex::new(record.resources.take());
+        let mut resources = record.resources.take();
+        if let (Some(resources), Lifecycle::Created(workload)) = (&mut resources, &state)
+            && matches!(**workload, Workload::Wasm(_))
+        {
+            // A guest has no cgroup, and the map would cost every Pod memory.
+            resources.unified = HashMap::new();
+        }
+
+        let resources = Mutex::new(resources);
         let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| RateWindow::new(record.created_at, 0));
         let (state, cpu_samples) = (Mutex::new(state), Mutex::new(cpu_samples));
         let record = CompactContainer::new(record);
