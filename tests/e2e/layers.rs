@@ -159,6 +159,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "server",
         &[
+            "api-client",
             "cluster-network",
             "raft",
             "encryption",

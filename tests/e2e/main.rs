@@ -35,6 +35,7 @@ mod mesh;
 mod network;
 mod node_join;
 mod node_limits;
+mod node_roles;
 mod offline_cache;
 mod overload;
 mod plaintext;

@@ -131,7 +131,7 @@ fn pod_stays_ready_through_a_fast_image_change() {
     });
     assert_eq!(cluster.field(&pod, ".status.containerStatuses[0].image"), "coracle.local/probe-http:v2");
 
-    cluster.kubectl(&["set", "image", &pod, "c=127.0.0.1:1/Invalid"]);
+    cluster.kubectl(&["set", "image", &pod, "c=Invalid"]);
     cluster.wait_for("condition=Ready=false", &pod);
 }
 

@@ -34,6 +34,7 @@ mod kubeconfig;
 mod leader;
 mod listener;
 mod network;
+mod node_role;
 mod peers;
 mod reachability;
 mod reset;
@@ -272,9 +273,11 @@ impl Server {
         credentials::issue(&self.ca, &servers, name, self.config.clock.now())
     }
 
-    /// Exempts the node `name`, whose agent runs in this process, from the API server's flow control.
+    /// Exempts the node `name`, whose agent runs in this process, from the API server's flow control, and labels it as a
+    /// control plane node.
     pub fn set_local_node(&self, name: &str) {
         self.api.set_local_node(name);
+        self.tasks.spawn("node-role", node_role::maintain(loopback_client(&self.api), name.to_owned()));
     }
 
     /// Returns a source of in-process clients for the node `name`. It yields them only while this is the cluster's only server.

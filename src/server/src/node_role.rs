@@ -1,0 +1,43 @@
+//! Labels the node of `coracle up` as a control plane node.
+//!
+//! NodeRestriction forbids a kubelet to set `node-role.kubernetes.io` labels, because they attract privileged workloads.
+//! The server therefore sets the label, and only on the node that runs in its own process.
+
+use std::{error::Error, time::Duration};
+
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::Node;
+use kube::{
+    Api, Client, ResourceExt,
+    api::{Patch, PatchParams},
+    runtime::watcher,
+};
+use serde_json::json;
+
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Adds the label whenever the Node `name` exists without it.
+pub async fn maintain(client: Client, name: String) {
+    let nodes = Api::all(client);
+    loop {
+        if let Err(error) = watch_and_label(&nodes, &name).await {
+            tracing::debug!(%error, node = name, "failed to label the control plane node; retrying");
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn watch_and_label(nodes: &Api<Node>, name: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
+    let mut events = api_client::watcher(nodes.clone(), config).boxed();
+    while let Some(event) = events.next().await {
+        if let watcher::Event::Apply(node) | watcher::Event::InitApply(node) = event?
+            && !node.labels().contains_key(CONTROL_PLANE)
+        {
+            let patch = json!({"metadata": {"labels": {CONTROL_PLANE: ""}}});
+            nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
+        }
+    }
+    Ok(())
+}
