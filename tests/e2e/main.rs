@@ -15,6 +15,7 @@ mod configuration;
 mod conformance;
 mod containerd;
 mod control_plane;
+mod controllers;
 mod crashes;
 mod crds;
 mod cri_client;

@@ -12,7 +12,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
 };
 
-use crate::framework::{Severity, controller_ref};
+use crate::framework::{Severity, controller_ref, object_reference};
 
 /// The Job annotation that records its scheduled time.
 const SCHEDULED_TIMESTAMP: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -51,8 +51,14 @@ pub struct Plan {
 pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: cron.status.clone().unwrap_or_default(), ..Plan::default() };
     let spec = &cron.spec;
+    let last_schedule_time = plan.status.last_schedule_time.clone();
+    plan.recover_started_jobs(cron, jobs, now);
     plan.update_active_jobs(jobs);
-    plan.prune = over_history_limit(spec, jobs);
+
+    // Until the status is written, a recovered Job is the only record that its start time was served.
+    if plan.status.last_schedule_time == last_schedule_time {
+        plan.prune = over_history_limit(spec, jobs);
+    }
     if cron.metadata.deletion_timestamp.is_none() && spec.suspend != Some(true) {
         plan.schedule(cron, spec, jobs, now);
     }
@@ -62,6 +68,21 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
 impl Plan {
     fn add_event(&mut self, severity: Severity, reason: &'static str, message: String) {
         self.events.push(PlannedEvent { severity, reason, message });
+    }
+
+    /// Records the Jobs whose creation an interrupted reconcile did not write to the status, as at a leader change.
+    fn recover_started_jobs(&mut self, cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) {
+        for job in jobs {
+            let Some(scheduled) = scheduled_time(cron, job).filter(|scheduled| *scheduled <= now) else { continue };
+            if self.status.last_schedule_time.as_ref().is_none_or(|last| last.0 < scheduled) {
+                self.status.last_schedule_time = Some(Time(scheduled));
+            }
+
+            let is_listed = self.status.active.iter().flatten().any(|active| active.uid == job.metadata.uid);
+            if !is_listed && finished_condition(job).is_none() && job.metadata.deletion_timestamp.is_none() {
+                self.status.active.get_or_insert_default().push(object_reference(&**job));
+            }
+        }
     }
 
     /// Updates `status.active` and `status.lastSuccessfulTime` from the existing Jobs.
@@ -232,6 +253,12 @@ fn finished_condition(job: &Job) -> Option<&str> {
 /// Returns the Job name for a start time. It is deterministic, so that no Job is created twice.
 fn job_name(cron: &CronJob, scheduled: Timestamp) -> String {
     format!("{}-{}", cron.metadata.name.as_deref().unwrap_or_default(), scheduled.as_second() / 60)
+}
+
+/// Returns the start time for which this controller created a Job, or `None` if it was created by other means.
+fn scheduled_time(cron: &CronJob, job: &Job) -> Option<Timestamp> {
+    let scheduled = job.metadata.annotations.as_ref()?.get(SCHEDULED_TIMESTAMP)?.parse().ok()?;
+    (name(job) == job_name(cron, scheduled)).then_some(scheduled)
 }
 
 fn job(cron: &CronJob, spec: &CronJobSpec, name: String, scheduled: Timestamp, zone: &TimeZone) -> Job {

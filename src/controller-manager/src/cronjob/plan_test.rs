@@ -119,3 +119,18 @@ fn every_schedule_that_passes_validation_starts_a_job() {
         assert_eq!(plan.start.map(|(_, scheduled)| scheduled), Some(at("2024-01-01T00:30:00Z")), "{schedule}");
     }
 }
+
+#[test]
+fn job_that_is_missing_from_the_status_is_recovered() {
+    let cron = cron(json!({"spec": {"concurrencyPolicy": "Forbid", "successfulJobsHistoryLimit": 0}}));
+    let (mut job, scheduled) = plan(&cron, &[], at("2024-01-01T00:10:00Z")).start.expect("due");
+    job.metadata.uid = Some("j".to_owned());
+
+    let running = plan(&cron, &[Arc::new(*job.clone())], at("2024-01-01T00:20:00Z"));
+    assert_eq!(reasons(&running), ["JobAlreadyActive"]);
+    assert_eq!(running.status.last_schedule_time, Some(Time(scheduled)));
+
+    job.status = named_job("j", Some("Complete"), "2024-01-01T00:10:00Z").status.clone();
+    let finished = plan(&cron, &[Arc::new(*job)], at("2024-01-01T00:15:00Z"));
+    assert!(finished.start.is_none() && finished.prune.is_empty() && finished.status.active.is_none());
+}

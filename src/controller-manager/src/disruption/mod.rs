@@ -1,6 +1,7 @@
 //! The disruption controller. Computes how many evictions each PodDisruptionBudget (PDB) currently allows.
 
 pub mod plan;
+mod scale_changes;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -34,6 +35,8 @@ use crate::{
 };
 
 const NAME: &str = "disruption-controller";
+/// How often a PDB reads the `scale` subresource of a controller whose kind is not watched.
+const SCALE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Controller {
     client: Client,
@@ -46,6 +49,7 @@ struct Controller {
     inventory: Inventory,
     recorder: Recorder,
     clock: SharedClock,
+    _scale_changes: Arc<scale_changes::Enqueuer>,
 }
 
 /// Starts the disruption controller.
@@ -106,6 +110,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
         inventory: inventory.clone(),
         recorder,
         clock: context.clock.clone(),
+        _scale_changes: scale_changes::watch(context, &queue),
     });
     let (budget_controller, stale_controller) = (controller.clone(), controller);
     spawn_workers(context, NAME, 2, &queue, move |key| {
@@ -121,6 +126,15 @@ pub fn start(context: &Context, inventory: &Inventory) {
 
 fn selector_of(budget: &PodDisruptionBudget) -> Result<apimachinery::selectors::LabelSelector, SyncError> {
     parse_selector(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()))
+}
+
+/// Returns whether [`scale_changes`] reports the changes of a Pod's controller.
+fn is_watched(owner: &OwnerReference) -> bool {
+    let (group, _) = split_api_version(&owner.api_version);
+    matches!(
+        (group, owner.kind.as_str()),
+        ("apps", "ReplicaSet" | "StatefulSet" | "Deployment") | ("", "ReplicationController")
+    )
 }
 
 /// Returns when an active Pod's `DisruptionTarget` condition becomes stale.
@@ -169,9 +183,11 @@ impl Controller {
         }
 
         self.write(budget, plan.status).await?;
-        Ok(plan.recheck.map_or(Outcome::Done, |at| {
-            Outcome::RequeueAfter(Duration::try_from(at.duration_since(now)).unwrap_or_default())
-        }))
+        let recheck = plan.recheck.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
+        let needs_polling = matches!(plan::expected(budget), ExpectedCount::Scale)
+            && selected.iter().filter_map(|pod| controller_of(*pod)).any(|owner| !is_watched(owner));
+        let delay = recheck.into_iter().chain(needs_polling.then_some(SCALE_POLL_INTERVAL)).min();
+        Ok(delay.map_or(Outcome::Done, Outcome::RequeueAfter))
     }
 
     /// Returns the total desired replicas of the controllers of the selected Pods.

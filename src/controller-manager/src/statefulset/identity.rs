@@ -19,6 +19,8 @@ pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 /// The label that holds the name of the Pod's ControllerRevision.
 pub const REVISION: &str = "controller-revision-hash";
+/// The annotation of a PVC that a StatefulSet has used under `whenScaled: Delete`. Its value is the StatefulSet's UID.
+pub const DELETE_WHEN_SCALED: &str = "coracle.dev/delete-when-scaled";
 
 /// Returns the StatefulSet's name, or an empty string.
 pub fn name(set: &StatefulSet) -> &str {
@@ -109,6 +111,28 @@ pub fn claims(set: &StatefulSet, ordinal: i32) -> Vec<(String, PersistentVolumeC
     spec.volume_claim_templates.iter().flatten().map(claim).collect()
 }
 
+/// Returns a PVC's ordinal if its name is that of one of the StatefulSet's PVCs.
+pub fn claim_ordinal(set: &StatefulSet, claim: &PersistentVolumeClaim) -> Option<i32> {
+    let ordinal = claim.metadata.name.as_deref()?.rsplit_once('-')?.1.parse().ok()?;
+    claims(set, ordinal).iter().any(|(_, own)| own.metadata.name == claim.metadata.name).then_some(ordinal)
+}
+
+/// Returns whether the retention policy has `whenScaled: Delete`.
+pub fn deletes_when_scaled(set: &StatefulSet) -> bool {
+    let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
+    policy.and_then(|policy| policy.when_scaled.as_deref()) == Some("Delete")
+}
+
+/// Adds or removes [`DELETE_WHEN_SCALED`], according to the retention policy.
+pub fn mark(claim: &mut PersistentVolumeClaim, set: &StatefulSet) {
+    if deletes_when_scaled(set) {
+        let uid = set.metadata.uid.clone().unwrap_or_default();
+        claim.metadata.annotations.get_or_insert_default().insert(DELETE_WHEN_SCALED.to_owned(), uid);
+    } else if let Some(annotations) = &mut claim.metadata.annotations {
+        annotations.remove(DELETE_WHEN_SCALED);
+    }
+}
+
 /// The owners that the retention policy gives a Pod's PVCs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClaimOwners {
@@ -121,10 +145,8 @@ pub struct ClaimOwners {
 /// Applies `persistentVolumeClaimRetentionPolicy` to an ordinal.
 pub fn claim_owners(set: &StatefulSet, ordinal: i32) -> ClaimOwners {
     let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
-    let deletes = |when: Option<&String>| when.is_some_and(|when| when == "Delete");
-    let when_deleted = deletes(policy.and_then(|policy| policy.when_deleted.as_ref()));
-    let when_scaled = deletes(policy.and_then(|policy| policy.when_scaled.as_ref()));
-    let condemned = when_scaled && !ordinals(set).contains(&ordinal);
+    let when_deleted = policy.and_then(|policy| policy.when_deleted.as_deref()) == Some("Delete");
+    let condemned = deletes_when_scaled(set) && !ordinals(set).contains(&ordinal);
     ClaimOwners { set: when_deleted && !condemned, pod: condemned }
 }
 

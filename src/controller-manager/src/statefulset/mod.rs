@@ -16,6 +16,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
 };
+use kube::ResourceExt;
 use serde_json::json;
 
 use self::{
@@ -54,6 +55,10 @@ pub fn start(context: &Context) {
     let pods = context.informers.of::<Pod>();
     let revisions = context.informers.of::<ControllerRevision>();
     let claims = context.informers.of::<PersistentVolumeClaim>();
+    claims.add_index(claims::BY_SCALED_SET, |claim| {
+        claim.annotations().get(identity::DELETE_WHEN_SCALED).cloned().into_iter().collect()
+    });
+
     let queue = Queue::new(context.clock.clone());
     let set_queue = queue.clone();
     sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
@@ -118,7 +123,11 @@ impl Controller {
         let (current, update) = (decode_revision(&current)?, decode_revision(&update)?);
         let observed =
             |pods| ObservedState { set: &set, pods, current: &current, update: &update, now: self.clock.now() };
-        let result = self.apply_plan(&set, plan::steps(&observed(&pods))).await;
+        let result = async {
+            self.claims.apply_retention_policy(&set, &pods, self.pods.cache()).await?;
+            self.apply_plan(&set, plan::steps(&observed(&pods))).await
+        };
+        let result = result.await;
 
         // Re-read the Pods: the cache already includes the writes above.
         let pods = self.controlled(&set);
