@@ -53,6 +53,7 @@ mod pressure;
 mod random_kills;
 mod registry;
 mod request_isolation;
+mod restart_rules;
 mod servers;
 mod smoke;
 mod spin_images;

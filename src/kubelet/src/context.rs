@@ -69,7 +69,7 @@ pub struct Context {
     pub memory_capacity: i64,
     /// Whether the host supports `memory.oom.group`.
     pub oom_group: bool,
-    /// Admission checks for sysctls, AppArmor and unsupported features.
+    /// Admission checks for sysctls and AppArmor.
     pub admission: Admission,
     /// Container log rotation.
     pub rotation: Rotation,

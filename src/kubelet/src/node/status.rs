@@ -17,9 +17,9 @@ use crate::{
     pod::admission::AdmissionRejection,
 };
 
-/// The node's declared features: WebSocket streams passed through from clients, and in-place resize of Pod-level
-/// resources.
-const DECLARED_FEATURES: [&str; 2] = ["ExtendWebSocketsToKubelet", "InPlacePodLevelResourcesVerticalScaling"];
+/// The node's declared features, in sorted order.
+const DECLARED_FEATURES: [&str; 3] =
+    ["ExtendWebSocketsToKubelet", "InPlacePodLevelResourcesVerticalScaling", "RestartAllContainersOnContainerExits"];
 
 /// The inputs to [`generate`].
 pub(super) struct StatusInputs<'a> {

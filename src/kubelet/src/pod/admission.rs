@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use cri::namespaces::Namespace;
-use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
+use k8s_openapi::api::core::v1::{AppArmorProfile, Pod};
 
 use super::traits::PodExt;
 
@@ -23,7 +23,7 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// Checks the sysctls, AppArmor profiles and restart rules of a Pod against what the node supports.
+/// Checks the sysctls and AppArmor profiles of a Pod against what the node supports.
 #[derive(Debug, Clone)]
 pub struct Admission {
     /// Names, or prefixes ending in `*`.
@@ -62,7 +62,6 @@ impl Admission {
     /// Returns the first failed check.
     pub fn check(&self, pod: &Pod) -> Result<(), AdmissionRejection> {
         self.check_app_armor(pod)?;
-        check_restart_rules(pod)?;
         self.check_sysctls(pod).map_err(|cause| AdmissionRejection {
             reason: "SysctlForbidden".into(),
             message: format!("forbidden sysctl: {cause}"),
@@ -104,20 +103,6 @@ impl Admission {
         let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host".to_owned();
         Err(AdmissionRejection { reason: "AppArmor".into(), message })
     }
-}
-
-/// Rejects the `RestartAllContainers` action. Only rules that restart a single container are supported.
-fn check_restart_rules(pod: &Pod) -> Result<(), AdmissionRejection> {
-    let mut all = pod.init_containers().iter().chain(pod.containers());
-    let restarts_all = |container: &Container| {
-        container.restart_policy_rules.iter().flatten().any(|rule| rule.action == "RestartAllContainers")
-    };
-    if !all.any(restarts_all) {
-        return Ok(());
-    }
-    let feature = "RestartAllContainersOnContainerExits";
-    let message = format!("Pod requires node features that are not available: {feature}");
-    Err(AdmissionRejection { reason: "PodFeatureUnsupported".into(), message })
 }
 
 /// Normalizes a sysctl name: `net/ipv4/conf/eth0.1/mtu` becomes `net.ipv4.conf.eth0/1.mtu`.
@@ -171,18 +156,6 @@ mod tests {
 
         let error = Admission::new(&["vm.swappiness".to_owned()]).expect_err("it is not namespaced");
         assert!(error.contains("vm.swappiness"), "{error}");
-    }
-
-    #[test]
-    fn unsupported_restart_rule_is_rejected() {
-        let with = |action: &str| {
-            let rules = json!([{"action": action, "exitCodes": {"operator": "In", "values": [1]}}]);
-            json!({"containers": [{"name": "c", "restartPolicyRules": rules}]})
-        };
-        let admission = Admission::new(&[]).expect("valid settings");
-        assert_eq!(check(&admission, with("Restart")), None);
-        let rejected = check(&admission, with("RestartAllContainers")).expect("rejected");
-        assert_eq!(rejected.0, "PodFeatureUnsupported");
     }
 
     #[test]

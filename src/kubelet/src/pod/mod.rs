@@ -17,6 +17,7 @@ pub mod preemption;
 pub mod resize;
 pub mod resources;
 pub mod restart;
+pub mod restart_rounds;
 mod service_env;
 pub mod start;
 pub mod stop;

@@ -32,6 +32,8 @@ pub struct ObservedContainer {
     pub name: String,
     /// The number of earlier instances with this name.
     pub restart_count: u32,
+    /// The Pod's [round](super::restart_rounds) when it was created.
+    pub round: u32,
     /// The hash of the spec that it was created from.
     pub hash: String,
     /// The CRI state.
@@ -113,6 +115,7 @@ impl ObservedContainer {
             sandbox_id: sandbox_id.to_owned(),
             name,
             restart_count: annotation(labels::CONTAINER_RESTART_COUNT).parse().unwrap_or(attempt),
+            round: annotation(super::restart_rounds::ANNOTATION).parse().unwrap_or(0),
             hash: annotation(labels::CONTAINER_HASH).to_owned(),
             phase: match status.state() {
                 v1::ContainerState::ContainerCreated => Phase::Created,
@@ -310,6 +313,7 @@ pub(crate) mod tests {
             sandbox_id: sandbox.to_owned(),
             name: name.to_owned(),
             restart_count,
+            round: 0,
             hash: String::new(),
             phase,
             created_at: 1_000_000_000 * i64::from(restart_count + 1),

@@ -38,17 +38,8 @@ pub fn should_start(pod: &Pod, container: &Container, observed: &ObservedPod) ->
 
 /// Returns whether a container restarts after `exit_code`, checking its rules, its own policy and then the Pod's.
 pub fn restarts_after(pod: &Pod, container: &Container, exit_code: i32) -> bool {
-    for rule in container.restart_policy_rules.iter().flatten() {
-        let Some(exit_codes) = &rule.exit_codes else { continue };
-        let listed = exit_codes.values.as_ref().is_some_and(|values| values.contains(&exit_code));
-        let matches = match exit_codes.operator.as_str() {
-            "In" => listed,
-            "NotIn" => !listed,
-            _ => false,
-        };
-        if matches && rule.action == "Restart" {
-            return true;
-        }
+    if matching_action(container, exit_code).is_some() {
+        return true;
     }
 
     match policy(pod, container) {
@@ -56,6 +47,20 @@ pub fn restarts_after(pod: &Pod, container: &Container, exit_code: i32) -> bool 
         "OnFailure" => exit_code != 0,
         _ => true,
     }
+}
+
+/// Returns the action of the container's first restart rule that matches `exit_code`.
+pub fn matching_action(container: &Container, exit_code: i32) -> Option<&str> {
+    let rule = container.restart_policy_rules.iter().flatten().find(|rule| {
+        let Some(exit_codes) = &rule.exit_codes else { return false };
+        let listed = exit_codes.values.as_ref().is_some_and(|values| values.contains(&exit_code));
+        match exit_codes.operator.as_str() {
+            "In" => listed,
+            "NotIn" => !listed,
+            _ => false,
+        }
+    });
+    rule.map(|rule| rule.action.as_str())
 }
 
 /// Returns whether a container restarts after a failure with an unknown exit code, to which no rule applies.

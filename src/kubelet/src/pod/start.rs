@@ -12,7 +12,7 @@ use super::{
     environment::{EnvSources, environment},
     objects::PodObjects,
     observed_pod::{ObservedContainer, ObservedSandbox, Phase},
-    service_env,
+    restart_rounds, service_env,
     traits::PodExt,
     user_namespace,
     worker::Observer,
@@ -37,6 +37,8 @@ pub struct StartRequest {
     pub image: String,
     /// The number of previous starts.
     pub restart_count: u32,
+    /// The Pod's [round](restart_rounds).
+    pub round: u32,
     /// The sandbox to create the container in.
     pub sandbox: ObservedSandbox,
     /// The Pod's prepared volumes.
@@ -266,6 +268,9 @@ async fn configure(
         oom_group: context.oom_group,
         root,
     });
+    if start.round > 0 {
+        config.annotations.insert(restart_rounds::ANNOTATION.to_owned(), start.round.to_string());
+    }
     super::files::add(context, pod, container, &start.volumes, &ips, &mut config).await?;
     Ok(config)
 }

@@ -6,7 +6,10 @@ use k8s_openapi::{
 };
 
 use super::{find, generate::StatusInputs};
-use crate::pod::traits::{PodExt, is_sidecar};
+use crate::pod::{
+    restart_rounds,
+    traits::{PodExt, is_sidecar},
+};
 
 /// The inputs from which the conditions are computed.
 pub(super) struct ConditionInputs<'a> {
@@ -27,7 +30,13 @@ pub(super) fn conditions(inputs: &ConditionInputs<'_>) -> Vec<PodCondition> {
         .status_inputs
         .disruption
         .map(|message| with_reason(condition("DisruptionTarget", true), "TerminationByKubelet", message.to_owned()));
-    all.into_iter().chain(disruption).chain(resizing).map(|condition| with_transition_time(inputs, condition)).collect()
+    let restarting = restart_rounds::has_rule(inputs.pod).then(|| all_containers_restarting(inputs));
+    all.into_iter()
+        .chain(disruption)
+        .chain(resizing)
+        .chain(restarting)
+        .map(|condition| with_transition_time(inputs, condition))
+        .collect()
 }
 
 fn condition(name: &str, status: bool) -> PodCondition {
@@ -55,6 +64,19 @@ fn network_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
         sandbox.ready && (inputs.pod.is_host_network() || !sandbox.ips.is_empty())
     };
     condition("PodReadyToStartContainers", inputs.status_inputs.observed.sandbox().is_some_and(up))
+}
+
+fn all_containers_restarting(inputs: &ConditionInputs<'_>) -> PodCondition {
+    let name = "AllContainersRestarting";
+    match inputs.phase {
+        "Succeeded" => with_reason(condition(name, false), "PodCompleted", String::new()),
+        "Failed" => with_reason(condition(name, false), "PodFailed", String::new()),
+        _ if restart_rounds::is_beginning(inputs.status_inputs.observed, inputs.status_inputs.round) => {
+            let message = "container exited with restart policy rule".to_owned();
+            with_reason(condition(name, true), "RestartAllContainersStarted", message)
+        }
+        _ => condition(name, false),
+    }
 }
 
 fn initialized(inputs: &ConditionInputs<'_>) -> PodCondition {

@@ -13,7 +13,7 @@ use super::generate::StatusInputs;
 use crate::{
     pod::{
         observed_pod::{ObservedContainer, Phase},
-        restart,
+        restart, restart_rounds,
         traits::{PodExt, is_sidecar},
     },
     probes::{Outcome, ProbeKind},
@@ -77,17 +77,20 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         let previous = instances.next().map(|previous| self::state(pod, previous, inputs));
         status.last_state = Some(previous.or(status.last_state).unwrap_or_default());
 
+        let is_superseded = restart_rounds::is_superseded(pod, newest, inputs.round);
         // A container that will restart is reported as waiting, with its exit in `lastState`.
         let restarts = newest.phase == Phase::Exited
             && !inputs.terminated
             && kind != Kind::Ephemeral
             && (restart::should_start(pod, container, inputs.observed)
+                || is_superseded
                 || inputs.restarting.contains(&container.name)
                 || is_sidecar(container) && !pod.is_deleted());
 
         // Never report a forced restart as terminated. Under some restart policies that state is final.
         let is_replaced = restarts && inputs.restarting.contains(&container.name);
         let reason = reason.map(|reason| waiting(&reason.reason, Some(&reason.message)));
+        let reason = reason.or_else(|| (restarts && is_superseded).then(|| waiting("RestartingAllContainers", None)));
         match reason.or_else(|| is_replaced.then(|| waiting(default_reason, None))) {
             Some(reason) if restarts || newest.phase == Phase::Created => {
                 if restarts {
@@ -110,7 +113,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         }
 
         if kind == Kind::Init && !is_sidecar(container) {
-            status.ready = newest.phase == Phase::Exited && newest.exit_code == 0;
+            status.ready = newest.phase == Phase::Exited && newest.exit_code == 0 && !is_superseded;
         }
     } else if inputs.terminated && inputs.observed.sandboxes.is_empty() && old.is_some_and(was_terminated) {
         // The runtime no longer has the container, so keep its last reported terminated status.

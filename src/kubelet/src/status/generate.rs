@@ -12,6 +12,7 @@ use super::{conditions, containers, containers::Kind, phase, qos_class, resize::
 use crate::{
     pod::{
         observed_pod::ObservedPod,
+        restart_rounds,
         traits::{PodExt, as_container},
     },
     probes::{Outcome, ProbeKind},
@@ -36,6 +37,8 @@ pub struct StatusInputs<'a> {
     pub waiting: &'a HashMap<String, WaitingReason>,
     /// Names of containers that were stopped for a restart.
     pub restarting: &'a HashSet<String>,
+    /// The Pod's [round](restart_rounds).
+    pub round: u32,
     /// The Pod's allocated requests.
     pub allocated: Option<&'a BTreeMap<String, Quantity>>,
     /// The applied resources by container name, where known.
@@ -85,6 +88,7 @@ pub fn generate(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
         (Some(_), _) => "Failed",
         // A container that was stopped for a restart does not end the Pod, whatever the restart policy.
         (None, Some("Running")) if !inputs.restarting.is_empty() && !inputs.terminated => "Running",
+        (None, last) if restart_rounds::is_incomplete(pod, inputs.observed, inputs.round) => last.unwrap_or("Pending"),
         (None, last) => match phase::phase(pod, &init, &main, inputs.terminated, initialized) {
             "Succeeded" | "Failed" if may_run => last.unwrap_or("Pending"),
             phase => phase,

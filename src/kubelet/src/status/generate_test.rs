@@ -25,6 +25,7 @@ fn status_after(pod: &Pod, observed: &ObservedPod, restarting: &[&str], failure:
         probe: &|_, _| None,
         waiting: &HashMap::new(),
         restarting: &restarting,
+        round: 0,
         allocated: None,
         applied: &HashMap::new(),
         pod_resources: &ResourceRequirements::default(),

@@ -20,6 +20,7 @@ mod mailbox;
 mod network_policy;
 mod probes;
 mod resize;
+mod restart_all;
 mod snapshot;
 mod status;
 mod sync;

@@ -62,6 +62,7 @@ impl Worker {
                 probe: &probe,
                 waiting: &self.waiting,
                 restarting: &self.restarting,
+                round: self.round(),
                 allocated: allocated.as_ref(),
                 applied: &self.resize.applied,
                 pod_resources: &self.resize.pod_resources.status,

@@ -17,6 +17,7 @@ use crate::{
         operations::{self, OperationResult},
         resources::{PodResources, inherited},
         restart::failed_at,
+        restart_rounds,
         start::{self, RuntimeOutage, StartError, StartRequest},
         stop,
         traits::{PodExt, as_container},
@@ -45,8 +46,14 @@ impl Worker {
         self.check_disk_limits(next_sync);
         self.sync_resize(next_sync);
 
+        let round = self.round();
+        if self.kill_superseded(round) {
+            return;
+        }
+
         let probe = |id: &str, kind| self.results.get(id, kind);
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
+        let observed = restart_rounds::without_superseded(&self.pod, observed, round);
         let view = ActionInputs { pod: &self.pod, observed: &observed, probe: &probe, restarting: &self.restarting };
         let actions = compute_pod_actions(&view);
         if actions.create_sandbox {
@@ -206,6 +213,14 @@ impl Worker {
     }
 
     pub(super) fn kill(&mut self, kill: Kill) {
+        let container = self.pod.find_container(&kill.name);
+        let own_grace =
+            container.and_then(|(container, _)| kill.probe?.spec(&container)?.termination_grace_period_seconds);
+        let grace = own_grace.unwrap_or_else(|| self.pod.termination_grace_seconds());
+        self.kill_within(kill, grace);
+    }
+
+    pub(super) fn kill_within(&mut self, kill: Kill, grace: i64) {
         if !self.killing.insert(kill.id.clone()) {
             return;
         }
@@ -216,10 +231,6 @@ impl Worker {
             self.probes.retain(|probe| probe.container_id != kill.id);
         }
 
-        let container = self.pod.find_container(&kill.name);
-        let own_grace =
-            container.and_then(|(container, _)| kill.probe?.spec(&container)?.termination_grace_period_seconds);
-        let grace = own_grace.unwrap_or_else(|| self.pod.termination_grace_seconds());
         let (context, pod) = (self.context.clone(), self.pod.clone());
         let sandbox = self.observed.sandbox().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
         self.spawn(async move {
@@ -293,6 +304,7 @@ impl Worker {
             target_id,
             image,
             restart_count,
+            round: self.round(),
             sandbox,
             volumes,
             objects: self.objects.clone(),
