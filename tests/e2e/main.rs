@@ -50,6 +50,7 @@ mod poll;
 mod ports;
 mod power_cuts;
 mod pressure;
+mod pull_credentials;
 mod random_kills;
 mod registry;
 mod request_isolation;

@@ -159,6 +159,7 @@ impl ImageGc {
                 }
             }
             has_failed = outcome.is_err();
+            self.context.images.prune_records().await;
             sleep(GC_PERIOD).await;
         }
     }

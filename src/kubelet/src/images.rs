@@ -1,24 +1,25 @@
-//! The image manager: pull policy, registry credentials and pull backoff.
+//! The image manager: pull policy, credential verification and pull backoff.
 
 use std::{
     collections::HashMap,
     convert::Infallible,
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use base64::Engine;
 use component_base::SharedClock;
 use cri::{labels, v1};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, Pod, Secret};
+use k8s_openapi::api::core::v1::{Container, Pod};
 use parking_lot::Mutex;
-use serde::Deserialize;
 
 use crate::{
     backoff::Backoff,
     events::{Recorder, Severity},
     pod::{objects::PodObjects, traits::PodExt},
+    pull_records::PullRecords,
+    pull_secrets::credentials,
     pulls::Pulls,
     single_flight::SingleFlight,
     volumes::image_volumes,
@@ -40,6 +41,7 @@ pub struct ImageError {
 }
 
 type BackoffKey = (String, String);
+type Lookup = Result<Option<Arc<v1::Image>>, tonic::Status>;
 /// Builds the sandbox config, which only a pull needs.
 type SandboxConfig<'a> = &'a (dyn Fn() -> v1::PodSandboxConfig + Sync);
 
@@ -50,8 +52,9 @@ pub struct Images {
     recorder: Recorder,
     clock: SharedClock,
     pulls: Pulls,
+    records: Arc<PullRecords>,
     /// `ImageStatus` calls, by image. Replicas that start together share them.
-    lookups: Arc<SingleFlight<Result<Option<String>, tonic::Status>>>,
+    lookups: Arc<SingleFlight<Lookup>>,
     backoff: Arc<Mutex<Failures>>,
 }
 
@@ -62,10 +65,12 @@ struct Failures {
 }
 
 impl Images {
-    /// Creates a manager that uses the CRI image service.
-    pub fn new(client: cri::Clients, recorder: Recorder, clock: SharedClock) -> Self {
+    /// Creates a manager that uses the CRI image service, and keeps its pull records in the directory `root`.
+    pub fn new(client: cri::Clients, recorder: Recorder, clock: SharedClock, root: &Path) -> Self {
+        let records = Arc::new(PullRecords::open(client.clone(), root));
         Self {
-            pulls: Pulls::new(client.clone()),
+            pulls: Pulls::new(client.clone(), records.clone()),
+            records,
             client,
             recorder,
             clock,
@@ -79,8 +84,13 @@ impl Images {
         self.pulls.pulled().await;
     }
 
-    /// Ensures that the container's image is present, according to its pull policy. Returns the runtime's image
-    /// reference.
+    /// Drops the pull records of images that have been removed.
+    pub async fn prune_records(&self) {
+        self.records.prune().await;
+    }
+
+    /// Ensures that the container's image is present, according to its pull policy, and that the Pod may use it. Returns
+    /// the runtime's image reference.
     pub async fn ensure(
         &self,
         pod: &Pod,
@@ -102,12 +112,13 @@ impl Images {
                 ImageError { reason: "ImageInspectError", message, retry_in: Some(Duration::from_secs(1)) }
             })?;
 
-            if let Some(reference) = present {
+            let own_credentials = || credentials(pod, objects, &image).into_iter().map(|own| own.id).collect();
+            if let Some(present) = present.filter(|present| self.records.allows(present, own_credentials)) {
                 let message = format!(
                     "Container image \"{requested}\" already present on machine and can be accessed by the pod"
                 );
                 self.recorder.container(pod, &container.name, Severity::Normal, "Pulled", message);
-                return Ok(reference);
+                return Ok(present.id.clone());
             }
 
             if policy == "Never" {
@@ -145,18 +156,20 @@ impl Images {
     /// Returns the runtime's ID for an image that is present.
     pub async fn id_of(&self, requested: &str) -> Result<String, String> {
         let found = self.present(&with_default_tag(requested)?).await.map_err(|status| crate::rpc_error(&status))?;
-        found.ok_or_else(|| format!("image \"{requested}\" is no longer present on the node"))
+        found
+            .map(|image| image.id.clone())
+            .ok_or_else(|| format!("image \"{requested}\" is no longer present on the node"))
     }
 
-    async fn present(&self, image: &str) -> Result<Option<String>, tonic::Status> {
+    async fn present(&self, image: &str) -> Lookup {
         self.lookups.run(image, Box::pin(self.look_up(image))).await
     }
 
-    async fn look_up(&self, image: &str) -> Result<Option<String>, tonic::Status> {
+    async fn look_up(&self, image: &str) -> Lookup {
         let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
         let request = v1::ImageStatusRequest { image, verbose: false };
         let found = self.client.images.clone().image_status(request).await?.into_inner().image;
-        Ok(found.map(|image| image.id).filter(|id| !id.is_empty()))
+        Ok(found.filter(|image| !image.id.is_empty()).map(Arc::new))
     }
 
     async fn pull_or_back_off(
@@ -313,88 +326,6 @@ fn with_default_tag(image: &str) -> Result<String, String> {
     Ok(if tag.is_none() && digest.is_none() { format!("{image}:latest") } else { image.to_owned() })
 }
 
-#[derive(Deserialize)]
-struct DockerConfig {
-    #[serde(default)]
-    auths: HashMap<String, DockerAuth>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct DockerAuth {
-    username: String,
-    password: String,
-    auth: String,
-    identitytoken: String,
-    registrytoken: String,
-}
-
-/// Returns the credentials in the Pod's pull secrets that match `image`, longest registry match first.
-fn credentials(pod: &Pod, objects: &PodObjects, image: &str) -> Vec<v1::AuthConfig> {
-    let names = pod.pod_spec().and_then(|spec| spec.image_pull_secrets.as_ref()).into_iter().flatten();
-    let mut found: Vec<(usize, v1::AuthConfig)> = Vec::new();
-    for name in names {
-        // A missing pull secret does not prevent the pull.
-        let Ok(Some(secret)) = objects.secret(&name.name, true) else { continue };
-        for (registry, auth) in docker_auths(secret) {
-            if matches_registry(&registry, image) {
-                let (username, password) = login(&auth);
-                found.push((
-                    registry.len(),
-                    v1::AuthConfig {
-                        username,
-                        password,
-                        auth: auth.auth,
-                        server_address: registry,
-                        identity_token: auth.identitytoken,
-                        registry_token: auth.registrytoken,
-                    },
-                ));
-            }
-        }
-    }
-
-    found.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
-    found.into_iter().map(|(_, auth)| auth).collect()
-}
-
-fn docker_auths(secret: &Secret) -> HashMap<String, DockerAuth> {
-    let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key));
-    if let Some(config) = data(".dockerconfigjson") {
-        return serde_json::from_slice::<DockerConfig>(&config.0).map(|config| config.auths).unwrap_or_default();
-    }
-    data(".dockercfg").and_then(|config| serde_json::from_slice(&config.0).ok()).unwrap_or_default()
-}
-
-fn login(auth: &DockerAuth) -> (String, String) {
-    if !auth.username.is_empty() {
-        return (auth.username.clone(), auth.password.clone());
-    }
-    let decoded = base64::engine::general_purpose::STANDARD.decode(auth.auth.trim()).unwrap_or_default();
-    let text = String::from_utf8_lossy(&decoded).into_owned();
-    text.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned())).unwrap_or_default()
-}
-
-/// Returns whether credentials for `registry` apply to `image`. The hosts must match, where `*` matches one DNS label,
-/// and the registry's path must be a prefix of the image's.
-fn matches_registry(registry: &str, image: &str) -> bool {
-    let registry = registry.trim_start_matches("https://").trim_start_matches("http://").trim_end_matches('/');
-    let registry = registry.trim_end_matches("/v1").trim_end_matches("/v2");
-    let (host, path) = registry.split_once('/').unwrap_or((registry, ""));
-    let qualified = match image.split_once('/') {
-        Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => image.to_owned(),
-        _ => format!("docker.io/{image}"),
-    };
-    let (image_host, image_path) = qualified.split_once('/').unwrap_or((&qualified, ""));
-    let host = if host == "index.docker.io" { "docker.io" } else { host };
-    let same_host = host.split('.').count() == image_host.split('.').count()
-        && host.split('.').zip(image_host.split('.')).all(|(want, have)| want == "*" || want == have);
-    let under = |path: &str| {
-        image_path == path || image_path.strip_prefix(path).is_some_and(|rest| rest.starts_with(['/', ':', '@']))
-    };
-    same_host && (path.is_empty() || under(path))
-}
-
 /// Formats a duration in Go syntax with millisecond precision.
 fn go_duration(duration: Duration) -> String {
     let milliseconds = duration.as_millis();
@@ -425,23 +356,6 @@ mod tests {
         }
         for image in ["", "Hello", "a b", "a//b", "hello:", "a@b"] {
             assert!(with_default_tag(image).is_err(), "{image}");
-        }
-    }
-
-    #[test]
-    fn credentials_match_only_their_registry_and_path() {
-        for (registry, image, expected) in [
-            ("registry.example", "registry.example/team/app:1", true),
-            ("https://registry.example/v2/", "registry.example/team/app:1", true),
-            ("registry.example/team", "registry.example/team/app:1", true),
-            ("registry.example/te", "registry.example/team/app:1", false),
-            ("registry.example/other", "registry.example/team/app:1", false),
-            ("*.example", "registry.example/app", true),
-            ("*.example", "a.registry.example/app", false),
-            ("https://index.docker.io/v1/", "library/hello:1", true),
-            ("registry.example.evil", "registry.example/app", false),
-        ] {
-            assert_eq!(matches_registry(registry, image), expected, "{registry} {image}");
         }
     }
 

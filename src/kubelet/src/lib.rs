@@ -31,6 +31,8 @@ mod object_cache;
 mod pod;
 mod pods;
 mod probes;
+mod pull_records;
+mod pull_secrets;
 mod pulls;
 mod quantity;
 mod retry;
@@ -221,7 +223,7 @@ fn build_context(
     Ok(Context {
         extensions: Mutex::default(),
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
-        images: Images::new(cri.clone(), recorder.clone(), clock.clone()),
+        images: Images::new(cri.clone(), recorder.clone(), clock.clone(), &config.root_dir),
         tokens: Tokens::new(config.client.clone(), clock.clone()),
         deferrals: Deferrals::default(),
         local_volumes,

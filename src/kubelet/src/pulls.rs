@@ -14,12 +14,15 @@ use futures::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::{pull_records::PullRecords, pull_secrets::Credential};
+
 type Pull = Shared<BoxFuture<'static, Result<String, String>>>;
 
 /// The node's in-flight image pulls.
 #[derive(Clone)]
 pub struct Pulls {
     client: cri::Clients,
+    records: Arc<PullRecords>,
     /// Keyed by image and credentials.
     in_flight: Arc<Mutex<HashMap<String, Pull>>>,
     pulled: Arc<Notify>,
@@ -27,8 +30,8 @@ pub struct Pulls {
 
 impl Pulls {
     /// Creates a tracker that uses the CRI image service.
-    pub fn new(client: cri::Clients) -> Self {
-        Self { client, in_flight: Arc::default(), pulled: Arc::default() }
+    pub fn new(client: cri::Clients, records: Arc<PullRecords>) -> Self {
+        Self { client, records, in_flight: Arc::default(), pulled: Arc::default() }
     }
 
     /// Resolves once an image has been pulled since the previous call. Supports only one waiter at a time.
@@ -41,16 +44,17 @@ impl Pulls {
         &self,
         image: &str,
         requested: &str,
-        credentials: Vec<v1::AuthConfig>,
+        credentials: Vec<Credential>,
         sandbox: v1::PodSandboxConfig,
     ) -> Result<(String, Duration), String> {
         let started_at = Instant::now();
-        let attempts: Vec<Option<v1::AuthConfig>> =
+        let attempts: Vec<Option<Credential>> =
             if credentials.is_empty() { vec![None] } else { credentials.into_iter().map(Some).collect() };
         let mut errors = Vec::new();
-        for auth in attempts {
-            let key = format!("{image}\0{auth:?}");
-            let start = |key: &String| self.start(key.clone(), image, requested, auth, &sandbox);
+        for credential in attempts {
+            // Each Secret needs a record of its own.
+            let key = format!("{image}\0{:?}", credential.as_ref().map(|credential| &credential.id));
+            let start = |key: &String| self.start(key.clone(), image, requested, credential, &sandbox);
             let pull = self.in_flight.lock().entry(key).or_insert_with_key(start).clone();
             match pull.await {
                 Ok(reference) => return Ok((reference, started_at.elapsed())),
@@ -70,10 +74,11 @@ impl Pulls {
         key: String,
         image: &str,
         requested: &str,
-        auth: Option<v1::AuthConfig>,
+        credential: Option<Credential>,
         sandbox: &v1::PodSandboxConfig,
     ) -> Pull {
         let mut client = self.client.images.clone();
+        let (auth, credential) = credential.map(|Credential { auth, id }| (auth, id)).unzip();
         let request = v1::PullImageRequest {
             image: Some(v1::ImageSpec {
                 image: image.to_owned(),
@@ -85,18 +90,21 @@ impl Pulls {
             sandbox_config: Some(sandbox.clone()),
         };
         let (in_flight, pulled) = (self.in_flight.clone(), self.pulled.clone());
+        let (records, image) = (self.records.clone(), image.to_owned());
 
         // Use a separate task so that the pull continues if the Pod that started it is deleted.
         let task = tokio::spawn(async move {
-            let response = client.pull_image(request).await;
+            let pull = async {
+                let response = client.pull_image(request).await.map_err(|status| crate::rpc_error(&status))?;
+                Ok(response.into_inner().image_ref)
+            };
+            let result = records.track(&image, credential, pull).await;
+
             in_flight.lock().remove(&key);
-            match response {
-                Ok(response) => {
-                    pulled.notify_one();
-                    Ok(response.into_inner().image_ref)
-                }
-                Err(status) => Err(crate::rpc_error(&status)),
+            if result.is_ok() {
+                pulled.notify_one();
             }
+            result
         });
         async move { task.await.unwrap_or_else(|error| Err(error.to_string())) }.boxed().shared()
     }
@@ -108,7 +116,8 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_pull_result_is_not_reused() {
-        let pulls = Pulls::new(cri::connect("/nowhere/cri.sock"));
+        let (client, root) = (cri::connect("/nowhere/cri.sock"), tempfile::tempdir().expect("a directory"));
+        let pulls = Pulls::new(client.clone(), Arc::new(PullRecords::open(client, root.path())));
         let pull = pulls.pull("hello:latest", "hello", Vec::new(), v1::PodSandboxConfig::default());
         assert_eq!(pull.now_or_never(), None, "the caller drops the pull while it is pending");
         let abandoned = pulls.in_flight.lock().values().next().cloned();

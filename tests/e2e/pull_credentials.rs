@@ -1,0 +1,88 @@
+//! A Pod may run a cached private image only with credentials that can pull it.
+
+use std::fs;
+
+use serde_json::json;
+use test_support::FakeRegistry;
+
+use crate::{
+    cluster::{Cluster, guest},
+    registry::digest,
+};
+
+/// The header for `user:right`.
+const AUTHORIZATION: &str = "Basic dXNlcjpyaWdodA==";
+
+/// Serves `probe.wasm` as `app:TAG`, with a manifest that is unique to the tag. Returns the manifest's digest.
+fn publish(registry: &FakeRegistry, tag: &str) -> String {
+    let add = |media_type: &str, content: Vec<u8>| {
+        let descriptor = json!({"mediaType": media_type, "digest": digest(&content), "size": content.len()});
+        registry.put(format!("/v2/app/blobs/{}", digest(&content)), media_type, content);
+        descriptor
+    };
+    let layer = add("application/wasm", fs::read(guest("probe.wasm")).expect("read guest"));
+    let config = json!({"architecture": "wasm", "os": "wasip2", "author": tag, "layerDigests": [layer["digest"]]});
+    let config = add("application/vnd.wasm.config.v0+json", config.to_string().into_bytes());
+
+    let media_type = "application/vnd.oci.image.manifest.v1+json";
+    let manifest = json!({"schemaVersion": 2, "mediaType": media_type, "config": config, "layers": [layer]});
+    let manifest = manifest.to_string().into_bytes();
+    registry.put(format!("/v2/app/manifests/{tag}"), media_type, manifest.clone());
+    digest(&manifest)
+}
+
+fn create_pod(cluster: &Cluster, name: &str, image: &str, policy: &str, secret: Option<&str>) -> String {
+    let container = json!({"name": "c", "image": image, "imagePullPolicy": policy, "args": ["spin", "0"]});
+    let secrets = Vec::from_iter(secret.map(|name| json!({"name": name})));
+    let spec = json!({"restartPolicy": "Never", "imagePullSecrets": secrets, "containers": [container]});
+    cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    format!("pod/{name}")
+}
+
+fn assert_runs(cluster: &Cluster, name: &str, image: &str, policy: &str, secret: Option<&str>) {
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", &create_pod(cluster, name, image, policy, secret));
+}
+
+fn assert_denied(cluster: &Cluster, name: &str, image: &str, policy: &str, secret: Option<&str>) {
+    let pod = create_pod(cluster, name, image, policy, secret);
+    let expected: &[&str] =
+        if policy == "Never" { &["ErrImageNeverPull"] } else { &["ErrImagePull", "ImagePullBackOff"] };
+    cluster.poll(|| {
+        let reason = cluster.field(&pod, ".status.containerStatuses[0].state.waiting.reason");
+        if expected.contains(&reason.as_str()) { Ok(()) } else { Err(format!("{pod} waits with {reason:?}")) }
+    });
+}
+
+#[test]
+fn cached_private_image_needs_credentials_that_have_pulled_it() {
+    let registry = FakeRegistry::start();
+    let mut cluster = Cluster::split_with(&["--insecure-registry", registry.host()]);
+    let [earlier, private] = ["earlier", "private"].map(|tag| format!("{}/app:{tag}", registry.host()));
+    publish(&registry, "earlier");
+    let id = publish(&registry, "private");
+    for (name, password) in [("owner", "right"), ("copy", "right"), ("wrong", "wrong")] {
+        let (server, password) =
+            (format!("--docker-server={}", registry.host()), format!("--docker-password={password}"));
+        cluster.kubectl(&["create", "secret", "docker-registry", name, &server, "--docker-username=user", &password]);
+    }
+
+    // Like any image of an earlier release, this one has no record. A pull with credentials does not restrict it.
+    assert_runs(&cluster, "anonymous", &earlier, "IfNotPresent", None);
+    registry.require_authorization(AUTHORIZATION);
+    assert_runs(&cluster, "again", &earlier, "Always", Some("owner"));
+    assert_runs(&cluster, "owner", &private, "IfNotPresent", Some("owner"));
+
+    cluster.kill_agent();
+    cluster.start_agent();
+    assert_runs(&cluster, "earlier", &earlier, "Never", None);
+    assert_runs(&cluster, "copy", &private, "Never", Some("copy"));
+    assert_denied(&cluster, "none", &private, "IfNotPresent", None);
+    assert_denied(&cluster, "wrong", &private, "IfNotPresent", Some("wrong"));
+    assert_denied(&cluster, "by-digest", &format!("{}/app@{id}", registry.host()), "Never", None);
+    assert_denied(&cluster, "by-id", &id, "Never", None);
+
+    // The registry accepts other credentials, and the node then does too.
+    registry.require_authorization("Basic dXNlcjp3cm9uZw==");
+    assert_runs(&cluster, "verified", &private, "IfNotPresent", Some("wrong"));
+    assert_runs(&cluster, "recorded", &private, "Never", Some("wrong"));
+}
