@@ -14,7 +14,6 @@ use cri::v1::{
     Image as RuntimeImage, ImageSpec, ImageStatusRequest, ListImagesRequest, PullImageRequest, RemoveImageRequest,
     image_service_client::ImageServiceClient,
 };
-use tonic::transport::Channel;
 
 use crate::{
     CliError,
@@ -92,7 +91,7 @@ pub struct NodeSocket {
 }
 
 impl NodeSocket {
-    async fn images(&self) -> Result<ImageServiceClient<Channel>, CliError> {
+    async fn images(&self) -> Result<ImageServiceClient<cri::Transport>, CliError> {
         Ok(cri::connect(&self.find().await?).images)
     }
 
@@ -189,7 +188,7 @@ async fn import(file: &Path, name: &str, node: &NodeSocket) -> Result<(), CliErr
 
 /// Returns the verbose info of an image, or of its running pull.
 async fn verbose_status(
-    images: &mut ImageServiceClient<Channel>,
+    images: &mut ImageServiceClient<cri::Transport>,
     name: &str,
 ) -> Result<HashMap<String, String>, tonic::Status> {
     let image = Some(ImageSpec { image: name.to_owned(), ..ImageSpec::default() });

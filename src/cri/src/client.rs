@@ -3,13 +3,17 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 
-use crate::v1::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient};
+use crate::{
+    transport::{CallObserver, Transport},
+    v1::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient},
+};
 
 /// The prefix of this client's `user-agent` header.
 pub const USER_AGENT: &str = "coracle";
@@ -20,9 +24,9 @@ const MESSAGE_BYTES_MAX: usize = 256 << 20;
 #[derive(Debug, Clone)]
 pub struct Clients {
     /// The `RuntimeService`: sandboxes and containers.
-    pub runtime: RuntimeServiceClient<Channel>,
+    pub runtime: RuntimeServiceClient<Transport>,
     /// The `ImageService`.
-    pub images: ImageServiceClient<Channel>,
+    pub images: ImageServiceClient<Transport>,
 }
 
 /// Creates clients for the runtime socket at `path`.
@@ -30,6 +34,11 @@ pub struct Clients {
 /// The channel connects on the first call and reconnects after a failure, so a runtime restart only fails the calls in
 /// flight.
 pub fn connect(path: impl Into<PathBuf>) -> Clients {
+    connect_observed(path, None)
+}
+
+/// Like [`connect`], and reports each call to `observer`.
+pub fn connect_observed(path: impl Into<PathBuf>, observer: Option<Arc<dyn CallObserver>>) -> Clients {
     let path = path.into();
     // The address is never resolved: the connector below ignores it.
     let channel = Endpoint::from_static("http://runtime.invalid")
@@ -38,6 +47,7 @@ pub fn connect(path: impl Into<PathBuf>) -> Clients {
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(8 << 20)
         .connect_with_connector_lazy(tower::service_fn(move |_: Uri| dial(path.clone())));
+    let channel = Transport { channel, observer };
     let runtime = RuntimeServiceClient::new(channel.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

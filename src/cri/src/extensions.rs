@@ -9,6 +9,8 @@ const INITIAL_EVENTS: &str = "coracle-initial-events";
 const DEFERRED_FILES: &str = "coracle-deferred-files";
 const PROBES: &str = "coracle-probes";
 const SERVICE_ENV: &str = "coracle-service-env";
+/// In a `ListPodSandboxMetrics` request, this key selects only the request counters of HTTP components.
+pub const ONLY_HTTP_METRICS: &str = "coracle-only-http-metrics";
 
 /// The extensions that a runtime offers. The default is plain CRI.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -18,11 +18,13 @@ pub mod namespaces;
 mod pull_progress;
 pub mod server;
 pub mod start_events;
+mod transport;
 
 pub use client::{Clients, connect};
 pub use k8s_cri::v1;
 pub use pull_progress::PullProgress;
 pub use server::serve;
+pub use transport::{CallObserver, Transport};
 
 /// The name of Coracle's runtime in `containerID` and in the Node's `containerRuntimeVersion`.
 pub const RUNTIME_NAME: &str = "coracle";

@@ -1,5 +1,7 @@
 //! State shared by all components of a kubelet.
 
+use std::sync::Arc;
+
 use arc_swap::ArcSwap;
 use cri::extensions::Extensions;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -13,6 +15,7 @@ use crate::{
     eviction::Pressures,
     images::Images,
     logs::rotation::Rotation,
+    metrics::KubeletMetrics,
     node::NodeLimits,
     object_cache::ObjectCache,
     pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo},
@@ -35,6 +38,8 @@ pub struct Context {
     pub extensions: Mutex<Extensions>,
     /// The event recorder.
     pub recorder: Recorder,
+    /// The counters and histograms of `/metrics`.
+    pub metrics: Arc<KubeletMetrics>,
     /// The image puller.
     pub images: Images,
     /// The service account token cache.
@@ -65,6 +70,8 @@ pub struct Context {
     pub node: ArcSwap<NodeInfo>,
     /// Cluster and host DNS settings.
     pub dns: DnsSettings,
+    /// The node's number of CPUs.
+    pub cpu_capacity: usize,
     /// The node's memory capacity in bytes.
     pub memory_capacity: i64,
     /// Whether the host supports `memory.oom.group`.

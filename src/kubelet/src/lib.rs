@@ -25,6 +25,7 @@ mod fs_watch;
 mod image_gc;
 mod images;
 mod logs;
+mod metrics;
 mod network_policy;
 mod node;
 mod object_cache;
@@ -74,6 +75,7 @@ use crate::{
     image_gc::ImageGc,
     images::Images,
     logs::rotation::Rotation,
+    metrics::KubeletMetrics,
     node::{Capacity, NodeLimits, NodeManager, RuntimeLink, node_labels},
     object_cache::ObjectCache,
     pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo, predicates::NodeView},
@@ -158,14 +160,19 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
         Arc::new(build_context(config, &capacity, recorder, admission, local_volumes).map_err(KubeletError::Files)?);
     let (stale_statuses, stale_status) = watch::channel(());
     let pods = Pods::new(context.clone(), tasks.clone(), stale_status);
-    register_metrics(&context, &pods);
+    metrics::register_collector(&context, &pods);
 
     let (link, link_receiver) = watch::channel(RuntimeLink::default());
     tasks.spawn("node-limits", NodeLimits::follow(context.clone(), link_receiver.clone()));
     let manager = NodeManager::new(context.clone(), capacity, port, link_receiver);
-    let metrics = context.config.metrics.clone();
     let usage = Usage::new(context.config.clock.now());
-    let api = Arc::new(Api { context: context.clone(), pods: pods.clone(), files: files.clone(), metrics, usage });
+    let api = Arc::new(Api {
+        context: context.clone(),
+        pods: pods.clone(),
+        files: files.clone(),
+        usage,
+        health_checks: 0.into(),
+    });
     let sampler = api.clone();
     let observer = Arc::new(SignalObserver::new(root, context.cri.clone()));
     let image_gc = Arc::new(ImageGc::new(context.clone(), pods.clone(), observer.clone()));
@@ -205,7 +212,8 @@ fn build_context(
     admission: Admission,
     local_volumes: LocalVolumes,
 ) -> std::io::Result<Context> {
-    let cri = cri::connect(&config.cri_socket);
+    let metrics = Arc::new(KubeletMetrics::new(&config.metrics));
+    let cri = cri::client::connect_observed(&config.cri_socket, Some(metrics.clone()));
     let clock = config.clock.clone();
     let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)?;
     let node = NodeInfo { name: config.node_name.clone(), ips: config.node_ips(), allocatable: capacity.allocatable() };
@@ -242,11 +250,13 @@ fn build_context(
             domain: config.cluster_domain.clone(),
             host: config.host_dns.clone(),
         },
+        cpu_capacity: capacity.cpus,
         memory_capacity: i64::try_from(capacity.memory).unwrap_or(i64::MAX),
         oom_group: pod::config::supports_oom_group(),
         admission,
         rotation,
         recorder,
+        metrics,
         cri,
         config,
     })
@@ -254,7 +264,6 @@ fn build_context(
 
 /// Forwards runtime events to the Pod workers and publishes whether the runtime is connected.
 async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link: watch::Sender<RuntimeLink>) {
-    let socket = context.config.cri_socket.clone();
     let listed = |runtime_name, extensions, list| {
         // Store the name first, because it prefixes the container IDs that the workers will report.
         context.runtime_name.store(Arc::new(runtime_name));
@@ -269,32 +278,7 @@ async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link:
         }
         link.send_if_modified(|link| std::mem::replace(&mut link.up, false));
     };
-    runtime_state::follow(context.cri.clone(), &socket, &files, listed, |event| pods.event(event), lost).await;
-}
-
-fn register_metrics(context: &Context, pods: &Pods) {
-    struct RunningPods(Box<dyn Fn() -> usize + Send + Sync>);
-    impl std::fmt::Debug for RunningPods {
-        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("RunningPods")
-        }
-    }
-
-    impl prometheus_client::collector::Collector for RunningPods {
-        fn encode(&self, mut encoder: prometheus_client::encoding::DescriptorEncoder<'_>) -> std::fmt::Result {
-            use prometheus_client::encoding::EncodeMetric;
-            let count = i64::try_from((self.0)()).unwrap_or(i64::MAX);
-            let gauge = prometheus_client::metrics::gauge::ConstGauge::new(count);
-            let help = "Number of pods that have a worker";
-            let metric = encoder.encode_descriptor("running_pods", help, None, gauge.metric_type())?;
-            gauge.encode(metric)
-        }
-    }
-
-    let pods = pods.clone();
-    context.config.metrics.register("kubelet", |registry| {
-        registry.register_collector(Box::new(RunningPods(Box::new(move || pods.len()))));
-    });
+    runtime_state::follow(&context, &files, listed, |event| pods.event(event), lost).await;
 }
 
 /// Frees most of a map's memory once most of its entries have been removed.

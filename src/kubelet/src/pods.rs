@@ -432,11 +432,6 @@ impl Pods {
             .max_by_key(|worker| worker.snapshot.borrow().pod.metadata.creation_timestamp.clone())
             .map(|worker| worker.snapshot.clone())
     }
-
-    /// Returns the number of Pod workers.
-    pub fn len(&self) -> usize {
-        self.state.lock().workers.len()
-    }
 }
 
 /// Returns a static Pod's namespace and name. Only one Pod with that name runs at a time.

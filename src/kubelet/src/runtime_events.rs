@@ -5,7 +5,8 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    time::Duration,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
 use cri::{
@@ -14,7 +15,7 @@ use cri::{
 };
 use tonic::{Code, Status, Streaming};
 
-use crate::runtime_state::not_found_as_none;
+use crate::{metrics::KubeletMetrics, runtime_state::not_found_as_none};
 
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
 
@@ -28,7 +29,7 @@ pub enum Events {
 
 impl Events {
     /// Subscribes to events from now on. With [`Extensions::initial_events`], the current state comes first.
-    pub async fn subscribe(cri: &cri::Clients) -> Result<(Self, Extensions), Status> {
+    pub async fn subscribe(cri: &cri::Clients, metrics: &Arc<KubeletMetrics>) -> Result<(Self, Extensions), Status> {
         let mut request = tonic::Request::new(v1::GetEventsRequest {});
         request_initial_events(request.metadata_mut());
 
@@ -38,7 +39,13 @@ impl Events {
                 Ok((Self::Stream(Box::new(response.into_inner())), extensions))
             }
             Err(status) if status.code() == Code::Unimplemented => {
-                let mut relister = Relister { cri: cri.clone(), previous: HashMap::new(), pending: VecDeque::new() };
+                let mut relister = Relister {
+                    cri: cri.clone(),
+                    metrics: metrics.clone(),
+                    previous: HashMap::new(),
+                    pending: VecDeque::new(),
+                    relisted_at: None,
+                };
                 // Existing containers generate no events.
                 relister.previous = relister.list().await?.states();
                 Ok((Self::Relist(Box::new(relister)), Extensions::default()))
@@ -61,9 +68,11 @@ impl Events {
 /// Generates events by comparing successive lists from the runtime.
 pub struct Relister {
     cri: cri::Clients,
+    metrics: Arc<KubeletMetrics>,
     /// The state of each container and sandbox at the last relist, by ID.
     previous: HashMap<String, i32>,
     pending: VecDeque<ContainerEventResponse>,
+    relisted_at: Option<Instant>,
 }
 
 struct RuntimeList {
@@ -84,8 +93,12 @@ impl Relister {
             if let Some(event) = self.pending.pop_front() {
                 return Ok(event);
             }
+
             tokio::time::sleep(RELIST_PERIOD).await;
+            let started_at = Instant::now();
             self.relist().await?;
+            let interval = self.relisted_at.replace(started_at).map(|previous| started_at - previous);
+            self.metrics.relisted(started_at.elapsed(), interval);
         }
     }
 

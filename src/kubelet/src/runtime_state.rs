@@ -1,10 +1,15 @@
 //! Lists and follows the state of the container runtime.
 
-use std::{collections::HashMap, path::Path, time::Duration};
+use std::{
+    collections::HashMap,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use cri::{extensions::Extensions, labels, v1};
 use futures::{StreamExt, TryStreamExt, stream};
 
+use crate::context::Context;
 use crate::fs_watch::FsWatch;
 use crate::pod::observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox};
 use crate::runtime_events::Events;
@@ -100,23 +105,25 @@ pub fn not_found_as_none<T>(response: Result<tonic::Response<T>, tonic::Status>)
 /// Follows the runtime until the future is dropped. On each connection, calls `listed` with the runtime name, its
 /// extensions and a full list, then `event` for each event. After `lost`, reconnects with backoff or as soon as the socket appears.
 pub async fn follow(
-    cri: cri::Clients,
-    socket: &Path,
+    context: &Context,
     files: &FsWatch,
     listed: impl Fn(String, Extensions, HashMap<String, ObservedPod>),
     event: impl Fn(v1::ContainerEventResponse),
     lost: impl Fn(&tonic::Status),
 ) {
+    let (cri, socket) = (&context.cri, &context.config.cri_socket);
     let mut delay = Duration::from_millis(5);
     loop {
         let attempt = async {
             // Subscribe before listing, so that no change in between is missed.
-            let (mut events, extensions) = Events::subscribe(&cri).await?;
+            let (mut events, extensions) = Events::subscribe(cri, &context.metrics).await?;
             let version = cri.runtime.clone().version(v1::VersionRequest { version: "v1".to_owned() }).await?;
+            let started_at = Instant::now();
             let list = match extensions.initial_events {
                 Some(count) => read_initial_events(&mut events, count).await?,
-                None => observe(&cri, None).await?,
+                None => observe(cri, None).await?,
             };
+            context.metrics.relisted(started_at.elapsed(), None);
             Ok::<_, tonic::Status>((events, version.into_inner().runtime_name, extensions, list))
         };
 

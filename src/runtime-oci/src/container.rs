@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use tokio::sync::watch;
 
 use crate::{
-    cgroup::{Cgroup, Usage},
+    cgroup::{Cgroup, Counters, Usage},
     connection::{Connection, ShimClosed},
     message::{ExitStatus, Request, StdioConfig},
     pod::Pod,
@@ -223,6 +223,11 @@ impl Container {
     /// Reads the container's resource usage from its cgroup.
     pub fn usage(&self) -> Usage {
         self.cgroup.usage()
+    }
+
+    /// Reads the other counters of the container's cgroup.
+    pub fn counters(&self) -> Counters {
+        self.cgroup.counters()
     }
 
     /// Updates the container's limits. Zero fields are left unchanged. Blocks on cgroup writes.

@@ -35,6 +35,13 @@ struct Entry<T> {
     was_requested: bool,
 }
 
+impl<T> Slot<T> {
+    /// Returns the code if it is loaded, without counting as a request.
+    pub fn peek(&self) -> Option<Arc<T>> {
+        self.0.lock().as_ref().map(|entry| entry.code.clone())
+    }
+}
+
 impl<T> CodeCache<T> {
     /// Beyond `loaded_max`, even busy components are unloaded.
     pub fn new(loaded_max: usize) -> Self {

@@ -31,6 +31,7 @@ use crate::{
     runtime::RuntimeState,
     spec::{ContainerSpec, Entrypoint, Limits},
     stdio::AttachError,
+    throttling::Throttling,
 };
 
 /// The resource usage of a container.
@@ -40,6 +41,12 @@ pub struct Stats {
     pub cpu_ns: u64,
     /// The memory that counts against the limit, in bytes.
     pub memory_bytes: u64,
+    /// The highest value of `memory_bytes` so far.
+    pub peak_memory_bytes: u64,
+    /// The container's share of the resident machine code of its programs, in bytes.
+    pub code_bytes: u64,
+    /// `None` without a CPU limit.
+    pub throttling: Option<Throttling>,
 }
 
 /// A Wasm container. Dropping it kills it.
@@ -239,7 +246,19 @@ impl Container {
 
     /// Returns the current resource usage.
     pub fn stats(&self) -> Stats {
-        Stats { cpu_ns: self.resources().cpu.used_ns(), memory_bytes: self.resources().memory.used() }
+        let ContainerResources { cpu, memory, .. } = self.resources();
+        Stats {
+            cpu_ns: cpu.used_ns(),
+            memory_bytes: memory.used(),
+            peak_memory_bytes: memory.peak(),
+            code_bytes: self.programs.iter().map(LinkedProgram::code_share).sum(),
+            throttling: cpu.throttling(),
+        }
+    }
+
+    /// Returns the cumulative CPU time in nanoseconds, which is cheaper than [`Self::stats`].
+    pub fn cpu_ns(&self) -> u64 {
+        self.resources().cpu.used_ns()
     }
 
     /// Returns request statistics if the container serves HTTP.

@@ -21,15 +21,22 @@ use tokio::time::{Instant, Sleep};
 use crate::{
     epoch::{TICK, Ticker},
     slice_clock,
+    throttling::{PeriodCounter, Throttling},
 };
 
 /// The CPU usage and quota of one container.
 #[derive(Debug)]
 pub(crate) struct CpuMeter {
     used_ns: AtomicU64,
-    /// The bucket and the time of its last refill.
-    quota: Mutex<Option<(TokenBucket, Instant)>>,
+    quota: Mutex<Option<Box<Quota>>>,
     ticker: Arc<Ticker>,
+}
+
+#[derive(Debug)]
+struct Quota {
+    bucket: TokenBucket,
+    refilled_at: Instant,
+    periods: PeriodCounter,
 }
 
 impl CpuMeter {
@@ -40,7 +47,17 @@ impl CpuMeter {
 
     /// Sets or removes the quota and its period.
     pub fn set_quota(&self, quota: Option<(Duration, Duration)>) {
-        *self.quota.lock() = quota.map(|(quota, period)| (TokenBucket::new(quota, period), Instant::now()));
+        let (mut current, now) = (self.quota.lock(), Instant::now());
+        let so_far = current.as_ref().map(|current| current.periods.totals()).unwrap_or_default();
+        *current = quota.map(|(quota, period)| {
+            let periods = PeriodCounter::new(period, now, so_far);
+            Box::new(Quota { bucket: TokenBucket::new(quota, period), refilled_at: now, periods })
+        });
+    }
+
+    /// Returns the throttling statistics if there is a quota.
+    pub fn throttling(&self) -> Option<Throttling> {
+        self.quota.lock().as_ref().map(|quota| quota.periods.totals())
     }
 
     /// Returns the cumulative CPU time in nanoseconds.
@@ -73,16 +90,19 @@ impl CpuMeter {
 
     fn throttle_time(&self) -> Option<Duration> {
         let mut quota = self.quota.lock();
-        let (bucket, refilled_at) = quota.as_mut()?;
+        let Quota { bucket, refilled_at, periods } = quota.as_deref_mut()?;
         let now = Instant::now();
         bucket.refill(now.duration_since(std::mem::replace(refilled_at, now)));
-        bucket.throttle_time()
+
+        let wait = bucket.throttle_time();
+        periods.record(now, wait);
+        wait
     }
 
     fn charge(&self, used: Duration) {
         self.used_ns.fetch_add(u64::try_from(used.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        if let Some((bucket, _)) = self.quota.lock().as_mut() {
-            bucket.charge(used);
+        if let Some(quota) = self.quota.lock().as_mut() {
+            quota.bucket.charge(used);
         }
     }
 }

@@ -38,11 +38,13 @@ mod listener;
 mod loader;
 mod memory;
 mod network;
+mod resident_code;
 mod runtime;
 mod service_env;
 mod slice_clock;
 mod spec;
 mod stdio;
+mod throttling;
 
 pub use self::{
     capacity::EngineUsage,
@@ -59,4 +61,5 @@ pub use self::{
     runtime::{Config, WasmRuntime},
     spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},
     stdio::AttachError,
+    throttling::Throttling,
 };

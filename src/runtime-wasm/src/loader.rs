@@ -23,6 +23,7 @@ use crate::{
     instance::{InstanceState, ModuleState},
     interfaces::{Export, select_export},
     linker::Linkers,
+    resident_code::ResidentCode,
 };
 
 const WASM_PAGE_BYTES: u64 = 64 << 10;
@@ -38,6 +39,7 @@ pub(crate) struct LinkedProgram {
     pub imports: Vec<String>,
     /// The size of the largest linear memory at instantiation.
     pub initial_memory_bytes: u64,
+    resident_code: ResidentCode,
     /// A clone of [`Loader::commands`].
     _counted: Option<Arc<()>>,
 }
@@ -68,6 +70,24 @@ impl LinkedProgram {
             name.starts_with("wasi:filesystem/") || name.contains("::path_") || name.ends_with("::fd_readdir")
         };
         self.imports.iter().any(is_file_api)
+    }
+
+    /// Returns the resident bytes of the program's code, divided among the containers that hold it.
+    pub fn code_share(self: &Arc<Self>) -> u64 {
+        let of_component = |component: &Component| self.resident_code.bytes(component.image_range());
+        let bytes = match &self.kind {
+            ProgramKind::Command(command) => match &**command {
+                CommandPre::P1(pre) => self.resident_code.bytes(pre.module().image_range()),
+                CommandPre::P2(pre) => of_component(pre.instance_pre().component()),
+                CommandPre::P3(pre) => of_component(pre.instance_pre().component()),
+            },
+            ProgramKind::Http(code) => match code.slot.peek().as_deref() {
+                Some(ProxyPre::P2(pre)) => of_component(pre.instance_pre().component()),
+                Some(ProxyPre::P3(pre)) => of_component(pre.instance_pre().component()),
+                None => 0,
+            },
+        };
+        bytes.div_ceil(Arc::strong_count(self) as u64)
     }
 
     pub fn command(&self) -> Result<Arc<CommandPre>, LoadError> {
@@ -150,6 +170,7 @@ impl Loader {
             kind: ProgramKind::Command(Arc::new(command)),
             imports: module.imports().map(|import| format!("{}::{}", import.module(), import.name())).collect(),
             initial_memory_bytes: initial_memory_bytes(Some(module.resources_required())),
+            resident_code: ResidentCode::default(),
             _counted: Some(self.commands.clone()),
         })
     }
@@ -173,6 +194,7 @@ impl Loader {
             kind,
             imports: imports.map(|(name, _)| name.to_owned()).collect(),
             initial_memory_bytes: initial_memory_bytes(component.resources_required()),
+            resident_code: ResidentCode::default(),
         })
     }
 

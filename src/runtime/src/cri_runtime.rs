@@ -310,8 +310,15 @@ impl RuntimeService for CriRuntime {
         &self,
         request: Request<v1::ListPodSandboxMetricsRequest>,
     ) -> RpcResult<v1::ListPodSandboxMetricsResponse> {
-        let pod_uids = request.metadata().get(service_traffic::stats::CRI_PODS_KEY).and_then(|uids| uids.to_str().ok());
-        respond(v1::ListPodSandboxMetricsResponse { pod_metrics: self.pods.list_metrics(pod_uids) })
+        let pods = self.pods.clone();
+        let list = move || {
+            let metadata = request.metadata();
+            let pod_uids = metadata.get(service_traffic::stats::CRI_PODS_KEY).and_then(|uids| uids.to_str().ok());
+            pods.list_metrics(pod_uids, metadata.contains_key(cri::extensions::ONLY_HTTP_METRICS))
+        };
+        let pod_metrics =
+            tokio::task::spawn_blocking(list).await.map_err(|error| Status::internal(error.to_string()))?;
+        respond(v1::ListPodSandboxMetricsResponse { pod_metrics })
     }
 
     async fn runtime_config(&self, _: Request<v1::RuntimeConfigRequest>) -> RpcResult<v1::RuntimeConfigResponse> {

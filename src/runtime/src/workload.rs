@@ -80,9 +80,9 @@ impl Workload {
     pub fn usage(&self) -> Usage {
         match self {
             Self::Wasm(container) => {
-                let runtime_wasm::Stats { cpu_ns, memory_bytes } = container.stats();
-                let (working_set_bytes, rss_bytes) = (memory_bytes, memory_bytes);
-                Usage { cpu_ns, memory_bytes, working_set_bytes, rss_bytes, page_faults: [0; 2] }
+                let runtime_wasm::Stats { cpu_ns, memory_bytes: rss_bytes, code_bytes, .. } = container.stats();
+                let memory_bytes = rss_bytes.saturating_add(code_bytes);
+                Usage { cpu_ns, memory_bytes, working_set_bytes: memory_bytes, rss_bytes, page_faults: [0; 2] }
             }
             Self::Linux(container) => {
                 let usage = container.usage();
@@ -94,6 +94,14 @@ impl Workload {
                     page_faults: [usage.page_faults, usage.major_page_faults],
                 }
             }
+        }
+    }
+
+    /// Reads the cumulative CPU time in nanoseconds.
+    pub fn cpu_ns(&self) -> u64 {
+        match self {
+            Self::Wasm(container) => container.cpu_ns(),
+            Self::Linux(container) => container.usage().cpu_ns,
         }
     }
 

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, path::Path};
 use clap::Args;
 use images::{Format, Interface, Kind, package::Artifact};
 use serde::Serialize;
-use tonic::transport::Channel;
 
 use super::{ImageServiceClient, NodeSocket, runtime_error, verbose_status};
 use crate::{CliError, context::print_line};
@@ -63,7 +62,10 @@ impl Inspect {
 
 impl Report {
     /// Returns `None` if the node has no Wasm image of that name.
-    pub async fn of_image(images: &mut ImageServiceClient<Channel>, name: &str) -> Result<Option<Vec<Self>>, CliError> {
+    pub async fn of_image(
+        images: &mut ImageServiceClient<cri::Transport>,
+        name: &str,
+    ) -> Result<Option<Vec<Self>>, CliError> {
         let info = verbose_status(images, name).await.map_err(runtime_error)?;
         let Some(json) = info.get(cri::labels::IMAGE_INTERFACES) else { return Ok(None) };
         let invalid = |error| CliError::Usage(format!("failed to decode the interfaces of {name}: {error}"));

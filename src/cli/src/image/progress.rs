@@ -4,7 +4,6 @@ use std::{convert::Infallible, time::Duration};
 
 use cri::{PullProgress, labels};
 use indicatif::{ProgressBar, ProgressFinish};
-use tonic::transport::Channel;
 
 use super::{ImageServiceClient, verbose_status};
 use crate::context::print_hint;
@@ -13,7 +12,7 @@ use crate::context::print_hint;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows a spinner on a terminal, and otherwise a line for each change, until the future is dropped.
-pub async fn show(mut images: ImageServiceClient<Channel>, name: &str) -> Infallible {
+pub async fn show(mut images: ImageServiceClient<cri::Transport>, name: &str) -> Infallible {
     let spinner = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
     spinner.set_message(format!("importing {name}"));
     let mut shown = None;

@@ -111,7 +111,9 @@ impl Manager {
             let eviction = Eviction { reason: EVICTED, message: message.clone(), disruption: message };
             self.pods.evict(candidate.pod.uid(), eviction)
         });
-        if evicted.is_none() {
+        if evicted.is_some() {
+            self.context.metrics.evicted(threshold.signal);
+        } else {
             let resource = threshold.signal.resource();
             tracing::debug!(resource, "eviction threshold met but no pod can be evicted");
         }

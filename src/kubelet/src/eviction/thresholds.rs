@@ -28,16 +28,24 @@ pub enum Signal {
 }
 
 impl Signal {
+    const ALL: [Self; 6] =
+        [Self::Memory, Self::NodeFs, Self::NodeFsInodes, Self::ImageFs, Self::ImageFsInodes, Self::Pids];
+
+    /// Returns the name that flags and metrics use.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory.available",
+            Self::NodeFs => "nodefs.available",
+            Self::NodeFsInodes => "nodefs.inodesFree",
+            Self::ImageFs => "imagefs.available",
+            Self::ImageFsInodes => "imagefs.inodesFree",
+            Self::Pids => "pid.available",
+        }
+    }
+
     fn from_name(name: &str) -> Result<Self, ConfigError> {
-        Ok(match name {
-            "memory.available" => Self::Memory,
-            "nodefs.available" => Self::NodeFs,
-            "nodefs.inodesFree" => Self::NodeFsInodes,
-            "imagefs.available" => Self::ImageFs,
-            "imagefs.inodesFree" => Self::ImageFsInodes,
-            "pid.available" => Self::Pids,
-            _ => return Err(ConfigError(format!("unsupported eviction signal {name}"))),
-        })
+        let found = Self::ALL.into_iter().find(|signal| signal.name() == name);
+        found.ok_or_else(|| ConfigError(format!("unsupported eviction signal {name}")))
     }
 
     /// Returns the node condition that this signal maps to.

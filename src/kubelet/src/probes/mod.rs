@@ -8,7 +8,7 @@ mod worker;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Probe};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 pub use prober::{Prober, Target};
@@ -62,7 +62,24 @@ pub struct Results(Arc<Inner>);
 struct Inner {
     /// By container ID, and indexed by [`ProbeKind`]. A Pod has few containers.
     outcomes: RwLock<Vec<(String, [Option<Outcome>; 3])>>,
+    /// They outlive a container's instance, so that the failures that restart it can be scraped.
+    counts: Mutex<Vec<ProbeCounts>>,
     changed: Notify,
+}
+
+/// How often one probe has run.
+#[derive(Debug, Clone)]
+pub struct ProbeCounts {
+    /// The container name.
+    pub container: Box<str>,
+    /// The probe type.
+    pub kind: ProbeKind,
+    /// Attempts that succeeded.
+    pub successful: u32,
+    /// Attempts that failed.
+    pub failed: u32,
+    /// Attempts that could not be made.
+    pub unknown: u32,
 }
 
 impl Results {
@@ -86,6 +103,29 @@ impl Results {
             self.0.changed.notify_waiters();
         }
         new
+    }
+
+    /// Counts an attempt of the named container's probe.
+    fn count(&self, container: &str, kind: ProbeKind, result: &prober::ProbeResult) {
+        let mut all = self.0.counts.lock();
+        let index = all.iter().position(|counts| counts.kind == kind && *counts.container == *container);
+        let index = index.unwrap_or_else(|| {
+            all.reserve_exact(1);
+            all.push(ProbeCounts { container: container.into(), kind, successful: 0, failed: 0, unknown: 0 });
+            all.len() - 1
+        });
+
+        let count = match result {
+            Ok(Ok(())) => &mut all[index].successful,
+            Ok(Err(_)) => &mut all[index].failed,
+            Err(_) => &mut all[index].unknown,
+        };
+        *count = count.wrapping_add(1);
+    }
+
+    /// Returns the counts of all probes that have run.
+    pub fn counts(&self) -> Vec<ProbeCounts> {
+        self.0.counts.lock().clone()
     }
 
     /// Drops all results of a container.

@@ -117,6 +117,7 @@ impl ProbeWorker {
                 continue;
             }
 
+            self.results.count(&self.container, self.kind, &result);
             self.record_event(result);
             streak = (outcome, if streak.0 == outcome { streak.1.saturating_add(1) } else { 1 });
             let is_settled = streak.1 >= self.schedule.threshold(outcome);

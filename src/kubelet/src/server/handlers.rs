@@ -1,6 +1,12 @@
 //! The routes of the kubelet API.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use axum::{
     Json, Router,
@@ -11,7 +17,6 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{any, delete, get},
 };
-use component_base::metrics::Metrics;
 use component_helpers::local_volumes;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
@@ -20,7 +25,10 @@ use service_traffic::stats::{PODS_PATH, SERVICES_PATH};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{access, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats, streams, tls::Caller, traffic};
+use super::{
+    access, health_metrics, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats, streams, tls::Caller,
+    traffic,
+};
 use crate::{
     context::Context,
     fs_watch::FsWatch,
@@ -42,8 +50,8 @@ pub struct Api {
     pub pods: Pods,
     /// File notifications, for following logs.
     pub files: FsWatch,
-    /// The process's metrics registry.
-    pub metrics: Metrics,
+    /// The number of health checks served.
+    pub health_checks: AtomicU64,
     /// CPU usage samples for the node and its containers.
     pub usage: stats::Usage,
 }
@@ -59,6 +67,8 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/metrics", get(metrics))
         .route("/metrics/resource", get(metrics_resource))
         .route("/metrics/cadvisor", get(metrics_cadvisor))
+        .route("/metrics/probes", get(metrics_probes))
+        .route("/metrics/slis", get(metrics_slis))
         .route("/stats/summary", get(stats_summary))
         .route(PODS_PATH, get(traffic::pods))
         .route(&format!("{SERVICES_PATH}/{{namespace}}/{{name}}"), get(traffic::service))
@@ -69,8 +79,8 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route(&format!("{}/{{name}}", local_volumes::PATH), delete(remove_volume))
         .layer(middleware::from_fn_with_state(api.clone(), access::check))
         // Health checks need no authentication, so they are added after the layer.
-        .route("/healthz", get(async || "ok"))
-        .route("/healthz/ping", get(async || "ok"))
+        .route("/healthz", get(healthz))
+        .route("/healthz/ping", get(healthz))
         .with_state(api)
 }
 
@@ -101,9 +111,25 @@ async fn all_pods(State(api): ApiState) -> Response {
     Json(json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})).into_response()
 }
 
+async fn healthz(State(api): ApiState) -> &'static str {
+    api.health_checks.fetch_add(1, Ordering::Relaxed);
+    "ok"
+}
+
 async fn metrics(State(api): ApiState) -> Response {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, kind)], api.metrics.render()).into_response()
+    match tokio::task::spawn_blocking(move || api.context.config.metrics.render()).await {
+        Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
+async fn metrics_probes(State(api): ApiState) -> Response {
+    prometheus_text(Ok(health_metrics::probes(&api.pods.all())))
+}
+
+async fn metrics_slis(State(api): ApiState) -> Response {
+    prometheus_text(Ok(health_metrics::slis(api.health_checks.load(Ordering::Relaxed))))
 }
 
 async fn stats_summary(State(api): ApiState, Query(filter): Query<PodFilter>) -> Response {
@@ -120,9 +146,11 @@ async fn metrics_resource(State(api): ApiState) -> Response {
 
 async fn metrics_cadvisor(State(api): ApiState) -> Response {
     let all = PodFilter::default();
-    let (summary, wasm_metrics) = tokio::join!(stats::summary(&api, &all), runtime_metrics::scrape(&api.context.cri));
+    let (summary, of_runtime) = tokio::join!(stats::summary(&api, &all), runtime_metrics::scrape(&api.context));
     let now = api.context.config.clock.now();
-    prometheus_text(summary.map(|summary| resource_metrics::cadvisor(&summary, now) + &wasm_metrics))
+    prometheus_text(summary.map(|summary| {
+        resource_metrics::cadvisor(&summary, now) + &resource_metrics::machine(&api.context) + &of_runtime
+    }))
 }
 
 fn prometheus_text(text: Result<String, tonic::Status>) -> Response {

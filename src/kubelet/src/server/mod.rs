@@ -6,6 +6,7 @@
 mod access;
 mod connect;
 mod handlers;
+mod health_metrics;
 mod pod_filter;
 mod resource_metrics;
 mod runtime_metrics;

@@ -6,6 +6,7 @@ use std::fmt::{Display, Write};
 use jiff::Timestamp;
 
 use super::summary::{ContainerStats, PodReference, ResourceUsage, Summary};
+use crate::context::Context;
 
 /// The stability marker in upstream help texts.
 const STABLE: &str = "[STABLE]";
@@ -60,6 +61,15 @@ pub(super) fn cadvisor(summary: &Summary, now: Timestamp) -> String {
     let help = "Start time of the container since unix epoch in seconds.";
     text.family("container_start_time_seconds", "gauge", help, &all, start_seconds);
     text.out
+}
+
+/// Renders the node's capacity under cAdvisor's metric names.
+pub(super) fn machine(context: &Context) -> String {
+    format!(
+        "# HELP machine_cpu_cores Number of logical CPU cores.\n# TYPE machine_cpu_cores gauge\nmachine_cpu_cores {}\n\
+         # HELP machine_memory_bytes Installed memory.\n# TYPE machine_memory_bytes gauge\nmachine_memory_bytes {}\n",
+        context.cpu_capacity, context.memory_capacity
+    )
 }
 
 /// Escapes a label value.

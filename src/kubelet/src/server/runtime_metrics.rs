@@ -1,16 +1,19 @@
-//! The runtime's Wasm metrics, appended to `/metrics/cadvisor`.
+//! The metrics of Coracle's runtime, appended to `/metrics/cadvisor`.
 
 use std::fmt::Write;
 
 use cri::v1;
 
 use super::resource_metrics::escaped;
+use crate::context::Context;
 
-/// Other runtimes serve cAdvisor's metrics over CRI, which the kubelet already derives from container stats.
-const PREFIX: &str = "container_wasm_";
+/// Returns the metrics in Prometheus' text format. Those of other runtimes would repeat the ones from container stats.
+pub(super) async fn scrape(context: &Context) -> String {
+    if **context.runtime_name.load() != cri::RUNTIME_NAME {
+        return String::new();
+    }
 
-/// Returns the metrics in Prometheus' text format, or nothing if the runtime serves none.
-pub(super) async fn scrape(cri: &cri::Clients) -> String {
+    let cri = &context.cri;
     let (mut first, mut second) = (cri.runtime.clone(), cri.runtime.clone());
     let metrics = async {
         let (descriptors, metrics) = tokio::try_join!(
@@ -27,11 +30,12 @@ pub(super) async fn scrape(cri: &cri::Clients) -> String {
 }
 
 fn render(descriptors: &[v1::MetricDescriptor], pods: &[v1::PodSandboxMetrics]) -> String {
-    let all = pods.iter().flat_map(|pod| &pod.container_metrics).flat_map(|container| &container.metrics);
+    let of_containers = pods.iter().flat_map(|pod| &pod.container_metrics).flat_map(|container| &container.metrics);
+    let all = pods.iter().flat_map(|pod| &pod.metrics).chain(of_containers);
 
     // Writing to a `String` cannot fail.
     let mut out = String::new();
-    for v1::MetricDescriptor { name, help, label_keys } in descriptors.iter().filter(|it| it.name.starts_with(PREFIX)) {
+    for v1::MetricDescriptor { name, help, label_keys } in descriptors {
         let mut series = all.clone().filter(|metric| metric.name == *name).peekable();
         let Some(first) = series.peek() else { continue };
         let metric_type = first.metric_type().as_str_name().to_ascii_lowercase();

@@ -80,6 +80,13 @@ impl ServingCertificate {
         self.0.store(Some(Arc::new(certified)));
         Ok(())
     }
+
+    /// Returns the certificate's expiry in Unix seconds, if one is set.
+    pub(crate) fn expiry(&self) -> Option<i64> {
+        let certified = self.0.load_full()?;
+        let (_, certificate) = X509Certificate::from_der(certified.cert.first()?).ok()?;
+        Some(certificate.validity().not_after.timestamp())
+    }
 }
 
 impl ResolvesServerCert for ServingCertificate {

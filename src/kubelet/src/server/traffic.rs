@@ -7,7 +7,7 @@ use axum::{
     extract::{Path, Query, State},
     http::StatusCode,
 };
-use cri::v1;
+use cri::{extensions::ONLY_HTTP_METRICS, v1};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use service_traffic::{
@@ -15,7 +15,7 @@ use service_traffic::{
     stats::{CRI_PODS_KEY, Load, PodLoads, ProxyLoad},
 };
 use tokio::time::Instant;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, metadata::MetadataValue};
 
 use super::{Api, pod_filter::PodFilter};
 use crate::pod::traits::PodExt;
@@ -87,6 +87,7 @@ pub(super) async fn service(
 
 async fn list_metrics(api: &Api, filter: &PodFilter) -> Result<Vec<v1::PodSandboxMetrics>, Status> {
     let mut request = Request::new(v1::ListPodSandboxMetricsRequest {});
+    request.metadata_mut().insert(ONLY_HTTP_METRICS, MetadataValue::from_static("1"));
     if let Some(uids) = filter.uids().and_then(|uids| uids.join(",").parse().ok()) {
         request.metadata_mut().insert(CRI_PODS_KEY, uids);
     }

@@ -79,7 +79,7 @@ impl Deferral {
             let (Some(volume), path) = (volume, PathBuf::from(container_path(mount))) else { continue };
 
             if path == Path::new(SERVICE_ACCOUNT_DIR)
-                && let Ok((_, Setup::Files(files))) = plan(context, pod, volume, &objects, None).await
+                && let Ok(Setup::Files(files)) = plan(context, pod, volume, &objects, None).await
             {
                 cluster_ca = files.get("ca.crt").map(|file| String::from_utf8_lossy(&file.data).into());
             }

@@ -26,6 +26,7 @@ use std::{
     os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Instant,
 };
 
 use jiff::Timestamp;
@@ -88,13 +89,29 @@ enum Scope {
     Deferrable,
 }
 
-fn specified(pod: &Pod) -> &[Volume] {
+/// Returns the volumes in the Pod's spec.
+pub fn specified(pod: &Pod) -> &[Volume] {
     pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
+}
+
+/// Returns the name of the upstream plugin for a volume, without `kubernetes.io/`.
+pub fn plugin_name(volume: &Volume) -> &'static str {
+    let plugins = [
+        (volume.config_map.is_some(), "configmap"),
+        (volume.downward_api.is_some(), "downward-api"),
+        (volume.empty_dir.is_some(), "empty-dir"),
+        (volume.host_path.is_some(), "host-path"),
+        (volume.image.is_some(), "image"),
+        (volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some(), "local-volume"),
+        (volume.projected.is_some(), "projected"),
+        (volume.secret.is_some(), "secret"),
+    ];
+    plugins.into_iter().find_map(|(is_set, name)| is_set.then_some(name)).unwrap_or("unsupported")
 }
 
 async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope) -> Result<PodVolumes, VolumeError> {
     let mut prepared = PodVolumes::default();
-    let mut writes: Vec<(String, PathBuf, Setup)> = Vec::new();
+    let mut writes: Vec<(String, &'static str, PathBuf, Setup)> = Vec::new();
     let dir = pod_directory(&context.config.root_dir, pod.uid()).join("volumes");
     let owners = Owners::applicable(pod);
     for volume in specified(pod) {
@@ -110,8 +127,8 @@ async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope
 
         let failed = |cause: String| VolumeError { volume: volume.name.clone(), cause };
         let renew_at = is_written.then_some(&mut prepared.renew_at);
-        let (plugin, setup) =
-            plan(context, pod, volume, objects, renew_at).await.map_err(|error| failed(error.to_string()))?;
+        let plugin = plugin_name(volume);
+        let setup = plan(context, pod, volume, objects, renew_at).await.map_err(|error| failed(error.to_string()))?;
         let read_only = matches!(setup, Setup::Files(_));
         let path = match &setup {
             Setup::Host(source) => PathBuf::from(&source.path),
@@ -119,7 +136,7 @@ async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope
         };
         prepared.volumes.insert(volume.name.clone(), HostVolume { path: path.clone(), read_only });
         if is_written {
-            writes.push((volume.name.clone(), path, setup));
+            writes.push((volume.name.clone(), plugin, path, setup));
         }
     }
 
@@ -127,9 +144,13 @@ async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope
         return Ok(prepared);
     }
 
+    let metrics = context.metrics.clone();
     let writing = tokio::task::spawn_blocking(move || {
-        for (volume, path, setup) in writes {
-            apply(&path, setup, owners.group).map_err(|cause| VolumeError { volume, cause })?;
+        for (volume, plugin, path, setup) in writes {
+            let started_at = Instant::now();
+            let applied = apply(&path, setup, owners.group);
+            metrics.volume_set_up(plugin, applied.is_ok(), started_at.elapsed());
+            applied.map_err(|cause| VolumeError { volume, cause })?;
         }
         Ok(())
     });
@@ -169,14 +190,14 @@ enum Setup {
     Host(HostPathVolumeSource),
 }
 
-/// Returns the volume's plugin name and contents. Tokens are requested only with `renew_at`, which receives their earliest renewal.
+/// Returns the volume's contents. Tokens are requested only with `renew_at`, which receives their earliest renewal.
 async fn plan(
     context: &Context,
     pod: &Pod,
     volume: &Volume,
     objects: &PodObjects,
     mut renew_at: Option<&mut Option<Timestamp>>,
-) -> Result<(&'static str, Setup), PayloadError> {
+) -> Result<Setup, PayloadError> {
     let node = &*context.node.load_full();
     if let Some(source) = &volume.empty_dir {
         let setup = match source.medium.as_deref().unwrap_or_default() {
@@ -184,31 +205,31 @@ async fn plan(
             "Memory" => Setup::Memory(ownership::memory_bytes(source, pod, node)),
             _huge_pages => return Err(PayloadError::Unsupported("an emptyDir of huge pages")),
         };
-        return Ok(("empty-dir", setup));
+        return Ok(setup);
     }
 
     if let Some(source) = &volume.host_path {
-        return Ok(("host-path", Setup::Host(source.clone())));
+        return Ok(Setup::Host(source.clone()));
     }
 
     if let Some(source) = &volume.config_map {
         let mode = payload::mode(source.default_mode);
         let optional = source.optional.unwrap_or(false);
         let files = payload::config_map(objects, &source.name, optional, source.items.as_deref(), mode)?;
-        return Ok(("configmap", Setup::Files(files)));
+        return Ok(Setup::Files(files));
     }
 
     if let Some(source) = &volume.secret {
         let mode = payload::mode(source.default_mode);
         let name = source.secret_name.as_deref().unwrap_or_default();
         let files = payload::secret(objects, name, source.optional.unwrap_or(false), source.items.as_deref(), mode)?;
-        return Ok(("secret", Setup::Files(files)));
+        return Ok(Setup::Files(files));
     }
 
     if let Some(source) = &volume.downward_api {
         let mode = payload::mode(source.default_mode);
         let files = payload::downward(pod, source.items.as_deref().unwrap_or_default(), node, mode)?;
-        return Ok(("downward-api", Setup::Files(files)));
+        return Ok(Setup::Files(files));
     }
 
     if let Some(source) = &volume.projected {
@@ -246,7 +267,7 @@ async fn plan(
             }
         }
 
-        return Ok(("projected", Setup::Files(files)));
+        return Ok(Setup::Files(files));
     }
 
     Err(PayloadError::Unsupported(kind_of(volume)))

@@ -7,6 +7,7 @@
 //! libcontainer sets a container's initial limits. [`limits`] sets Pod limits and updates both. [`devices`] restricts
 //! device access on cgroup v2.
 
+mod counters;
 pub mod devices;
 mod limits;
 mod usage;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{mounts::mount_table, spec::resources::Swap};
 
+pub use counters::{Counters, DiskIo};
 pub use usage::Usage;
 
 const ROOT: &str = "/sys/fs/cgroup";

@@ -22,10 +22,19 @@ pub struct Usage {
 }
 
 impl Cgroup {
+    /// Reads a control file. It is empty if no hierarchy has it.
+    pub(super) fn read(&self, name: &str) -> String {
+        self.file(name).and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default()
+    }
+
+    pub(super) fn read_number(&self, name: &str) -> Option<u64> {
+        self.read(name).trim().parse().ok()
+    }
+
     /// Reads the current usage. Values that cannot be read are zero.
     pub fn usage(&self) -> Usage {
-        let number = |name: &str| self.file(name).and_then(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
-        let memory = self.file("memory.stat").and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+        let number = |name: &str| self.read_number(name);
+        let memory = self.read("memory.stat");
         // Cgroup v1 reports hierarchical totals under `total_` keys.
         let part = |names: [&str; 2]| names.iter().find_map(|name| parse_keyed(&memory, name)).unwrap_or(0);
         let memory_bytes = number("memory.current").or_else(|| number("memory.usage_in_bytes")).unwrap_or(0);
@@ -50,7 +59,7 @@ pub(super) fn read_keyed(path: &Path, name: &str) -> Option<u64> {
     parse_keyed(&fs::read_to_string(path).ok()?, name)
 }
 
-fn parse_keyed(text: &str, name: &str) -> Option<u64> {
+pub(super) fn parse_keyed(text: &str, name: &str) -> Option<u64> {
     let pairs = text.lines().filter_map(|line| line.split_once(' '));
     pairs.filter(|(known, _)| *known == name).find_map(|(_, number)| number.trim().parse().ok())
 }

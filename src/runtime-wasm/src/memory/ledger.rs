@@ -96,6 +96,7 @@ pub(super) struct Ledger {
     limit: u64,
     guest_bytes: u64,
     host_bytes: u64,
+    peak_bytes: u64,
     accounts: BTreeMap<AccountId, Entry>,
     next_id: AccountId,
     waiters: usize,
@@ -120,6 +121,10 @@ impl Ledger {
         self.guest_bytes.saturating_add(self.host_bytes)
     }
 
+    pub fn peak(&self) -> u64 {
+        self.peak_bytes
+    }
+
     pub fn has_waiters(&self) -> bool {
         self.waiters > 0
     }
@@ -140,6 +145,7 @@ impl Ledger {
         }
 
         self.host_bytes = self.host_bytes.saturating_sub(from).saturating_add(to);
+        self.peak_bytes = self.peak_bytes.max(self.used());
         self.settle();
         Ok(())
     }
@@ -286,6 +292,7 @@ impl Ledger {
             self.progress.grants += u64::from(entry.held > 0);
             entry.held = entry.held.saturating_add(bytes);
             self.guest_bytes = self.guest_bytes.saturating_add(bytes);
+            self.peak_bytes = self.peak_bytes.max(self.used());
         }
     }
 

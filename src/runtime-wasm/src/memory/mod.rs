@@ -45,6 +45,11 @@ impl MemoryBudget {
         self.ledger.lock().used()
     }
 
+    /// Returns the most bytes that were in use at once.
+    pub fn peak(&self) -> u64 {
+        self.ledger.lock().peak()
+    }
+
     /// Charges host memory until the reservation is dropped.
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, OutOfMemory> {
         let mut reservation = Reservation { budget: self.clone(), bytes: 0 };

@@ -1,10 +1,10 @@
-//! Metrics of HTTP components, served by CRI's `ListPodSandboxMetrics`.
+//! CRI's `ListPodSandboxMetrics`: the requests of HTTP components, and the metrics of [`cadvisor`].
 
 use std::collections::BTreeMap;
 
 use cri::v1::{self, MetricType};
 
-use super::{Container, Pods, containers::running};
+use super::{Container, Pods, cadvisor, containers::running};
 
 const FAILURES: &str = "container_wasm_http_request_failures_total";
 const IN_FLIGHT: &str = "container_wasm_http_requests_in_flight";
@@ -20,17 +20,19 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
         label_keys: LABELS.into_iter().chain(extra_label).map(str::to_owned).collect(),
     };
 
-    vec![
+    let http = [
         descriptor(FAILURES, "Requests that failed, by reason.", Some("reason")),
         descriptor(IN_FLIGHT, "Requests that are queued or running.", None),
         descriptor(REQUESTS, "Requests received, without the kubelet's probes.", None),
         descriptor(LOCAL_REQUESTS, "Requests received through memory from Wasm guests on the same node.", None),
-    ]
+    ];
+    http.into_iter().chain(cadvisor::descriptors()).collect()
 }
 
 impl Pods {
-    /// Returns the metrics of all running HTTP components, grouped by sandbox. `pod_uids` is a comma-separated filter.
-    pub fn list_metrics(&self, pod_uids: Option<&str>) -> Vec<v1::PodSandboxMetrics> {
+    /// Returns the metrics of all running containers, grouped by sandbox. `pod_uids` is a comma-separated filter. Unless
+    /// `only_http` is set, this blocks on reading cgroups.
+    pub fn list_metrics(&self, pod_uids: Option<&str>, only_http: bool) -> Vec<v1::PodSandboxMetrics> {
         let containers: Vec<_> = {
             let table = self.table.lock();
             match pod_uids {
@@ -41,24 +43,33 @@ impl Pods {
             }
         };
 
-        let mut by_sandbox = BTreeMap::<_, Vec<_>>::new();
+        let (mut by_sandbox, now) = (BTreeMap::new(), self.now());
         for container in &containers {
-            if let Some(metrics) = container_metrics(container, self.now()) {
-                by_sandbox.entry(container.sandbox.id()).or_default().push(metrics);
+            let Ok(workload) = running(container) else { continue };
+            let mut metrics =
+                workload.http_stats().map(|stats| http_metrics(container, stats, now)).unwrap_or_default();
+            if !only_http {
+                metrics.extend(cadvisor::container_metrics(container, &workload, now));
             }
-        }
+            if metrics.is_empty() {
+                continue;
+            }
 
-        let sandbox = |(id, container_metrics): (&str, _)| v1::PodSandboxMetrics {
-            pod_sandbox_id: id.to_owned(),
-            metrics: Vec::new(),
-            container_metrics,
-        };
-        by_sandbox.into_iter().map(sandbox).collect()
+            let sandbox = &container.sandbox;
+            let of_sandbox = by_sandbox.entry(sandbox.id()).or_insert_with(|| v1::PodSandboxMetrics {
+                pod_sandbox_id: sandbox.id().to_owned(),
+                metrics: if only_http { Vec::new() } else { cadvisor::network_metrics(sandbox, now) },
+                container_metrics: Vec::new(),
+            });
+            of_sandbox
+                .container_metrics
+                .push(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics });
+        }
+        by_sandbox.into_values().collect()
     }
 }
 
-fn container_metrics(container: &Container, timestamp: i64) -> Option<v1::ContainerMetrics> {
-    let stats = running(container).ok()?.http_stats()?;
+fn http_metrics(container: &Container, stats: runtime_wasm::HttpStats, timestamp: i64) -> Vec<v1::Metric> {
     let pod = &container.sandbox.record.metadata;
     let labels = [container.record.metadata.name.as_str(), &pod.namespace, &pod.name];
     let metric = |name: &str, metric_type: MetricType, extra_label: Option<&str>, value| v1::Metric {
@@ -76,6 +87,5 @@ fn container_metrics(container: &Container, timestamp: i64) -> Option<v1::Contai
         metric(REQUESTS, MetricType::Counter, None, stats.requests),
         metric(LOCAL_REQUESTS, MetricType::Counter, None, stats.local_requests),
     ];
-    let metrics = failures.into_iter().chain(requests).collect();
-    Some(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics })
+    failures.into_iter().chain(requests).collect()
 }

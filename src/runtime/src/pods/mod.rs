@@ -4,6 +4,7 @@
 //! written to disk before it is reported, so responses stay true across a restart. The table lock is held only for
 //! lookups, and a transition locks just its container.
 
+mod cadvisor;
 mod capacity;
 mod compact;
 mod containers;

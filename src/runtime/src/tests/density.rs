@@ -34,7 +34,7 @@ async fn many_pods_start_in_milliseconds() {
     let stats = node.cri.runtime.clone().list_container_stats(filter).await.expect("stats").into_inner().stats;
     assert_eq!(stats.len(), pods.len());
 
-    let alive: u64 = stats.iter().filter_map(|stats| stats.memory?.usage_bytes).map(|bytes| bytes.value).sum();
+    let alive: u64 = stats.iter().filter_map(|stats| stats.memory?.rss_bytes).map(|bytes| bytes.value).sum();
     assert_eq!(alive, 0, "an idle Pod holds no guest memory");
     for (sandbox, _) in &pods {
         node.remove_sandbox(sandbox).await;

@@ -232,6 +232,6 @@ impl Node {
     pub(super) async fn memory_of(&self, id: &str) -> u64 {
         let request = v1::ContainerStatsRequest { container_id: id.to_owned() };
         let stats = self.cri.runtime.clone().container_stats(request).await.expect("it runs").into_inner().stats;
-        stats.and_then(|stats| Some(stats.memory?.usage_bytes?.value)).unwrap_or_default()
+        stats.and_then(|stats| Some(stats.memory?.rss_bytes?.value)).unwrap_or_default()
     }
 }

@@ -76,6 +76,8 @@ pub struct Worker {
     probes: Vec<ProbeTask>,
     watched: Arc<ObjectWatches>,
     operations: JoinSet<OperationResult>,
+    /// Since when `operations` has not been empty, and whether the Pod had no containers then.
+    busy_since: Option<(Instant, bool)>,
     stage: Stage,
     sandbox: Sandbox,
     enforcement: Option<Enforcement>,
@@ -165,6 +167,7 @@ impl Worker {
 
         let observed = Arc::new(observed);
         let snapshot = Snapshot::new(pod.clone(), observed.clone());
+        let results = snapshot.probes.clone();
         let first_seen = context.config.clock.now();
         let mut worker = Box::new(Self {
             context,
@@ -175,10 +178,11 @@ impl Worker {
             transition: None,
             adopted,
             abandoned: HashSet::new(),
-            results: Results::default(),
+            results,
             probes: Vec::new(),
             watched: Arc::default(),
             operations: JoinSet::new(),
+            busy_since: None,
             stage: Stage::Running,
             sandbox: Sandbox::default(),
             enforcement: None,
@@ -255,6 +259,7 @@ impl Worker {
 
     /// Spawns an operation in the span of the current sync, so that its logs identify the Pod.
     fn spawn(&mut self, operation: impl Future<Output = OperationResult> + Send + 'static) {
+        self.busy_since.get_or_insert_with(|| (Instant::now(), self.observed.containers.is_empty()));
         self.operations.spawn(operation.in_current_span());
     }
 
@@ -276,9 +281,20 @@ impl Worker {
         self.report(&mut next_sync);
         self.publish();
         if self.operations.is_empty() {
+            self.record_busy_time();
             self.shrink();
         }
         next_sync
+    }
+
+    fn record_busy_time(&mut self) {
+        let Some((since, was_new)) = self.busy_since.take() else { return };
+        let operation = match (self.stage_is_running(), was_new) {
+            (true, true) => "create",
+            (true, false) => "sync",
+            (false, _) => "kill",
+        };
+        self.context.metrics.worker_finished(operation, since.elapsed());
     }
 
     /// Frees the spare capacity that starting the Pod has left.

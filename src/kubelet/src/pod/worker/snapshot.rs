@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 
 use super::Worker;
-use crate::pod::observed_pod::ObservedPod;
+use crate::{pod::observed_pod::ObservedPod, probes::Results, volumes::PodVolumes};
 
 /// How long an operation waits for a container event before it calls the runtime instead.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -18,13 +18,17 @@ pub struct Snapshot {
     pub pod: Arc<Pod>,
     /// The state in the runtime.
     pub observed: Arc<ObservedPod>,
+    /// The volumes, once they are set up.
+    pub volumes: Option<Arc<PodVolumes>>,
+    /// The live probe results. Their changes do not notify the snapshot's receivers.
+    pub probes: Results,
     unreported: Option<Arc<PodStatus>>,
 }
 
 impl Snapshot {
     /// Creates a snapshot whose status is that of `pod`.
     pub fn new(pod: Arc<Pod>, observed: Arc<ObservedPod>) -> Self {
-        Self { pod, observed, unreported: None }
+        Self { pod, observed, volumes: None, probes: Results::default(), unreported: None }
     }
 
     /// Returns the kubelet's latest status, which the API server may not have yet.
@@ -76,10 +80,11 @@ impl Worker {
             let unreported = &self.status.unreported;
             let is_current = Arc::ptr_eq(&snapshot.pod, &self.pod)
                 && Arc::ptr_eq(&snapshot.observed, &self.observed)
+                && snapshot.volumes.as_ref().map(Arc::as_ptr) == self.volumes.ready.as_ref().map(Arc::as_ptr)
                 && snapshot.unreported.as_ref().map(Arc::as_ptr) == unreported.as_ref().map(Arc::as_ptr);
             if !is_current {
-                *snapshot =
-                    Snapshot { pod: self.pod.clone(), observed: self.observed.clone(), unreported: unreported.clone() };
+                (snapshot.pod, snapshot.observed) = (self.pod.clone(), self.observed.clone());
+                (snapshot.volumes, snapshot.unreported) = (self.volumes.ready.clone(), unreported.clone());
             }
             !is_current
         });

@@ -144,6 +144,16 @@ impl Worker {
         if self.pod.is_static() { self.context.mirrors.of(&self.pod) } else { Some(self.pod.clone()) }
     }
 
+    /// Records the start-up time if a patch has changed the phase to `Running`. A mirror Pod may be newer than its Pod.
+    fn record_start(&self, before: Option<&PodStatus>, after: Option<&PodStatus>) {
+        let is_running =
+            |status: Option<&PodStatus>| status.and_then(|status| status.phase.as_deref()) == Some("Running");
+        if !is_running(before) && is_running(after) && !self.pod.is_static() {
+            let elapsed = self.context.config.clock.now().duration_since(self.first_seen);
+            self.context.metrics.pod_started(elapsed.try_into().unwrap_or_default());
+        }
+    }
+
     pub(super) fn on_status_patched(&mut self, outcome: Result<Arc<Pod>, kube::Error>) {
         let sent = self.status.sent.take();
         self.status.ticket = Ticket::Unused;
@@ -154,6 +164,7 @@ impl Worker {
                 if let Some((patch, before)) = sent.as_deref() {
                     let (before, after) = (before.status.as_ref(), pod.status.as_ref());
                     self.status.write_backoff.record_response(patch, before, after, Instant::now());
+                    self.record_start(before, after);
                 }
 
                 if self.pod.is_static() {
