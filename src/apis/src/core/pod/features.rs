@@ -17,6 +17,9 @@ pub(crate) fn drop_disabled(spec: &mut Value, old: Option<&Value>) {
     if !old_has(has_stop_signal) {
         for name in CONTAINER_LISTS {
             for_each_item(spec, name, |container| {
+                if !has(field(container, "lifecycle"), "stopSignal") {
+                    return;
+                }
                 with_field(container, "lifecycle", |lifecycle| remove_field(lifecycle, "stopSignal"));
                 if field(container, "lifecycle") == &json!({}) {
                     remove_field(container, "lifecycle");
