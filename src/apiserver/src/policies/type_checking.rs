@@ -56,7 +56,10 @@ pub async fn run(core: Arc<Core>) {
 async fn update_status(core: &Arc<Core>, policy: &Value, revision: u64) -> bool {
     custom::sync_table(core).await;
     let (name, warnings) = (meta::str_field(policy, "name"), expression_warnings(&core.table(), policy));
-    let type_checking = if warnings.is_empty() { json!({}) } else { json!({"expressionWarnings": warnings}) };
+    // Omitting a list that was applied before would remove `typeChecking` along with it.
+    let is_first_check = policy["status"]["typeChecking"].is_null();
+    let type_checking =
+        if warnings.is_empty() && is_first_check { json!({}) } else { json!({"expressionWarnings": warnings}) };
     let status = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "ValidatingAdmissionPolicy",
         "metadata": {"name": name, "resourceVersion": revision.to_string()},
