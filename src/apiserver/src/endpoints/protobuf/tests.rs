@@ -28,8 +28,8 @@ fn populated(schema: &Schema, enclosing: &[&str]) -> Value {
         Kind::Struct(structure) if enclosing.contains(&&*structure.name) => json!({}),
         Kind::Struct(structure) => {
             // Protobuf has the type only in the envelope.
-            let is_type_meta =
-                |name: &str| matches!(name, "apiVersion" | "kind") && !builtin::kinds_of(structure).is_empty();
+            let is_kind = !builtin::kinds_of(structure).is_empty() || structure.short_name() == "DeleteOptions";
+            let is_type_meta = |name: &str| matches!(name, "apiVersion" | "kind") && is_kind;
             let enclosing = [enclosing, &[&*structure.name]].concat();
             let fields = structure.fields.iter().filter(|field| !is_type_meta(&field.name));
             fields
