@@ -40,7 +40,6 @@ mod node_limits;
 mod node_roles;
 mod offline_cache;
 mod overload;
-mod overload;
 mod plaintext;
 mod pod_files;
 mod pod_network;
