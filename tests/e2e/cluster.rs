@@ -36,6 +36,8 @@ pub struct Cluster {
     arguments: Vec<String>,
     /// Shell script that runs before `coracle`, in a private mount namespace.
     script: Option<String>,
+    /// Replaces the default log filter, in the runtime too.
+    log_filter: Option<&'static str>,
 }
 
 /// Returns a command for the binary under test that ignores the host's config file.
@@ -91,6 +93,7 @@ impl Cluster {
             split,
             arguments: Vec::new(),
             script: None,
+            log_filter: None,
         }
     }
 
@@ -102,6 +105,16 @@ impl Cluster {
     /// Like [`Self::up`], with extra arguments.
     pub fn up_with(arguments: &[&str]) -> Self {
         let mut cluster = Self::new(false);
+        cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
+        cluster.start();
+        cluster.wait_until_ready();
+        cluster
+    }
+
+    /// Like [`Self::up_with`], with the most verbose logging.
+    pub fn up_with_trace(arguments: &[&str]) -> Self {
+        let mut cluster = Self::new(false);
+        cluster.log_filter = Some("trace,openraft=trace");
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
         cluster.wait_until_ready();
@@ -178,9 +191,13 @@ impl Cluster {
         let (subcommand, line) = if self.split { ("server", "Coracle serves") } else { ("up", "Coracle is up") };
         command
             .arg(subcommand)
-            .args(["--log", "info", "--data-dir"])
+            .arg("--data-dir")
             .arg(self.data())
             .args(["--listen", &format!("127.0.0.1:{}", self.port)]);
+        match self.log_filter {
+            Some(filter) => command.env("CORACLE_LOG", filter),
+            None => command.args(["--log", "info"]),
+        };
 
         for (flag, first) in [("--cluster-cidr", 64), ("--service-cidr", 96)] {
             if !self.arguments.iter().any(|word| word == flag) {

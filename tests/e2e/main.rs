@@ -6,6 +6,7 @@
 
 mod api;
 mod auth;
+mod audit;
 mod bad_containers;
 mod bad_input;
 mod cgroups;
@@ -55,6 +56,7 @@ mod random_kills;
 mod registry;
 mod request_isolation;
 mod restart_rules;
+mod secret_leaks;
 mod servers;
 mod smoke;
 mod spin_images;

@@ -44,6 +44,8 @@ pub struct Config {
     pub front_proxy: Option<Arc<dyn ResolvesClientCert>>,
     /// The cluster CA certificate in PEM, published to in-cluster clients.
     pub cluster_ca: String,
+    /// Writes audit events, if audit logging is on.
+    pub audit: Option<Arc<crate::audit::Auditor>>,
 }
 
 impl fmt::Debug for Config {

@@ -12,6 +12,7 @@
 
 pub mod admit;
 pub mod aggregator;
+pub mod audit;
 mod bootstrap;
 pub mod cacher;
 pub mod chain;

@@ -1,9 +1,10 @@
 //! HTTPS serving: HTTP/1.1 and HTTP/2, with optional client certificates.
 
-use std::{io, pin::pin, sync::Arc};
+use std::{convert::Infallible, io, pin::pin, sync::Arc};
 
 use axum::{Router, body::Body};
-use http::Request;
+use futures::FutureExt;
+use http::{Request, Response};
 use hyper::{
     body::Incoming,
     server::conn::{http1, http2},
@@ -20,6 +21,7 @@ use tokio_rustls::server::TlsStream;
 use tower::ServiceExt;
 
 use crate::{
+    audit::ClientIp,
     chain::{self, PeerCertificate},
     connection_trust,
     core::Core,
@@ -62,6 +64,14 @@ impl Mount {
     fn contains(&self, path: &str) -> bool {
         path.strip_prefix(self.path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
+
+    async fn handle(self, core: &Core, request: Request<Body>) -> Response<Body> {
+        let route = |request: Request<Body>| self.router.oneshot(request).map(|Ok(response)| response);
+        match core.config.audit.clone() {
+            Some(auditor) => auditor.record(request, route).await,
+            None => route(request).await,
+        }
+    }
 }
 
 /// Serves one connection until it closes, times out, or the server shuts down.
@@ -79,11 +89,16 @@ pub(crate) async fn connection(
     }
 
     let tracked = connection.clone();
+    let client_ip =
+        core.config.audit.as_ref().and_then(|_| stream.get_ref().0.peer_addr().ok()).map(|peer| ClientIp(peer.ip()));
     let service = service_fn(move |request: Request<Incoming>| {
         let (core, in_flight) = (core.clone(), tracked.start_request());
         let mut request = request.map(Body::new);
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
+        }
+        if let Some(client_ip) = client_ip {
+            request.extensions_mut().insert(client_ip);
         }
         if tracked.is_anonymous() {
             request.extensions_mut().insert(tracked.clone());
@@ -91,7 +106,7 @@ pub(crate) async fn connection(
         let mounted = mount.as_ref().filter(|mount| mount.contains(request.uri().path())).cloned();
         async move {
             let response = match mounted {
-                Some(mount) => mount.router.oneshot(request).await,
+                Some(mount) => Ok::<_, Infallible>(Box::pin(mount.handle(&core, request)).await),
                 None => Ok(chain::handle(core, request).await),
             };
             response.map(|response| in_flight.until_sent(response))

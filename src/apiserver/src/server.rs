@@ -232,6 +232,13 @@ impl ApiServer {
         &self.core.metrics.registry
     }
 
+    /// Waits until the audit events so far are written, for at most a few seconds.
+    pub async fn flush_audit_log(&self) {
+        if let Some(auditor) = &self.core.config.audit {
+            auditor.flush().await;
+        }
+    }
+
     /// Returns the watch cache, for in-process readers.
     pub fn cacher(&self) -> &Arc<Cacher> {
         &self.core.cacher

@@ -88,6 +88,7 @@ impl Cluster {
             kubelet_tls: None,
             has_kubelet_relays: false,
             front_proxy: None,
+            audit: None,
             cluster_ca: String::new(),
         };
 

@@ -3,6 +3,7 @@
 mod agent;
 mod alarm;
 mod allocator;
+mod audit;
 mod cluster;
 mod config;
 mod context;

@@ -11,6 +11,7 @@ use futures::FutureExt;
 use crate::{
     CliError,
     agent::local_ip_towards,
+    audit::AuditOptions,
     config::ConfigFile,
     context::{default_route_ip, host_name, print_line, shutdown_signal},
     keyvalue::KeyValueOptions,
@@ -80,6 +81,8 @@ pub struct ServerOptions {
     /// the same value on all servers
     #[arg(long, env = "CORACLE_INGRESS_CONTROLLER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
     pub ingress_controller: bool,
+    #[command(flatten)]
+    pub audit: AuditOptions,
     /// Merge the admin kubeconfig into the user's kubeconfig and make it the current context
     #[arg(long, env = "CORACLE_MERGE_KUBECONFIG", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
     pub merge_kubeconfig: bool,
@@ -109,6 +112,7 @@ impl ServerOptions {
             registry_quota: self.registry_quota,
             join,
             ingress_controller: self.ingress_controller,
+            audit: self.audit.config()?,
             tls_sans: self.tls_san.clone(),
             network: (&self.network).into(),
             host: Arc::new(Host { has_listen_address: self.listen.is_some() || !self.join.is_empty(), ..host }),

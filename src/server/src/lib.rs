@@ -62,6 +62,7 @@ use raft::RaftStore;
 use storage::DataDir;
 
 pub use alarms::Alarms;
+pub use apiserver::audit::{Config as AuditConfig, Rotation as AuditRotation};
 pub use auth::pki::SERVERS_EXTENSION;
 pub use cluster_api::Members;
 pub use credentials::{NodeCredentials, issue_node_credentials};
@@ -109,6 +110,8 @@ pub struct Config {
     pub host: Arc<dyn HostNetwork>,
     /// Whether to run the ingress controller while this server is the leader.
     pub ingress_controller: bool,
+    /// The audit policy and log, or `None` to disable audit logging.
+    pub audit: Option<AuditConfig>,
     /// The wall clock.
     pub clock: SharedClock,
     /// The source of randomness.
@@ -130,6 +133,9 @@ pub enum ServerError {
     /// The keys that encrypt Secrets could not be loaded.
     #[error(transparent)]
     Encryption(#[from] EncryptionError),
+    /// The audit policy or log could not be opened.
+    #[error(transparent)]
+    Audit(#[from] apiserver::audit::AuditError),
     /// The API server failed to start.
     #[error("failed to start the API server: {0}")]
     Api(#[from] apiserver::StartError),
@@ -308,6 +314,7 @@ impl Server {
     pub async fn stop(self) {
         self.store.resign().await;
         self.tasks.drain().await;
+        self.api.flush_audit_log().await;
         self.store.close().await;
     }
 }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use apiserver::{ApiServer, Parts};
+use apiserver::{ApiServer, Parts, audit::Auditor};
 use auth::{ClusterCa, TokenSigner};
 use cluster_network::{Backend, Datapath};
 use component_base::{Tasks, metrics::Metrics};
@@ -69,6 +69,8 @@ impl Cleanup {
 pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerError> {
     // Bind first, so that nothing on disk is touched if another process has the port.
     let (listener, addresses) = bind(&config).await?;
+    let auditor = config.audit.as_ref().map(|audit| Auditor::open(audit, config.clock.clone(), config.entropy.clone()));
+    let auditor = auditor.transpose()?;
 
     let is_new_cluster = config.join.is_none() && !identity::has_state(&config.data_dir);
     let new_network = is_new_cluster.then(|| config.network.choose(&*config.host)).transpose()?;
@@ -91,7 +93,8 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
 
     // Raft peers share the port with API clients, so it is served before the API server exists.
-    let startup = Startup { config, addresses, dirs, identity, pki, store, encryption, tasks: cleanup.tasks.clone() };
+    let startup =
+        Startup { config, addresses, dirs, identity, pki, store, encryption, auditor, tasks: cleanup.tasks.clone() };
     let (api_ready, pending_api) = watch::channel(None);
     let registry = startup.open_registry();
     let (api_tls, pending_api_tls) = watch::channel(None);
@@ -256,6 +259,7 @@ struct Startup {
     pki: Pki,
     store: RaftStore,
     encryption: Arc<Encryption>,
+    auditor: Option<Arc<Auditor>>,
     tasks: Tasks,
 }
 
@@ -409,6 +413,7 @@ impl Startup {
                 kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
                 has_kubelet_relays: network.cluster.backend == Backend::Tls,
                 front_proxy: Some(front_proxy),
+                audit: self.auditor.clone(),
                 cluster_ca: ca_pem.to_owned(),
             },
             store: self.encryption.wrap(Arc::new(store.clone())),

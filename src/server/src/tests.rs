@@ -39,6 +39,7 @@ fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>) -> Config 
         network: network::tests::options("pods=127.80.0.0/16 services=127.112.0.0/16"),
         host: Arc::new(network::tests::TestHost::default()),
         ingress_controller: true,
+        audit: None,
         clock,
         entropy: Arc::new(OsEntropy),
     }

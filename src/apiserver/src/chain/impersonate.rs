@@ -9,7 +9,7 @@ use auth::{Attributes, UserInfo};
 use http::HeaderMap;
 
 use super::authorize::forbidden_status;
-use crate::{fail, query};
+use crate::{audit, fail, query};
 
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
@@ -41,7 +41,10 @@ pub fn impersonate(
             continue;
         }
         match impersonate_constrained(mode, &target, &attributes, require) {
-            Ok(user) => return Ok(user),
+            Ok(user) => {
+                audit::impersonated(&user);
+                return Ok(user);
+            }
             Err(failure) => first_denial = first_denial.or(Some(failure)),
         }
     }
@@ -49,6 +52,7 @@ pub fn impersonate(
     // If every mode is denied, report the first denial.
     Impersonator { verb: "impersonate", constrained: false, requester: &user, require }
         .authorize(&target)
+        .inspect(audit::impersonated)
         .map_err(|failure| first_denial.unwrap_or(failure))
 }
 

@@ -15,8 +15,9 @@ pub mod request_info;
 use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
 
 use apimachinery::status::Status;
-use auth::{Attributes, AuthError, UserInfo};
+use auth::{Attributes, AuthError, Decision, UserInfo};
 use axum::body::Body;
+use component_base::Entropy;
 use futures::FutureExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header, request::Parts};
 use tokio::time::Instant;
@@ -24,6 +25,7 @@ use tracing::{Instrument, Span, field};
 
 pub use self::request_info::RequestInfo;
 use crate::{
+    audit,
     connection_trust,
     core::Core,
     endpoints::{self, Context, Warnings},
@@ -36,7 +38,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Header that correlates a request and its response across logs.
-const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
+pub(crate) const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
 /// Request extension holding the connection's client certificate, in DER.
 #[derive(Debug, Clone)]
@@ -44,11 +46,18 @@ pub struct PeerCertificate(pub Arc<[u8]>);
 
 /// Handles one API request.
 pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
+    match core.config.audit.clone() {
+        Some(auditor) => Box::pin(auditor.record(request, |request| serve(core, request))).await,
+        None => serve(core, request).await,
+    }
+}
+
+async fn serve(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     let info = RequestInfo::parse(request.method(), request.uri());
     let pretty_print = pretty::is_requested(&request);
     let prefers_protobuf = endpoints::negotiate::prefers_protobuf(request.headers());
     let warnings = Warnings::default();
-    let id = request_id(&core, request.headers());
+    let id = request_id(&*core.entropy, request.headers());
     let started = Instant::now();
     let labels = RequestLabels::new(&info, request.uri(), request.headers());
     let span = request_span(&info);
@@ -58,6 +67,7 @@ pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
         metrics::measure(AssertUnwindSafe(handler.instrument(span.clone())).catch_unwind()).await
     };
     let mut response = result.unwrap_or_else(|_| {
+        audit::panicked();
         let text = "This request caused apiserver to panic. Look in the logs for details.\n";
         respond::text(StatusCode::INTERNAL_SERVER_ERROR, text)
     });
@@ -101,8 +111,8 @@ fn request_span(info: &RequestInfo) -> Span {
 }
 
 /// Returns the client's `Audit-ID`, or generates one.
-fn request_id(core: &Core, headers: &HeaderMap) -> HeaderValue {
-    let new = || HeaderValue::from_str(&core.entropy.uuid()).expect("a UUID is a valid header value");
+pub(crate) fn request_id(entropy: &dyn Entropy, headers: &HeaderMap) -> HeaderValue {
+    let new = || HeaderValue::from_str(&entropy.uuid()).expect("a UUID is a valid header value");
     headers.get(AUDIT_ID).filter(|id| !id.is_empty()).cloned().unwrap_or_else(new)
 }
 
@@ -187,10 +197,11 @@ pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Part
             Ok(user) => user,
             Err(_) => {
                 core.cacher.sync().await?;
-                authenticate(core, request).map_err(unauthorized)?
+                authenticate(core, request).inspect_err(|_| audit::authenticated(info, None)).map_err(unauthorized)?
             }
         },
     };
+    audit::authenticated(info, Some(&user));
 
     connection_trust::record_user(&mut request.extensions, &user);
 
@@ -202,12 +213,20 @@ pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Part
 
 /// Authorizes a request. A denial reflects every acknowledged write.
 pub(crate) async fn check_permission(core: &Core, requested: &Attributes) -> Result<(), Box<Status>> {
-    if authorize::require(core, requested).is_err() {
+    let mut decision = core.authorizers.decide(requested);
+    if !matches!(decision, Decision::Allow(_)) {
         // The permission may have been granted by an acknowledged write that the cache has not applied yet.
         core.cacher.sync().await?;
-        authorize::require(core, requested)?;
+        decision = core.authorizers.decide(requested);
     }
-    Ok(())
+
+    audit::authorized(&decision);
+    match decision {
+        Decision::Allow(_) => Ok(()),
+        Decision::Deny(reason) | Decision::NoOpinion(reason) => {
+            Err(authorize::forbidden_status(requested, &reason).into())
+        }
+    }
 }
 
 /// Logs the cause and returns a bare 401. Join failures are warnings, so that operators can see why a node cannot join.

@@ -16,7 +16,7 @@ use super::{
     protobuf::{self, ProtobufError},
     yaml_duplicates,
 };
-use crate::{core::Core, custom::CrdVersion, fail, resources::Resource, schemas};
+use crate::{audit, core::Core, custom::CrdVersion, fail, resources::Resource, schemas};
 
 /// Maximum size of a request body in bytes.
 pub const LIMIT: usize = 3 * 1024 * 1024;
@@ -59,7 +59,11 @@ impl Target {
 /// Returns 413 if it exceeds [`LIMIT`], and 400 on a read error.
 pub async fn read(request: Request<Body>) -> Result<Bytes, Failure> {
     match Limited::new(request.into_body(), LIMIT).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
+        Ok(collected) => {
+            let bytes = collected.to_bytes();
+            audit::request_body(&bytes);
+            Ok(bytes)
+        }
         Err(error) if error.downcast_ref::<LengthLimitError>().is_some() => Err(fail::too_large(LIMIT).into()),
         Err(error) => Err(fail::bad_request(format!("failed to read request body: {error}")).into()),
     }
@@ -102,6 +106,7 @@ pub fn decode(
         check(target, &json, &mut object, duplicates, validation, warnings)?;
     }
     apis::set_defaults(&target.group, &target.version, &target.kind, &mut object);
+    audit::request_object(&object);
     Ok(object)
 }
 
@@ -129,6 +134,7 @@ pub fn decode_options(headers: &HeaderMap, bytes: &Bytes) -> Result<Option<Value
     }
 
     check(&target, &json, &mut options, Vec::new(), FieldValidation::Ignore, &Warnings::default())?;
+    audit::request_object(&options);
     Ok(Some(options))
 }
 

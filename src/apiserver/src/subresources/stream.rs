@@ -89,7 +89,9 @@ pub async fn stream(
 
 /// Spawns a task that relays between two connections once both are upgraded.
 pub fn splice(client: OnUpgrade, server: OnUpgrade) {
+    let audit = crate::audit::current();
     tokio::spawn(async move {
+        let _audit = audit;
         let (client, server) = match tokio::try_join!(client, server) {
             Ok(both) => both,
             Err(error) => {

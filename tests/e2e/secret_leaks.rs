@@ -1,0 +1,126 @@
+//! A Secret's value and tokens must not be readable anywhere but in the Pods that use them.
+
+use std::{fs, net::SocketAddr, path::PathBuf, process::Command};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use encryption::Keyring;
+use serde_json::json;
+
+use crate::{
+    audit,
+    cluster::{Cluster, root},
+    http,
+    plaintext::Plaintext,
+    ports::free_port,
+};
+
+const VALUE: &str = "Vn4xKq8ZtB1mWc6RyJ3hLf9DsP2gUe7AoT5i";
+const AUDIT_EVERYTHING: &str = "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: RequestResponse}]}";
+const POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: user}
+spec:
+  containers:
+    - name: c
+      image: coracle.local/probe-http:v1
+      ports: [{containerPort: 8080}]
+      env: [{name: VALUE, valueFrom: {secretKeyRef: {name: planted, key: value}}}]
+      volumeMounts: [{name: v, mountPath: /planted}]
+  volumes: [{name: v, secret: {secretName: planted}}]
+";
+
+/// Sends the value through every kind of request, including rejected ones, and reads it back in every format.
+fn plant(cluster: &Cluster) {
+    let encoded = STANDARD.encode(VALUE);
+    let secret = |name: &str| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": {"value": VALUE}});
+    cluster.apply(&secret("planted").to_string());
+    cluster.kubectl_with(&["apply", "--server-side", "-f", "-"], &secret("applied").to_string());
+    cluster.kubectl(&["create", "secret", "generic", "created", &format!("--from-literal=value={VALUE}")]);
+
+    let add = |value: &str| json!([{"op": "add", "path": "/data/more", "value": value}]).to_string();
+    cluster.kubectl(&["patch", "secret", "created", "--type=json", "-p", &add(&encoded)]);
+    cluster.kubectl(&["patch", "secret", "created", "-p", &json!({"stringData": {"most": VALUE}}).to_string()]);
+    for (kind, patch) in [("json", add(&format!("{VALUE}!"))), ("merge", json!({"data": VALUE}).to_string())] {
+        assert!(!cluster.try_kubectl(&["patch", "secret", "created", "--type", kind, "-p", &patch]).status.success());
+    }
+
+    assert!(cluster.kubectl(&["get", "secrets", "-o", "json"]).contains(&encoded));
+    cluster.kubectl(&["get", "secrets"]);
+    cluster.kubectl(&["delete", "secret", "created", "applied"]);
+}
+
+/// Returns the decrypted lines of the offline cache.
+fn decrypt_offline_cache(cluster: &Cluster) -> Option<Vec<u8>> {
+    let keyring = Keyring::read(&cluster.data().join("agent/encryption/keys")).ok()?;
+    let cache = fs::read_to_string(cluster.data().join("agent/memory/answers")).ok()?;
+    let decrypt = |line: &str| keyring.decrypt(b"offline-cache", &STANDARD.decode(line.strip_prefix("2 ")?).ok()?).ok();
+    Some(cache.lines().filter_map(decrypt).flatten().collect())
+}
+
+#[test]
+fn planted_secret_and_tokens_are_in_no_store_cache_snapshot_or_log() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let [policy, audit_log, snapshot] = ["policy", "audit.log", "snapshot"].map(|name| dir.path().join(name));
+    fs::write(&policy, AUDIT_EVERYTHING).expect("write policy");
+    let etcd = format!("127.0.0.1:{}", free_port());
+    let flags =
+        [format!("--audit-policy-file={}", policy.display()), format!("--audit-log-path={}", audit_log.display())];
+    let mut cluster = Cluster::up_with_trace(&[&flags[0], &flags[1], "--etcd-listen", &etcd]);
+
+    plant(&cluster);
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    cluster.apply(POD);
+    cluster.wait_for("condition=Ready", "pod/user");
+    let pod = SocketAddr::new(cluster.field("pod/user", ".status.podIP").parse().expect("valid address"), 8080);
+    let [from_env, from_volume, token] =
+        ["/env/VALUE", "/cat/planted/value", "/cat/var/run/secrets/kubernetes.io/serviceaccount/token"]
+            .map(|path| http::get_until_ok(pod, path).0.body);
+    assert_eq!([from_env, from_volume], [VALUE; 2]);
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
+    cluster.kubectl_with(&["create", "-f", "-"], &review.to_string());
+
+    let etcdctl = |arguments: &[&str]| {
+        let mut command = Command::new(root().join(".tools/bin/etcdctl"));
+        command.current_dir(cluster.data().join("etcd")).args(["--endpoints", &format!("https://{etcd}")]);
+        command.args(["--cacert=ca.crt", "--cert=client.crt", "--key=client.key"]);
+        let output = command.args(arguments).output().expect("run etcdctl");
+        assert!(output.status.success(), "{output:?}");
+        output.stdout
+    };
+    assert!(
+        etcdctl(&["get", "--print-value-only", "/registry/core/secrets/default/planted"])
+            .starts_with(b"coracle:enc:v1:")
+    );
+    etcdctl(&["snapshot", "save", snapshot.to_str().expect("valid string")]);
+
+    // The search proves nothing until the cache and the audit log have the objects.
+    let secrets = [VALUE, token.rsplit('.').next().expect("a JWT has a signature")].map(Plaintext::new);
+    cluster.poll(|| {
+        let is_cached =
+            decrypt_offline_cache(&cluster).is_some_and(|text| secrets.iter().all(|secret| secret.is_in(&text)));
+        is_cached.then_some(()).ok_or("the offline cache lacks the Secret or the token".to_owned())
+    });
+    cluster.poll(|| {
+        let events = audit::events(&audit_log);
+        let pointers = [
+            "/requestObject/stringData/value",
+            "/responseObject/items/0/data/value",
+            "/requestObject/spec/token",
+            "/responseObject/status/token",
+        ];
+        let is_logged = |pointer: &str| {
+            events.iter().any(|event| event.pointer(pointer).is_some_and(|value| value == "[REDACTED]"))
+        };
+        pointers.into_iter().find(|pointer| !is_logged(pointer)).map_or(Ok(()), |pointer| Err(format!("no {pointer}")))
+    });
+    cluster.kill();
+
+    let logs = ["coracle.log", "agent/runtime/runtime.log"].map(|path| cluster.data().join(path));
+    assert!(logs.iter().all(|log| fs::read_to_string(log).expect("read log").contains(" TRACE ")));
+    let paths: Vec<_> = logs.into_iter().chain([cluster.data().join("agent/memory"), audit_log, snapshot]).collect();
+    for secret in &secrets {
+        secret.assert_not_on_server(cluster.data());
+        assert_eq!(paths.iter().flat_map(|path| secret.files(path)).collect::<Vec<_>>(), Vec::<PathBuf>::new());
+    }
+}
