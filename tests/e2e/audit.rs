@@ -67,6 +67,7 @@ fn requests_are_logged_as_the_policy_says_to_a_rotated_file() {
 
     check_levels(&cluster, &log);
     check_identities(&cluster, &log);
+    check_admission(&cluster, &log);
 
     // Each of these responses fills most of a file.
     let data = json!({"key": "x".repeat(700_000)});
@@ -146,6 +147,39 @@ fn check_identities(cluster: &Cluster, log: &Path) {
     let rejected = wait_for_request(cluster, log, |event| event["auditID"] == id);
     assert_eq!(stages(&rejected), ["ResponseStarted"]);
     assert_last(&rejected, &json!({"/user": {}, "/objectRef": null, "/responseStatus/reason": "Unauthorized"}));
+}
+
+const ADMISSION_POLICY: &str = "
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: labels}
+spec:
+  matchConstraints: {resourceRules: [{apiGroups: [''], apiVersions: [v1], operations: [CREATE], resources: [pods]}]}
+  validations: [{expression: 'false', message: unlabelled}]
+  auditAnnotations: [{key: pod, valueExpression: 'string(object.metadata.name)'}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: all}
+spec: {policyName: labels, validationActions: [Audit]}
+";
+
+fn check_admission(cluster: &Cluster, log: &Path) {
+    cluster.apply(ADMISSION_POLICY);
+    cluster.kubectl(&["label", "namespace", "default", "pod-security.kubernetes.io/audit=baseline"]);
+    cluster.kubectl(&["run", "root", "--image=none", "--privileged", "--dry-run=server"]);
+
+    let events = wait_for_request(cluster, log, |event| event["objectRef"]["name"] == "root");
+    let violation = r#"would violate PodSecurity "baseline:latest": privileged (container "root" must not set securityContext.privileged=true)"#;
+    let failure =
+        json!([{"message": "unlabelled", "policy": "labels", "binding": "all", "validationActions": ["Audit"]}]);
+    let expected = json!({
+        "/responseStatus/code": 201, "/annotations/labels~1pod": "root",
+        "/annotations/validation.policy.admission.k8s.io~1validation_failure": failure.to_string(),
+        "/annotations/pod-security.kubernetes.io~1enforce-policy": "privileged:latest",
+        "/annotations/pod-security.kubernetes.io~1audit-violations": violation,
+    });
+    assert_last(&events, &expected);
 }
 
 #[test]

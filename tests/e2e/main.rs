@@ -5,8 +5,8 @@
 //! there is none. They never rely on a fixed delay.
 
 mod api;
-mod auth;
 mod audit;
+mod auth;
 mod bad_containers;
 mod bad_input;
 mod cgroups;

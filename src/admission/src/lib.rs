@@ -158,6 +158,11 @@ impl Chain {
         certificates::validate(request, &*self.authorizer)
     }
 
+    /// Returns the keys and values that the plugins add to the request's audit events.
+    pub fn audit_annotations(&self, request: &Request<'_>) -> Vec<(String, String)> {
+        pod_security::audit::annotations(request, &*self.reader)
+    }
+
     /// Computes the request's charges against ResourceQuotas. Call it last, and again on every retry of the write: the
     /// charges must be committed in the same transaction as the object.
     ///

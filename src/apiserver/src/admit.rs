@@ -9,7 +9,7 @@ use cluster_network::Datapath;
 use serde_json::{Value, json};
 
 use crate::{
-    convert,
+    audit, convert,
     core::Core,
     encoding,
     endpoints::{Context, Failure},
@@ -113,6 +113,10 @@ impl<'a> Admission<'a> {
         let name = self.object_name(object.as_deref());
         let options = json!({});
         let request = self.request(operation, &name, object, old, &options);
+        if audit::is_active() {
+            let annotations = self.core.admission.audit_annotations(&request);
+            annotations.iter().for_each(|(key, value)| audit::admission_annotation(key, value));
+        }
         Ok(self.core.admission.validate(&request, |warning| self.context.warnings.add(warning))?)
     }
 

@@ -1,5 +1,6 @@
 //! The `PodSecurity` plugin: applies the Pod Security Standards that a namespace's labels select.
 
+pub mod audit;
 mod checks;
 
 use std::{collections::BTreeMap, fmt};

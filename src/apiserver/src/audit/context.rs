@@ -126,8 +126,7 @@ impl RequestContext {
         let mut guard = self.record.lock();
         let Some(record) = guard.as_mut() else { return };
         let Some(bytes) = bytes else {
-            record.event.annotations.insert(TRUNCATED.to_owned(), "true".to_owned());
-            return;
+            return record.annotate(TRUNCATED, "true");
         };
         let Some(mut object) = parse(&bytes).filter(Value::is_object) else { return };
 
@@ -165,6 +164,11 @@ impl Drop for RequestContext {
 }
 
 impl Record {
+    /// Adds an annotation to the later events, unless it exists.
+    fn annotate(&mut self, key: &str, value: &str) {
+        self.event.annotations.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+    }
+
     fn sanitize(&self, mut object: Value) -> Value {
         if self.settings.omit_managed_fields {
             redact::managed_fields(&mut object);
@@ -208,6 +212,11 @@ fn with_record(update: impl FnOnce(&mut Record)) {
     let _ = CONTEXT.try_with(|context| context.record.lock().as_mut().map(update));
 }
 
+/// Whether the current request is audited.
+pub(crate) fn is_active() -> bool {
+    CONTEXT.try_with(|context| context.record.lock().is_some()).unwrap_or(false)
+}
+
 /// Returns the context of the current request. Holding it delays the last event until an upgraded connection ends.
 pub(crate) fn current() -> Option<Arc<RequestContext>> {
     CONTEXT.try_with(Arc::clone).ok()
@@ -245,13 +254,18 @@ pub(crate) fn authorized(decision: &Decision) {
         Decision::Allow(reason) => ("allow", reason),
         Decision::Deny(reason) | Decision::NoOpinion(reason) => ("forbid", reason),
     };
-    annotate(DECISION, verdict);
-    annotate(REASON, reason);
+    with_record(|record| {
+        record.annotate(DECISION, verdict);
+        record.annotate(REASON, reason);
+    });
 }
 
-/// Adds an annotation to the request's later events, unless it exists.
-fn annotate(key: &str, value: &str) {
-    with_record(|record| _ = record.event.annotations.entry(key.to_owned()).or_insert_with(|| value.to_owned()));
+/// Records an annotation from an admission plugin, policy or webhook. Its value can quote the request's object.
+pub(crate) fn admission_annotation(key: &str, value: &str) {
+    with_record(|record| {
+        let is_sensitive = record.sensitivity != Sensitivity::None;
+        record.annotate(key, if is_sensitive { redact::REDACTED } else { value });
+    });
 }
 
 /// Records the undecoded body of a request, if it is a patch.

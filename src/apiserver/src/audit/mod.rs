@@ -26,7 +26,8 @@ use component_base::{SharedClock, SharedEntropy};
 use http::{Request, Response};
 
 pub(crate) use self::context::{
-    RequestContext, authenticated, authorized, current, impersonated, panicked, request_body, request_object,
+    RequestContext, admission_annotation, authenticated, authorized, current, impersonated, is_active, panicked,
+    request_body, request_object,
 };
 pub use self::rotating_file::Rotation;
 use self::{log::Log, policy::Policy};

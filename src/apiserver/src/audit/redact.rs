@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::chain::RequestInfo;
 
-const REDACTED: &str = "[REDACTED]";
+pub(super) const REDACTED: &str = "[REDACTED]";
 
 /// What the objects of a request must be assumed to contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -25,8 +25,7 @@ use tracing::{Instrument, Span, field};
 
 pub use self::request_info::RequestInfo;
 use crate::{
-    audit,
-    connection_trust,
+    audit, connection_trust,
     core::Core,
     endpoints::{self, Context, Warnings},
     fail,

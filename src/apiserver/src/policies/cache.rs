@@ -34,6 +34,8 @@ pub struct CompiledExpressions {
     pub variables: Vec<(String, Expression)>,
     /// `validations` of a validating policy.
     pub validations: Vec<Validation>,
+    /// `auditAnnotations` of a validating policy, with their keys.
+    pub audit_annotations: Vec<(String, Expression)>,
     /// `mutations` of a mutating policy. The flag is true for `JSONPatch` and false for `ApplyConfiguration`.
     pub mutations: Vec<(bool, Expression)>,
 }
@@ -96,13 +98,23 @@ impl ExpressionCache {
                 message: Program::compile(trimmed(validation, "messageExpression"), &env).ok(),
             });
             let validations = validations.collect();
+            let audit_annotations = array_field(spec, "auditAnnotations").iter().map(|annotation| {
+                (trimmed(annotation, "key").to_owned(), Program::compile(trimmed(annotation, "valueExpression"), &env))
+            });
+            let audit_annotations = audit_annotations.collect();
             let env = env.extended(Extension::Mutation);
             let mutations = array_field(spec, "mutations").iter().map(|mutation| {
                 let is_patch = mutation["patchType"] == "JSONPatch";
                 let source = &mutation[if is_patch { "jsonPatch" } else { "applyConfiguration" }];
                 (is_patch, Program::compile(trimmed(source, "expression"), &env))
             });
-            CompiledExpressions { conditions, variables, validations, mutations: mutations.collect() }
+            CompiledExpressions {
+                conditions,
+                variables,
+                validations,
+                audit_annotations,
+                mutations: mutations.collect(),
+            }
         })
     }
 

@@ -1,13 +1,14 @@
 //! ValidatingAdmissionPolicy evaluation.
 
 use apimachinery::status::{GroupResource, Status, StatusCause};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     EvalContext, MatchResult, bound_policies, cache::CompiledExpressions, evaluate_conditions, matched_version,
     namespace, params,
 };
 use crate::{
+    audit,
     endpoints::Failure,
     resources::Resource,
     webhooks::{AdmissionAttributes, MatchedVersion},
@@ -15,6 +16,10 @@ use crate::{
 
 /// Maximum length in bytes of a `messageExpression` result.
 const MESSAGE_MAX: usize = 5 * 1024;
+/// Maximum length in bytes of an audit annotation.
+const ANNOTATION_MAX: usize = 10 * 1024;
+/// The audit annotation that lists the violations of bindings with the `Audit` action.
+const VALIDATION_FAILURE: &str = "validation.policy.admission.k8s.io/validation_failure";
 
 /// A failed validation or an evaluation error.
 struct Violation {
@@ -43,6 +48,7 @@ pub async fn validate(
     }
 
     let mut denied: Vec<Violation> = Vec::new();
+    let mut audited = Vec::new();
     for (policy, binding) in bound {
         let policy = policy.object();
         let Some(version) = matched_version(attrs, &policy, &binding, object, old) else { continue };
@@ -71,6 +77,13 @@ pub async fn validate(
                 ));
             }
 
+            if actions.contains(&"Audit") && audit::is_active() {
+                let (message, policy, binding) = (&violation.message, &policy_name, &binding_name);
+                audited.push(
+                    json!({"message": message, "policy": policy, "binding": binding, "validationActions": actions}),
+                );
+            }
+
             // A binding without `validationActions` denies.
             if actions.contains(&"Deny") || actions.is_empty() {
                 let denial = format!(
@@ -80,6 +93,10 @@ pub async fn validate(
                 denied.push(Violation { message: denial, reason: violation.reason });
             }
         }
+    }
+
+    if !audited.is_empty() {
+        audit::admission_annotation(VALIDATION_FAILURE, &Value::Array(audited).to_string());
     }
 
     let Some(first) = denied.first() else { return Ok(()) };
@@ -133,7 +150,33 @@ fn evaluate_binding(
         eval.set_params(params.as_deref());
         evaluate(&eval, &compiled, policy, fail_closed, &mut violations);
     }
+
+    // These come last, so that auditing cannot use up the cost budget of a validation.
+    if !compiled.audit_annotations.is_empty() && audit::is_active() {
+        for params in params(attrs, policy, binding)? {
+            eval.set_params(params.as_deref());
+            annotate(&eval, &compiled, policy["metadata"]["name"].as_str().unwrap_or_default());
+        }
+    }
     Ok(violations)
+}
+
+/// Records the policy's audit annotations. An expression that fails or yields an empty value adds none.
+fn annotate(eval: &EvalContext<'_>, compiled: &CompiledExpressions, policy_name: &str) {
+    if !matches!(evaluate_conditions(eval), MatchResult::Match) {
+        return;
+    }
+    for (key, expression) in &compiled.audit_annotations {
+        let value = eval.run(expression).ok();
+        if let Some(text) =
+            value.as_ref().and_then(|value| value.as_str()).map(str::trim).filter(|text| !text.is_empty())
+        {
+            audit::admission_annotation(
+                &format!("{policy_name}/{key}"),
+                &text[..text.floor_char_boundary(ANNOTATION_MAX)],
+            );
+        }
+    }
 }
 
 /// Evaluates one policy and appends its violations.

@@ -16,6 +16,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use crate::{
+    audit,
     cacher::Scope,
     endpoints::Failure,
     fail,
@@ -238,7 +239,7 @@ pub fn response(mut review: Value) -> Option<Value> {
     review.get_mut("response").map(Value::take).filter(Value::is_object)
 }
 
-/// Applies a webhook's response: its warnings, its denial or its patch.
+/// Applies a webhook's response: its warnings and audit annotations, and its denial or its patch.
 fn apply_response(
     attrs: &AdmissionAttributes<'_>,
     name: &str,
@@ -247,6 +248,9 @@ fn apply_response(
 ) -> Result<(), Failure> {
     for warning in response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         attrs.context.warnings.add(warning);
+    }
+    for (key, value) in response["auditAnnotations"].as_object().into_iter().flatten() {
+        audit::admission_annotation(&format!("{name}/{key}"), value.as_str().unwrap_or_default());
     }
     if response["allowed"] != true {
         return Err(Box::new(denial(name, &response["status"])));

@@ -21,11 +21,11 @@ pub struct Show {
 #[derive(Debug, Subcommand)]
 enum Target {
     /// Print the effective options of `coracle server`
-    Server(server::Server),
+    Server(Box<server::Server>),
     /// Print the effective options of `coracle agent`
-    Agent(agent::Agent),
+    Agent(Box<agent::Agent>),
     /// Print the effective options of `coracle up`
-    Up(up::Up),
+    Up(Box<up::Up>),
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
