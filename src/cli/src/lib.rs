@@ -66,7 +66,7 @@ enum Command {
     /// Stop the local cluster that `coracle run` started
     Down,
     /// Run a single-node cluster: server and agent in this process, and the container runtime in a child process
-    Up(up::Up),
+    Up(Box<up::Up>),
     /// Run a control-plane server: API server, store, controllers and scheduler
     Server(server::Server),
     /// Run a worker node: kubelet, kube-proxy and DNS
