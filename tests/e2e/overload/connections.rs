@@ -1,6 +1,11 @@
 //! Connection limits and timeouts.
 
+use std::sync::Arc;
+
+use net_utils::tls::{insecure_client_config, insecure_verifier};
+use rcgen::{CertificateParams, DnType, KeyPair};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustls::{ClientConfig, crypto::ring, pki_types::PrivatePkcs8KeyDer};
 use serde_json::json;
 
 use super::{https::Connection, sample, server_metrics, token};
@@ -45,6 +50,19 @@ fn idle_anonymous_connections_displace_only_each_other() {
     cluster.kubectl(&["get", "--raw", "/api/v1/nodes/node/proxy/healthz"]);
 }
 
+/// Returns a client with a node's name in a certificate that the cluster has not issued.
+fn self_signed_node_config() -> ClientConfig {
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("generate key"));
+    params.distinguished_name.push(DnType::CommonName, "system:node:node");
+    params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
+    let chain = vec![params.self_signed(&key).expect("sign certificate").der().clone()];
+
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().expect("default versions").dangerous();
+    let builder = builder.with_custom_certificate_verifier(insecure_verifier());
+    builder.with_client_auth_cert(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into()).expect("matching key")
+}
+
 #[test]
 fn silent_clients_and_unfinished_headers_time_out() {
     let cluster = Cluster::up();
@@ -52,12 +70,15 @@ fn silent_clients_and_unfinished_headers_time_out() {
     let mut watch = Connection::open(&cluster.url());
     assert_eq!(watch.call("GET /api/v1/namespaces/default/configmaps?watch=1", &token, None).code, 200);
 
-    let mut silent = Vec::new();
+    let (mut silent, mut http2) = (Vec::new(), insecure_client_config());
+    http2.alpn_protocols = vec![b"h2".to_vec()];
     for url in [cluster.url(), cluster.kubelet_url()] {
         let mut unfinished = Connection::open(&url);
         unfinished.write("GET /healthz HTTP/1.1\r\nHost:");
-        silent.extend([unfinished, Connection::open(&url), Connection::open_with_protocol(&url, "h2")]);
+        silent.extend([unfinished, Connection::open(&url), Connection::open_with(&url, http2.clone())]);
     }
+    silent.push(Connection::open_with(&cluster.url(), self_signed_node_config()));
+
     for (index, connection) in silent.iter_mut().enumerate() {
         assert!(connection.is_closed_by_server(), "connection {index}");
     }

@@ -6,12 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use rustls::{
-    ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme, StreamOwned,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    crypto::ring,
-    pki_types::{CertificateDer, ServerName, UnixTime},
-};
+use net_utils::tls::insecure_client_config;
+use rustls::{ClientConfig, ClientConnection, StreamOwned, pki_types::ServerName};
 use serde_json::Value;
 
 use crate::poll::TIMEOUT;
@@ -34,15 +30,10 @@ impl Response {
 
 impl Connection {
     pub fn open(url: &str) -> Self {
-        Self::open_with_protocol(url, "http/1.1")
+        Self::open_with(url, insecure_client_config())
     }
 
-    pub fn open_with_protocol(url: &str, protocol: &str) -> Self {
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().expect("default versions").dangerous();
-        let mut config = builder.with_custom_certificate_verifier(Arc::new(AnyCertificate)).with_no_client_auth();
-        config.alpn_protocols = vec![protocol.into()];
-
+    pub fn open_with(url: &str, config: ClientConfig) -> Self {
         let mut socket = TcpStream::connect(url.trim_start_matches("https://")).expect("connect");
         socket.set_nodelay(true).and(socket.set_read_timeout(Some(TIMEOUT))).expect("set socket options");
         let name = ServerName::try_from("localhost").expect("valid name");
@@ -90,44 +81,5 @@ impl Connection {
     pub fn is_closed_by_server(&mut self) -> bool {
         let result = self.0.read_to_end(&mut Vec::new());
         !result.is_err_and(|error| matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut))
-    }
-}
-
-/// These tests connect only to their own cluster on loopback.
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
     }
 }

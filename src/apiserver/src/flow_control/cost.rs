@@ -30,8 +30,7 @@ fn objects_read(cacher: &Cacher, info: &RequestInfo, uri: &Uri) -> usize {
         return stored;
     }
 
-    let query = Query::from_uri(uri);
-    let has_selector = query.text("labelSelector").or(query.text("fieldSelector")).is_some();
-    let limit = query.get("limit").and_then(|limit| limit.parse::<usize>().ok());
+    let has_selector = !info.label_selector.is_empty() || !info.field_selector.is_empty();
+    let limit = Query::from_uri(uri).get("limit").and_then(|limit| limit.parse::<usize>().ok());
     limit.filter(|limit| *limit > 0 && !has_selector).map_or(stored, |limit| limit.min(stored))
 }
