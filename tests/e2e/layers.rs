@@ -25,6 +25,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("storage", &["apimachinery", "fs-utils"]),
     ("raft", &["storage", "component-base", "apimachinery"]),
     ("auth", &["apimachinery", "component-base", "bootstrap-token", "fs-utils"]),
+    ("auth-plugins", &["auth", "cel", "apimachinery", "net-utils"]),
     ("admission", &["cluster-network", "auth", "apis", "apimachinery", "component-base"]),
     ("cri", &["component-base", "apimachinery", "net-utils"]),
     ("cri-streaming", &["net-utils", "cri", "component-base"]),
@@ -37,6 +38,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "cluster-network",
             "storage",
             "auth",
+            "auth-plugins",
             "admission",
             "apis",
             "cel",
@@ -169,6 +171,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "registry",
             "storage",
             "auth",
+            "auth-plugins",
             "admission",
             "apiserver",
             "apis",
@@ -210,6 +213,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "auth-plugins",
             "nftables",
             "node-network",
             "server",

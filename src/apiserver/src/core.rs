@@ -40,6 +40,8 @@ pub struct Config {
     pub kubelet_tls: Option<Arc<rustls::ClientConfig>>,
     /// Whether kubelets may be behind NAT, and are then reached through the relays of the TLS network backend.
     pub has_kubelet_relays: bool,
+    /// The external authenticators, and the order of the authorizers.
+    pub plugins: Arc<auth_plugins::Plugins>,
     /// The `front-proxy-client` certificate, presented to extension API servers.
     pub front_proxy: Option<Arc<dyn ResolvesClientCert>>,
     /// The cluster CA certificate in PEM, published to in-cluster clients.

@@ -87,6 +87,7 @@ impl Cluster {
             issuer: issuer.into(),
             kubelet_tls: None,
             has_kubelet_relays: false,
+            plugins: Arc::default(),
             front_proxy: None,
             audit: None,
             cluster_ca: String::new(),

@@ -21,6 +21,9 @@ const RENEWING_NODES_GROUP: &str = "coracle:renewing-nodes";
 /// The reason that a credential was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
+    /// The request has no credentials, and its path requires them.
+    #[error("anonymous requests are disabled")]
+    Anonymous,
     /// The client certificate is malformed or not meant for client authentication.
     #[error("invalid client certificate: {0}")]
     Certificate(String),

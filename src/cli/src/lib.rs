@@ -4,6 +4,7 @@ mod agent;
 mod alarm;
 mod allocator;
 mod audit;
+mod auth;
 mod cluster;
 mod config;
 mod context;

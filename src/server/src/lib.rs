@@ -104,6 +104,8 @@ pub struct Config {
     pub join: Option<Join>,
     /// Additional subject alternative names for the serving certificate.
     pub tls_sans: Vec<String>,
+    /// The external authenticators and authorizers.
+    pub auth: auth_plugins::Options,
     /// The requested network configuration. An existing cluster keeps its own, and rejects options that differ.
     pub network: NetworkOptions,
     /// The host's privileges, routes and addresses.
@@ -124,6 +126,9 @@ pub enum ServerError {
     /// Keys or certificates could not be loaded or issued.
     #[error(transparent)]
     Pki(#[from] auth::PkiError),
+    /// The authentication or authorization configuration is invalid.
+    #[error(transparent)]
+    Auth(#[from] auth_plugins::ConfigError),
     /// The store failed.
     #[error(transparent)]
     Store(#[from] storage::StoreError),

@@ -67,6 +67,8 @@ impl Cleanup {
 
 /// Starts a server, and registers what it starts with `cleanup`.
 pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerError> {
+    let plugins = Arc::new(auth_plugins::Plugins::load(&config.auth, ISSUER)?);
+
     // Bind first, so that nothing on disk is touched if another process has the port.
     let (listener, addresses) = bind(&config).await?;
     let auditor = config.audit.as_ref().map(|audit| Auditor::open(audit, config.clock.clone(), config.entropy.clone()));
@@ -93,8 +95,18 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
 
     // Raft peers share the port with API clients, so it is served before the API server exists.
-    let startup =
-        Startup { config, addresses, dirs, identity, pki, store, encryption, auditor, tasks: cleanup.tasks.clone() };
+    let startup = Startup {
+        config,
+        plugins,
+        addresses,
+        dirs,
+        identity,
+        pki,
+        store,
+        encryption,
+        auditor,
+        tasks: cleanup.tasks.clone(),
+    };
     let (api_ready, pending_api) = watch::channel(None);
     let registry = startup.open_registry();
     let (api_tls, pending_api_tls) = watch::channel(None);
@@ -253,6 +265,7 @@ fn check_reachable(store: &RaftStore, addresses: &Addresses, identity: &Identity
 /// The state shared by the steps that follow the opening of the store.
 struct Startup {
     config: Config,
+    plugins: Arc<auth_plugins::Plugins>,
     addresses: Addresses,
     dirs: Directories,
     identity: Identity,
@@ -412,6 +425,7 @@ impl Startup {
                 issuer: ISSUER.to_owned(),
                 kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
                 has_kubelet_relays: network.cluster.backend == Backend::Tls,
+                plugins: self.plugins.clone(),
                 front_proxy: Some(front_proxy),
                 audit: self.auditor.clone(),
                 cluster_ca: ca_pem.to_owned(),

@@ -35,6 +35,7 @@ fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>) -> Config 
         keyvalue: KeyValueLimits::default(),
         registry_quota: 0,
         join: None,
+        auth: auth_plugins::Options::default(),
         tls_sans: Vec::new(),
         network: network::tests::options("pods=127.80.0.0/16 services=127.112.0.0/16"),
         host: Arc::new(network::tests::TestHost::default()),

@@ -1,5 +1,6 @@
 //! Authentication, authorization and TLS trust.
 
+mod external;
 pub mod https;
 mod node_authorizer;
 pub mod trust;

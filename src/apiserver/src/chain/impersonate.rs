@@ -20,7 +20,7 @@ const AUTHENTICATION: &str = "authentication.k8s.io";
 const WILDCARD_THRESHOLD: usize = 4;
 
 /// Authorization callback; returns 403 if the request is not allowed.
-type Require<'a> = &'a dyn Fn(&Attributes) -> Result<(), Box<Status>>;
+pub type Require<'a> = &'a dyn Fn(&Attributes) -> Result<(), Box<Status>>;
 
 /// Returns the effective user: the one named in the impersonation headers, or else `user`. `attributes_for` builds the
 /// request's authorization attributes for a user.

@@ -8,6 +8,7 @@
 //! authorization and metrics apply as usual.
 
 pub mod authorize;
+pub mod external_tokens;
 pub mod impersonate;
 pub mod node_graph;
 pub mod request_info;
@@ -194,10 +195,7 @@ pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Part
         Some(user) => user,
         None => match authenticate(core, request) {
             Ok(user) => user,
-            Err(_) => {
-                core.cacher.sync().await?;
-                authenticate(core, request).inspect_err(|_| audit::authenticated(info, None)).map_err(unauthorized)?
-            }
+            Err(error) => Box::pin(authenticate_further(core, info, request, error)).await?,
         },
     };
     audit::authenticated(info, Some(&user));
@@ -206,26 +204,45 @@ pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Part
 
     // Credentials are not needed past this point and must not leak into proxied requests.
     strip_token(&mut request.headers);
+    if core.config.plugins.authorizers.has_webhooks() {
+        let headers = &request.headers;
+        let check = |require: impersonate::Require<'_>| {
+            impersonate::impersonate(headers, user.clone(), &|user| attributes(info, user), require)
+        };
+        return Box::pin(authorize::without_blocking(core, check)).await;
+    }
     let require = |requested: &Attributes| authorize::require(core, requested);
     impersonate::impersonate(&request.headers, user, &|user| attributes(info, user), &require)
 }
 
 /// Authorizes a request. A denial reflects every acknowledged write.
 pub(crate) async fn check_permission(core: &Core, requested: &Attributes) -> Result<(), Box<Status>> {
-    let mut decision = core.authorizers.decide(requested);
+    let mut responses = Vec::new();
+    let mut decision = core.authorizers.decide_async(requested, &mut responses).await;
     if !matches!(decision, Decision::Allow(_)) {
         // The permission may have been granted by an acknowledged write that the cache has not applied yet.
         core.cacher.sync().await?;
-        decision = core.authorizers.decide(requested);
+        decision = core.authorizers.decide_async(requested, &mut responses).await;
     }
 
     audit::authorized(&decision);
-    match decision {
-        Decision::Allow(_) => Ok(()),
-        Decision::Deny(reason) | Decision::NoOpinion(reason) => {
-            Err(authorize::forbidden_status(requested, &reason).into())
-        }
+    authorize::into_result(requested, decision)
+}
+
+/// Continues after the built-in authenticator failed with `error`: with the external ones, then with a current cache.
+async fn authenticate_further(
+    core: &Core,
+    info: &RequestInfo,
+    request: &Parts,
+    error: AuthError,
+) -> Result<UserInfo, Box<Status>> {
+    let token = bearer(&request.headers).unwrap_or_default();
+    if let Some((user, _)) = external_tokens::authenticate(core, &error, &token, &[]).await {
+        return Ok(user);
     }
+
+    core.cacher.sync().await?;
+    authenticate(core, request).inspect_err(|_| audit::authenticated(info, None)).map_err(unauthorized)
 }
 
 /// Logs the cause and returns a bare 401. Join failures are warnings, so that operators can see why a node cannot join.
@@ -243,6 +260,9 @@ fn authenticate(core: &Core, request: &Parts) -> Result<UserInfo, AuthError> {
     let certificate = request.extensions.get::<PeerCertificate>().map(|certificate| &*certificate.0);
     let bearer = bearer(&request.headers);
     let user = core.authenticator.authenticate(certificate, bearer.as_deref())?;
+    if user.is_none() && !core.config.plugins.authentication.allows_anonymous(request.uri.path()) {
+        return Err(AuthError::Anonymous);
+    }
     Ok(user.unwrap_or_else(|| UserInfo {
         name: "system:anonymous".into(),
         groups: vec!["system:unauthenticated".into()],

@@ -27,7 +27,7 @@ pub enum Kind {
 ///
 /// # Errors
 /// Returns 422 for an invalid review.
-pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Result<Value, Failure> {
+pub async fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Result<Value, Failure> {
     let errors = check(review, kind);
     if !errors.is_empty() {
         // kube-apiserver reports an empty kind, because its decoded object has none.
@@ -54,7 +54,7 @@ pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Resu
         resource_request: resource.is_some(),
     };
 
-    let (allowed, denied, reason) = match core.authorizers.decide(&attributes) {
+    let (allowed, denied, reason) = match core.authorizers.decide_async(&attributes, &mut Vec::new()).await {
         Decision::Allow(reason) => (true, false, reason),
         Decision::Deny(reason) => (false, true, reason),
         Decision::NoOpinion(reason) => (false, false, reason),

@@ -48,14 +48,16 @@ pub async fn route(
     managed_fields::on_create(resource, &mut review, &manager, core.clock.now());
 
     let status = match resource.name.as_str() {
-        "tokenreviews" => token(core, &review)?,
+        "tokenreviews" => token(core, &review).await?,
         "selfsubjectreviews" => {
             meta::set(&mut review, "creationTimestamp", meta::time(core.clock.now()));
             json!({"userInfo": user_body(&context.user)})
         }
-        "subjectaccessreviews" => access::evaluate(core, &review, access::Kind::Subject, subject(&review))?,
-        "localsubjectaccessreviews" => access::evaluate(core, &review, access::Kind::Local, subject(&review))?,
-        "selfsubjectaccessreviews" => access::evaluate(core, &review, access::Kind::SelfSubject, context.user.clone())?,
+        "subjectaccessreviews" => access::evaluate(core, &review, access::Kind::Subject, subject(&review)).await?,
+        "localsubjectaccessreviews" => access::evaluate(core, &review, access::Kind::Local, subject(&review)).await?,
+        "selfsubjectaccessreviews" => {
+            access::evaluate(core, &review, access::Kind::SelfSubject, context.user.clone()).await?
+        }
         "selfsubjectrulesreviews" => {
             let namespace = review.pointer("/spec/namespace").and_then(Value::as_str).unwrap_or_default().to_owned();
             if namespace.is_empty() {
@@ -86,22 +88,26 @@ pub fn user_body(user: &UserInfo) -> Value {
     body
 }
 
-fn token(core: &Core, review: &Value) -> Result<Value, Failure> {
+async fn token(core: &Core, review: &Value) -> Result<Value, Failure> {
     let token = review.pointer("/spec/token").and_then(Value::as_str).unwrap_or_default();
     if token.is_empty() {
         return Err(fail::bad_request("token is required for TokenReview in authentication").into());
     }
 
     let audiences = string_vec_at(review, "/spec/audiences");
-    Ok(match core.authenticator.review_token(token, &audiences) {
-        Ok((user, audiences)) => {
+    let authenticated = match core.authenticator.review_token(token, &audiences) {
+        Ok(authenticated) => Some(authenticated),
+        Err(error) => crate::chain::external_tokens::authenticate(core, &error, token, &audiences).await,
+    };
+    Ok(match authenticated {
+        Some((user, audiences)) => {
             let mut status = json!({"authenticated": true, "user": user_body(&user)});
             if !audiences.is_empty() {
                 status["audiences"] = json!(audiences);
             }
             status
         }
-        Err(_) => json!({"error": "invalid bearer token", "user": {}}),
+        None => json!({"error": "invalid bearer token", "user": {}}),
     })
 }
 
@@ -136,7 +142,12 @@ fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
         }
     }
 
-    json!({"resourceRules": resource_rules, "nonResourceRules": path_rules, "incomplete": false})
+    let incomplete = core.config.plugins.authorizers.has_webhooks();
+    let mut status = json!({"resourceRules": resource_rules, "nonResourceRules": path_rules, "incomplete": incomplete});
+    if incomplete {
+        status["evaluationError"] = "webhook authorizer does not support user rule resolution".into();
+    }
+    status
 }
 
 /// Serves `componentstatuses`, which is deprecated but still used by `kubectl get cs`.

@@ -1,0 +1,58 @@
+//! The HTTP client for issuers and webhooks.
+
+use std::{error::Error, iter, net::IpAddr};
+
+use http_body_util::{BodyExt, Limited};
+use reqwest::{ClientBuilder, RequestBuilder, StatusCode, Url};
+use rustls::ClientConfig;
+use serde::de::DeserializeOwned;
+
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    #[error("{0}")]
+    Transport(String),
+    #[error("unexpected status {0}")]
+    Status(StatusCode),
+    #[error("failed to parse the response: {0}")]
+    Parse(#[from] serde_json::Error),
+    #[error("timed out")]
+    Timeout,
+}
+
+impl HttpError {
+    /// Includes the error's sources, because the outermost one has no detail.
+    pub fn transport(error: &(dyn Error + 'static)) -> Self {
+        let causes = iter::successors(Some(error), |&error| error.source());
+        Self::Transport(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+    }
+
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Transport(_) => true,
+            Self::Status(status) => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
+            Self::Parse(_) | Self::Timeout => false,
+        }
+    }
+}
+
+/// Starts a client for `url`. As in Go, the proxy variables apply unless the host is local.
+pub fn client(url: &Url, tls: ClientConfig) -> ClientBuilder {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let builder = ClientBuilder::new().tls_backend_preconfigured(tls).user_agent("kube-apiserver");
+    if is_local { builder.no_proxy() } else { builder }
+}
+
+/// Sends a request and parses the JSON response.
+pub async fn fetch<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, HttpError> {
+    let response = request.header("accept", "application/json, */*").send().await;
+    let response = response.map_err(|error| HttpError::transport(&error))?;
+    if !response.status().is_success() {
+        return Err(HttpError::Status(response.status()));
+    }
+
+    let body = Limited::new(reqwest::Body::from(response), RESPONSE_BYTES_MAX).collect().await;
+    Ok(serde_json::from_slice(&body.map_err(|error| HttpError::transport(&*error))?.to_bytes())?)
+}

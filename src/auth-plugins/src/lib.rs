@@ -1,0 +1,72 @@
+//! External authenticators and authorizers, configured with kube-apiserver's flags and files.
+//!
+//! Loading reads and validates local files only. Issuers and webhooks are first contacted by a request that needs them,
+//! so they cannot delay start-up, and an idle server sends them nothing.
+
+mod authentication;
+mod authorization;
+mod config;
+mod expression;
+mod http;
+mod jwt;
+mod kubeconfig;
+mod token_webhook;
+mod ttl_cache;
+
+use std::{path::PathBuf, time::Duration};
+
+pub use self::{
+    authentication::{Authentication, TokenRejection},
+    authorization::{Authorizer, AuthorizerChain, Mode, WebhookAuthorizer},
+    config::{ConfigError, ReviewVersion, parse_duration},
+};
+
+/// kube-apiserver's flags of the same names. `None` selects its default.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// `--authentication-config`.
+    pub authentication_config: Option<PathBuf>,
+    /// `--authentication-token-webhook-config-file`.
+    pub token_webhook_config_file: Option<PathBuf>,
+    /// `--authentication-token-webhook-version`.
+    pub token_webhook_version: Option<ReviewVersion>,
+    /// `--authentication-token-webhook-cache-ttl`.
+    pub token_webhook_cache_ttl: Option<Duration>,
+    /// `--authorization-config`.
+    pub authorization_config: Option<PathBuf>,
+    /// `--authorization-mode`. Empty means `Node,RBAC`.
+    pub authorization_modes: Vec<Mode>,
+    /// `--authorization-webhook-config-file`.
+    pub authorization_webhook_config_file: Option<PathBuf>,
+    /// `--authorization-webhook-version`.
+    pub authorization_webhook_version: Option<ReviewVersion>,
+    /// `--authorization-webhook-cache-authorized-ttl`.
+    pub authorized_ttl: Option<Duration>,
+    /// `--authorization-webhook-cache-unauthorized-ttl`.
+    pub unauthorized_ttl: Option<Duration>,
+}
+
+/// The configured plugins. The default has no external ones.
+#[derive(Default)]
+pub struct Plugins {
+    /// The external token authenticators and the policy for anonymous requests.
+    pub authentication: Authentication,
+    /// The authorizers in order.
+    pub authorizers: AuthorizerChain,
+}
+
+impl Plugins {
+    /// Loads the files that `options` names. `api_audience` is the issuer and audience of service account tokens.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, or has a field that is not supported.
+    pub fn load(options: &Options, api_audience: &str) -> Result<Self, ConfigError> {
+        Ok(Self {
+            authentication: Authentication::load(options, api_audience)?,
+            authorizers: AuthorizerChain::load(options)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;
