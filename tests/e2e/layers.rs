@@ -213,6 +213,7 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "net-utils",
             "auth-plugins",
             "nftables",
             "node-network",

@@ -333,7 +333,7 @@ fn check_tunnel_requires_node_certificate(mesh: &Mesh, far: &str) {
         curl.args(["--silent", "--show-error", "--max-time", "10", "--proxytunnel", "--proxy"]);
         curl.arg(format!("https://{}:10250", address(agent_port(1))))
             .arg("--proxy-cacert")
-            .arg(identity.join("ca.crt"));
+            .arg(identity.join("kubelet-ca.crt"));
         if let Some(certificate) = certificate {
             curl.arg("--proxy-cert").arg(&certificate).arg("--proxy-key").arg(certificate.with_extension("key"));
         }

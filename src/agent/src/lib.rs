@@ -171,7 +171,7 @@ impl Agent {
         let network = network::Context::start(&config, client.clone(), tasks);
         network::host::start(&network, tasks).await?;
         let runtime_root = config.data_dir.path().join("runtime");
-        let tunnel = network::tunnel::start(&network, &config, tasks)?;
+        let tunnel = network::tunnel::start(&network, &config, tasks);
         keyvalue::spawn(uncached_client, &runtime_root, tasks);
 
         let (cri_socket, handoff_socket) = match config.runtime_endpoint.clone() {

@@ -52,14 +52,9 @@ async fn accept(listener: UnixListener, identity: Arc<Identity>, tasks: Tasks) {
             }
         };
 
-        let connect = || identity.new_pool(CONNECT_TIMEOUT).map(|pool| Arc::new(pool.client()));
-        match shared.upgrade().map_or_else(connect, Ok) {
-            Ok(client) => {
-                shared = Arc::downgrade(&client);
-                tasks.spawn("registry-relay-connection", serve(stream, client));
-            }
-            Err(error) => tracing::error!(%error, "failed to create a client for the cluster registry"),
-        }
+        let client = shared.upgrade().unwrap_or_else(|| Arc::new(identity.new_pool(CONNECT_TIMEOUT).client()));
+        shared = Arc::downgrade(&client);
+        tasks.spawn("registry-relay-connection", serve(stream, client));
     }
 }
 

@@ -74,10 +74,7 @@ async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
         reconcile(core, object).await?;
     }
 
-    // A ConfigMap written by an older release may lack keys.
-    for object in apiserver_objects(core).into_iter().filter(|object| object["kind"] == "ConfigMap") {
-        create_or_update(core, object).await?;
-    }
+    publish_cas(core).await?;
 
     for repair in services::repairs(core) {
         repair.commit(&core.store).await?;
@@ -95,6 +92,14 @@ pub async fn restore_group(core: &Core, group: &str) -> Result<(), StoreError> {
     create_missing(core, &objects).await
 }
 
+/// Updates the ConfigMap for extension API servers, which changes with the CAs and between releases.
+async fn publish_cas(core: &Core) -> Result<(), StoreError> {
+    for object in apiserver_objects(core).into_iter().filter(|object| object["kind"] == "ConfigMap") {
+        create_or_update(core, object).await?;
+    }
+    Ok(())
+}
+
 /// Returns once the `kubernetes` Service, Endpoints or EndpointSlice is missing, as after `kubectl delete services
 /// --all`.
 pub async fn wait_for_service_deletion(core: &Core) {
@@ -109,12 +114,13 @@ pub async fn wait_for_service_deletion(core: &Core) {
     select_all(watches.map(Box::pin)).await;
 }
 
-/// Sets the endpoints of the `kubernetes` Service to exactly `servers`.
+/// Sets the endpoints of the `kubernetes` Service to exactly `servers`, and publishes the current CAs.
 ///
 /// # Errors
 /// Fails on a store error.
 pub async fn advertise(core: &Core, servers: &[SocketAddr]) -> Result<(), StoreError> {
     create_missing(core, &apiserver_objects(core)).await?;
+    publish_cas(core).await?;
     let desired = endpoints(servers);
     let stale: Vec<String> = core
         .cacher
@@ -205,7 +211,7 @@ fn apiserver_objects(core: &Core) -> Vec<Value> {
         json!({
             "apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": "extension-apiserver-authentication", "namespace": "kube-system"},
-            "data": aggregator::authentication(&core.config.cluster_ca),
+            "data": aggregator::authentication(&core.config.client_cas.bundles()),
         }),
     ]
 }

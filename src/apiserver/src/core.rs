@@ -44,8 +44,8 @@ pub struct Config {
     pub plugins: Arc<auth_plugins::Plugins>,
     /// The `front-proxy-client` certificate, presented to extension API servers.
     pub front_proxy: Option<Arc<dyn ResolvesClientCert>>,
-    /// The cluster CA certificate in PEM, published to in-cluster clients.
-    pub cluster_ca: String,
+    /// The CAs whose client certificates authenticate, and those that are published to extension API servers.
+    pub client_cas: Arc<auth::ClientCas>,
     /// Writes audit events, if audit logging is on.
     pub audit: Option<Arc<crate::audit::Auditor>>,
 }

@@ -61,8 +61,6 @@ pub struct Parts {
     pub metrics: Metrics,
     /// Signs ServiceAccount tokens.
     pub tokens: Arc<auth::TokenSigner>,
-    /// The cluster CA certificate in DER. Client certificates from other CAs do not authenticate.
-    pub client_ca: Vec<u8>,
     /// Handles the Coracle-specific paths under `/coracle/`. Requests are already authorized as non-resource URLs, and
     /// carry the user as an [`auth::UserInfo`] extension.
     pub extra_routes: Router,
@@ -87,7 +85,7 @@ impl ApiServer {
     }
 
     async fn init(parts: Parts) -> Result<Self, StartError> {
-        let Parts { config, store, clock, entropy, tasks, metrics, tokens, client_ca, extra_routes } = parts;
+        let Parts { config, store, clock, entropy, tasks, metrics, tokens, extra_routes } = parts;
         let table = Table::builtin();
         let load = || Cacher::start(store.clone(), &tasks, table.stored());
         let cacher = retry_while_unavailable(load).await?;
@@ -99,7 +97,12 @@ impl ApiServer {
         });
 
         let core = Arc::new(Core {
-            authenticator: Arc::new(auth::Authenticator::new(tokens.clone(), reader.clone(), clock.clone(), client_ca)),
+            authenticator: Arc::new(auth::Authenticator::new(
+                tokens.clone(),
+                reader.clone(),
+                clock.clone(),
+                config.client_cas.clone(),
+            )),
             admission: Arc::new(admission::Chain::new(reader, entropy.clone(), authorizers.clone())),
             authorizers,
             kubelets: KubeletClient::new(config.kubelet_tls.clone(), config.has_kubelet_relays.then(|| cacher.clone())),

@@ -62,7 +62,8 @@ impl Cluster {
         let clock: SharedClock = Arc::new(SystemClock);
         let entropy: SharedEntropy = Arc::new(OsEntropy);
         let issuer = "https://kubernetes.default.svc.cluster.local";
-        let tokens = auth::TokenSigner::open_or_create(&dir.path().join("sa.key"), issuer, entropy.clone()).unwrap();
+        let tokens =
+            auth::TokenSigner::new(&[&auth::tokens::generate_key().unwrap()], issuer, entropy.clone()).unwrap();
 
         let options = raft::Options {
             id: 1,
@@ -90,7 +91,7 @@ impl Cluster {
             plugins: Arc::default(),
             front_proxy: None,
             audit: None,
-            cluster_ca: String::new(),
+            client_cas: Arc::default(),
         };
 
         let server = ApiServer::start(Parts {
@@ -101,7 +102,6 @@ impl Cluster {
             tasks: tasks.clone(),
             metrics: Metrics::new(),
             tokens: Arc::new(tokens),
-            client_ca: Vec::new(),
             extra_routes: axum::Router::new(),
         })
         .await

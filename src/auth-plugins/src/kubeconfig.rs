@@ -25,7 +25,7 @@ use crate::{
     http::{self, HttpError},
 };
 
-/// Concurrent requests per webhook. Anybody can cause one, and they precede the API server's own limits.
+/// Concurrent requests per webhook. Any client can cause one, before flow control applies.
 const IN_FLIGHT_MAX: usize = 64;
 /// The delay before each retry of a transient failure.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];

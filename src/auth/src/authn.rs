@@ -9,9 +9,7 @@ use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::Obje
 use x509_parser::{certificate::X509Certificate, oid_registry, prelude::FromDer};
 
 use crate::{
-    ObjectReader, UserInfo,
-    credential_cache::CredentialCache,
-    node, pki,
+    ClientCas, ObjectReader, UserInfo, node, pki,
     tokens::{Claims, TokenError, TokenSigner},
 };
 
@@ -79,22 +77,26 @@ pub struct Authenticator {
     tokens: Arc<TokenSigner>,
     reader: Arc<dyn ObjectReader>,
     clock: SharedClock,
-    ca_der: Vec<u8>,
-    certificates: CredentialCache<ClientCertificate>,
+    cas: Arc<ClientCas>,
 }
 
 /// The contents of a client certificate that the cluster CA signed. Times are Unix timestamps in seconds.
-struct ClientCertificate {
+pub(crate) struct ClientCertificate {
     user: UserInfo,
     not_before: i64,
     not_after: i64,
 }
 
 impl Authenticator {
-    /// Creates an authenticator that trusts client certificates signed by `ca_der`. Service accounts, bound objects and
+    /// Creates an authenticator that trusts client certificates signed by `cas`. Service accounts, bound objects and
     /// token Secrets are looked up in `reader`.
-    pub fn new(tokens: Arc<TokenSigner>, reader: Arc<dyn ObjectReader>, clock: SharedClock, ca_der: Vec<u8>) -> Self {
-        Self { tokens, reader, clock, ca_der, certificates: CredentialCache::new() }
+    pub fn new(
+        tokens: Arc<TokenSigner>,
+        reader: Arc<dyn ObjectReader>,
+        clock: SharedClock,
+        cas: Arc<ClientCas>,
+    ) -> Self {
+        Self { tokens, reader, clock, cas }
     }
 
     /// Authenticates a DER client certificate or, if there is none, a bearer token. Returns `None` for a request
@@ -134,7 +136,8 @@ impl Authenticator {
     }
 
     fn authenticate_certificate(&self, der: &[u8]) -> Result<UserInfo, AuthError> {
-        let certificate = self.certificates.get_or_verify(der, || self.verify_certificate(der))?;
+        let cas = self.cas.current();
+        let certificate = cas.verified.get_or_verify(der, || Self::verify_certificate(der, &cas.trusted))?;
 
         // `notBefore` is deliberately not checked. The CA has already signed the certificate, so a `notBefore` in the
         // future means that the local clock is wrong, as after a boot without an RTC battery or a network.
@@ -145,13 +148,14 @@ impl Authenticator {
         }
     }
 
-    fn verify_certificate(&self, der: &[u8]) -> Result<ClientCertificate, AuthError> {
-        let parse = |der| {
-            let parsed = X509Certificate::from_der(der).map_err(|error| AuthError::Certificate(error.to_string()));
-            parsed.map(|(_, certificate)| certificate)
-        };
-        let (certificate, ca) = (parse(der)?, parse(&self.ca_der)?);
-        certificate.verify_signature(Some(ca.public_key())).map_err(|_| AuthError::UnknownCa)?;
+    fn verify_certificate(der: &[u8], cas: &[Vec<u8>]) -> Result<ClientCertificate, AuthError> {
+        let (_, certificate) =
+            X509Certificate::from_der(der).map_err(|error| AuthError::Certificate(error.to_string()))?;
+        let mut cas = cas.iter().filter_map(|ca| X509Certificate::from_der(ca).ok());
+        if !cas.any(|(_, ca)| certificate.verify_signature(Some(ca.public_key())).is_ok()) {
+            return Err(AuthError::UnknownCa);
+        }
+
         let allows_client_auth =
             certificate.extended_key_usage().ok().flatten().is_some_and(|usage| usage.value.client_auth);
         if !allows_client_auth {
@@ -248,7 +252,7 @@ impl Authenticator {
     /// Authenticates a token from `coracle token create`.
     fn authenticate_join_token(&self, token: &JoinToken) -> Result<UserInfo, AuthError> {
         let reject = |reason: JoinError| AuthError::Join { id: token.id().to_owned(), reason };
-        if !token.matches_ca(&self.ca_der) {
+        if !self.cas.current().joinable.iter().any(|ca| token.matches_ca(ca)) {
             return Err(reject(JoinError::OtherCluster));
         }
 
@@ -344,7 +348,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pki::ClusterCa;
+    use crate::{CaBundles, pki::ClusterCa, tokens::generate_key};
 
     struct FakeReader(Vec<(&'static str, Value)>);
 
@@ -362,6 +366,12 @@ mod tests {
         }
     }
 
+    fn trust(ca: &ClusterCa) -> Arc<ClientCas> {
+        let (cas, pem) = (ClientCas::default(), ca.certificate_pem().to_owned());
+        cas.set(CaBundles { trusted: pem.clone(), joinable: pem, ..CaBundles::default() });
+        Arc::new(cas)
+    }
+
     fn der(pem: &str) -> Vec<u8> {
         x509_parser::pem::parse_x509_pem(pem.as_bytes()).expect("PEM").1.contents
     }
@@ -373,11 +383,10 @@ mod tests {
         let ca = ClusterCa::open_or_create(dir.path(), &SystemClock).expect("create CA");
         let other_ca = ClusterCa::open_or_create(other_dir.path(), &SystemClock).expect("create CA");
         let tokens =
-            TokenSigner::open_or_create(&dir.path().join("sa.key"), "me", Arc::new(OsEntropy)).expect("create key");
+            TokenSigner::new(&[&generate_key().expect("create key")], "me", Arc::new(OsEntropy)).expect("create key");
         let tokens = Arc::new(tokens);
         let reader = Arc::new(FakeReader(vec![("serviceaccounts", json!({"metadata": {"name": "a", "uid": "1"}}))]));
-        let authenticator =
-            Authenticator::new(tokens.clone(), reader, Arc::new(SystemClock), der(ca.certificate_pem()));
+        let authenticator = Authenticator::new(tokens.clone(), reader, Arc::new(SystemClock), trust(&ca));
         let now = SystemClock.now();
         let trusted = ca.client("eve", &["team"], now).expect("sign");
         let user = authenticator
@@ -418,12 +427,13 @@ mod tests {
         let at = |text: &str| text.parse::<jiff::Timestamp>().expect("valid timestamp");
         let clock = Arc::new(ManualClock::new(at("2026-06-01T00:00:00Z")));
         let ca = ClusterCa::open_or_create(dir.path(), &*clock).expect("create CA");
-        let signer = TokenSigner::open_or_create(&dir.path().join("sa.key"), "me", Arc::new(OsEntropy));
+        let signer = TokenSigner::new(&[&generate_key().expect("create key")], "me", Arc::new(OsEntropy));
         let node =
             |name: &str, created: &str| ("nodes", json!({"metadata": {"name": name, "creationTimestamp": created}}));
         let nodes = vec![node("old", "2026-06-01T00:00:10Z"), node("reused", "2027-07-01T00:00:00Z")];
-        let (reader, ca_der) = (Arc::new(FakeReader(nodes)), der(ca.certificate_pem()));
-        let authenticator = Authenticator::new(Arc::new(signer.expect("create key")), reader, clock.clone(), ca_der);
+        let reader = Arc::new(FakeReader(nodes));
+        let authenticator =
+            Authenticator::new(Arc::new(signer.expect("create key")), reader, clock.clone(), trust(&ca));
         let signed = |name: &str, group: &str, now: &str| {
             der(&ca.client(&format!("system:node:{name}"), &[group], at(now)).expect("sign").certificate)
         };
@@ -475,7 +485,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create temp dir");
         let ca = ClusterCa::open_or_create(dir.path(), &SystemClock).expect("create CA");
         let ca_der = der(ca.certificate_pem());
-        let signer = TokenSigner::open_or_create(&dir.path().join("sa.key"), "me", Arc::new(OsEntropy));
+        let signer = TokenSigner::new(&[&generate_key().expect("create key")], "me", Arc::new(OsEntropy));
         let signer = Arc::new(signer.expect("create key"));
         let start: jiff::Timestamp = "2026-01-01T00:00:00Z".parse().expect("valid timestamp");
         let end: jiff::Timestamp = "2026-01-02T00:00:00Z".parse().expect("valid timestamp");
@@ -490,7 +500,7 @@ mod tests {
         };
 
         let authenticate = |objects: Vec<(&'static str, Value)>, token: &str| {
-            Authenticator::new(signer.clone(), Arc::new(FakeReader(objects)), clock.clone(), ca_der.clone())
+            Authenticator::new(signer.clone(), Arc::new(FakeReader(objects)), clock.clone(), trust(&ca))
                 .authenticate(None, Some(token))
                 .map_err(|error| error.to_string())
         };

@@ -5,7 +5,9 @@
 
 pub mod authn;
 pub mod bootstrap;
+mod client_cas;
 mod credential_cache;
+pub mod keyring;
 pub mod node;
 pub mod pki;
 mod pod_graph;
@@ -20,6 +22,7 @@ use serde_json::Value;
 
 pub use self::{
     authn::{AuthError, Authenticator},
+    client_cas::{CaBundles, ClientCas},
     pki::{ClusterCa, PkiError},
     pod_graph::PodGraph,
     rbac::RbacAuthorizer,

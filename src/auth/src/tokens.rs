@@ -1,9 +1,10 @@
 //! Service account tokens: JWTs with the same claims as kube-apiserver's, signed with the cluster's ES256 key.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::Timestamp;
+use parking_lot::RwLock;
 use rcgen::{KeyPair, PublicKeyData};
 use ring::{
     rand::SystemRandom,
@@ -13,10 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::{
-    credential_cache::CredentialCache,
-    pki::{self, PkiError},
-};
+use crate::{credential_cache::CredentialCache, pki::PkiError};
 
 /// The lifetime that the ServiceAccount admission plugin requests for a Pod's default token.
 const POD_TOKEN_SECONDS: i64 = 3607;
@@ -128,51 +126,99 @@ pub enum TokenError {
     Time,
 }
 
+/// Generates a signing key, as PKCS #8 PEM.
+///
+/// # Errors
+/// Fails if the system's random number generator does.
+pub fn generate_key() -> Result<String, PkiError> {
+    Ok(KeyPair::generate()?.serialize_pem())
+}
+
+/// Returns the `kid` of a signing key.
+///
+/// # Errors
+/// Fails if it is not a P-256 key.
+pub fn key_id(pem: &str) -> Result<String, PkiError> {
+    SigningKey::parse(pem).map(|key| key.id)
+}
+
+/// Returns the `kid` in a token's header, without verifying the token.
+pub fn signer_id(token: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Header {
+        kid: String,
+    }
+
+    let header = URL_SAFE_NO_PAD.decode(token.split_once('.')?.0).ok()?;
+    serde_json::from_slice::<Header>(&header).ok().map(|header| header.kid)
+}
+
+struct SigningKey {
+    id: String,
+    pair: EcdsaKeyPair,
+    /// The uncompressed public point.
+    point: Vec<u8>,
+    /// The encoded JOSE header of its tokens.
+    header: String,
+}
+
+impl SigningKey {
+    fn parse(pem: &str) -> Result<Self, PkiError> {
+        let key = KeyPair::from_pem(pem)?;
+        let pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.serialized_der(), &SystemRandom::new());
+        let id = URL_SAFE_NO_PAD.encode(Sha256::digest(key.subject_public_key_info()));
+        let header = URL_SAFE_NO_PAD.encode(json!({"typ": "JWT", "alg": "ES256", "kid": id}).to_string());
+        Ok(Self { id, pair: pair.map_err(|_| PkiError::TokenKey)?, point: key.public_key_raw().to_vec(), header })
+    }
+
+    fn jwk(&self) -> Value {
+        let [x, y] = [&self.point[1..33], &self.point[33..]].map(|coordinate| URL_SAFE_NO_PAD.encode(coordinate));
+        json!({"use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256", "x": x, "y": y})
+    }
+}
+
+struct KeySet {
+    /// The first key signs, and all of them verify.
+    keys: Vec<SigningKey>,
+    /// Tokens with a valid signature and issuer. It is dropped together with the keys.
+    verified: CredentialCache<Claims>,
+}
+
+impl KeySet {
+    fn parse(pems: &[&str]) -> Result<Arc<Self>, PkiError> {
+        let keys: Vec<_> = pems.iter().map(|pem| SigningKey::parse(pem)).collect::<Result<_, _>>()?;
+        if keys.is_empty() {
+            Err(PkiError::TokenKey)
+        } else {
+            Ok(Arc::new(Self { keys, verified: CredentialCache::new() }))
+        }
+    }
+}
+
 /// Signs and verifies service account tokens.
 pub struct TokenSigner {
     issuer: String,
-    signing: EcdsaKeyPair,
-    verifying: UnparsedPublicKey<Vec<u8>>,
-    /// The encoded JOSE header of every token.
-    header: String,
-    /// Tokens with a valid signature and issuer. It is dropped together with the key.
-    verified: CredentialCache<Claims>,
-    jwks: Value,
+    keys: RwLock<Arc<KeySet>>,
     entropy: component_base::SharedEntropy,
 }
 
 impl TokenSigner {
-    /// Loads the P-256 signing key from `path`, generating it on first use.
+    /// Creates a signer from PEM keys. The first one signs, and all of them verify.
     ///
     /// # Errors
-    /// Fails if the file is not accessible or does not contain such a key.
-    pub fn open_or_create(path: &Path, issuer: &str, entropy: component_base::SharedEntropy) -> Result<Self, PkiError> {
-        if !path.exists() {
-            pki::write_private(path, KeyPair::generate()?.serialize_pem().as_bytes())?;
-        }
+    /// Fails if there is no key, or one that is not a P-256 key.
+    pub fn new(keys: &[&str], issuer: &str, entropy: component_base::SharedEntropy) -> Result<Self, PkiError> {
+        Ok(Self { issuer: issuer.to_owned(), keys: RwLock::new(KeySet::parse(keys)?), entropy })
+    }
 
-        let corrupt = |reason: String| PkiError::Corrupt { path: path.to_owned(), reason };
-        let pem = std::fs::read_to_string(path).map_err(|source| PkiError::File { path: path.to_owned(), source })?;
-        let key = KeyPair::from_pem(&pem).map_err(|error| corrupt(error.to_string()))?;
-        let point = key.public_key_raw();
-        let (Some(x), Some(y)) = (point.get(1..33), point.get(33..65)) else {
-            return Err(corrupt("not a P-256 key".to_owned()));
-        };
-        let key_id = URL_SAFE_NO_PAD.encode(Sha256::digest(key.subject_public_key_info()));
-        let jwks = json!({"keys": [{"use": "sig", "kty": "EC", "kid": key_id, "crv": "P-256", "alg": "ES256",
-            "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y)}]});
-        let signing =
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.serialized_der(), &SystemRandom::new());
-
-        Ok(Self {
-            issuer: issuer.to_owned(),
-            signing: signing.map_err(|error| corrupt(error.to_string()))?,
-            verifying: UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point.to_vec()),
-            header: URL_SAFE_NO_PAD.encode(json!({"typ": "JWT", "alg": "ES256", "kid": key_id}).to_string()),
-            verified: CredentialCache::new(),
-            jwks,
-            entropy,
-        })
+    /// Replaces the keys.
+    ///
+    /// # Errors
+    /// As for [`Self::new`]. The keys are then unchanged.
+    pub fn set_keys(&self, keys: &[&str]) -> Result<(), PkiError> {
+        *self.keys.write() = KeySet::parse(keys)?;
+        Ok(())
     }
 
     /// Returns the `iss` claim, which is also the API server's audience.
@@ -180,9 +226,9 @@ impl TokenSigner {
         &self.issuer
     }
 
-    /// Returns the public key as a JSON Web Key Set, for OIDC discovery.
+    /// Returns the public keys as a JSON Web Key Set, for OIDC discovery.
     pub fn jwks(&self) -> Value {
-        self.jwks.clone()
+        json!({"keys": self.keys.read().keys.iter().map(SigningKey::jwk).collect::<Vec<_>>()})
     }
 
     /// Issues a token for `account` that is valid for `seconds` from `now`. A Pod's default token for the API server
@@ -226,9 +272,11 @@ impl TokenSigner {
             sub: format!("system:serviceaccount:{}:{}", account.namespace, account.name),
         };
 
-        let mut token = format!("{}.", self.header);
+        let set = self.keys.read().clone();
+        let key = &set.keys[0];
+        let mut token = format!("{}.", key.header);
         URL_SAFE_NO_PAD.encode_string(serde_json::to_vec(&claims)?, &mut token);
-        let signature = self.signing.sign(&SystemRandom::new(), token.as_bytes()).map_err(|_| TokenError::Signing)?;
+        let signature = key.pair.sign(&SystemRandom::new(), token.as_bytes()).map_err(|_| TokenError::Signing)?;
         token.push('.');
         URL_SAFE_NO_PAD.encode_string(signature, &mut token);
         Ok(token)
@@ -240,7 +288,8 @@ impl TokenSigner {
     /// # Errors
     /// Fails if any of these checks fails.
     pub fn verify(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Arc<Claims>, TokenError> {
-        let claims = self.verified.get_or_verify(token.as_bytes(), || self.verify_signature(token))?;
+        let set = self.keys.read().clone();
+        let claims = set.verified.get_or_verify(token.as_bytes(), || self.verify_signature(token, &set.keys))?;
 
         let now = now.as_second();
         if now >= claims.exp || now < claims.nbf {
@@ -252,11 +301,15 @@ impl TokenSigner {
         Ok(claims)
     }
 
-    /// There is one key and one algorithm, so the header is not consulted. Nothing is parsed before it is verified.
-    fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
+    /// The header only selects the key, since there is one algorithm. The claims are parsed after they are verified.
+    fn verify_signature(&self, token: &str, keys: &[SigningKey]) -> Result<Claims, TokenError> {
+        let id = signer_id(token).ok_or(TokenError::Signature)?;
+        let key = keys.iter().find(|key| key.id == id).ok_or(TokenError::Signature)?;
+        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &key.point);
+
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Signature);
         let (message, signature) = token.rsplit_once('.').ok_or(TokenError::Signature)?;
-        self.verifying.verify(message.as_bytes(), &decode(signature)?).map_err(|_| TokenError::Signature)?;
+        key.verify(message.as_bytes(), &decode(signature)?).map_err(|_| TokenError::Signature)?;
 
         let (_header, payload) = message.split_once('.').ok_or(TokenError::Signature)?;
         let claims: Claims = serde_json::from_slice(&decode(payload)?)?;
@@ -272,9 +325,8 @@ mod tests {
 
     #[test]
     fn token_is_valid_only_within_lifetime_and_for_its_audience() {
-        let dir = tempfile::tempdir().expect("create temp dir");
-        let open =
-            || TokenSigner::open_or_create(&dir.path().join("sa.key"), "me", Arc::new(OsEntropy)).expect("create key");
+        let key = generate_key().expect("create key");
+        let open = || TokenSigner::new(&[&key], "me", Arc::new(OsEntropy)).expect("valid key");
         let (signer, now) = (open(), Timestamp::from_second(1_000_000).expect("valid timestamp"));
         let account = ServiceAccountRef { namespace: "default".into(), name: "a".into(), uid: "1".into() };
         let audiences = ["me".to_owned()];
@@ -293,11 +345,9 @@ mod tests {
 
     #[test]
     fn token_needs_the_signature_and_issuer_of_this_cluster() {
-        let dir = tempfile::tempdir().expect("create temp dir");
-        let open = |key: &str, issuer| {
-            TokenSigner::open_or_create(&dir.path().join(key), issuer, Arc::new(OsEntropy)).expect("create key")
-        };
-        let (signer, now, audiences) = (open("a", "me"), Timestamp::UNIX_EPOCH, ["me".to_owned()]);
+        let [a, b] = [(); 2].map(|()| generate_key().expect("create key"));
+        let open = |key: &str, issuer| TokenSigner::new(&[key], issuer, Arc::new(OsEntropy)).expect("valid key");
+        let (signer, now, audiences) = (open(&a, "me"), Timestamp::UNIX_EPOCH, ["me".to_owned()]);
         let sign = |signer: &TokenSigner, name: &str| {
             let account = ServiceAccountRef { namespace: "default".into(), name: name.into(), uid: "1".into() };
             signer.sign(&account, None, &audiences, 600, now).expect("sign")
@@ -308,7 +358,7 @@ mod tests {
         let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else { panic!("three parts") };
         let other_payload = other.split('.').nth(1).expect("payload");
         for invalid in [
-            sign(&open("b", "me"), "a"),
+            sign(&open(&b, "me"), "a"),
             format!("{header}.{other_payload}.{signature}"),
             format!("{}.{payload}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#)),
             format!("{header}.{payload}"),
@@ -316,7 +366,7 @@ mod tests {
         ] {
             assert!(matches!(signer.verify(&invalid, &audiences, now), Err(TokenError::Signature)), "{invalid}");
         }
-        let foreign = sign(&open("a", "other"), "a");
+        let foreign = sign(&open(&a, "other"), "a");
         assert!(matches!(signer.verify(&foreign, &audiences, now), Err(TokenError::Issuer(_))));
     }
 }

@@ -15,7 +15,7 @@ use kube::{
     Client, Config,
     config::{Cluster, KubeConfigOptions, Kubeconfig},
 };
-use rustls::pki_types::{CertificateDer, pem::PemObject};
+use net_utils::tls::TrustBundle;
 use serde_yaml_ng::Value;
 
 use crate::{
@@ -237,21 +237,21 @@ impl ConnectionSettings {
     }
 
     fn client(self) -> Result<Client, String> {
-        let ca = CertificateDer::from_pem_slice(self.ca_pem.as_bytes());
+        let cas = TrustBundle::from_pem(&self.ca_pem);
         let certificate = Arc::new(ClientCertificate::default());
         certificate.set(&self.certificate, &self.key).map_err(|error| error.to_string())?;
 
         let pool = Pool::new(PoolConfig {
             first: self.servers.first().cloned(),
             servers: Arc::new(Servers::fixed(self.servers)),
-            ca: ca.map_err(|error| format!("certificate-authority-data: {error}"))?,
+            cas: cas.map_err(|error| format!("certificate-authority-data: {error}"))?,
             certificate,
             token: None,
             user_agent: USER_AGENT,
             connect_timeout: FAILOVER_TIMEOUT,
             entropy: Arc::new(OsEntropy),
         });
-        Ok(pool.map_err(|error| error.to_string())?.client())
+        Ok(pool.client())
     }
 }
 

@@ -5,6 +5,7 @@ mod alarm;
 mod allocator;
 mod audit;
 mod auth;
+mod certificate;
 mod cluster;
 mod config;
 mod context;
@@ -84,6 +85,9 @@ enum Command {
     /// List, add and remove the cluster's servers
     #[command(subcommand)]
     Member(member::Member),
+    /// List and rotate certificates, CAs and the service account key
+    #[command(subcommand)]
+    Certificate(certificate::Certificate),
     /// List and disarm store alarms
     #[command(subcommand)]
     Alarm(alarm::Alarm),
@@ -192,6 +196,7 @@ impl Command {
             Self::Network(command) => context::block_on(command.run()),
             Self::Member(command) => context::block_on(command.run()),
             Self::Alarm(command) => context::block_on(command.run()),
+            Self::Certificate(command) => context::block_on(command.run()),
             Self::Encryption(command) => context::block_on(command.run()),
             Self::Image(command) => context::block_on(command.run()),
             Self::Version(command) => command.run(),

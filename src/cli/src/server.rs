@@ -77,7 +77,7 @@ pub struct ServerOptions {
     #[arg(long, env = "CORACLE_TLS_SAN", value_name = "NAME", value_delimiter = ',', value_parser = values::host)]
     pub tls_san: Vec<String>,
     #[command(flatten)]
-    pub auth: AuthOptions,
+    pub auth: Box<AuthOptions>,
     #[command(flatten)]
     pub network: NetworkOptions,
     /// Implement Ingress and the Gateway API. With false, the built-in classes and all their routes are removed. Use
@@ -116,7 +116,7 @@ impl ServerOptions {
             join,
             ingress_controller: self.ingress_controller,
             audit: self.audit.config()?,
-            auth: self.auth.clone().into(),
+            auth: AuthOptions::clone(&self.auth).into(),
             tls_sans: self.tls_san.clone(),
             network: (&self.network).into(),
             host: Arc::new(Host { has_listen_address: self.listen.is_some() || !self.join.is_empty(), ..host }),

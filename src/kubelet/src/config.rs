@@ -102,8 +102,8 @@ pub type TunnelHandler = Arc<dyn Fn(Option<String>, Request<()>) -> BoxFuture<'s
 pub struct TlsFiles {
     /// The serving certificate, which can be set or rotated after startup.
     pub certificate: Arc<ServingCertificate>,
-    /// The CA (PEM) that verifies client certificates.
-    pub client_ca: Vec<u8>,
+    /// The CAs that verify client certificates.
+    pub client_cas: Arc<net_utils::tls::TrustBundle>,
 }
 
 /// The upstream default of `containerLogMaxSize`, 10 MiB.

@@ -144,7 +144,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let volumes = config.volumes_dir.clone();
     let local_volumes = LocalVolumes::open(&volumes, config.local_volumes, &*config.entropy)
         .map_err(|source| KubeletError::Directory { path: volumes, source })?;
-    let acceptor = server::acceptor(&config.tls)?;
+    let acceptor = server::acceptor(&config.tls);
     let (listener, address) = listen(config.listen, "the kubelet's API", "--kubelet-listen").await?;
     let port = address.port();
     let mut listeners = vec![listener];

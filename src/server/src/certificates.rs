@@ -33,8 +33,6 @@ pub struct RotatingCert {
     name: &'static str,
     clock: SharedClock,
     issue: Box<Issue>,
-    /// The CA certificate (PEM) to append to the chain.
-    ca_pem: Option<String>,
     current: RwLock<Current>,
 }
 
@@ -49,6 +47,8 @@ struct Current {
 pub struct UsagePeriod {
     not_before: Timestamp,
     renew_at: Timestamp,
+    /// The end of the validity.
+    pub not_after: Timestamp,
 }
 
 impl UsagePeriod {
@@ -64,7 +64,7 @@ impl UsagePeriod {
         let (not_before, not_after) =
             (timestamp(parsed.validity().not_before.timestamp())?, timestamp(parsed.validity().not_after.timestamp())?);
         let used = not_after.duration_since(not_before) * 2 / 3;
-        Ok(Self { not_before, renew_at: not_before.checked_add(used).unwrap_or(not_after) })
+        Ok(Self { not_before, renew_at: not_before.checked_add(used).unwrap_or(not_after), not_after })
     }
 
     /// Whether `now` is in the period. A certificate that is not yet valid needs renewal too.
@@ -90,12 +90,10 @@ impl RotatingCert {
     pub fn new(
         name: &'static str,
         clock: &SharedClock,
-        ca_pem: Option<&str>,
         issue: impl Fn(Timestamp) -> Result<CertKeyPair, PkiError> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, RenewalError> {
-        let current = issue_current(&issue, clock.now(), ca_pem)?;
-        let (clock, ca_pem) = (clock.clone(), ca_pem.map(str::to_owned));
-        Ok(Arc::new(Self { name, clock, issue: Box::new(issue), ca_pem, current: RwLock::new(current) }))
+        let current = issue_current(&issue, clock.now())?;
+        Ok(Arc::new(Self { name, clock: clock.clone(), issue: Box::new(issue), current: RwLock::new(current) }))
     }
 
     /// Returns the current certificate and key, renewing them if due.
@@ -106,6 +104,15 @@ impl RotatingCert {
     /// Returns the usage period of the current certificate.
     pub fn period(&self) -> UsagePeriod {
         self.with_current(|current| current.period)
+    }
+
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// Renews the certificate before it is due.
+    pub fn renew(&self) {
+        self.replace(&mut self.current.write().unwrap_or_else(PoisonError::into_inner), self.clock.now());
     }
 
     fn with_current<T>(&self, read: impl Fn(&Current) -> T) -> T {
@@ -121,18 +128,22 @@ impl RotatingCert {
 
         // Another connection may have renewed it meanwhile.
         if !current.period.contains(now) {
-            match issue_current(&*self.issue, now, self.ca_pem.as_deref()) {
-                Ok(new) => {
-                    tracing::info!(certificate = self.name, next = %new.period.renew_at, "renewed certificate");
-                    *current = new;
-                }
-                Err(error) => {
-                    tracing::error!(certificate = self.name, %error, "failed to renew certificate; keeping the old one")
-                }
-            }
+            self.replace(&mut current, now);
         }
 
         read(&current)
+    }
+
+    fn replace(&self, current: &mut Current, now: Timestamp) {
+        match issue_current(&*self.issue, now) {
+            Ok(new) => {
+                tracing::info!(certificate = self.name, next = %new.period.renew_at, "renewed certificate");
+                *current = new;
+            }
+            Err(error) => {
+                tracing::error!(certificate = self.name, %error, "failed to renew certificate; keeping the old one")
+            }
+        }
     }
 
     fn key(&self) -> Arc<CertifiedKey> {
@@ -151,11 +162,11 @@ pub enum RenewalError {
     Tls(#[from] TlsError),
 }
 
-fn issue_current(issue: &Issue, now: Timestamp, ca_pem: Option<&str>) -> Result<Current, RenewalError> {
+fn issue_current(issue: &Issue, now: Timestamp) -> Result<Current, RenewalError> {
     let certified = issue(now)?;
-    let chain_pem = format!("{}{}", certified.certificate, ca_pem.unwrap_or_default());
-    let chain =
-        CertificateDer::pem_slice_iter(chain_pem.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(TlsError::from)?;
+    let chain = CertificateDer::pem_slice_iter(certified.certificate.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(TlsError::from)?;
     let key = PrivateKeyDer::from_pem_slice(certified.key.as_bytes()).map_err(TlsError::from)?;
     let key = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(TlsError::from)?;
     Ok(Current { period: UsagePeriod::from_pem(&certified.certificate)?, certified, key: Arc::new(key) })
@@ -211,13 +222,11 @@ mod tests {
         let start: Timestamp = "2026-01-01T12:00:00Z".parse().unwrap();
         let manual = Arc::new(ManualClock::new(start));
         let clock: SharedClock = manual.clone();
-        let ca = Arc::new(ClusterCa::open_or_create(dir.path(), &*clock).unwrap());
-        let issuer = ca.clone();
-        let cert = RotatingCert::new("test", &clock, Some(ca.certificate_pem()), move |now| issuer.peer("1.x", now));
+        let ca = ClusterCa::open_or_create(dir.path(), &*clock).unwrap();
+        let cert = RotatingCert::new("test", &clock, move |now| ca.peer("1.x", now));
         let cert = cert.unwrap();
         let chain = || cert.key().cert.clone();
         let first = chain();
-        assert_eq!(first.len(), 2, "the chain includes the CA");
 
         let at = |day: i32| manual.set(start + DAY * day);
         for day in [1, 100, 242] {
@@ -253,7 +262,7 @@ mod tests {
         let manual = Arc::new(ManualClock::new(start));
         let clock: SharedClock = manual.clone();
         let ca = ClusterCa::open_or_create(dir.path(), &*clock).unwrap();
-        let cert = RotatingCert::new("test", &clock, None, move |now| match now == start {
+        let cert = RotatingCert::new("test", &clock, move |now| match now == start {
             true => ca.peer("1.x", now),
             false => Err(PkiError::Usage("nothing".to_owned())),
         });

@@ -2,7 +2,10 @@
 
 use std::{fs, path::Path};
 
-use auth::{ClusterCa, pki};
+use auth::{
+    keyring::{KeyName, Keyring},
+    pki,
+};
 use component_base::Clock;
 use jiff::Timestamp;
 
@@ -19,7 +22,7 @@ pub struct NodeCredentials {
     pub serving_certificate: String,
     /// The kubelet's serving key, PEM.
     pub serving_key: String,
-    /// The cluster CA certificate, PEM.
+    /// The cluster CA bundle, PEM.
     pub cluster_ca: String,
 }
 
@@ -61,21 +64,22 @@ impl NodeCredentials {
 
 /// Issues credentials for the node `name`.
 pub(crate) fn issue(
-    ca: &ClusterCa,
+    keyring: &Keyring,
     servers: &[String],
     name: &str,
     now: Timestamp,
 ) -> Result<NodeCredentials, ServerError> {
     let user = format!("system:node:{name}");
-    let client = ca.client(&user, &["system:nodes"], now)?;
+    let client = keyring.ca(KeyName::Cluster)?.client(&user, &["system:nodes"], now)?;
     let names = [name.to_owned(), "localhost".to_owned(), "127.0.0.1".to_owned()];
-    let serving = ca.server(&user, &names, now)?;
+    let serving = keyring.ca(KeyName::KubeletServing)?.server(&user, &names, now)?;
+    let cluster_ca = keyring.bundle(KeyName::Cluster);
     Ok(NodeCredentials {
         node_name: name.to_owned(),
-        kubeconfig: pki::kubeconfig(servers, ca.certificate_pem(), &user, &client),
+        kubeconfig: pki::kubeconfig(servers, &cluster_ca, &user, &client),
         serving_certificate: serving.certificate,
         serving_key: serving.key,
-        cluster_ca: ca.certificate_pem().to_owned(),
+        cluster_ca,
     })
 }
 
@@ -85,6 +89,6 @@ pub(crate) fn issue(
 /// Fails if the directory holds no cluster, or signing fails.
 pub fn issue_node_credentials(data_dir: &Path, name: &str, clock: &dyn Clock) -> Result<NodeCredentials, ServerError> {
     let servers = kubeconfig::servers_in_file(&data_dir.join("admin.kubeconfig"))?;
-    let ca = ClusterCa::open_or_create(&data_dir.join("server/pki"), clock)?;
-    issue(&ca, &servers, name, clock.now())
+    let keyring = Keyring::open_or_create(&data_dir.join("server/pki"), clock)?;
+    issue(&keyring, &servers, name, clock.now())
 }

@@ -3,9 +3,9 @@
 //! An etcd client bypasses RBAC and can read everything, though Secrets only as ciphertext. So the endpoint has its own CA, and a
 //! client certificate is written next to the admin kubeconfig.
 
-use std::{net::SocketAddr, path::Path, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
-use auth::ClusterCa;
+use auth::keyring::KeyName;
 use component_base::Tasks;
 use etcd::{EtcdServer, MemberError, MemberStatus, Members};
 use futures::FutureExt;
@@ -15,8 +15,9 @@ use storage::StoreError;
 
 use crate::{
     Config, Network, ServerError,
-    certificates::{ClockTime, RotatingCert},
+    certificates::ClockTime,
     kubeconfig::{EtcdClient, or_keep_existing},
+    pki::Pki,
     subject_alt_names,
 };
 
@@ -31,21 +32,19 @@ pub async fn serve(
     address: SocketAddr,
     config: &Config,
     network: &Network,
-    pki_dir: &Path,
+    pki: &Arc<Pki>,
     store: &RaftStore,
     cluster: &str,
     tasks: &Tasks,
 ) -> Result<(), ServerError> {
     let (listener, address) = listen(address, "the etcd API", "--etcd-listen").await?;
-    let ca = ClusterCa::open_or_create(&pki_dir.join(CA_DIR), &*config.clock)?;
-    let (ca, sans) = (Arc::new(ca), subject_alt_names(config, network, [address]));
-    let (issuer, ca_pem) = (ca.clone(), ca.certificate_pem().to_owned());
-    let serving = RotatingCert::new("etcd-server", &config.clock, None, move |now| issuer.server("etcd", &sans, now))?;
-    let client = RotatingCert::new("etcd-client", &config.clock, None, move |now| ca.client("etcd-client", &[], now))?;
-    let mut tls = etcd::dynamic_server_config(serving, crate::tls::trust(&ca_pem)?);
+    let sans = subject_alt_names(config, network, [address]);
+    let serving = pki.leaf("etcd-server", KeyName::Etcd, move |ca, _, now| ca.server("etcd", &sans, now))?;
+    let client = pki.leaf("etcd-client", KeyName::Etcd, |ca, _, now| ca.client("etcd-client", &[], now))?;
+    let mut tls = etcd::dynamic_server_config(serving, pki.trust(KeyName::Etcd));
     tls.time_provider = Arc::new(ClockTime(config.clock.clone()));
 
-    let client = EtcdClient { dir: config.data_dir.join("etcd"), ca_pem, client };
+    let client = EtcdClient { dir: config.data_dir.join("etcd"), pki: pki.clone(), client };
     or_keep_existing(client.write(), &client.dir.join("client.key"))?;
     tasks.spawn("etcd-client", client.keep_updated(config.clock.clone()));
 

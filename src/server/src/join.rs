@@ -14,32 +14,35 @@ use std::{
     time::Duration,
 };
 
-use auth::pki;
+use auth::{
+    keyring::{KEYRING_FILE, Keyring},
+    pki,
+};
 use bootstrap_token::{JoinToken, ParseTokenError};
 use bytes::Bytes;
 use cluster_network::Datapath;
-use component_base::Entropy;
+use component_base::{Clock, Entropy};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
 use net_utils::tls::{self, CaMismatch};
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::{
     Network, NetworkOptions, ServerError, etcd_endpoint, identity::Identity, network::record::Record,
-    parse_cluster_cidr, parse_service_cidr, reachability, tls::der,
+    parse_cluster_cidr, parse_service_cidr, reachability,
 };
 
 /// The route of the join request.
 pub const PATH: &str = "/coracle/v1/join";
-/// The files that all servers share, relative to the PKI directory.
+/// The PEM files that all servers share, relative to the PKI directory. A keyring, if there is one, is sent with them.
 const SHARED_KEYS: [&str; 7] =
     ["ca.crt", "ca.key", "service-account.key", "peers/ca.crt", "peers/ca.key", "etcd/ca.crt", "etcd/ca.key"];
 /// The directory of the peer CA, relative to the PKI directory.
-pub const PEER_CA_DIR: &str = "peers";
+const PEER_CA_DIR: &str = "peers";
 /// Time limit for connecting and the TLS handshake. It is short because a host that is down sends nothing, and another
 /// server may be up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,11 +63,13 @@ pub struct Join {
 }
 
 impl Join {
-    /// Whether the token file is still readable and pins a different CA than the one in `pki_dir`.
-    pub fn targets_other_cluster(&self, pki_dir: &Path) -> bool {
-        let token = self.token().ok();
-        let ca_der = fs::read_to_string(pki_dir.join(SHARED_KEYS[0])).ok().and_then(|pem| der(&pem).ok());
-        token.zip(ca_der).is_some_and(|(token, ca_der)| !token.matches_ca(&ca_der))
+    /// Whether the token file is still readable and pins a CA that the cluster in `pki_dir` has never had.
+    pub fn targets_other_cluster(&self, pki_dir: &Path, clock: &dyn Clock) -> bool {
+        let Some(token) = self.token().ok().filter(|_| pki_dir.join(SHARED_KEYS[0]).exists()) else { return false };
+        Keyring::open_or_create(pki_dir, clock).is_ok_and(|keyring| {
+            let cas = keyring.all_cluster_cas();
+            !CertificateDer::pem_slice_iter(cas.as_bytes()).flatten().any(|ca| token.matches_ca(&ca))
+        })
     }
 
     fn token(&self) -> Result<JoinToken, JoinError> {
@@ -357,7 +362,8 @@ pub fn read_keys(pki_dir: &Path) -> Result<BTreeMap<String, String>, ServerError
         let text = fs::read_to_string(&path).map_err(|source| ServerError::File { path, source })?;
         Ok(((*name).to_owned(), text))
     };
-    SHARED_KEYS.iter().map(text).collect()
+    let keyring = pki_dir.join(KEYRING_FILE).exists().then_some(KEYRING_FILE);
+    SHARED_KEYS.iter().chain(&keyring).map(text).collect()
 }
 
 fn write_keys(keys: &BTreeMap<String, String>, pki_dir: &Path) -> Result<(), ServerError> {
@@ -374,7 +380,14 @@ fn write_keys(keys: &BTreeMap<String, String>, pki_dir: &Path) -> Result<(), Ser
         };
         pki::write_private(&path, text.as_bytes())?;
     }
-    Ok(())
+
+    let path = pki_dir.join(KEYRING_FILE);
+    match keys.get(KEYRING_FILE) {
+        Some(keyring) => Ok(pki::write_private(&path, keyring.as_bytes())?),
+        // An interrupted join of another cluster has left it.
+        None if path.exists() => fs::remove_file(&path).map_err(|source| ServerError::File { path, source }),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

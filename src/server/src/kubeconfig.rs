@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use auth::pki;
+use auth::{keyring::KeyName, pki};
 use component_base::SharedClock;
 use raft::{Member, RaftStore};
 
-use crate::{ServerError, certificates::RotatingCert};
+use crate::{ServerError, certificates::RotatingCert, pki::Pki};
 
 /// The longest sleep between expiry checks, in case a clock jump is not reported.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3600);
@@ -39,8 +39,7 @@ pub struct AdminKubeconfig {
     pub path: PathBuf,
     /// This server's advertised `HOST:PORT`.
     pub advertised: String,
-    /// The cluster CA certificate, PEM.
-    pub ca_pem: String,
+    pub pki: Arc<Pki>,
     /// The admin client certificate.
     pub admin: Arc<RotatingCert>,
 }
@@ -52,7 +51,8 @@ impl AdminKubeconfig {
     /// Fails if the file cannot be written.
     pub fn write(&self, members: &[Member], written: &str) -> Result<String, ServerError> {
         let servers = urls(&self.advertised, members);
-        let text = pki::kubeconfig(&servers, &self.ca_pem, "kubernetes-admin", &self.admin.certified());
+        let cas = self.pki.keyring().bundle(KeyName::Cluster);
+        let text = pki::kubeconfig(&servers, &cas, "kubernetes-admin", &self.admin.certified());
         if text != written {
             pki::write_private(&self.path, text.as_bytes())?;
         }
@@ -61,7 +61,7 @@ impl AdminKubeconfig {
 
     /// Rewrites the file whenever membership changes or the certificate is renewed, until the store closes.
     pub async fn keep_updated(self, mut written: String, store: RaftStore, clock: SharedClock) {
-        let mut changes = store.membership();
+        let (mut changes, mut rotations) = (store.membership(), self.pki.subscribe());
         loop {
             let members = changes.borrow_and_update().clone();
             match self.write(&members, &written) {
@@ -70,6 +70,7 @@ impl AdminKubeconfig {
             }
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
+                _ = rotations.changed() => {}
                 () = renewal_due(&self.admin, &clock) => {}
             }
         }
@@ -95,8 +96,7 @@ pub fn or_keep_existing<T: Default>(written: Result<T, ServerError>, path: &Path
 pub struct EtcdClient {
     /// The directory to write to.
     pub dir: PathBuf,
-    /// The etcd CA certificate, PEM.
-    pub ca_pem: String,
+    pub pki: Arc<Pki>,
     /// The client certificate.
     pub client: Arc<RotatingCert>,
 }
@@ -110,15 +110,19 @@ impl EtcdClient {
         pki::create_private_dir(&self.dir)?;
         let client = self.client.certified();
         let write = |name: &str, text: &str| pki::write_private(&self.dir.join(name), text.as_bytes());
-        write("ca.crt", &self.ca_pem)?;
+        write("ca.crt", &self.pki.keyring().bundle(KeyName::Etcd))?;
         write("client.crt", &client.certificate)?;
         Ok(write("client.key", &client.key)?)
     }
 
     /// Rewrites the files whenever the certificate is renewed. Never returns.
     pub async fn keep_updated(self, clock: SharedClock) {
+        let mut rotations = self.pki.subscribe();
         loop {
-            renewal_due(&self.client, &clock).await;
+            tokio::select! {
+                _ = rotations.changed() => {}
+                () = renewal_due(&self.client, &clock) => {}
+            }
             if let Err(error) = self.write() {
                 tracing::warn!(%error, "failed to update the etcd client certificate");
             }
@@ -178,12 +182,10 @@ mod tests {
     fn kubeconfig_lists_all_servers_with_this_one_first() {
         let dir = tempfile::tempdir().unwrap();
         let clock: SharedClock = Arc::new(SystemClock);
-        let ca = auth::ClusterCa::open_or_create(dir.path(), &SystemClock).unwrap();
-        let ca_pem = ca.certificate_pem().to_owned();
-        let admin =
-            RotatingCert::new("admin", &clock, None, move |now| ca.client("kubernetes-admin", &[], now)).unwrap();
+        let pki = Pki::open(dir.path(), &clock, Arc::new(component_base::OsEntropy)).unwrap();
+        let admin = pki.leaf("admin", KeyName::Cluster, |ca, _, now| ca.client("kubernetes-admin", &[], now)).unwrap();
         let path = dir.path().join("admin.kubeconfig");
-        let writer = AdminKubeconfig { path: path.clone(), advertised: "10.0.0.2:6443".to_owned(), ca_pem, admin };
+        let writer = AdminKubeconfig { path: path.clone(), advertised: "10.0.0.2:6443".to_owned(), pki, admin };
         writer.write(&[], "").unwrap();
         assert_eq!(servers_in_file(&path).unwrap(), ["https://10.0.0.2:6443"]);
 
@@ -218,7 +220,7 @@ mod tests {
         let manual = Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH));
         let clock: SharedClock = manual.clone();
         let ca = auth::ClusterCa::open_or_create(dir.path(), &*clock).unwrap();
-        let admin = RotatingCert::new("admin", &clock, None, move |now| ca.client("a", &[], now)).unwrap();
+        let admin = RotatingCert::new("admin", &clock, move |now| ca.client("a", &[], now)).unwrap();
         let mut due = Box::pin(renewal_due(&admin, &clock));
         assert!(futures::poll!(&mut due).is_pending());
         manual.set("2026-12-01T00:00:00Z".parse().unwrap());

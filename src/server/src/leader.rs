@@ -10,9 +10,9 @@ use std::{
 };
 
 use apiserver::ApiServer;
-use auth::{ClusterCa, UserInfo};
+use auth::{UserInfo, keyring::KeyName};
 use cluster_network::Datapath;
-use component_base::{SharedClock, Tasks};
+use component_base::Tasks;
 use controller_manager::{
     CertificateSigner, PodRange, SignError,
     framework::{Clients, WorkqueueMetrics},
@@ -24,6 +24,7 @@ use tokio::{net::lookup_host, sync::watch};
 use crate::{
     Config, Network, is_loopback,
     network::{cluster_info, dns_service},
+    pki::Pki,
 };
 
 /// Delay before retrying a failed lookup or write.
@@ -37,7 +38,7 @@ pub async fn run(
     config: Config,
     network: Network,
     node_address: Option<SocketAddr>,
-    ca: Arc<ClusterCa>,
+    pki: Arc<Pki>,
     tasks: Tasks,
 ) {
     let stopping = tasks.stopping();
@@ -52,22 +53,36 @@ pub async fn run(
         tracing::info!(term, "became the leader");
 
         let term_tasks = Tasks::new();
+        let rotated = wait_for_rotation(&pki);
         let fenced = fenced_api(term);
         fenced.spawn_event_expiry(&term_tasks);
         term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone(), node_address));
-        term_tasks.spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone()));
+        term_tasks
+            .spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), network.clone(), pki.clone()));
         term_tasks.spawn("dns-service", create_dns_service(fenced.clone(), network.dns_ip()));
 
         let register = || (WorkqueueMetrics::new(fenced.metrics()), SchedulerMetrics::new(fenced.metrics()));
         let metrics = metrics.get_or_insert_with(register).clone();
-        start_controllers(&fenced, &config, &network, &ca, metrics, &term_tasks).await;
+        start_controllers(&fenced, &config, &network, &pki, metrics, &term_tasks).await;
         tokio::select! {
             // An error means that the store is closed.
             _ = leadership.wait_for(|now| *now != Some(term)) => tracing::info!(term, "no longer the leader"),
+            () = rotated => tracing::info!(term, "restarting the leader's tasks to publish rotated certificates"),
             () = stopping.cancelled() => {}
         }
         term_tasks.drain().await;
     }
+}
+
+/// Resolves when the cluster CAs or the generation of the leaf certificates differ from those at the time of the call.
+fn wait_for_rotation(pki: &Pki) -> impl Future<Output = ()> {
+    let published = move || {
+        let keyring = pki.keyring();
+        (keyring.generation(), keyring.bundle(KeyName::Cluster))
+    };
+    let (mut installed, before) = (pki.subscribe(), published());
+    // `pki` owns the sender, so there is no error.
+    async move { drop(installed.wait_for(|()| published() != before).await) }
 }
 
 /// Keeps the endpoints of the `kubernetes` Service pointed at the healthy servers.
@@ -121,12 +136,13 @@ async fn wait_for_change(changes: &mut watch::Receiver<Vec<Member>>, failed: boo
     }
 }
 
-/// Publishes the network settings and server URLs in a ConfigMap that joining hosts may read.
-async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network) {
+/// Publishes the network settings, server URLs and keyring version in a ConfigMap that joining hosts may read.
+async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network, pki: Arc<Pki>) {
     let mut changes = store.membership();
     let mut published = None;
     loop {
-        let data = cluster_info::data(&network, &changes.borrow_and_update());
+        let mut data = cluster_info::data(&network, &changes.borrow_and_update());
+        data.insert("keyringVersion".to_owned(), pki.keyring().version().to_string());
         let mut failed = false;
         if published.as_ref() != Some(&data) {
             match cluster_info::publish(&api, &data).await {
@@ -156,7 +172,7 @@ async fn start_controllers(
     api: &ApiServer,
     config: &Config,
     network: &Network,
-    ca: &Arc<ClusterCa>,
+    pki: &Arc<Pki>,
     (workqueues, scheduling): (WorkqueueMetrics, SchedulerMetrics),
     tasks: &Tasks,
 ) {
@@ -177,27 +193,33 @@ async fn start_controllers(
         clock: config.clock.clone(),
         entropy: config.entropy.clone(),
         metrics: workqueues,
-        root_ca: ca.certificate_pem().to_owned(),
+        root_ca: pki.keyring().bundle(KeyName::Cluster),
         pod_range: Some(PodRange {
             cidrs: network.cluster.pods,
             node_mask: network.node_mask,
             on_demand: network.cluster.datapath() == Datapath::Kernel,
         }),
-        signer: Some(Arc::new(Signer { ca: ca.clone(), clock: config.clock.clone() })),
+        signer: Some(Arc::new(Signer(pki.clone()))),
     };
     controller_manager::run(controllers, tasks).await;
     scheduler::run(scheduler::Config { client, clock: config.clock.clone(), metrics: scheduling }, tasks).await;
     ingress_controller::start(ingress, tasks);
 }
 
-/// Signs CSRs with the cluster CA for the certificate controllers.
-struct Signer {
-    ca: Arc<ClusterCa>,
-    clock: SharedClock,
-}
+/// Signs CSRs for the certificate controllers.
+struct Signer(Arc<Pki>);
 
 impl CertificateSigner for Signer {
-    fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, SignError> {
-        self.ca.sign_request(request, usages, seconds, self.clock.now()).map_err(SignError::new)
+    fn sign(
+        &self,
+        signer_name: &str,
+        request: &str,
+        usages: &[String],
+        seconds: Option<i64>,
+    ) -> Result<String, SignError> {
+        let name =
+            if signer_name == "kubernetes.io/kubelet-serving" { KeyName::KubeletServing } else { KeyName::Cluster };
+        let ca = self.0.keyring().ca(name).map_err(SignError::new)?;
+        ca.sign_request(request, usages, seconds, self.0.clock.now()).map_err(SignError::new)
     }
 }

@@ -11,7 +11,8 @@
 //!  keyvalue_api      the route of the key-value service for Wasm guests
 //!  image_registry    connects the cluster registry to the API server's access control
 //!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
-//!  certificates      certificate rotation; `kubeconfig` keeps the admin credentials on disk current
+//!  pki               the shared CAs and keys, and their rotation
+//!  certificates      renewal of leaf certificates; `kubeconfig` keeps the admin credentials on disk current
 //!  secret_encryption encryption of Secrets at rest, and key rotation
 //!  etcd_endpoint     the optional etcd API
 //!  leader            controllers and scheduler, which run on the Raft leader
@@ -36,6 +37,7 @@ mod listener;
 mod network;
 mod node_role;
 mod peers;
+mod pki;
 mod reachability;
 mod reset;
 mod secret_encryption;
@@ -50,7 +52,7 @@ use std::{
 };
 
 use apiserver::ApiServer;
-use auth::{ClusterCa, UserInfo};
+use auth::UserInfo;
 use cluster_network::DualStack;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use futures::{
@@ -74,6 +76,7 @@ pub use network::{
     HostNetwork, Network, NetworkError, NetworkOptions, migration::migrate_network, parse_cluster_cidr,
     parse_service_cidr,
 };
+pub use pki::{CertificateList, KeyInfo, LeafInfo, RotateRequest};
 pub use raft::Member;
 pub use reachability::is_loopback;
 pub use reset::{ResetError, reset_members};
@@ -222,7 +225,7 @@ pub struct Server {
     tasks: Tasks,
     store: RaftStore,
     api: ApiServer,
-    ca: Arc<ClusterCa>,
+    pki: Arc<pki::Pki>,
     config: Config,
     advertised: String,
     kubeconfig: PathBuf,
@@ -281,7 +284,7 @@ impl Server {
     /// Fails if `name` is not valid in a certificate.
     pub fn node_credentials(&self, name: &str) -> Result<NodeCredentials, ServerError> {
         let servers = kubeconfig::urls(&self.advertised, &self.store.members());
-        credentials::issue(&self.ca, &servers, name, self.config.clock.now())
+        credentials::issue(&self.pki.keyring(), &servers, name, self.config.clock.now())
     }
 
     /// Exempts the node `name`, whose agent runs in this process, from the API server's flow control, and labels it as a

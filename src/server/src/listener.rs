@@ -18,7 +18,8 @@ use tokio::{
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::{
-    peers::{self, ALPN, ENCRYPTION_ALPN, REGISTRY_ALPN},
+    peers::{self, ENCRYPTION_ALPN, KEYRING_ALPN, REGISTRY_ALPN},
+    pki::Rotation,
     secret_encryption::Encryption,
 };
 
@@ -43,6 +44,7 @@ pub struct Dispatcher {
     pub store: RaftStore,
     pub registry: Arc<Registry>,
     pub encryption: Arc<Encryption>,
+    pub rotation: Arc<Rotation>,
     /// The TLS configuration for API clients, once the network configuration is known.
     pub api_tls: watch::Receiver<Option<Arc<ServerConfig>>>,
     /// The TLS configuration for Raft peers.
@@ -85,7 +87,7 @@ impl Dispatcher {
 
         let handshake = async {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let is_peer_protocol = |offer: &[u8]| [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN].contains(&offer);
+            let is_peer_protocol = |offer: &[u8]| peers::PROTOCOLS.contains(&offer);
             let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_peer_protocol));
             let config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
             Ok::<_, io::Error>((is_peer, hello.into_stream(config).await?))
@@ -121,6 +123,10 @@ impl Dispatcher {
 
         if stream.get_ref().1.alpn_protocol() == Some(ENCRYPTION_ALPN) {
             return self.encryption.serve_peer(stream, from).await;
+        }
+
+        if stream.get_ref().1.alpn_protocol() == Some(KEYRING_ALPN) {
+            return self.rotation.serve_peer(stream, from).await;
         }
 
         // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating

@@ -9,7 +9,6 @@
 
 use std::{
     io,
-    path::Path,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -18,8 +17,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use auth::ClusterCa;
-use component_base::SharedClock;
+use auth::keyring::KeyName;
 use net_utils::tls::{ClientAuth, server_config_with_resolver};
 use raft::{Connect, Member, PeerStream, Server};
 use rustls::{CertificateError, ServerConfig, pki_types::ServerName};
@@ -27,11 +25,7 @@ use tokio::{net::TcpStream, sync::watch};
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::{
-    ServerError,
-    certificates::{ClockTime, RotatingCert},
-    tls,
-};
+use crate::{ServerError, certificates::ClockTime, pki::Pki, tls};
 
 /// The ALPN protocol of peer connections.
 pub const ALPN: &[u8] = b"coracle-peer/1";
@@ -39,6 +33,10 @@ pub const ALPN: &[u8] = b"coracle-peer/1";
 pub const REGISTRY_ALPN: &[u8] = b"coracle-registry/1";
 /// The ALPN protocol of peer connections that copy encryption keys.
 pub const ENCRYPTION_ALPN: &[u8] = b"coracle-encryption/1";
+/// The ALPN protocol of peer connections that exchange keyrings.
+pub const KEYRING_ALPN: &[u8] = b"coracle-keyring/1";
+/// All ALPN protocols of peer connections.
+pub const PROTOCOLS: [&[u8]; 4] = [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN];
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer certificate's name is the member ID followed by this suffix.
@@ -49,6 +47,7 @@ pub struct Peers {
     client: TlsConnector,
     registry_client: TlsConnector,
     encryption_client: TlsConnector,
+    keyring_client: TlsConnector,
     /// The configuration for incoming connections.
     pub server: Arc<ServerConfig>,
     /// The current membership, available once the store is open.
@@ -58,27 +57,24 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Creates the configuration for member `id` from the peer CA in `dir`, creating the CA if it is missing.
+    /// Creates the configuration for member `id`.
     ///
     /// # Errors
-    /// Fails if the CA cannot be loaded or created.
-    pub fn new(dir: &Path, id: u64, clock: &SharedClock) -> Result<Self, ServerError> {
-        let ca = ClusterCa::open_or_create(dir, &**clock)?;
-        let ca_pem = ca.certificate_pem().to_owned();
+    /// Fails if its certificate cannot be issued.
+    pub fn new(pki: &Pki, id: u64) -> Result<Self, ServerError> {
         let name = format!("{id}{SUFFIX}");
         // The same certificate is used as client and as server.
-        let cert = RotatingCert::new("peer", clock, None, move |now| ca.peer(&name, now))?;
-        let client = tls::client(cert.clone(), &ca_pem, &[ALPN], clock)?;
-        let registry_client = tls::client(cert.clone(), &ca_pem, &[REGISTRY_ALPN], clock)?;
-        let encryption_client = tls::client(cert.clone(), &ca_pem, &[ENCRYPTION_ALPN], clock)?;
-        let protocols = [ALPN, REGISTRY_ALPN, ENCRYPTION_ALPN];
-        let mut server = server_config_with_resolver(cert, tls::trust(&ca_pem)?, ClientAuth::Required, &protocols);
-        server.time_provider = Arc::new(ClockTime(clock.clone()));
+        let cert = pki.leaf("peer", KeyName::Peer, move |ca, _, now| ca.peer(&name, now))?;
+        let trust = pki.trust(KeyName::Peer);
+        let client = |protocol| TlsConnector::from(tls::client(cert.clone(), trust.clone(), &[protocol], &pki.clock));
+        let mut server = server_config_with_resolver(cert.clone(), trust.clone(), ClientAuth::Required, &PROTOCOLS);
+        server.time_provider = Arc::new(ClockTime(pki.clock.clone()));
 
         Ok(Self {
-            client: TlsConnector::from(client),
-            registry_client: TlsConnector::from(registry_client),
-            encryption_client: TlsConnector::from(encryption_client),
+            client: client(ALPN),
+            registry_client: client(REGISTRY_ALPN),
+            encryption_client: client(ENCRYPTION_ALPN),
+            keyring_client: client(KEYRING_ALPN),
             server: Arc::new(server),
             members: OnceLock::new(),
             skew_logged: AtomicBool::new(false),
@@ -152,6 +148,11 @@ impl Connect for EncryptionPeers {
 }
 
 impl Peers {
+    /// Connects to `member` with [`KEYRING_ALPN`].
+    pub async fn connect_for_keyring(&self, member: &Member) -> io::Result<Box<dyn PeerStream>> {
+        self.dial(&self.keyring_client, member.id, &member.server).await
+    }
+
     async fn dial(&self, client: &TlsConnector, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
         let name = ServerName::try_from(format!("{id}{SUFFIX}")).map_err(io::Error::other)?;
         let address = self.address(id, server);
@@ -177,13 +178,18 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use component_base::{Clock, SystemClock, clock::ManualClock};
+    use auth::ClusterCa;
+    use component_base::{Clock, OsEntropy, SharedClock, SystemClock, clock::ManualClock};
     use jiff::SignedDuration;
     use rustls::pki_types::{CertificateDer, pem::PemObject};
     use tokio::net::TcpListener;
     use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
     use super::*;
+
+    fn peers(dir: &std::path::Path, id: u64, clock: &SharedClock) -> Peers {
+        Peers::new(&Pki::open(dir, clock, Arc::new(OsEntropy)).unwrap(), id).unwrap()
+    }
 
     async fn listening() -> (TcpListener, Server) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -214,7 +220,7 @@ mod tests {
     async fn peer_address_follows_membership() {
         let dir = tempfile::tempdir().unwrap();
         let clock: SharedClock = Arc::new(SystemClock);
-        let peers = Peers::new(dir.path(), 1, &clock).unwrap();
+        let peers = peers(dir.path(), 1, &clock);
         let at = |address: &str| Server { peer_address: address.to_owned(), ..Server::default() };
         let member = |address: &str| {
             let (server, silent) = (at(address), true);
@@ -235,7 +241,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let manual = Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH));
         let (right, wrong): (SharedClock, SharedClock) = (Arc::new(SystemClock), manual.clone());
-        let (one, two) = (Peers::new(dir.path(), 1, &right).unwrap(), Peers::new(dir.path(), 2, &wrong).unwrap());
+        let (one, two) = (peers(dir.path(), 1, &right), peers(dir.path(), 2, &wrong));
         let (listener, server) = listening().await;
         let connect = async || tokio::join!(two.connect(1, &server), accept(&listener, &one));
         let message = connect().await.0.err().expect("handshake fails").to_string();
@@ -250,7 +256,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let manual = Arc::new(ManualClock::new(SystemClock.now()));
         let clock: SharedClock = manual.clone();
-        let (one, two) = (Peers::new(dir.path(), 1, &clock).unwrap(), Peers::new(dir.path(), 2, &clock).unwrap());
+        let (one, two) = (peers(dir.path(), 1, &clock), peers(dir.path(), 2, &clock));
         let (listener, server) = listening().await;
         let connect = async || {
             let (near, far) = tokio::join!(two.connect(1, &server), accept(&listener, &one));

@@ -8,7 +8,7 @@ use std::{
 };
 
 use apiserver::{ApiServer, Parts, audit::Auditor};
-use auth::{ClusterCa, TokenSigner};
+use auth::keyring::KeyName;
 use cluster_network::{Backend, Datapath};
 use component_base::{Tasks, metrics::Metrics};
 use fs_utils::files;
@@ -33,13 +33,12 @@ use crate::{
     listener::{Dispatcher, listen_freely},
     network::{cluster_info, migration, record::Record},
     peers::{EncryptionPeers, Peers, RegistryPeers},
+    pki::{self, ISSUER, Pki, Rotation},
     reachability,
     secret_encryption::{self, Encryption},
     subject_alt_names, tls,
 };
 
-/// The `iss` claim of service account tokens.
-const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// Disk space reserved for when the disk fills up. A small disk gets a smaller reserve.
 const BALLAST_BYTES: u64 = 64 << 20;
 /// The NodePort range, inclusive.
@@ -84,15 +83,17 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     if let Some(record) = &record {
         config.network.adopt(record.network.clone())?;
     }
-    let pki = Pki::load_or_create(&config, &dirs, &identity)?;
+    let pki = Pki::open(&dirs.pki, &config.clock, config.entropy.clone())?;
+    let peers = Arc::new(Peers::new(&pki, identity.id)?);
 
-    let store = open_store(&config, &dirs, &addresses, &identity, &pki).await?;
+    let store = open_store(&config, &dirs, &addresses, &identity, &peers).await?;
     cleanup.store.get_or_init(|| (store.clone(), dirs.store.clone()));
     check_reachable(&store, &addresses, &identity)?;
-    pki.peers.follow(store.membership());
+    peers.follow(store.membership());
     identity.mark_store_opened(&dirs.server)?;
-    let key_peers = Arc::new(EncryptionPeers(pki.peers.clone()));
+    let key_peers = Arc::new(EncryptionPeers(peers.clone()));
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
+    let rotation = Arc::new(Rotation { pki: pki.clone(), store: store.clone(), peers: peers.clone() });
 
     // Raft peers share the port with API clients, so it is served before the API server exists.
     let startup = Startup {
@@ -102,6 +103,8 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
         dirs,
         identity,
         pki,
+        peers,
+        rotation,
         store,
         encryption,
         auditor,
@@ -120,6 +123,7 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     api_tls.send_replace(Some(startup.api_tls(network, node_address)?));
 
     startup.wait_for_leader().await;
+    startup.tasks.spawn("keyring", startup.rotation.clone().catch_up());
     startup.start_encryption().await?;
     let api = startup.start_api_server(network, node_address, pending_api).await?;
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
@@ -176,7 +180,7 @@ async fn load_or_create_identity(
 ) -> Result<Identity, ServerError> {
     if let Some(identity) = Identity::read(&dirs.server)? {
         // The operator wants to join one cluster, so do not start a member of another.
-        if config.join.as_ref().is_some_and(|join| join.targets_other_cluster(&dirs.pki)) {
+        if config.join.as_ref().is_some_and(|join| join.targets_other_cluster(&dirs.pki, &*config.clock)) {
             return Err(ServerError::ForeignDataDir { path: config.data_dir.clone() });
         }
         return Ok(identity);
@@ -208,31 +212,12 @@ async fn load_or_create_identity(
     }
 }
 
-/// The cluster CA, the service account signing key and the peer TLS configuration.
-struct Pki {
-    ca: Arc<ClusterCa>,
-    tokens: Arc<TokenSigner>,
-    peers: Arc<Peers>,
-}
-
-impl Pki {
-    fn load_or_create(config: &Config, dirs: &Directories, identity: &Identity) -> Result<Self, ServerError> {
-        let ca = ClusterCa::open_or_create(&dirs.pki, &*config.clock)?;
-        let tokens =
-            TokenSigner::open_or_create(&dirs.pki.join("service-account.key"), ISSUER, config.entropy.clone())?;
-        // Joining servers always receive the etcd CA, so it must exist even without `--etcd-listen`.
-        ClusterCa::open_or_create(&dirs.pki.join(etcd_endpoint::CA_DIR), &*config.clock)?;
-        let peers = Peers::new(&dirs.pki.join(join::PEER_CA_DIR), identity.id, &config.clock)?;
-        Ok(Self { ca: Arc::new(ca), tokens: Arc::new(tokens), peers: Arc::new(peers) })
-    }
-}
-
 async fn open_store(
     config: &Config,
     dirs: &Directories,
     addresses: &Addresses,
     identity: &Identity,
-    pki: &Pki,
+    peers: &Arc<Peers>,
 ) -> Result<RaftStore, ServerError> {
     let options = raft::Options {
         id: identity.id,
@@ -243,7 +228,7 @@ async fn open_store(
             api_address: addresses.advertised.clone(),
             ..raft::Server::default()
         },
-        connect: pki.peers.clone(),
+        connect: peers.clone(),
         bootstrap: identity.bootstrapped,
         guard: raft::GuardOptions {
             quota_bytes: config.store_quota,
@@ -269,7 +254,9 @@ struct Startup {
     addresses: Addresses,
     dirs: Directories,
     identity: Identity,
-    pki: Pki,
+    pki: Arc<Pki>,
+    peers: Arc<Peers>,
+    rotation: Arc<Rotation>,
     store: RaftStore,
     encryption: Arc<Encryption>,
     auditor: Option<Arc<Auditor>>,
@@ -285,7 +272,7 @@ impl Startup {
             workload_prefixes: image_registry::workload_prefixes(),
             member_id: self.identity.id,
             members: self.store.membership(),
-            connect: Arc::new(RegistryPeers(self.pki.peers.clone())),
+            connect: Arc::new(RegistryPeers(self.peers.clone())),
             clock: self.config.clock.clone(),
             entropy: self.config.entropy.clone(),
             tasks: self.tasks.clone(),
@@ -304,8 +291,9 @@ impl Startup {
             store: self.store.clone(),
             registry,
             encryption: self.encryption.clone(),
+            rotation: self.rotation.clone(),
             api_tls,
-            peer_tls: self.pki.peers.server.clone(),
+            peer_tls: self.peers.server.clone(),
             api,
             connections: Default::default(),
             tasks: self.tasks.clone(),
@@ -354,13 +342,14 @@ impl Startup {
     }
 
     fn api_tls(&self, network: &Network, node_address: Option<SocketAddr>) -> Result<Arc<ServerConfig>, ServerError> {
-        let (ca, ca_pem, clock) = (self.pki.ca.clone(), self.pki.ca.certificate_pem(), &self.config.clock);
         let sans = subject_alt_names(&self.config, network, node_address.into_iter().chain([self.addresses.local]));
-        // The chain includes the CA certificate, because joining hosts only know its hash.
-        let certificate =
-            RotatingCert::new("apiserver", clock, Some(ca_pem), move |now| ca.server("kube-apiserver", &sans, now))?;
-        let mut api_tls = apiserver::serve::rotating_server_config(certificate, tls::trust(ca_pem)?);
-        api_tls.time_provider = Arc::new(ClockTime(clock.clone()));
+        let certificate = self.pki.leaf("apiserver", KeyName::Cluster, move |ca, keyring, now| {
+            let mut leaf = ca.server("kube-apiserver", &sans, now)?;
+            leaf.certificate.push_str(&keyring.joinable_cas());
+            Ok(leaf)
+        })?;
+        let mut api_tls = apiserver::serve::rotating_server_config(certificate, self.pki.trust(KeyName::Cluster));
+        api_tls.time_provider = Arc::new(ClockTime(self.config.clock.clone()));
         Ok(Arc::new(api_tls))
     }
 
@@ -392,17 +381,19 @@ impl Startup {
         api: watch::Receiver<Option<ApiServer>>,
     ) -> Result<ApiServer, ServerError> {
         let Self { config, pki, store, .. } = self;
-        let ca_pem = pki.ca.certificate_pem();
         let kubelet_client =
             self.client_certificate("apiserver-kubelet-client", "kube-apiserver-kubelet-client", &["system:masters"])?;
-        let front_proxy = self.client_certificate("front-proxy-client", apiserver::aggregator::FRONT_PROXY, &[])?;
+        let front_proxy = pki.leaf("front-proxy-client", KeyName::FrontProxy, |ca, _, now| {
+            ca.client(apiserver::aggregator::FRONT_PROXY, &[], now)
+        })?;
         let metrics = Metrics::new();
         store.register(&metrics);
 
         let forwarder = self.client_certificate("keyvalue-forwarder", "system:apiserver", &["system:masters"])?;
-        let forwarder_tls = tls::client(forwarder, ca_pem, &[b"h2"], &config.clock)?;
+        let forwarder_tls = tls::client(forwarder, pki.trust(KeyName::Cluster), &[b"h2"], &config.clock);
         let keyvalue = keyvalue_api::start(config, store, api.clone(), forwarder_tls, &metrics, &self.tasks);
 
+        let certificates = pki::routes(self.rotation.clone(), api.clone());
         let cluster = Cluster {
             store: store.clone(),
             cluster: self.identity.cluster.clone(),
@@ -412,7 +403,7 @@ impl Startup {
                 .filter(|advertised| node_address.is_some() && reachability::is_loopback(advertised)),
             api,
             clock: config.clock.clone(),
-            peers: pki.peers.clone(),
+            peers: self.peers.clone(),
         };
 
         let parts = Parts {
@@ -423,12 +414,12 @@ impl Startup {
                 node_ports: NODE_PORTS,
                 seats: config.api_seats,
                 issuer: ISSUER.to_owned(),
-                kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
+                kubelet_tls: Some(tls::client(kubelet_client, pki.trust(KeyName::KubeletServing), &[], &config.clock)),
                 has_kubelet_relays: network.cluster.backend == Backend::Tls,
                 plugins: self.plugins.clone(),
                 front_proxy: Some(front_proxy),
                 audit: self.auditor.clone(),
-                cluster_ca: ca_pem.to_owned(),
+                client_cas: pki.client_cas.clone(),
             },
             store: self.encryption.wrap(Arc::new(store.clone())),
             clock: config.clock.clone(),
@@ -436,10 +427,10 @@ impl Startup {
             tasks: self.tasks.clone(),
             metrics,
             tokens: pki.tokens.clone(),
-            client_ca: tls::der(ca_pem)?,
             extra_routes: cluster_api::routes(cluster)
                 .merge(alarms::routes(store.clone()))
                 .merge(secret_encryption::routes(self.encryption.clone()))
+                .merge(certificates)
                 .merge(keyvalue),
         };
 
@@ -457,7 +448,7 @@ impl Startup {
             address,
             &self.config,
             network,
-            &self.dirs.pki,
+            &self.pki,
             &self.store,
             &self.identity.cluster,
             &self.tasks,
@@ -471,7 +462,7 @@ impl Startup {
         let file = AdminKubeconfig {
             path: path.clone(),
             advertised: self.addresses.advertised.clone(),
-            ca_pem: self.pki.ca.certificate_pem().to_owned(),
+            pki: self.pki.clone(),
             admin: self.client_certificate("admin", "kubernetes-admin", &["system:masters"])?,
         };
         let written = kubeconfig::or_keep_existing(file.write(&self.store.members(), ""), &path)?;
@@ -480,10 +471,10 @@ impl Startup {
     }
 
     fn run_controllers_while_leader(&self, api: ApiServer, network: &Network, node_address: Option<SocketAddr>) {
-        let (store, config, ca) = (self.store.clone(), self.config.clone(), self.pki.ca.clone());
+        let (store, config, pki) = (self.store.clone(), self.config.clone(), self.pki.clone());
         let (raft, encryption) = (store.clone(), self.encryption.clone());
         let fenced_api = move |term| api.with_store(encryption.wrap(raft.fenced(term)));
-        let task = leader::run(fenced_api, store, config, network.clone(), node_address, ca, self.tasks.clone());
+        let task = leader::run(fenced_api, store, config, network.clone(), node_address, pki, self.tasks.clone());
         self.tasks.spawn_graceful("leader", task);
     }
 
@@ -494,8 +485,7 @@ impl Startup {
         user: &'static str,
         groups: &'static [&'static str],
     ) -> Result<Arc<RotatingCert>, ServerError> {
-        let ca = self.pki.ca.clone();
-        Ok(RotatingCert::new(name, &self.config.clock, None, move |now| ca.client(user, groups, now))?)
+        self.pki.leaf(name, KeyName::Cluster, move |ca, _, now| ca.client(user, groups, now))
     }
 
     fn into_server(self, api: ApiServer, kubeconfig: PathBuf, network: Network, is_new_cluster: bool) -> Server {
@@ -503,7 +493,7 @@ impl Startup {
             tasks: self.tasks,
             store: self.store,
             api,
-            ca: self.pki.ca,
+            pki: self.pki,
             config: self.config,
             advertised: self.addresses.advertised,
             kubeconfig,

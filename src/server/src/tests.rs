@@ -1,6 +1,6 @@
 //! Tests of a whole in-process server, most with a manual clock.
 
-use auth::pki;
+use auth::{keyring::KeyName, pki};
 use component_base::{Clock, OsEntropy, SystemClock, clock::ManualClock};
 use http::{Method, Request};
 use jiff::SignedDuration;
@@ -167,7 +167,13 @@ async fn expired_node_certificate_may_only_be_used_for_renewal() {
     let manual = Arc::new(ManualClock::new("1970-01-01T00:01:00Z".parse().unwrap()));
     let clock: SharedClock = manual.clone();
     let server = Server::start(config(&dir, clock.clone(), None)).await.unwrap();
-    let node = server.ca.client("system:node:n", &["system:nodes"], clock.now()).unwrap();
+    let node = server
+        .pki
+        .keyring()
+        .ca(KeyName::Cluster)
+        .unwrap()
+        .client("system:node:n", &["system:nodes"], clock.now())
+        .unwrap();
     let is_allowed = async |path: &str| {
         let mut stream = connect_as(&dir, &server, &clock, Some(&node)).await;
         let response = get(&mut stream, path).await;
@@ -188,7 +194,8 @@ async fn retried_join_replaces_the_unused_member() {
     let dir = tempfile::tempdir().unwrap();
     let clock: SharedClock = Arc::new(SystemClock);
     let server = Server::start(config(&dir, clock.clone(), None)).await.unwrap();
-    let admin = server.ca.client("admin", &["system:masters"], clock.now()).unwrap();
+    let admin =
+        server.pki.keyring().ca(KeyName::Cluster).unwrap().client("admin", &["system:masters"], clock.now()).unwrap();
 
     // Nothing listens at this address, so the member never starts.
     let body = serde_json::json!({"name": "s2", "address": "127.0.0.1:1", "level": raft::LEVEL}).to_string();
@@ -229,7 +236,7 @@ async fn peer_connection_gets_goodbye_when_store_closes() {
     let member = server.store.members().remove(0);
     let state = dir.path().join("server");
     let cluster = Identity::read(&state).unwrap().unwrap().cluster;
-    let other = Peers::new(&state.join("pki").join(join::PEER_CA_DIR), 2, &clock).unwrap();
+    let other = Peers::new(&server.pki, 2).unwrap();
     let mut stream = raft::Connect::connect(&other, member.id, &member.server).await.unwrap();
     let hello = serde_json::json!({"cluster": cluster, "from": 2, "to": member.id, "last": null}).to_string();
     let length = u32::try_from(9 + hello.len()).unwrap();

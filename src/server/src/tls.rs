@@ -4,11 +4,7 @@ use std::sync::Arc;
 
 use component_base::SharedClock;
 use net_utils::tls::{TrustBundle, TrustError};
-use rustls::{
-    ClientConfig,
-    client::Resumption,
-    pki_types::{CertificateDer, pem::PemObject},
-};
+use rustls::{ClientConfig, client::Resumption};
 
 use crate::certificates::{ClockTime, RotatingCert};
 
@@ -29,28 +25,18 @@ pub enum TlsError {
     Trust(#[from] TrustError),
 }
 
-/// Decodes the first certificate in `pem` to DER.
-pub fn der(pem: &str) -> Result<Vec<u8>, TlsError> {
-    Ok(CertificateDer::from_pem_slice(pem.as_bytes())?.to_vec())
-}
-
-/// Parses a CA bundle.
-pub fn trust(ca_pem: &str) -> Result<Arc<TrustBundle>, TlsError> {
-    Ok(TrustBundle::from_pem(ca_pem)?)
-}
-
-/// Builds a client configuration that presents `client`, trusts `ca_pem` and offers the ALPN `protocols`.
+/// Builds a client configuration that presents `client`, verifies servers with `trust` and offers the ALPN `protocols`.
 pub fn client(
     client: Arc<RotatingCert>,
-    ca_pem: &str,
+    trust: Arc<TrustBundle>,
     protocols: &[&[u8]],
     clock: &SharedClock,
-) -> Result<Arc<ClientConfig>, TlsError> {
-    let mut config = trust(ca_pem)?.client_config().with_client_cert_resolver(client);
+) -> Arc<ClientConfig> {
+    let mut config = trust.client_config().with_client_cert_resolver(client);
 
     // A resumed session would keep using the certificates that it started with.
     config.resumption = Resumption::disabled();
     config.time_provider = Arc::new(ClockTime(clock.clone()));
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
-    Ok(Arc::new(config))
+    Arc::new(config)
 }

@@ -180,7 +180,7 @@ fn check_deleted_node_is_disconnected(lab: &Lab, one: &Pod, three: &Pod) {
     lab.poll(|| lab.node(2).try_sh(&format!("! ss -Htn state established dst {kubelet} | grep . >&2")));
     let identity = lab.data(2).join("agent/identity");
     let response = lab.node(2).sh(&format!(
-        "curl --silent --noproxy '*' --max-time 10 --http1.1 --cacert {0}/ca.crt --cert {0}/kubelet-client.pem \
+        "curl --silent --noproxy '*' --max-time 10 --http1.1 --cacert {0}/kubelet-ca.crt --cert {0}/kubelet-client.pem \
          --header 'connection: upgrade' --header 'upgrade: coracle-tunnel' https://{kubelet}/tunnel/packets",
         identity.display()
     ));

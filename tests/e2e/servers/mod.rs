@@ -1,5 +1,6 @@
 //! Clusters with multiple servers.
 
+mod certificates;
 mod encryption;
 mod etcdctl;
 mod formats;
@@ -35,13 +36,19 @@ struct Servers {
     dir: TempDir,
     ports: Vec<u16>,
     processes: Vec<Option<Child>>,
+    /// Extra arguments for every server.
+    arguments: Vec<String>,
 }
 
 impl Servers {
     /// Forms a cluster of `count` servers, following the steps in the README.
     fn form(count: usize) -> Self {
-        let mut servers =
-            Self { dir: tempfile::tempdir().expect("create directory"), ports: Vec::new(), processes: Vec::new() };
+        let mut servers = Self {
+            dir: tempfile::tempdir().expect("create directory"),
+            ports: Vec::new(),
+            processes: Vec::new(),
+            arguments: Vec::new(),
+        };
         if count > 0 {
             servers.grow_to(count);
         }
@@ -75,6 +82,7 @@ impl Servers {
         let mut command = coracle();
         command.env("CORACLE_LOG", "info").args(["server", "--server-name", &format!("s{server}"), "--data-dir"]);
         command.arg(self.data(server)).args(["--listen", &format!("127.0.0.1:{}", self.ports[server])]);
+        command.args(&self.arguments);
         if let Some(token) = token {
             let file = self.dir.path().join("token");
             fs::write(&file, token).expect("write data");

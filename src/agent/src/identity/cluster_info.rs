@@ -11,6 +11,7 @@ use kube::{
     runtime::{WatchStreamExt, watcher},
 };
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use crate::{
     files::{self, FileError},
@@ -104,12 +105,22 @@ impl ClusterInfo {
         Ok(cluster_info)
     }
 
-    /// Persists later changes, which take effect at the next start. Changed server addresses take effect immediately.
-    pub async fn follow(self, client: Client, path: &Path, known_servers: &Servers) {
+    /// Persists later changes, which take effect at the next start. Changed server addresses take effect immediately,
+    /// and a new version of the cluster's keys is sent to `keyring_version`.
+    pub async fn follow(
+        self,
+        client: Client,
+        path: &Path,
+        known_servers: &Servers,
+        keyring_version: watch::Sender<u64>,
+    ) {
         let mut known = self;
         let mut updates = Self::watch(client);
-        while let Some((cluster_info, servers)) = updates.next().await {
-            known_servers.set_advertised(servers);
+        while let Some((cluster_info, map)) = updates.next().await {
+            known_servers.set_advertised(servers_in(&map));
+            if let Some(version) = map.data.as_ref().and_then(|data| data.get("keyringVersion")?.parse().ok()) {
+                keyring_version.send_if_modified(|known| std::mem::replace(known, version) != version);
+            }
             if cluster_info == known {
                 continue;
             }
@@ -121,8 +132,8 @@ impl ClusterInfo {
         }
     }
 
-    /// Streams the cluster info and the server addresses.
-    fn watch(client: Client) -> futures::stream::BoxStream<'static, (Self, Vec<Address>)> {
+    /// Streams the cluster info with its ConfigMap.
+    fn watch(client: Client) -> futures::stream::BoxStream<'static, (Self, ConfigMap)> {
         let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
         let selector = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
         let events = api_client::watcher(maps, selector).default_backoff();
@@ -131,7 +142,7 @@ impl ClusterInfo {
                 Ok(watcher::Event::Apply(map) | watcher::Event::InitApply(map)) => Self::from_config_map(&map)
                     .inspect_err(|error| tracing::warn!(error, "failed to parse ConfigMap {NAMESPACE}/{NAME}"))
                     .ok()
-                    .map(|cluster_info| (cluster_info, servers_in(&map))),
+                    .map(|cluster_info| (cluster_info, ConfigMap::clone(&map))),
                 Ok(watcher::Event::Delete(_)) => None,
                 Ok(_) => None,
                 Err(error) => {

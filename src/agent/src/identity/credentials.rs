@@ -3,7 +3,7 @@
 
 use component_base::Clock;
 
-use super::{IdentityFiles, JoinError, StoredIdentity, key_pair::CertifiedKeyPair};
+use super::{IdentityFiles, JoinError, StoredIdentity, key_pair::CertifiedKeyPair, trust};
 use crate::{files, pool::Address};
 
 /// A node's pre-signed credentials. Certificates and keys are PEM.
@@ -11,7 +11,7 @@ use crate::{files, pool::Address};
 pub struct Credentials {
     /// The node's name.
     pub node_name: String,
-    /// The cluster CA certificate.
+    /// The cluster CA bundle.
     pub ca: String,
     /// The client certificate for the API server.
     pub certificate: String,
@@ -26,7 +26,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Persists these credentials, unless the same node already has a certificate that expires later.
+    /// Persists these credentials, unless the same node already has a certificate that expires later, or has
+    /// followed a CA rotation since they were issued.
     ///
     /// # Errors
     /// If they are invalid or cannot be written, or if they expired before the node first used them. A node renews only
@@ -35,8 +36,11 @@ impl Credentials {
         let given = CertifiedKeyPair::new(&self.certificate, &self.key).map_err(JoinError::Credentials)?;
         let serving =
             CertifiedKeyPair::new(&self.serving_certificate, &self.serving_key).map_err(JoinError::Credentials)?;
+        let (given_cas, known_cas) = (trust::certificates(&self.ca), trust::known_cluster_cas(files)?);
         let is_same_node = files::read(&files.name())?.is_some_and(|name| name.trim() == self.node_name)
-            && files::read(&files.ca())?.as_deref() == Some(self.ca.as_str());
+            && given_cas.iter().any(|ca| known_cas.contains(ca));
+        let predate_rotation =
+            given_cas.first().is_some_and(|ca| known_cas.iter().position(|known| known == ca) > Some(0));
         if !is_same_node && clock.now() >= given.expiry() {
             return Err(JoinError::CredentialsExpired { at: given.expiry() });
         }
@@ -45,7 +49,7 @@ impl Credentials {
         let stored = CertifiedKeyPair::read(&files.client())
             .ok()
             .flatten()
-            .filter(|stored| is_same_node && stored.expiry() > given.expiry());
+            .filter(|stored| is_same_node && (predate_rotation || stored.expiry() > given.expiry()));
 
         let client = match stored {
             Some(stored) => stored,
@@ -53,7 +57,11 @@ impl Credentials {
                 // The name is written last, so that after a power loss a half-written identity is not attributed to
                 // this node.
                 given.write(&files.client())?;
-                files::write(&files.ca(), self.ca.as_bytes())?;
+                if is_same_node {
+                    trust::store_cluster_cas(files, &self.ca)?
+                } else {
+                    trust::reset(files, &self.ca)?
+                }
                 files::write(&files.name(), self.node_name.as_bytes())?;
                 given
             }
@@ -63,7 +71,8 @@ impl Credentials {
         if !is_same_node || stored_serving.is_none_or(|stored_serving| !stored_serving.is_valid(clock.now())) {
             serving.write(&files.serving())?;
         }
-        Ok(StoredIdentity { node_name: self.node_name.clone(), ca: self.ca.clone(), client })
+        let ca = files::read(&files.ca())?.unwrap_or_else(|| self.ca.clone());
+        Ok(StoredIdentity { node_name: self.node_name.clone(), ca, client })
     }
 }
 
@@ -84,7 +93,7 @@ mod tests {
 
     fn credentials(name: &str, until: i32) -> Credentials {
         let ((certificate, key), (serving_certificate, serving_key)) = (key_pair(until), key_pair(until));
-        let (node_name, ca) = (name.to_owned(), "ca".to_owned());
+        let (node_name, ca) = (name.to_owned(), super::super::pem("CERTIFICATE", b"ca"));
         Credentials { node_name, ca, certificate, key, serving_certificate, serving_key, servers: Vec::new() }
     }
 

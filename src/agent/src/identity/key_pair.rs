@@ -8,6 +8,9 @@ use x509_parser::{extensions::GeneralName, prelude::*};
 
 use crate::files::{self, FileError};
 
+/// Starts the optional first line, which PEM parsers skip.
+const GENERATION_PREFIX: &str = "# generation ";
+
 /// A certificate and its private key, concatenated as PEM.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CertifiedKeyPair {
@@ -15,6 +18,7 @@ pub struct CertifiedKeyPair {
     not_before: Timestamp,
     expiry: Timestamp,
     hosts: BTreeSet<String>,
+    issuer: Vec<u8>,
 }
 
 impl CertifiedKeyPair {
@@ -34,7 +38,7 @@ impl CertifiedKeyPair {
             (timestamp(certificate.validity().not_before)?, timestamp(certificate.validity().not_after)?);
         let names = certificate.subject_alternative_name().ok().flatten();
         let hosts = names.into_iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
-        Ok(Self { pem, not_before, expiry, hosts })
+        Ok(Self { pem, not_before, expiry, hosts, issuer: certificate.issuer().as_raw().to_vec() })
     }
 
     /// Reads the file. Returns `None` if it does not exist.
@@ -57,6 +61,24 @@ impl CertifiedKeyPair {
     /// The certificate chain followed by the key.
     pub fn pem(&self) -> &str {
         &self.pem
+    }
+
+    /// Records that the certificate was requested after the rotation `generation`.
+    pub fn with_generation(mut self, generation: u64) -> Self {
+        if generation > 0 {
+            self.pem.insert_str(0, &format!("{GENERATION_PREFIX}{generation}\n"));
+        }
+        self
+    }
+
+    /// The recorded generation, or 0.
+    pub fn generation(&self) -> u64 {
+        self.pem.strip_prefix(GENERATION_PREFIX).and_then(|rest| rest.lines().next()?.parse().ok()).unwrap_or(0)
+    }
+
+    /// The issuer's name, as DER.
+    pub fn issuer(&self) -> &[u8] {
+        &self.issuer
     }
 
     /// The expiry time.

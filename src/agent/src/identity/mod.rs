@@ -15,6 +15,8 @@ mod credentials;
 mod key_pair;
 mod renewal;
 mod request;
+mod rotation_status;
+mod trust;
 
 use std::{
     path::{Path, PathBuf},
@@ -25,8 +27,9 @@ use std::{
 use bootstrap_token::JoinToken;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use kubelet::ServingCertificate;
-use net_utils::tls::{CaMismatch, pinned_client_config};
-use rustls::pki_types::{CertificateDer, pem::PemObject};
+use net_utils::tls::{CaMismatch, TrustBundle, pinned_client_config};
+use rustls::pki_types::CertificateDer;
+use tokio::sync::{Notify, watch};
 
 pub use cluster_info::{ClusterInfo, InvalidNetwork};
 pub use credentials::Credentials;
@@ -39,6 +42,7 @@ use crate::{
 };
 use key_pair::CertifiedKeyPair;
 use request::CertificateKind;
+use trust::Trust;
 
 /// The timeout of the TLS handshake that fetches the CA.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,6 +128,9 @@ pub enum JoinError {
         /// The expiry time.
         at: jiff::Timestamp,
     },
+    /// A certificate was issued during a rotation.
+    #[error("the issued certificate predates the latest certificate rotation")]
+    Outdated,
     /// The CSR failed for another reason.
     #[error(transparent)]
     Request(RequestError),
@@ -131,8 +138,8 @@ pub enum JoinError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The persisted CA certificate is invalid.
-    #[error("failed to parse the stored CA certificate: {0}")]
-    InvalidCa(#[from] rustls::pki_types::pem::Error),
+    #[error("failed to load the node's stored CAs: {0}")]
+    InvalidCa(#[from] net_utils::tls::TrustError),
 }
 
 /// Options for [`Identity::open`].
@@ -156,7 +163,9 @@ pub struct JoinConfig {
 /// The credentials and API client of a node that has joined.
 pub struct Identity {
     node_name: String,
-    ca: String,
+    trust: Trust,
+    /// Notified when a renewed certificate has been persisted.
+    renewed: Notify,
     pool: Pool,
     client: kube::Client,
     servers: Arc<Servers>,
@@ -181,6 +190,12 @@ impl IdentityFiles {
     }
     fn ca(&self) -> PathBuf {
         self.dir.join("ca.crt")
+    }
+    fn kubelet_ca(&self) -> PathBuf {
+        self.dir.join("kubelet-ca.crt")
+    }
+    fn former_cas(&self) -> PathBuf {
+        self.dir.join("former-cas.crt")
     }
     fn name(&self) -> PathBuf {
         self.dir.join("node-name")
@@ -239,16 +254,17 @@ impl Identity {
         let client_certificate = Arc::new(ClientCertificate::default());
         client_certificate.set(client.pem(), client.pem())?;
 
+        let trust = Trust::load(&files, &ca)?;
         let pool = Pool::new(PoolConfig {
             servers: servers.clone(),
-            ca: CertificateDer::from_pem_slice(ca.as_bytes())?,
+            cas: trust.cluster.clone(),
             certificate: client_certificate.clone(),
             token: None,
             user_agent: pool::AGENT_USER_AGENT,
             first: None,
             connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
             entropy: config.entropy.clone(),
-        })?;
+        });
         let client = pool.client();
         let cluster_info = match ClusterInfo::load(&files.cluster_info())? {
             Some(cluster_info) => cluster_info,
@@ -259,7 +275,8 @@ impl Identity {
         let JoinConfig { token, clock, entropy, .. } = config;
         Ok(Self {
             node_name,
-            ca,
+            trust,
+            renewed: Notify::new(),
             pool,
             client,
             servers,
@@ -289,20 +306,17 @@ impl Identity {
     }
 
     /// Opens a separate pool with the node's identity, for bulk transfers that would delay API requests.
-    ///
-    /// # Errors
-    /// If the stored CA certificate is invalid.
-    pub fn new_pool(&self, connect_timeout: Duration) -> Result<Pool, JoinError> {
-        Ok(Pool::new(PoolConfig {
+    pub fn new_pool(&self, connect_timeout: Duration) -> Pool {
+        Pool::new(PoolConfig {
             servers: self.servers.clone(),
-            ca: CertificateDer::from_pem_slice(self.ca.as_bytes())?,
+            cas: self.trust.cluster.clone(),
             certificate: self.client_certificate.clone(),
             token: None,
             user_agent: pool::AGENT_USER_AGENT,
             first: self.pool.server(),
             connect_timeout,
             entropy: self.entropy.clone(),
-        })?)
+        })
     }
 
     /// The known server addresses.
@@ -310,17 +324,14 @@ impl Identity {
         self.servers.all().to_vec()
     }
 
-    /// The mutual-TLS client configuration for connections within the cluster.
-    ///
-    /// # Errors
-    /// If the stored CA certificate is invalid.
-    pub fn tls(&self) -> Result<Arc<rustls::ClientConfig>, JoinError> {
-        Ok(pool::tls(CertificateDer::from_pem_slice(self.ca.as_bytes())?, self.client_certificate.clone())?)
+    /// The mutual-TLS client configuration for connections to other nodes' kubelets.
+    pub fn kubelet_client_tls(&self) -> Arc<rustls::ClientConfig> {
+        pool::tls(self.trust.kubelets.clone(), self.client_certificate.clone())
     }
 
     /// The kubelet's serving configuration. The certificate is filled in once the Node is registered.
     pub fn serving(&self) -> kubelet::TlsFiles {
-        kubelet::TlsFiles { certificate: self.serving.clone(), client_ca: self.ca.clone().into_bytes() }
+        kubelet::TlsFiles { certificate: self.serving.clone(), client_cas: self.trust.cluster.clone() }
     }
 
     /// The cluster-wide settings.
@@ -332,8 +343,11 @@ impl Identity {
     pub fn spawn_maintenance(self: Arc<Self>, tasks: &Tasks) {
         tasks.spawn("servers", self.servers.clone().follow(self.client()));
         let (cluster_info, client, path) = (self.cluster_info.clone(), self.client(), self.files.cluster_info());
-        let servers = self.servers.clone();
-        tasks.spawn("cluster-info", async move { cluster_info.follow(client, &path, &servers).await });
+        let (servers, (announce, announced)) = (self.servers.clone(), watch::channel(0));
+        tasks.spawn("cluster-info", async move { cluster_info.follow(client, &path, &servers, announce).await });
+        let identity = self.clone();
+        tasks.spawn("trust", async move { identity.trust.follow(identity.client(), &identity.files, announced).await });
+        tasks.spawn("rotation-status", rotation_status::report(self.clone()));
         tasks.spawn("client-certificate", renewal::client(self.clone()));
         tasks.spawn("serving-certificate", renewal::serving(self));
     }
@@ -358,8 +372,8 @@ impl StoredIdentity {
             return Err(JoinError::OtherName { dir: data_dir.to_owned(), stored: node_name, given });
         }
 
-        let der = CertificateDer::from_pem_slice(ca.as_bytes())?;
-        if config.token.as_ref().is_some_and(|token| !token.matches_ca(&der)) {
+        let known = trust::known_cluster_cas(files)?;
+        if config.token.as_ref().is_some_and(|token| !known.iter().any(|ca| token.matches_ca(ca))) {
             return Err(JoinError::OtherDirectory { dir: data_dir.to_owned() });
         }
         Ok(Some(Self { node_name, ca, client }))
@@ -371,10 +385,10 @@ async fn join(files: &IdentityFiles, config: &JoinConfig, servers: &Arc<Servers>
     let token = config.token.clone().ok_or_else(|| JoinError::NotJoined { dir: files.dir.clone() })?;
     let stored_name = files::read(&files.name())?.map(|name| name.trim().to_owned());
     let node_name = config.node_name.clone().or(stored_name).unwrap_or_else(|| config.host_name.clone());
-    let ca = fetch_ca(servers, &token).await?;
-    let client = bootstrap_certificate(servers, &ca, &node_name, &token, &config.entropy).await?;
-    let ca = pem("CERTIFICATE", &ca);
-    files::write(&files.ca(), ca.as_bytes())?;
+    let ca = pem("CERTIFICATE", &fetch_ca(servers, &token).await?);
+    let client =
+        bootstrap_certificate(servers, TrustBundle::from_pem(&ca)?, &node_name, &token, &config.entropy).await?;
+    trust::reset(files, &ca)?;
     files::write(&files.name(), node_name.as_bytes())?;
     client.write(&files.client())?;
     tracing::info!(node = node_name, "joined the cluster");
@@ -427,21 +441,21 @@ fn ca_mismatch(error: &DialError) -> Option<CaMismatch> {
 /// Requests a client certificate with the join token.
 async fn bootstrap_certificate(
     servers: &Arc<Servers>,
-    ca: &CertificateDer<'static>,
+    cas: Arc<TrustBundle>,
     node: &str,
     token: &JoinToken,
     entropy: &SharedEntropy,
 ) -> Result<CertifiedKeyPair, JoinError> {
     let pool = Pool::new(PoolConfig {
         servers: servers.clone(),
-        ca: ca.clone(),
+        cas,
         certificate: Arc::default(),
         token: Some(token.clone()),
         user_agent: pool::AGENT_USER_AGENT,
         first: None,
         connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
         entropy: entropy.clone(),
-    })?;
+    });
 
     let mut backoff = INITIAL_BACKOFF;
     loop {

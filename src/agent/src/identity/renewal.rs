@@ -4,19 +4,19 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use component_base::SharedClock;
-use futures::StreamExt;
+use futures::{StreamExt, TryFutureExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
     Api,
     runtime::{WatchStreamExt, watcher},
 };
-use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
     Identity, JoinError, bootstrap_certificate,
     key_pair::CertifiedKeyPair,
     request::{self, CertificateKind, RequestError},
+    trust::Published,
 };
 
 /// The longest sleep. A clock step that expires the certificates is noticed within it, before the node is marked
@@ -33,13 +33,18 @@ pub(super) async fn client(identity: Arc<Identity>) {
     let path = identity.files.client();
     let mut key_pair = read(&path);
     let mut backoff = INITIAL_BACKOFF;
+    let mut published = identity.trust.published.subscribe();
     loop {
-        let at = key_pair.as_ref().map_or(Timestamp::MIN, |key_pair| key_pair.renew_at(identity.jitter()));
-        sleep_until_wall_time(&identity.clock, at).await;
+        let current = key_pair.as_ref().filter(|key_pair| published.borrow_and_update().is_current_client(key_pair));
+        let at = current.map_or(Timestamp::MIN, |key_pair| key_pair.renew_at(identity.jitter()));
+        tokio::select! {
+            () = sleep_until_wall_time(&identity.clock, at) => {}
+            _ = published.changed() => continue,
+        }
 
-        match identity.certificate().await {
+        match identity.renew(identity.certificate(), Published::is_current_client).await {
             Ok(new) => {
-                persist(&new, &path);
+                persist(&identity, &new, &path);
                 match identity.client_certificate.set(new.pem(), new.pem()) {
                     Ok(()) => identity.pool.renew(),
                     Err(error) => tracing::error!(%error, "failed to load the renewed client certificate"),
@@ -72,10 +77,14 @@ pub(super) async fn serving(identity: Arc<Identity>) {
     let mut hosts = BTreeSet::new();
     let mut backoff = INITIAL_BACKOFF;
     let mut not_before = Timestamp::MIN;
+    let mut published = identity.trust.published.subscribe();
     loop {
-        let matches_hosts = key_pair.as_ref().is_some_and(|key_pair| *key_pair.hosts() == hosts);
         let due = match &key_pair {
-            Some(key_pair) if matches_hosts => key_pair.renew_at(identity.jitter()),
+            Some(key_pair)
+                if *key_pair.hosts() == hosts && published.borrow_and_update().is_current_serving(key_pair) =>
+            {
+                key_pair.renew_at(identity.jitter())
+            }
             _ => not_before,
         };
 
@@ -85,11 +94,13 @@ pub(super) async fn serving(identity: Arc<Identity>) {
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "failed to watch the Node; retrying"),
             },
+            _ = published.changed() => {}
             () = sleep_until_wall_time(&identity.clock, due.max(not_before)), if !hosts.is_empty() => {
                 let wanted = CertificateKind::Serving(hosts.iter().cloned().collect());
-                match request::certificate(identity.client(), &identity.node_name, &wanted).await {
+                let requested = request::certificate(identity.client(), &identity.node_name, &wanted);
+                match identity.renew(requested.map_err(JoinError::Request), Published::is_current_serving).await {
                     Ok(new) => {
-                        persist(&new, &path);
+                        persist(&identity, &new, &path);
                         install_serving(&identity, &new);
                         tracing::info!(expiry = %new.expiry(), ?hosts, "received a kubelet serving certificate");
                         key_pair = Some(new);
@@ -108,6 +119,18 @@ pub(super) async fn serving(identity: Arc<Identity>) {
 }
 
 impl Identity {
+    /// Awaits a certificate request and records the generation. Fails if a replaced CA signed it, so that the caller
+    /// backs off.
+    async fn renew(
+        &self,
+        request: impl Future<Output = Result<CertifiedKeyPair, JoinError>>,
+        is_current: fn(&Published, &CertifiedKeyPair) -> bool,
+    ) -> Result<CertifiedKeyPair, JoinError> {
+        let generation = self.trust.published.borrow().generation;
+        let new = request.await?.with_generation(generation);
+        if is_current(&self.trust.published.borrow(), &new) { Ok(new) } else { Err(JoinError::Outdated) }
+    }
+
     /// Requests a client certificate with the current one or, if the Node has been deleted, with the join token.
     async fn certificate(&self) -> Result<CertifiedKeyPair, JoinError> {
         match request::certificate(self.client(), &self.node_name, &CertificateKind::Client).await {
@@ -115,8 +138,7 @@ impl Identity {
             result => return result.map_err(JoinError::Request),
         }
         let Some(token) = &self.token else { return Err(JoinError::NodeDeleted { node: self.node_name.clone() }) };
-        let ca = CertificateDer::from_pem_slice(self.ca.as_bytes())?;
-        bootstrap_certificate(&self.servers, &ca, &self.node_name, token, &self.entropy).await
+        bootstrap_certificate(&self.servers, self.trust.cluster.clone(), &self.node_name, token, &self.entropy).await
     }
 
     /// A random number between 0 and 1.
@@ -141,10 +163,11 @@ fn read(path: &std::path::Path) -> Option<CertifiedKeyPair> {
         .flatten()
 }
 
-fn persist(key_pair: &CertifiedKeyPair, path: &std::path::Path) {
+fn persist(identity: &Identity, key_pair: &CertifiedKeyPair, path: &std::path::Path) {
     if let Err(error) = key_pair.write(path) {
         tracing::error!(%error, "failed to persist a certificate; a restart will request a new one");
     }
+    identity.renewed.notify_one();
 }
 
 /// The names and IPs in the Node's status.
@@ -189,7 +212,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        identity::{ClusterInfo, IdentityFiles},
+        identity::{ClusterInfo, IdentityFiles, Trust},
         pool::{self, Pool, PoolConfig, Servers},
     };
 
@@ -278,9 +301,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let entropy = Arc::new(SeededEntropy::new(3));
         let servers = Arc::new(Servers::fixed(Vec::new()));
+        let files = IdentityFiles { dir: dir.path().to_owned() };
+        let trust = Trust::load(&files, &ca.pem()).expect("a valid CA");
         let pool = Pool::new(PoolConfig {
             servers: servers.clone(),
-            ca: ca.der().clone(),
+            cas: trust.cluster.clone(),
             certificate: Arc::default(),
             token: None,
             user_agent: pool::AGENT_USER_AGENT,
@@ -291,8 +316,9 @@ mod tests {
 
         let identity = Identity {
             node_name: "n".to_owned(),
-            ca: ca.pem(),
-            pool: pool.expect("a pool"),
+            trust,
+            renewed: tokio::sync::Notify::new(),
+            pool,
             client,
             servers,
             client_certificate: Arc::default(),
@@ -307,7 +333,7 @@ mod tests {
                 backend: None,
             },
             token: None,
-            files: IdentityFiles { dir: dir.path().to_owned() },
+            files,
             clock,
             entropy,
         };

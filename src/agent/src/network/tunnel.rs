@@ -12,19 +12,19 @@ use node_tunnel::{Caller, StreamTunnel, Tunnel};
 use tokio::net::TcpStream;
 
 use super::Context;
-use crate::{Config, JoinError};
+use crate::Config;
 
-pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Result<Arc<Tunnel>, JoinError> {
+pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Arc<Tunnel> {
     let config = node_tunnel::Config {
         client: context.client.clone(),
         node_name: context.node_name.clone(),
         network: context.network,
-        tls: config.identity.tls()?,
+        tls: config.identity.kubelet_client_tls(),
         guest_socket: config.data_dir.path().join("runtime").join(runtime_ipc::mesh::SOCKET),
         problems: context.problems.clone(),
         entropy: config.entropy.clone(),
     };
-    Ok(Tunnel::start(config, tasks))
+    Tunnel::start(config, tasks)
 }
 
 pub fn kubelet_handler(tunnel: Arc<Tunnel>) -> kubelet::TunnelHandler {

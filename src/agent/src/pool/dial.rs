@@ -6,8 +6,9 @@ use arc_swap::ArcSwapOption;
 use hyper::{client::conn::http2, rt::Executor};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kube::client::Body;
+use net_utils::tls::TrustBundle;
 use rustls::{
-    ClientConfig, RootCertStore, SignatureScheme,
+    ClientConfig, SignatureScheme,
     client::ResolvesClientCert,
     crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
@@ -108,24 +109,13 @@ impl ResolvesClientCert for ClientCertificate {
     }
 }
 
-/// A client configuration that trusts only the cluster CA.
-///
-/// # Errors
-/// If the CA certificate is invalid.
-pub fn tls(
-    ca: CertificateDer<'static>,
-    certificate: Arc<ClientCertificate>,
-) -> Result<Arc<ClientConfig>, IdentityError> {
-    let mut roots = RootCertStore::empty();
-    roots.add(ca)?;
-    let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_client_cert_resolver(certificate);
+/// A client configuration that trusts only `cas`.
+pub fn tls(cas: Arc<TrustBundle>, certificate: Arc<ClientCertificate>) -> Arc<ClientConfig> {
+    let mut config = cas.client_config().with_client_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec()];
     // A resumed session would still be authenticated by the old certificate.
     config.resumption = rustls::client::Resumption::disabled();
-    Ok(Arc::new(config))
+    Arc::new(config)
 }
 
 /// An established connection.

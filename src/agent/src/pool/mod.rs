@@ -29,8 +29,8 @@ use kube::{
     Client,
     client::{Body, middleware::BaseUriLayer},
 };
+use net_utils::tls::TrustBundle;
 use parking_lot::Mutex;
-use rustls::{ClientConfig, pki_types::CertificateDer};
 use tokio::time::Instant;
 use tower::{BoxError, Service, ServiceBuilder};
 
@@ -59,8 +59,8 @@ pub struct Unreachable {
 pub struct PoolConfig {
     /// The server addresses.
     pub servers: Arc<Servers>,
-    /// The cluster CA certificate.
-    pub ca: CertificateDer<'static>,
+    /// The cluster CAs.
+    pub cas: Arc<TrustBundle>,
     /// The client certificate.
     pub certificate: Arc<ClientCertificate>,
     /// A bearer token, as an alternative to the certificate.
@@ -90,11 +90,8 @@ struct PoolInner {
 
 impl Pool {
     /// Creates a pool and starts connecting.
-    ///
-    /// # Errors
-    /// If the CA certificate is invalid.
-    pub fn new(config: PoolConfig) -> Result<Self, IdentityError> {
-        let tls: Arc<ClientConfig> = dial::tls(config.ca, config.certificate)?;
+    pub fn new(config: PoolConfig) -> Self {
+        let tls = dial::tls(config.cas, config.certificate);
         let bearer = config.token.map(|token| {
             let mut value =
                 HeaderValue::from_str(&format!("Bearer {token}")).expect("a token is alphanumeric with dots");
@@ -104,14 +101,14 @@ impl Pool {
         let dialer = Arc::new(connection::Dialer::new(config.servers, tls, config.first, config.entropy));
         let connections = Mutex::new(vec![Connection::open(dialer.clone())]);
         let (user_agent, connect_timeout) = (config.user_agent, config.connect_timeout);
-        Ok(Self(Arc::new(PoolInner {
+        Self(Arc::new(PoolInner {
             dialer,
             bearer,
             user_agent,
             connect_timeout,
             connections,
             metrics: Default::default(),
-        })))
+        }))
     }
 
     /// An API client that uses this pool.

@@ -20,7 +20,7 @@ use super::*;
 
 /// A CA that issues the servers' certificates.
 struct Cluster {
-    ca: CertificateDer<'static>,
+    ca: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -55,7 +55,7 @@ impl Cluster {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).expect("signing succeeds");
-        Self { ca: certificate.der().clone(), issuer: Issuer::new(params, key) }
+        Self { ca: certificate.pem(), issuer: Issuer::new(params, key) }
     }
 
     async fn server(&self) -> Server {
@@ -87,7 +87,7 @@ impl Cluster {
     fn pool(&self, servers: &Arc<Servers>) -> Pool {
         Pool::new(PoolConfig {
             servers: servers.clone(),
-            ca: self.ca.clone(),
+            cas: TrustBundle::from_pem(&self.ca).expect("a valid CA"),
             certificate: Arc::default(),
             token: None,
             user_agent: AGENT_USER_AGENT,
@@ -95,7 +95,6 @@ impl Cluster {
             connect_timeout: AGENT_CONNECT_TIMEOUT,
             entropy: Arc::new(SeededEntropy::new(1)),
         })
-        .expect("a pool")
     }
 }
 

@@ -53,12 +53,12 @@ pub struct ApiService {
 
 /// Returns the data of the ConfigMap `extension-apiserver-authentication`, which configures request-header
 /// authentication in extension servers.
-pub fn authentication(cluster_ca: &str) -> Value {
+pub fn authentication(cas: &auth::CaBundles) -> Value {
     let list = |name: &str| json!([name]).to_string();
     json!({
-        "client-ca-file": cluster_ca,
-        "requestheader-client-ca-file": cluster_ca,
-        // The cluster CA also signs other client certificates.
+        "client-ca-file": cas.cluster,
+        "requestheader-client-ca-file": cas.front_proxy,
+        // In a cluster of an earlier release, that CA also signs other client certificates.
         "requestheader-allowed-names": list(FRONT_PROXY),
         "requestheader-username-headers": list("X-Remote-User"),
         "requestheader-uid-headers": list("X-Remote-Uid"),

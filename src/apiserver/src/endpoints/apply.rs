@@ -12,14 +12,7 @@ use super::{
     options::{FieldValidation, WriteOptions},
     update, yaml_duplicates,
 };
-use crate::{
-    chain::{self, authorize},
-    core::Core,
-    fail, keys, managed_fields,
-    registry::meta,
-    resources::Resource,
-    schemas,
-};
+use crate::{chain, core::Core, fail, keys, managed_fields, registry::meta, resources::Resource, schemas};
 
 /// Maximum attempts when the object is concurrently created or deleted.
 const MAX_ATTEMPTS: usize = 4;
@@ -65,7 +58,7 @@ pub async fn apply(
 
             let mut attributes = chain::attributes(&context.info, &context.user);
             attributes.verb = "create".into();
-            authorize::require(core, &attributes)?;
+            chain::check_permission(core, &attributes).await?;
             match create::create_object(core, context, resource, object, &options).await {
                 Err(failure) if fail::code_of(&failure) == 409 && exists()? => continue,
                 created => return Ok((StatusCode::CREATED, created?)),

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::{kubelet, log};
 use crate::{
     admit::Admission,
-    chain::{self, authorize},
+    chain,
     core::Core,
     endpoints::{Context, Failure, HandlerResult},
     fail, keys,
@@ -48,7 +48,7 @@ pub async fn stream(
 
     // A WebSocket handshake is a GET, but `get` permission must not allow running commands.
     let attributes = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
-    authorize::require(core, &attributes)?;
+    chain::check_permission(core, &attributes).await?;
 
     let mut options = options(&info.subresource, &Query::from_uri(&context.uri))?;
     let admission = Admission::new(core, context, resource, Some(&info.subresource), false);

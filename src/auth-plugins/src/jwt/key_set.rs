@@ -16,7 +16,7 @@ use crate::{
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The shortest pause between fetches. Anybody can cause one with an unknown key ID.
+/// The shortest pause between fetches. Any client can cause one with an unknown key ID.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The age at which a token triggers a fetch in the background, so that withdrawn keys stop working.
 const REFRESH_AGE: Duration = Duration::from_secs(300);

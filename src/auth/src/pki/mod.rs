@@ -1,7 +1,6 @@
-//! The cluster CA, and the certificates and kubeconfigs that it issues.
+//! A CA, and the certificates and kubeconfigs that it issues.
 //!
-//! All files live in one directory that only its owner can read. The CA is created once. Leaf certificates are issued
-//! on demand: at every start, and again when they near expiry.
+//! Leaf certificates are issued on demand: at every start, at every rotation, and when they near expiry.
 
 mod subject;
 
@@ -19,11 +18,14 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo,
 };
+use ring::digest::{SHA256, digest};
 use x509_parser::{
     certification_request::X509CertificationRequest,
     extensions::{GeneralName, ParsedExtension},
     prelude::FromDer,
 };
+
+use crate::keyring::Key;
 
 /// Validity of the CA certificate, chosen to outlast the hardware.
 const CA_VALIDITY_DAYS: i64 = 3650 * 2;
@@ -57,6 +59,9 @@ pub enum PkiError {
     /// Key generation or signing failed, or the CSR or a name is invalid.
     #[error("failed to create certificate: {0}")]
     Certificate(#[from] rcgen::Error),
+    /// A service account key is not on the P-256 curve.
+    #[error("failed to load service account key: expected a P-256 key")]
+    TokenKey,
     /// A CSR is malformed, or has a subject that this CA does not sign.
     #[error("failed to sign CSR: {0}")]
     Request(String),
@@ -68,7 +73,7 @@ pub enum PkiError {
 /// A leaf certificate and its private key.
 #[derive(Debug, Clone)]
 pub struct CertKeyPair {
-    /// The certificate, as PEM.
+    /// The certificate chain, as PEM.
     pub certificate: String,
     /// The private key, as PKCS #8 PEM.
     pub key: String,
@@ -78,9 +83,42 @@ pub struct CertKeyPair {
 pub struct ClusterCa {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
+    /// Appended to every issued certificate, for verifiers that trust only the previous CA.
+    cross_certificate: String,
 }
 
 impl ClusterCa {
+    /// Parses a CA.
+    ///
+    /// # Errors
+    /// Fails if its key or certificate is invalid.
+    pub fn new(key: &Key) -> Result<Self, PkiError> {
+        let issuer = Issuer::from_ca_cert_pem(&key.certificate, KeyPair::from_pem(&key.private_key)?)?;
+        Ok(Self { issuer, certificate: key.certificate.clone(), cross_certificate: key.cross_certificate.clone() })
+    }
+
+    /// Generates a CA for `purpose`, cross-signed by `previous`. Its name is unique, so that verifiers tell them apart.
+    pub(crate) fn generate(purpose: &str, previous: Option<&Self>, now: Timestamp) -> Result<Key, PkiError> {
+        let key = KeyPair::generate()?;
+        let suffix: String =
+            digest(&SHA256, key.public_key_raw()).as_ref()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+
+        let mut params = CertificateParams::default();
+        params.distinguished_name = distinguished_name(&format!("coracle-{purpose}-ca-{suffix}"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages =
+            vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
+        set_validity(&mut params, now.max(EARLIEST_PLAUSIBLE_TIME), CA_VALIDITY_DAYS);
+        // Valid from the Unix epoch, because the clock may also be set back.
+        params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+        let certificate = params.self_signed(&key)?.pem();
+
+        params.use_authority_key_identifier_extension = true;
+        let cross = previous.map(|previous| params.signed_by(&key, &previous.issuer)).transpose()?;
+        let cross_certificate = cross.map(|cross| cross.pem()).unwrap_or_default();
+        Ok(Key { private_key: key.serialize_pem(), certificate, cross_certificate })
+    }
+
     /// Loads `ca.crt` and `ca.key` from `dir`, creating them on first use.
     ///
     /// # Errors
@@ -90,20 +128,10 @@ impl ClusterCa {
         create_private_dir(dir)?;
 
         if !certificate_path.exists() {
-            let key = KeyPair::generate()?;
-            let mut params = CertificateParams::default();
-            params.distinguished_name = distinguished_name("coracle-ca");
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.key_usages =
-                vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-            set_validity(&mut params, clock.now().max(EARLIEST_PLAUSIBLE_TIME), CA_VALIDITY_DAYS);
-
-            // Valid from the Unix epoch, because the clock may also be set back.
-            params.not_before = rcgen::date_time_ymd(1970, 1, 1);
-            let certificate = params.self_signed(&key)?;
+            let key = Self::generate("cluster", None, clock.now())?;
             // Write the key first: the presence of the certificate marks the CA as complete.
-            write_private(&key_path, key.serialize_pem().as_bytes())?;
-            write_private(&certificate_path, certificate.pem().as_bytes())?;
+            write_private(&key_path, key.private_key.as_bytes())?;
+            write_private(&certificate_path, key.certificate.as_bytes())?;
         }
 
         let certificate = read(&certificate_path)?;
@@ -111,7 +139,12 @@ impl ClusterCa {
             |path: &Path, error: rcgen::Error| PkiError::Corrupt { path: path.to_owned(), reason: error.to_string() };
         let key = KeyPair::from_pem(&read(&key_path)?).map_err(|error| corrupt(&key_path, error))?;
         let issuer = Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| corrupt(&certificate_path, error))?;
-        Ok(Self { issuer, certificate })
+        Ok(Self { issuer, certificate, cross_certificate: String::new() })
+    }
+
+    pub(crate) fn key(&self) -> Key {
+        let (certificate, cross_certificate) = (self.certificate.clone(), self.cross_certificate.clone());
+        Key { private_key: self.issuer.key().serialize_pem(), certificate, cross_certificate }
     }
 
     /// Returns the CA certificate as PEM.
@@ -218,12 +251,12 @@ impl ClusterCa {
         Ok(CertKeyPair { certificate: self.sign(&params, subject, &key)?, key: key.serialize_pem() })
     }
 
-    /// Signs a certificate with the DER `subject`, and returns it as PEM.
+    /// Signs a certificate with the DER `subject`, and returns its chain as PEM.
     fn sign(&self, params: &CertificateParams, subject: &[u8], key: &impl PublicKeyData) -> Result<String, PkiError> {
         let der = subject::replace(&params.signed_by(key, &self.issuer)?, subject, self.issuer.key())?;
         let encoded = STANDARD.encode(der);
         let lines: String = encoded.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line) + "\n").collect();
-        Ok(format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n"))
+        Ok(format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n{}", self.cross_certificate))
     }
 }
 
@@ -298,7 +331,7 @@ pub fn kubeconfig(servers: &[String], ca_pem: &str, user: &str, client: &CertKey
     )
 }
 
-fn read(path: &Path) -> Result<String, PkiError> {
+pub(crate) fn read(path: &Path) -> Result<String, PkiError> {
     fs::read_to_string(path).map_err(|source| PkiError::File { path: path.to_owned(), source })
 }
 

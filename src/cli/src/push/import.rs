@@ -59,7 +59,7 @@ async fn find_kubeconfig(cri_socket: &Path) -> Option<PathBuf> {
         let Ok(config) = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await else {
             continue;
         };
-        if config.root_cert.is_some_and(|roots| roots == [node_ca.as_ref()]) {
+        if config.root_cert.is_some_and(|roots| roots.iter().any(|root| root == node_ca.as_ref())) {
             return Some(path);
         }
     }

@@ -22,14 +22,20 @@ use crate::framework::{CachedApi, Context, Informer, Key, Outcome, Queue, SyncEr
 
 const NAME: &str = "certificate-controller";
 
-/// Signs certificates with the cluster CA.
+/// Signs certificates with the cluster's CAs.
 pub trait CertificateSigner: Send + Sync + 'static {
     /// Signs a PEM CSR and returns the PEM certificate. `usages` are Kubernetes key usage names. `seconds` is the
     /// requested lifetime, or `None` for the signer's default.
     ///
     /// # Errors
     /// Fails if the CSR is invalid or cannot be signed.
-    fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, SignError>;
+    fn sign(
+        &self,
+        signer_name: &str,
+        request: &str,
+        usages: &[String],
+        seconds: Option<i64>,
+    ) -> Result<String, SignError>;
 }
 
 /// The error of a [`CertificateSigner`]. Displays as its cause, which becomes the message of the `Failed` condition.
@@ -172,7 +178,9 @@ impl Controller {
         let usages = csr.spec.usages.clone().unwrap_or_default();
         let checked = plan::subject(request.as_bytes()).and_then(|subject| plan::validate(csr, &subject));
         let seconds = csr.spec.expiration_seconds.map(i64::from);
-        match checked.and_then(|()| self.signer.sign(&request, &usages, seconds).map_err(|error| error.to_string())) {
+        match checked.and_then(|()| {
+            self.signer.sign(&csr.spec.signer_name, &request, &usages, seconds).map_err(|error| error.to_string())
+        }) {
             Ok(certificate) => self.write(csr, "status", None, Some(certificate)).await,
             Err(message) => {
                 let failed = condition("Failed", "SignerValidationFailure", &message, &self.clock);

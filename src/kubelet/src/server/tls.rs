@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+use net_utils::tls::{ClientAuth, server_config_with_resolver};
 use rustls::{
-    RootCertStore, ServerConfig,
     crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer},
-    server::{ClientHello, ResolvesServerCert, VerifierBuilderError, WebPkiClientVerifier},
+    server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
 use tokio::net::TcpStream;
@@ -33,29 +33,14 @@ pub enum TlsError {
     /// rustls rejected the certificate or key.
     #[error("failed to load the kubelet's certificates: {0}")]
     Rustls(#[from] rustls::Error),
-    /// The client CA is unusable.
-    #[error("failed to load the kubelet's client CA: {0}")]
-    ClientCa(#[from] VerifierBuilderError),
 }
 
 /// Builds an acceptor that verifies client certificates against the cluster CA. Clients without one may connect, but
 /// need a bearer token for anything except health checks.
-pub fn acceptor(files: &TlsFiles) -> Result<TlsAcceptor, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates("client CA", &files.client_ca)? {
-        roots.add(certificate)?;
-    }
-
-    let provider = Arc::new(ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-        .allow_unauthenticated()
-        .build()?;
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(files.certificate.clone());
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
+pub fn acceptor(files: &TlsFiles) -> TlsAcceptor {
+    let (certificate, client_cas) = (files.certificate.clone(), files.client_cas.clone());
+    let config = server_config_with_resolver(certificate, client_cas, ClientAuth::VerifyIfGiven, &[b"h2", b"http/1.1"]);
+    TlsAcceptor::from(Arc::new(config))
 }
 
 fn certificates(what: &'static str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     admit::Admission,
     cacher::Scope,
-    chain::{self, authorize},
+    chain,
     core::Core,
     endpoints::{Context, Failure, HandlerResult},
     fail, keys, query,
@@ -85,7 +85,7 @@ pub async fn proxy(
     if upgrade && resource.name == "nodes" {
         // A WebSocket GET can run commands on a kubelet, so `get` permission is not enough.
         let attributes = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
-        authorize::require(core, &attributes)?;
+        chain::check_permission(core, &attributes).await?;
     }
 
     let ProxyPath { prefix, backend: requested_path } = ProxyPath::split(info);
