@@ -75,8 +75,12 @@ async fn only_one_of_several_concurrent_crds_gets_a_kind() {
     let plurals = ["as", "bs", "cs", "ds", "es", "fs", "gs", "hs"];
     futures::future::join_all(plurals.map(|plural| cluster.create_crd(plural, "Same"))).await;
 
-    let has_conditions = |crd: &Value| crd["status"]["conditions"].is_array();
-    let crds = until(&cluster, CRDS, |crds| crds["items"].as_array().unwrap().iter().all(has_conditions)).await;
+    for plural in plurals {
+        let watch = format!("{CRDS}?watch=true&fieldSelector=metadata.name={plural}.example.test");
+        until(&cluster, &watch, |event| event["object"]["status"]["conditions"].is_array()).await;
+    }
+
+    let (_, crds) = cluster.call("GET", CRDS, None).await;
     let accepted =
         crds["items"].as_array().unwrap().iter().filter(|crd| crd["status"]["acceptedNames"]["kind"] == "Same");
     assert_eq!(accepted.count(), 1);
