@@ -132,10 +132,11 @@ fn body_json() {
 #[test]
 fn body_yaml() {
     let seeds = ["a: &a [b, {c: 1}]\nd: [*a, *a]\ne:\n  - !!str 1\n  - ? f\n    : |\n      g\n\"h\": 'i' # j\n"];
-    Fuzzer::new("body_yaml", seeds)
-        .iterations(500)
-        .memory_limit_mib(PATCH_MEMORY_MIB)
-        .run(|input| body::to_json(&Bytes::copy_from_slice(input)).map(drop));
+    Fuzzer::new("body_yaml", seeds).iterations(500).memory_limit_mib(PATCH_MEMORY_MIB).run(|input| {
+        body::to_json(&Bytes::copy_from_slice(input))?;
+        super::yaml_duplicates::find(input);
+        Ok(())
+    });
 }
 
 #[test]
@@ -194,6 +195,8 @@ fn protobuf() {
     let seeds = messages.iter().flat_map(|message| [message.to_string().into_bytes(), encode(message)]);
     Fuzzer::new("protobuf", seeds).memory_limit_mib(64).run(|input| {
         let body = serde_json::from_slice(input).map_or_else(|_| input.to_vec(), |message| encode(&message));
-        protobuf::decode(&body).map(drop).map_err(|error| error.to_string())
+        let object = protobuf::decode(&body).map_err(|error| error.to_string())?;
+        drop(protobuf::transcode(http::StatusCode::OK, object.to_string().as_bytes()));
+        Ok(())
     });
 }

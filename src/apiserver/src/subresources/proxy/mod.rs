@@ -2,6 +2,8 @@
 //!
 //! The name in the URL has the form `SCHEME:NAME:PORT`, `NAME:PORT` or `NAME`.
 
+#[cfg(test)]
+mod fuzz;
 mod html;
 mod links;
 mod path;
