@@ -19,7 +19,7 @@ fn matching_exit_restarts_all_containers_in_place() {
         json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
     let spec = json!({
         "restartPolicy": "Never", "terminationGracePeriodSeconds": 600, "volumes": [{"name": "d", "emptyDir": {}}],
-        "initContainers": [container("init", "true")],
+        "initContainers": [container("init", "while [ -e hold ]; do sleep 0.05; done")],
         "containers": [trigger, container("worker", "until [ -e done ]; do sleep 0.05; done")],
     });
     cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}).to_string());
@@ -36,7 +36,12 @@ fn matching_exit_restarts_all_containers_in_place() {
     wait_for_starts("init main main");
     let ip = cluster.field("pod/p", ".status.podIP");
 
-    run("echo 42 > /data/code; touch /data/exit");
+    run("echo 42 > /data/code; touch /data/hold /data/exit");
+    cluster.wait_for("jsonpath={.status.initContainerStatuses[0].state.running.startedAt}", "pod/p");
+    let status = cluster.field("pod/p", ".status.containerStatuses[*].state.waiting.reason");
+    assert_eq!(status, "RestartingAllContainers RestartingAllContainers");
+
+    cluster.try_kubectl(&["exec", "p", "-c", "init", "--", "rm", "/data/hold"]);
     wait_for_starts("init main main init main main");
     for index in 0..2 {
         cluster.wait_for(&format!("jsonpath={{.status.containerStatuses[{index}].restartCount}}=1"), "pod/p");

@@ -161,6 +161,12 @@ fn check_transition(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[V
         return;
     }
 
+    let containers = list(spec, "initContainers").iter().chain(list(spec, "containers"));
+    let mut all_rules = containers.flat_map(|container| list(container, "restartPolicyRules"));
+    if all_rules.any(|rule| text(rule, "action") == "RestartAllContainers") {
+        return;
+    }
+
     let spec_list = if list_name == "containerStatuses" { "containers" } else { "initContainers" };
     for (index, old_status) in old.iter().enumerate() {
         let name = text(old_status, "name");
