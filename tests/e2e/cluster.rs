@@ -36,8 +36,8 @@ pub struct Cluster {
     arguments: Vec<String>,
     /// Shell script that runs before `coracle`, in a private mount namespace.
     script: Option<String>,
-    /// Replaces the default log filter, in the runtime too.
-    log_filter: Option<&'static str>,
+    /// Extra environment variables for the server, the agent and the runtime.
+    environment: Vec<(String, String)>,
 }
 
 /// Returns a command for the binary under test that ignores the host's config file.
@@ -93,7 +93,7 @@ impl Cluster {
             split,
             arguments: Vec::new(),
             script: None,
-            log_filter: None,
+            environment: Vec::new(),
         }
     }
 
@@ -105,16 +105,6 @@ impl Cluster {
     /// Like [`Self::up`], with extra arguments.
     pub fn up_with(arguments: &[&str]) -> Self {
         let mut cluster = Self::new(false);
-        cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
-        cluster.start();
-        cluster.wait_until_ready();
-        cluster
-    }
-
-    /// Like [`Self::up_with`], with the most verbose logging.
-    pub fn up_with_trace(arguments: &[&str]) -> Self {
-        let mut cluster = Self::new(false);
-        cluster.log_filter = Some("trace,openraft=trace");
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
         cluster.wait_until_ready();
@@ -138,7 +128,14 @@ impl Cluster {
 
     /// Like [`Self::split`], with extra agent arguments.
     pub fn split_with(arguments: &[&str]) -> Self {
+        Self::split_with_environment(arguments, &[])
+    }
+
+    /// Like [`Self::split_with`], with extra environment variables for all processes.
+    pub fn split_with_environment(arguments: &[&str], environment: &[(&str, &str)]) -> Self {
         let mut cluster = Self::new(true);
+        cluster.environment =
+            environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
 
@@ -194,10 +191,7 @@ impl Cluster {
             .arg("--data-dir")
             .arg(self.data())
             .args(["--listen", &format!("127.0.0.1:{}", self.port)]);
-        match self.log_filter {
-            Some(filter) => command.env("CORACLE_LOG", filter),
-            None => command.args(["--log", "info"]),
-        };
+        self.configure(&mut command);
 
         for (flag, first) in [("--cluster-cidr", 64), ("--service-cidr", 96)] {
             if !self.arguments.iter().any(|word| word == flag) {
@@ -218,7 +212,7 @@ impl Cluster {
     pub fn start_agent(&mut self) {
         let mut command = coracle();
         command
-            .args(["agent", "--log", "info", "--credentials"])
+            .args(["agent", "--credentials"])
             .arg(self.data().join("credentials"))
             .arg("--data-dir")
             .arg(self.data().join("agent"))
@@ -226,7 +220,16 @@ impl Cluster {
             .args(["--pod-cidr", &format!("127.{}.0.0/18", 64 + self.slot.number)])
             .args(["--cluster-dns", &format!("127.{}.0.10", 96 + self.slot.number)])
             .args(&self.arguments);
+        self.configure(&mut command);
         self.agent = Some(start_and_wait(command, &self.data().join("agent.log"), "The agent runs"));
+    }
+
+    /// Adds the extra environment, and the default log filter unless that has one.
+    fn configure(&self, command: &mut Command) {
+        if self.environment.iter().all(|(name, _)| name != "CORACLE_LOG") {
+            command.args(["--log", "info"]);
+        }
+        command.envs(self.environment.iter().cloned());
     }
 
     /// Sends SIGKILL to the agent only.

@@ -50,9 +50,18 @@ impl Plaintext {
 
     /// Returns the column families of a stopped server's store that contain the value. This sees through compression.
     pub fn column_families(&self, data_dir: &Path) -> Vec<String> {
-        let (path, options) = (data_dir.join("server/store/db"), Options::default());
-        let mut names = DB::list_cf(&options, &path).expect("list column families");
-        let db = DB::open_cf_for_read_only(&options, &path, &names, false).expect("open store");
+        // Opening changes the store, and RocksDB's read-only mode crashes on some stores.
+        let copy = tempfile::tempdir().expect("create directory");
+        for entry in fs::read_dir(data_dir.join("server/store/db")).expect("list directory") {
+            let file = entry.expect("list directory").path();
+            if file.is_file() && !file.ends_with("ballast") {
+                fs::copy(&file, copy.path().join(file.file_name().expect("a file has a name"))).expect("copy file");
+            }
+        }
+
+        let (path, options) = (copy.path(), Options::default());
+        let mut names = DB::list_cf(&options, path).expect("list column families");
+        let db = DB::open_cf(&options, path, &names).expect("open store");
         names.retain(|name| {
             let mut records = db.iterator_cf(db.cf_handle(name).expect("column family is open"), IteratorMode::Start);
             records.any(|record| self.is_in(&record.expect("read record").1))

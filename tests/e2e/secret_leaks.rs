@@ -64,9 +64,14 @@ fn planted_secret_and_tokens_are_in_no_store_cache_snapshot_or_log() {
     let [policy, audit_log, snapshot] = ["policy", "audit.log", "snapshot"].map(|name| dir.path().join(name));
     fs::write(&policy, AUDIT_EVERYTHING).expect("write policy");
     let etcd = format!("127.0.0.1:{}", free_port());
-    let flags =
-        [format!("--audit-policy-file={}", policy.display()), format!("--audit-log-path={}", audit_log.display())];
-    let mut cluster = Cluster::up_with_trace(&[&flags[0], &flags[1], "--etcd-listen", &etcd]);
+    let environment = [
+        ("CORACLE_AUDIT_POLICY_FILE", policy.to_str().expect("valid string")),
+        ("CORACLE_AUDIT_LOG_PATH", audit_log.to_str().expect("valid string")),
+        ("CORACLE_ETCD_LISTEN", &etcd),
+        ("CORACLE_LOG", "trace,openraft=trace"),
+    ];
+    // The node of `coracle up` has no offline cache.
+    let mut cluster = Cluster::split_with_environment(&[], &environment);
 
     plant(&cluster);
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
@@ -77,7 +82,7 @@ fn planted_secret_and_tokens_are_in_no_store_cache_snapshot_or_log() {
         ["/env/VALUE", "/cat/planted/value", "/cat/var/run/secrets/kubernetes.io/serviceaccount/token"]
             .map(|path| http::get_until_ok(pod, path).0.body);
     assert_eq!([from_env, from_volume], [VALUE; 2]);
-    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "metadata": {}, "spec": {"token": token}});
     cluster.kubectl_with(&["create", "-f", "-"], &review.to_string());
 
     let etcdctl = |arguments: &[&str]| {
@@ -116,7 +121,7 @@ fn planted_secret_and_tokens_are_in_no_store_cache_snapshot_or_log() {
     });
     cluster.kill();
 
-    let logs = ["coracle.log", "agent/runtime/runtime.log"].map(|path| cluster.data().join(path));
+    let logs = ["coracle.log", "agent.log", "agent/runtime/runtime.log"].map(|path| cluster.data().join(path));
     assert!(logs.iter().all(|log| fs::read_to_string(log).expect("read log").contains(" TRACE ")));
     let paths: Vec<_> = logs.into_iter().chain([cluster.data().join("agent/memory"), audit_log, snapshot]).collect();
     for secret in &secrets {
