@@ -62,6 +62,13 @@ fn stateful_set_deletes_the_pvcs_of_missing_and_terminating_pods_when_scaled_dow
     );
     cluster.wait_for("jsonpath={.status.replicas}=3", "statefulset/s");
 
+    let annotation = r".metadata.annotations.coracle\.dev/delete-when-scaled";
+    cluster.wait_for(&format!("jsonpath={{{annotation}}}"), "pvc/data-s-2");
+    let mut copy = claim("data-s-4");
+    copy["metadata"]["annotations"] =
+        json!({"coracle.dev/delete-when-scaled": cluster.field("pvc/data-s-2", annotation)});
+    cluster.apply(&copy.to_string());
+
     exhaust_quota(&cluster);
     cluster.kubectl(&["patch", "pod", "s-1", "-p", r#"{"metadata":{"finalizers":["example.com/hold"]}}"#]);
     cluster.kubectl(&["delete", "pod", "s-1", "s-2", "--wait=false"]);
@@ -74,7 +81,7 @@ fn stateful_set_deletes_the_pvcs_of_missing_and_terminating_pods_when_scaled_dow
     cluster.wait_for("delete", "pvc/data-s-1");
 
     let remaining = cluster.kubectl(&["get", "pvc", "-o", "jsonpath={.items[*].metadata.name}"]);
-    assert_eq!(remaining, "data-s-0 data-s-3", "a PVC that the StatefulSet never used must remain");
+    assert_eq!(remaining, "data-s-0 data-s-3 data-s-4", "a PVC that the StatefulSet never used must remain");
 }
 
 #[test]

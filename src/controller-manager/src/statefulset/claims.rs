@@ -17,7 +17,7 @@ use crate::{
     pods,
 };
 
-/// The index of PVCs by the value of [`identity::DELETE_WHEN_SCALED`].
+/// The index of PVCs by [`identity::marked_by`].
 pub const BY_SCALED_SET: &str = "delete-when-scaled";
 
 /// API operations on a StatefulSet's PVCs.
@@ -40,7 +40,7 @@ impl Claims {
     /// Creates the missing PVCs of an ordinal.
     pub async fn create_missing(&self, set: &StatefulSet, ordinal: i32) -> Result<(), SyncError> {
         let (pod_name, set_name) = (identity::pod_name(set, ordinal), identity::name(set));
-        for (_, mut claim) in identity::claims(set, ordinal) {
+        for (_, claim) in identity::claims(set, ordinal) {
             let key = Key::of(&claim);
             match self.claims.cache().get(&key) {
                 Some(existing) if existing.metadata.deletion_timestamp.is_some() => {
@@ -50,7 +50,6 @@ impl Claims {
                 None => {}
             }
 
-            identity::mark(&mut claim, set);
             match self.claims.create(&key.namespace, &claim).await {
                 Ok(_) => {
                     let message = format!("Create Claim {} Pod {pod_name} in StatefulSet {set_name} success", key.name);

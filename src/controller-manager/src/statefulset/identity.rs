@@ -19,7 +19,8 @@ pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 /// The label that holds the name of the Pod's ControllerRevision.
 pub const REVISION: &str = "controller-revision-hash";
-/// The annotation of a PVC that a StatefulSet has used under `whenScaled: Delete`. Its value is the StatefulSet's UID.
+/// The annotation of a PVC that a StatefulSet has used under `whenScaled: Delete`. Its value is `SET-UID/PVC-UID`, so
+/// it does not apply to a copy or a restored backup of the PVC.
 pub const DELETE_WHEN_SCALED: &str = "coracle.dev/delete-when-scaled";
 
 /// Returns the StatefulSet's name, or an empty string.
@@ -126,11 +127,18 @@ pub fn deletes_when_scaled(set: &StatefulSet) -> bool {
 /// Adds or removes [`DELETE_WHEN_SCALED`], according to the retention policy.
 pub fn mark(claim: &mut PersistentVolumeClaim, set: &StatefulSet) {
     if deletes_when_scaled(set) {
-        let uid = set.metadata.uid.clone().unwrap_or_default();
-        claim.metadata.annotations.get_or_insert_default().insert(DELETE_WHEN_SCALED.to_owned(), uid);
+        let uids =
+            [&set.metadata, &claim.metadata].map(|metadata| metadata.uid.as_deref().unwrap_or_default()).join("/");
+        claim.metadata.annotations.get_or_insert_default().insert(DELETE_WHEN_SCALED.to_owned(), uids);
     } else if let Some(annotations) = &mut claim.metadata.annotations {
         annotations.remove(DELETE_WHEN_SCALED);
     }
+}
+
+/// Returns the UID of the StatefulSet that has [marked](mark) the PVC.
+pub fn marked_by(claim: &PersistentVolumeClaim) -> Option<&str> {
+    let (set_uid, claim_uid) = claim.metadata.annotations.as_ref()?.get(DELETE_WHEN_SCALED)?.split_once('/')?;
+    (claim.metadata.uid.as_deref() == Some(claim_uid)).then_some(set_uid)
 }
 
 /// The owners that the retention policy gives a Pod's PVCs.

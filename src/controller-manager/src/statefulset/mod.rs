@@ -16,7 +16,6 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{apis::meta::v1::ObjectMeta, runtime::RawExtension},
 };
-use kube::ResourceExt;
 use serde_json::json;
 
 use self::{
@@ -55,9 +54,7 @@ pub fn start(context: &Context) {
     let pods = context.informers.of::<Pod>();
     let revisions = context.informers.of::<ControllerRevision>();
     let claims = context.informers.of::<PersistentVolumeClaim>();
-    claims.add_index(claims::BY_SCALED_SET, |claim| {
-        claim.annotations().get(identity::DELETE_WHEN_SCALED).cloned().into_iter().collect()
-    });
+    claims.add_index(claims::BY_SCALED_SET, |claim| identity::marked_by(claim).map(String::from).into_iter().collect());
 
     let queue = Queue::new(context.clock.clone());
     let set_queue = queue.clone();
