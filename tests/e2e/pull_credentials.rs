@@ -76,6 +76,12 @@ fn cached_private_image_needs_credentials_that_have_pulled_it() {
     cluster.start_agent();
     assert_runs(&cluster, "earlier", &earlier, "Never", None);
     assert_runs(&cluster, "copy", &private, "Never", Some("copy"));
+    let server = format!("--docker-server={}", registry.host());
+    let rotated =
+        ["create", "secret", "docker-registry", "copy", &server, "--docker-username=user", "--docker-password=new"];
+    let rotated = cluster.kubectl(&[&rotated[..], &["--dry-run=client", "-o=json"]].concat());
+    cluster.kubectl_with(&["replace", "-f", "-"], &rotated);
+    assert_runs(&cluster, "rotated", &private, "Never", Some("copy"));
     assert_denied(&cluster, "none", &private, "IfNotPresent", None);
     assert_denied(&cluster, "wrong", &private, "IfNotPresent", Some("wrong"));
     assert_denied(&cluster, "by-digest", &format!("{}/app@{id}", registry.host()), "Never", None);

@@ -113,7 +113,9 @@ impl Images {
             })?;
 
             let own_credentials = || credentials(pod, objects, &image).into_iter().map(|own| own.id).collect();
-            if let Some(present) = present.filter(|present| self.records.allows(present, own_credentials)) {
+            if let Some(present) = present
+                && self.records.allows(&present, own_credentials).await
+            {
                 let message = format!(
                     "Container image \"{requested}\" already present on machine and can be accessed by the pod"
                 );

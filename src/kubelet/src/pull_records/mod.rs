@@ -47,12 +47,20 @@ impl PullRecords {
     }
 
     /// Returns whether a Pod with these credentials may use `image` without pulling it.
-    pub fn allows(&self, image: &v1::Image, credentials: impl FnOnce() -> Vec<CredentialId>) -> bool {
+    pub async fn allows(&self, image: &v1::Image, credentials: impl FnOnce() -> Vec<CredentialId>) -> bool {
         if self.state.lock().is_open(image) {
             return true;
         }
-        let credentials = credentials();
-        self.state.lock().is_granted(&image.id, &credentials)
+        let mut credentials = credentials().into_iter();
+        let Some(credential) = credentials.find(|own| self.state.lock().is_granted(&image.id, own)) else {
+            return false;
+        };
+
+        // Another Secret with the same credentials must keep its access when they are rotated.
+        if !self.state.lock().has_secret(&image.id, &credential.secret_uid) {
+            self.update_if_needed(|state, _| state.grant_if_restricted(&image.id, credential)).await;
+        }
+        true
     }
 
     /// Runs `pull`, which returns the runtime's reference for the image `name`, and records who may use the image.

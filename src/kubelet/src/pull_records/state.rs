@@ -7,6 +7,7 @@ use std::{
 };
 
 use cri::v1;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::pull_secrets::CredentialId;
@@ -33,9 +34,9 @@ struct Intent {
     pull: Weak<OpenImages>,
 }
 
-type OpenImages = HashSet<String>;
+type OpenImages = Mutex<HashSet<String>>;
 
-/// A pull in flight, with the IDs of the images that were open when it began. Dropping it abandons its intent.
+/// A pull in flight, with the IDs of the images that it must leave open. Dropping it abandons its intent.
 pub struct PendingPull(Arc<OpenImages>);
 
 impl Intent {
@@ -68,9 +69,19 @@ impl State {
             || !self.restricted.contains_key(&image.id) && !self.intents.iter().any(|intent| intent.covers(image))
     }
 
-    pub fn is_granted(&self, id: &str, credentials: &[CredentialId]) -> bool {
-        let mut granted = self.restricted.get(id).into_iter().flatten();
-        granted.any(|granted| credentials.iter().any(|credential| credential.matches(granted)))
+    pub fn is_granted(&self, id: &str, credential: &CredentialId) -> bool {
+        self.restricted.get(id).into_iter().flatten().any(|granted| credential.matches(granted))
+    }
+
+    pub fn has_secret(&self, id: &str, secret_uid: &str) -> bool {
+        self.restricted.get(id).into_iter().flatten().any(|granted| granted.secret_uid == secret_uid)
+    }
+
+    pub fn grant_if_restricted(&mut self, id: &str, credential: CredentialId) {
+        let Some(granted) = self.restricted.get_mut(id) else { return };
+        granted.retain(|older| older.secret_uid != credential.secret_uid);
+        granted.push(credential);
+        granted.drain(..granted.len().saturating_sub(CREDENTIALS_MAX));
     }
 
     /// Drops the records of images that are not among `images`, and restricts those that abandoned intents cover.
@@ -90,7 +101,7 @@ impl State {
         let name = normalize(name);
         let open = || images.iter().filter(|image| self.is_open(image));
         let open_image = open().find(|image| has_name(image, &name)).map(|image| image.id.clone());
-        let pull = Arc::new(open().map(|image| image.id.clone()).collect::<OpenImages>());
+        let pull = Arc::new(OpenImages::new(open().map(|image| image.id.clone()).collect()));
 
         self.intents.push(Intent { name: Some(name), open_image, pull: Arc::downgrade(&pull) });
         PendingPull(pull)
@@ -100,19 +111,26 @@ impl State {
     pub fn finish(&mut self, pull: PendingPull, images: &[v1::Image], reference: &str, credential: CredentialId) {
         self.intents.retain(|intent| intent.pull.as_ptr() != Arc::as_ptr(&pull.0));
         let id = resolve(images, reference);
-        if pull.0.contains(id) {
-            return;
+        if !pull.0.lock().contains(id) {
+            self.restricted.entry(id.to_owned()).or_default();
+            self.grant_if_restricted(id, credential);
         }
-
-        let granted = self.restricted.entry(id.to_owned()).or_default();
-        granted.retain(|older| older.secret_uid != credential.secret_uid);
-        granted.push(credential);
-        granted.drain(..granted.len().saturating_sub(CREDENTIALS_MAX));
     }
 
-    /// Records that the image `reference` was pulled without a pull secret.
+    /// Records that the image `reference` was pulled without a pull secret. Pulls in flight no longer restrict it.
     pub fn publish(&mut self, images: &[v1::Image], reference: &str) {
-        self.restricted.remove(resolve(images, reference));
+        let id = resolve(images, reference);
+        self.restricted.remove(id);
+
+        let image = images.iter().find(|image| image.id == id);
+        for intent in &mut self.intents {
+            if let Some(open) = intent.pull.upgrade() {
+                open.lock().insert(id.to_owned());
+            }
+            if image.is_some_and(|image| intent.covers(image)) {
+                intent.open_image = Some(id.to_owned());
+            }
+        }
     }
 }
 
@@ -167,7 +185,7 @@ mod tests {
 
         let state = restarted(&state);
         assert!(!state.is_open(&images[0]));
-        let is_granted = |secret, hash| state.is_granted("id", &[credential(secret, hash)]);
+        let is_granted = |secret, hash| state.is_granted("id", &credential(secret, hash));
         assert!(is_granted("secret", "rotated") && is_granted("copy", "hash") && !is_granted("other", "other"));
     }
 
@@ -196,6 +214,24 @@ mod tests {
     }
 
     #[test]
+    fn anonymous_pull_opens_an_image_despite_a_concurrent_pull_with_credentials() {
+        for succeeds in [true, false] {
+            let (mut state, images) = (State::default(), [image("id", NAME)]);
+            let pull = state.begin(&[], NAME);
+            state.publish(&images, "id");
+            assert!(state.is_open(&images[0]));
+
+            if succeeds {
+                state.finish(pull, &images, "id", credential("secret", "hash"));
+            } else {
+                drop(pull);
+            }
+            state.reconcile(&images);
+            assert!(state.is_empty());
+        }
+    }
+
+    #[test]
     fn lost_records_restrict_all_but_pinned_images_until_they_are_pulled() {
         let (mut state, images) =
             (State::lost(), [image("id", NAME), v1::Image { pinned: true, ..image("imported", "a") }]);
@@ -208,7 +244,7 @@ mod tests {
     #[test]
     fn stored_sample_opens() {
         let state = State::decode(include_bytes!("../../testdata/image-pulls.json")).expect("a valid sample");
-        assert!(state.is_granted("sha256:01", &[credential("other", "02")]));
+        assert!(state.is_granted("sha256:01", &credential("other", "02")));
         assert_eq!(["sha256:03", "sha256:04"].map(|id| state.is_open(&image(id, NAME))), [true, false]);
     }
 
