@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io, path::PathBuf, sync::Arc};
 
-use net_utils::tls::TrustBundle;
+use net_utils::tls::{TrustBundle, TrustError};
 use serde::Deserialize;
 
 use crate::ImageError;
@@ -67,9 +67,12 @@ impl Registries {
         let mut extra = Vec::new();
         for path in registry.ca_file.iter().chain(&self.ca_files) {
             let pem = fs::read(path).map_err(ImageError::io("read", path))?;
-            TrustBundle::from_pem(&pem).map_err(io::Error::other).map_err(ImageError::io("load", path))?;
-            extra.extend(pem);
-            extra.push(b'\n');
+            match TrustBundle::from_pem(&pem) {
+                Ok(_) => extra.extend(pem.into_iter().chain([b'\n'])),
+                // A placeholder must not prevent pulls from registries that need no additional CA.
+                Err(TrustError::Empty) => tracing::warn!(path = %path.display(), "CA file has no PEM certificate"),
+                Err(error) => return Err(ImageError::io("load", path)(io::Error::other(error))),
+            }
         }
         Ok(TrustBundle::system_and(&extra).expect("every file has been parsed"))
     }
@@ -91,9 +94,16 @@ mod tests {
     }
 
     #[test]
+    fn empty_ca_file_is_skipped() {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let registries = Registries { ca_files: vec![file.path().to_owned()], ..Registries::default() };
+        assert!(registries.trust_bundle(&Registry::default()).is_ok());
+    }
+
+    #[test]
     fn missing_or_invalid_ca_file_is_named() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        fs::write(dir.path().join("invalid.pem"), "nonsense").expect("write succeeds");
+        fs::write(dir.path().join("invalid.pem"), "-----BEGIN CERTIFICATE-----\n").expect("write succeeds");
 
         for name in ["invalid.pem", "missing.pem"] {
             let registry = Registry { ca_file: Some(dir.path().join(name)), ..Registry::default() };

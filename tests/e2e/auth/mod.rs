@@ -3,6 +3,7 @@
 mod external;
 pub mod https;
 mod node_authorizer;
+mod registry_tokens;
 pub mod trust;
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};

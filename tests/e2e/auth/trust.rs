@@ -29,8 +29,8 @@ fn self_signed_servers_are_trusted_and_issued_credentials_match_kubernetes() {
     check_aggregated_api(&cluster);
 }
 
-/// Serves the Wasm image `app:v1` to clients that have obtained a bearer token.
-fn start_registry() -> HttpsServer {
+/// Returns the manifest and the blobs of the Wasm image `app:v1`, by path.
+pub fn image_content() -> HashMap<String, Vec<u8>> {
     let (layer, config) = (fs::read(guest("hello-http.wasm")).expect("read guest"), br#"{"os":"wasip2"}"#.to_vec());
     let descriptor = |kind: &str, blob: &[u8]| json!({"mediaType": kind, "digest": digest(blob), "size": blob.len()});
     let manifest = json!({
@@ -40,7 +40,12 @@ fn start_registry() -> HttpsServer {
     });
     let mut content = HashMap::from([layer, config].map(|blob| (format!("/v2/app/blobs/{}", digest(&blob)), blob)));
     content.insert("/v2/app/manifests/v1".to_owned(), manifest.to_string().into_bytes());
+    content
+}
 
+/// Serves the image to clients that have obtained a bearer token.
+fn start_registry() -> HttpsServer {
+    let content = image_content();
     HttpsServer::start(move |request| {
         if request.path == "/token?scope=repository%3Aapp%3Apull&service=test" {
             return Response::json(&json!({"token": "pull"}));
