@@ -7,6 +7,9 @@ use serde_json::{Map, Value};
 
 use crate::json;
 
+/// The Node annotation in which an agent reports the generation of its certificates.
+pub const CERTIFICATE_GENERATION: &str = "coracle.dev/certificate-generation";
+
 /// Returns `metadata`, or `None` if it is missing or not an object.
 pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
     object.get("metadata")?.as_object()

@@ -213,6 +213,7 @@ fn credentials(issued: &::server::NodeCredentials) -> Result<Credentials, CliErr
         serving_certificate: issued.serving_certificate.clone(),
         serving_key: issued.serving_key.clone(),
         servers: kubeconfig.servers,
+        is_fresh: false,
     })
 }
 
@@ -246,7 +247,8 @@ pub async fn in_process_config(
     issued: &::server::NodeCredentials,
     network: ClusterNetwork,
 ) -> Result<::agent::Config, CliError> {
-    let join = JoinConfig { credentials: Some(credentials(issued)?), ..default_join_config() };
+    let credentials = Credentials { is_fresh: true, ..credentials(issued)? };
+    let join = JoinConfig { credentials: Some(credentials), ..default_join_config() };
     config(options, data_dir, join, Some(network)).await
 }
 

@@ -23,6 +23,8 @@ pub struct Credentials {
     pub serving_key: String,
     /// The API server addresses.
     pub servers: Vec<Address>,
+    /// Whether a running server has just issued them, so that `ca` is current even if the node has seen a later one.
+    pub is_fresh: bool,
 }
 
 impl Credentials {
@@ -37,7 +39,10 @@ impl Credentials {
         let serving =
             CertifiedKeyPair::new(&self.serving_certificate, &self.serving_key).map_err(JoinError::Credentials)?;
         let (given_cas, known_cas) = (trust::certificates(&self.ca), trust::known_cluster_cas(files)?);
-        let is_same_node = files::read(&files.name())?.is_some_and(|name| name.trim() == self.node_name)
+        // The server has been restored from a backup that precedes a CA rotation.
+        let is_ca_replaced = self.is_fresh && given_cas.first() != known_cas.first();
+        let is_same_node = !is_ca_replaced
+            && files::read(&files.name())?.is_some_and(|name| name.trim() == self.node_name)
             && given_cas.iter().any(|ca| known_cas.contains(ca));
         let predate_rotation =
             given_cas.first().is_some_and(|ca| known_cas.iter().position(|known| known == ca) > Some(0));
@@ -94,7 +99,31 @@ mod tests {
     fn credentials(name: &str, until: i32) -> Credentials {
         let ((certificate, key), (serving_certificate, serving_key)) = (key_pair(until), key_pair(until));
         let (node_name, ca) = (name.to_owned(), super::super::pem("CERTIFICATE", b"ca"));
-        Credentials { node_name, ca, certificate, key, serving_certificate, serving_key, servers: Vec::new() }
+        Credentials {
+            node_name,
+            ca,
+            certificate,
+            key,
+            serving_certificate,
+            serving_key,
+            servers: Vec::new(),
+            is_fresh: false,
+        }
+    }
+
+    #[test]
+    fn only_fresh_credentials_undo_a_ca_rotation() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (files, clock) = (IdentityFiles { dir: dir.path().to_owned() }, ManualClock::new(Timestamp::UNIX_EPOCH));
+        let (original, rotated) = (credentials("n", 2027), super::super::pem("CERTIFICATE", b"rotated"));
+        original.install(&files, &clock).expect("valid");
+        trust::store_cluster_cas(&files, &rotated).expect("writable");
+
+        assert_eq!(original.install(&files, &clock).expect("valid").ca, rotated);
+        let restored = Credentials { is_fresh: true, ..credentials("n", 2026) };
+        let stored = restored.install(&files, &clock).expect("valid");
+        assert_eq!(stored.ca, restored.ca);
+        assert!(stored.client.pem().contains(&restored.certificate));
     }
 
     #[test]

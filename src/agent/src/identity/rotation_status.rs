@@ -3,6 +3,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use apimachinery::meta::CERTIFICATE_GENERATION;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
@@ -14,7 +15,6 @@ use serde_json::json;
 
 use super::{Identity, key_pair::CertifiedKeyPair};
 
-const ANNOTATION: &str = "coracle.dev/certificate-generation";
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Keeps the annotation current. It watches nothing in a cluster that has never had a rotation.
@@ -31,7 +31,7 @@ pub(super) async fn report(identity: Arc<Identity>) {
     loop {
         tokio::select! {
             Some(event) = events.next() => {
-                reported = event.ok().map(|node| node.annotations().get(ANNOTATION).cloned().unwrap_or_default());
+                reported = event.ok().map(|node| node.annotations().get(CERTIFICATE_GENERATION).cloned().unwrap_or_default());
             }
             _ = published.changed() => {}
             () = identity.renewed.notified() => {}
@@ -44,7 +44,7 @@ pub(super) async fn report(identity: Arc<Identity>) {
             continue;
         }
 
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: generation}}}));
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {CERTIFICATE_GENERATION: generation}}}));
         match nodes.patch(name, &PatchParams::default(), &patch).await {
             Ok(_) => reported = Some(generation),
             // The watch reports when the Node is registered.

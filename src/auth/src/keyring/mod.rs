@@ -205,14 +205,13 @@ impl Keyring {
     }
 
     /// Generates new keys for `names`, none of which may have a retiring key. Keys that an interrupted rotation staged
-    /// are dropped.
+    /// are reused, because a server that has since been lost may have signed with them.
     ///
     /// # Errors
     /// Fails if a key cannot be generated.
     pub fn stage(&self, names: &[KeyName], now: Timestamp) -> Result<Self, PkiError> {
         let mut next = self.next();
-        next.keys.values_mut().for_each(|slot| slot.staged = None);
-        for name in names {
+        for name in names.iter().filter(|name| self.keys.get(name).is_none_or(|slot| slot.staged.is_none())) {
             let slot = self.slot(*name);
             let staged = Some(Key::generate(*name, Some(&slot.signing), now)?);
             next.keys.insert(*name, Slot { staged, ..slot.clone() });
@@ -220,11 +219,12 @@ impl Keyring {
         Ok(next)
     }
 
-    /// Starts to sign with the staged keys.
+    /// Starts to sign with the staged keys of `names`.
     #[must_use]
-    pub fn activate(&self, now: Timestamp) -> Self {
-        let mut next = if self.slot(KeyName::Cluster).staged.is_some() { self.renew_leaves() } else { self.next() };
-        for slot in next.keys.values_mut() {
+    pub fn activate(&self, names: &[KeyName], now: Timestamp) -> Self {
+        let replaces_ca = names.contains(&KeyName::Cluster) && self.slot(KeyName::Cluster).staged.is_some();
+        let mut next = if replaces_ca { self.renew_leaves() } else { self.next() };
+        for (_, slot) in next.keys.iter_mut().filter(|(name, _)| names.contains(name)) {
             if let Some(staged) = slot.staged.take() {
                 slot.retiring = Some(std::mem::replace(&mut slot.signing, staged));
                 slot.rotated_at = Some(now);
@@ -256,6 +256,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn repeated_rotation_activates_the_keys_of_the_interrupted_one() {
+        let (now, names) = (Timestamp::UNIX_EPOCH, &KeyName::CAS[..]);
+        let staged = Keyring::generate(now).unwrap().stage(names, now).unwrap();
+        let lost = staged.activate(names, now);
+
+        let other = [KeyName::ServiceAccount];
+        let survivor = staged.stage(&other, now).unwrap().activate(&other, now);
+        assert!(survivor.slot(KeyName::Cluster).retiring.is_none());
+
+        let repeated = survivor.stage(names, now).unwrap().activate(names, now);
+        assert!(names.iter().all(|name| repeated.slot(*name).signing == lost.slot(*name).signing));
+    }
+
+    #[test]
     fn consecutive_versions_trust_each_others_signing_keys() {
         let (entropy, now) = (SeededEntropy::new(1), Timestamp::UNIX_EPOCH);
         let mut keyring = Keyring::generate(now).unwrap();
@@ -267,7 +281,7 @@ mod tests {
             let names = if random[0] % 2 == 0 { &KeyName::CAS[..] } else { &[KeyName::ServiceAccount] };
             let next = match random[1] % 4 {
                 0 => keyring.renew_leaves(),
-                1 => keyring.activate(now),
+                1 => keyring.activate(names, now),
                 2 if keyring.slot(names[0]).retiring.is_none() => keyring.stage(names, now).unwrap(),
                 _ => keyring.retire(names),
             };

@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use apimachinery::meta::CERTIFICATE_GENERATION;
 use apiserver::ApiServer;
 use auth::{
     PkiError,
@@ -24,8 +25,6 @@ use storage::{Store, StoreError};
 use super::{Pki, exchange::ServerState};
 use crate::{loopback_client, peers::Peers};
 
-/// The Node annotation in which an agent reports the generation of its certificates.
-const GENERATION_ANNOTATION: &str = "coracle.dev/certificate-generation";
 /// A kubelet replaces every token within a day, whatever its lifetime.
 const TOKEN_OVERLAP: SignedDuration = SignedDuration::from_hours(25);
 /// The number of objects that an error names.
@@ -115,7 +114,7 @@ impl Rotation {
             (false, None) => {
                 let staged = current.stage(&idle, self.pki.clock.now())?;
                 self.distribute(&staged).await?;
-                self.distribute(&staged.activate(self.pki.clock.now())).await
+                self.distribute(&staged.activate(&idle, self.pki.clock.now())).await
             }
         }
     }
@@ -186,7 +185,7 @@ fn describe(problem: &str, names: &[String]) -> Option<String> {
 /// Returns the nodes whose certificates predate the keyring's generation.
 pub(super) async fn pending_nodes(keyring: &Keyring, api: &ApiServer) -> Result<Vec<String>, Box<kube::Error>> {
     let nodes = Api::<Node>::all(loopback_client(api)).list(&ListParams::default()).await?;
-    let generation = |node: &Node| node.annotations().get(GENERATION_ANNOTATION)?.parse::<u64>().ok();
+    let generation = |node: &Node| node.annotations().get(CERTIFICATE_GENERATION)?.parse::<u64>().ok();
     Ok(nodes.iter().filter(|node| generation(node).unwrap_or(0) < keyring.generation()).map(Node::name_any).collect())
 }
 
