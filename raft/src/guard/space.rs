@@ -10,6 +10,7 @@ use storage::{Alarm, AlarmKind, Command, Store, StoreError};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::GuardOptions;
+use crate::store::RECLAIM_BATCH;
 use crate::{RaftStore, log::LOG};
 
 /// The alarm is disarmed once `quota / HEADROOM_DIVISOR` bytes are free.
@@ -23,8 +24,6 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 const DEFRAG_DIVISOR: u64 = 16;
 /// Log entries retained for briefly disconnected peers, which may have no space for a full snapshot either.
 const RETAINED_ENTRIES: u64 = 1000;
-/// Number of compacted versions deleted per batch.
-const RECLAIM_BATCH: usize = 4096;
 
 /// Manages this member's space until the store closes.
 pub(super) async fn run(store: RaftStore, guard: GuardOptions) {

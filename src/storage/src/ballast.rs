@@ -58,6 +58,12 @@ impl fmt::Debug for Ballast {
     }
 }
 
+/// Returns the space that is available on the disk that holds `dir`.
+pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = statvfs(dir)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
 impl Ballast {
     /// Caps `wanted` at an eighth of the disk that holds `dir`. Returns 0 if the disk size is unknown.
     pub fn capped_size(dir: &Path, wanted: u64) -> u64 {
@@ -71,11 +77,7 @@ impl Ballast {
     /// Fails on any I/O error other than a full disk.
     pub fn reserve(dir: &Path, bytes: u64) -> Result<Self, StoreError> {
         let disk = dir.to_owned();
-        let free = move || {
-            let disk = statvfs(&disk)?;
-            Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
-        };
-        Self::reserve_with(dir, bytes, Box::new(free))
+        Self::reserve_with(dir, bytes, Box::new(move || free_bytes(&disk)))
     }
 
     fn reserve_with(

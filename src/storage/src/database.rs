@@ -24,7 +24,7 @@ use rocksdb::{
     WriteBatch,
 };
 
-use crate::{Ballast, StoreError, sst_probe, wal};
+use crate::{Ballast, StoreError, ballast, sst_probe, wal};
 
 /// Block cache size, shared by all column families. Reads are rare because the API server has a watch cache.
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
@@ -286,11 +286,18 @@ impl Database {
     /// block reads or writes.
     ///
     /// # Errors
-    /// Fails on an I/O error.
+    /// Fails on an I/O error, or if the disk has no space for a second copy.
     pub fn rewrite_files(&self) -> Result<(), StoreError> {
         // RocksDB deletes a WAL file once all column families are flushed.
         self.release_memory()?;
         let old_files = self.db.live_files().map_err(|error| self.map_error(&error))?;
+        let needed: u64 = old_files.iter().map(|file| file.size as u64).sum();
+        if let Some(free) = ballast::free_bytes(self.path()).ok().filter(|free| *free < needed) {
+            let path = self.path().display();
+            return Err(StoreError::Unavailable(format!(
+                "rewriting {path} needs {needed} free bytes, and there are {free}"
+            )));
+        }
 
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
