@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The tolerated clock skew for `nbf`, in seconds.
-const NOT_BEFORE_LEEWAY: f64 = 300.0;
+const NOT_BEFORE_LEEWAY: f64 = 60.0;
 /// How long a verified token is cached, as in kube-apiserver.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
@@ -142,10 +142,10 @@ mod tests {
         let (audiences, now) = (["a".to_owned(), "b".to_owned()], Timestamp::from_second(1000).unwrap());
         for (claims, expected) in [
             (json!({"exp": 1001, "aud": "a"}), true),
-            (json!({"exp": 1000.5, "aud": ["x", "b"], "nbf": 1300}), true),
+            (json!({"exp": 1000.5, "aud": ["x", "b"], "nbf": 1060}), true),
             (json!({"exp": 1000, "aud": "a"}), false),
             (json!({"aud": "a"}), false),
-            (json!({"exp": 2000, "aud": "a", "nbf": 1301}), false),
+            (json!({"exp": 2000, "aud": "a", "nbf": 1061}), false),
             (json!({"exp": 2000, "aud": "a", "nbf": "soon"}), false),
             (json!({"exp": 2000, "aud": ["x"]}), false),
             (json!({"exp": 2000}), false),
