@@ -350,6 +350,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn oom_group_is_requested_only_where_the_host_has_it() {
+        let unified = |oom_group| {
+            let inputs = ContainerInputs {
+                pod: &Pod::default(),
+                container: &Container::default(),
+                target_id: None,
+                restart_count: 0,
+                image_ref: String::new(),
+                environment: Vec::new(),
+                mounts: Vec::new(),
+                memory_capacity: 1 << 30,
+                oom_group,
+                root: Path::new("/"),
+            };
+            let resources = container_config(inputs).linux.and_then(|linux| linux.resources).expect("resources");
+            resources.unified.get("memory.oom.group").cloned()
+        };
+        assert_eq!([unified(true), unified(false)], [Some("1".to_owned()), None]);
+    }
+
+    #[test]
     fn host_network_pod_has_no_hostname() {
         let named = |is_host: bool| {
             let pod = json!({"metadata": {"name": "p"}, "spec": {"hostNetwork": is_host, "containers": []}});
