@@ -312,6 +312,7 @@ mod tests {
             spec: serde_json::Value::Null,
             resources: Some(Vec::new()),
             openapi_url: None,
+            is_available: true,
         };
 
         assert_eq!(versions(Vec::new()), ["v1beta2"]);

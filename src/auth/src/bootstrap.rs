@@ -6,8 +6,8 @@ use serde_json::{Value, value::RawValue};
 
 /// The objects that kube-apiserver creates.
 const UPSTREAM_OBJECTS: &str = include_str!("../data/bootstrap-objects.json");
-/// Coracle's additions, all named `coracle:…`. They cover joining hosts, data that every node may read, Coracle's own
-/// controllers, and Pod metrics for users who can view Pods.
+/// Coracle's additions, all named `coracle…`. They cover joining hosts, data that every node may read, Coracle's own
+/// controllers, Pod metrics for users who can view Pods, and the priority of guests' key-value requests.
 const CORACLE_OBJECTS: &str = include_str!("../data/own-objects.json");
 
 /// The top-level keys of both documents, each with the `apiVersion` and `kind` of its items. Namespaces and the

@@ -50,6 +50,13 @@ fn idle_anonymous_connections_displace_only_each_other() {
     cluster.kubectl(&["get", "--raw", "/api/v1/nodes/node/proxy/healthz"]);
 }
 
+#[test]
+fn open_file_limit_is_raised_at_start() {
+    let cluster = Cluster::up_after_script("ulimit -S -n 256", &[]);
+    let hard_limit = getrlimit(Resource::Nofile).maximum.expect("the kernel limits open files");
+    assert_eq!(sample(&server_metrics(&cluster), "process_max_fds", &[]), hard_limit as f64);
+}
+
 /// Returns a client with a node's name in a certificate that the cluster has not issued.
 fn self_signed_node_config() -> ClientConfig {
     let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("generate key"));

@@ -53,6 +53,40 @@ fn wait_for_sample(cluster: &Cluster, name: &str, labels: &[&str], expected: f64
     });
 }
 
+/// Creates and updates a Lease as a node.
+fn renew_lease(cluster: &Cluster) {
+    for (verb, holder) in [("create", "first"), ("replace", "second")] {
+        let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+            "metadata": {"name": "n", "namespace": "kube-node-lease"}, "spec": {"holderIdentity": holder}});
+        let as_node = [verb, "--validate=false", "-f", "-", "--as=system:node:n", "--as-group=system:nodes"];
+        cluster.kubectl_with(&as_node, &lease.to_string());
+    }
+}
+
+#[test]
+fn full_server_still_renews_node_leases_and_schedules_pods() {
+    let cluster = Cluster::up_with(&["--max-requests-inflight=10", "--max-mutating-requests-inflight=10"]);
+    let (token, _webhook) = (token(&cluster, "writer"), HangingWebhook::start(&cluster));
+    let _writes: Vec<_> = (0..100).map(|number| start_create(&cluster, &token, &format!("object-{number}"))).collect();
+    let metric = |name: &str, label: &str| sample(&server_metrics(&cluster), name, &[label]);
+    let queued = || metric("apiserver_flowcontrol_current_inqueue_requests", r#"priority_level="workload-low""#);
+    let rejected_writes =
+        || metric("apiserver_flowcontrol_rejected_requests_total", r#"priority_level="workload-low""#);
+    cluster.poll(|| if queued() + rejected_writes() > 0.0 { Ok(()) } else { Err("no write is queued".to_owned()) });
+
+    renew_lease(&cluster);
+    cluster.kubectl(&["create", "deployment", "many", "--image=coracle.local/none:v1", "--replicas=100"]);
+    cluster.poll(|| {
+        let bound = cluster.kubectl(&["get", "pods", "--field-selector=spec.nodeName!=", "-o=name"]).lines().count();
+        if bound == 100 { Ok(()) } else { Err(format!("{bound} Pods are bound")) }
+    });
+
+    for resource in ["leases", "pods"] {
+        let labels = [r#"code="429""#, &format!(r#"resource="{resource}""#)];
+        assert_eq!(sample(&server_metrics(&cluster), "apiserver_request_total", &labels), 0.0, "{resource}");
+    }
+}
+
 #[test]
 fn node_lease_is_renewed_while_200_writes_hang_in_a_webhook() {
     let cluster = Cluster::server();
@@ -60,12 +94,7 @@ fn node_lease_is_renewed_while_200_writes_hang_in_a_webhook() {
     let hang = |number| (start_create(&cluster, &token, &format!("object-{number}")), webhook.next_call());
     let (mut writes, calls): (Vec<_>, Vec<_>) = (0..200).map(hang).unzip();
 
-    for (verb, holder) in [("create", "first"), ("replace", "second")] {
-        let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-            "metadata": {"name": "n", "namespace": "kube-node-lease"}, "spec": {"holderIdentity": holder}});
-        let as_node = [verb, "--validate=false", "-f", "-", "--as=system:node:n", "--as-group=system:nodes"];
-        cluster.kubectl_with(&as_node, &lease.to_string());
-    }
+    renew_lease(&cluster);
     let metrics = server_metrics(&cluster);
     assert_eq!(sample(&metrics, "apiserver_request_total", &[r#"code="429""#]), 0.0);
     assert!(
@@ -169,4 +198,14 @@ fn default_objects_are_restored_and_mandatory_specs_are_fixed() {
     assert!(
         patch("prioritylevelconfiguration/exempt", r#"{"spec": {"exempt": {"lendablePercent": 50}}}"#).status.success()
     );
+}
+
+#[test]
+fn key_value_requests_of_guests_do_not_use_the_seats_of_kubelets() {
+    let cluster = Cluster::server();
+    // The request is classified before its empty body is rejected.
+    let as_node = ["--as=system:node:n", "--as-group=system:nodes"];
+    cluster.try_kubectl(&[&["create", "--raw=/coracle/v1/keyvalue", "-f=/dev/null"][..], &as_node].concat());
+    let labels = [r#"flow_schema="coracle-keyvalue""#, r#"priority_level="workload-low""#];
+    wait_for_sample(&cluster, "dispatched_requests_total", &labels, 1.0);
 }

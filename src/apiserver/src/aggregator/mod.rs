@@ -49,6 +49,8 @@ pub struct ApiService {
     pub resources: Option<Vec<Resource>>,
     /// Server-relative URL of its OpenAPI v3 document, if it publishes one.
     pub openapi_url: Option<String>,
+    /// Whether the last discovery succeeded.
+    pub is_available: bool,
 }
 
 /// Returns the data of the ConfigMap `extension-apiserver-authentication`, which configures request-header
@@ -119,7 +121,7 @@ async fn check_all(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
         let spec = entry.object()["spec"].clone();
         let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
         let (group, version) = (text("group"), text("version"));
-        let mut service = ApiService { group, version, spec, resources: None, openapi_url: None };
+        let mut service = ApiService { group, version, spec, resources: None, openapi_url: None, is_available: false };
         let discovery = tokio::time::timeout(CHECK_TIMEOUT, proxy::discover(core, &service)).await;
         let result = discovery.unwrap_or_else(|_| {
             Err(("FailedDiscoveryCheck", format!("no response within {} s", CHECK_TIMEOUT.as_secs())))
@@ -127,7 +129,7 @@ async fn check_all(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
         let condition = match result {
             Ok((list, openapi_url)) => {
                 service.resources = Some(resources(&service, &list));
-                service.openapi_url = openapi_url;
+                (service.openapi_url, service.is_available) = (openapi_url, true);
                 ("True", "Passed", "all checks passed".to_owned())
             }
             Err((reason, msg)) => {
@@ -222,6 +224,7 @@ mod tests {
             spec: Value::Null,
             resources: None,
             openapi_url: None,
+            is_available: true,
         };
 
         let item = |name: &str| json!({"name": name, "kind": "K", "namespaced": true, "verbs": ["get"]});

@@ -25,13 +25,17 @@ type Unavailable = (&'static str, String);
 /// Proxies a client's request to the extension server of `service`.
 ///
 /// # Errors
-/// Returns 503 if the server is unreachable.
+/// Returns 503 if the server is unreachable, and at once if it failed its last check.
 pub async fn forward(
     core: &Core,
     context: &Context,
     service: &ApiService,
     mut request: Request<Body>,
 ) -> HandlerResult {
+    if !service.is_available {
+        return Err(Box::new(fail::unavailable("service unavailable")));
+    }
+
     set_identity_headers(&context.user, request.headers_mut())?;
     let uri = context.uri.path_and_query().cloned().map(http::Uri::from).unwrap_or_default();
     subresources::forward(request, uri, |outgoing| send(core, service, outgoing)).await

@@ -30,6 +30,7 @@ use crate::{
     core::Core,
     endpoints::{self, Context, Warnings},
     fail,
+    flow_control::Permit,
     metrics::{self, RequestLabels, Terminated},
     pretty, respond,
 };
@@ -61,9 +62,10 @@ async fn serve(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     let started = Instant::now();
     let labels = RequestLabels::new(&info, request.uri(), request.headers());
     let span = request_span(&info);
+    let mut permit = None;
     let (result, timing) = {
         // Pinned first, so that the combinators hold a pointer instead of moving the future.
-        let handler = pin!(with_timeout(&core, info, request, warnings.clone(), &span));
+        let handler = pin!(with_timeout(&core, info, request, warnings.clone(), &span, &mut permit));
         metrics::measure(AssertUnwindSafe(handler.instrument(span.clone())).catch_unwind()).await
     };
     let mut response = result.unwrap_or_else(|_| {
@@ -76,6 +78,9 @@ async fn serve(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     }
     if pretty_print {
         response = pretty::print(response).await;
+    }
+    if let Some(permit) = permit {
+        response = permit.finish(response);
     }
 
     for warning in warnings.take() {
@@ -122,9 +127,10 @@ async fn with_timeout(
     request: Request<Body>,
     warnings: Warnings,
     span: &Span,
+    permit: &mut Option<Permit>,
 ) -> Response<Body> {
     let is_long_running = info.is_long_running(request.uri());
-    let handler = pin!(filter_and_route(core, info, request, warnings, span));
+    let handler = pin!(filter_and_route(core, info, request, warnings, span, permit));
     if is_long_running {
         return into_response(handler.await);
     }
@@ -144,12 +150,14 @@ fn into_response(result: Result<Response<Body>, Box<Status>>) -> Response<Body> 
     result.unwrap_or_else(|status| respond::status(&status))
 }
 
+/// Leaves the seats of the request in `permit`, because they are held until the final response has been sent.
 async fn filter_and_route(
     core: &Arc<Core>,
     info: RequestInfo,
     request: Request<Body>,
     warnings: Warnings,
     span: &Span,
+    permit: &mut Option<Permit>,
 ) -> Result<Response<Body>, Box<Status>> {
     let (mut head, body) = request.into_parts();
     let is_in_process = head.extensions.get::<UserInfo>().is_some();
@@ -157,18 +165,14 @@ async fn filter_and_route(
     let request = Request::from_parts(head, body);
     span.record("user", user.name.as_str());
 
-    let admitted =
-        if is_in_process { Ok(None) } else { core.flow_control.admit(&core.cacher, &info, request.uri(), &user).await };
-    let permit = match admitted {
-        Ok(permit) => permit,
-        Err(rejection) => return Ok(*rejection),
-    };
-
-    let result = authorize_and_route(core, info, user, request, warnings).await;
-    match permit {
-        Some(permit) => Ok(permit.finish(into_response(result))),
-        None => result,
+    if !is_in_process {
+        match core.flow_control.admit(&core.cacher, &info, request.uri(), &user).await {
+            Ok(admitted) => *permit = admitted,
+            Err(rejection) => return Ok(*rejection),
+        }
     }
+
+    authorize_and_route(core, info, user, request, warnings).await
 }
 
 async fn authorize_and_route(

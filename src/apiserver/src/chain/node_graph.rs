@@ -6,7 +6,7 @@ use auth::{Attributes, PodGraph, VolumeGraph, node::NodeGraph};
 use cluster_network::Datapath;
 
 use crate::{
-    cacher::{Cacher, Entry, Scope},
+    cacher::{Cacher, Entry},
     indexed::{Index, Indexed},
     keys,
 };
@@ -54,7 +54,7 @@ impl NodeGraph for CachedNodeGraph {
 
     fn enforces_network_policy(&self) -> bool {
         let policies = self.cacher.resource("networking.k8s.io", "networkpolicies");
-        self.datapath == Datapath::Kernel && policies.is_some_and(|cache| !cache.snapshot(&Scope::All).0.is_empty())
+        self.datapath == Datapath::Kernel && policies.is_some_and(|cache| !cache.is_empty())
     }
 }
 

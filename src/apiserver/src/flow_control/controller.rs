@@ -1,6 +1,6 @@
 //! Applies changes of FlowSchemas and PriorityLevelConfigurations, and maintains the `Dangling` condition.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 
@@ -14,6 +14,8 @@ use crate::{
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 const SCHEMAS: &str = "flowschemas";
 const LEVELS: &str = "prioritylevelconfigurations";
+/// Delay before deleted default objects are restored again after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Applies the current configuration, and spawns the task that follows its changes.
 pub fn start(core: &Arc<Core>) {
@@ -49,16 +51,17 @@ async fn run(core: Arc<Core>, caches: [Arc<ResourceCache>; 2]) {
         let mut names = BTreeSet::new();
         names.extend(schemas.iter().map(|entry| (SCHEMAS, entry.name().to_owned())));
         names.extend(levels.iter().map(|entry| (LEVELS, entry.name().to_owned())));
-        if !names.is_superset(&previous_names)
-            && let Err(error) = bootstrap::restore_group(&core, GROUP).await
-        {
-            tracing::warn!(%error, "failed to restore the default flow control objects");
+        let restored =
+            if names.is_superset(&previous_names) { Ok(()) } else { bootstrap::restore_group(&core, GROUP).await };
+        match &restored {
+            Ok(()) => previous_names = names,
+            Err(error) => tracing::warn!(%error, "failed to restore the default flow control objects; retrying"),
         }
-        previous_names = names;
 
         tokio::select! {
             () = schema_changes.changed() => {}
             () = level_changes.changed() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if restored.is_err() => {}
         }
     }
 }

@@ -1,8 +1,15 @@
 //! Estimates the seats that a request occupies.
 
+use std::sync::Arc;
+
 use http::Uri;
 
-use crate::{cacher::Cacher, chain::RequestInfo, query::Query, registry::strategy};
+use crate::{
+    cacher::{Cacher, ResourceCache},
+    chain::RequestInfo,
+    query::Query,
+    registry::strategy,
+};
 
 /// A list occupies one seat per this many objects, as in kube-apiserver.
 const OBJECTS_PER_SEAT: usize = 100;
@@ -16,16 +23,22 @@ pub fn seats(cacher: &Cacher, info: &RequestInfo, uri: &Uri) -> u32 {
             seats.try_into().unwrap_or(u32::MAX)
         }
         // A kubelet starts a watch for each of its Secrets and ConfigMaps at once.
-        "watch" if info.is_resource => info.name.is_empty().into(),
+        "watch" if info.is_resource && !info.name.is_empty() => 0,
+        // An aggregated API has no cache, and may never start its response.
+        "watch" if info.is_resource => cache(cacher, info).is_some().into(),
         _ if info.is_resource && info.is_long_running(uri) => 0,
         _ => 1,
     }
 }
 
+fn cache(cacher: &Cacher, info: &RequestInfo) -> Option<Arc<ResourceCache>> {
+    let (group, resource) = strategy::storage_resource(&info.group, &info.resource);
+    cacher.resource(group, resource)
+}
+
 /// Returns an upper bound. With a selector, a page may require reading all objects.
 fn objects_read(cacher: &Cacher, info: &RequestInfo, uri: &Uri) -> usize {
-    let (group, resource) = strategy::storage_resource(&info.group, &info.resource);
-    let stored = cacher.resource(group, resource).map_or(0, |cache| cache.len());
+    let stored = cache(cacher, info).map_or(0, |cache| cache.len());
     if stored <= OBJECTS_PER_SEAT {
         return stored;
     }

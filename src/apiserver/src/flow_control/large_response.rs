@@ -1,7 +1,7 @@
 //! Keeps the seats of a request until its large response has been sent.
 //!
 //! A list is encoded in memory. If its seats were freed with the response headers, clients that read slowly could accumulate any
-//! number of lists.
+//! number of lists. The response is sent in chunks, so its connection also counts as active until the end.
 
 use std::{
     io,

@@ -195,7 +195,7 @@ impl Permit {
     /// Adds the flow control headers to the response, and frees the seats, at the latest when it has been sent.
     pub fn finish(self, mut response: Response<Body>) -> Response<Body> {
         add_headers(&mut response, &self.schema);
-        if self.seats == 0 || self.schema.level.limits.is_exempt {
+        if self.seats == 0 {
             return response;
         }
         response.map(|body| large_response::hold(body, self))

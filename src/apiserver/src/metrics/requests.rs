@@ -135,13 +135,18 @@ impl RequestMetrics {
 
         // Requests for resources that do not exist must not create series. Only an aggregated API knows its subresources.
         let is_known = response.status().is_success() || labels.is_served(&table());
-        let mut all = self.series.write();
+        let all = self.series.read();
         let labels = if is_known && all.len() < SERIES_MAX {
             labels.0
         } else {
             values(&labels.0)[..BOUNDED_LABELS].join(",") + &",".repeat(LABELS.len() - BOUNDED_LABELS)
         };
-        update(&labels, all.entry(labels.clone()).or_default().get_mut());
+        if let Some(series) = all.get(&labels) {
+            return update(&labels, &mut series.lock());
+        }
+
+        drop(all);
+        update(&labels, self.series.write().entry(labels.clone()).or_default().get_mut());
     }
 
     fn transactions_of(&self, labels: &str) -> Histogram {
