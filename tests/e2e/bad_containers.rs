@@ -116,11 +116,11 @@ fn invalid_images_are_reported_and_leak_nothing() {
         image
     };
 
-    // A resumed download of the truncated blob would fail in unpacking, before its digest is checked.
+    // The truncated blob has no range to resume with.
     registry.ignore_ranges();
     let cases = [
         ("corrupt", with(good(), |image| image.blob[1535] ^= 1), "expected sha256:"),
-        ("truncated", with(good(), |image| image.blob.truncate(700)), "Invalid digest"),
+        ("truncated", with(good(), |image| image.blob.truncate(700)), "ends after 700 of"),
         ("enormous", Image::new(bomb()), "suspected decompression bomb"),
         ("escaping", Image::new(escaping), "escapes the layer root"),
         ("circular", Image::new(raw_layer(&circular)), "symbolic links"),

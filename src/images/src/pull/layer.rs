@@ -39,7 +39,9 @@ impl Pull<'_> {
                 return Ok(());
             }
             if sent == before {
-                return outcome;
+                outcome?;
+                let message = format!("layer {} ends after {sent} of {} bytes", layer.digest, layer.size);
+                return Err(self.registry_error(message));
             }
             tracing::debug!(layer = layer.digest, sent, "layer download was interrupted; resuming");
         }
