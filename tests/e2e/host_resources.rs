@@ -53,8 +53,10 @@ impl HostResources {
             found.extend(fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path()));
             open.extend(subdirs(&dir));
         }
-        // The offline cache is written a few seconds after the first Pod starts and is never removed.
-        found.remove(&self.agent.join("memory/answers"));
+        // The offline cache is written a few seconds after the first Pod starts and is never removed, nor is its key.
+        for path in ["memory/answers", "encryption", "encryption/keys"] {
+            found.remove(&self.agent.join(path));
+        }
         found
     }
 

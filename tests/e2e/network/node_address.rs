@@ -23,7 +23,8 @@ subjects: [{kind: ServiceAccount, namespace: default, name: default}]
 fn scrape(lab: &Lab, address: &str, token: &str) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--noproxy", "*", "--max-time", "5", "-o", "/dev/null", "-w", "%{http_code}", "--cacert"]);
-    curl.arg(lab.data(0).join("server/pki/ca.crt")).args(["--oauth2-bearer", token]);
+    let ca = if address.ends_with(":10250") { "agent/identity/kubelet-ca.crt" } else { "server/pki/ca.crt" };
+    curl.arg(lab.data(0).join(ca)).args(["--oauth2-bearer", token]);
     let output = curl.arg(format!("https://{address}/metrics")).output().expect("run curl");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
