@@ -166,7 +166,7 @@ mod tests {
         drop(DataDir::open(directory.path()).unwrap());
         fs::write(directory.path().join("FORMAT"), "coracle-store 7\n").unwrap();
         let error = DataDir::open(directory.path()).unwrap_err().to_string();
-        assert!(error.contains("FORMAT has format 7, this version reads up to 2"), "{error}");
+        assert!(error.contains("FORMAT has format 7, this version reads up to 3"), "{error}");
     }
 
     #[test]
