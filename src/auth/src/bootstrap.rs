@@ -75,7 +75,9 @@ mod tests {
         for (resource, _, _) in KINDS {
             for object in document[*resource].as_array().into_iter().flatten() {
                 let name = object["metadata"]["name"].as_str().expect("object has a name");
-                assert!(name.starts_with("coracle:"), "{name}");
+                // A FlowSchema's name must be a DNS subdomain.
+                let prefix = if *resource == "flowschemas" { "coracle-" } else { "coracle:" };
+                assert!(name.starts_with(prefix), "{name}");
                 let role = &object["roleRef"];
                 let bound = |other: &Value| {
                     other["kind"] == role["kind"]
