@@ -15,7 +15,7 @@
 # The target directory is outside the checkout so that clones share it.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/coracle/target
 export GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
-# Fails the build if the dashboard's page cannot be bundled; see src/dashboard/build.rs.
+# Fails the build if the dashboard's page cannot be bundled; see src/cmd/dashboard/build.rs.
 export REQUIRE_DASHBOARD := 1
 export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 DATA ?= $(CURDIR)/data
@@ -86,7 +86,7 @@ lint: toolchain
 	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging
 	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging
 	@scripts/lint-examples.sh
-	@cd src/dashboard/web && export PATH="$(CURDIR)/.tools/node/node_modules/.bin:$$PATH" && biome ci --error-on-warnings && tsc
+	@cd src/cmd/dashboard/web && export PATH="$(CURDIR)/.tools/node/node_modules/.bin:$$PATH" && biome ci --error-on-warnings && tsc
 
 verify: lint dev-toolchain
 	@$(DEV) cargo clippy --locked --workspace --all-targets -- -D warnings

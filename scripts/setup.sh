@@ -301,7 +301,7 @@ example_linters() {
 
 # The dashboard's libraries, for its browser test, type check and SBOM. The build installs its own copy.
 dashboard_libraries() {
-    local web=src/dashboard/web
+    local web=src/cmd/dashboard/web
     [ "$web/node_modules/.package-lock.json" -nt "$web/package-lock.json" ] && return
     log "fetching the dashboard's libraries and Playwright from npm"
     (cd "$web" && npm ci --loglevel=error --ignore-scripts --no-audit --no-fund)

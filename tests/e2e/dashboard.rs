@@ -1,4 +1,4 @@
-//! `coracle dashboard`. The checks in the browser are in `src/dashboard/web/test`.
+//! `coracle dashboard`. The checks in the browser are in `src/cmd/dashboard/web/test`.
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, coracle, isolate_from_host, kubectl_path, root, st
 
 #[test]
 fn dashboard_works_in_chromium() {
-    let web = root().join("src/dashboard/web");
+    let web = root().join("src/cmd/dashboard/web");
     let playwright = web.join("node_modules/playwright-core");
     assert!(playwright.exists(), "{} is missing: `scripts/setup.sh test` fetches it", playwright.display());
 

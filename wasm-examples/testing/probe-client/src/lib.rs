@@ -14,7 +14,7 @@ use wasip3::{
 use self::spin::fermyon::spin::{http as spin_http, http_types as spin_types};
 
 mod spin {
-    wit_bindgen::generate!({ path: "../../../src/runtime-wasm/wit/spin-http.wit", world: "outbound-http" });
+    wit_bindgen::generate!({ path: "../../../src/wasm/runtime-wasm/wit/spin-http.wit", world: "outbound-http" });
 }
 
 /// The first-byte and between-bytes timeout of the `impatient` client.
