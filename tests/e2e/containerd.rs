@@ -67,7 +67,8 @@ struct Containerd {
 
 impl Containerd {
     fn start() -> Self {
-        let (dir, registry) = (tempfile::tempdir().expect("create directory"), Registry::start());
+        let dir = tempfile::tempdir().expect("create directory");
+        let registry = Registry::start();
         let path = |name: &str| dir.path().join(name);
         let config = format!(
             r#"

@@ -66,7 +66,8 @@ fn pods_scheduled_together_bind_distinct_volumes() {
         "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"});
 
     let volume_and_claim = |name: &str| {
-        let (size, modes) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
+        let size = json!({"storage": "1Gi"});
+        let modes = json!(["ReadWriteOnce"]);
         [
             json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
                 "spec": {"storageClassName": "disks", "accessModes": modes, "capacity": size, "hostPath": {"path": "/disk"}}}),
@@ -199,7 +200,8 @@ fn foreground_pod_deletion_does_not_deadlock_with_ephemeral_pvc() {
 #[test]
 fn pdb_is_recomputed_when_its_pods_are_adopted() {
     let cluster = server();
-    let (labels, spec) = (json!({"app": "web"}), pod("web", json!({"nodeName": "a"}))["spec"].take());
+    let labels = json!({"app": "web"});
+    let spec = pod("web", json!({"nodeName": "a"}))["spec"].take();
     let selector = json!({"matchLabels": labels});
     create(&cluster, [node("a", 9, "True"), pod("web", spec.clone())]);
     set_status(&cluster, "pod/web", &json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}));

@@ -28,7 +28,8 @@ fn acknowledged_writes_and_running_pods_survive_sigkill() {
     for round in 0..3 {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = {
-            let (kubeconfig, stop) = (cluster.data().join("admin.kubeconfig"), stop.clone());
+            let kubeconfig = cluster.data().join("admin.kubeconfig");
+            let stop = stop.clone();
             let kubectl = crate::cluster::root().join(".tools/bin/kubectl");
             std::thread::spawn(move || {
                 let mut acknowledged = Vec::new();
@@ -77,7 +78,8 @@ fn pods_keep_serving_while_agent_is_killed() {
     let runtime = cluster.runtime_pid();
     let stop = Arc::new(AtomicBool::new(false));
     let client = {
-        let (stop, addresses) = (stop.clone(), addresses.clone());
+        let stop = stop.clone();
+        let addresses = addresses.clone();
         std::thread::spawn(move || {
             let mut requests = 0;
             while !stop.load(Ordering::Relaxed) {

@@ -22,7 +22,8 @@ fn dashboard_works_in_chromium() {
         .env("TEST_DATA_DIR", cluster.data())
         .output()
         .expect("run npm");
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && out.contains("ok 1"), "{out}{err}{}", cluster.last_logs());
 }
 
@@ -48,8 +49,8 @@ fn browser_is_opened_without_the_token_in_its_arguments() {
         let text = fs::read_to_string(&arguments_file).unwrap_or_default();
         text.strip_suffix('\n').map(str::to_owned).ok_or(text)
     });
-    let (mode, content) =
-        (fs::metadata(&redirect).map(|file| file.permissions().mode()), fs::read_to_string(&redirect));
+    let mode = fs::metadata(&redirect).map(|file| file.permissions().mode());
+    let content = fs::read_to_string(&redirect);
     assert!(Command::new("kill").args(["-TERM", &process.id().to_string()]).status().expect("run kill").success());
     assert!(process.wait().expect("wait for process").success());
 

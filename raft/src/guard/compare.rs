@@ -58,8 +58,10 @@ type DigestResponse = Vec<Option<Digest>>;
 /// Runs comparisons until the store closes.
 pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let local = store.local.clone();
-    let (mut applied, mut members) = (local.digests.last(), store.membership());
-    let (mut service, mut alarms) = (local.service.changes(), store.keyspace.alarm_changes());
+    let mut applied = local.digests.last();
+    let mut members = store.membership();
+    let mut service = local.service.changes();
+    let mut alarms = store.keyspace.alarm_changes();
     // Compare immediately at startup, and whenever a peer reports that this member has diverged.
     let mut fast_retries = FAST_RETRIES;
 
@@ -150,7 +152,8 @@ struct Comparison {
 
 async fn compare(store: &RaftStore) -> Comparison {
     let own = store.id();
-    let (members, indexes) = (store.members(), store.local.digests.to_compare());
+    let members = store.members();
+    let indexes = store.local.digests.to_compare();
     let voters: BTreeSet<u64> = members.iter().filter(|member| member.voter).map(|member| member.id).collect();
     let others = members.iter().filter(|member| member.id != own);
     let pending = others.map(|member| async { (member.id, request_digests(store, member, &indexes, false).await) });

@@ -21,7 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// While this member is the leader, repairs every peer that reports being out of service. Runs until the store closes.
 pub(super) async fn run(store: RaftStore) {
-    let (mut corrupt_peers, mut leadership) = (store.local.corrupt_peers.subscribe(), store.leadership());
+    let mut corrupt_peers = store.local.corrupt_peers.subscribe();
+    let mut leadership = store.leadership();
     loop {
         let is_leader = leadership.borrow_and_update().is_some();
         let needed = is_leader && !corrupt_peers.borrow_and_update().is_empty();

@@ -248,7 +248,8 @@ impl RaftStore {
 
         // A leader knows the removed members only after it has applied the entries of earlier terms.
         let ready = self.leadership.own.borrow().is_some();
-        let (heartbeats, progress) = (data.heartbeat.filter(|_| ready)?, data.replication?);
+        let heartbeats = data.heartbeat.filter(|_| ready)?;
+        let progress = data.replication?;
         let membership = server.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let responsive = |id: &u64| {
@@ -294,7 +295,8 @@ impl RaftStore {
     /// Keeps this member's addresses and feature level up to date in the membership, until the store closes. This must
     /// run continuously, because a leader of an older version drops fields that it does not know.
     pub(crate) async fn advertise(self, server: Server) {
-        let (mut leader, mut members) = (self.leadership.leader.subscribe(), self.leadership.members.subscribe());
+        let mut leader = self.leadership.leader.subscribe();
+        let mut members = self.leadership.members.subscribe();
         loop {
             leader.mark_unchanged();
             members.mark_unchanged();

@@ -86,7 +86,8 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
 async fn send(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Frame>) -> std::io::Result<()> {
     let mut to = BufWriter::new(to);
     while let Some(frame) = queued.recv().await {
-        let (mut next, mut yielded) = (Some(frame), false);
+        let mut next = Some(frame);
+        let mut yielded = false;
         while let Some(frame) = next {
             frame::write(&mut to, &frame).await?;
             next = frame::next_in_flush(&mut queued, &mut yielded).await;
@@ -140,15 +141,18 @@ impl InboundConnection<'_> {
             kind::APPEND => self.append(request_id, message::decode_append(&body)?).await,
             kind::APPEND_END => drop(self.appends.remove(&request_id)),
             kind::VOTE => {
-                let (raft, request) = (self.store.raft.clone(), parse(&body)?);
+                let raft = self.store.raft.clone();
+                let request = parse(&body)?;
                 self.spawn_request(request_id, async move { json_response(raft.vote(request).await) }).await;
             }
             kind::PRE_VOTE => {
-                let (raft, request) = (self.store.raft.clone(), parse(&body)?);
+                let raft = self.store.raft.clone();
+                let request = parse(&body)?;
                 self.spawn_request(request_id, async move { json_response(raft.pre_vote(request).await) }).await;
             }
             kind::TRANSFER => {
-                let (raft, request) = (self.store.raft.clone(), parse(&body)?);
+                let raft = self.store.raft.clone();
+                let request = parse(&body)?;
                 self.spawn_request(
                     request_id,
                     async move { json_response(raft.handle_transfer_leader(request).await) },
@@ -166,15 +170,18 @@ impl InboundConnection<'_> {
                 self.spawn_leader_request(request_id, async move { store.read_index_for_peer().await }).await;
             }
             kind::CHANGE => {
-                let (store, change) = (self.store.clone(), parse(&body)?);
+                let store = self.store.clone();
+                let change = parse(&body)?;
                 self.spawn_leader_request(request_id, async move { store.change_for_peer(change).await }).await;
             }
             kind::LEASE => {
-                let (store, request) = (self.store.clone(), parse(&body)?);
+                let store = self.store.clone();
+                let request = parse(&body)?;
                 self.spawn_leader_request(request_id, async move { store.lease_op_for_peer(request).await }).await;
             }
             kind::DIGEST => {
-                let (store, request) = (self.store.clone(), parse(&body)?);
+                let store = self.store.clone();
+                let request = parse(&body)?;
                 let from = self.from;
                 self.spawn_request(request_id, async move { store.digests_for_peer(from, request).await }).await;
             }
@@ -194,7 +201,8 @@ impl InboundConnection<'_> {
             },
             kind::SNAPSHOT_END => match self.transfer.take() {
                 Some(transfer) if transfer.request_id == request_id => {
-                    let (raft, local) = (self.store.raft.clone(), self.store.local.clone());
+                    let raft = self.store.raft.clone();
+                    let local = self.store.local.clone();
                     self.spawn_request(request_id, transfer.finish(raft, local, body)).await;
                 }
                 _ => return Err(PeerError::Protocol("snapshot end without a transfer".to_owned())),
@@ -245,7 +253,8 @@ impl InboundConnection<'_> {
     async fn append(&mut self, request_id: u64, append: Append) {
         let stream = self.appends.entry(request_id).or_insert_with(|| {
             let (to, batches) = mpsc::channel(APPEND_QUEUE_CAPACITY);
-            let (raft, responses) = (self.store.raft.clone(), self.responses.clone());
+            let raft = self.store.raft.clone();
+            let responses = self.responses.clone();
             let local = self.store.local.clone();
             let work = async move {
                 let mut appended = std::pin::pin!(raft.stream_append(ReceiverStream::new(batches)));

@@ -117,9 +117,13 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
 
     let (requests, mut response) = connection.client_stream()?;
     let sending = async {
-        let (mut started, mut skipping) = (false, data.pinned().filter(|_| resume.length > 0));
+        let mut started = false;
+        let mut skipping = data.pinned().filter(|_| resume.length > 0);
         let mut chunks = read_chunks(peer, data);
-        let (mut checksum, mut length, mut sent, begin) = (Sha256::new(), 0_u64, 0_u64, Instant::now());
+        let mut checksum = Sha256::new();
+        let mut length = 0_u64;
+        let mut sent = 0_u64;
+        let begin = Instant::now();
         loop {
             let Some(chunk) = chunks.recv().await else {
                 let Some(pinned) = skipping.take() else { break };

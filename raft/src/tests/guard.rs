@@ -299,7 +299,8 @@ async fn adding_a_server_does_not_clear_the_cluster_corrupt_alarm() {
 async fn corrupt_server_stays_in_service_until_peers_have_a_majority() {
     let mut cluster = TestCluster::three_with_guard(SMALL_LIMITS, FAST_CHECKS).await;
     let leader = cluster.leader().await;
-    let (bad, away) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let bad = leader % 3 + 1;
+    let away = (leader + 1) % 3 + 1;
     put(cluster.any(), "a", "1").await.unwrap();
     wait_converged(&cluster).await;
     flip(&cluster.stores[&bad], "a");
@@ -365,7 +366,8 @@ async fn no_false_corruption_under_load_compaction_snapshots_and_membership_chan
     let stop = CancellationToken::new();
     let writers: Vec<_> = (0..4)
         .map(|writer| {
-            let (store, stop) = (cluster.any().clone(), stop.clone());
+            let store = cluster.any().clone();
+            let stop = stop.clone();
             tokio::spawn(async move {
                 let mut n = 0_u64;
                 while !stop.is_cancelled() {

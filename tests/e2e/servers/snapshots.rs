@@ -66,7 +66,8 @@ async fn connect(kubeconfig: &Path) -> Api<ConfigMap> {
 /// Maintains a cache as an informer does: it resumes its watch after an error, and lists again only after 410.
 async fn inform(api: Api<ConfigMap>, config: watcher::Config, cache: Arc<Mutex<Cache>>) {
     let entry = |object: &ConfigMap| (object.name_any(), object.resource_version().unwrap_or_default());
-    let (mut events, mut listed) = (api_client::watcher(api, config), Cache::new());
+    let mut events = api_client::watcher(api, config);
+    let mut listed = Cache::new();
     while let Some(event) = events.next().await {
         match event {
             Ok(Event::Init) => listed.clear(),
@@ -97,7 +98,8 @@ async fn write(api: Api<ConfigMap>, writer: String, rounds: Arc<AtomicUsize>) ->
 
 #[test]
 fn every_informer_converges_after_a_snapshot_under_load_is_restored_elsewhere() {
-    let (mut servers, runtime) = (Servers::form(1), Runtime::new().expect("create runtime"));
+    let mut servers = Servers::form(1);
+    let runtime = Runtime::new().expect("create runtime");
     let kubeconfig = servers.data(0).join("admin.kubeconfig");
     let api = runtime.block_on(connect(&kubeconfig));
     let caches: Vec<Arc<Mutex<Cache>>> = (0..INFORMERS).map(|_| Arc::default()).collect();
@@ -147,7 +149,8 @@ fn every_informer_converges_after_a_snapshot_under_load_is_restored_elsewhere() 
     for writer in 0..WRITERS {
         let numbers = restored.keys().filter_map(|name| name.strip_prefix(&format!("w{writer}-"))?.parse().ok());
         let numbers: Vec<usize> = numbers.collect();
-        let (oldest, newest) = (numbers.iter().min().expect("objects"), numbers.iter().max().expect("objects"));
+        let oldest = numbers.iter().min().expect("objects");
+        let newest = numbers.iter().max().expect("objects");
         assert!((acknowledged[writer] - 1..=finished[writer] + 1).contains(newest), "{numbers:?}");
         let is_consistent = numbers.len() == newest - oldest + 1 && (WINDOW..=WINDOW + 1).contains(&numbers.len());
         assert!(is_consistent, "not a single point in time: {numbers:?}");
@@ -185,8 +188,10 @@ fn unusable_snapshot_is_rejected_before_anything_changes() {
     assert_fails(servers.restore(1, &file), "of the snapshot's cluster is reachable");
 
     servers.kill(0);
-    let (before, intact) = (contents(&servers.data(0)), fs::read(&file).expect("read snapshot"));
-    let (damaged, mut flipped) = (servers.dir.path().join("damaged.snapshot"), intact.clone());
+    let before = contents(&servers.data(0));
+    let intact = fs::read(&file).expect("read snapshot");
+    let damaged = servers.dir.path().join("damaged.snapshot");
+    let mut flipped = intact.clone();
     flipped[intact.len() / 2] ^= 1;
     for (bytes, message) in [
         (&intact[..intact.len() - 1], "truncated or corrupt"),

@@ -146,7 +146,8 @@ impl Process {
     /// # Errors
     /// Returns the tail of the log if the process exits first or `deadline` passes.
     pub async fn ready_within(&self, deadline: Duration) -> Result<(), String> {
-        let (mut ready, mut exited) = (self.ready.clone(), self.exited.clone());
+        let mut ready = self.ready.clone();
+        let mut exited = self.exited.clone();
         let outcome = timeout(deadline, async {
             tokio::select! {
                 biased;

@@ -107,7 +107,8 @@ fn check_alarms(response: &Value) -> Result<(), String> {
 /// # Errors
 /// Fails if a request fails.
 pub async fn compare_replicas(cluster: &Cluster, servers: usize) -> Result<(usize, Vec<String>), String> {
-    let (mut objects, mut violations) = (0, Vec::new());
+    let mut objects = 0;
+    let mut violations = Vec::new();
     for path in COMPARED {
         let newest = get(cluster, 0, &format!("{path}?limit=1")).await?;
         let revision = newest["metadata"]["resourceVersion"].as_str().unwrap_or_default();
@@ -128,7 +129,8 @@ pub async fn compare_replicas(cluster: &Cluster, servers: usize) -> Result<(usiz
 /// Describes the first few objects that are missing from or differ in either list.
 fn difference(first: &Value, other: &Value) -> String {
     let items = |list: &Value| list["items"].as_array().cloned().unwrap_or_default();
-    let (first, other) = (items(first), items(other));
+    let first = items(first);
+    let other = items(other);
     let only = |some: &[Value], others: &[Value]| {
         let missing = some.iter().filter(|item| !others.contains(item));
         missing.take(3).map(|item| item["metadata"].to_string()).collect::<Vec<_>>().join(", ")

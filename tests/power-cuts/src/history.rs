@@ -322,7 +322,8 @@ impl History {
         let mut applied = confirmed.clone();
         let changed = applied.apply(&op, revision.unwrap_or(0));
         if *actual != applied {
-            let (one, other) = (actual.difference(&confirmed), actual.difference(&applied));
+            let one = actual.difference(&confirmed);
+            let other = actual.difference(&applied);
             return Err(format!("{one}; the unacknowledged {op:?} does not explain it either: {other}"));
         }
 

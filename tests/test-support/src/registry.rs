@@ -175,9 +175,11 @@ fn read_request(reader: &mut impl BufRead) -> io::Result<Option<Request>> {
     let mut lines = reader.by_ref().lines();
     let Some(request_line) = lines.next().transpose()? else { return Ok(None) };
     let mut fields = request_line.split(' ').map(str::to_owned);
-    let (method, mut path) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+    let method = fields.next().unwrap_or_default();
+    let mut path = fields.next().unwrap_or_default();
     let query = path.split_off(path.find('?').unwrap_or(path.len()));
-    let (mut request, mut length) = (Request { method, path, query, ..Request::default() }, 0);
+    let mut request = Request { method, path, query, ..Request::default() };
+    let mut length = 0;
 
     while let Some(header) = lines.next().transpose()?.filter(|header| !header.is_empty()) {
         let Some((name, value)) = header.split_once(": ") else { continue };

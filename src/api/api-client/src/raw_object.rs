@@ -65,7 +65,8 @@ impl RawObject {
     }
 
     fn log_invalid(&self, kind: &str, error: &serde_json::Error) {
-        let (namespace, name) = (self.metadata.namespace.as_deref(), self.metadata.name.as_deref());
+        let namespace = self.metadata.namespace.as_deref();
+        let name = self.metadata.name.as_deref();
         tracing::error!(kind, namespace, name, %error, "failed to decode object; skipping it");
     }
 }

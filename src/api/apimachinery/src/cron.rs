@@ -83,7 +83,8 @@ impl Schedule {
 
         let fields: Vec<&str> = spec.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
-            let (count, fields) = (fields.len(), fields.join(" "));
+            let count = fields.len();
+            let fields = fields.join(" ");
             return Err(ScheduleError(format!("expected exactly 5 fields, found {count}: [{fields}]")));
         };
 

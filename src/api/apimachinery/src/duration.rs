@@ -16,7 +16,8 @@ pub fn human(seconds: i64) -> String {
     let two_units = |large: i64, unit: char, small: i64, small_unit: char| {
         if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{small_unit}") }
     };
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
     if minutes < 10 {
         two_units(minutes, 'm', seconds % 60, 's')
     } else if minutes < 180 {
@@ -55,7 +56,8 @@ pub fn format_go(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let size = nanos.unsigned_abs();
     let decimal = |size: u64, unit: u64, suffix: &str| {
-        let (whole, rest) = (size / unit, size % unit);
+        let whole = size / unit;
+        let rest = size % unit;
         if rest == 0 {
             return format!("{whole}{suffix}");
         }

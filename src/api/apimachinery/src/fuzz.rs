@@ -40,7 +40,8 @@ fn quantity() {
         quantity.canonical().parse::<Quantity>().expect("a canonical quantity parses");
         assert!(quantity.value().signum() == quantity.milli_value().signum() && !quantity.as_f64().is_nan());
 
-        let (nano, mut sum) = ("1n".parse().expect("a quantity"), quantity.clone());
+        let nano = "1n".parse().expect("a quantity");
+        let mut sum = quantity.clone();
         sum.add(&nano);
         assert!(sum >= quantity);
         sum.mul(i64::MIN);

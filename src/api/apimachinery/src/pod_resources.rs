@@ -54,7 +54,9 @@ pub fn peak_usage<A: Clone + Default>(
     add: fn(&mut A, &A),
     max: fn(&mut A, &A),
 ) -> A {
-    let (mut sum, mut sidecars, mut init_peak) = (A::default(), A::default(), A::default());
+    let mut sum = A::default();
+    let mut sidecars = A::default();
+    let mut init_peak = A::default();
     containers.into_iter().for_each(|container| add(&mut sum, &container));
     for (container, is_sidecar) in init {
         let mut with_sidecars = sidecars.clone();
@@ -98,11 +100,13 @@ pub fn qos_class(spec: &Value) -> &'static str {
         lists.into_iter().flatten().flatten().map(|container| requirements(&container["resources"])).collect()
     };
 
-    let (mut any, mut guaranteed) = (false, true);
+    let mut any = false;
+    let mut guaranteed = true;
     for [requests, limits] in &all {
         for name in ["cpu", "memory"] {
             let quantity = |list: &Resources| list.get(name).filter(|quantity| !quantity.is_zero()).cloned();
-            let (request, limit) = (quantity(requests), quantity(limits));
+            let request = quantity(requests);
+            let limit = quantity(limits);
             any |= request.is_some() || limit.is_some();
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }

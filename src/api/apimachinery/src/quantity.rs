@@ -196,7 +196,8 @@ impl Quantity {
     }
 
     fn decimal(&self, format: Format) -> String {
-        let (mut mantissa, mut exponent) = (self.mantissa, self.scale);
+        let mut mantissa = self.mantissa;
+        let mut exponent = self.scale;
         while mantissa % 10 == 0 {
             mantissa /= 10;
             exponent += 1;
@@ -247,7 +248,8 @@ impl Quantity {
         let Some(divisor) = 10i128.checked_pow(shift) else {
             return (self.mantissa.signum(), self.mantissa == 0);
         };
-        let (quotient, rest) = (self.mantissa / divisor, self.mantissa % divisor);
+        let quotient = self.mantissa / divisor;
+        let rest = self.mantissa % divisor;
         (if rest == 0 { quotient } else { quotient + rest.signum() }, rest == 0)
     }
 
@@ -498,7 +500,8 @@ impl Eq for Quantity {}
 
 impl Hash for Quantity {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let (mut mantissa, mut scale) = (self.mantissa, self.scale);
+        let mut mantissa = self.mantissa;
+        let mut scale = self.scale;
         while mantissa != 0 && mantissa % 10 == 0 {
             mantissa /= 10;
             scale += 1;
@@ -647,7 +650,8 @@ mod tests {
 
         #[test]
         fn subtraction_undoes_addition(left in -1_000_000_000_000i64..1_000_000_000_000, right in -1_000_000_000i64..1_000_000_000, suffix in "(m||Ki|Gi)") {
-            let (left, right) = (q(&left.to_string()), q(&format!("{right}{suffix}")));
+            let left = q(&left.to_string());
+            let right = q(&format!("{right}{suffix}"));
             let mut sum = left.clone();
             sum.add(&right);
             sum.sub(&right);
@@ -656,7 +660,8 @@ mod tests {
 
         #[test]
         fn ordering_matches_integers(left in any::<i32>(), right in any::<i32>()) {
-            let (a, b) = (q(&format!("{left}m")), q(&format!("{right}m")));
+            let a = q(&format!("{left}m"));
+            let b = q(&format!("{right}m"));
             prop_assert_eq!(a.cmp(&b), left.cmp(&right));
         }
 

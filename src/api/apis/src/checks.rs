@@ -53,7 +53,8 @@ pub(crate) fn required(errors: &mut ErrorList, path: &Path, value: &str) -> bool
 
 /// Rejects a change to the field `name`. A missing field equals `null`.
 pub(crate) fn immutable(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value, name: &str) {
-    let (new, old) = (json::field(new, name), json::field(old, name));
+    let new = json::field(new, name);
+    let old = json::field(old, name);
     if new != old {
         errors.push(FieldError::invalid(path, new.clone(), IMMUTABLE));
     }
@@ -61,7 +62,8 @@ pub(crate) fn immutable(errors: &mut ErrorList, path: &Path, new: &Value, old: &
 
 /// Like [`immutable`], for a string. A missing field equals `""`.
 pub(crate) fn immutable_string(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value, name: &str) {
-    let (new, old) = (json::text(new, name), json::text(old, name));
+    let new = json::text(new, name);
+    let old = json::text(old, name);
     if new != old {
         errors.push(FieldError::invalid(path, new, IMMUTABLE));
     }

@@ -16,7 +16,9 @@ pub(crate) fn diff_json(old: &str, new: &str) -> String {
 /// Indents JSON like Go's `json.Indent` with an indent of one space.
 fn indent(compact: &str) -> String {
     let mut out = String::with_capacity(compact.len() * 2);
-    let (mut depth, mut quoted, mut escaped) = (0usize, false, false);
+    let mut depth = 0usize;
+    let mut quoted = false;
+    let mut escaped = false;
     let line = |out: &mut String, depth: usize| {
         out.push('\n');
         out.extend(std::iter::repeat_n(' ', depth));
@@ -71,7 +73,8 @@ struct Run {
 
 /// Formats a unified diff.
 fn unified(old: &str, new: &str) -> String {
-    let (old, new): (Vec<&str>, Vec<&str>) = (old.split('\n').collect(), new.split('\n').collect());
+    let old: Vec<&str> = old.split('\n').collect();
+    let new: Vec<&str> = new.split('\n').collect();
     let mut out = String::new();
     for hunk in hunks(diff_runs(&old, &new)) {
         let (Some(first), Some(last)) = (hunk.first(), hunk.last()) else { continue };
@@ -81,7 +84,8 @@ fn unified(old: &str, new: &str) -> String {
             length => format!("{},{length}", range.start + 1),
         };
 
-        let (before, after) = (first.old.start..last.old.end, first.new.start..last.new.end);
+        let before = first.old.start..last.old.end;
+        let after = first.new.start..last.new.end;
         let _ = writeln!(out, "@@ -{} +{} @@", hunk_range(before), hunk_range(after));
         for run in &hunk {
             if run.equal {
@@ -125,7 +129,8 @@ fn diff_runs(old: &[&str], new: &[&str]) -> Vec<Run> {
     matches.push((old.len(), new.len(), 0));
 
     let mut runs: Vec<Run> = Vec::new();
-    let (mut old_index, mut new_index) = (0, 0);
+    let mut old_index = 0;
+    let mut new_index = 0;
     for (start, new_start, length) in matches {
         if old_index < start || new_index < new_start {
             runs.push(Run { equal: false, old: old_index..start, new: new_index..new_start });
@@ -223,7 +228,8 @@ mod tests {
     proptest! {
         #[test]
         fn runs_transform_old_input_into_new(old in "[ab\n]{0,40}", new in "[ab\n]{0,40}") {
-            let (old_lines, new_lines): (Vec<_>, Vec<_>) = (old.split('\n').collect(), new.split('\n').collect());
+            let old_lines: Vec<_> = old.split('\n').collect();
+            let new_lines: Vec<_> = new.split('\n').collect();
             let runs = diff_runs(&old_lines, &new_lines);
             let mut result = Vec::new();
             for run in &runs {

@@ -40,7 +40,8 @@ pub(crate) fn check_selector_with(errors: &mut ErrorList, path: &Path, selector:
 }
 
 fn check_expression(errors: &mut ErrorList, path: &Path, expression: &Value, strict: Values) {
-    let (operator, values) = (json::text(expression, "operator"), json::list(expression, "values"));
+    let operator = json::text(expression, "operator");
+    let values = json::list(expression, "values");
     match operator {
         "In" | "NotIn" if values.is_empty() => {
             let detail = "must be specified when `operator` is 'In' or 'NotIn'";

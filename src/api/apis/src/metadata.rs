@@ -244,7 +244,8 @@ fn check_finalizers(object: &Value, path: &Path, errors: &mut ErrorList) {
 }
 
 fn check_change(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
-    let (new, old) = (field(new, "metadata"), field(old, "metadata"));
+    let new = field(new, "metadata");
+    let old = field(old, "metadata");
     if has(old, "deletionTimestamp") {
         let old_finalizers = list(old, "finalizers");
         let added: Vec<_> = list(new, "finalizers").iter().filter(|name| !old_finalizers.contains(name)).collect();
@@ -265,8 +266,8 @@ fn check_change(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
         }
     }
 
-    let (generation, old_generation) =
-        (int(new, "generation").unwrap_or_default(), int(old, "generation").unwrap_or_default());
+    let generation = int(new, "generation").unwrap_or_default();
+    let old_generation = int(old, "generation").unwrap_or_default();
     if generation < old_generation {
         errors.push(FieldError::invalid(&path.child("generation"), generation, "must not be decremented"));
     }

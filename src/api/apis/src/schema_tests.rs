@@ -81,7 +81,8 @@ fn builtin_kinds() -> Vec<BuiltinKind> {
 /// Returns the path relative to `src` and the non-test code of each source file.
 fn sources() -> Vec<(PathBuf, String)> {
     let root = Path::new("src").to_owned();
-    let (mut sources, mut pending) = (Vec::new(), vec![root.clone()]);
+    let mut sources = Vec::new();
+    let mut pending = vec![root.clone()];
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             pending.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
@@ -267,8 +268,10 @@ fn scanner_finds_keys_in_every_form() {
 
 #[test]
 fn literal_keys_exist_in_the_schema_of_their_kind() {
-    let (kinds, scanner) = (builtin_kinds(), KeyScanner::new());
-    let (mut unknown, mut total) = (BTreeSet::new(), 0);
+    let kinds = builtin_kinds();
+    let scanner = KeyScanner::new();
+    let mut unknown = BTreeSet::new();
+    let mut total = 0;
     for (path, code) in sources() {
         let mut known: BTreeSet<String> = MAP_KEYS.iter().map(ToString::to_string).collect();
         let mut visited = BTreeSet::new();
@@ -288,7 +291,8 @@ fn literal_keys_exist_in_the_schema_of_their_kind() {
 
 #[test]
 fn lookups_at_runtime_name_a_field_of_their_struct() {
-    let (kinds, sources) = (builtin_kinds(), sources());
+    let kinds = builtin_kinds();
+    let sources = sources();
     let enum_value = Regex::new(r#"(?:== |!= |\| )"([A-Za-z]+)"|"([A-Za-z]+)"(?: =>| \|| if)"#).unwrap();
     for kind in &kinds {
         let files = sources.iter().filter(|(path, _)| {

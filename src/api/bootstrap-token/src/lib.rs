@@ -277,7 +277,8 @@ mod tests {
 
     #[test]
     fn parse_error_names_the_invalid_part() {
-        let (secret, hash) = ("s".repeat(32), "0".repeat(64));
+        let secret = "s".repeat(32);
+        let hash = "0".repeat(64);
         for (text, expected) in [
             (String::new(), "four parts"),
             (format!("coracle2.abcdef.{secret}.{hash}"), "coracle1"),
@@ -296,7 +297,8 @@ mod tests {
     #[test]
     fn record_verifies_token_until_expiry_without_storing_secret() {
         let entropy = SeededEntropy::new(2);
-        let (token, other) = (JoinToken::generate(&entropy, b"a"), JoinToken::generate(&entropy, b"a"));
+        let token = JoinToken::generate(&entropy, b"a");
+        let other = JoinToken::generate(&entropy, b"a");
         let mut record = TokenRecord::new(&token, JoinRole::Agent, Some(at(100)), "rack 7".into(), &entropy);
         record.member = Some("s2".to_owned());
         record.used_by = Some("10.0.0.2:6443".to_owned());

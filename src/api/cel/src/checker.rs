@@ -70,8 +70,8 @@ impl Checker<'_> {
     }
 
     fn report_mismatch(&mut self, offset: u32, expected: &Type, actual: &Type) {
-        let (expected, actual) =
-            (self.substitutions.resolve(expected, false), self.substitutions.resolve(actual, false));
+        let expected = self.substitutions.resolve(expected, false);
+        let actual = self.substitutions.resolve(actual, false);
         self.report(offset, format!("expected type '{expected}' but found '{actual}'"));
     }
 
@@ -130,7 +130,8 @@ impl Checker<'_> {
                 Type::list(element)
             }
             Kind::Map(entries) => {
-                let (mut keys, mut values) = (None, None);
+                let mut keys = None;
+                let mut values = None;
                 for entry in entries {
                     let ty = self.check(&mut entry.key);
                     keys = Some(self.join(entry.key.offset, keys, ty));
@@ -269,7 +270,8 @@ impl Checker<'_> {
     }
 
     fn call(&mut self, expr: &mut Expr) -> Type {
-        let (id, offset) = (expr.id, expr.offset);
+        let id = expr.id;
+        let offset = expr.offset;
         let Kind::Call(call) = &mut expr.kind else { return Type::Error };
         if &*call.function == operators::OPTIONAL_SELECT {
             return self.optional_select(id, offset, call);

@@ -65,7 +65,8 @@ fn write_issue(out: &mut String, source: &str, issue: &Issue) {
     }
 
     let before = source.get(..offset).unwrap_or(source);
-    let (line, start) = (before.matches('\n').count() + 1, before.rfind('\n').map_or(0, |end| end + 1));
+    let line = before.matches('\n').count() + 1;
+    let start = before.rfind('\n').map_or(0, |end| end + 1);
     let prefix = source.get(start..offset).unwrap_or_default();
     let column = prefix.chars().count();
     let source_line = source[start..].split('\n').next().unwrap_or_default().replace('\t', " ");

@@ -98,7 +98,9 @@ fn parse_signature(signature: &str) -> Overload {
 
 /// Splits at commas outside parentheses.
 fn split_top_level(text: &str) -> Vec<&str> {
-    let (mut parts, mut depth, mut start) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut depth = 0;
+    let mut start = 0;
     for (offset, c) in text.char_indices() {
         match c {
             '(' => depth += 1,

@@ -29,7 +29,8 @@ const SYMBOLS: &[&str] = &[
 
 /// Splits the source into tokens. Also returns the offset and message of each unrecognized input.
 pub(crate) fn tokenize(text: &str) -> (Vec<Token<'_>>, Vec<(usize, String)>) {
-    let (mut tokens, mut errors) = (Vec::new(), Vec::new());
+    let mut tokens = Vec::new();
+    let mut errors = Vec::new();
     let mut offset = 0;
     while let Some(first) = text[offset..].chars().next() {
         let rest = &text[offset..];

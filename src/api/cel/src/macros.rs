@@ -147,11 +147,13 @@ impl Expander<'_> {
             _ => {
                 init = self.literal(Value::Int(0));
                 condition = self.literal(Value::Bool(true));
-                let (accumulator, one) = (self.accumulator(), self.literal(Value::Int(1)));
+                let accumulator = self.accumulator();
+                let one = self.literal(Value::Int(1));
                 let incremented = self.call(operators::ADD, vec![accumulator, one]);
                 let accumulator = self.accumulator();
                 step = self.call(operators::CONDITIONAL, vec![predicate, incremented, accumulator]);
-                let (accumulator, one) = (self.accumulator(), self.literal(Value::Int(1)));
+                let accumulator = self.accumulator();
+                let one = self.literal(Value::Int(1));
                 result = self.call(operators::EQUALS, vec![accumulator, one]);
             }
         }
@@ -178,7 +180,8 @@ impl Expander<'_> {
             }
             None => step,
         };
-        let (condition, result) = (self.literal(Value::Bool(true)), self.accumulator());
+        let condition = self.literal(Value::Bool(true));
+        let result = self.accumulator();
         let comprehension =
             Comprehension { range, var, second, accumulator: ACCUMULATOR.into(), init, condition, step, result };
         self.node(Kind::Comprehension(Box::new(comprehension)))
@@ -193,7 +196,8 @@ impl Expander<'_> {
         filter: Option<Expr>,
     ) -> Expr {
         let init = self.list(vec![]);
-        let (accumulator, element) = (self.accumulator(), self.list(vec![element]));
+        let accumulator = self.accumulator();
+        let element = self.list(vec![element]);
         let step = self.call(operators::ADD, vec![accumulator, element]);
         self.collect(range, var, second, init, step, filter)
     }
@@ -232,7 +236,9 @@ impl Expander<'_> {
 
     /// Builds an expression that evaluates `body` with `name` bound to `value`.
     fn bind_variable(&mut self, name: Arc<str>, value: Expr, body: Expr) -> Expr {
-        let (range, condition, step) = (self.list(vec![]), self.literal(Value::Bool(false)), self.name(&name));
+        let range = self.list(vec![]);
+        let condition = self.literal(Value::Bool(false));
+        let step = self.name(&name);
         let comprehension = Comprehension {
             range,
             var: "#unused".into(),

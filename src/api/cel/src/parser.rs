@@ -244,7 +244,8 @@ impl<'a> Parser<'a> {
     /// Parses a chain of one logical operator into a balanced tree.
     fn logical_chain(&mut self, first: Expr, function: &str, precedence: u8) -> Expr {
         let symbol = if precedence == 1 { "||" } else { "&&" };
-        let (mut terms, mut offsets) = (vec![first], Vec::new());
+        let mut terms = vec![first];
+        let mut offsets = Vec::new();
         loop {
             let offset = self.current_offset();
             if !self.accept(symbol) {

@@ -41,7 +41,8 @@ impl Timestamp {
         let offset_seconds = match zone.split_at_checked(1)? {
             ("Z", "") => 0,
             (sign @ ("+" | "-"), offset) if has_shape(offset, "00:00") => {
-                let (hours, minutes): (i32, i32) = (offset[..2].parse().ok()?, offset[3..].parse().ok()?);
+                let hours: i32 = offset[..2].parse().ok()?;
+                let minutes: i32 = offset[3..].parse().ok()?;
                 let seconds = (hours <= 24 && minutes <= 60).then_some(hours * 3600 + minutes * 60)?;
                 if sign == "-" { -seconds } else { seconds }
             }

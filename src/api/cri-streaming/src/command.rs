@@ -184,7 +184,11 @@ where
 
 /// Waits until the client has opened every requested stream and the error stream.
 async fn accept_spdy_streams(mut session: Session, options: StreamOptions) -> Option<(Streams, WriteHalf)> {
-    let (mut stdin, mut stdout, mut stderr, mut sizes, mut error_stream) = (None, None, None, None, None);
+    let mut stdin = None;
+    let mut stdout = None;
+    let mut stderr = None;
+    let mut sizes = None;
+    let mut error_stream = None;
     while error_stream.is_none()
         || (options.stdin && stdin.is_none())
         || (options.stdout && stdout.is_none())

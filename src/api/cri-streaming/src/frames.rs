@@ -112,7 +112,8 @@ impl Decoder for FrameCodec {
                 }
                 let bytes = source.split_to(source.len().min(data.remaining).min(CHUNK_BYTES_MAX)).freeze();
                 data.remaining -= bytes.len();
-                let (stream, last) = (data.stream, data.last && data.remaining == 0);
+                let stream = data.stream;
+                let last = data.last && data.remaining == 0;
                 if data.remaining == 0 {
                     self.data = None;
                 }
@@ -129,7 +130,8 @@ impl Decoder for FrameCodec {
                 continue;
             }
 
-            let (version, kind) = ([head[0] & !CONTROL, head[1]], u16::from_be_bytes([head[2], head[3]]));
+            let version = [head[0] & !CONTROL, head[1]];
+            let kind = u16::from_be_bytes([head[2], head[3]]);
             if version != [0, VERSION] {
                 return Err(FrameError::Version);
             }
@@ -283,12 +285,15 @@ mod tests {
             sent in proptest::collection::vec(frame(), 1..8),
             cuts in proptest::collection::vec(1..64_usize, 1..16),
         ) {
-            let (mut writer, mut wire) = (FrameCodec::default(), BytesMut::new());
+            let mut writer = FrameCodec::default();
+            let mut wire = BytesMut::new();
             for frame in &sent {
                 writer.encode(frame.clone(), &mut wire).expect("encoding succeeds");
             }
 
-            let (mut reader, mut arrived, mut frames) = (FrameCodec::default(), BytesMut::new(), Vec::new());
+            let mut reader = FrameCodec::default();
+            let mut arrived = BytesMut::new();
+            let mut frames = Vec::new();
             let mut cuts = cuts.iter().cycle();
             while !wire.is_empty() {
                 let cut = (*cuts.next().expect("cycle is infinite")).min(wire.len());
@@ -304,7 +309,8 @@ mod tests {
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let (mut reader, mut wire) = (FrameCodec::default(), BytesMut::from(bytes.as_slice()));
+            let mut reader = FrameCodec::default();
+            let mut wire = BytesMut::from(bytes.as_slice());
             while let Ok(Some(_)) = reader.decode(&mut wire) {}
         }
     }

@@ -11,8 +11,10 @@ use crate::{
 
 /// Returns the frames other than data, and the payloads joined, when the input arrives in chunks of `chunk_size`.
 fn decode(input: &[u8], chunk_size: usize) -> Result<(Vec<Frame>, Vec<u8>), String> {
-    let (mut codec, mut buffer) = (FrameCodec::default(), BytesMut::new());
-    let (mut frames, mut payload) = (Vec::new(), Vec::new());
+    let mut codec = FrameCodec::default();
+    let mut buffer = BytesMut::new();
+    let mut frames = Vec::new();
+    let mut payload = Vec::new();
     for chunk in input.chunks(chunk_size) {
         buffer.extend_from_slice(chunk);
         while let Some(frame) = codec.decode(&mut buffer).map_err(|error| error.to_string())? {
@@ -35,7 +37,8 @@ fn spdy() {
         vec![Frame::Reply { stream: 1 }, Frame::Ping(7), Frame::Reset { stream: 1 }, Frame::GoAway],
     ];
     let seeds = connections.map(|frames| {
-        let (mut codec, mut encoded) = (FrameCodec::default(), BytesMut::new());
+        let mut codec = FrameCodec::default();
+        let mut encoded = BytesMut::new();
         frames.into_iter().for_each(|frame| codec.encode(frame, &mut encoded).expect("a valid frame"));
         encoded
     });

@@ -96,7 +96,8 @@ impl Reader {
 
     fn inflate(&mut self, mut block: &[u8], text: &mut Vec<u8>, limit: usize) -> Result<(), HeaderError> {
         loop {
-            let (read, written) = (self.inflate.total_in(), text.len());
+            let read = self.inflate.total_in();
+            let written = text.len();
             let status = self.inflate.decompress_vec(block, text, FlushDecompress::Sync);
             let status = status.map_err(|_| HeaderError("block is corrupt"))?;
 
@@ -248,7 +249,8 @@ mod tests {
         fn headers_round_trip(blocks in proptest::collection::vec(
             proptest::collection::vec(("[a-z-]{1,20}", "[ -~äß]{0,300}"), 0..6), 1..6,
         )) {
-            let (mut writer, mut reader) = (Writer::default(), Reader::default());
+            let mut writer = Writer::default();
+            let mut reader = Reader::default();
             for pairs in blocks {
                 let headers = Headers(pairs);
                 let mut block = BytesMut::new();

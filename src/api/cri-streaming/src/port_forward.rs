@@ -97,7 +97,8 @@ async fn serve_spdy(mut session: Session, dial: Dial) {
     let mut connections = JoinSet::new();
     while let Some(stream) = session.accept().await {
         while connections.try_join_next().is_some() {}
-        let (id, kind) = (stream.headers.get("requestid").to_owned(), stream.headers.get("streamtype"));
+        let id = stream.headers.get("requestid").to_owned();
+        let kind = stream.headers.get("streamtype");
         match unpaired.remove(&id) {
             None if unpaired.len() >= UNPAIRED_STREAMS_MAX => {
                 tracing::debug!("closing port-forward session: too many unpaired streams");
@@ -110,7 +111,8 @@ async fn serve_spdy(mut session: Session, dial: Dial) {
             Some(other) if connections.len() >= CONNECTIONS_MAX => {
                 tracing::debug!("rejecting port-forward connection: limit of {CONNECTIONS_MAX} reached");
                 // Close without an error message: `kubectl` aborts all its connections when one reports an error.
-                let (mut one, mut other) = (stream.outgoing, other.outgoing);
+                let mut one = stream.outgoing;
+                let mut other = other.outgoing;
                 connections.spawn(async move { drop(tokio::join!(one.shutdown(), other.shutdown())) });
             }
             Some(other) => {
@@ -142,7 +144,9 @@ where
     let readable: Vec<u8> = channel_ids(0).collect();
     let (mut channels, connection_task) = Channels::new(connection, &readable, protocol).await;
     let forwarded = ports.iter().zip(channel_ids(0).zip(channel_ids(1))).filter_map(|(port, (data, error))| {
-        let (incoming, mut data, mut error) = (channels.take(data)?, channels.outgoing(data), channels.outgoing(error));
+        let incoming = channels.take(data)?;
+        let mut data = channels.outgoing(data);
+        let mut error = channels.outgoing(error);
         let dial = &dial;
         Some(async move {
             // Both channels start with the port number.

@@ -139,7 +139,9 @@ impl StreamingServer {
     pub async fn serve(self: Arc<Self>, listener: TcpListener, runtime: Arc<impl StreamingRuntime>) {
         let limiter = ConnectionLimiter::default();
         accept(listener, |stream, peer| {
-            let (server, runtime, connection) = (self.clone(), runtime.clone(), limiter.admit(peer.ip()));
+            let server = self.clone();
+            let runtime = runtime.clone();
+            let connection = limiter.admit(peer.ip());
             tokio::spawn(async move {
                 // A valid request upgrades the connection at once, so none counts as activity.
                 let service = service_fn(|request| {

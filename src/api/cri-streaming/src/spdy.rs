@@ -231,7 +231,8 @@ mod tests {
     #[tokio::test]
     async fn streams_are_independent_and_half_close() {
         let (near, far) = tokio::io::duplex(1000);
-        let ((mut client, client_task), (mut server, server_task)) = (Session::new(near), Session::new(far));
+        let (mut client, client_task) = Session::new(near);
+        let (mut server, server_task) = Session::new(far);
         let mut one = client.open(named("one")).await.expect("a stream");
         let mut two = client.open(named("two")).await.expect("a stream");
         let mut accepted = [server.accept().await.expect("a stream"), server.accept().await.expect("a stream")];

@@ -205,7 +205,8 @@ async fn v4_websocket_and_spdy_are_passed_through() {
     let mut stdin = remote.stdin.take().expect("stream was requested");
     stdin.write_all(b"hello").await.expect("write succeeds");
     stdin.shutdown().await.expect("ended");
-    let (mut stdout, mut error_stream) = (String::new(), Vec::new());
+    let mut stdout = String::new();
+    let mut error_stream = Vec::new();
     remote.stdout.take().expect("stream was requested").read_to_string(&mut stdout).await.expect("read succeeds");
     remote.error_stream.read_to_end(&mut error_stream).await.expect("read succeeds");
     assert_eq!((stdout.as_str(), &status(&error_stream)["details"]["causes"][0]["message"]), ("hello", &json!("4")));
@@ -325,7 +326,8 @@ async fn forward_once(session: &mut Session, request: &str, port: u16, bytes: &[
     let mut data = session.open(headers("data")).await.expect("a stream");
     data.outgoing.write_all(bytes).await.expect("write succeeds");
     data.outgoing.shutdown().await.expect("ended");
-    let (mut response, mut error_text) = (String::new(), String::new());
+    let mut response = String::new();
+    let mut error_text = String::new();
     data.incoming.read_to_string(&mut response).await.expect("read succeeds");
     error.incoming.read_to_string(&mut error_text).await.expect("read succeeds");
     (response, error_text)
@@ -333,7 +335,8 @@ async fn forward_once(session: &mut Session, request: &str, port: u16, bytes: &[
 
 #[tokio::test]
 async fn port_forward_multiplexes_connections() {
-    let (node, port) = (Node::start().await, counting_server().await);
+    let node = Node::start().await;
+    let port = counting_server().await;
     let closed = TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr().expect("an address").port();
     let url = || {
         let request = v1::PortForwardRequest { pod_sandbox_id: "p".to_owned(), port: Vec::new() };

@@ -316,7 +316,8 @@ mod tests {
 
     #[tokio::test]
     async fn tunnel_relays_both_directions_until_one_side_closes() {
-        let ((near, far), (mut inner, end)) = (tokio::io::duplex(1000), tokio::io::duplex(1000));
+        let (near, far) = tokio::io::duplex(1000);
+        let (mut inner, end) = tokio::io::duplex(1000);
         let connection_task = tunnel(far, end).await;
         let mut client = client(near).await;
         client.send(binary(b"incoming")).await.expect("send succeeds");

@@ -34,7 +34,8 @@ impl PullProgress {
     pub fn decode(value: &str) -> Option<Self> {
         let compiling = value.strip_prefix("compile ");
         let (done, total) = compiling.unwrap_or(value).split_once('/')?;
-        let (done, total) = (done.parse().ok()?, total.parse().ok()?);
+        let done = done.parse().ok()?;
+        let total = total.parse().ok()?;
         Some(if compiling.is_some() { Self::Compiling { done, total } } else { Self::Downloading { done, total } })
     }
 }
@@ -43,7 +44,8 @@ impl fmt::Display for PullProgress {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Downloading { done, total } => {
-                let (done, total) = (done / 100_000, total / 100_000);
+                let done = done / 100_000;
+                let total = total / 100_000;
                 write!(formatter, "{}.{} of {}.{} MB", done / 10, done % 10, total / 10, total % 10)
             }
             Self::Compiling { total: 1, .. } => write!(formatter, "compiling WebAssembly"),

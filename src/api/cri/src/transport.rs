@@ -37,7 +37,9 @@ impl Service<http::Request<Body>> for Transport {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let (observer, uri, started_at) = (self.observer.clone(), request.uri().clone(), Instant::now());
+        let observer = self.observer.clone();
+        let uri = request.uri().clone();
+        let started_at = Instant::now();
         let response = self.channel.call(request);
 
         Box::pin(async move {

@@ -129,7 +129,8 @@ impl Correlator {
     }
 
     fn take_token(&mut self, occurrence: &Occurrence<'_>) -> bool {
-        let (key, now) = (hash((occurrence.source, occurrence.object)), occurrence.at);
+        let key = hash((occurrence.source, occurrence.object));
+        let now = occurrence.at;
         let bucket = self.buckets.entry(key, || TokenBucket { tokens: BURST, refilled_at: now });
         let refilled = now.duration_since(bucket.refilled_at).as_secs_f64().max(0.0) / REFILL_SECONDS;
         bucket.tokens = (bucket.tokens + refilled).min(BURST);

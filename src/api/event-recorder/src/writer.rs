@@ -55,7 +55,8 @@ pub(crate) async fn run(mut queue: mpsc::Receiver<PendingEvent>) {
     while let Some(first) = queue.recv().await {
         tokio::time::sleep(INITIAL_DELAY).await;
 
-        let (mut next, mut backlog) = (Some(first), Backlog { since: Instant::now(), length: usize::MAX });
+        let mut next = Some(first);
+        let mut backlog = Backlog { since: Instant::now(), length: usize::MAX };
         while let Some(event) = next {
             if let Some(correlated) = correlator.observe(&event.occurrence()) {
                 if batch.len() == BATCH_SIZE || batch.iter().any(|(_, other)| other.name == correlated.name) {

@@ -140,7 +140,8 @@ mod tests {
     /// Runs `client` against a server, and returns the listeners that were opened by the time it finished.
     async fn opened_by(client: impl AsyncFnOnce(&Path)) -> Vec<(Protocol, SocketAddr)> {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let (path, opened) = (dir.path().join(SOCKET), Mutex::new(Vec::new()));
+        let path = dir.path().join(SOCKET);
+        let opened = Mutex::new(Vec::new());
 
         tokio::select! {
             biased;

@@ -18,7 +18,8 @@ const IN_FLIGHT_MAX: usize = 16;
 pub fn spawn(client: kube::Client, runtime_root: &Path, tasks: &Tasks) {
     let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     let relay = move |request| {
-        let (client, slots) = (client.clone(), slots.clone());
+        let client = client.clone();
+        let slots = slots.clone();
         async move {
             let _slot = slots.acquire().await;
             post(&client, request).await.unwrap_or_else(|error| Reply::Unavailable(error.to_string()).into_response())

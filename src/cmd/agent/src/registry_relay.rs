@@ -60,7 +60,8 @@ async fn accept(listener: UnixListener, identity: Arc<Identity>, gate: Gate, tas
 
 async fn serve(stream: UnixStream, client: Arc<kube::Client>, gate: Gate) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (client, request) = (client.clone(), relayed_request(&request));
+        let client = client.clone();
+        let request = relayed_request(&request);
         let is_offline = gate.is_offline();
         async move { Ok::<_, Infallible>(relay(&client, request, is_offline).await) }
     });

@@ -110,7 +110,8 @@ fn describe(status: &EncryptionStatus) -> String {
 }
 
 fn progress(status: &EncryptionStatus) -> String {
-    let (phase, servers) = (status.phase, status.waiting_for.iter());
+    let phase = status.phase;
+    let servers = status.waiting_for.iter();
     let servers = servers.map(|member| format!("{} (ID {})", member.server.name, member.id)).collect::<Vec<_>>();
     match (phase, servers.join(", ")) {
         (_, servers) if servers.is_empty() => format!("{phase:?}"),

@@ -69,7 +69,8 @@ fn with_contexts(kubeconfig: &Value, members: &[Member]) -> Option<Value> {
             1 => format!("{cluster_name}-{}", member.server.name),
             _ => format!("{cluster_name}-{}-{}", member.server.name, member.id),
         };
-        let (mut member_cluster, mut member_context) = (cluster.clone(), context.clone());
+        let mut member_cluster = cluster.clone();
+        let mut member_context = context.clone();
         member_cluster.as_mapping_mut()?.insert("server".into(), url(member).into());
 
         // A per-server context must not fail over to other servers.

@@ -249,7 +249,8 @@ fn print_table(members: &Members) {
             (false, true) => "voter",
             (false, false) => "learner",
         };
-        let (name, at) = (&member.server.name, &member.server.api_address);
+        let name = &member.server.name;
+        let at = &member.server.api_address;
         let state = match member {
             _ if member.disk_full => ", disk full",
             _ if member.silent => ", unreachable",

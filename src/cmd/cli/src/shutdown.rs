@@ -21,7 +21,8 @@ pub type Shutdown = Shared<BoxFuture<'static, ()>>;
 /// Fails if a handler cannot be installed.
 pub fn listen() -> Result<Shutdown, CliError> {
     let install = |kind| signal(kind).map_err(|source| CliError::System { action: "install signal handlers", source });
-    let (mut terminate, mut interrupt) = (install(SignalKind::terminate())?, install(SignalKind::interrupt())?);
+    let mut terminate = install(SignalKind::terminate())?;
+    let mut interrupt = install(SignalKind::interrupt())?;
 
     let received = async move {
         tokio::select! {

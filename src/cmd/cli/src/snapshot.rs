@@ -160,7 +160,8 @@ impl Snapshot {
                 list(entries, verify, output)
             }
             Self::Restore { file, key_file, force, server } => {
-                let (clock, entropy) = (Arc::new(SystemClock), Arc::new(OsEntropy));
+                let clock = Arc::new(SystemClock);
+                let entropy = Arc::new(OsEntropy);
                 restore(Restore { file, data_dir: server.data_dir()?, key_file, force, clock, entropy }).await
             }
         }
@@ -233,7 +234,8 @@ fn to_json(entry: &Entry) -> Value {
 fn print_table(entries: &[Entry]) {
     print_line(&format!("{:<22}{:<18}{:<12}{:<18}PATH", "CREATED", "REVISION", "SIZE", "KEY"));
     for Entry { path, size, header } in entries {
-        let (path, size) = (path.display(), HumanBytes(*size).to_string());
+        let path = path.display();
+        let size = HumanBytes(*size).to_string();
         print_line(&match header {
             Ok(Header { created, revision, key, .. }) => {
                 format!("{:<22}{revision:<18}{size:<12}{:<18}{path}", format!("{created:.0}"), key.to_string())

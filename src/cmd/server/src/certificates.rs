@@ -61,8 +61,8 @@ impl UsagePeriod {
         let unreadable = |message: String| TlsError::Unreadable(message);
         let (_, parsed) = X509Certificate::from_der(&der).map_err(|error| unreadable(error.to_string()))?;
         let timestamp = |second: i64| Timestamp::from_second(second).map_err(|error| unreadable(error.to_string()));
-        let (not_before, not_after) =
-            (timestamp(parsed.validity().not_before.timestamp())?, timestamp(parsed.validity().not_after.timestamp())?);
+        let not_before = timestamp(parsed.validity().not_before.timestamp())?;
+        let not_after = timestamp(parsed.validity().not_after.timestamp())?;
         let used = not_after.duration_since(not_before) * 2 / 3;
         Ok(Self { not_before, renew_at: not_before.checked_add(used).unwrap_or(not_after), not_after })
     }

@@ -154,7 +154,8 @@ async fn check_node_name(client: Client, name: &str) -> Result<(), Failure> {
 
 /// Rejects a server that would disagree with the cluster's network configuration, or that could not reach this one.
 fn check_network(cluster: &Cluster, request: &JoinRequest) -> Result<(), String> {
-    let (network, options) = (&cluster.network, request.network_options.as_ref());
+    let network = &cluster.network;
+    let options = request.network_options.as_ref();
     let differs = request.network.as_ref().is_some_and(|theirs| theirs != network);
     if differs || options.is_some_and(|options| !options.matches(network)) {
         return Err(format!("all servers must use the same network configuration: {}", network.flags()));
@@ -289,7 +290,8 @@ mod tests {
     #[test]
     fn retried_join_replaces_learner_but_not_voter() {
         let server = |name: &str| {
-            let (name, peer_address) = (name.to_owned(), "10.0.0.2:6443".to_owned());
+            let name = name.to_owned();
+            let peer_address = "10.0.0.2:6443".to_owned();
             Server { name, peer_address, ..Server::default() }
         };
         let member = |voter: bool| {

@@ -426,7 +426,8 @@ mod tests {
 
         let attempt = |server: &str| {
             attempts.borrow_mut().push(server.to_owned());
-            let (server, count) = (server.to_owned(), attempts.borrow().len());
+            let server = server.to_owned();
+            let count = attempts.borrow().len();
             async move {
                 match count {
                     40 => Err::<(), _>(JoinError::Rejected { server, reason: "no".to_owned() }),

@@ -61,7 +61,8 @@ impl AdminKubeconfig {
 
     /// Rewrites the file whenever membership changes or the certificate is renewed, until the store closes.
     pub async fn keep_updated(self, mut written: String, store: RaftStore, clock: SharedClock) {
-        let (mut changes, mut rotations) = (store.membership(), self.pki.subscribe());
+        let mut changes = store.membership();
+        let mut rotations = self.pki.subscribe();
         loop {
             let members = changes.borrow_and_update().clone();
             match self.write(&members, &written) {

@@ -82,20 +82,23 @@ fn wait_for_rotation(pki: &Pki) -> impl Future<Output = ()> {
         let keyring = pki.keyring();
         (keyring.generation(), keyring.bundle(KeyName::Cluster))
     };
-    let (mut installed, before) = (pki.subscribe(), published());
+    let mut installed = pki.subscribe();
+    let before = published();
     // `pki` owns the sender, so there is no error.
     async move { drop(installed.wait_for(|()| published() != before).await) }
 }
 
 /// Keeps the endpoints of the `kubernetes` Service pointed at the healthy servers.
 async fn advertise(api: ApiServer, store: RaftStore, node_address: Option<SocketAddr>) {
-    let (mut changes, mut alarms) = (store.membership(), store.keyspace().alarm_changes());
+    let mut changes = store.membership();
+    let mut alarms = store.keyspace().alarm_changes();
     loop {
         changes.mark_unchanged();
         alarms.mark_unchanged();
 
         let mut addresses = Vec::new();
-        let (mut failed, mut has_names) = (false, false);
+        let mut failed = false;
+        let mut has_names = false;
         for Member { id, server, .. } in store.members().into_iter().filter(|member| !member.silent && !member.corrupt)
         {
             if let Some(address) = node_address.filter(|_| id == store.id() && is_loopback(&server.api_address)) {

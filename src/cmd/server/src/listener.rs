@@ -63,7 +63,8 @@ impl Dispatcher {
         let stopping = self.tasks.stopping();
 
         let on_connection = |stream, from: SocketAddr| {
-            let (handler, connection) = (self.clone(), self.connections.admit(from.ip()));
+            let handler = self.clone();
+            let connection = self.connections.admit(from.ip());
             self.tasks.spawn_graceful("connection", async move {
                 let served = pin!(handler.serve_connection(stream, &connection));
                 if let Some(Err(error)) = connection.until_evicted(served).await {

@@ -106,7 +106,8 @@ impl PeerDiscovery {
         others.retain(|member| member.id != self.store.id());
         let responses = join_all(others.iter().map(|member| self.exchange(member.id, self.address(member)))).await;
 
-        let (mut missing, mut candidates) = (Vec::new(), BTreeSet::new());
+        let mut missing = Vec::new();
+        let mut candidates = BTreeSet::new();
         for (member, response) in others.iter().zip(responses) {
             match response {
                 Ok(response) => candidates.extend(response.addresses),

@@ -274,7 +274,8 @@ mod tests {
         let peers = peers(dir.path(), 1, &clock);
         let at = |address: &str| Server { peer_address: address.to_owned(), ..Server::default() };
         let member = |address: &str| {
-            let (server, silent) = (at(address), true);
+            let server = at(address);
+            let silent = true;
             vec![Member { id: 2, server, voter: true, leader: false, corrupt: false, disk_full: false, silent }]
         };
         let original = at("10.0.0.2:6443");
@@ -292,7 +293,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let clock: SharedClock = Arc::new(SystemClock);
         let [one, two, three] = [1, 2, 3].map(|id| peers(dir.path(), id, &clock));
-        let ((_old_listener, old), (listener, new)) = (listening().await, listening().await);
+        let (_old_listener, old) = listening().await;
+        let (listener, new) = listening().await;
         let member = Member {
             id: 2,
             server: old.clone(),
@@ -328,8 +330,10 @@ mod tests {
     async fn clock_skew_is_explained_and_recovers_when_clock_is_set() {
         let dir = tempfile::tempdir().unwrap();
         let manual = Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH));
-        let (right, wrong): (SharedClock, SharedClock) = (Arc::new(SystemClock), manual.clone());
-        let (one, two) = (peers(dir.path(), 1, &right), peers(dir.path(), 2, &wrong));
+        let right: SharedClock = Arc::new(SystemClock);
+        let wrong: SharedClock = manual.clone();
+        let one = peers(dir.path(), 1, &right);
+        let two = peers(dir.path(), 2, &wrong);
         let (listener, server) = listening().await;
         let connect = async || tokio::join!(two.connect(1, &server), accept(&listener, &one));
         let message = connect().await.0.err().expect("handshake fails").to_string();
@@ -344,7 +348,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let manual = Arc::new(ManualClock::new(SystemClock.now()));
         let clock: SharedClock = manual.clone();
-        let (one, two) = (peers(dir.path(), 1, &clock), peers(dir.path(), 2, &clock));
+        let one = peers(dir.path(), 1, &clock);
+        let two = peers(dir.path(), 2, &clock);
         let (listener, server) = listening().await;
         let connect = async || {
             let (near, far) = tokio::join!(two.connect(1, &server), accept(&listener, &one));

@@ -41,7 +41,8 @@ mod tests {
 
     #[test]
     fn loopback_address_requires_loopback_peers() {
-        let (local, remote) = ("127.0.0.1:6443", "10.0.0.1:6443");
+        let local = "127.0.0.1:6443";
+        let remote = "10.0.0.1:6443";
         for (own, others, allowed) in [
             (local, &[][..], true),
             (local, &["127.0.0.1:7", "[::1]:7", "localhost:7"], true),

@@ -160,7 +160,8 @@ mod tests {
     #[test]
     fn token_is_restricted_to_one_name_then_one_address() {
         let address = "10.0.0.2:6443".to_owned();
-        let (name, api_address) = ("s2".to_owned(), address.clone());
+        let name = "s2".to_owned();
+        let api_address = address.clone();
         let server = Server { name, peer_address: address, api_address, ..Server::default() };
         let state = |fields: &[(&str, &str)]| token_state(&secret(fields), &server, &[]);
         assert_eq!(state(&[("role", "server")]).expect("unrestricted token"), TokenState::Unrestricted);

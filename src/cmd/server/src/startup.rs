@@ -539,8 +539,11 @@ impl Startup {
     }
 
     fn run_controllers_while_leader(&self, api: ApiServer, network: &Network, node_address: Option<SocketAddr>) {
-        let (store, config, pki) = (self.store.clone(), self.config.clone(), self.pki.clone());
-        let (raft, encryption) = (store.clone(), self.encryption.clone());
+        let store = self.store.clone();
+        let config = self.config.clone();
+        let pki = self.pki.clone();
+        let raft = store.clone();
+        let encryption = self.encryption.clone();
         let fenced_api = move |term| api.with_store(encryption.wrap(raft.fenced(term)));
         let task = leader::run(fenced_api, store, config, network.clone(), node_address, pki, self.tasks.clone());
         self.tasks.spawn_graceful("leader", task);
@@ -573,7 +576,8 @@ impl Startup {
 
     fn apply_manifests(&self, api: &ApiServer) -> Result<(), ServerError> {
         let Some(dir) = self.config.manifests_dir.clone() else { return Ok(()) };
-        let (cluster, events) = (self.identity.short_cluster_id(), self.event_recorder(api, "manifests"));
+        let cluster = self.identity.short_cluster_id();
+        let events = self.event_recorder(api, "manifests");
         let controller = manifests::Controller::new(dir, loopback_client(api), self.store.clone(), cluster, events);
         self.tasks.spawn("manifests", controller.map_err(ServerError::WatchManifests)?.run());
         Ok(())

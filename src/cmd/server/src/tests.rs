@@ -155,7 +155,8 @@ async fn server_restarts_after_400_days_with_new_advertised_host() {
         dns_names(&server_certificate(&stream))
     };
 
-    let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let first = tempfile::tempdir().unwrap();
+    let second = tempfile::tempdir().unwrap();
     let long_ago = Arc::new(ManualClock::new(SystemClock.now() - DAY * 400));
     let before = run(&first, long_ago, "before.example").await;
     assert!(before.contains(&"before.example".to_owned()), "{before:?}");
@@ -188,7 +189,8 @@ async fn expired_node_certificate_may_only_be_used_for_renewal() {
         response.contains("200")
     };
 
-    let (renew, work) = ("/apis/certificates.k8s.io/v1/certificatesigningrequests", "/api/v1/services");
+    let renew = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+    let work = "/api/v1/services";
     assert!(is_allowed(renew).await && is_allowed(work).await);
 
     manual.set(SystemClock.now());

@@ -120,7 +120,8 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
                 }
             }
             "Pod" => {
-                let (requests, limits) = (pod_resources::total(pod, "requests"), pod_resources::total(pod, "limits"));
+                let requests = pod_resources::total(pod, "requests");
+                let limits = pod_resources::total(pod, "limits");
                 check_constraints(limit, "Pod", &requests, &limits, &mut violations);
             }
             _ => {}

@@ -209,12 +209,13 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
                 return reject(format!("node {node:?} is not allowed to modify node {:?}", request.name));
             }
             let (Some(new), Some(old)) = (object, request.old) else { return Ok(()) };
-            let (new, old): (Node, Node) =
-                (request.decode(new, typed_view::decode)?, request.decode(old, typed_view::decode)?);
+            let new: Node = request.decode(new, typed_view::decode)?;
+            let old: Node = request.decode(old, typed_view::decode)?;
             if changes_blocks(&new, &old) {
                 return reject(format!("node {node:?} is not allowed to modify its Pod CIDRs"));
             }
-            let (new_spec, old_spec) = (new.spec.unwrap_or_default(), old.spec.unwrap_or_default());
+            let new_spec = new.spec.unwrap_or_default();
+            let old_spec = old.spec.unwrap_or_default();
 
             if new_spec.config_source.is_some() && new_spec.config_source != old_spec.config_source {
                 return reject(format!(
@@ -251,7 +252,8 @@ fn changes_blocks(new: &Node, old: &Node) -> bool {
 /// Returns the sorted keys of the labels that were added, removed or changed.
 fn changed_labels(new: &ObjectMeta, old: &ObjectMeta) -> BTreeSet<String> {
     let empty = BTreeMap::new();
-    let (new, old) = (new.labels.as_ref().unwrap_or(&empty), old.labels.as_ref().unwrap_or(&empty));
+    let new = new.labels.as_ref().unwrap_or(&empty);
+    let old = old.labels.as_ref().unwrap_or(&empty);
     new.keys().chain(old.keys()).filter(|key| new.get(*key) != old.get(*key)).cloned().collect()
 }
 

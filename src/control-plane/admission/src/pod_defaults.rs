@@ -25,7 +25,8 @@ pub fn admit(request: &mut Request<'_>) {
     let Some(pod) = request.object.as_deref_mut() else { return };
     for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
         let tolerated = pod["spec"]["tolerations"].as_array().into_iter().flatten().any(|toleration| {
-            let (tolerated_key, effect) = (str_field(toleration, "key"), str_field(toleration, "effect"));
+            let tolerated_key = str_field(toleration, "key");
+            let effect = str_field(toleration, "effect");
             (tolerated_key == key || tolerated_key.is_empty()) && matches!(effect, "" | "NoExecute")
         });
         if !tolerated {

@@ -68,7 +68,8 @@ fn no_warning(warning: String) {
 
 #[test]
 fn undecodable_pod_is_rejected_in_both_phases() {
-    let (chain, user) = (chain(), UserInfo::default());
+    let chain = chain();
+    let user = UserInfo::default();
     let mut pod = json!({"spec": {"containers": [{"name": "c", "securityContext": {"privileged": "true"}}]}});
     let mut request = pod_request(&user, &mut pod, None);
     for status in [chain.admit(&mut request).unwrap_err(), chain.validate(&request, no_warning).unwrap_err()] {

@@ -47,7 +47,8 @@ pub async fn expire_events(core: Arc<Core>) {
 /// Deletes the expired Events. Returns the time at which the next one expires.
 async fn delete_expired(core: &Core, cache: &ResourceCache) -> Result<Option<Timestamp>, StoreError> {
     let now = core.clock.now();
-    let (mut expired, mut next) = (Vec::new(), None::<Timestamp>);
+    let mut expired = Vec::new();
+    let mut next = None::<Timestamp>;
     // No entry is selected, so the scan never holds all Events in memory.
     let mut visit = |event: &Entry| {
         let seen = last_seen(event.encoded.stored()).unwrap_or(now);

@@ -60,7 +60,8 @@ where
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| self.agent.clone());
         let core = self.core.clone();
         Box::pin(async move {
-            let (method, started) = (request.method().clone(), Instant::now());
+            let method = request.method().clone();
+            let started = Instant::now();
             let response = chain::handle(core.clone(), request).await;
             core.metrics.clients.record(method.as_str(), Some(response.status().as_u16()), started.elapsed());
             Ok(response)

@@ -38,7 +38,9 @@ pub fn full(group: &str, resource: &str, namespace: &str, name: &str) -> Bytes {
 /// Splits a store key into group, resource and cache key; `None` if it is not an object key.
 pub fn split(key: &[u8]) -> Option<(&str, &str, &str)> {
     let mut parts = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?.splitn(3, '/');
-    let (group, resource, object) = (parts.next()?, parts.next()?, parts.next()?);
+    let group = parts.next()?;
+    let resource = parts.next()?;
+    let object = parts.next()?;
     Some((if group == CORE { "" } else { group }, resource, object))
 }
 

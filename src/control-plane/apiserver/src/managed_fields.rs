@@ -76,7 +76,8 @@ pub fn apply(
         }
         ApplyError::ManagedFieldsSet => fail::bad_request(error.to_string()),
         ApplyError::SchemaMismatch(msg) => {
-            let (namespace, name) = (meta::str_field(config, "namespace"), meta::str_field(config, "name"));
+            let namespace = meta::str_field(config, "namespace");
+            let name = meta::str_field(config, "name");
             let kind = format!("{}/{}, Kind={}", resource.group, resource.version, resource.kind);
             fail::unknown(format!("failed to create typed patch object ({namespace}/{name}; {kind}): {msg}"))
         }

@@ -47,7 +47,9 @@ pub async fn print(response: Response<Body>) -> Response<Body> {
 
 fn indented(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
-    let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut escaped = false;
     let mut bytes = json.iter().copied().peekable();
     while let Some(byte) = bytes.next() {
         if in_string {

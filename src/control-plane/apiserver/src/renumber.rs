@@ -70,7 +70,9 @@ fn service_mutations(core: &Core) -> Result<Vec<Mutation>, StoreError> {
 
     let mut mutations = Vec::new();
     for entry in entries {
-        let (mut service, mut ips, mut mutation) = (entry.decode(), ips_of(&entry), Mutation::default());
+        let mut service = entry.decode();
+        let mut ips = ips_of(&entry);
+        let mut mutation = Mutation::default();
         for ip in &mut ips {
             let Some(range) = range_of(*ip) else { continue };
             let fixed = fixed_offset(&entry).filter(|_| ip.is_ipv4()).and_then(|offset| range.at(offset));
@@ -131,7 +133,8 @@ fn default_service_cidr(core: &Core) -> Option<Arc<Entry>> {
 }
 
 fn replace_cidrs(core: &Core, entry: &Entry) -> Option<Mutation> {
-    let (mut object, cidrs) = (entry.decode(), json!(bootstrap::service_cidrs(core)));
+    let mut object = entry.decode();
+    let cidrs = json!(bootstrap::service_cidrs(core));
     if object["spec"]["cidrs"] == cidrs {
         return None;
     }

@@ -54,7 +54,8 @@ pub async fn enable_when_ready(core: Arc<Core>) {
     };
 
     // Each version of a Node is read once.
-    let (mut changes, mut checked) = (nodes.cursor(None), 0);
+    let mut changes = nodes.cursor(None);
+    let mut checked = 0;
     loop {
         let (found, revision) = nodes.list(&Scope::All, None, |node| node.revision > checked && has_kubelet(node));
         if !found.is_empty() {

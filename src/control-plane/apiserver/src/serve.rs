@@ -92,7 +92,8 @@ pub(crate) async fn connection(
     let client_ip =
         core.config.audit.as_ref().and_then(|_| stream.get_ref().0.peer_addr().ok()).map(|peer| ClientIp(peer.ip()));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (core, in_flight) = (core.clone(), tracked.start_request());
+        let core = core.clone();
+        let in_flight = tracked.start_request();
         let mut request = request.map(Body::new);
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());

@@ -605,7 +605,8 @@ async fn service_proxy_forwards_to_endpoint() {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let service = hyper::service::service_fn(|request: Request<hyper::body::Incoming>| async move {
-                let (method, uri) = (request.method().clone(), request.uri().clone());
+                let method = request.method().clone();
+                let uri = request.uri().clone();
                 let body = request.into_body().collect().await.unwrap().to_bytes();
                 let echo =
                     json!({"method": method.as_str(), "uri": uri.to_string(), "body": String::from_utf8_lossy(&body)});

@@ -67,7 +67,8 @@ impl Authentication {
         ensure(is_consistent, "anonymous.conditions", "enabled should be set to true when conditions are defined")?;
         self.anonymous = file.anonymous;
 
-        let (issuers, mut urls) = (file.jwt.unwrap_or_default(), BTreeSet::new());
+        let issuers = file.jwt.unwrap_or_default();
+        let mut urls = BTreeSet::new();
         ensure(issuers.len() <= ITEMS_MAX, "jwt", "must have at most 64 items")?;
         self.issuers = each("jwt", issuers, |config| {
             let authenticator = JwtAuthenticator::new(config)?;

@@ -160,7 +160,8 @@ impl WebhookClient {
 impl Kubeconfig {
     /// Returns the cluster and user of the current context or, without one, the only ones in the file.
     fn select(self) -> Result<(Cluster, User), FieldError> {
-        let (mut clusters, mut users) = (self.clusters, self.users.unwrap_or_default());
+        let mut clusters = self.clusters;
+        let mut users = self.users.unwrap_or_default();
         if self.current_context.is_empty() {
             ensure(
                 clusters.len() == 1 && users.len() <= 1,

@@ -17,7 +17,8 @@ fn check_file(path: &Path, options: &Options, valid: &Value, cases: &[(&str, Val
     assert_eq!(load(valid), None);
 
     for (pointer, value, expected) in cases {
-        let (mut file, (parent, field)) = (valid.clone(), pointer.rsplit_once('/').unwrap());
+        let mut file = valid.clone();
+        let (parent, field) = pointer.rsplit_once('/').unwrap();
         file.pointer_mut(parent).unwrap()[field] = value.clone();
         let error = load(&file).unwrap_or_default();
         assert!(error.contains(expected) && error.contains(path.to_str().unwrap()), "{pointer}: {error:?}");
@@ -71,7 +72,8 @@ fn invalid_or_unsupported_authentication_fields_are_rejected() {
 #[test]
 fn invalid_or_unsupported_authorization_fields_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, kubeconfig_path) = (dir.path().join("config"), dir.path().join("kubeconfig"));
+    let path = dir.path().join("config");
+    let kubeconfig_path = dir.path().join("kubeconfig");
     fs::write(&kubeconfig_path, kubeconfig().to_string()).unwrap();
     let webhook = json!({
         "timeout": "3s", "authorizedTTL": "1m30s", "subjectAccessReviewVersion": "v1", "failurePolicy": "Deny",

@@ -52,7 +52,8 @@ struct User {
 
 impl TokenWebhook {
     pub fn load(options: &Options) -> Result<Option<Self>, ConfigError> {
-        let (version, ttl) = (options.token_webhook_version, options.token_webhook_cache_ttl);
+        let version = options.token_webhook_version;
+        let ttl = options.token_webhook_cache_ttl;
         match &options.token_webhook_config_file {
             Some(path) => Ok(Some(Self {
                 client: WebhookClient::load(path)?,

@@ -49,7 +49,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn entries_expire_and_the_oldest_are_evicted() {
-        let (cache, key) = (TtlCache::new(), |number: usize| Key::of(&number.to_le_bytes()));
+        let cache = TtlCache::new();
+        let key = |number: usize| Key::of(&number.to_le_bytes());
         let last = 2 * GENERATION_SIZE;
         (0..=last).for_each(|number| cache.insert(key(number), number, Duration::from_secs(5)));
         assert_eq!([0, last - 1, last].map(|number| cache.get(key(number))), [None, Some(last - 1), Some(last)]);

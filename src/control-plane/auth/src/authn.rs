@@ -170,8 +170,8 @@ impl Authenticator {
         let mut groups = values(&oid_registry::OID_X509_ORGANIZATION_NAME);
         groups.push("system:authenticated".to_owned());
         let user = UserInfo { name, groups, ..UserInfo::default() };
-        let (not_before, not_after) =
-            (certificate.validity().not_before.timestamp(), certificate.validity().not_after.timestamp());
+        let not_before = certificate.validity().not_before.timestamp();
+        let not_after = certificate.validity().not_after.timestamp();
         Ok(ClientCertificate { user, not_before, not_after })
     }
 
@@ -367,7 +367,8 @@ mod tests {
     }
 
     fn trust(ca: &ClusterCa) -> Arc<ClientCas> {
-        let (cas, pem) = (ClientCas::default(), ca.certificate_pem().to_owned());
+        let cas = ClientCas::default();
+        let pem = ca.certificate_pem().to_owned();
         cas.set(CaBundles { trusted: pem.clone(), joinable: pem, ..CaBundles::default() });
         Arc::new(cas)
     }
@@ -443,10 +444,10 @@ mod tests {
             Err(AuthError::Expired) => None,
             Err(other) => panic!("{other}"),
         };
-        let (issued_at, node_groups) =
-            ("2026-06-01T00:00:00Z", ["system:nodes", "system:authenticated"].map(str::to_owned));
-        let (old, early) =
-            (signed("old", "system:nodes", issued_at), signed("young", "system:nodes", "1970-01-01T00:01:00Z"));
+        let issued_at = "2026-06-01T00:00:00Z";
+        let node_groups = ["system:nodes", "system:authenticated"].map(str::to_owned);
+        let old = signed("old", "system:nodes", issued_at);
+        let early = signed("young", "system:nodes", "1970-01-01T00:01:00Z");
         assert_eq!(groups(&old).as_deref(), Some(&node_groups[..]));
 
         clock.set(at("1970-01-01T00:01:00Z"));

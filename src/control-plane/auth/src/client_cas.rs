@@ -58,7 +58,8 @@ impl Current {
     fn new(bundles: CaBundles) -> Arc<Self> {
         let decode =
             |pem: &str| Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok).map(|pem| pem.contents).collect();
-        let (trusted, joinable) = (decode(&bundles.trusted), decode(&bundles.joinable));
+        let trusted = decode(&bundles.trusted);
+        let joinable = decode(&bundles.joinable);
         Arc::new(Self { bundles, trusted, joinable, verified: CredentialCache::new() })
     }
 }

@@ -102,7 +102,8 @@ pub trait ObjectReader: Send + Sync {
     /// so implementations should avoid decoding the object.
     fn identity(&self, resource: &str, namespace: &str, name: &str) -> Option<ObjectIdentity> {
         let object = self.get("", resource, namespace, name)?;
-        let (uid, node_name) = (meta::uid(&object).to_owned(), str_at(&object, "/spec/nodeName").to_owned());
+        let uid = meta::uid(&object).to_owned();
+        let node_name = str_at(&object, "/spec/nodeName").to_owned();
         Some(ObjectIdentity { uid, node_name })
     }
 }

@@ -59,7 +59,8 @@ struct NodeRequest<'a> {
 impl NodeRequest<'_> {
     fn authorize(&self) -> Verdict {
         let Attributes { api_group, resource, subresource, verb, namespace, name, .. } = self.attributes;
-        let (subresource, verb) = (subresource.as_str(), verb.as_str());
+        let subresource = subresource.as_str();
+        let verb = verb.as_str();
         match (api_group.as_str(), resource.as_str()) {
             ("", "secrets") if namespace == INGRESS_NAMESPACE && name.is_empty() => {
                 require(matches!(verb, "list" | "watch"), "")

@@ -218,13 +218,18 @@ mod tests {
 
     #[test]
     fn graph_matches_a_scan_of_the_pods_after_random_changes() {
-        let (entropy, mut graph, mut pods) = (SeededEntropy::new(1), PodGraph::default(), BTreeMap::new());
-        let (nodes, secrets) = (["", "a", "b"], ["x", "y", "z"]);
+        let entropy = SeededEntropy::new(1);
+        let mut graph = PodGraph::default();
+        let mut pods = BTreeMap::new();
+        let nodes = ["", "a", "b"];
+        let secrets = ["x", "y", "z"];
         for _ in 0..1000 {
             let mut random = [0; 4];
             entropy.fill(&mut random);
             let [action, pod, node, secret] = random.map(usize::from);
-            let (name, node, secret) = (format!("p{}", pod % 6), nodes[node % 3], secrets[secret % 3]);
+            let name = format!("p{}", pod % 6);
+            let node = nodes[node % 3];
+            let secret = secrets[secret % 3];
             if action % 3 == 0 {
                 graph.remove("ns", &name);
                 pods.remove(&name);

@@ -327,7 +327,8 @@ mod tests {
     fn token_is_valid_only_within_lifetime_and_for_its_audience() {
         let key = generate_key().expect("create key");
         let open = || TokenSigner::new(&[&key], "me", Arc::new(OsEntropy)).expect("valid key");
-        let (signer, now) = (open(), Timestamp::from_second(1_000_000).expect("valid timestamp"));
+        let signer = open();
+        let now = Timestamp::from_second(1_000_000).expect("valid timestamp");
         let account = ServiceAccountRef { namespace: "default".into(), name: "a".into(), uid: "1".into() };
         let audiences = ["me".to_owned()];
         let token = signer.sign(&account, None, &audiences, 600, now).expect("sign");
@@ -347,12 +348,15 @@ mod tests {
     fn token_needs_the_signature_and_issuer_of_this_cluster() {
         let [a, b] = [(); 2].map(|()| generate_key().expect("create key"));
         let open = |key: &str, issuer| TokenSigner::new(&[key], issuer, Arc::new(OsEntropy)).expect("valid key");
-        let (signer, now, audiences) = (open(&a, "me"), Timestamp::UNIX_EPOCH, ["me".to_owned()]);
+        let signer = open(&a, "me");
+        let now = Timestamp::UNIX_EPOCH;
+        let audiences = ["me".to_owned()];
         let sign = |signer: &TokenSigner, name: &str| {
             let account = ServiceAccountRef { namespace: "default".into(), name: name.into(), uid: "1".into() };
             signer.sign(&account, None, &audiences, 600, now).expect("sign")
         };
-        let (token, other) = (sign(&signer, "a"), sign(&signer, "b"));
+        let token = sign(&signer, "a");
+        let other = sign(&signer, "b");
         signer.verify(&token, &audiences, now).expect("valid token");
 
         let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else { panic!("three parts") };

@@ -85,7 +85,8 @@ pub struct Config {
 
 /// Starts all controllers. They run until `tasks` is stopped.
 pub async fn run(config: Config, tasks: &Tasks) {
-    let (pod_range, signer) = (config.pod_range, config.signer.clone());
+    let pod_range = config.pod_range;
+    let signer = config.signer.clone();
     let context = Context::new(config, tasks);
     replicaset::start(&context);
     deployment::start(&context);

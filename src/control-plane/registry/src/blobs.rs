@@ -79,7 +79,8 @@ impl Drop for Hold {
 
 impl BlobStore {
     pub fn open(dir: &Path, quota_bytes: u64, disk_budget: DiskBudget) -> Self {
-        let (blobs_dir, uploads_dir) = (dir.join(BLOBS_DIR), dir.join("uploads"));
+        let blobs_dir = dir.join(BLOBS_DIR);
+        let uploads_dir = dir.join("uploads");
         let mut state = State::default();
         for result in [fs::remove_dir_all(&uploads_dir), state.load(&blobs_dir)] {
             if let Some(error) = result.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {

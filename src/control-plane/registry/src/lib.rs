@@ -106,7 +106,8 @@ impl Registry {
         } = config;
         let blobs = Arc::new(BlobStore::open(&dir, quota_bytes, disk_budget));
         let replicator = Arc::new(Replicator::new(blobs.clone(), member_id, members, connect, tasks));
-        let (metadata, uploads) = (Metadata::new(store), Uploads::new(entropy));
+        let metadata = Metadata::new(store);
+        let uploads = Uploads::new(entropy);
         Arc::new(Self { blobs, metadata, uploads, replicator, workload_prefixes, clock })
     }
 

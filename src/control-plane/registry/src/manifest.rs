@@ -51,7 +51,8 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<Ma
         (sent, stated) => sent.or(stated).unwrap_or_default(),
     };
 
-    let (layers, manifests) = (manifest.layers.unwrap_or_default(), manifest.manifests.unwrap_or_default());
+    let layers = manifest.layers.unwrap_or_default();
+    let manifests = manifest.manifests.unwrap_or_default();
     if IMAGE_TYPES.contains(&media_type) {
         if manifest.config.is_none() || !manifests.is_empty() {
             return Err(invalid("an image manifest must have a config and no manifests"));

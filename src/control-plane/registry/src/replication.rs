@@ -69,7 +69,9 @@ impl Replicator {
         let (sender, mut results) = mpsc::unbounded_channel();
         let blobs = Arc::new(blobs);
         for member in members.into_iter().filter(|member| member.id != self.id) {
-            let (this, blobs, sender) = (self.clone(), blobs.clone(), sender.clone());
+            let this = self.clone();
+            let blobs = blobs.clone();
+            let sender = sender.clone();
             self.tasks.spawn("registry-replication", async move {
                 let result = this.request_replicas(&member, &blobs).await;
                 // The receiver is dropped once there is a majority.

@@ -192,7 +192,9 @@ mod tests {
         fn garbage_collection_keeps_exactly_the_reachable_manifests(
             manifests in vec((vec(0..100usize, 0..3), 0..5u8, 0..5u8, 0..5u8), 1..20),
         ) {
-            let (mut repository, mut in_use, mut roots) = (Repository::default(), HashSet::new(), Vec::new());
+            let mut repository = Repository::default();
+            let mut in_use = HashSet::new();
+            let mut roots = Vec::new();
             for (number, (entries, tagged, recent, used)) in manifests.into_iter().enumerate() {
                 let entries = entries.iter().filter_map(|entry| entry.checked_rem(number));
                 let record = ManifestRecord {

@@ -49,7 +49,8 @@ impl Uploads {
 
     pub async fn start(&self, blobs: &Arc<BlobStore>, repository: &Name, user: &str) -> Result<Upload, Error> {
         let permit = self.acquire()?;
-        let (id, writer) = (self.entropy.uuid(), blobs.writer().await?);
+        let id = self.entropy.uuid();
+        let writer = blobs.writer().await?;
         Ok(Upload { id, writer, repository: repository.clone(), user: user.to_owned(), _permit: permit })
     }
 

@@ -70,8 +70,10 @@ impl Binder {
 
     /// Reserves the Pod's ResourceClaims, then binds it to `node`.
     pub fn bind(&self, pod: Arc<PodInfo>, node: String, devices: Vec<Reservation>) {
-        let (client, recorder, failures, permits) =
-            (self.client.clone(), self.recorder.clone(), self.failures.clone(), self.permits.clone());
+        let client = self.client.clone();
+        let recorder = self.recorder.clone();
+        let failures = self.failures.clone();
+        let permits = self.permits.clone();
         // Thousands of these tasks may wait for a permit, so their requests are boxed.
         tokio::spawn(async move {
             // The semaphore is never closed.
@@ -104,7 +106,10 @@ impl Binder {
     pub fn prepare_volumes(&self, pod: Arc<PodInfo>, node: String, steps: &[Step], cached: &Volumes) {
         for step in steps {
             let step = step.clone();
-            let (client, pod, node, failures) = (self.client.clone(), pod.clone(), node.clone(), self.failures.clone());
+            let client = self.client.clone();
+            let pod = pod.clone();
+            let node = node.clone();
+            let failures = self.failures.clone();
             let (Step::Bind { claim, .. } | Step::Provision { claim }) = &step;
             let claim = cached.claims.get(&(pod.namespace.clone(), claim.clone()));
             let claim_uid = claim.and_then(ResourceExt::uid);
@@ -151,7 +156,9 @@ impl Binder {
 
     /// Records why the Pod is unschedulable, in its `PodScheduled` condition and in an event.
     pub fn report(&self, pod: Arc<PodInfo>, unschedulable: UnschedulableStatus) {
-        let (api, recorder, permits) = (self.pods(&pod), self.recorder.clone(), self.permits.clone());
+        let api = self.pods(&pod);
+        let recorder = self.recorder.clone();
+        let permits = self.permits.clone();
         let UnschedulableStatus { reason, message, nominated } = unschedulable;
         if has_message(&pod, &message) && nominated.as_deref() == pod.nominated_node() {
             return;
@@ -183,7 +190,9 @@ impl Binder {
     /// Deletes `victims` so that `pod` fits.
     pub fn preempt(&self, pod: Arc<PodInfo>, victims: Vec<Arc<PodInfo>>) {
         for victim in victims {
-            let (api, recorder, preemptor) = (self.pods(&victim), self.recorder.clone(), pod.clone());
+            let api = self.pods(&victim);
+            let recorder = self.recorder.clone();
+            let preemptor = pod.clone();
             let failures = self.failures.clone();
             tokio::spawn(async move {
                 let preemptor_uid = preemptor.pod.metadata.uid.as_deref().unwrap_or_default();

@@ -140,7 +140,8 @@ where
     Kind: api_client::Object,
 {
     let api = Api::<Kind>::all(informers.client.clone());
-    let (unsynced, mut has_synced) = (informers.unsynced.clone(), false);
+    let unsynced = informers.unsynced.clone();
+    let mut has_synced = false;
     unsynced.fetch_add(1, Ordering::Relaxed);
 
     let count = move |event: &watcher::Result<Event<Arc<Kind>>>| match event {

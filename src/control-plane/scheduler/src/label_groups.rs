@@ -135,7 +135,8 @@ mod tests {
                 cache.add_pod(&pick(3), Arc::new(PodInfo::new(from_value(json!({"metadata": metadata})).unwrap())));
             }
 
-            let (namespace, selector) = (pick(2), from_value(json!({"matchLabels": {"app": pick(2)}})).unwrap());
+            let namespace = pick(2);
+            let selector = from_value(json!({"matchLabels": {"app": pick(2)}})).unwrap();
             let groups = cache.matching_groups(&namespace, &selector);
             for node in cache.nodes() {
                 let matching = node.pods.values().filter(|pod| {

@@ -238,7 +238,8 @@ mod tests {
 
     #[test]
     fn pods_are_ordered_by_priority_then_arrival() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         for (name, priority) in [("old", 0), ("young", 0), ("important", 9)] {
             queue.put(pod(name, priority), now);
         }
@@ -248,7 +249,8 @@ mod tests {
 
     #[test]
     fn unschedulable_pod_waits_for_change_and_backoff() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.put(pod("a", 0), now);
         let tried = queue.pop(now).expect("an active Pod");
         queue.failed(&tried.uid, false, now);
@@ -262,7 +264,8 @@ mod tests {
 
     #[test]
     fn spec_change_activates_pod_immediately() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.put(pod("a", 0), now);
         queue.pop(now);
         queue.failed("a", false, now);
@@ -274,7 +277,8 @@ mod tests {
 
     #[test]
     fn in_flight_pod_is_retried_only_after_failure() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.put(pod("a", 0), now);
         assert!(queue.pop(now).is_some());
         let later = now + MAX_BACKOFF;

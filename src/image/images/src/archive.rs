@@ -66,7 +66,8 @@ impl Store {
 
         let mut lease = self.lease();
         let entries = self.read_archive(file, &mut lease)?;
-        let (mut imported, mut problems) = (Vec::new(), Vec::new());
+        let mut imported = Vec::new();
+        let mut problems = Vec::new();
         for (name, entry) in selection::all(&entries).map_err(ImageError::archive(file))? {
             match entry {
                 Ok(entry) => match self.import_entry(&name, entry, &mut lease).await {

@@ -90,7 +90,8 @@ impl Blobs {
     /// # Errors
     /// Fails if the directories cannot be created.
     pub fn open(root: &Path) -> Result<Self, ImageError> {
-        let (dir, temporary) = (root.join("blobs/sha256"), Self::temporary_dir(root));
+        let dir = root.join("blobs/sha256");
+        let temporary = Self::temporary_dir(root);
         if temporary.exists() {
             fs::remove_dir_all(&temporary).map_err(ImageError::io("clear", &temporary))?;
         }

@@ -74,7 +74,8 @@ impl Compiler {
                 compile_in_child(program, arguments, input, output, memory_reservation).await
             }
             Self::InProcess => {
-                let (input, output) = (input.to_owned(), output.to_owned());
+                let input = input.to_owned();
+                let output = output.to_owned();
                 tokio::task::spawn_blocking(move || compile_file(&input, &output, memory_reservation))
                     .await
                     .map_err(|error| CompileError::Failed(error.to_string()))?
@@ -193,7 +194,8 @@ mod tests {
     #[test]
     fn valid_module_compiles_and_invalid_one_fails() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (input, output) = (dir.path().join("in"), dir.path().join("out"));
+        let input = dir.path().join("in");
+        let output = dir.path().join("out");
         fs::write(&input, b"\0asm\x01\0\0\0").expect("write succeeds");
         assert_eq!(compile_main(&input, &output, MEMORY_RESERVATION_MAX), 0);
         assert!(Engine::detect_precompiled_file(&output).expect("readable").is_some());

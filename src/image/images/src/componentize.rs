@@ -24,7 +24,8 @@ pub fn component_interface(module: &Interface) -> Interface {
         let names = names.filter(|name| name.contains(':') && !name.starts_with('[') && !name.starts_with("cabi_"));
         names.map(str::to_owned).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     };
-    let (imports, exports) = (interfaces(&module.imports, "::"), interfaces(&module.exports, "#"));
+    let imports = interfaces(&module.imports, "::");
+    let exports = interfaces(&module.exports, "#");
     Interface { format: Format::Component, imports, exports }
 }
 

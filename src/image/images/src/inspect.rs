@@ -69,7 +69,8 @@ pub fn inspect(binary: &[u8]) -> Result<Interface, InspectError> {
 /// Returns the interface as the binary declares it.
 pub(crate) fn read_sections(binary: &[u8]) -> Result<Interface, InspectError> {
     let format = detect_format(binary).ok_or(InspectError::Header)?;
-    let (mut imports, mut exports) = (Vec::new(), Vec::new());
+    let mut imports = Vec::new();
+    let mut exports = Vec::new();
     let mut depth = 0_usize;
     for payload in Parser::new(0).parse_all(binary) {
         match payload? {

@@ -22,7 +22,8 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxAttributes, StatxFlags};
 /// path need no escaping.
 pub fn mount_overlay(layers: &[&Path], [upper, work]: [&Path; 2], target: &Path) -> io::Result<()> {
     let lower = open_all(layers)?;
-    let (upper, work) = (open(upper)?, open(work)?);
+    let upper = open(upper)?;
+    let work = open(work)?;
     // `index=off` allows remounting the upper directory while a lazily unmounted overlay is still in use.
     let options = format!("{},index=off,upperdir={},workdir={}", lowerdir(&lower), fd_path(&upper), fd_path(&work));
     // `volatile`: a container's files need not survive a reboot, and syncing them would stall other users of the disk.

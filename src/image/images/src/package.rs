@@ -57,7 +57,8 @@ impl Blob {
     }
 
     fn descriptor(&self) -> Descriptor {
-        let (media_type, size) = (self.media_type.to_owned(), self.content.len() as u64);
+        let media_type = self.media_type.to_owned();
+        let size = self.content.len() as u64;
         Descriptor { media_type, digest: self.digest.to_string(), size, ..Descriptor::default() }
     }
 }
@@ -96,7 +97,8 @@ impl Artifact {
         let mut dir = AppDir::local(parent.unwrap_or(Path::new(".")));
         let mut app = dir.load(Path::new(manifest.file_name().unwrap_or_default()))?;
 
-        let (mut layers, mut interfaces) = (Vec::new(), BTreeMap::new());
+        let mut layers = Vec::new();
+        let mut interfaces = BTreeMap::new();
         for component in &mut app.components {
             let (binary, interface) =
                 read_binary(&dir.source(component)?, WASM_CONTENT).map_err(SpinError::content(component))?;

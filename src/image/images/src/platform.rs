@@ -102,7 +102,8 @@ mod tests {
 
     fn platform(text: &str) -> Platform {
         let mut parts = text.split('/').map(str::to_owned);
-        let (os, architecture) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let os = parts.next().unwrap_or_default();
+        let architecture = parts.next().unwrap_or_default();
         Platform { os, architecture, variant: parts.next().unwrap_or_default() }
     }
 

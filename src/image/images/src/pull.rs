@@ -137,7 +137,8 @@ impl Pull<'_> {
             return Err(ImageError::TooLarge { subject, limit: MANIFEST_BYTES_MAX as u64 });
         }
 
-        let (actual, is_digest) = (Digest::of(&bytes), reference.contains(':'));
+        let actual = Digest::of(&bytes);
+        let is_digest = reference.contains(':');
         if is_digest && actual.as_str() != reference {
             return Err(ImageError::WrongDigest { subject, expected: reference.to_owned(), actual: actual.into() });
         }
@@ -227,7 +228,8 @@ impl Pull<'_> {
 
         let message = match &error {
             RequestError::Transport(cause) if is_timeout(&**cause) => {
-                let (registry, waited) = (self.client.host().to_owned(), self.store.config.idle_timeout);
+                let registry = self.client.host().to_owned();
+                let waited = self.store.config.idle_timeout;
                 return ImageError::Stalled { image, registry, waited };
             }
             RequestError::Status(response) if response.status == StatusCode::NOT_FOUND => {

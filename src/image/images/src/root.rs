@@ -129,7 +129,8 @@ impl Store {
             return if record.has_files { Ok(self.files_dir(&record.id)) } else { Err(no_files) };
         };
 
-        let (path, empty) = (dir.join("rootfs"), self.config.root.join("empty"));
+        let path = dir.join("rootfs");
+        let empty = self.config.root.join("empty");
         for path in [&path, &empty] {
             fs::create_dir_all(path).map_err(ImageError::io("create", path))?;
         }

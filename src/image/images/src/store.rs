@@ -345,7 +345,8 @@ impl Store {
     }
 
     fn write_index(&self, index: &Index) -> Result<(), ImageError> {
-        let (scratch, destination) = (self.blobs.scratch(), self.config.root.join("images.json"));
+        let scratch = self.blobs.scratch();
+        let destination = self.config.root.join("images.json");
         let temporary = scratch.path();
         let text = serde_json::to_vec_pretty(index).expect("serialization is infallible");
         fs::write(temporary, text)

@@ -153,7 +153,9 @@ pub fn listing(root: &Path) -> BTreeMap<String, String> {
                 })
                 .collect();
 
-            let (mode, uid, gid) = (data.mode() & 0o7777, data.uid(), data.gid());
+            let mode = data.mode() & 0o7777;
+            let uid = data.uid();
+            let gid = data.gid();
             let changed = format!("{}.{}", data.mtime(), data.mtime_nsec());
             let name = path.strip_prefix(root).expect("below").to_string_lossy().into_owned();
             all.insert(name, format!("{description} {mode:o} {uid}:{gid} {changed} {attributes:?}"));

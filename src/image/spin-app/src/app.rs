@@ -172,7 +172,8 @@ impl App {
         let mut by_id: BTreeMap<_, _> = components.iter_mut().map(|each| (each.id.clone(), each)).collect();
         let mut routes = Vec::new();
         for trigger in triggers {
-            let (route, target) = (trigger.route.pattern()?, trigger.target()?);
+            let route = trigger.route.pattern()?;
+            let target = trigger.target()?;
             if let RouteTarget::Component(id) = &target {
                 let undefined = || trigger.invalid(format!("component {id:?} is not defined"));
                 by_id.get_mut(id).ok_or_else(undefined)?.executor = trigger.executor.clone().unwrap_or_default();

@@ -215,7 +215,8 @@ impl ManifestV2 {
 
 impl ManifestV1 {
     fn into_app(self) -> Result<App, AppError> {
-        let (mut components, mut triggers) = (Vec::new(), Vec::new());
+        let mut components = Vec::new();
+        let mut triggers = Vec::new();
         for mut config in self.component {
             let (Some(id), Some(trigger)) = (config.id.take(), config.trigger.take()) else {
                 return Err(AppError::Syntax("every [[component]] needs an `id` and a [component.trigger]".to_owned()));

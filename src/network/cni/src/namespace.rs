@@ -198,7 +198,8 @@ mod tests {
     fn thread_returns_from_a_namespace_even_after_a_panic() {
         test_support::require_root!();
         let current = || fs::read_link("/proc/thread-self/ns/net").expect("a namespace link");
-        let (original, namespace) = (current(), Namespace::new().expect("a namespace"));
+        let original = current();
+        let namespace = Namespace::new().expect("a namespace");
 
         assert_ne!(namespace.enter(current).expect("entering succeeds"), original);
         assert_eq!(current(), original);

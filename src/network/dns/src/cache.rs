@@ -125,7 +125,8 @@ mod tests {
         ];
 
         for (response, lifetime) in cases {
-            let (mut cache, start) = (Cache::default(), Instant::now());
+            let mut cache = Cache::default();
+            let start = Instant::now();
             cache.insert(question("example.org."), &response, start);
 
             for age in 0..=MAX_TTL {
@@ -138,7 +139,8 @@ mod tests {
 
     #[test]
     fn oldest_and_expired_entries_are_evicted() {
-        let (mut cache, start) = (Cache::default(), Instant::now());
+        let mut cache = Cache::default();
+        let start = Instant::now();
         for number in 0..=MAX_ENTRIES {
             cache.insert(question(&format!("{number}.example.")), &positive(10), start);
         }

@@ -45,7 +45,8 @@ impl Server {
                 continue;
             }
 
-            let (resolver, socket) = (self.resolver.clone(), socket.clone());
+            let resolver = self.resolver.clone();
+            let socket = socket.clone();
             queries.spawn(async move {
                 let limit = request.max_payload().clamp(MIN_UDP_BYTES, MAX_UDP_BYTES);
                 if let Some(response) = wire::encode(resolver.respond(&request).await, limit) {

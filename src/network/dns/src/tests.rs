@@ -238,7 +238,8 @@ async fn large_response_is_truncated_to_the_size_that_the_client_supports() {
 
     for name in ["many.default.svc", "many.example."] {
         let mut request = request(name, RecordType::A);
-        let (plain, complete) = (fixture.udp(&request).await, fixture.tcp(&request).await);
+        let plain = fixture.udp(&request).await;
+        let complete = fixture.tcp(&request).await;
         request.edns.insert(Edns::new()).set_max_payload(4096);
         let extended = fixture.udp(&request).await;
 
@@ -302,7 +303,8 @@ async fn invalid_requests_get_an_error_or_no_response() {
     assert_eq!(code(request("cluster.local.", RecordType::AXFR)).await, u16::from(ResponseCode::NotImp));
 
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let (response, valid) = (Message::response(1, OpCode::Query), request("web.default.svc", RecordType::A));
+    let response = Message::response(1, OpCode::Query);
+    let valid = request("web.default.svc", RecordType::A);
     for datagram in [b"garbage".to_vec(), response.to_vec().unwrap(), valid.to_vec().unwrap()] {
         socket.send_to(&datagram, fixture.udp).await.unwrap();
     }

@@ -106,7 +106,8 @@ impl Zone {
                 non_empty(endpoint_ips(index, namespace, service, Some(label)))
             }
             [port_name, protocol, service, namespace, "svc"] => {
-                let (port_name, protocol) = (port_name.strip_prefix('_')?, protocol.strip_prefix('_')?);
+                let port_name = port_name.strip_prefix('_')?;
+                let protocol = protocol.strip_prefix('_')?;
                 non_empty(
                     self.srv(index, namespace, service, |port| port.name == port_name && port.protocol == protocol),
                 )

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn validation_names_the_invalid_part() {
-        let ((chain, key), (_, other_key)) = (generate(), generate());
+        let (chain, key) = generate();
+        let (_, other_key) = generate();
 
         assert_eq!(Certificate::from_pem(b"text", &key), Err(InvalidCertificate::Chain));
         assert_eq!(Certificate::from_pem(&chain, &chain), Err(InvalidCertificate::Key));

@@ -100,7 +100,9 @@ impl Controller {
         claim_order: Arc<ClaimOrder>,
     ) -> Result<Translation, JoinError> {
         loop {
-            let (input, enabled, now) = (snapshot.clone(), self.config.enabled, self.config.clock.now());
+            let input = snapshot.clone();
+            let enabled = self.config.enabled;
+            let now = self.config.clock.now();
             let claim_order = claim_order.clone();
             let translation = spawn_blocking(move || translate(&input, &claim_order, enabled, now)).await?;
             if !self.watches.set_secrets(&translation.secrets) {

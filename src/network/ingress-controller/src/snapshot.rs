@@ -144,7 +144,8 @@ pub enum SecretError {
 /// Extracts a Secret's certificate. No other key of the Secret is read.
 pub fn certificate_of(secret: &Secret) -> Result<Certificate, SecretError> {
     let read = |key| secret.data.as_ref().and_then(|data| data.get(key)).ok_or(SecretError::MissingKey(key));
-    let (chain, key) = (&read("tls.crt")?.0, &read("tls.key")?.0);
+    let chain = &read("tls.crt")?.0;
+    let key = &read("tls.key")?.0;
     if chain.len() + key.len() > MAX_CERTIFICATE_BYTES {
         return Err(SecretError::TooLarge);
     }

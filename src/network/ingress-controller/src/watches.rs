@@ -200,7 +200,8 @@ where
     S: Spec + Clone + Debug + Default + PartialEq + DeserializeOwned + Send + Sync + 'static,
 {
     fn start(factory: &Factory) -> Self {
-        let (api, config) = (Api::all(factory.client.clone()), by_name(&format!("{}.{}", S::PLURAL, S::GROUP)));
+        let api = Api::all(factory.client.clone());
+        let config = by_name(&format!("{}.{}", S::PLURAL, S::GROUP));
         let served_uid =
             |crd: Crd| crd.metadata.uid.clone().filter(|_| crd.served_versions().any(|it| it == S::VERSION));
         Self { crd: Reflector::start(api, config, OnFailure::Block, &factory.changed, served_uid), objects: None }

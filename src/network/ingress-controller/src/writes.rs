@@ -101,7 +101,8 @@ impl Write {
     }
 
     fn request(&self) -> Result<http::Request<Vec<u8>>, kube::core::request::Error> {
-        let (request, name) = (Request::new(&self.collection_path), &self.key.name);
+        let request = Request::new(&self.collection_path);
+        let name = &self.key.name;
         let field_manager = Some(COMPONENT.to_owned());
         let post = PostParams { field_manager: field_manager.clone(), ..PostParams::default() };
 

@@ -117,7 +117,8 @@ impl Enforcer {
     }
 
     fn watch_peers(&self) -> BoxStream<'static, Vec<Input>> {
-        let (client, node_name) = (&self.config.client, self.config.node_name.clone());
+        let client = &self.config.client;
+        let node_name = self.config.node_name.clone();
         let namespaces = watch(client, |namespace: &Namespace| Some(namespace.labels().clone()));
         let pods = watch(client, move |pod: &Pod| PodInfo::from_status(pod, &node_name));
         let node_name = self.config.node_name.clone();

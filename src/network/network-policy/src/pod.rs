@@ -66,7 +66,8 @@ pub(crate) struct PodInfo {
 impl PodInfo {
     /// Returns `None` for a Pod that has no IP yet, uses the host's network, or has terminated and released its IPs.
     pub fn from_status(pod: &Pod, node_name: &str) -> Option<Self> {
-        let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
+        let spec = pod.spec.as_ref()?;
+        let status = pod.status.as_ref()?;
         let ips: Vec<IpAddr> = status.pod_ips.iter().flatten().filter_map(|entry| entry.ip.parse().ok()).collect();
         let has_terminated = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
         if ips.is_empty() || has_terminated || spec.host_network == Some(true) {

@@ -66,7 +66,8 @@ fn used_cidrs(host: &Snapshot) -> Vec<IpNet> {
 }
 
 pub(crate) fn node_ips(host: &Snapshot) -> NodeIps {
-    let (route_v4, route_v6) = (default_route(host, true), default_route(host, false));
+    let route_v4 = default_route(host, true);
+    let route_v6 = default_route(host, false);
     let mut ips = NodeIps::default();
     for (route, ipv4) in [(route_v4, true), (route_v6.or(route_v4), false)] {
         match route.and_then(|route| source(host, route, ipv4)) {

@@ -52,7 +52,8 @@ struct Summary {
 pub async fn watch(client: Client, config: Config, topology: watch::Sender<Option<Arc<Topology>>>) {
     let mut events =
         api_client::watcher(Api::<Node>::all(client), watcher::Config::default()).default_backoff().boxed();
-    let (mut nodes, mut listed) = (BTreeMap::new(), BTreeMap::new());
+    let mut nodes = BTreeMap::new();
+    let mut listed = BTreeMap::new();
 
     while let Some(event) = events.next().await {
         let mut has_changed = false;

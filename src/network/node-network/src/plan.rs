@@ -249,7 +249,8 @@ fn ipv6_next_hop(peer: Ipv4Addr) -> Ipv6Addr {
 }
 
 fn route(destination: IpNet) -> Route {
-    let (kind, table) = (RouteType::Unicast, RouteHeader::RT_TABLE_MAIN);
+    let kind = RouteType::Unicast;
+    let table = RouteHeader::RT_TABLE_MAIN;
     Route { destination, kind, table, protocol: PROTOCOL, metric: METRIC, link: None, gateway: None, source: None }
 }
 

@@ -113,7 +113,8 @@ impl Reconciler {
         rules::update(&mut self.table, self.config.network.pods, &peers, &restrictions);
         self.table.commit().await?;
 
-        let (config, planned) = (self.config.clone(), topology.clone());
+        let config = self.config.clone();
+        let planned = topology.clone();
         let Configured { vxlan_index, errors, overlaps } =
             blocking(move || configure(&config, planned.as_deref(), host)).await?;
 

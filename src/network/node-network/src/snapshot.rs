@@ -164,7 +164,8 @@ fn vxlan_source(info: &LinkInfo) -> Option<Ipv4Addr> {
 
 impl Neighbour {
     fn parse(message: &NeighbourMessage) -> Option<Self> {
-        let (mut ip, mut mac) = (None, None);
+        let mut ip = None;
+        let mut mac = None;
         for attribute in &message.attributes {
             match attribute {
                 NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => ip = Some((*address).into()),
@@ -218,7 +219,10 @@ impl Route {
             _ => return None,
         };
 
-        let (mut metric, mut link, mut gateway, mut source) = (0, None, None, None);
+        let mut metric = 0;
+        let mut link = None;
+        let mut gateway = None;
+        let mut source = None;
         let first_hop = message.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::MultiPath(hops) => hops.first(),
             _ => None,

@@ -235,7 +235,8 @@ fn iptables_chains_are_added_once_and_removed_at_teardown() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create a runtime");
             let list = || sh(&format!("{program} -S"));
             sh(&format!("{program} -P FORWARD DROP; {program} -A INPUT -j REJECT"));
-            let (pristine, problems) = (list(), Problems::default());
+            let pristine = list();
+            let problems = Problems::default();
             let mut firewall = Firewall::new(dual_stack(), problems.clone()).expect("open sockets");
 
             runtime.block_on(firewall.reconcile());

@@ -15,7 +15,8 @@ use crate::node_table::{NodeInfo, NodeTable};
 /// Publishes a new table whenever a relevant field changes. Heartbeats and other status updates publish nothing.
 pub async fn run(client: kube::Client, publisher: watch::Sender<Arc<NodeTable>>) {
     let mut events = pin!(api_client::watcher(Api::<Node>::all(client), watcher::Config::default()).default_backoff());
-    let (mut nodes, mut listed) = (HashMap::new(), HashMap::new());
+    let mut nodes = HashMap::new();
+    let mut listed = HashMap::new();
 
     while let Some(event) = events.next().await {
         let mut changed = false;

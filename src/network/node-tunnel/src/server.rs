@@ -90,7 +90,8 @@ enum Target<'a> {
 
 impl<'a> Target<'a> {
     fn parse(request: &'a Request<()>) -> Option<Self> {
-        let (uri, path) = (request.uri(), request.uri().path());
+        let uri = request.uri();
+        let path = request.uri().path();
         if request.method() == Method::CONNECT {
             let Some(protocol) = request.extensions().get::<Protocol>() else {
                 return uri.authority()?.as_str().parse().ok().map(Self::Tcp);
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn nodes_cannot_connect_to_pods_in_the_kernel_datapath() {
-        let (pod, node) = (SocketAddr::from(([10, 32, 0, 5], 80)), Caller::Node("n2".to_owned()));
+        let pod = SocketAddr::from(([10, 32, 0, 5], 80));
+        let node = Caller::Node("n2".to_owned());
 
         for target in [Target::Tcp(pod), Target::Udp(pod)] {
             assert!(!target.is_allowed(&node, Datapath::Kernel));

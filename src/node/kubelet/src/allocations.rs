@@ -265,7 +265,8 @@ impl Allocations {
     /// # Errors
     /// Returns a rejection if the resize is deferred or infeasible.
     pub fn request_resize(&self, pod: &Pod, wake: Arc<dyn Fn() + Send + Sync>) -> Result<(), ResizeRejection> {
-        let (uid, desired) = (pod.uid(), PodAllocation::of(pod));
+        let uid = pod.uid();
+        let desired = PodAllocation::of(pod);
         let mut state = self.state.lock();
         let result = state.check_resize(uid, &desired);
         let is_deferred = result.as_ref().is_err_and(|rejection| rejection.reason == "Deferred");

@@ -149,7 +149,8 @@ impl Importer {
             // The file is still being written, and closing it causes another attempt.
             Err(_) if Version::of(&path) != Some(version) => false,
             Err(status) => {
-                let (message, path) = (status.message(), path.to_string_lossy());
+                let message = status.message();
+                let path = path.to_string_lossy();
                 let names_file = message.contains(&*path);
                 self.report(if names_file {
                     message.to_owned()

@@ -63,7 +63,8 @@ impl ImageGcPolicy {
 
     /// Returns how much must be freed, if usage has reached the high threshold.
     fn excess(&self, disk: FileSystem) -> Option<Excess> {
-        let (available, capacity) = (i128::from(disk.space.available), i128::from(disk.space.capacity));
+        let available = i128::from(disk.space.available);
+        let capacity = i128::from(disk.space.capacity);
         let used_percent = 100 - available * 100 / capacity.max(1);
         let to_free = capacity * i128::from(100 - self.low_percent) / 100 - available;
         (capacity > 0 && used_percent >= self.high_percent.into())
@@ -225,7 +226,8 @@ impl ImageGc {
     /// Listing all containers is expensive, so unless the caller `may_remove` images, only the kubelet's own are considered.
     async fn unused(&self, records: &mut Records, now: Instant, may_remove: bool) -> Result<Vec<UnusedImage>, String> {
         let failed = |status: tonic::Status| crate::rpc_error(&status);
-        let (mut images, mut runtime) = (self.context.cri.images.clone(), self.context.cri.runtime.clone());
+        let mut images = self.context.cri.images.clone();
+        let mut runtime = self.context.cri.runtime.clone();
 
         // List images before containers, so that an image that comes into use in between is seen as used.
         let present =
@@ -249,7 +251,8 @@ impl ImageGc {
 
     /// Removes images in order until `bytes` are freed. Returns the number of bytes freed.
     async fn free(&self, images: &[UnusedImage], bytes: u64) -> Result<u64, String> {
-        let (mut freed, mut errors) = (0_u64, Vec::new());
+        let mut freed = 0_u64;
+        let mut errors = Vec::new();
         for image in images {
             if freed >= bytes {
                 break;
@@ -288,7 +291,8 @@ fn required_images(pods: &[Snapshot]) -> HashSet<String> {
 
 /// Formats a disk size like the upstream kubelet.
 fn format_size(bytes: i64) -> String {
-    let (mut size, mut unit) = (bytes as f64, "B");
+    let mut size = bytes as f64;
+    let mut unit = "B";
     for larger in ["KiB", "MiB", "GiB", "TiB"] {
         if size < 1024.0 {
             break;
@@ -317,7 +321,8 @@ mod tests {
     #[test]
     fn unused_unpinned_images_are_ordered_least_recently_used_first() {
         let all = || vec![image("a", false), image("b", false), image("c", false), image("d", true)];
-        let (mut records, started_at) = (Records::default(), Instant::now());
+        let mut records = Records::default();
+        let started_at = Instant::now();
         let mut update = |images, used: &[&str], second| {
             let used = used.iter().map(|name| (*name).to_owned()).collect();
             let unused = records.update(images, &used, started_at + Duration::from_secs(second));

@@ -243,7 +243,8 @@ impl Pods {
         state.workers.insert(uid.clone(), Handle { mailbox, static_name, snapshot: worker.snapshot() });
 
         // `Tasks::spawn` would add a tracing span and two more copies of the future to every Pod.
-        let (pods, stop) = (self.clone(), self.tasks.stopping());
+        let pods = self.clone();
+        let stop = self.tasks.stopping();
         tokio::spawn(async move {
             tokio::select! {
                 () = worker.run() => {}
@@ -336,7 +337,8 @@ impl Pods {
         }
 
         state.stale_status = None;
-        let (pods, unclaimed) = (self.clone(), std::mem::take(&mut state.unclaimed));
+        let pods = self.clone();
+        let unclaimed = std::mem::take(&mut state.unclaimed);
         self.tasks.spawn("orphans", async move {
             let context = &pods.context;
             let remove = |uid: String| async move {

@@ -89,8 +89,10 @@ impl Pulls {
             auth: credential.map(|credential| credential.auth),
             sandbox_config: Some(sandbox.clone()),
         };
-        let (in_flight, pulled) = (self.in_flight.clone(), self.pulled.clone());
-        let (records, image) = (self.records.clone(), image.to_owned());
+        let in_flight = self.in_flight.clone();
+        let pulled = self.pulled.clone();
+        let records = self.records.clone();
+        let image = image.to_owned();
 
         // Use a separate task so that the pull continues if the Pod that started it is deleted.
         let task = tokio::spawn(async move {
@@ -116,7 +118,8 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_pull_result_is_not_reused() {
-        let (client, root) = (cri::connect("/nowhere/cri.sock"), tempfile::tempdir().expect("a directory"));
+        let client = cri::connect("/nowhere/cri.sock");
+        let root = tempfile::tempdir().expect("a directory");
         let pulls = Pulls::new(client.clone(), Arc::new(PullRecords::open(client, root.path())));
         let pull = pulls.pull("hello:latest", "hello", Vec::new(), v1::PodSandboxConfig::default());
         assert_eq!(pull.now_or_never(), None, "the caller drops the pull while it is pending");

@@ -103,7 +103,8 @@ impl Relister {
     }
 
     async fn list(&self) -> Result<RuntimeList, Status> {
-        let (mut sandboxes, mut containers) = (self.cri.runtime.clone(), self.cri.runtime.clone());
+        let mut sandboxes = self.cri.runtime.clone();
+        let mut containers = self.cri.runtime.clone();
         let (sandboxes, containers) = tokio::try_join!(
             sandboxes.list_pod_sandbox(v1::ListPodSandboxRequest::default()),
             containers.list_containers(v1::ListContainersRequest::default()),

@@ -25,7 +25,8 @@ pub async fn observe(cri: &cri::Clients, uid: Option<&str>) -> Result<HashMap<St
         uid.into_iter().map(|uid| (labels::POD_UID.to_owned(), uid.to_owned())).collect();
     let sandbox_filter = v1::PodSandboxFilter { label_selector: selector.clone(), ..Default::default() };
     let container_filter = v1::ContainerFilter { label_selector: selector, ..Default::default() };
-    let (mut sandboxes, mut containers) = (cri.runtime.clone(), cri.runtime.clone());
+    let mut sandboxes = cri.runtime.clone();
+    let mut containers = cri.runtime.clone();
     let (sandboxes, containers) = tokio::try_join!(
         sandboxes.list_pod_sandbox(v1::ListPodSandboxRequest { filter: Some(sandbox_filter) }),
         containers.list_containers(v1::ListContainersRequest { filter: Some(container_filter) }),
@@ -111,7 +112,8 @@ pub async fn follow(
     event: impl Fn(v1::ContainerEventResponse),
     lost: impl Fn(&tonic::Status),
 ) {
-    let (cri, socket) = (&context.cri, &context.config.cri_socket);
+    let cri = &context.cri;
+    let socket = &context.config.cri_socket;
     let mut delay = Duration::from_millis(5);
     loop {
         let attempt = async {

@@ -157,7 +157,8 @@ fn line_of(service: &Service) -> Option<Arc<str>> {
     }
 
     for (index, port) in ports.iter().enumerate() {
-        let (number, protocol) = (port.port, port.protocol.as_deref().unwrap_or("TCP"));
+        let number = port.port;
+        let protocol = port.protocol.as_deref().unwrap_or("TCP");
         let scheme = protocol.to_lowercase();
         let url = format!("{scheme}://{host}:{number}");
         if index == 0 {

@@ -60,7 +60,8 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_arrive_during_a_call_share_the_next_one() {
-        let (flights, calls) = (SingleFlight::default(), AtomicU64::new(0));
+        let flights = SingleFlight::default();
+        let calls = AtomicU64::new(0);
         let call = || async {
             let number = calls.fetch_add(1, Ordering::Relaxed);
             tokio::task::yield_now().await;

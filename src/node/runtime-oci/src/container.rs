@@ -71,7 +71,9 @@ impl Container {
         stop_signal: i32,
         stdio_config: StdioConfig,
     ) -> Self {
-        let (id, pid_target, exit) = (id.to_owned(), None, Arc::new(watch::Sender::new(None)));
+        let id = id.to_owned();
+        let pid_target = None;
+        let exit = Arc::new(watch::Sender::new(None));
         Self { pod, id, cgroup, log_path, log_limits: None, stop_signal, stdio_config, pid_target, exit }
     }
 
@@ -98,7 +100,8 @@ impl Container {
     }
 
     async fn start_with_shim(&self, shim: Arc<Connection>) -> Result<(), LinuxError> {
-        let (container, log) = (self.id.clone(), self.log_path.clone());
+        let container = self.id.clone();
+        let log = self.log_path.clone();
         let (sender, exit_status) = watch::channel(None);
         shim.watch(&self.id, sender);
 
@@ -146,7 +149,10 @@ impl Container {
 
     /// Spawns a task that waits for the container to exit and publishes its status.
     fn watch_exit(&self, mut exit_status: watch::Receiver<Option<ExitStatus>>, shim: Arc<Connection>) {
-        let (exit, pod, id, cgroup) = (self.exit.clone(), self.pod.clone(), self.id.clone(), self.cgroup.clone());
+        let exit = self.exit.clone();
+        let pod = self.pod.clone();
+        let id = self.id.clone();
+        let cgroup = self.cgroup.clone();
         tokio::spawn(async move {
             let observed = exit_status.wait_for(Option::is_some).await.ok().and_then(|exit_status| *exit_status);
             if observed.is_none() && !shim.is_closed() {

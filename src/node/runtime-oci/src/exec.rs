@@ -44,7 +44,8 @@ impl Container {
         let mut running = ExecGuard { id: shim.next_id(), shim, skip_kill: false };
         let exit_status = running.shim.watch_exec(running.id);
         let dev_null = File::open("/dev/null").map_err(syscall_error("open /dev/null"))?;
-        let ((stdout, their_stdout), (stderr, their_stderr)) = (pipe()?, pipe()?);
+        let (stdout, their_stdout) = pipe()?;
+        let (stderr, their_stderr) = pipe()?;
         let request = Request::Exec { container: self.id().to_owned(), command };
         let run = async {
             let fds = [dev_null.as_fd(), their_stdout.as_fd(), their_stderr.as_fd()];
@@ -71,7 +72,8 @@ async fn collect(
     stderr: Receiver,
     exit_status: tokio::sync::oneshot::Receiver<i32>,
 ) -> Result<Output, LinuxError> {
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let code = {
         let mut reading = pin!(async { tokio::join!(read(stdout, &mut out), read(stderr, &mut err)) });
         let mut exit_status = pin!(exit_status);
@@ -112,7 +114,8 @@ impl Drop for ExecGuard {
         if let Ok(runtime) = tokio::runtime::Handle::try_current()
             && !self.skip_kill
         {
-            let (shim, exec) = (self.shim.clone(), self.id);
+            let shim = self.shim.clone();
+            let exec = self.id;
             runtime.spawn(async move { shim.call(Request::KillExec { exec }).await });
         }
     }

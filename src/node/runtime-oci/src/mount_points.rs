@@ -38,7 +38,8 @@ fn chown_created(root: &ConfinedDir, path: &Path, owner: Option<u32>) -> io::Res
             fd => fd?,
         };
         if fstat(&fd)?.st_uid == 0 {
-            let (user, group) = (Uid::from_raw(owner), Gid::from_raw(owner));
+            let user = Uid::from_raw(owner);
+            let group = Gid::from_raw(owner);
             chownat(&fd, "", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
         }
     }

@@ -171,7 +171,8 @@ impl Pod {
         let mut config = container.config.clone();
         let mut staged = StagedMounts::default();
         for mount in &mut config.mounts {
-            let (name, id_mapped) = (Path::new(&mount.host_path), !mount.uid_mappings.is_empty());
+            let name = Path::new(&mount.host_path);
+            let id_mapped = !mount.uid_mappings.is_empty();
             let source =
                 if users.is_some() { staged.stage(name, id_mapped, &dir) } else { staged.stage_subpath(name, &dir) };
             mount.host_path = source.map_err(syscall_error("open a volume subPath"))?.to_string_lossy().into_owned();

@@ -65,7 +65,8 @@ impl Container {
                 }
                 None => (None, File::open("/dev/null").map_err(syscall_error("open /dev/null"))?.into()),
             };
-            let ((stdout, their_stdout), (stderr, their_stderr)) = (pipe()?, pipe()?);
+            let (stdout, their_stdout) = pipe()?;
+            let (stderr, their_stderr) = pipe()?;
             send_request(&[their_stdin.as_fd(), their_stdout.as_fd(), their_stderr.as_fd()]).await?;
             ProcessStdio { stdin, stdout: Some(stdout), stderr: Some(stderr), terminal: None }
         };
@@ -79,7 +80,8 @@ impl Container {
     pub async fn attach(&self, streams: Streams) -> Result<(), LinuxError> {
         let shim = self.shim().await.ok_or(LinuxError::NotRunning)?;
         let (ours, theirs) = terminal::socket_pair().map_err(syscall_error("create a socket pair"))?;
-        let ((stdout, their_stdout), (stderr, their_stderr)) = (pipe()?, pipe()?);
+        let (stdout, their_stdout) = pipe()?;
+        let (stderr, their_stderr) = pipe()?;
         let container = self.id().to_owned();
         let fds = [their_stdout.as_fd(), their_stderr.as_fd(), theirs.as_fd()];
         let request = Request::Attach { container: container.clone() };
@@ -135,7 +137,8 @@ struct StdinGuard {
 impl Drop for StdinGuard {
     fn drop(&mut self) {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let (shim, container) = (self.shim.clone(), std::mem::take(&mut self.container));
+            let shim = self.shim.clone();
+            let container = std::mem::take(&mut self.container);
             // The response is ignored, because the container may have exited.
             runtime.spawn(async move { shim.call(Request::StdinClosed { container }).await });
         }

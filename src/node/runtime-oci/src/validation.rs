@@ -103,7 +103,9 @@ mod tests {
     use super::*;
 
     fn options(network: NamespaceMode, pid: NamespaceMode, ipc: NamespaceMode) -> v1::NamespaceOption {
-        let (network, pid, ipc) = (network as i32, pid as i32, ipc as i32);
+        let network = network as i32;
+        let pid = pid as i32;
+        let ipc = ipc as i32;
         v1::NamespaceOption { network, pid, ipc, ..Default::default() }
     }
 
@@ -155,8 +157,10 @@ mod tests {
 
         let mounted = |first: u32, propagation: MountPropagation| {
             let owners = user_namespace(&(first..first + 65536));
-            let (uid_mappings, gid_mappings) = (owners.uids, owners.gids);
-            let (container_path, propagation) = ("/data".to_owned(), propagation as i32);
+            let uid_mappings = owners.uids;
+            let gid_mappings = owners.gids;
+            let container_path = "/data".to_owned();
+            let propagation = propagation as i32;
             let mount = v1::Mount { container_path, propagation, uid_mappings, gid_mappings, ..Default::default() };
             v1::ContainerConfig { mounts: vec![mount], ..with(Default::default()) }
         };

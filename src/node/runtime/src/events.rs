@@ -61,7 +61,8 @@ mod tests {
 
     #[tokio::test]
     async fn events_are_ordered_and_lagging_subscriber_gets_error() {
-        let (events, stop) = (Events::default(), CancellationToken::new());
+        let events = Events::default();
+        let stop = CancellationToken::new();
         let mut quick = events.subscribe(stop.clone());
         let mut slow = events.subscribe(stop.clone());
         for number in 0..=QUEUED_MAX {

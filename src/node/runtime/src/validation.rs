@@ -247,7 +247,9 @@ mod tests {
         };
 
         let namespaces = |network: NamespaceMode, pid: NamespaceMode, ipc: NamespaceMode| {
-            let (network, pid, ipc) = (network as i32, pid as i32, ipc as i32);
+            let network = network as i32;
+            let pid = pid as i32;
+            let ipc = ipc as i32;
             let options = NamespaceOption { network, pid, ipc, ..Default::default() };
             with(LinuxContainerSecurityContext { namespace_options: Some(options), ..Default::default() })
         };

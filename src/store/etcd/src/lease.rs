@@ -44,7 +44,8 @@ impl Lease for EtcdServer {
             }
         };
         let granted = granted.map_err(error::from_store)?;
-        let (header, error) = (self.current_header(), String::new());
+        let header = self.current_header();
+        let error = String::new();
         Ok(Response::new(LeaseGrantResponse { header, id: granted.id, ttl: signed(granted.ttl_seconds), error }))
     }
 

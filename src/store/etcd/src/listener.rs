@@ -52,7 +52,9 @@ pub fn dynamic_server_config(resolver: Arc<dyn ResolvesServerCert>, client_cas: 
 
 /// Serves etcd's API on `listener` until `tasks` stop.
 pub async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, server: EtcdServer, tasks: Tasks) {
-    let (acceptor, routes, stopping) = (TlsAcceptor::from(tls), routes(&server), tasks.stopping());
+    let acceptor = TlsAcceptor::from(tls);
+    let routes = routes(&server);
+    let stopping = tasks.stopping();
     let limiter = ConnectionLimiter::default();
     let on_accept = |stream, from: SocketAddr| {
         let connection = limiter.admit(from.ip());
@@ -95,7 +97,8 @@ async fn serve_connection(
     };
     connection.promote(Trust::User);
 
-    let (routes, tracked) = (TowerToHyperService::new(routes), connection.clone());
+    let routes = TowerToHyperService::new(routes);
+    let tracked = connection.clone();
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let in_flight = tracked.start_request();
         routes.call(request).map_ok(|response| in_flight.until_sent(response))

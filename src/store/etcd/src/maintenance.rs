@@ -61,7 +61,8 @@ impl Maintenance for EtcdServer {
     /// Lists, raises or disarms alarms. Members also raise and disarm them automatically.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let request = request.into_inner();
-        let (member, kind) = (request.member_id, alarm_kind(request.alarm()));
+        let member = request.member_id;
+        let kind = alarm_kind(request.alarm());
         let raised = self.keyspace.alarms().into_iter().filter(|alarm| match request.action() {
             AlarmAction::Get => (member == 0 || alarm.member == member) && kind.is_none_or(|kind| alarm.kind == kind),
             AlarmAction::Activate | AlarmAction::Deactivate => alarm.member == member && Some(alarm.kind) == kind,
@@ -130,7 +131,8 @@ impl Maintenance for EtcdServer {
         let (hash, current, compacted) = self
             .read_local(move |keyspace| {
                 let dump = keyspace.dump();
-                let (current, compacted) = (dump.revision, dump.compacted);
+                let current = dump.revision;
+                let compacted = dump.compacted;
                 if revision > current {
                     return Err(StoreError::FutureRevision { requested: revision, current });
                 }
@@ -158,7 +160,8 @@ impl Maintenance for EtcdServer {
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         self.check_healthy()?;
         let (blobs, stream) = mpsc::channel(BLOB_QUEUE_CAPACITY);
-        let (keyspace, header) = (self.keyspace.clone(), self.current_header());
+        let keyspace = self.keyspace.clone();
+        let header = self.current_header();
         tokio::task::spawn_blocking(move || {
             let send = |blob: Bytes, remaining_bytes: u64| {
                 let response = SnapshotResponse { header, remaining_bytes, blob };

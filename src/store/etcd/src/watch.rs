@@ -104,7 +104,8 @@ impl Session {
         let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-        let (responses, serving) = (self.responses.clone(), self.server.store.serving());
+        let responses = self.responses.clone();
+        let serving = self.server.store.serving();
         loop {
             let served = tokio::select! {
                 event = self.next_event() => match event {

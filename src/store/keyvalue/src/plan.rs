@@ -72,7 +72,8 @@ impl Overlay<'_> {
 
 impl Planner {
     pub fn load(service: Arc<Service>) -> Result<Self, StoreError> {
-        let (view, prefix) = (&service.view, layout::namespaces());
+        let view = &service.view;
+        let prefix = layout::namespaces();
         let mut namespaces = HashMap::new();
         for kv in view.keyspace.range(&RangeRequest::new(KeyRange::prefix(prefix.clone())))?.kvs {
             let uid = String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned();
@@ -200,7 +201,8 @@ impl Planner {
 
     /// Whether the store has no space for guests. They stop early, so that they never raise the `NOSPACE` alarm.
     fn is_store_full(&self) -> bool {
-        let (keyspace, quota) = (&self.service.view.keyspace, self.service.store_quota);
+        let keyspace = &self.service.view.keyspace;
+        let quota = self.service.store_quota;
         exceeds(*keyspace.size_changes().borrow(), quota - quota / 4)
             || keyspace.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace)
     }
@@ -259,7 +261,8 @@ impl Batch<'_, '_> {
 
     /// Checks a put that results in `usage`. A quota that has been lowered below the usage only rejects growth.
     fn check_quotas(&self, usage: Usage) -> Option<Output> {
-        let (limits, grows) = (self.limits, usage.bytes > self.usage.bytes);
+        let limits = self.limits;
+        let grows = usage.bytes > self.usage.bytes;
         if self.store_full {
             Some(failed(Reason::StoreFull, 0))
         } else if usage.keys > self.usage.keys && exceeds(usage.keys, limits.namespace_keys) {

@@ -58,7 +58,8 @@ impl RateLimiter {
 
     /// Returns [`Reply::Throttled`] if the namespace has to wait.
     pub fn throttle(&self, namespace: &str) -> Option<Reply> {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         let own = state.namespaces.get(namespace).map_or(Duration::ZERO, |bucket| bucket.delay(BURST, now));
         let delay = own.max(state.total.delay(BURST, now));
         let milliseconds = u64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
@@ -70,7 +71,8 @@ impl RateLimiter {
             return;
         }
 
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let time = Duration::from_nanos(cost.saturating_mul(1_000_000_000) / self.rate);
         state.total.charge(time / TOTAL_RATE_FACTOR, now);
         state.namespaces.retain(|_, bucket| bucket.full_at > now);
@@ -88,8 +90,11 @@ mod tests {
     async fn greedy_namespace_gets_its_rate_and_does_not_throttle_others() {
         for seed in 0..20 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (rate, cost_max) = (random.random_range(1000..100_000), random.random_range(2000..10_000));
-            let (limiter, started, mut charged) = (RateLimiter::new(rate), Instant::now(), 0);
+            let rate = random.random_range(1000..100_000);
+            let cost_max = random.random_range(2000..10_000);
+            let limiter = RateLimiter::new(rate);
+            let started = Instant::now();
+            let mut charged = 0;
             while started.elapsed() < Duration::from_secs(60) {
                 if let Some(Reply::Throttled(milliseconds)) = limiter.throttle("greedy") {
                     tokio::time::advance(Duration::from_millis(milliseconds)).await;

@@ -33,7 +33,8 @@ pub(crate) async fn execute(service: &Arc<Service>, request: Request) -> Result<
 }
 
 fn read_batch(service: &Service, request: &Request) -> Result<Reply, StoreError> {
-    let (mut outcomes, mut cost) = (Vec::new(), REQUEST_COST);
+    let mut outcomes = Vec::new();
+    let mut cost = REQUEST_COST;
     for operation in &request.operations {
         let (output, bytes) = read(&service.view, &request.namespace_uid, operation)?;
         outcomes.push(output.into());

@@ -165,7 +165,9 @@ impl Writer {
 
     /// Takes as many jobs as fit into one transaction.
     fn take_jobs(&mut self) -> Vec<Job> {
-        let (mut jobs, mut operations, mut bytes) = (Vec::new(), 0, 0);
+        let mut jobs = Vec::new();
+        let mut operations = 0;
+        let mut bytes = 0;
         while let Some(job) = self.try_next_job() {
             operations += job.request.operations.len();
             bytes += job.request.size();

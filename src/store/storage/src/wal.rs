@@ -360,7 +360,8 @@ mod tests {
 
     /// Appends a batch as RocksDB does, with one record for each block that it spans.
     fn add(log: &mut Vec<u8>, write: &[u8]) {
-        let (mut kind, mut write) = (FULL, write);
+        let mut kind = FULL;
+        let mut write = write;
         loop {
             let left = BLOCK - log.len() % BLOCK;
             if left < HEADER {
@@ -411,8 +412,10 @@ mod tests {
             whole in any::<bool>(),
             lost in prop::collection::vec(prop::bool::weighted(0.1), 1..200),
         ) {
-            let (mut logs, mut ends) = (vec![Vec::new()], Vec::new());
-            let (mut synced, mut durable) = (0, Vec::new());
+            let mut logs = vec![Vec::new()];
+            let mut ends = Vec::new();
+            let mut synced = 0;
+            let mut durable = Vec::new();
             for (at, (length, new_file, sync)) in writes.into_iter().enumerate() {
                 if new_file {
                     logs.push(Vec::new());
@@ -470,7 +473,8 @@ mod tests {
             bit in 0..16_usize,
             cut: prop::sample::Index,
         ) {
-            let (mut log, mut heads) = (Vec::new(), Vec::new());
+            let mut log = Vec::new();
+            let mut heads = Vec::new();
             for (number, bytes) in writes.iter().enumerate() {
                 heads.push(log.len());
                 add(&mut log, &write(number as u64, bytes, 0));
@@ -506,7 +510,8 @@ mod tests {
 
     #[test]
     fn missing_synced_data_is_corruption_and_nothing_is_truncated() {
-        let (mut first, mut second) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut second = Vec::new();
         for number in 1..=3 {
             add(&mut first, &write(number, &[0; 3000], 0));
         }
@@ -532,7 +537,8 @@ mod tests {
     #[test]
     fn sequence_gap_between_files_is_accepted_if_synced() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut first, mut second) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut second = Vec::new();
         add(&mut first, &write(1, b"first", 0));
         add(&mut second, &write(9, b"after SST ingestion", 8));
         let logs = [first, second];

@@ -162,7 +162,8 @@ impl Hub {
 
         let id = state.next_id;
         state.next_id += 1;
-        let ((sender, queue), queued_bytes) = (mpsc::channel(QUEUED_BATCHES), Arc::<AtomicUsize>::default());
+        let (sender, queue) = mpsc::channel(QUEUED_BATCHES);
+        let queued_bytes = Arc::<AtomicUsize>::default();
         state
             .watches
             .insert(id, Subscriber { range: range.clone(), queue: sender, queued_bytes: queued_bytes.clone() });
@@ -225,7 +226,8 @@ pub(crate) fn stream(keyspace: Keyspace, request: WatchRequest) -> Result<WatchS
         return Err(StoreError::Compacted { requested: next, compacted });
     }
 
-    let (expiry_count, range) = (keyspace.hub().expiry_count(), request.range);
+    let expiry_count = keyspace.hub().expiry_count();
+    let range = request.range;
     let watcher =
         Watcher { keyspace, range, next, expiry_count, replayed: VecDeque::new(), subscription: None, failed: false };
     Ok(Box::pin(futures::stream::unfold(watcher, |mut watcher| async move {

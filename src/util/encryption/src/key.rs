@@ -97,7 +97,8 @@ impl Key {
         value.extend_from_slice(&nonce);
         value.extend_from_slice(plaintext);
 
-        let (nonce, data) = (Nonce::assume_unique_for_key(nonce), &mut value[HEADER_BYTES + NONCE_LEN..]);
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let data = &mut value[HEADER_BYTES + NONCE_LEN..];
         let tag = self.cipher().seal_in_place_separate_tag(nonce, Aad::from(context), data);
         value.extend_from_slice(tag.expect("a value is smaller than the cipher's limit of 256 GiB").as_ref());
         value
@@ -106,7 +107,8 @@ impl Key {
     /// Returns `None` if authentication fails.
     pub(crate) fn decrypt(&self, context: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         let (nonce, ciphertext) = value.get(HEADER_BYTES..)?.split_first_chunk()?;
-        let (nonce, mut data) = (Nonce::assume_unique_for_key(*nonce), ciphertext.to_vec());
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let mut data = ciphertext.to_vec();
         let length = self.cipher().open_in_place(nonce, Aad::from(context), &mut data).ok()?.len();
         data.truncate(length);
         Some(data)

@@ -225,7 +225,8 @@ mod tests {
         let secret = outer.path().join("secret");
         fs::create_dir(&secret).expect("create dir");
         fs::write(secret.join("key"), "").expect("write file");
-        let (part, aside) = (root.join("part"), root.join("aside"));
+        let part = root.join("part");
+        let aside = root.join("aside");
         fs::create_dir(&part).expect("create dir");
         symlink(&secret, &aside).expect("create symlink");
 

@@ -29,7 +29,9 @@ impl DiskUsage {
     /// Hard-linked files count once, and entries that disappear during the walk are skipped. Blocks on disk I/O.
     pub fn measure(dir: &Path) -> Self {
         let device = fs::metadata(dir).map(|metadata| metadata.dev()).ok();
-        let (mut usage, mut hard_links, mut pending) = (Self::default(), HashSet::new(), vec![dir.to_owned()]);
+        let mut usage = Self::default();
+        let mut hard_links = HashSet::new();
+        let mut pending = vec![dir.to_owned()];
         while let Some(dir) = pending.pop() {
             // Symlinks are not followed.
             let entries = fs::read_dir(dir).into_iter().flatten().flatten();

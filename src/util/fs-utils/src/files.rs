@@ -72,7 +72,8 @@ mod tests {
         let private = dir.path().join("a/b");
         create_private_dir(&private).unwrap();
         create_private_dir(&private).unwrap();
-        let (file, temp) = (private.join("key.pem"), private.join("key.coracle-new"));
+        let file = private.join("key.pem");
+        let temp = private.join("key.coracle-new");
         for (path, text) in [(&file, "old"), (&temp, "left by a crash")] {
             fs::write(path, text).unwrap();
             fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();

@@ -76,7 +76,8 @@ async fn collect(subnets: &[Ipv4Net], ports: &BTreeSet<u16>, candidates: &mut BT
 /// Fails if the port cannot be bound or read.
 pub async fn respond(subnet: Ipv4Net, port: u16, member_id: u64) -> io::Result<()> {
     let Some(broadcast) = broadcast_ip(&subnet) else { return Ok(()) };
-    let (receiver, sender) = (bind(broadcast, port)?, bind(subnet.addr(), port)?);
+    let receiver = bind(broadcast, port)?;
+    let sender = bind(subnet.addr(), port)?;
     let response = [RESPONSE_PREFIX, &member_id.to_be_bytes()].concat();
 
     let mut buffer = [0; BUFFER_BYTES];

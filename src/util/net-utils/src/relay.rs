@@ -18,8 +18,10 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if either connection breaks.
 pub async fn relay(client: impl AsyncRead + AsyncWrite, server: impl AsyncRead + AsyncWrite) -> io::Result<()> {
-    let ((from_client, mut to_client), (from_server, mut to_server)) = (split(client), split(server));
-    let (mut from_client, mut from_server) = (buffered(from_client), buffered(from_server));
+    let (from_client, mut to_client) = split(client);
+    let (from_server, mut to_server) = split(server);
+    let mut from_client = buffered(from_client);
+    let mut from_server = buffered(from_server);
     {
         let mut upstream = pin!(async {
             copy_buf(&mut from_client, &mut to_server).await?;
@@ -53,7 +55,8 @@ mod tests {
 
     #[tokio::test]
     async fn half_closed_client_still_receives_response() {
-        let ((mut client, near), (mut server, far)) = (duplex(100), duplex(100));
+        let (mut client, near) = duplex(100);
+        let (mut server, far) = duplex(100);
         let relayed = tokio::spawn(relay(near, far));
         client.write_all(b"request").await.expect("write succeeds");
         client.shutdown().await.expect("half-close");
@@ -71,7 +74,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn relay_times_out_client_that_never_closes() {
-        let ((mut client, near), (server, far)) = (duplex(100), duplex(100));
+        let (mut client, near) = duplex(100);
+        let (server, far) = duplex(100);
         let relayed = tokio::spawn(relay(near, far));
         client.write_all(b"nobody reads this").await.expect("write succeeds");
         drop(server);
@@ -83,7 +87,8 @@ mod tests {
     async fn early_response_to_partial_request_is_delivered() {
         // `select!` polls the two directions in random order.
         for _ in 0..32 {
-            let ((mut client, near), (mut server, far)) = (duplex(100), duplex(100));
+            let (mut client, near) = duplex(100);
+            let (mut server, far) = duplex(100);
             client.write_all(b"the half of it").await.expect("write succeeds");
             server.write_all(b"too long").await.expect("write succeeds");
             drop(server);

@@ -175,7 +175,8 @@ pub(crate) fn nested(kind: u16, inner: &impl Emitable) -> DefaultNla {
 }
 
 fn parse_flow(attributes: &[ConntrackAttribute]) -> Option<(u8, Flow)> {
-    let (mut original, mut reply) = (None, None);
+    let mut original = None;
+    let mut reply = None;
     for attribute in attributes {
         match attribute {
             ConntrackAttribute::CtaTupleOrig(parts) => original = parse_tuple(parts),
@@ -189,7 +190,9 @@ fn parse_flow(attributes: &[ConntrackAttribute]) -> Option<(u8, Flow)> {
 }
 
 fn parse_tuple(parts: &[wire::Tuple]) -> Option<(u8, Tuple)> {
-    let (mut protocol, mut source, mut destination) = (None, (None, 0), (None, 0));
+    let mut protocol = None;
+    let mut source = (None, 0);
+    let mut destination = (None, 0);
     for part in parts {
         match part {
             wire::Tuple::Ip(fields) => fields.iter().for_each(|field| match field {

@@ -74,7 +74,8 @@ const NFT_REJECT_ICMPX_PORT_UNREACH: u8 = 1;
 
 pub fn load(field: Field, register: u32) -> Expressions {
     let payload = |base, offset| {
-        let (register, length) = (Payload::DestinationRegister(register.into()), Payload::Len(field.bytes() as u32));
+        let register = Payload::DestinationRegister(register.into());
+        let length = Payload::Len(field.bytes() as u32);
         Expressions::Payload(vec![register, Payload::Base(base), Payload::Offset(offset), length])
     };
     let ct = |key| other("ct", [integer(NFTA_CT_DREG, register), integer(NFTA_CT_KEY, key)]);

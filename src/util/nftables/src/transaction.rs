@@ -157,7 +157,8 @@ impl Transaction {
         let chunks = iter::repeat_with(|| elements.by_ref().take(ELEMENTS_PER_REQUEST).collect::<Vec<_>>());
 
         let message = |chunk| {
-            let (table, set) = (SetElementList::Table(self.table.clone()), SetElementList::Set(set.to_owned()));
+            let table = SetElementList::Table(self.table.clone());
+            let set = SetElementList::Set(set.to_owned());
             SetElementMessage { attributes: vec![table, set, SetElementList::Elements(chunk)] }
         };
         chunks.take_while(|chunk| !chunk.is_empty()).map(message).collect()

@@ -162,8 +162,11 @@ impl Container {
         environment: Arc<Environment>,
         configure_wasi: Option<ConfigureWasi>,
     ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
-        let (pre, slot) = (program.command()?, self.acquire_command_slot()?);
-        let (kill, kill_code, is_logged) = (self.kill.clone(), self.kill_code.clone(), configure_wasi.is_none());
+        let pre = program.command()?;
+        let slot = self.acquire_command_slot()?;
+        let kill = self.kill.clone();
+        let kill_code = self.kill_code.clone();
+        let is_logged = configure_wasi.is_none();
 
         Ok(async move {
             let _slot = slot;
@@ -200,7 +203,9 @@ impl Container {
 
     /// Wraps the container's main task so that its result becomes the container's exit.
     fn publish_exit<F: Future<Output = ExitStatus>>(&self, main: F) -> impl Future<Output = ()> + use<F> {
-        let (exit, environment, kill) = (self.exit.clone(), self.environment.clone(), self.kill.clone());
+        let exit = self.exit.clone();
+        let environment = self.environment.clone();
+        let kill = self.kill.clone();
         let termination_log = self.termination_log.clone();
         // An `async` block would store `main` twice.
         main.map(move |status| {

@@ -47,7 +47,8 @@ impl CpuMeter {
 
     /// Sets or removes the quota and its period.
     pub fn set_quota(&self, quota: Option<(Duration, Duration)>) {
-        let (mut current, now) = (self.quota.lock(), Instant::now());
+        let mut current = self.quota.lock();
+        let now = Instant::now();
         let so_far = current.as_ref().map(|current| current.periods.totals()).unwrap_or_default();
         *current = quota.map(|(quota, period)| {
             let periods = PeriodCounter::new(period, now, so_far);
@@ -176,7 +177,8 @@ mod tests {
         #[test]
         fn usage_never_exceeds_the_quota(quota_ms in 1u64..400, slices in prop::collection::vec(1u64..3000, 200..400)) {
             let mut bucket = TokenBucket::new(Duration::from_millis(quota_ms), 100 * MS);
-            let (mut now, mut used) = (Duration::ZERO, Duration::ZERO);
+            let mut now = Duration::ZERO;
+            let mut used = Duration::ZERO;
             for slice in slices {
                 if let Some(wait) = bucket.throttle_time() {
                     now += wait;

@@ -108,7 +108,8 @@ mod tests {
         let mut store = Store::new(&engine, ());
         let instance = Instance::new(&mut store, &module, &[]).expect("instantiate");
         let memory = instance.get_memory(&mut store, "memory").expect("exported memory").data_mut(&mut store);
-        let (start, length) = (memory.as_ptr().addr(), memory.len());
+        let start = memory.as_ptr().addr();
+        let length = memory.len();
         memory.fill(1);
         assert_eq!(resident_bytes(start, length), 4 << 20);
 

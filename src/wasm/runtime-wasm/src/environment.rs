@@ -128,7 +128,8 @@ impl Environment {
             with_context(&container, spec, None, |context| Capabilities::configure(&program.imports, context, host))?;
 
         let filesystem = Arc::new(self.filesystem.with_working_dir(&command.working_dir)?);
-        let (args, env) = (command.args.clone(), command.env.clone());
+        let args = command.args.clone();
+        let env = command.env.clone();
         // The command's environment includes the Service variables that the shell has not removed.
         Ok(Self {
             container,

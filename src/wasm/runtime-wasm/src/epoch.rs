@@ -30,7 +30,8 @@ pub(crate) struct Ticker {
 impl Ticker {
     pub fn start(engine: &Engine) -> io::Result<Arc<Self>> {
         let ticker = Arc::new(Self::default());
-        let (shared, engine) = (ticker.clone(), engine.weak());
+        let shared = ticker.clone();
+        let engine = engine.weak();
         let handle = thread::Builder::new().name("epoch-ticker".to_owned()).spawn(move || shared.run(&engine))?;
         ticker.thread.get_or_init(|| handle.thread().clone());
         Ok(ticker)

@@ -90,10 +90,11 @@ impl Container {
         drop(streams.sizes);
 
         let environment = &self.environment;
-        let (env, working_dir) =
-            (environment.service_env.merged(&environment.env), environment.filesystem.working_dir().to_owned());
+        let env = environment.service_env.merged(&environment.env);
+        let working_dir = environment.filesystem.working_dir().to_owned();
         let command = Command { args, env, working_dir, stdio };
-        let (container, handle) = (self.clone(), environment.container.runtime.command_executor.clone());
+        let container = self.clone();
+        let handle = environment.container.runtime.command_executor.clone();
         let (mut sender, receiver) = oneshot::channel();
 
         let session = move || {
@@ -125,8 +126,8 @@ impl Container {
         args: Vec<String>,
         timeout: Option<Duration>,
     ) -> Result<ExecOutput, ExecError> {
-        let ((stdout_reader, stdout), (stderr_reader, stderr)) =
-            (duplex(CAPTURE_BUFFER_BYTES), duplex(CAPTURE_BUFFER_BYTES));
+        let (stdout_reader, stdout) = duplex(CAPTURE_BUFFER_BYTES);
+        let (stderr_reader, stderr) = duplex(CAPTURE_BUFFER_BYTES);
         let streams =
             Streams { stdin: None, stdout: Some(Box::new(stdout)), stderr: Some(Box::new(stderr)), sizes: None };
         let run =
@@ -200,7 +201,8 @@ impl Host for ExecHost {
     fn run_program(&self, command: Command) -> LocalBoxFuture<'_, io::Result<i32>> {
         async move {
             let (program, spec) = self.find_program(&command).ok_or(io::ErrorKind::NotFound)?;
-            let (name, mut stderr) = (command.name().to_owned(), command.stdio.stderr.clone());
+            let name = command.name().to_owned();
+            let mut stderr = command.stdio.stderr.clone();
             let status = self.spawn(&program, spec, command).map_err(io::Error::other)?.await?;
 
             if !status.message.is_empty() {

@@ -47,7 +47,9 @@ impl HostResources {
             return Ok(());
         }
 
-        let (mut entries, mut files, mut bytes) = (0, 0, 0);
+        let mut entries = 0;
+        let mut files = 0;
+        let mut bytes = 0;
         for entry in table.iter_mut() {
             entries += 1;
             files += usize::from(entry.is::<Descriptor>());

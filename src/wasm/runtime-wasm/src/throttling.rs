@@ -40,7 +40,8 @@ impl PeriodCounter {
     pub fn record(&mut self, now: Instant, wait: Option<Duration>) {
         let until = now + wait.unwrap_or_default();
         let index = |time: Instant| ((time - self.origin).as_nanos() / self.period.as_nanos().max(1)) as u64;
-        let (first, end) = (index(now), index(until) + 1);
+        let first = index(now);
+        let end = index(until) + 1;
         let count_new = |next: &mut u64| {
             let new = end.saturating_sub(first.max(*next));
             *next = end.max(*next);
@@ -62,7 +63,8 @@ mod tests {
 
     #[test]
     fn idle_periods_and_concurrent_waits_are_not_counted() {
-        let (origin, ms) = (Instant::now(), Duration::from_millis);
+        let origin = Instant::now();
+        let ms = Duration::from_millis;
         let mut counter = PeriodCounter::new(ms(100), origin, Throttling::default());
         for (at, wait) in [(10, None), (20, None), (550, Some(100)), (560, Some(100)), (660, None)] {
             counter.record(origin + ms(at), wait.map(ms));

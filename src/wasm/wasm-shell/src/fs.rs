@@ -152,7 +152,8 @@ impl Fs {
 
     /// The target must be writable too, or the new name would give write access to it.
     pub fn hard_link(&self, target: &Path, path: &Path) -> io::Result<()> {
-        let (old, new) = (Entry::new(&self.resolve_writable(target)?)?, Entry::new(&self.resolve_writable(path)?)?);
+        let old = Entry::new(&self.resolve_writable(target)?)?;
+        let new = Entry::new(&self.resolve_writable(path)?)?;
         if self.absolute(target) == self.absolute(path) {
             return Ok(());
         }

@@ -78,7 +78,9 @@ impl FaultSpec {
     /// Draws a random fault from `faults`.
     pub fn draw(faults: &[Fault], random: &mut StdRng) -> Self {
         let fault = *faults.choose(random).expect("some fault is allowed");
-        let (target, duration, seed) = (random.random_range(0..60), random.random_range(800..9000), random.random());
+        let target = random.random_range(0..60);
+        let duration = random.random_range(800..9000);
+        let seed = random.random();
         Self { fault, target, duration: Duration::from_millis(duration), seed }
     }
 }
@@ -264,7 +266,8 @@ impl Nemesis {
             }
             Fault::Loss => (&all, Link { loss: 0.5, ..Link::default() }),
             Fault::Delay => {
-                let (delay, jitter) = (Duration::from_millis(75), Duration::from_millis(50));
+                let delay = Duration::from_millis(75);
+                let jitter = Duration::from_millis(50);
                 (&all, Link { delay, jitter, ..Link::default() })
             }
             _ => (&all, Link::CUT),
@@ -288,7 +291,9 @@ pub async fn inject_randomly(
     while !*stop.borrow() && failures.is_empty() {
         let spec = FaultSpec::draw(&faults, &mut random);
         let pause = Duration::from_millis(random.random_range(200..3500));
-        let (nemesis, recorder, mut stopping) = (nemesis.clone(), recorder.clone(), stop.clone());
+        let nemesis = nemesis.clone();
+        let recorder = recorder.clone();
+        let mut stopping = stop.clone();
         running.spawn(async move { nemesis.inject(spec, &recorder, &mut stopping).await });
 
         // Wait until the next fault is due, or until `stop`.

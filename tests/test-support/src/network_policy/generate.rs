@@ -72,7 +72,8 @@ impl Generator {
     }
 
     fn selector(&mut self) -> Value {
-        let (key, value) = (self.pick(&LABEL_KEYS), self.pick(&LABEL_VALUES));
+        let key = self.pick(&LABEL_KEYS);
+        let value = self.pick(&LABEL_VALUES);
         let expression = match self.below(7) {
             0 | 1 => return json!({}),
             2 | 3 => return json!({"matchLabels": {key: value}}),
@@ -106,7 +107,9 @@ impl Generator {
     }
 
     fn port(&mut self) -> Value {
-        let (protocol, port, other) = (self.pick(self.protocols), self.pick(self.ports), self.pick(self.ports));
+        let protocol = self.pick(self.protocols);
+        let port = self.pick(self.ports);
+        let other = self.pick(self.ports);
         match self.below(6) {
             0 => json!({"protocol": protocol}),
             1 => json!({"port": port}),

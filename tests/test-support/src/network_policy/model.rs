@@ -95,7 +95,8 @@ impl Model {
             .collect();
 
         let matches_rule = |rule: &Value| {
-            let (peers, ports) = (items(&rule[peers]), items(&rule["ports"]));
+            let peers = items(&rule[peers]);
+            let ports = items(&rule["ports"]);
             (peers.is_empty() || peers.iter().any(|allowed| self.matches_peer(allowed, &pod.namespace, peer)))
                 && (ports.is_empty() || ports.iter().any(&matches_port))
         };

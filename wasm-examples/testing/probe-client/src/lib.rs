@@ -90,7 +90,8 @@ async fn send(client: &str, scheme: &str, authority: &str, path: &str) -> Result
 }
 
 fn send_with_spin(uri: String) -> String {
-    let (method, body) = (spin_types::Method::Post, Some(b"ping".to_vec()));
+    let method = spin_types::Method::Post;
+    let body = Some(b"ping".to_vec());
     match spin_http::send_request(&spin_types::Request { method, uri, headers: Vec::new(), params: Vec::new(), body }) {
         Ok(response) => format!("{} {}", response.status, String::from_utf8_lossy(&response.body.unwrap_or_default())),
         Err(error) => error.name().to_owned(),

@@ -79,7 +79,8 @@ fn numbered(count: &str) -> Result<Vec<String>, Box<dyn Error>> {
 }
 
 fn keys(bucket: &Bucket) -> Result<Vec<String>, store::Error> {
-    let (mut keys, mut cursor) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut cursor = None;
     loop {
         let page = bucket.list_keys(cursor.as_deref())?;
         keys.extend(page.keys);

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn v2_has_only_what_kubectl_can_validate() {
-        let (string, nullable) = (json!({"type": "string"}), json!({"type": "string", "nullable": true}));
+        let string = json!({"type": "string"});
+        let nullable = json!({"type": "string", "nullable": true});
         for (schema, expected) in [
             (
                 json!({"type": "object", PRESERVE_UNKNOWN: true, "properties": {"a": string}}),

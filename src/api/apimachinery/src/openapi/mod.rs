@@ -68,7 +68,8 @@ pub fn to_json(spec_version: SpecVersion, resources: &mut dyn Iterator<Item = Re
         SpecVersion::V3 => (r#"{"openapi":"3.0.0","components":{"schemas":{"#, "}}", "}}\n"),
     };
 
-    let (mut out, mut paths) = (start.as_bytes().to_vec(), Vec::new());
+    let mut out = start.as_bytes().to_vec();
+    let mut paths = Vec::new();
     generate(spec_version, resources, &mut |section, name, value| match section {
         Section::Definitions => append(&mut out, name, value),
         Section::Paths => append(&mut paths, name, value),

@@ -134,7 +134,8 @@ fn operation(spec: &Value) -> Message {
 }
 
 fn parameter(param: &Value) -> Message {
-    let (mut out, mut item) = (Message::default(), Message::default());
+    let mut out = Message::default();
+    let mut item = Message::default();
     if param["in"] == "body" {
         let mut body = Message::default();
         body.string(2, &param["name"]);

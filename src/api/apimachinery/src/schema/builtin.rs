@@ -83,7 +83,8 @@ impl Builtin {
             }
 
             let mut cells = row.split('\t');
-            let (index, name) = (builtin.structs.len(), cells.next().unwrap_or_default());
+            let index = builtin.structs.len();
+            let name = cells.next().unwrap_or_default();
             let kinds = cells.next().unwrap_or_default().split(',').filter(|kind| !kind.is_empty());
             builtin.by_name.insert(name, index);
             builtin.by_kind.extend(kinds.map(|kind| (kind, index)));

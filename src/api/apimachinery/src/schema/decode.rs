@@ -295,7 +295,8 @@ impl Decoder {
             }
 
             let field = &structure.fields[index];
-            let (length, depth) = (self.enter(&name), self.stack.len());
+            let length = self.enter(&name);
+            let depth = self.stack.len();
             if depth > 0 {
                 self.stack.push('.');
             }

@@ -148,7 +148,8 @@ fn merge_ordered(
             Err(Error::Unmergeable(format!("expected a []interface {{}}, but received a {}", go_type(other))))
         }
     };
-    let (original, change) = (list(original)?, list(change)?);
+    let original = list(original)?;
+    let change = list(change)?;
     let (child, strategy) = field_strategy(schema, name);
     let key = strategy.key.as_deref();
     if let Some(change) = &change {
@@ -184,7 +185,8 @@ fn check_order(change: &[Value], order: &[Value], key: Option<&str>) -> Result<(
         }
 
         if !found {
-            let (change, order) = (gotext::plain(&Value::from(change)), gotext::plain(&Value::from(order)));
+            let change = gotext::plain(&Value::from(change));
+            let order = gotext::plain(&Value::from(order));
             let list = ORDER.trim_end_matches('/');
             return Err(Error::Unmergeable(format!(
                 "The order in patch list:\n{change}\n doesn't match {list} list:\n{order}\n"
@@ -291,7 +293,8 @@ fn normalize_order(
         Ok(list.iter().position(|other| other.as_ref() == Some(id)))
     };
 
-    let (mut patched, mut server_only) = (Vec::new(), Vec::new());
+    let mut patched = Vec::new();
+    let mut server_only = Vec::new();
     for item in items {
         let server_index = position(server, &item)?;
         match position(order, &item)? {
@@ -304,7 +307,8 @@ fn normalize_order(
     server_only.sort_by_key(|(index, ..)| *index);
 
     let mut arranged = Vec::with_capacity(patched.len() + server_only.len());
-    let (mut patched, mut server_only) = (patched.into_iter().peekable(), server_only.into_iter().peekable());
+    let mut patched = patched.into_iter().peekable();
+    let mut server_only = server_only.into_iter().peekable();
     loop {
         let server_first = match (server_only.peek(), patched.peek()) {
             (None, None) => return Ok(arranged),

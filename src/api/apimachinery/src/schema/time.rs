@@ -33,7 +33,8 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     fn parse_error(&self, element: &str) -> String {
-        let (text, rest) = (crate::gotext::quote(self.text), crate::gotext::quote(self.rest));
+        let text = crate::gotext::quote(self.text);
+        let rest = crate::gotext::quote(self.rest);
         format!("parsing time {text} as \"{}\": cannot parse {rest} as \"{element}\"", self.layout)
     }
 
@@ -86,7 +87,8 @@ fn parse(text: &str, layout: &'static str) -> Result<Timestamp, String> {
     let nanos = fraction(&mut parser)?;
     let offset = offset(&mut parser)?;
     if !parser.rest.is_empty() {
-        let (text, rest) = (crate::gotext::quote(text), crate::gotext::quote(parser.rest));
+        let text = crate::gotext::quote(text);
+        let rest = crate::gotext::quote(parser.rest);
         return Err(format!("parsing time {text}: extra text: {rest}"));
     }
 

@@ -100,7 +100,8 @@ pub fn matches_selector(selector: Option<&v1::LabelSelector>, labels: &BTreeMap<
     let Some(selector) = selector else { return false };
     selector.match_labels.as_ref().is_none_or(|required| matches_map(required, labels))
         && selector.match_expressions.iter().flatten().all(|expression| {
-            let (label, values) = (labels.get(&expression.key), expression.values.as_deref().unwrap_or_default());
+            let label = labels.get(&expression.key);
+            let values = expression.values.as_deref().unwrap_or_default();
             Operator::from_name(&expression.operator)
                 .is_some_and(|operator| operator.matches(label.map(String::as_str), values))
         })
@@ -170,7 +171,8 @@ impl fmt::Display for Requirement {
         let mut values = self.values.clone();
         values.sort_unstable();
 
-        let (key, joined) = (&self.key, values.join(","));
+        let key = &self.key;
+        let joined = values.join(",");
         match self.operator {
             Operator::Equals => write!(f, "{key}={joined}"),
             Operator::DoubleEquals => write!(f, "{key}=={joined}"),

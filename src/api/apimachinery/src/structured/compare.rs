@@ -53,7 +53,8 @@ impl Difference {
     /// Returns `None` if the values must be compared as leaves.
     fn compare_fields(schema: Option<&Schema>, old: Option<&Value>, new: Option<&Value>) -> Option<Self> {
         let empty = Map::new();
-        let (old, new) = (fields(old, &empty)?, fields(new, &empty)?);
+        let old = fields(old, &empty)?;
+        let new = fields(new, &empty)?;
         if old.is_empty() && new.is_empty() {
             return None;
         }
@@ -75,7 +76,8 @@ impl Difference {
         old: Option<&Value>,
         new: Option<&Value>,
     ) -> Option<Self> {
-        let (old, new) = (items(old)?, items(new)?);
+        let old = items(old)?;
+        let new = items(new)?;
         if old.is_empty() && new.is_empty() {
             return None;
         }

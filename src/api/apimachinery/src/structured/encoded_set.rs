@@ -114,7 +114,8 @@ mod tests {
 
         #[test]
         fn edits_equal_union_and_difference(base in set(), other in set()) {
-            let (mut added, mut removed) = (EncodedSet::from(&base), EncodedSet::from(&base));
+            let mut added = EncodedSet::from(&base);
+            let mut removed = EncodedSet::from(&base);
             added.add(&other);
             removed.remove(&other);
             prop_assert_eq!(added.into_json(), base.clone().union(&other).to_json());

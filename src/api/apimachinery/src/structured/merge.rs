@@ -52,7 +52,8 @@ fn merge_items(
     };
 
     let mut shared = changes.iter().map(|(element, _)| element).filter(|element| has(live, element)).peekable();
-    let (mut left, mut right) = (live.iter().peekable(), changes.iter().peekable());
+    let mut left = live.iter().peekable();
+    let mut right = changes.iter().peekable();
     let mut out = Vec::with_capacity(live.len() + changes.len());
     loop {
         match (left.peek(), right.peek()) {

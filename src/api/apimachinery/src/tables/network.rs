@@ -77,8 +77,8 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
 
 fn ports(ports: &[Value]) -> String {
     let formatted = ports.iter().map(|port| {
-        let (number, protocol) =
-            (port["port"].as_i64().unwrap_or_default(), port["protocol"].as_str().unwrap_or_default());
+        let number = port["port"].as_i64().unwrap_or_default();
+        let protocol = port["protocol"].as_str().unwrap_or_default();
         match port["nodePort"].as_i64() {
             Some(node) if node > 0 => format!("{number}:{node}/{protocol}"),
             _ => format!("{number}/{protocol}"),

@@ -118,7 +118,8 @@ impl<'a> PodSummary<'a> {
             |name: &Value| declared.iter().any(|init| init["name"] == *name && init["restartPolicy"] == "Always");
         self.total += declared.iter().filter(|init| init["restartPolicy"] == "Always").count();
 
-        let (mut all, mut sidecars) = ((0, None), (0, None));
+        let mut all = (0, None);
+        let mut sidecars = (0, None);
         let mut initializing = false;
         for (index, status) in row.items("/status/initContainerStatuses").iter().enumerate() {
             let restarts = status["restartCount"].as_i64().unwrap_or_default();
@@ -159,7 +160,8 @@ impl<'a> PodSummary<'a> {
             self.restarts += status["restartCount"].as_i64().unwrap_or_default();
             self.last_restart = last_restart_time(self.last_restart, status);
 
-            let (waiting, terminated) = (str_at(status, "/state/waiting/reason"), status.pointer("/state/terminated"));
+            let waiting = str_at(status, "/state/waiting/reason");
+            let terminated = status.pointer("/state/terminated");
             if !waiting.is_empty() {
                 self.reason = waiting.to_owned();
             } else if let Some(terminated) = terminated.filter(|state| state.is_object()) {

@@ -105,7 +105,8 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
             let target =
                 format!("{}/{}", row.string("/spec/scaleTargetRef/kind"), row.string("/spec/scaleTargetRef/name"));
             let min = row.get("/spec/minReplicas").map_or_else(|| "<unset>".to_owned(), ToString::to_string);
-            let (max, current) = (row.number("/spec/maxReplicas"), row.number("/status/currentReplicas"));
+            let max = row.number("/spec/maxReplicas");
+            let current = row.number("/status/currentReplicas");
             vec![row.name(), target.into(), metrics(row).into(), min.into(), max.into(), current.into(), row.age()]
         }
         "poddisruptionbudgets" => {
@@ -114,7 +115,8 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
                 Some(Value::String(text)) => Value::from(text.as_str()),
                 Some(other) => other.to_string().into(),
             };
-            let (min, max) = (bound("/spec/minAvailable"), bound("/spec/maxUnavailable"));
+            let min = bound("/spec/minAvailable");
+            let max = bound("/spec/maxUnavailable");
             vec![row.name(), min, max, row.number("/status/disruptionsAllowed").into(), row.age()]
         }
         _ => return None,

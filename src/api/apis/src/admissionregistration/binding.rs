@@ -54,7 +54,8 @@ impl Kind for PolicyBinding {
 impl PolicyBinding {
     fn validate(&self, spec: &Value, errors: &mut ErrorList) {
         let path = Path::new("spec");
-        let (field_path, policy) = (path.child("policyName"), text(spec, "policyName"));
+        let field_path = path.child("policyName");
+        let policy = text(spec, "policyName");
         if checks::required(errors, &field_path, policy) {
             checks::dns_subdomain(errors, &field_path, policy);
         }
@@ -63,7 +64,8 @@ impl PolicyBinding {
         }
 
         if has(spec, "matchResources") {
-            let (field_path, resources) = (path.child("matchResources"), field(spec, "matchResources"));
+            let field_path = path.child("matchResources");
+            let resources = field(spec, "matchResources");
             rules::check_match(resources, &field_path, errors);
             if self.mutating {
                 rules::check_mutating_operations(resources, &field_path, errors);
@@ -102,7 +104,8 @@ fn check_param_ref(params: &Value, path: &Path, errors: &mut ErrorList) {
 fn check_actions(actions: &[Value], path: &Path, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, action) in actions.iter().enumerate() {
-        let (path, action) = (path.index(index), action.as_str().unwrap_or_default());
+        let path = path.index(index);
+        let action = action.as_str().unwrap_or_default();
         checks::one_of(errors, &path, action, &["Audit", "Deny", "Warn"]);
         if !seen.insert(action) {
             errors.push(FieldError::duplicate(&path, action));
@@ -126,7 +129,8 @@ mod tests {
     fn binding_requires_policy_name_and_validation_actions() {
         let errors_for = |spec: serde_json::Value| {
             let mut object = json!({"metadata": {"name": "b"}, "spec": spec});
-            let (group, kind) = ("admissionregistration.k8s.io", "ValidatingAdmissionPolicyBinding");
+            let group = "admissionregistration.k8s.io";
+            let kind = "ValidatingAdmissionPolicyBinding";
             crate::set_defaults(group, "v1", kind, &mut object);
             let errors = crate::validate_create(group, kind, &object);
             errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect::<Vec<_>>()

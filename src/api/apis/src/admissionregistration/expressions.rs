@@ -133,12 +133,14 @@ pub(super) fn check_conditions(object: &Value, env: &Environment, path: &Path, e
     let mut seen = HashSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
-        let (field_path, expression) = (path.child("expression"), text(condition, "expression"));
+        let field_path = path.child("expression");
+        let expression = text(condition, "expression");
         if checks::required(errors, &field_path, expression.trim()) {
             check(expression, env, ResultType::Exactly("bool"), &field_path, errors);
         }
 
-        let (field_path, name) = (path.child("name"), text(condition, "name"));
+        let field_path = path.child("name");
+        let name = text(condition, "name");
         if checks::required(errors, &field_path, name) {
             checks::invalid(errors, &field_path, name, names::is_qualified_name(name));
             if !seen.insert(name) {

@@ -81,7 +81,8 @@ fn check_status(status: &Value, path: &Path, errors: &mut ErrorList) {
 
 impl AdmissionPolicy {
     fn validate(&self, object: &Value, errors: &mut ErrorList) {
-        let (path, spec) = (Path::new("spec"), field(object, "spec"));
+        let path = Path::new("spec");
+        let spec = field(object, "spec");
         let field_path = path.child("failurePolicy");
         if has(spec, "failurePolicy") {
             checks::one_of(errors, &field_path, text(spec, "failurePolicy"), &["Fail", "Ignore"]);
@@ -121,7 +122,8 @@ impl AdmissionPolicy {
 }
 
 fn check_param_kind(kind: &Value, path: &Path, errors: &mut ErrorList) {
-    let (field_path, api_version) = (path.child("apiVersion"), text(kind, "apiVersion"));
+    let field_path = path.child("apiVersion");
+    let api_version = text(kind, "apiVersion");
     if checks::required(errors, &field_path, api_version) {
         let parts: Vec<&str> = api_version.split('/').collect();
         let (group, version) = match parts.as_slice() {
@@ -153,7 +155,8 @@ fn check_param_kind(kind: &Value, path: &Path, errors: &mut ErrorList) {
         }
     }
 
-    let (field_path, kind) = (path.child("kind"), text(kind, "kind"));
+    let field_path = path.child("kind");
+    let kind = text(kind, "kind");
     if checks::required(errors, &field_path, kind) {
         let problems = names::is_dns1035_label(&kind.to_lowercase());
         if !problems.is_empty() {
@@ -172,7 +175,8 @@ fn check_expression(
     path: &Path,
     errors: &mut ErrorList,
 ) {
-    let (field_path, expression) = (path.child(name), text(object, name));
+    let field_path = path.child(name);
+    let expression = text(object, name);
     if expression.trim().is_empty() {
         errors.push(FieldError::required(&field_path, format!("{name} is not specified")));
     } else {
@@ -184,7 +188,8 @@ fn check_variables(variables: &[Value], env: &Environment, path: &Path, errors: 
     for (index, variable) in variables.iter().enumerate() {
         let env = &expressions::with_variables(env, &variables[..index]);
         let path = path.index(index);
-        let (field_path, name) = (path.child("name"), text(variable, "name"));
+        let field_path = path.child("name");
+        let name = text(variable, "name");
         if name.is_empty() {
             errors.push(FieldError::required(&field_path, "name is not specified"));
         } else if !cel::is_identifier(name) {
@@ -195,7 +200,8 @@ fn check_variables(variables: &[Value], env: &Environment, path: &Path, errors: 
 }
 
 fn check_validations(object: &Value, spec: &Value, env: &Environment, path: &Path, errors: &mut ErrorList) {
-    let (validations, annotations) = (list(spec, "validations"), list(spec, "auditAnnotations"));
+    let validations = list(spec, "validations");
+    let annotations = list(spec, "auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         for name in ["validations", "auditAnnotations"] {
             let detail = "validations or auditAnnotations must contain at least one item";
@@ -230,7 +236,8 @@ fn check_validations(object: &Value, spec: &Value, env: &Environment, path: &Pat
 
 fn check_validation(validation: &Value, env: &Environment, path: &Path, errors: &mut ErrorList) {
     check_expression(validation, "expression", env, ResultType::Exactly("bool"), path, errors);
-    let (field_path, message) = (path.child("message"), text(validation, "message"));
+    let field_path = path.child("message");
+    let message = text(validation, "message");
     let has_line_break = |text: &str| text.contains(['\n', '\r']);
     if !message.is_empty() && message.trim().is_empty() {
         errors.push(FieldError::invalid(&field_path, message, "message must be non-empty if specified"));
@@ -279,8 +286,8 @@ fn check_mutation(mutation: &Value, env: &Environment, path: &Path, errors: &mut
     };
 
     if has(mutation, patch_field) {
-        let (field_path, expression) =
-            (path.child(patch_field).child("expression"), text(field(mutation, patch_field), "expression"));
+        let field_path = path.child(patch_field).child("expression");
+        let expression = text(field(mutation, patch_field), "expression");
         if checks::required(errors, &field_path, expression.trim()) {
             expressions::check(expression, env, expected, &field_path, errors);
         }

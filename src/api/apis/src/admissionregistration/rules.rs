@@ -69,7 +69,8 @@ pub(super) fn check_mutating_operations(resources: &Value, path: &Path, errors: 
 fn check_names(rule: &Value, path: &Path, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, name) in list(rule, "resourceNames").iter().enumerate() {
-        let (path, name) = (path.index(index), name.as_str().unwrap_or_default());
+        let path = path.index(index);
+        let name = name.as_str().unwrap_or_default();
         checks::invalid(errors, &path, name, names::is_path_segment_name(name));
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(&path, name));
@@ -99,7 +100,8 @@ pub(super) fn check(rule: &Value, path: &Path, errors: &mut ErrorList) {
 
 /// Validates a non-empty list in which `*` must be the only entry if present.
 fn check_list(rule: &Value, name: &str, plural: &str, path: &Path, errors: &mut ErrorList) {
-    let (path, values) = (path.child(name), list(rule, name));
+    let path = path.child(name);
+    let values = list(rule, name);
     if values.is_empty() {
         errors.push(FieldError::required(&path, ""));
     }
@@ -114,10 +116,12 @@ fn check_resources(resources: &[Value], path: &Path, errors: &mut ErrorList) {
         errors.push(FieldError::required(path, ""));
     }
 
-    let (mut wildcard_resources, mut wildcard_subresources) = (HashSet::new(), HashSet::new());
+    let mut wildcard_resources = HashSet::new();
+    let mut wildcard_subresources = HashSet::new();
     let mut has_plain_resource = false;
     for (index, resource) in resources.iter().enumerate() {
-        let (path, entry) = (path.index(index), resource.as_str().unwrap_or_default());
+        let path = path.index(index);
+        let entry = resource.as_str().unwrap_or_default();
         if !checks::required(errors, &path, entry) || entry == "*/*" {
             continue;
         }

@@ -140,7 +140,8 @@ fn check_versions(versions: &[Value], path: &Path, errors: &mut ErrorList) {
 
     let mut seen = HashSet::new();
     for (index, version) in versions.iter().enumerate() {
-        let (path, version) = (path.index(index), version.as_str().unwrap_or_default());
+        let path = path.index(index);
+        let version = version.as_str().unwrap_or_default();
         if !seen.insert(version) {
             errors.push(FieldError::duplicate(&path, version));
             continue;

@@ -102,8 +102,12 @@ impl Kind for CustomResourceDefinition {
         }
 
         validate(new, errors);
-        let (path, spec, old_spec) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
-        let (names_path, names, old_names) = (path.child("names"), field(spec, "names"), field(old_spec, "names"));
+        let path = Path::new("spec");
+        let spec = field(new, "spec");
+        let old_spec = field(old, "spec");
+        let names_path = path.child("names");
+        let names = field(spec, "names");
+        let old_names = field(old_spec, "names");
         if is_condition_true(&old["status"], "Established") {
             checks::immutable_string(errors, &path.child("scope"), spec, old_spec, "scope");
             checks::immutable_string(errors, &names_path.child("kind"), names, old_names, "kind");
@@ -156,8 +160,10 @@ fn check_name(object: &Value, errors: &mut ErrorList) {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
-    let (field_path, group) = (path.child("group"), text(spec, "group"));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
+    let field_path = path.child("group");
+    let group = text(spec, "group");
     if checks::required(errors, &field_path, group) {
         let problems = names::is_dns1123_subdomain(group);
         if !problems.is_empty() {
@@ -169,14 +175,16 @@ fn validate(object: &Value, errors: &mut ErrorList) {
 
     checks::required_one_of(errors, &path.child("scope"), text(spec, "scope"), &["Cluster", "Namespaced"]);
     versions::check(spec, &path, errors);
-    let (field_path, names) = (path.child("names"), field(spec, "names"));
+    let field_path = path.child("names");
+    let names = field(spec, "names");
     for name in ["plural", "singular", "kind", "listKind"] {
         checks::required(errors, &field_path.child(name), text(names, name));
     }
 
     check_names(names, &field_path, errors);
     versions::check_shared(spec, &path, errors);
-    let (field_path, conversion) = (path.child("conversion"), field(spec, "conversion"));
+    let field_path = path.child("conversion");
+    let conversion = field(spec, "conversion");
     if flag(spec, "preserveUnknownFields") && text(conversion, "strategy") != "None" {
         let detail = "must be None if spec.preserveUnknownFields is true";
         errors.push(FieldError::invalid(&field_path.child("strategy"), text(conversion, "strategy"), detail));
@@ -195,7 +203,8 @@ fn check_names(crd_names: &Value, path: &Path, errors: &mut ErrorList) {
         check_label(&path.child("shortNames").index(index), name.as_str().unwrap_or_default(), false, errors);
     }
 
-    let (kind, list_kind) = (text(crd_names, "kind"), text(crd_names, "listKind"));
+    let kind = text(crd_names, "kind");
+    let list_kind = text(crd_names, "listKind");
     if !kind.is_empty() && kind == list_kind {
         let detail = "kind and listKind may not be the same";
         errors.push(FieldError::invalid(&path.child("listKind"), list_kind, detail));
@@ -229,8 +238,10 @@ fn check_conversion(conversion: &Value, path: &Path, errors: &mut ErrorList) {
     checks::required_one_of(errors, &path.child("strategy"), strategy, &["None", "Webhook"]);
 
     let webhook = field(conversion, "webhook");
-    let (client_path, client) = (path.child("webhookClientConfig"), field(webhook, "clientConfig"));
-    let (versions_path, versions) = (path.child("conversionReviewVersions"), list(webhook, "conversionReviewVersions"));
+    let client_path = path.child("webhookClientConfig");
+    let client = field(webhook, "clientConfig");
+    let versions_path = path.child("conversionReviewVersions");
+    let versions = list(webhook, "conversionReviewVersions");
     if strategy != "Webhook" {
         let detail = "should not be set when strategy is not set to Webhook";
         if !client.is_null() {
@@ -261,7 +272,8 @@ fn check_review_versions(versions: &[Value], path: &Path, errors: &mut ErrorList
     }
 
     for (index, version) in versions.iter().enumerate() {
-        let (path, text) = (path.index(index), version.as_str().unwrap_or_default());
+        let path = path.index(index);
+        let text = version.as_str().unwrap_or_default();
         if versions[..index].contains(version) {
             errors.push(FieldError::invalid(&path, text, "duplicate version"));
             continue;

@@ -29,8 +29,9 @@ pub(super) fn check_rule_fields(schema: &Value, path: &Path, errors: &mut ErrorL
     let has_line_break = |text: &str| text.contains(['\n', '\r']);
     for (index, rule) in list(schema, "x-kubernetes-validations").iter().enumerate() {
         let path = path.child("x-kubernetes-validations").index(index);
-        let (expression, message, field_path) =
-            (text(rule, "rule").trim(), text(rule, "message"), path.child("message"));
+        let expression = text(rule, "rule").trim();
+        let message = text(rule, "message");
+        let field_path = path.child("message");
         if expression.is_empty() {
             errors.push(FieldError::required(&path.child("rule"), "rule is not specified"));
         } else if !message.is_empty() && message.trim().is_empty() {
@@ -51,7 +52,8 @@ pub(super) fn check_rule_fields(schema: &Value, path: &Path, errors: &mut ErrorL
             checks::one_of(errors, &path.child("reason"), text(rule, "reason"), REASONS);
         }
 
-        let (rule_path, field_path) = (text(rule, "fieldPath"), path.child("fieldPath"));
+        let rule_path = text(rule, "fieldPath");
+        let field_path = path.child("fieldPath");
         if !rule_path.is_empty() && rule_path.trim().is_empty() {
             errors.push(FieldError::invalid(&field_path, rule_path, "must be non-empty if specified"));
         }

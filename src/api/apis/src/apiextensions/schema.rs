@@ -249,7 +249,8 @@ fn check_extensions(schema: &Value, path: &Path, errors: &mut ErrorList) {
             continue;
         }
 
-        let (field_path, actual) = (path.child("type"), text(schema, "type"));
+        let field_path = path.child("type");
+        let actual = text(schema, "type");
         let detail = format!("must be {kind} if {name} is specified");
         if actual.is_empty() {
             errors.push(FieldError::required(&field_path, detail));
@@ -277,7 +278,8 @@ fn check_set(items: &Value, path: &Path, errors: &mut ErrorList) {
 }
 
 fn check_lists(schema: &Value, path: &Path, errors: &mut ErrorList) {
-    let (type_path, keys_path) = (path.child("x-kubernetes-list-type"), path.child("x-kubernetes-list-map-keys"));
+    let type_path = path.child("x-kubernetes-list-type");
+    let keys_path = path.child("x-kubernetes-list-map-keys");
     let keys: Vec<&str> = list(schema, "x-kubernetes-list-map-keys").iter().filter_map(Value::as_str).collect();
     let kind = text(schema, "x-kubernetes-list-type");
     if !keys.is_empty() && kind != "map" {
@@ -317,7 +319,8 @@ fn check_lists(schema: &Value, path: &Path, errors: &mut ErrorList) {
 }
 
 fn check_keys(items: &Value, keys: &[&str], path: &Path, errors: &mut ErrorList) {
-    let (field_path, items_path) = (path.child("x-kubernetes-list-map-keys"), path.child("items"));
+    let field_path = path.child("x-kubernetes-list-map-keys");
+    let items_path = path.child("items");
     let kind = text(items, "type");
     if kind != "object" {
         let detail = "must be object if parent array's x-kubernetes-list-type is map";

@@ -123,7 +123,8 @@ fn check_schema(schema: &Value, level: Level, path: &Path, errors: &mut ErrorLis
 }
 
 fn check_type(schema: &Value, level: Level, embedded: bool, may_omit_type: bool, path: &Path, errors: &mut ErrorList) {
-    let (field_path, kind) = (path.child("type"), text(schema, "type"));
+    let field_path = path.child("type");
+    let kind = text(schema, "type");
     if embedded && kind != "object" {
         let detail = "must be object if x-kubernetes-embedded-resource is true";
         errors.push(if kind.is_empty() {
@@ -284,7 +285,8 @@ fn check_defined(value: &Value, schema: &Value, path: &Path, source_path: &Path,
     }
 
     for (name, property) in entries(value, "properties") {
-        let (field_path, source_path) = (path.child("properties").key(name), source_path.child("properties").key(name));
+        let field_path = path.child("properties").key(name);
+        let source_path = source_path.child("properties").key(name);
         match non_null(field(schema, "properties"), name) {
             Some(defined) => check_defined(property, defined, &field_path, &source_path, errors),
             None => errors.push(FieldError::required(&field_path, because(&source_path))),

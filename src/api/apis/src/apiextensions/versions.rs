@@ -215,7 +215,8 @@ fn check_columns(columns: &[Value], path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(&path.child("format"), format, detail));
         }
 
-        let (field_path, json_path) = (path.child("JSONPath"), text(column, "jsonPath"));
+        let field_path = path.child("JSONPath");
+        let json_path = text(column, "jsonPath");
         if checks::required(errors, &field_path, json_path) {
             check_json_path(json_path, &field_path, errors);
         }
@@ -236,9 +237,11 @@ fn check_subresources(subresources: &Value, path: &Path, errors: &mut ErrorList)
         return;
     }
 
-    let (path, scale) = (path.child("scale"), field(subresources, "scale"));
+    let path = path.child("scale");
+    let scale = field(subresources, "scale");
     for (name, root) in [("specReplicasPath", "spec"), ("statusReplicasPath", "status")] {
-        let (field_path, json_path) = (path.child(name), text(scale, name));
+        let field_path = path.child(name);
+        let json_path = text(scale, name);
         if checks::required(errors, &field_path, json_path)
             && check_json_path(json_path, &field_path, errors)
             && !json_path.starts_with(&format!(".{root}."))
@@ -247,7 +250,8 @@ fn check_subresources(subresources: &Value, path: &Path, errors: &mut ErrorList)
         }
     }
 
-    let (field_path, json_path) = (path.child("labelSelectorPath"), text(scale, "labelSelectorPath"));
+    let field_path = path.child("labelSelectorPath");
+    let json_path = text(scale, "labelSelectorPath");
     if !json_path.is_empty()
         && check_json_path(json_path, &field_path, errors)
         && ![".spec.", ".status."].iter().any(|root| json_path.starts_with(root))
@@ -261,7 +265,8 @@ fn check_subresources(subresources: &Value, path: &Path, errors: &mut ErrorList)
 fn check_selectable(fields: &[Value], schema: &Value, path: &Path, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, selectable) in fields.iter().enumerate() {
-        let (field_path, json_path) = (path.index(index).child("jsonPath"), text(selectable, "jsonPath"));
+        let field_path = path.index(index).child("jsonPath");
+        let json_path = text(selectable, "jsonPath");
         if !checks::required(errors, &field_path, json_path) {
             continue;
         }

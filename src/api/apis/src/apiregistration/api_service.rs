@@ -59,8 +59,11 @@ impl Kind for ApiService {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
-    let (group, version, name) = (text(spec, "group"), text(spec, "version"), meta::name(object));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
+    let group = text(spec, "group");
+    let version = text(spec, "version");
+    let name = meta::name(object);
     let expected = format!("{version}.{group}");
     if !name.is_empty() && name != expected {
         let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
@@ -98,7 +101,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         return;
     }
 
-    let (path, service) = (path.child("service"), field(spec, "service"));
+    let path = path.child("service");
+    let service = field(spec, "service");
     for name in ["namespace", "name"] {
         checks::required(errors, &path.child(name), text(service, name));
     }

@@ -110,7 +110,8 @@ impl Kind for StatefulSet {
             return;
         }
 
-        let (spec, old) = (field(new, "spec"), field(old, "spec"));
+        let spec = field(new, "spec");
+        let old = field(old, "spec");
         check(errors, spec, false);
         let names = [spec, old].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
         let mut names = names.filter(|name| !MUTABLE_FIELDS.contains(&name.as_str()));
@@ -175,7 +176,8 @@ fn check(errors: &mut ErrorList, spec: &Value, is_create: bool) {
 
     let empty = "empty selector is invalid for statefulset";
     let Some(selector) = workload::check_selector(errors, &path, spec, empty, "") else { return };
-    let (template_path, template) = (path.child("template"), field(spec, "template"));
+    let template_path = path.child("template");
+    let template = field(spec, "template");
     workload::check_selector_matches(errors, &template_path, template, &selector);
 
     // Kubernetes reports these twice: here and in the generic template validation.

@@ -9,7 +9,8 @@ pub(crate) fn count(text: &str, completions: i64) -> Result<i64, String> {
         return Ok(0);
     }
 
-    let (mut last, mut total) = (None, 0);
+    let mut last = None;
+    let mut total = 0;
     for interval in text.split(',') {
         let (first, end) = parse_interval(interval, completions)?;
         if let Some(last) = last.filter(|last| *last >= first) {
@@ -25,7 +26,8 @@ pub(crate) fn count(text: &str, completions: i64) -> Result<i64, String> {
 pub(crate) fn first_overlap(one: &str, other: &str, completions: i64) -> Option<i64> {
     let intervals =
         |text| str::split(text, ',').filter_map(|interval| parse_interval(interval, completions).ok()).peekable();
-    let (mut ones, mut others) = (intervals(one), intervals(other));
+    let mut ones = intervals(one);
+    let mut others = intervals(other);
     while let (Some(&(first, last)), Some(&(from, to))) = (ones.peek(), others.peek()) {
         if first <= to && from <= last {
             return Some(first.max(from));
@@ -51,7 +53,8 @@ fn parse_interval(interval: &str, completions: i64) -> Result<(i64, i64), String
     match parts[..] {
         [one] => number(one).map(|one| (one, one)),
         [first, end] => {
-            let (first, end) = (number(first)?, number(end)?);
+            let first = number(first)?;
+            let end = number(end)?;
             if first >= end {
                 return Err(format!("non-increasing order, previous: {first}, current: {end}"));
             }

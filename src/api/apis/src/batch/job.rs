@@ -67,7 +67,8 @@ impl Kind for Job {
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        let (uid, name) = (meta::uid(object).to_owned(), meta::name(object).to_owned());
+        let uid = meta::uid(object).to_owned();
+        let name = meta::name(object).to_owned();
         // Job labels that were copied from the template also get the generated labels.
         let job_labels = field(field(object, "metadata"), "labels");
         let inherits_labels = job_labels.as_object().is_none_or(Map::is_empty) || job_labels == template_labels(object);
@@ -109,7 +110,8 @@ impl Kind for Job {
             job_status::check(errors, new, old);
             return;
         }
-        let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
+        let spec = field(new, "spec");
+        let old_spec = field(old, "spec");
         check(errors, spec);
         check_immutable_fields(errors, spec, old_spec, field(old, "status"));
     }
@@ -165,7 +167,8 @@ fn check_labels(errors: &mut ErrorList, job: &Value) {
         return;
     }
 
-    let (uid, name) = (meta::uid(job), meta::name(job));
+    let uid = meta::uid(job);
+    let name = meta::name(job);
     if uid.is_empty() {
         errors.push(FieldError::required(&Path::new("metadata").child("uid"), ""));
     }
@@ -234,7 +237,8 @@ fn check_completions(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Va
         return;
     }
 
-    let (completions, parallelism) = (int(spec, "completions"), int(spec, "parallelism"));
+    let completions = int(spec, "completions");
+    let parallelism = int(spec, "parallelism");
     if completions == int(old, "completions") || completions.is_none() || parallelism.is_none() {
         return;
     }
@@ -249,7 +253,8 @@ fn check_completions(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Va
 /// started.
 fn check_template(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Value, status: &Value) {
     let pod_spec = |spec| field(field(spec, "template"), "spec");
-    let (new_pod, old_pod) = (pod_spec(spec), pod_spec(old));
+    let new_pod = pod_spec(spec);
+    let old_pod = pod_spec(old);
     if new_pod == old_pod {
         return;
     }

@@ -91,8 +91,9 @@ impl StatusUpdate<'_> {
 
     /// Validates the terminal conditions and `completionTime`.
     fn check_terminal_conditions(&self, errors: &mut ErrorList, path: &Path) {
-        let (complete, failed, complete_changed) =
-            (self.is_true("Complete"), self.is_true("Failed"), self.condition_changed("Complete"));
+        let complete = self.is_true("Complete");
+        let failed = self.is_true("Failed");
+        let complete_changed = self.condition_changed("Complete");
         if complete && failed && (complete_changed || self.condition_changed("Failed")) {
             reject_conditions(errors, path, "cannot set Complete=True and Failed=true conditions");
         }
@@ -100,8 +101,9 @@ impl StatusUpdate<'_> {
             reject_conditions(errors, path, "cannot set Complete=True and FailureTarget=true conditions");
         }
 
-        let (end, start, field_path) =
-            (text(self.new, "completionTime"), text(self.new, "startTime"), path.child("completionTime"));
+        let end = text(self.new, "completionTime");
+        let start = text(self.new, "startTime");
+        let field_path = path.child("completionTime");
         let completion_time_changed = self.field_changed("completionTime");
         if complete_changed || completion_time_changed {
             if !end.is_empty() && !complete {
@@ -157,7 +159,8 @@ impl StatusUpdate<'_> {
             errors.push(FieldError::required(&path.child("startTime"), "startTime is required for finished job"));
         }
 
-        let (name, uncounted) = ("uncountedTerminatedPods", field(self.new, "uncountedTerminatedPods"));
+        let name = "uncountedTerminatedPods";
+        let uncounted = field(self.new, "uncountedTerminatedPods");
         let has_uncounted = ["succeeded", "failed"].iter().any(|name| !list(uncounted, name).is_empty());
         if has_uncounted && (self.finished_changed() || self.field_changed(name)) {
             errors.push(FieldError::invalid(&path.child(name), uncounted.clone(), "must be empty for finished job"));
@@ -165,12 +168,15 @@ impl StatusUpdate<'_> {
     }
 
     fn check_indexes(&self, errors: &mut ErrorList, path: &Path) {
-        let (completed, failed) = (text(self.new, "completedIndexes"), non_null(self.new, "failedIndexes"));
-        let (completed_path, failed_path) = (path.child("completedIndexes"), path.child("failedIndexes"));
+        let completed = text(self.new, "completedIndexes");
+        let failed = non_null(self.new, "failedIndexes");
+        let completed_path = path.child("completedIndexes");
+        let failed_path = path.child("failedIndexes");
         let failed = failed.and_then(Value::as_str);
-        let (completions, by_index) = (int(self.spec, "completions"), has(self.spec, "backoffLimitPerIndex"));
-        let (completed_changed, failed_changed) =
-            (completed != text(self.old, "completedIndexes"), self.field_changed("failedIndexes"));
+        let completions = int(self.spec, "completions");
+        let by_index = has(self.spec, "backoffLimitPerIndex");
+        let completed_changed = completed != text(self.old, "completedIndexes");
+        let failed_changed = self.field_changed("failedIndexes");
         let parse_error =
             |indexes: &str| completions.and_then(|completions| indexes::count(indexes, completions).err());
         if completed_changed && let Some(detail) = parse_error(completed) {
@@ -208,7 +214,8 @@ impl StatusUpdate<'_> {
     }
 
     fn check_pods(&self, errors: &mut ErrorList, path: &Path) {
-        let (terminating, ready) = (self.count("terminating"), self.count("ready"));
+        let terminating = self.count("terminating");
+        let ready = self.count("ready");
         if terminating > 0 && self.is_finished() && (self.finished_changed() || self.field_changed("terminating")) {
             let detail = "terminating>0 is invalid for finished job";
             errors.push(FieldError::invalid(&path.child("terminating"), terminating, detail));
@@ -263,7 +270,8 @@ impl StatusUpdate<'_> {
             errors.push(FieldError::invalid(&path.child("startTime"), field(self.new, "startTime").clone(), detail));
         }
 
-        let (is_met, was_met) = (self.is_true("SuccessCriteriaMet"), self.was_true("SuccessCriteriaMet"));
+        let is_met = self.is_true("SuccessCriteriaMet");
+        let was_met = self.was_true("SuccessCriteriaMet");
         if was_met && !is_met {
             reject_conditions(errors, path, "cannot disable the SuccessCriteriaMet=True condition");
         }

@@ -66,13 +66,15 @@ impl Kind for CertificateSigningRequest {
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
-        let (path, spec) = (Path::new("spec"), field(object, "spec"));
+        let path = Path::new("spec");
+        let spec = field(object, "spec");
         if let Some(detail) = request_error(text(spec, "request")) {
             errors.push(FieldError::invalid(&path.child("request"), field(spec, "request").clone(), detail));
         }
 
         check_usages(list(spec, "usages"), &path.child("usages"), errors);
-        let (field_path, signer) = (path.child("signerName"), text(spec, "signerName"));
+        let field_path = path.child("signerName");
+        let signer = text(spec, "signerName");
         if signer == "kubernetes.io/legacy-unknown" {
             let detail = "the legacy signerName is not allowed via this API version";
             errors.push(FieldError::invalid(&field_path, signer, detail));
@@ -95,10 +97,14 @@ impl Kind for CertificateSigningRequest {
             return;
         }
 
-        let (path, status, old_status) = (Path::new("status"), field(new, "status"), field(old, "status"));
-        let (conditions, field_path) = (list(status, "conditions"), path.child("conditions"));
+        let path = Path::new("status");
+        let status = field(new, "status");
+        let old_status = field(old, "status");
+        let conditions = list(status, "conditions");
+        let field_path = path.child("conditions");
         check_conditions(conditions, &field_path, errors);
-        let (certificate, issued) = (text(status, "certificate"), text(old_status, "certificate"));
+        let certificate = text(status, "certificate");
+        let issued = text(old_status, "certificate");
         let certificate_changed = certificate != issued;
         if certificate_changed && let Some(detail) = certificate_error(certificate) {
             errors.push(FieldError::invalid(&path.child("certificate"), "<certificate data>", detail));
@@ -245,7 +251,8 @@ fn check_conditions(conditions: &[Value], path: &Path, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
-        let (kind, state) = (text(condition, "type"), text(condition, "status"));
+        let kind = text(condition, "type");
+        let state = text(condition, "status");
         checks::required(errors, &path.child("type"), kind);
         checks::required_one_of(errors, &path.child("status"), state, STATES);
         if matches!(kind, "Approved" | "Denied" | "Failed") && STATES.contains(&state) && state != "True" {

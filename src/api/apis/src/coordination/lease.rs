@@ -54,7 +54,8 @@ fn drop_disabled_fields(object: &mut Value, old: Option<&Value>) {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), json::field(object, "spec"));
+    let path = Path::new("spec");
+    let spec = json::field(object, "spec");
     if let Some(seconds) = int(spec, "leaseDurationSeconds").filter(|seconds| *seconds <= 0) {
         errors.push(FieldError::invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0"));
     }

@@ -153,8 +153,8 @@ impl Event {
         render: impl Fn(&Value) -> String,
         errors: &mut ErrorList,
     ) {
-        let (new_value, old_value) =
-            (render(field(new, self.json_name(name))), render(field(old, self.json_name(name))));
+        let new_value = render(field(new, self.json_name(name)));
+        let old_value = render(field(old, self.json_name(name)));
         if new_value != old_value {
             errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new(name), &new_value, checks::IMMUTABLE));
         }
@@ -170,7 +170,8 @@ impl Event {
 
 fn validate_series(event: &Value, errors: &mut ErrorList) {
     if has(event, "series") {
-        let (path, series) = (Path::new("series"), field(event, "series"));
+        let path = Path::new("series");
+        let series = field(event, "series");
         if int(series, "count").unwrap_or_default() < 2 {
             errors.push(FieldError::invalid(&path.child("count"), "", "should be at least 2"));
         }

@@ -120,8 +120,11 @@ fn check_names(errors: &mut ErrorList, path: &Path, item: &Value, kind: &str) {
 /// Requires min ≤ default request ≤ default ≤ max, and a ratio of at most max/min.
 fn check_order(errors: &mut ErrorList, path: &Path, item: &Value, resource: &str) {
     let quantity = |name: &str| field(item, name).get(resource).and_then(|value| Quantity::from_json(value).ok());
-    let (min, max, default) = (quantity("min"), quantity("max"), quantity("default"));
-    let (request, ratio) = (quantity("defaultRequest"), quantity("maxLimitRequestRatio"));
+    let min = quantity("min");
+    let max = quantity("max");
+    let default = quantity("default");
+    let request = quantity("defaultRequest");
+    let ratio = quantity("maxLimitRequestRatio");
 
     let mut order =
         |field_name: &str, low: &Option<Quantity>, low_name: &str, high: &Option<Quantity>, high_name: &str| {

@@ -73,7 +73,8 @@ impl Kind for Node {
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>, warnings: &mut Vec<String>) {
-        let (path, spec) = (Path::new("spec"), field(object, "spec"));
+        let path = Path::new("spec");
+        let spec = field(object, "spec");
         if has(spec, "configSource") {
             warnings.push("spec.configSource: the feature is no longer supported".into());
         }
@@ -123,7 +124,9 @@ fn check_taints(taints: &[Value], errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, taint) in taints.iter().enumerate() {
         let path = path.index(index);
-        let (key, value, effect) = (text(taint, "key"), text(taint, "value"), text(taint, "effect"));
+        let key = text(taint, "key");
+        let value = text(taint, "value");
+        let effect = text(taint, "effect");
         checks::label_name(errors, &path.child("key"), key);
         let problems = names::is_label_value(value);
         if !problems.is_empty() {
@@ -148,7 +151,8 @@ fn check_resources(status: &Value, errors: &mut ErrorList) {
 
 /// Validates a Node update. `podCIDRs` and `providerID` are immutable once set.
 fn check_update(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
+    let spec = field(new, "spec");
+    let old_spec = field(old, "spec");
     let path = Path::new("spec");
     let status = field(new, "status");
     check_resources(status, errors);

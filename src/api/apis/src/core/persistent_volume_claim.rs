@@ -165,9 +165,11 @@ fn is_legacy_data_source(source: &Value) -> bool {
 /// The spec is immutable, except that a bound PVC may change its size and its `volumeAttributesClassName`.
 fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
     let path = Path::new("spec");
-    let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
+    let spec = field(new, "spec");
+    let old_spec = field(old, "spec");
     // Neutralize the mutable fields in these copies, then compare them.
-    let (mut normalized, mut expected) = (spec.clone(), old_spec.clone());
+    let mut normalized = spec.clone();
+    let mut expected = old_spec.clone();
     if text(old_spec, "volumeName").is_empty() {
         // Binding sets `volumeName`.
         copy_field(&mut expected, spec, "volumeName");
@@ -182,7 +184,8 @@ fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
         copy_field(&mut normalized, old_spec, "volumeAttributesClassName");
     }
 
-    let (actual, expected) = (SPEC.render(&normalized), SPEC.render(&expected));
+    let actual = SPEC.render(&normalized);
+    let expected = SPEC.render(&expected);
     if actual != expected {
         let diff = diff::diff_json(&expected, &actual);
         let detail = format!(
@@ -194,8 +197,8 @@ fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
     let quantity = |object: &Value, pointer: &str| {
         object.pointer(pointer).and_then(|value| Quantity::from_json(value).ok()).unwrap_or_default()
     };
-    let (request, old_request) =
-        (quantity(spec, "/resources/requests/storage"), quantity(old_spec, "/resources/requests/storage"));
+    let request = quantity(spec, "/resources/requests/storage");
+    let old_request = quantity(old_spec, "/resources/requests/storage");
     let capacity = quantity(old, "/status/capacity/storage");
     if request < old_request && request <= capacity {
         let detail = "field can not be less than status.capacity";
@@ -218,7 +221,8 @@ fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
 /// Allows moving the storage class from the annotation to the field, and assigning one to a PVC that was created
 /// without a default class.
 fn check_class_change(new: &Value, old: &Value, normalized: &mut Value, errors: &mut ErrorList) {
-    let (new_class, old_class) = (annotation(new, CLASS_ANNOTATION), annotation(old, CLASS_ANNOTATION));
+    let new_class = annotation(new, CLASS_ANNOTATION);
+    let old_class = annotation(old, CLASS_ANNOTATION);
     let assigned_class = non_null(field(new, "spec"), "storageClassName")
         .and_then(Value::as_str)
         .filter(|_| !has(field(old, "spec"), "storageClassName"));
@@ -237,7 +241,8 @@ fn check_class_change(new: &Value, old: &Value, normalized: &mut Value, errors: 
 }
 
 fn validate_status(new: &Value, errors: &mut ErrorList) {
-    let (path, status) = (Path::new("status"), field(new, "status"));
+    let path = Path::new("status");
+    let status = field(new, "status");
     for (resource, quantity) in entries(status, "capacity") {
         check_quantity(errors, &path.child("capacity").key(resource), quantity);
     }

@@ -86,7 +86,8 @@ impl Kind for ResourceQuota {
             return;
         }
 
-        let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
+        let spec = field(new, "spec");
+        let old_spec = field(old, "spec");
         validate_spec(spec, errors);
         let scopes = |spec| list(spec, "scopes").iter().filter_map(Value::as_str).collect::<HashSet<_>>();
         if scopes(spec) != scopes(old_spec) {
@@ -163,8 +164,10 @@ fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let selector = field(spec, "scopeSelector");
     let mut seen = HashSet::new();
     for expression in list(selector, "matchExpressions") {
-        let (scope, operator) = (text(expression, "scopeName"), text(expression, "operator"));
-        let (field_path, values) = (path.child("operator"), list(expression, "values"));
+        let scope = text(expression, "scopeName");
+        let operator = text(expression, "operator");
+        let field_path = path.child("operator");
+        let values = list(expression, "values");
         if !SCOPES.contains(&scope) {
             errors.push(FieldError::invalid(&path.child("scopeName"), scope, "unsupported scope"));
         }

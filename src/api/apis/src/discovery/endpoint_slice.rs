@@ -143,7 +143,8 @@ fn check_address(address: &str, kind: &str, stored: &[&str], path: &Path, index:
 
 fn check_hints(hints: &Value, path: &Path, errors: &mut ErrorList) {
     for (name, is_node_hint) in [("forZones", false), ("forNodes", true)] {
-        let (field_path, hints) = (path.child(name), list(hints, name));
+        let field_path = path.child(name);
+        let hints = list(hints, name);
         if hints.len() > HINTS_MAX {
             errors.push(FieldError::too_many(&field_path, hints.len(), HINTS_MAX));
             continue;
@@ -151,7 +152,8 @@ fn check_hints(hints: &Value, path: &Path, errors: &mut ErrorList) {
 
         let mut seen = HashSet::new();
         for (index, hint) in hints.iter().enumerate() {
-            let (field_path, name) = (field_path.index(index).child("name"), text(hint, "name"));
+            let field_path = field_path.index(index).child("name");
+            let name = text(hint, "name");
             if !seen.insert(name) {
                 errors.push(FieldError::duplicate(&field_path, name));
             } else if is_node_hint {
@@ -171,7 +173,8 @@ fn check_ports(ports: &[Value], path: &Path, errors: &mut ErrorList) {
 
     let mut seen = HashSet::new();
     for (index, port) in ports.iter().enumerate() {
-        let (path, name) = (path.index(index), text(port, "name"));
+        let path = path.index(index);
+        let name = text(port, "name");
         if !name.is_empty() {
             checks::dns_label(errors, &path.child("name"), name);
         }

@@ -58,9 +58,10 @@ impl Kind for FlowSchema {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
-    let (field_path, precedence) =
-        (path.child("matchingPrecedence"), int(spec, "matchingPrecedence").unwrap_or_default());
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
+    let field_path = path.child("matchingPrecedence");
+    let precedence = int(spec, "matchingPrecedence").unwrap_or_default();
     let mut reject = |detail: &str| errors.push(FieldError::invalid(&field_path, precedence, detail));
     if precedence <= 0 {
         reject("must be a positive value");
@@ -86,10 +87,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         }
     }
 
-    let (field_path, level) = (
-        path.child("priorityLevelConfiguration").child("name"),
-        text(field(spec, "priorityLevelConfiguration"), "name"),
-    );
+    let field_path = path.child("priorityLevelConfiguration").child("name");
+    let level = text(field(spec, "priorityLevelConfiguration"), "name");
     if level.is_empty() {
         errors.push(FieldError::required(&field_path, "must reference a priority level"));
     } else {
@@ -114,7 +113,8 @@ fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
         check_subject(subject, &field_path.index(index), errors);
     }
 
-    let (resources, urls) = (list(rule, "resourceRules"), list(rule, "nonResourceRules"));
+    let resources = list(rule, "resourceRules");
+    let urls = list(rule, "nonResourceRules");
     if resources.is_empty() && urls.is_empty() {
         let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
         errors.push(FieldError::required(path, detail));
@@ -135,20 +135,23 @@ fn check_subject(subject: &Value, path: &Path, errors: &mut ErrorList) {
         errors.push(FieldError::not_supported(&path.child("kind"), kind, &kinds));
         return;
     };
-    let (field_path, details) = (path.child(subject_field), field(subject, subject_field));
+    let field_path = path.child(subject_field);
+    let details = field(subject, subject_field);
     if details.is_null() {
         errors.push(FieldError::required(
             &field_path,
             format!("{subject_field} is required when subject kind is '{kind}'"),
         ));
     } else {
-        let (field_path, name) = (field_path.child("name"), text(details, "name"));
+        let field_path = field_path.child("name");
+        let name = text(details, "name");
         if checks::required(errors, &field_path, name) && kind == "ServiceAccount" && name != "*" {
             checks::dns_subdomain(errors, &field_path, name);
         }
 
         if kind == "ServiceAccount" {
-            let (field_path, namespace) = (path.child(subject_field).child("namespace"), text(details, "namespace"));
+            let field_path = path.child(subject_field).child("namespace");
+            let namespace = text(details, "namespace");
             if namespace.is_empty() {
                 errors.push(FieldError::required(&field_path, "must specify namespace for service account"));
             } else {

@@ -37,7 +37,8 @@ pub fn mandatory_flow_control_spec(kind: &str, name: &str, actual: &Value) -> Op
 
 /// Rejects a mandatory object that differs from its fixed spec.
 pub(super) fn check(kind: &str, object: &Value, errors: &mut ErrorList) {
-    let (name, spec) = (text(field(object, "metadata"), "name"), field(object, "spec"));
+    let name = text(field(object, "metadata"), "name");
+    let spec = field(object, "spec");
     if mandatory_flow_control_spec(kind, name, spec).is_some_and(|fixed| fixed != *spec) {
         let except = if (kind, name) == ("PriorityLevelConfiguration", "exempt") {
             " except the 'spec.exempt' field"

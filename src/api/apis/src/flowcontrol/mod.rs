@@ -29,7 +29,8 @@ fn check_status(object: &Value, errors: &mut ErrorList) {
     let path = Path::new("status").child("conditions");
     let mut seen = HashSet::new();
     for (index, condition) in list(field(object, "status"), "conditions").iter().enumerate() {
-        let (path, kind) = (path.index(index).child("type"), text(condition, "type"));
+        let path = path.index(index).child("type");
+        let kind = text(condition, "type");
         if !seen.insert(kind) {
             errors.push(FieldError::duplicate(&path, kind));
         }

@@ -70,14 +70,16 @@ impl Kind for PriorityLevelConfiguration {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
     let kind = text(spec, "type");
     match kind {
         "Exempt" => {
             if has(spec, "limited") {
                 errors.push(FieldError::forbidden(&path.child("limited"), "must be nil if the type is Exempt"));
             }
-            let (path, exempt) = (path.child("exempt"), field(spec, "exempt"));
+            let path = path.child("exempt");
+            let exempt = field(spec, "exempt");
             if exempt.is_null() {
                 errors.push(FieldError::required(&path, "must not be empty when type is Exempt"));
             }
@@ -118,7 +120,8 @@ fn check_lendable(level: &Value, path: &Path, errors: &mut ErrorList) {
 
 fn check_limited(limited: &Value, path: &Path, errors: &mut ErrorList) {
     check_shares(limited, path, errors);
-    let (field_path, response) = (path.child("limitResponse"), field(limited, "limitResponse"));
+    let field_path = path.child("limitResponse");
+    let response = field(limited, "limitResponse");
     let queuing_path = field_path.child("queuing");
     match text(response, "type") {
         "Reject" if has(response, "queuing") => {
@@ -150,7 +153,8 @@ fn check_queuing(queuing: &Value, path: &Path, errors: &mut ErrorList) {
         reject("queueLengthLimit", "must be positive".into());
     }
 
-    let (queues, hand) = (number("queues"), number("handSize"));
+    let queues = number("queues");
+    let hand = number("handSize");
     if queues <= 0 {
         reject("queues", "must be positive".into());
     } else if queues > QUEUES_MAX {

@@ -88,7 +88,8 @@ fn quoted(text: &str) -> String {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
     let rules = list(spec, "rules");
     if rules.is_empty() && !has(spec, "defaultBackend") {
         let detail = "either `defaultBackend` or `rules` must be specified";
@@ -147,7 +148,8 @@ fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
 }
 
 fn check_path(http_path: &Value, path: &Path, errors: &mut ErrorList) {
-    let (url_path, field_path) = (text(http_path, "path"), path.child("path"));
+    let url_path = text(http_path, "path");
+    let field_path = path.child("path");
     let mut reject = |detail: &str| errors.push(FieldError::invalid(&field_path, url_path, detail));
     if !has(http_path, "pathType") {
         errors.push(FieldError::required(&path.child("pathType"), "pathType must be specified"));
@@ -199,8 +201,10 @@ fn check_service(service: &Value, backend: &Path, errors: &mut ErrorList) {
         checks::dns_label(errors, &path.child("name"), name);
     }
 
-    let (path, port) = (path.child("port"), field(service, "port"));
-    let (name, number) = (text(port, "name"), int(port, "number").unwrap_or_default());
+    let path = path.child("port");
+    let port = field(service, "port");
+    let name = text(port, "name");
+    let number = int(port, "number").unwrap_or_default();
     match (name, number) {
         ("", 0) => errors.push(FieldError::required(backend, "port name or number is required")),
         ("", number) => checks::port_number(errors, &path.child("number"), number),
@@ -215,7 +219,8 @@ pub(crate) fn check_reference(reference: &Value, path: &Path, errors: &mut Error
         checks::dns_subdomain(errors, &path.child("apiGroup"), text(reference, "apiGroup"));
     }
     for name in ["kind", "name"] {
-        let (path, value) = (path.child(name), text(reference, name));
+        let path = path.child(name);
+        let value = text(reference, name);
         if checks::required(errors, &path, value) {
             checks::invalid(errors, &path, value, names::is_path_segment_name(value));
         }

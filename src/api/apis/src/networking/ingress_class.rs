@@ -38,7 +38,8 @@ impl Kind for IngressClass {
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
+        let spec = field(new, "spec");
+        let old_spec = field(old, "spec");
         checks::immutable_string(errors, &Path::new("spec").child("controller"), spec, old_spec, "controller");
         validate(spec, errors);
     }
@@ -58,7 +59,8 @@ fn validate(spec: &Value, errors: &mut ErrorList) {
 }
 
 fn check_parameters(spec: &Value, path: &Path, errors: &mut ErrorList) {
-    let (path, parameters) = (path.child("parameters"), field(spec, "parameters"));
+    let path = path.child("parameters");
+    let parameters = field(spec, "parameters");
     if parameters.is_null() {
         return;
     }

@@ -31,7 +31,8 @@ impl Kind for IpAddress {
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
-        let (path, parent) = (Path::new("spec").child("parentRef"), field(field(object, "spec"), "parentRef"));
+        let path = Path::new("spec").child("parentRef");
+        let parent = field(field(object, "spec"), "parentRef");
         if parent.is_null() {
             errors.push(FieldError::required(&path, ""));
             return;
@@ -43,7 +44,8 @@ impl Kind for IpAddress {
         }
 
         for (name, is_required) in [("resource", true), ("name", true), ("namespace", false)] {
-            let (path, value) = (path.child(name), text(parent, name));
+            let path = path.child(name);
+            let value = text(parent, name);
             if !value.is_empty() {
                 checks::invalid(errors, &path, value, names::is_path_segment_name(value));
             } else if is_required {
@@ -55,7 +57,8 @@ impl Kind for IpAddress {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         self.validate_create(new, errors);
         let render_parent = |object| PARENT.render_pointer(field(field(object, "spec"), "parentRef"));
-        let (new_parent, old_parent) = (render_parent(new), render_parent(old));
+        let new_parent = render_parent(new);
+        let old_parent = render_parent(old);
         if new_parent != old_parent {
             let path = Path::new("spec").child("parentRef");
             errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &new_parent, checks::IMMUTABLE));

@@ -49,7 +49,8 @@ impl Kind for NetworkPolicy {
     fn warnings(&self, object: &Value, _old: Option<&Value>, warnings: &mut Vec<String>) {
         let spec = field(object, "spec");
         for (path, peer) in peers(spec) {
-            let (path, block) = (path.child("ipBlock"), field(peer, "ipBlock"));
+            let path = path.child("ipBlock");
+            let block = field(peer, "ipBlock");
             ip::warn_cidr(&path.child("cidr"), text(block, "cidr"), warnings);
             for (index, cidr) in list(block, "except").iter().enumerate() {
                 ip::warn_cidr(&path.child("except").index(index), cidr.as_str().unwrap_or_default(), warnings);
@@ -100,7 +101,8 @@ fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
         }
     }
 
-    let (path, types) = (path.child("policyTypes"), list(spec, "policyTypes"));
+    let path = path.child("policyTypes");
+    let types = list(spec, "policyTypes");
     if types.len() > 2 {
         errors.push(FieldError::invalid(&path, types.to_vec(), "may not specify more than two policyTypes"));
         return;
@@ -116,7 +118,8 @@ fn check_port(port: &Value, path: &Path, errors: &mut ErrorList) {
         checks::one_of(errors, &path.child("protocol"), text(port, "protocol"), &["TCP", "UDP", "SCTP"]);
     }
 
-    let (field_path, end_path) = (path.child("port"), path.child("endPort"));
+    let field_path = path.child("port");
+    let end_path = path.child("endPort");
     let end = int(port, "endPort");
     let value = field(port, "port");
     let reject_end_port = |detail: &str, errors: &mut ErrorList| {
@@ -177,7 +180,8 @@ fn check_ip_block(block: &Value, stored: &[&str], path: &Path, errors: &mut Erro
 
     let field_path = path.child("except");
     for (index, except) in list(block, "except").iter().enumerate() {
-        let (field_path, except) = (field_path.index(index), except.as_str().unwrap_or_default());
+        let field_path = field_path.index(index);
+        let except = except.as_str().unwrap_or_default();
         let before = errors.len();
         ip::check_cidr_legacy(errors, &field_path, except, stored);
         if errors.len() == before && !ip::contains_strictly(cidr, except) {

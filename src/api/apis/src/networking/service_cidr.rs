@@ -26,7 +26,8 @@ impl Kind for ServiceCidr {
         }
 
         let path = Path::new("spec").child("cidrs");
-        let (new_cidrs, old_cidrs) = (list(field(new, "spec"), "cidrs"), list(field(old, "spec"), "cidrs"));
+        let new_cidrs = list(field(new, "spec"), "cidrs");
+        let old_cidrs = list(field(old, "spec"), "cidrs");
         // A second IP family may be added or removed. Existing entries are immutable.
         if new_cidrs.is_empty() {
             errors.push(FieldError::required(&path, "at least one CIDR required"));

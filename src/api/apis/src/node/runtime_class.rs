@@ -40,7 +40,8 @@ impl Kind for RuntimeClass {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, handler) = (Path::new("handler"), text(object, "handler"));
+    let path = Path::new("handler");
+    let handler = text(object, "handler");
     if checks::required(errors, &path, handler) {
         checks::dns_label(errors, &path, handler);
     }
@@ -52,7 +53,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     }
 
     if has(object, "scheduling") {
-        let (path, scheduling) = (Path::new("scheduling"), field(object, "scheduling"));
+        let path = Path::new("scheduling");
+        let scheduling = field(object, "scheduling");
         labels::check(errors, &path.child("nodeSelector"), field(scheduling, "nodeSelector"));
         let path = path.child("tolerations");
         let tolerations = list(scheduling, "tolerations");

@@ -55,7 +55,8 @@ impl Kind for PodDisruptionBudget {
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         if subresource == Some("status") {
-            let (path, status) = (Path::new("status"), field(new, "status"));
+            let path = Path::new("status");
+            let status = field(new, "status");
             conditions::check(errors, &path.child("conditions"), list(status, "conditions"));
             for name in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {
                 checks::non_negative(errors, &path.child(name), int(status, name));

@@ -53,7 +53,8 @@ impl Kind for RoleBinding {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         self.validate(new, errors);
-        let (new_ref, old_ref) = (ROLE_REF.render(field(new, "roleRef")), ROLE_REF.render(field(old, "roleRef")));
+        let new_ref = ROLE_REF.render(field(new, "roleRef"));
+        let old_ref = ROLE_REF.render(field(old, "roleRef"));
         if new_ref != old_ref {
             errors.push(checks::rendered_error(
                 ErrorKind::Invalid,
@@ -67,7 +68,8 @@ impl Kind for RoleBinding {
 
 impl RoleBinding {
     fn validate(&self, binding: &Value, errors: &mut ErrorList) {
-        let (path, role) = (Path::new("roleRef"), field(binding, "roleRef"));
+        let path = Path::new("roleRef");
+        let role = field(binding, "roleRef");
         checks::one_of(errors, &path.child("apiGroup"), text(role, "apiGroup"), &[GROUP]);
         let kinds: &[&str] = if self.namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
         checks::one_of(errors, &path.child("kind"), text(role, "kind"), kinds);
@@ -84,7 +86,8 @@ impl RoleBinding {
         let name = text(subject, "name");
         checks::required(errors, &path.child("name"), name);
 
-        let (group, field_path) = (text(subject, "apiGroup"), path.child("apiGroup"));
+        let group = text(subject, "apiGroup");
+        let field_path = path.child("apiGroup");
         match text(subject, "kind") {
             "ServiceAccount" => {
                 if !name.is_empty() {

@@ -81,7 +81,8 @@ impl Kind for ResourceClaim {
             check_status(new, old, errors);
             return;
         }
-        let (new_spec, old_spec) = (request::SPEC.render(field(new, "spec")), request::SPEC.render(field(old, "spec")));
+        let new_spec = request::SPEC.render(field(new, "spec"));
+        let old_spec = request::SPEC.render(field(old, "spec"));
         if new_spec != old_spec {
             errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new("spec"), &new_spec, checks::IMMUTABLE));
         }
@@ -99,14 +100,16 @@ impl Kind for ResourceClaimTemplate {
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
-        let (path, spec) = (Path::new("spec"), field(object, "spec"));
+        let path = Path::new("spec");
+        let spec = field(object, "spec");
         check_template_metadata(field(spec, "metadata"), &path.child("metadata"), errors);
         request::check(field(field(spec, "spec"), "devices"), &path.child("spec").child("devices"), errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         self.validate_create(new, errors);
-        let (new_spec, old_spec) = (render_template_spec(field(new, "spec")), render_template_spec(field(old, "spec")));
+        let new_spec = render_template_spec(field(new, "spec"));
+        let old_spec = render_template_spec(field(old, "spec"));
         if new_spec != old_spec {
             errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new("spec"), &new_spec, checks::IMMUTABLE));
         }
@@ -148,7 +151,9 @@ fn render_template_spec(spec: &Value) -> String {
 }
 
 fn check_status(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let (path, status, old_status) = (Path::new("status"), field(new, "status"), field(old, "status"));
+    let path = Path::new("status");
+    let status = field(new, "status");
+    let old_status = field(old, "status");
     let request_names = request::names(field(field(new, "spec"), "devices"));
     check_reserved_for(list(status, "reservedFor"), &path.child("reservedFor"), errors);
     let allocation = field(status, "allocation");
@@ -184,7 +189,8 @@ fn check_reserved_for(consumers: &[Value], path: &Path, errors: &mut ErrorList) 
 }
 
 fn check_allocation(allocation: &Value, request_names: &request::Names<'_>, path: &Path, errors: &mut ErrorList) {
-    let (field_path, devices) = (path.child("devices"), field(allocation, "devices"));
+    let field_path = path.child("devices");
+    let devices = field(allocation, "devices");
     let results = list(devices, "results");
     request::check_size(results, RESULTS_MAX, &field_path.child("results"), errors);
     for (index, result) in results.iter().enumerate() {
@@ -242,11 +248,13 @@ fn check_device_name(device: &Value, path: &Path, errors: &mut ErrorList) {
 /// Validates `bindingConditions` and `bindingFailureConditions`, each of which requires the other.
 pub(super) fn check_binding(device: &Value, path: &Path, errors: &mut ErrorList) {
     for (name, _) in BINDING_CONDITION_FIELDS {
-        let (path, conditions) = (path.child(name), list(device, name));
+        let path = path.child(name);
+        let conditions = list(device, name);
         request::check_size(conditions, BINDING_MAX, &path, errors);
         let mut seen = HashSet::new();
         for (index, condition) in conditions.iter().enumerate() {
-            let (path, condition) = (path.index(index), condition.as_str().unwrap_or_default());
+            let path = path.index(index);
+            let condition = condition.as_str().unwrap_or_default();
             checks::invalid(errors, &path, condition, names::is_qualified_name(condition));
             if !seen.insert(condition) {
                 errors.push(FieldError::duplicate(&path, condition));
@@ -269,11 +277,13 @@ fn check_network(network: &Value, path: &Path, errors: &mut ErrorList) {
         }
     }
 
-    let (path, addresses) = (path.child("ips"), list(network, "ips"));
+    let path = path.child("ips");
+    let addresses = list(network, "ips");
     request::check_size(addresses, ADDRESSES_MAX, &path, errors);
     let mut seen = HashSet::new();
     for (index, address) in addresses.iter().enumerate() {
-        let (path, address) = (path.index(index), address.as_str().unwrap_or_default());
+        let path = path.index(index);
+        let address = address.as_str().unwrap_or_default();
         ip::check_interface(errors, &path, address);
         if !seen.insert(address) {
             errors.push(FieldError::duplicate(&path, address));

@@ -35,9 +35,11 @@ impl Kind for DeviceClass {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
     request::check_selectors(list(spec, "selectors"), &path.child("selectors"), errors);
-    let (field_path, configs) = (path.child("config"), list(spec, "config"));
+    let field_path = path.child("config");
+    let configs = list(spec, "config");
     request::check_size(configs, CONFIGS_MAX, &field_path, errors);
     for (index, config) in configs.iter().enumerate() {
         request::check_config(config, &field_path.index(index), errors);

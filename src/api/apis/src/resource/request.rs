@@ -117,7 +117,8 @@ pub(super) fn check_names(requests: &[Value], names: &Names<'_>, path: &Path, er
     check_size(requests, REQUESTS_MAX, path, errors);
     let mut seen = HashSet::new();
     for (index, name) in requests.iter().enumerate() {
-        let (path, name) = (path.index(index), name.as_str().unwrap_or_default());
+        let path = path.index(index);
+        let name = name.as_str().unwrap_or_default();
         check_name(name, names, &path, errors);
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(&path, name));
@@ -150,7 +151,8 @@ pub(super) fn check_name(name: &str, names: &Names<'_>, path: &Path, errors: &mu
 /// Validates a claim's `spec.devices`.
 pub(super) fn check(devices: &Value, path: &Path, errors: &mut ErrorList) {
     let request_names = names(devices);
-    let (field_path, requests) = (path.child("requests"), list(devices, "requests"));
+    let field_path = path.child("requests");
+    let requests = list(devices, "requests");
     check_size(requests, REQUESTS_MAX, &field_path, errors);
     let mut seen = HashSet::new();
     for (index, request) in requests.iter().enumerate() {
@@ -161,13 +163,15 @@ pub(super) fn check(devices: &Value, path: &Path, errors: &mut ErrorList) {
         }
     }
 
-    let (field_path, constraints) = (path.child("constraints"), list(devices, "constraints"));
+    let field_path = path.child("constraints");
+    let constraints = list(devices, "constraints");
     check_size(constraints, REQUESTS_MAX, &field_path, errors);
     for (index, constraint) in constraints.iter().enumerate() {
         check_constraint(constraint, &request_names, &field_path.index(index), errors);
     }
 
-    let (field_path, configs) = (path.child("config"), list(devices, "config"));
+    let field_path = path.child("config");
+    let configs = list(devices, "config");
     check_size(configs, REQUESTS_MAX, &field_path, errors);
     for (index, config) in configs.iter().enumerate() {
         let path = field_path.index(index);
@@ -178,7 +182,8 @@ pub(super) fn check(devices: &Value, path: &Path, errors: &mut ErrorList) {
 
 fn check_request(request: &Value, path: &Path, errors: &mut ErrorList) {
     checks::dns_label(errors, &path.child("name"), text(request, "name"));
-    let (field_path, subrequests) = (path.child("firstAvailable"), list(request, "firstAvailable"));
+    let field_path = path.child("firstAvailable");
+    let subrequests = list(request, "firstAvailable");
     let detail = "exactly one of `exactly` or `firstAvailable` is required";
     match (has(request, "exactly"), !subrequests.is_empty()) {
         (false, false) => errors.push(FieldError::required(path, detail)),
@@ -207,7 +212,8 @@ fn check_subrequests(subrequests: &[Value], path: &Path, errors: &mut ErrorList)
 
 /// Validates the device class, selectors, count and tolerations of an exact request or a subrequest.
 fn check_devices(request: &Value, path: &Path, errors: &mut ErrorList) {
-    let (field_path, class) = (path.child("deviceClassName"), text(request, "deviceClassName"));
+    let field_path = path.child("deviceClassName");
+    let class = text(request, "deviceClassName");
     if checks::required(errors, &field_path, class) {
         checks::dns_subdomain(errors, &field_path, class);
     }
@@ -226,7 +232,8 @@ fn check_devices(request: &Value, path: &Path, errors: &mut ErrorList) {
         other => checks::one_of(errors, &path.child("allocationMode"), other, &["All", "ExactCount"]),
     }
 
-    let (field_path, tolerations) = (path.child("tolerations"), list(request, "tolerations"));
+    let field_path = path.child("tolerations");
+    let tolerations = list(request, "tolerations");
     check_size(tolerations, TOLERATIONS_MAX, &field_path, errors);
     for (index, toleration) in tolerations.iter().enumerate() {
         check_toleration(toleration, &field_path.index(index), errors);
@@ -243,7 +250,8 @@ pub(super) fn check_selectors(selectors: &[Value], path: &Path, errors: &mut Err
             continue;
         }
 
-        let (path, expression) = (path.child("expression"), text(field(selector, "cel"), "expression"));
+        let path = path.child("expression");
+        let expression = text(field(selector, "cel"), "expression");
         if expression.len() > EXPRESSION_MAX {
             errors.push(FieldError::too_long(&path, EXPRESSION_MAX));
             continue;

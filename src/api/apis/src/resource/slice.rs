@@ -66,7 +66,8 @@ pub(super) fn check_pool_name(name: &str, path: &Path, errors: &mut ErrorList) {
 
 fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorList) {
     request::check_driver(text(spec, "driver"), &path.child("driver"), errors);
-    let (field_path, pool) = (path.child("pool"), field(spec, "pool"));
+    let field_path = path.child("pool");
+    let pool = field(spec, "pool");
     check_pool_name(text(pool, "name"), &field_path.child("name"), errors);
     let count = int(pool, "resourceSliceCount").unwrap_or_default();
     if count <= 0 {
@@ -79,14 +80,16 @@ fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorLi
     }
 
     if let Some(old) = old {
-        let (pool, old_pool) = (field(spec, "pool"), field(old, "pool"));
+        let pool = field(spec, "pool");
+        let old_pool = field(old, "pool");
         checks::immutable_string(errors, &path.child("pool").child("name"), pool, old_pool, "name");
         checks::immutable_string(errors, &path.child("driver"), spec, old, "driver");
         checks::immutable(errors, &path.child("nodeName"), spec, old, "nodeName");
     }
 
     check_node_selection(spec, &["allNodes", "perDeviceNodeSelection"], path, errors);
-    let (devices, counters) = (list(spec, "devices"), list(spec, "sharedCounters"));
+    let devices = list(spec, "devices");
+    let counters = list(spec, "sharedCounters");
     if !devices.is_empty() && !counters.is_empty() {
         errors.push(FieldError::invalid(path, "", "only one of `sharedCounters` or `devices` is allowed"));
     }
@@ -109,7 +112,8 @@ fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorLi
 fn check_node_selection(object: &Value, flags: &[&str], path: &Path, errors: &mut ErrorList) {
     let mut set = Vec::new();
     if has(object, "nodeName") {
-        let (path, name) = (path.child("nodeName"), text(object, "nodeName"));
+        let path = path.child("nodeName");
+        let name = text(object, "nodeName");
         if name.is_empty() {
             errors.push(FieldError::invalid(&path, name, "must be either unset or set to a non-empty string"));
         } else {
@@ -120,7 +124,8 @@ fn check_node_selection(object: &Value, flags: &[&str], path: &Path, errors: &mu
 
     if has(object, "nodeSelector") {
         set.push("`nodeSelector`");
-        let (path, selector) = (path.child("nodeSelector"), field(object, "nodeSelector"));
+        let path = path.child("nodeSelector");
+        let selector = field(object, "nodeSelector");
         check_node_selector(errors, &path, selector);
         if list(selector, "nodeSelectorTerms").len() != 1 {
             let rendered = NODE_SELECTOR.render(selector);

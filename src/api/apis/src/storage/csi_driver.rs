@@ -69,7 +69,9 @@ impl Kind for CsiDriver {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         validate(new, errors);
-        let (path, spec, old_spec) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
+        let path = Path::new("spec");
+        let spec = field(new, "spec");
+        let old_spec = field(old, "spec");
         checks::immutable(errors, &path.child("attachedRequired"), spec, old_spec, "attachRequired");
         checks::immutable(errors, &path.child("volumeLifecycleModes"), spec, old_spec, "volumeLifecycleModes");
     }
@@ -87,7 +89,8 @@ impl Kind for CsiDriver {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
     for (name, error_name) in [
         ("attachRequired", "attachedRequired"),
         ("podInfoOnMount", "podInfoOnMount"),

@@ -62,7 +62,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, driver) in list(field(object, "spec"), "drivers").iter().enumerate() {
         let path = path.index(index);
-        let (name, id) = (text(driver, "name"), text(driver, "nodeID"));
+        let name = text(driver, "name");
+        let id = text(driver, "nodeID");
         check_driver_name(errors, &path.child("name"), name);
         if checks::required(errors, &path.child("nodeID"), id) && id.len() > ID_MAX {
             errors.push(FieldError::invalid(&path.child("nodeID"), id, format!("must be {ID_MAX} characters or less")));

@@ -24,7 +24,8 @@ impl Kind for CsiStorageCapacity {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         metadata::validate(&|name| self.check_name(name), new, errors);
         validate(new, errors);
-        let (new_topology, old_topology) = (field(new, "nodeTopology"), field(old, "nodeTopology"));
+        let new_topology = field(new, "nodeTopology");
+        let old_topology = field(old, "nodeTopology");
         if new_topology != old_topology {
             let rendered = LABEL_SELECTOR.render_pointer(new_topology);
             let path = Path::new("nodeTopology");

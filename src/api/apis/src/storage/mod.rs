@@ -46,7 +46,8 @@ fn check_driver_name(errors: &mut ErrorList, path: &Path, name: &str) {
 /// Validates the driver `parameters` of a StorageClass or VolumeAttributesClass.
 fn check_parameters(object: &Value, may_be_empty: bool, errors: &mut ErrorList) {
     let path = Path::new("parameters");
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for (key, value) in entries(object, "parameters") {
         count += 1;
         bytes += key.len() + value.as_str().map_or(0, str::len);

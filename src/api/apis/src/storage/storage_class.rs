@@ -43,7 +43,8 @@ impl Kind for StorageClass {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, provisioner) = (Path::new("provisioner"), text(object, "provisioner"));
+    let path = Path::new("provisioner");
+    let provisioner = text(object, "provisioner");
     if checks::required(errors, &path, provisioner) {
         checks::label_name(errors, &path, &provisioner.to_lowercase());
     }
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn provisioner_is_immutable() {
-        let (old, new) = (class(|_| {}), class(|object| object["provisioner"] = "b.example/p".into()));
+        let old = class(|_| {});
+        let new = class(|object| object["provisioner"] = "b.example/p".into());
         assert_eq!(crate::validate_update("storage.k8s.io", "StorageClass", None, &new, &old).len(), 1);
     }
 }

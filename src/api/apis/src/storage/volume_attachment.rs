@@ -47,7 +47,8 @@ impl Kind for VolumeAttachment {
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(object, errors);
-        let (path, spec) = (Path::new("spec"), field(object, "spec"));
+        let path = Path::new("spec");
+        let spec = field(object, "spec");
         checks::invalid(
             errors,
             &path.child("attacher"),
@@ -57,8 +58,8 @@ impl Kind for VolumeAttachment {
 
         let source = field(spec, "source");
         if has(source, "persistentVolumeName") {
-            let (field_path, name) =
-                (path.child("source").child("persistentVolumeName"), text(source, "persistentVolumeName"));
+            let field_path = path.child("source").child("persistentVolumeName");
+            let name = text(source, "persistentVolumeName");
             checks::dns_subdomain(errors, &field_path, name);
         }
     }
@@ -73,7 +74,8 @@ impl Kind for VolumeAttachment {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         validate(new, errors);
-        let (new_spec, old_spec) = (SPEC.render(field(new, "spec")), SPEC.render(field(old, "spec")));
+        let new_spec = SPEC.render(field(new, "spec"));
+        let old_spec = SPEC.render(field(old, "spec"));
         if new_spec != old_spec {
             errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new("spec"), &new_spec, checks::IMMUTABLE));
         }
@@ -81,10 +83,12 @@ impl Kind for VolumeAttachment {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
     checks::required(errors, &path.child("attacher"), text(spec, "attacher"));
 
-    let (field_path, source) = (path.child("source"), field(spec, "source"));
+    let field_path = path.child("source");
+    let source = field(spec, "source");
     let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (has(source, "inlineVolumeSpec"), has(source, "persistentVolumeName")) {
         (false, false) => errors.push(FieldError::required(&field_path, detail)),
@@ -100,7 +104,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     }
 
     checks::dns_subdomain(errors, &path.child("nodeName"), text(spec, "nodeName"));
-    let (path, status) = (Path::new("status"), field(object, "status"));
+    let path = Path::new("status");
+    let status = field(object, "status");
     let bytes: usize =
         entries(status, "attachmentMetadata").map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum();
     if bytes > METADATA_MAX {
@@ -108,7 +113,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     }
 
     for name in ["attachError", "detachError"] {
-        let (path, error) = (path.child(name), field(status, name));
+        let path = path.child(name);
+        let error = field(status, name);
         if text(error, "message").len() > MESSAGE_MAX {
             errors.push(FieldError::too_long(&path.child("message"), MESSAGE_MAX));
         }

@@ -31,7 +31,8 @@ impl Kind for VolumeAttributesClass {
 }
 
 fn validate(object: &Value, errors: &mut ErrorList) {
-    let (path, driver) = (Path::new("driverName"), text(object, "driverName"));
+    let path = Path::new("driverName");
+    let driver = text(object, "driverName");
     if checks::required(errors, &path, driver) {
         checks::label_name(errors, &path, &driver.to_lowercase());
     }

@@ -171,7 +171,8 @@ impl Estimator<'_> {
             Kind::Map(entries) => {
                 let mut cost = Bounds::fixed(MAP_CREATE_COST);
                 let empty = Bounds { min: if entries.is_empty() { 0 } else { u64::MAX }, max: 0 };
-                let (mut key, mut value) = (empty, empty);
+                let mut key = empty;
+                let mut value = empty;
                 for entry in entries {
                     cost = cost.plus(self.cost(&entry.key)).plus(self.cost(&entry.value));
                     key = key.union(self.size_or_unknown(&entry.key));
@@ -285,13 +286,12 @@ impl Estimator<'_> {
             |entries| entries.is_list,
         );
 
-        let (key, value) = (entries.map(|entries| entries.key), entries.map(|entries| entries.value));
+        let key = entries.map(|entries| entries.key);
+        let value = entries.map(|entries| entries.value);
         let (keys, values) = if is_list { ("@indices", "@items") } else { ("@keys", "@values") };
         if let Some(second) = &comprehension.second {
-            let (key, value) = (
-                self.loop_variable(&comprehension.range, keys, key),
-                self.loop_variable(&comprehension.range, values, value),
-            );
+            let key = self.loop_variable(&comprehension.range, keys, key);
+            let value = self.loop_variable(&comprehension.range, values, value);
             self.push(&comprehension.var, key);
             self.push(second, value);
         } else {
@@ -501,7 +501,8 @@ impl Estimator<'_> {
         Some(match (name, target_size, sizes.as_slice()) {
             ("check", ..) => Estimate::cost(Bounds::fixed(AUTHORIZER_CHECK_COST)),
             ("slice", Some(target_size), [_, _]) => {
-                let (start, end) = (int_literal(call.args.first(), 0), int_literal(call.args.get(1), target_size.max));
+                let start = int_literal(call.args.first(), 0);
+                let end = int_literal(call.args.get(1), target_size.max);
                 list(Bounds::fixed(end.saturating_sub(start)), 1.0)
             }
             ("lists.range", ..) => list(Bounds::fixed(int_literal(call.args.first(), u64::MAX)), 1.0),
@@ -602,7 +603,8 @@ fn sort_factor(list: &Type) -> f64 {
 
 /// Estimates the length of the result of `replace`.
 fn replace_size(text: Bounds, from: Bounds, to: Bounds) -> Bounds {
-    let (mut count, mut unchanged) = (ZERO, ZERO);
+    let mut count = ZERO;
+    let mut unchanged = ZERO;
     if from.min == 0 {
         count.max = text.max.saturating_add(1);
         unchanged.max = text.max;

@@ -177,7 +177,8 @@ fn format_double(value: f64) -> String {
 
 /// Formats a duration in seconds, such as `1.5s`.
 fn format_duration(nanos: i64) -> String {
-    let (whole, rest) = (nanos / 1_000_000_000, (nanos % 1_000_000_000).unsigned_abs());
+    let whole = nanos / 1_000_000_000;
+    let rest = (nanos % 1_000_000_000).unsigned_abs();
     let sign = if nanos < 0 && whole == 0 { "-" } else { "" };
     let fraction = format!("{rest:09}");
     match fraction.trim_end_matches('0') {

@@ -201,7 +201,8 @@ fn sort(args: &[Value]) -> EvalResult {
 }
 
 fn sort_by_keys(args: &[Value]) -> EvalResult {
-    let (list, keys) = (items(args.first())?, items(args.get(1))?);
+    let list = items(args.first())?;
+    let keys = items(args.get(1))?;
     if list.len() != keys.len() {
         return fail(format!(
             "@sortByAssociatedKeys() expected a list of the same size as the associated keys list, but got {} and {} elements respectively",

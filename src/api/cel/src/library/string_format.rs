@@ -175,7 +175,8 @@ fn fixed(value: &Value, precision: usize) -> Result<String, EvalError> {
     let number = number(value).ok_or_else(|| unsupported_operand("fixed-point", "doubles", value))?;
     Ok(format_non_finite(number).unwrap_or_else(|| {
         let mut text = format!("{number:.precision$}");
-        let (start, end) = (usize::from(text.starts_with('-')), text.find('.').unwrap_or(text.len()));
+        let start = usize::from(text.starts_with('-'));
+        let end = text.find('.').unwrap_or(text.len());
         (start + 1..end).rev().skip(2).step_by(3).for_each(|position| text.insert(position, ','));
         text
     }))

@@ -142,7 +142,8 @@ fn substring(args: &[Value]) -> EvalResult {
             if start > end {
                 return fail(format!("invalid substring range. start: {start}, end: {end}"));
             }
-            let (start, end) = (offset(text, *start)?, offset(text, *end)?);
+            let start = offset(text, *start)?;
+            let end = offset(text, *end)?;
             Ok(Value::string(&text[start..end]))
         }
         _ => no_overload(),

@@ -140,7 +140,8 @@ fn parse_host(host: &str) -> Result<String, String> {
 
     let Some(address) = address else { return unescape_host(host, false) };
     let (ip, zone) = address.split_at(address.find("%25").unwrap_or(address.len()));
-    let (ip, zone) = (unescape_host(ip, false)?, unescape_host(zone, true)?);
+    let ip = unescape_host(ip, false)?;
+    let zone = unescape_host(zone, true)?;
     match ip.parse() {
         Ok(IpAddr::V6(_)) if zone != "%" => Ok(format!("[{ip}{zone}]{port}")),
         Ok(IpAddr::V4(_)) => Err("invalid IP-literal".into()),
@@ -176,7 +177,8 @@ fn invalid_escape(text: &str, at: usize) -> String {
 }
 
 fn unescape(text: &str) -> Result<Vec<u8>, String> {
-    let (mut decoded, mut copied) = (Vec::with_capacity(text.len()), 0);
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut copied = 0;
     for (at, _) in text.match_indices('%') {
         let byte = escape_at(text, at)?;
         decoded.extend_from_slice(&text.as_bytes()[copied..at]);

@@ -79,7 +79,8 @@ fn object_name_is_bounded() {
 /// The expected values are kube-apiserver's.
 #[test]
 fn estimates_match_kubernetes() {
-    let (text, number) = (json!({"type": "string", "maxLength": 25}), json!({"type": "integer"}));
+    let text = json!({"type": "string", "maxLength": 25});
+    let number = json!({"type": "integer"});
     let schema = json!({"type": "object", "properties": {
         "s": text, "n": number, "l": {"type": "array", "maxItems": 7, "items": text},
         "m": {"type": "object", "maxProperties": 5, "additionalProperties": text},

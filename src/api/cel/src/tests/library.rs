@@ -261,7 +261,8 @@ proptest! {
 
     #[test]
     fn string_positions_count_characters(text in "[aé😀]{0,8}", part in "[aé😀]{1,2}", from in 0_usize..9) {
-        let (characters, wanted): (Vec<char>, Vec<char>) = (text.chars().collect(), part.chars().collect());
+        let characters: Vec<char> = text.chars().collect();
+        let wanted: Vec<char> = part.chars().collect();
         prop_assume!(from <= characters.len());
         let starts = || (0..characters.len()).filter(|start| characters[*start..].starts_with(&wanted));
         let index = |start: Option<usize>| Ok(start.map_or(json!(-1), |start| json!(start)));

@@ -51,7 +51,8 @@ fn sets_match_numbers_of_any_type() {
 /// A quadratic comparison would take minutes.
 #[test]
 fn large_sets_can_be_compared() {
-    let (new, old): (Json, Json) = ((0..200_000).collect(), (0..200_000).rev().collect());
+    let new: Json = (0..200_000).collect();
+    let old: Json = (0..200_000).rev().collect();
     assert!(holds(&set_of(&json!({"type": "integer"})), "self == oldSelf && self + oldSelf == self", &new, &old));
 }
 

@@ -183,7 +183,8 @@ mod tests {
         };
         let serving = tokio::spawn(HandoffListener::bind(&path).expect("a listener").serve(never));
         let call = {
-            let (client, theirs) = (client.clone(), theirs.try_clone().expect("a second descriptor"));
+            let client = client.clone();
+            let theirs = theirs.try_clone().expect("a second descriptor");
             tokio::spawn(async move { client.hand_over(pod(1), theirs.as_fd()).await })
         };
 

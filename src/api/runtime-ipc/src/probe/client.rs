@@ -50,7 +50,8 @@ impl Client {
             return None;
         }
 
-        let (id, (sender, receiver)) = (state.next_id, oneshot::channel());
+        let id = state.next_id;
+        let (sender, receiver) = oneshot::channel();
         state.next_id += 1;
         state.pending.insert(id, sender);
         state.unsent.push(Entry { id, request: Some(request), response: None });

@@ -38,7 +38,8 @@ impl Credentials {
         let given = CertifiedKeyPair::new(&self.certificate, &self.key).map_err(JoinError::Credentials)?;
         let serving =
             CertifiedKeyPair::new(&self.serving_certificate, &self.serving_key).map_err(JoinError::Credentials)?;
-        let (given_cas, known_cas) = (trust::certificates(&self.ca), trust::known_cluster_cas(files)?);
+        let given_cas = trust::certificates(&self.ca);
+        let known_cas = trust::known_cluster_cas(files)?;
         // The server has been restored from a backup that precedes a CA rotation.
         let is_ca_replaced = self.is_fresh && given_cas.first() != known_cas.first();
         let is_same_node = !is_ca_replaced
@@ -100,8 +101,10 @@ mod tests {
     }
 
     fn credentials(name: &str, until: i32) -> Credentials {
-        let ((certificate, key), (serving_certificate, serving_key)) = (key_pair(until), key_pair(until));
-        let (node_name, ca) = (name.to_owned(), super::super::certificate_pem(b"ca"));
+        let (certificate, key) = key_pair(until);
+        let (serving_certificate, serving_key) = key_pair(until);
+        let node_name = name.to_owned();
+        let ca = super::super::certificate_pem(b"ca");
         Credentials {
             node_name,
             ca,
@@ -117,8 +120,10 @@ mod tests {
     #[test]
     fn only_fresh_credentials_undo_a_ca_rotation() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (files, clock) = (IdentityFiles { dir: dir.path().to_owned() }, ManualClock::new(Timestamp::UNIX_EPOCH));
-        let (original, rotated) = (credentials("n", 2027), super::super::certificate_pem(b"rotated"));
+        let files = IdentityFiles { dir: dir.path().to_owned() };
+        let clock = ManualClock::new(Timestamp::UNIX_EPOCH);
+        let original = credentials("n", 2027);
+        let rotated = super::super::certificate_pem(b"rotated");
         original.install(&files, &clock).expect("valid");
         trust::store_cluster_cas(&files, &rotated).expect("writable");
 
@@ -137,7 +142,9 @@ mod tests {
         let expiry = |given: &Credentials, year: &str| {
             given.install(&files, &at(year)).map(|stored| stored.client.expiry().to_string()[..4].to_owned())
         };
-        let (first, second, other) = (credentials("n", 2027), credentials("n", 2029), credentials("m", 2028));
+        let first = credentials("n", 2027);
+        let second = credentials("n", 2029);
+        let other = credentials("m", 2028);
         assert_eq!(expiry(&first, "2026").expect("valid"), "2027");
         assert_eq!(expiry(&second, "2026").expect("valid"), "2029");
         assert_eq!(expiry(&first, "2028").expect("the stored certificate is still valid"), "2029");

@@ -34,8 +34,8 @@ impl CertifiedKeyPair {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string())?;
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|error| error.to_string())?;
         let timestamp = |time: ASN1Time| Timestamp::from_second(time.timestamp()).map_err(|error| error.to_string());
-        let (not_before, expiry) =
-            (timestamp(certificate.validity().not_before)?, timestamp(certificate.validity().not_after)?);
+        let not_before = timestamp(certificate.validity().not_before)?;
+        let expiry = timestamp(certificate.validity().not_after)?;
         let names = certificate.subject_alternative_name().ok().flatten();
         let hosts = names.into_iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
         Ok(Self { pem, not_before, expiry, hosts, issuer: certificate.issuer().as_raw().to_vec() })

@@ -388,8 +388,11 @@ impl Identity {
     /// that depend on the Node.
     pub fn spawn_maintenance(self: Arc<Self>, node_client: kube::Client, tasks: &Tasks) {
         tasks.spawn("servers", self.servers.clone().follow(self.client()));
-        let (cluster_info, client, path) = (self.cluster_info.clone(), self.client(), self.files.cluster_info());
-        let (servers, (announce, announced)) = (self.servers.clone(), watch::channel(0));
+        let cluster_info = self.cluster_info.clone();
+        let client = self.client();
+        let path = self.files.cluster_info();
+        let servers = self.servers.clone();
+        let (announce, announced) = watch::channel(0);
         tasks.spawn("cluster-info", async move { cluster_info.follow(client, &path, &servers, announce).await });
         let identity = self.clone();
         tasks.spawn("trust", async move { identity.trust.follow(identity.client(), &identity.files, announced).await });
@@ -408,7 +411,8 @@ struct StoredIdentity {
 
 impl StoredIdentity {
     fn read(files: &IdentityFiles, config: &JoinConfig, data_dir: &Path) -> Result<Option<Self>, JoinError> {
-        let (name, ca) = (files::read(&files.name())?, files::read(&files.ca())?);
+        let name = files::read(&files.name())?;
+        let ca = files::read(&files.ca())?;
         let (Some(name), Some(ca), Some(client)) = (name, ca, CertifiedKeyPair::read(&files.client())?) else {
             let not_joined = || JoinError::NotJoined { dir: files.dir.clone() };
             return if config.token.is_some() { Ok(None) } else { Err(not_joined()) };

@@ -282,7 +282,8 @@ mod tests {
         let key = KeyPair::generate().expect("a key");
         let ca = CertificateParams::default().self_signed(&key).expect("signing succeeds");
         let issuer = Issuer::new(CertificateParams::default(), key);
-        let (failures, signed) = (failures.into(), Mutex::default());
+        let failures = failures.into();
+        let signed = Mutex::default();
         let api = Arc::new(Api { clock: clock.clone(), issuer, failures, failure_status, signed });
         let server = api.clone();
         let client = Client::new(

@@ -24,10 +24,12 @@ pub(super) async fn report(identity: Arc<Identity>, client: kube::Client) {
         return;
     }
 
-    let (nodes, name) = (Api::<Node>::all(client), &identity.node_name);
+    let nodes = Api::<Node>::all(client);
+    let name = &identity.node_name;
     let selector = watcher::Config::default().fields(&format!("metadata.name={name}"));
     let mut events = api_client::watcher(nodes.clone(), selector).default_backoff().applied_objects().boxed();
-    let (mut reported, mut failed) = (None, false);
+    let mut reported = None;
+    let mut failed = false;
     loop {
         tokio::select! {
             Some(event) = events.next() => {
@@ -60,7 +62,8 @@ pub(super) async fn report(identity: Arc<Identity>, client: kube::Client) {
 /// Checks the persisted certificates, which are the ones that the node would use after a restart.
 fn has_current_certificates(identity: &Identity, generation: &str) -> bool {
     let read = |path: PathBuf| CertifiedKeyPair::read(&path).ok().flatten();
-    let (client, serving) = (read(identity.files.client()), read(identity.files.serving()));
+    let client = read(identity.files.client());
+    let serving = read(identity.files.serving());
 
     let published = identity.trust.published.borrow();
     published.generation.to_string() == generation

@@ -53,7 +53,8 @@ pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Result<Addres
     if context.network.datapath() == Datapath::Kernel {
         let address = SocketAddr::new(LINK_LOCAL_IPV4.into(), 0);
         let serve = || {
-            let (socket, listener) = (bind_udp(address)?, bind_tcp(address)?);
+            let socket = bind_udp(address)?;
+            let listener = bind_tcp(address)?;
             let addresses = Addresses { service, udp: socket.local_addr()?, tcp: listener.local_addr()? };
             tasks.spawn("dns-udp", server.clone().serve_udp(socket));
             tasks.spawn("dns-tcp", server.serve_tcp(listener));
@@ -156,7 +157,8 @@ mod tests {
     #[test]
     fn only_the_systemd_stub_is_replaced() {
         let dir = tempfile::tempdir().expect("create directory");
-        let (etc, systemd) = (dir.path().join("etc"), dir.path().join("systemd"));
+        let etc = dir.path().join("etc");
+        let systemd = dir.path().join("systemd");
         let server = |host_config: &str| {
             fs::write(&etc, host_config).expect("write file");
             read_host_dns(&etc, &systemd).servers[0].to_string()

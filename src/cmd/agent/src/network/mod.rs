@@ -48,7 +48,8 @@ pub struct Context {
 impl Context {
     /// Starts watching the agent's own Node and publishing its network problems.
     pub fn start(config: &Config, client: Client, tasks: &Tasks) -> Self {
-        let (node, primary_blocks) = (watch::Sender::new(None), watch::Sender::new(Vec::new()));
+        let node = watch::Sender::new(None);
+        let primary_blocks = watch::Sender::new(Vec::new());
         let (traffic, demand_signals) = Registry::new();
         let context = Self {
             client,
@@ -71,7 +72,8 @@ impl Context {
         tasks.spawn("network-conditions", conditions::publish(context.clone(), node.subscribe(), config.clock.clone()));
         tasks.spawn("network-node", watch_own_node(context.clone(), node, primary_blocks));
 
-        let (client, node_name) = (config.identity.client(), context.node_name.clone());
+        let client = config.identity.client();
+        let node_name = context.node_name.clone();
         tasks.spawn("demand", demand::record_events(demand_signals, client, node_name, config.clock.clone()));
         context
     }

@@ -52,7 +52,9 @@ impl NetworkPolicyHook for Hook {
         pod: &Pod,
         ips: &[IpAddr],
     ) -> BoxFuture<'static, Result<(), Box<dyn Error + Send + Sync>>> {
-        let (handle, namespace, ips) = (self.0.clone(), pod.namespace().unwrap_or_default(), ips.to_vec());
+        let handle = self.0.clone();
+        let namespace = pod.namespace().unwrap_or_default();
+        let ips = ips.to_vec();
         async move { Ok(handle.wait_until_enforced(namespace, ips).await?) }.boxed()
     }
 }

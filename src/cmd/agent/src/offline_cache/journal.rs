@@ -77,7 +77,9 @@ impl Journal {
             needs_rewrite: false,
         };
 
-        let (mut records, mut unreadable, mut offset) = (BTreeMap::new(), 0, 0);
+        let mut records = BTreeMap::new();
+        let mut unreadable = 0;
+        let mut offset = 0;
         let mut has_plaintext = false;
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             let length = line.len() as u64;
@@ -230,7 +232,8 @@ impl Journal {
         };
         self.codec.begin_rotation()?;
 
-        let (mut content, mut entries) = (Vec::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+        let mut content = Vec::new();
+        let mut entries = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (key, objects) in &self.entries {
             for (name, entry) in objects {
                 let changed = self.changes.get(&(key.clone(), name.clone())).cloned();

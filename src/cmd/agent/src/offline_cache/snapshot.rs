@@ -141,7 +141,8 @@ impl Snapshot {
         let since = since.strip_prefix(VERSION_PREFIX).and_then(|revision| revision.parse().ok()).unwrap_or(0);
         let begin = Some((since, self.revision.subscribe(), reached));
         stream::unfold(begin, move |state| {
-            let (snapshot, key) = (self.clone(), key.clone());
+            let snapshot = self.clone();
+            let key = key.clone();
             async move {
                 let (since, mut revisions, mut reached) = state?;
                 let revision = tokio::select! {

@@ -73,7 +73,8 @@ struct Agent {
 
 impl Agent {
     fn start(dir: &Path, server: &Arc<Server>) -> Self {
-        let (tasks, clock) = (Tasks::new(), Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH)));
+        let tasks = Tasks::new();
+        let clock = Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH));
         let codec = LineCodec::open(dir.join("keys"), Arc::new(OsEntropy));
         let cache = OfflineCache::open(dir, codec, server.client(), "n", SERVER_WAIT, clock, &tasks)
             .expect("a temporary directory");
@@ -115,7 +116,8 @@ async fn offline_node_is_served_from_the_cache_until_a_server_responds() {
     agent.tasks.drain().await;
 
     server.is_up.send_replace(false);
-    let (agent, requests) = (Agent::start(dir.path(), &server), server.requests.load(Ordering::SeqCst));
+    let agent = Agent::start(dir.path(), &server);
+    let requests = server.requests.load(Ordering::SeqCst);
     let mut pods = agent.pods();
     assert_eq!(next_list(&mut pods).await, ["p"]);
     assert_eq!(agent.secret().await.and_then(|secret| secret.data).expect("the Secret's data")["k"].0, b"v");

@@ -214,9 +214,11 @@ mod tests {
 
     /// An API server's history: the objects at each resource version, and the watch event that led there.
     fn history(steps: &[(u8, bool)]) -> (Vec<Objects>, Vec<String>) {
-        let (mut states, mut events) = (vec![Objects::new()], vec![String::new()]);
+        let mut states = vec![Objects::new()];
+        let mut events = vec![String::new()];
         for (number, exists) in steps {
-            let (version, mut now) = (states.len(), states[states.len() - 1].clone());
+            let version = states.len();
+            let mut now = states[states.len() - 1].clone();
             let object = object(*number, version);
             let kind = match (exists, now.contains_key(&name(&object))) {
                 (true, false) => "ADDED",
@@ -244,7 +246,8 @@ mod tests {
             actions in prop::collection::vec((0..2usize, 0..4u8, 1..9usize), 0..60),
         ) {
             let (states, events) = history(&steps);
-            let (mut tracker, mut known) = (Tracker::default(), Objects::new());
+            let mut tracker = Tracker::default();
+            let mut known = Objects::new();
 
             // Each client's resource version and watch ID.
             let mut clients: [Option<usize>; 2] = [None; 2];
@@ -300,7 +303,8 @@ mod tests {
 
     #[test]
     fn paginated_list_ignores_pages_of_other_lists() {
-        let (mut tracker, mut known) = (Tracker::default(), Objects::new());
+        let mut tracker = Tracker::default();
+        let mut known = Objects::new();
         let part = |number: u8, next: &str| {
             encode(json!({"metadata": {"resourceVersion": "9", "continue": next}, "items": [object(number, 1)]}))
         };

@@ -57,7 +57,9 @@ impl Dialer {
         first: Option<Address>,
         entropy: SharedEntropy,
     ) -> Self {
-        let (preferred, health, renewals) = (Mutex::new(first), Health::new(), watch::Sender::new(0));
+        let preferred = Mutex::new(first);
+        let health = Health::new();
+        let renewals = watch::Sender::new(0);
         Self { servers, tls, entropy, preferred, health, renewals, closed: CancellationToken::new() }
     }
 
@@ -274,7 +276,8 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
             () = stop.cancelled() => return retired.iter().for_each(CancellationToken::cancel),
         };
         tracing::debug!(address = %connected.address, "connected");
-        let (since, address) = (Instant::now(), connected.address.clone());
+        let since = Instant::now();
+        let address = connected.address.clone();
         state.send_replace(State::Connected { generation, address, requests: connected.requests.clone() });
         retired.take().iter().for_each(CancellationToken::cancel);
         lost = None;
@@ -378,7 +381,8 @@ mod tests {
         assert_eq!(ports(Some(0), Some(3)), [1, 3, 2, 4]);
         assert_eq!(ports(Some(3), Some(3)), [3, 2, 1, 4], "the preferred server may be the lost one");
 
-        let (early, late) = (Instant::now(), Instant::now() + JITTER);
+        let early = Instant::now();
+        let late = Instant::now() + JITTER;
         let failed = |address: &Address| match address.port {
             1 => Some(late),
             2 => Some(early),

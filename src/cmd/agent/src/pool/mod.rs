@@ -100,7 +100,8 @@ impl Pool {
         });
         let dialer = Arc::new(connection::Dialer::new(config.servers, tls, config.first, config.entropy));
         let connections = Mutex::new(vec![Connection::open(dialer.clone())]);
-        let (user_agent, connect_timeout) = (config.user_agent, config.connect_timeout);
+        let user_agent = config.user_agent;
+        let connect_timeout = config.connect_timeout;
         Self(Arc::new(PoolInner {
             dialer,
             bearer,
@@ -166,7 +167,9 @@ impl Pool {
         let mut retries = 0;
         loop {
             let retry = if retries < RETRIES_MAX { try_clone(&request) } else { None };
-            let (connection, method, started) = (self.connection(), request.method().clone(), Instant::now());
+            let connection = self.connection();
+            let method = request.method().clone();
+            let started = Instant::now();
             let response = connection.send(request, started + self.0.connect_timeout).await;
             let code = response.as_ref().ok().map(|response| response.status().as_u16());
             self.0.metrics.record(method.as_str(), code, started.elapsed());

@@ -77,7 +77,8 @@ impl Cluster {
 
         let listener = TcpListener::bind(address).await.expect("a port");
         let port = listener.local_addr().expect("bind succeeds").port();
-        let (requests, stop) = (Arc::new(AtomicUsize::new(0)), CancellationToken::new());
+        let requests = Arc::new(AtomicUsize::new(0));
+        let stop = CancellationToken::new();
         let status_code = Arc::new(AtomicU16::new(200));
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let task = tokio::spawn(serve(listener, acceptor, requests.clone(), status_code.clone(), stop.clone()));
@@ -114,7 +115,9 @@ async fn serve(
             () = stop.cancelled() => return,
         };
 
-        let (acceptor, requests, status_code) = (acceptor.clone(), requests.clone(), status_code.clone());
+        let acceptor = acceptor.clone();
+        let requests = requests.clone();
+        let status_code = status_code.clone();
         connections.spawn(async move {
             let Ok(stream) = acceptor.accept(stream).await else { return };
             let reply = service_fn(move |request: Request<Incoming>| {
@@ -160,7 +163,8 @@ async fn reply(pool: &Pool, request: Request<Body>) -> Result<(StatusCode, u16),
 #[tokio::test]
 async fn fails_over_and_reconnects_after_a_full_outage() {
     let cluster = Cluster::new();
-    let (one, two) = (cluster.server().await, cluster.server().await);
+    let one = cluster.server().await;
+    let two = cluster.server().await;
     let servers = Arc::new(Servers::fixed(vec![one.address.clone(), two.address.clone()]));
     let pool = cluster.pool(&servers);
     let (_, first) = post(&pool, "/").await.expect("a response");
@@ -197,13 +201,15 @@ async fn fails_over_and_reconnects_after_a_full_outage() {
 #[tokio::test]
 async fn fails_over_from_an_unresponsive_server_within_about_two_seconds() {
     let cluster = Cluster::new();
-    let (one, two) = (cluster.server().await, cluster.server().await);
+    let one = cluster.server().await;
+    let two = cluster.server().await;
 
     // A relay to the first server that can stop forwarding without closing the connection.
     let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let through = Address { host: "127.0.0.1".to_owned(), port: relay.local_addr().expect("bind succeeds").port() };
     let frozen = CancellationToken::new();
-    let (target, freeze) = (one.address.port, frozen.clone());
+    let target = one.address.port;
+    let freeze = frozen.clone();
     tokio::spawn(async move {
         loop {
             let (mut near, _) = relay.accept().await.expect("accept succeeds");
@@ -245,8 +251,10 @@ async fn fails_over_from_an_unresponsive_server_within_about_two_seconds() {
 
 #[tokio::test]
 async fn server_with_another_ca_gets_no_requests() {
-    let (cluster, other_cluster) = (Cluster::new(), Cluster::new());
-    let (own, other) = (cluster.server().await, other_cluster.server().await);
+    let cluster = Cluster::new();
+    let other_cluster = Cluster::new();
+    let own = cluster.server().await;
+    let other = other_cluster.server().await;
     let servers = Arc::new(Servers::fixed(vec![other.address.clone(), own.address.clone()]));
     for _ in 0..4 {
         assert_eq!(post(&cluster.pool(&servers), "/").await.expect("a response").1, own.address.port);
@@ -310,7 +318,8 @@ async fn wait_for_other_server(pool: &Pool, port: u16, limit: Duration) -> (Stat
 async fn fails_over_from_a_server_without_quorum_and_does_not_retry() {
     for code in [503, 504] {
         let cluster = Cluster::new();
-        let (one, two) = (cluster.server().await, cluster.server().await);
+        let one = cluster.server().await;
+        let two = cluster.server().await;
         let servers = Arc::new(Servers::fixed(vec![one.address.clone(), two.address.clone()]));
         let pool = cluster.pool(&servers);
         let (_, first) = post(&pool, "/").await.expect("a response");
@@ -360,7 +369,8 @@ async fn recently_failed_server_is_tried_last() {
 
     // It has recovered, and yet the third is preferred.
     failed.respond_with(200);
-    let (stopped, before) = (second.address.port, failed.count());
+    let stopped = second.address.port;
+    let before = failed.count();
     second.stop().await;
     let third = take(wait_for_other_server(&pool, stopped, Duration::from_secs(2)).await.1);
     assert_eq!(failed.count(), before);
@@ -373,12 +383,14 @@ async fn recently_failed_server_is_tried_last() {
 #[tokio::test]
 async fn failover_backs_off_while_all_servers_fail() {
     let cluster = Cluster::new();
-    let (one, two) = (cluster.server().await, cluster.server().await);
+    let one = cluster.server().await;
+    let two = cluster.server().await;
     let pool = cluster.pool(&Arc::new(Servers::fixed(vec![one.address.clone(), two.address.clone()])));
     one.respond_with(503);
     two.respond_with(503);
 
-    let (mut failovers, mut last) = (0, 0);
+    let mut failovers = 0;
+    let mut last = 0;
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(2) {
         let (status, port) = post(&pool, "/").await.expect("a prompt response");
@@ -399,7 +411,8 @@ async fn failover_backs_off_while_all_servers_fail() {
 #[tokio::test]
 async fn read_errors_cause_a_failover_and_write_errors_do_not() {
     let cluster = Cluster::new();
-    let (one, two) = (cluster.server().await, cluster.server().await);
+    let one = cluster.server().await;
+    let two = cluster.server().await;
     let pool = cluster.pool(&Arc::new(Servers::fixed(vec![one.address.clone(), two.address.clone()])));
     let (_, first) = post(&pool, "/").await.expect("a response");
     let bad = if one.address.port == first { &one } else { &two };

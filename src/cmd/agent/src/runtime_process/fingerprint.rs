@@ -66,8 +66,10 @@ pub fn has_entry(pid: i32, list: &str, entry: &OsStr) -> io::Result<bool> {
 
 /// Reads the files only if a binary was replaced by one of the same size, as by reinstalling a package.
 fn has_same_content(first: &Path, second: &Path) -> io::Result<bool> {
-    let (first, second) = (File::open(first)?, File::open(second)?);
-    let (first_stat, second_stat) = (first.metadata()?, second.metadata()?);
+    let first = File::open(first)?;
+    let second = File::open(second)?;
+    let first_stat = first.metadata()?;
+    let second_stat = second.metadata()?;
     if (first_stat.dev(), first_stat.ino()) == (second_stat.dev(), second_stat.ino()) {
         return Ok(true);
     }
@@ -77,7 +79,8 @@ fn has_same_content(first: &Path, second: &Path) -> io::Result<bool> {
 
     let [mut first, mut second] = [first, second].map(|file| BufReader::with_capacity(1 << 20, file));
     loop {
-        let (left, right) = (first.fill_buf()?, second.fill_buf()?);
+        let left = first.fill_buf()?;
+        let right = second.fill_buf()?;
         let length = left.len().min(right.len());
         if length == 0 || left[..length] != right[..length] {
             return Ok(left.is_empty() && right.is_empty());

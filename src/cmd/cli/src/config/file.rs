@@ -130,7 +130,8 @@ pub fn parse(path: &Path, text: &str, role: Role, catalog: &OptionCatalog) -> Re
     let reader = Reader { path, text, catalog };
     reader.check_duplicates(None, &entries)?;
 
-    let (mut top_level, mut overrides) = (Vec::new(), Vec::new());
+    let mut top_level = Vec::new();
+    let mut overrides = Vec::new();
     for (key, node) in &entries {
         let Some(section) = Role::from_name(key) else {
             top_level.extend(reader.setting(None, key, node)?.filter(|_| catalog.has(role, key)));
@@ -187,7 +188,8 @@ impl Reader<'_> {
             let hint = nearest(key, &known).map_or(String::new(), |near| format!(" (did you mean {near:?}?)"));
             let scope = section
                 .map_or("`coracle server`, `agent` or `up`".to_owned(), |role| format!("`coracle {}`", role.name()));
-            let (at, problem) = (self.at(section, key, 0), format!("{key:?} is not an option of {scope}{hint}"));
+            let at = self.at(section, key, 0);
+            let problem = format!("{key:?} is not an option of {scope}{hint}");
             return Err(ConfigError::Unknown { at, problem, known: known.join(", ") });
         };
         let type_error = |found: &Node| self.type_error(section, key, kind.description(), found);

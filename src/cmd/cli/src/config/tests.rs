@@ -179,7 +179,8 @@ fn help(option: &Arg) -> String {
 fn documentation_matches_options() {
     let path = PathBuf::from("../../../docs/reference/configuration.md");
     let text = fs::read_to_string(&path).expect("the documentation");
-    let (begin, end) = ("<!-- options -->\n", "<!-- end of options -->");
+    let begin = "<!-- options -->\n";
+    let end = "<!-- end of options -->";
     let (before, rest) = text.split_once(begin).expect("start marker");
     let (written, after) = rest.split_once(end).expect("end marker");
     let expected = format!("\n{}\n", table());

@@ -122,7 +122,8 @@ async fn list<K, T>(client: &Client, select: impl Fn(K) -> Option<T>) -> Result<
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
 {
-    let (api, mut params) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE_SIZE));
+    let api = Api::<K>::all(client.clone());
+    let mut params = ListParams::default().limit(PAGE_SIZE);
     let mut selected = Vec::new();
     loop {
         let page = with_timeout(api.list(&params)).await?;

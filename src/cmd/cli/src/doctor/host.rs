@@ -97,7 +97,8 @@ fn check_capacity(node: &AgentOptions, report: &mut Report) {
         Err(error) => return report.add_error("wasm", Status::Fail, &error),
     };
     let bounds_checks = if pool.slot_bytes < MEMORY_RESERVATION_MAX { ", with bounds checks" } else { "" };
-    let (mebibytes, gibibytes) = (pool.slot_bytes >> 20, host.address_space >> 30);
+    let mebibytes = pool.slot_bytes >> 20;
+    let gibibytes = host.address_space >> 30;
     let message =
         format!("{} instances of up to {mebibytes}Mi in {gibibytes}Gi of address space{bounds_checks}", pool.slots);
     report.ok("wasm", message);

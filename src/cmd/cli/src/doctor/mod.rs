@@ -50,7 +50,8 @@ fn role(name: &str) -> Result<Role, &'static str> {
 
 impl Doctor {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let (mut report, now) = (Report::default(), SystemClock.now());
+        let mut report = Report::default();
+        let now = SystemClock.now();
         let installation = self.check_configuration(&mut report)?;
         host::check(&installation, now, &mut report);
         data_dir::check(&installation, &mut report);

@@ -123,7 +123,8 @@ fn stuck_cause(pod: &Pod, now: Timestamp) -> Option<String> {
 
     let unmet = |kind: &str| status.conditions.iter().flatten().find(|it| it.type_ == kind && it.status == "False");
     let condition = unmet("PodScheduled").or_else(|| unmet("Ready"))?;
-    let (reason, since) = (condition.reason.as_deref().unwrap_or("not ready"), condition.last_transition_time.as_ref());
+    let reason = condition.reason.as_deref().unwrap_or("not ready");
+    let since = condition.last_transition_time.as_ref();
     let is_stuck =
         reason == "Unschedulable" || reason != "SchedulingGated" && since.is_some_and(|time| is_overdue(time.0));
     is_stuck.then(|| explain(reason, condition.message.as_ref()))

@@ -47,7 +47,8 @@ impl Inspect {
     }
 
     async fn reports(&self) -> Result<Vec<Report>, CliError> {
-        let (target, path) = (&self.target, Path::new(&self.target));
+        let target = &self.target;
+        let path = Path::new(&self.target);
         if path.exists() || target.starts_with(['.', '/']) || target.ends_with(".wasm") || target.ends_with(".toml") {
             return Ok(Report::all(Artifact::from_path(path)?.interfaces));
         }

@@ -93,7 +93,8 @@ pub(super) mod tests {
     pub fn host(addresses: &str) -> HostAddresses {
         let parse = |word: &str| {
             let (interface, cidr) = word.split_once('=').unwrap();
-            let (interface, cidr) = (interface.to_owned(), cidr.parse().unwrap());
+            let interface = interface.to_owned();
+            let cidr = cidr.parse().unwrap();
             HostAddress { interface, cidr, is_global: true, is_stable: true, can_broadcast: true }
         };
         let all: Vec<_> = addresses.split_whitespace().map(parse).collect();

@@ -83,14 +83,17 @@ impl RegistryClient {
 
     /// Uploads a blob unless the repository has it, and returns whether it did.
     async fn push_blob(&self, blob: &Blob, location: &Location, progress: &ProgressBar) -> Result<bool, Failure> {
-        let (base, action) = (format!("/v2/{}/blobs", location.repository), format!("push {location}"));
+        let base = format!("/v2/{}/blobs", location.repository);
+        let action = format!("push {location}");
         // The response to HEAD has no error message, so a denial is left for the upload to report.
         if self.send(Request::head(format!("{base}/{}", blob.digest)), Bytes::new()).await?.status().is_success() {
             progress.inc(blob.size);
             return Ok(false);
         }
 
-        let (mut method, mut url, mut offset) = (Method::POST, format!("{base}/uploads/"), 0);
+        let mut method = Method::POST;
+        let mut url = format!("{base}/uploads/");
+        let mut offset = 0;
         if blob.size > CHUNK_BYTES {
             let session = self.call(Request::post(&url), Bytes::new(), &action).await?;
             (method, url) = (Method::PUT, header_value(&session, "location").unwrap_or_default());

@@ -113,7 +113,8 @@ async fn build_rust(dir: &Path) -> Result<PathBuf, BuildError> {
     cargo.command.arg("--message-format=json-render-diagnostics").stdout(Stdio::piped());
     let messages = match cargo.run().await {
         Err(BuildError::Command { .. }) if is_rust_target_missing(dir).await => {
-            let (tool, fix) = (format!("Rust's {RUST_TARGET} target"), "run `rustup target add wasm32-wasip2`");
+            let tool = format!("Rust's {RUST_TARGET} target");
+            let fix = "run `rustup target add wasm32-wasip2`";
             return Err(BuildError::MissingTool { tool, fix });
         }
         messages => messages?,

@@ -212,7 +212,8 @@ mod tests {
     fn host_replaces_the_node_port_with_an_ingress() {
         let objects = workload(false, &["--port", "7000", "--host", "cart.example"]).unwrap().objects;
 
-        let (service, rule) = (&objects[0]["spec"], &objects[1]["spec"]["rules"][0]);
+        let service = &objects[0]["spec"];
+        let rule = &objects[1]["spec"]["rules"][0];
         assert_eq!(service["type"], "ClusterIP");
         assert_eq!(rule["host"], "cart.example");
         assert_eq!(rule["http"]["paths"][0]["backend"]["service"]["port"]["name"], service["ports"][0]["name"]);

@@ -110,7 +110,8 @@ pub fn creation_failure(event: &Event) -> Option<&str> {
 
 /// Formats a Warning Event, or the progress of a long image pull. Other Events are not shown.
 pub fn describe_event(event: &Event) -> Option<String> {
-    let (reason, message) = (event.reason.as_deref()?, event.message.as_deref()?);
+    let reason = event.reason.as_deref()?;
+    let message = event.message.as_deref()?;
     match (event.type_.as_deref()?, reason) {
         ("Warning", _) => Some(format!("warning: {reason}: {message}")),
         (_, "Pulling") => message.split_once("\": ").map(|(_image, progress)| format!("Pulling the image: {progress}")),

@@ -232,7 +232,8 @@ impl<'a> Session<'a> {
             return Ok(flow);
         };
 
-        let (scheme, node_port) = (current.rollout.workload.kind.scheme(), current.rollout.applied.node_port);
+        let scheme = current.rollout.workload.kind.scheme();
+        let node_port = current.rollout.applied.node_port;
         print_hint(&format!("{} is ready after {} ms", self.target.name, current.built_at.elapsed().as_millis()));
         let url = match &self.options.workload.host {
             Some(host) => Some(ingress::url(&self.client, self.target, host).await?),
@@ -262,7 +263,8 @@ impl<'a> Session<'a> {
             return Ok(None);
         }
 
-        let (client, namespace) = (self.options.cluster.direct_client()?, self.target.namespace.clone());
+        let client = self.options.cluster.direct_client()?;
+        let namespace = self.target.namespace.clone();
         let port = self.options.workload.port_forward.unwrap_or(0);
         let forward = PortForward::start(client, namespace, port, self.backends.subscribe())
             .await

@@ -131,7 +131,8 @@ impl<F: Fn() -> Vec<Source>> SourceWatcher<F> {
                 self.watch(&path)?;
                 for entry in fs::read_dir(&path).into_iter().flatten().flatten() {
                     // Symlinks to directories are not followed, because they can form a cycle.
-                    let (path, is_dir) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+                    let path = entry.path();
+                    let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
                     if source.includes(path.strip_prefix(root).unwrap_or(&path), is_dir) {
                         pending.push((path, is_dir));
                     }

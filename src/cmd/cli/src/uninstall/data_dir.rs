@@ -93,7 +93,8 @@ impl DataDir {
 
     /// Plans the steps that release everything except files.
     pub fn stop_steps(&self, plugin_dir: &Path) -> Result<Vec<Step>, UninstallError> {
-        let (holders, mut steps) = (self.lock_holders()?, Vec::new());
+        let holders = self.lock_holders()?;
+        let mut steps = Vec::new();
         for file in self.lock_files() {
             let pid = holders.iter().find(|(locked, _)| *locked == file).map(|(_, pid)| *pid);
             steps.push(Step::StopProcess { file: file.clone(), pid });
@@ -226,7 +227,8 @@ mod tests {
 
     /// Lists files, symlinks and empty directories.
     fn leaves(root: &Path) -> Vec<String> {
-        let (mut found, mut pending) = (Vec::new(), entries(root).unwrap_or_default());
+        let mut found = Vec::new();
+        let mut pending = entries(root).unwrap_or_default();
         while let Some(path) = pending.pop() {
             let children = if path.is_symlink() { Vec::new() } else { entries(&path).unwrap_or_default() };
             if children.is_empty() {
@@ -271,7 +273,8 @@ mod tests {
 
     #[test]
     fn symlinks_are_not_followed() {
-        let (dir, outside) = (create(&UP), create(&["bcdfghjk/pvc-1/table"]));
+        let dir = create(&UP);
+        let outside = create(&["bcdfghjk/pvc-1/table"]);
         for link in ["agent/kubelet/pods/a/link", "agent/volumes", "agent/memory"] {
             symlink(outside.path(), dir.path().join(link)).expect("create symlink");
         }

@@ -72,7 +72,8 @@ pub fn start(
     });
     tasks.spawn("keyvalue", write_while_leader(service.clone(), store.clone()));
 
-    let (forwarder, slots) = (Forwarder::new(tls, tasks.clone()), Semaphore::new(IN_FLIGHT_MAX));
+    let forwarder = Forwarder::new(tls, tasks.clone());
+    let slots = Semaphore::new(IN_FLIGHT_MAX);
     let endpoint = Endpoint { service, store: store.clone(), api, forwarder, slots };
     Router::new().route(PATH, post(handle)).with_state(Arc::new(endpoint))
 }
@@ -107,7 +108,8 @@ impl Endpoint {
             Err(reply) => return reply,
         };
 
-        let (is_write, is_forwarded) = (request.is_write(), !request.namespace_uid.is_empty());
+        let is_write = request.is_write();
+        let is_forwarded = !request.namespace_uid.is_empty();
         let reply = match self.slots.try_acquire() {
             Ok(_slot) => self.execute(user, request).await.unwrap_or_else(|rejection| rejection),
             Err(_) => Reply::Throttled(OVERLOAD_DELAY_MS),

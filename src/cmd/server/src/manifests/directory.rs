@@ -169,7 +169,8 @@ mod tests {
 
     #[tokio::test]
     async fn subdirectories_are_read_and_unusable_entries_are_reported() {
-        let (dir, files) = (tempfile::tempdir().unwrap(), FsWatch::new().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let files = FsWatch::new().unwrap();
         let path = |name: &str| dir.path().join(name);
         for name in ["a", ".git"] {
             fs::create_dir(path(name)).unwrap();
@@ -190,7 +191,8 @@ mod tests {
 
     #[tokio::test]
     async fn file_that_is_open_for_writing_is_skipped() {
-        let (dir, files) = (tempfile::tempdir().unwrap(), FsWatch::new().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let files = FsWatch::new().unwrap();
         let mut file = File::create(dir.path().join("a.yaml")).unwrap();
         file.write_all(config_map("a").as_bytes()).unwrap();
         let open = scan(dir.path(), &files);

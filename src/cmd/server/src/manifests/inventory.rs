@@ -162,7 +162,8 @@ impl Inventories {
     }
 
     pub async fn write(&self, inventory: &Inventory) -> kube::Result<()> {
-        let (name, data) = (self.own_name(), json!({DATA_KEY: ByteString(inventory.encode())}));
+        let name = self.own_name();
+        let data = json!({DATA_KEY: ByteString(inventory.encode())});
         let secret =
             json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "type": TYPE, "data": data});
         self.secrets.patch(&name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(&secret)).await.map(drop)

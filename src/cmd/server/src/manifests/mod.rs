@@ -83,8 +83,11 @@ impl Controller {
 
     async fn follow(&mut self) {
         let mut peers = self.peer_changes().boxed();
-        let (mut digest, mut changed_at) = (None, Instant::now());
-        let (mut trigger, mut timer, mut retries) = (Trigger::Timer, None, 0);
+        let mut digest = None;
+        let mut changed_at = Instant::now();
+        let mut trigger = Trigger::Timer;
+        let mut timer = None;
+        let mut retries = 0;
 
         loop {
             // The new watches exist before the files are read, so no change is missed.
@@ -122,7 +125,8 @@ impl Controller {
 
     /// Returns `None` if the runtime is shutting down.
     async fn scan(&self) -> Option<Scan> {
-        let (dir, files) = (self.dir.clone(), self.files.clone());
+        let dir = self.dir.clone();
+        let files = self.files.clone();
         spawn_blocking(move || directory::scan(&dir, &files)).await.ok()
     }
 
@@ -140,7 +144,8 @@ impl Controller {
 
     /// Yields when another server's inventory or the set of servers changes.
     fn peer_changes(&self) -> impl Stream<Item = ()> + Send + use<> {
-        let (secrets, own) = (Api::namespaced(self.client.clone(), inventory::NAMESPACE), self.inventories.own_name());
+        let secrets = Api::namespaced(self.client.clone(), inventory::NAMESPACE);
+        let own = self.inventories.own_name();
         let events = api_client::watcher(secrets, watcher::Config::default().fields(inventory::SELECTOR));
         let inventories = events.default_backoff().filter_map(move |event: Result<watcher::Event<Arc<Secret>>, _>| {
             let is_foreign = match event {

@@ -28,7 +28,8 @@ pub fn file(path: &Path, text: &str) -> Result<Vec<Manifest>, String> {
         split_yaml(text).into_iter().map(parse_yaml).filter(|document| *document != Ok(Value::Null)).collect()
     };
 
-    let (file, mut manifests) = (Arc::from(path), Vec::new());
+    let file = Arc::from(path);
+    let mut manifests = Vec::new();
     for (document, number) in documents.into_iter().zip(1..) {
         let added = document.and_then(|document| add(&mut manifests, &file, document));
         added.map_err(|reason| format!("document {number}: {reason}"))?;

@@ -147,7 +147,9 @@ impl Pass<'_> {
 
     /// Objects enter the inventory before they are applied, so that a crash cannot leave one that is never pruned.
     async fn apply_stage(&mut self, manifests: Vec<Manifest>) -> kube::Result<()> {
-        let (mut discovery, mut entries, mut objects) = (HashMap::new(), self.own.entries.clone(), Vec::new());
+        let mut discovery = HashMap::new();
+        let mut entries = self.own.entries.clone();
+        let mut objects = Vec::new();
         for mut manifest in manifests {
             let file = manifest.file.clone();
             match self.resolve(&mut manifest, &mut discovery).await {

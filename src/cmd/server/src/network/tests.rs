@@ -70,7 +70,8 @@ const DUAL_STACK: &str = "pods=10.32.0.0/12,fd00:32::/48 services=10.96.0.0/16,f
 
 #[test]
 fn new_cluster_gets_the_defaults_of_its_datapath() {
-    let (userspace, kernel) = ("127.64.0.0/12 /18 127.96.0.0/16", "10.32.0.0/12 /24 10.96.0.0/16");
+    let userspace = "127.64.0.0/12 /18 127.96.0.0/16";
+    let kernel = "10.32.0.0/12 /24 10.96.0.0/16";
     for (host, given, expected) in [
         (TestHost::default(), "", userspace),
         (root(&[]), "datapath=userspace", userspace),

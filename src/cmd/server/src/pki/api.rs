@@ -89,9 +89,12 @@ async fn trust(State(context): State<Context>) -> Response<Body> {
 }
 
 async fn list(context: Context) -> Result<Value, Failure> {
-    let (api, rotation) = (context.api()?, &context.rotation);
-    let (keyring, members) = (rotation.pki.keyring(), rotation.store.members());
-    let (mut servers, mut warnings) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+    let api = context.api()?;
+    let rotation = &context.rotation;
+    let keyring = rotation.pki.keyring();
+    let members = rotation.store.members();
+    let mut servers = BTreeMap::<_, Vec<_>>::new();
+    let mut warnings = Vec::new();
 
     for (member, state) in members.iter().zip(rotation.states(&members).await) {
         let name = &member.server.name;

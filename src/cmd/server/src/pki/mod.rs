@@ -117,7 +117,8 @@ impl Pki {
         ca: KeyName,
         issue: impl Fn(&auth::ClusterCa, &Keyring, Timestamp) -> Result<CertKeyPair, PkiError> + Send + Sync + 'static,
     ) -> Result<Arc<RotatingCert>, ServerError> {
-        let (mut leaves, current) = (self.leaves.lock(), self.keyring.clone());
+        let mut leaves = self.leaves.lock();
+        let current = self.keyring.clone();
         let leaf = RotatingCert::new(name, &self.clock, move |now| {
             let keyring = current.read().clone();
             issue(&keyring.ca(ca)?, &keyring, now)
@@ -138,7 +139,8 @@ impl Pki {
 
     /// Stores a newer keyring and puts it into effect. Installing the current one again does nothing.
     fn install(&self, keyring: Keyring) -> Result<(), InstallError> {
-        let (leaves, old) = (self.leaves.lock(), self.keyring());
+        let leaves = self.leaves.lock();
+        let old = self.keyring();
         if keyring == *old {
             return Ok(());
         }
@@ -191,7 +193,8 @@ mod tests {
 
     #[test]
     fn only_one_of_two_concurrent_rotations_is_installed() {
-        let (dir, clock): (_, SharedClock) = (tempfile::tempdir().unwrap(), Arc::new(SystemClock));
+        let dir = tempfile::tempdir().unwrap();
+        let clock: SharedClock = Arc::new(SystemClock);
         let open = || Pki::open(dir.path(), &clock, Arc::new(OsEntropy)).unwrap();
         let pki = open();
         let base = pki.keyring();

@@ -121,7 +121,8 @@ impl Rotation {
 
     /// Installs the newest keyring on all servers, and returns it and whether any server lacked it.
     async fn converge(&self) -> Result<(Keyring, bool), RotationError> {
-        let (members, mut keyrings) = (self.members().await?, Vec::new());
+        let members = self.members().await?;
+        let mut keyrings = Vec::new();
         for (member, state) in members.iter().zip(self.states(&members).await) {
             keyrings.push(state.map_err(|reason| server_error(member, reason))?.keyring);
         }

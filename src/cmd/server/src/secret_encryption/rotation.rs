@@ -63,7 +63,8 @@ impl Encryption {
 
     /// Follows the state until the store closes.
     pub async fn run(self: Arc<Self>) {
-        let (mut members, mut leadership) = (self.store.membership(), self.store.leadership());
+        let mut members = self.store.membership();
+        let mut leadership = self.store.leadership();
         let mut backoff = BACKOFF_INITIAL;
         loop {
             members.mark_unchanged();
@@ -104,7 +105,8 @@ impl Encryption {
     /// Performs at most one step. Its write triggers the next call.
     pub(super) async fn reconcile(&self) -> Result<(), EncryptionError> {
         let records = Records::read(&self.store).await?;
-        let (state, is_leader) = (records.state, self.store.leadership().borrow().is_some());
+        let state = records.state;
+        let is_leader = self.store.leadership().borrow().is_some();
         for id in state.keys_in_use() {
             self.ensure_key(id).await?;
         }
@@ -170,7 +172,8 @@ impl Encryption {
 
     /// Rewrites every Secret that is not encrypted with the active key. One that fails does not hold back the others.
     async fn reencrypt_all(&self, records: &Records) -> Result<(), EncryptionError> {
-        let (mut range, mut result) = (KeyRange::prefix(SECRETS), Ok(()));
+        let mut range = KeyRange::prefix(SECRETS);
+        let mut result = Ok(());
         loop {
             let page = self.store.range(RangeRequest { limit: PAGE_SIZE, ..RangeRequest::new(range.clone()) }).await?;
             let outdated = page.kvs.iter().filter(|kv| KeyId::of(&kv.value) != records.state.active);

@@ -134,7 +134,8 @@ impl Records {
 
     /// Returns the transaction that records that `member` has completed the phase.
     pub fn acknowledge(&self, member: u64) -> Txn {
-        let (key, value) = (format!("{DONE}{member}").into(), self.state_revision.to_string().into());
+        let key = format!("{DONE}{member}").into();
+        let value = self.state_revision.to_string().into();
         self.if_unchanged(vec![Op::Put { key, value, lease: 0 }])
     }
 }

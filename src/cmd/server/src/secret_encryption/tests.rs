@@ -130,7 +130,8 @@ async fn leader_replaces_a_proposed_key_that_no_server_has() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(&dir, raft::LEVEL).await;
     let encryption = restart(&dir, &store).await.unwrap();
-    let (records, lost) = (Records::read(&store).await.unwrap(), Key::generate(&OsEntropy).id());
+    let records = Records::read(&store).await.unwrap();
+    let lost = Key::generate(&OsEntropy).id();
     store.txn(records.transition(records.state.distributing(lost))).await.unwrap();
 
     encryption.reconcile().await.unwrap();
@@ -145,11 +146,13 @@ async fn write_that_races_with_a_key_change_never_commits_with_the_old_key() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(&dir, raft::LEVEL).await;
     let encryption = restart(&dir, &store).await.unwrap();
-    let (records, key) = (Records::read(&store).await.unwrap(), Key::generate(&OsEntropy));
+    let records = Records::read(&store).await.unwrap();
+    let key = Key::generate(&OsEntropy);
     encryption.keys.add(key.clone()).await.unwrap();
 
     // The change is proposed first, and the write reads the state before the change is applied.
-    let (view, change) = (plaintext_view(&encryption), records.state.distributing(key.id()).successor());
+    let view = plaintext_view(&encryption);
+    let change = records.state.distributing(key.id()).successor();
     let (changed, ()) = tokio::join!(store.txn(records.transition(change)), put(&*view, "a", "value"));
 
     let written = store.range(RangeRequest::new(KeyRange::prefix(SECRETS))).await.unwrap().kvs.remove(0);
@@ -181,7 +184,8 @@ async fn foreign_key_file_is_an_error_and_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(&dir, raft::LEVEL).await;
     restart(&dir, &store).await.unwrap();
-    let (path, foreign) = (dir.path().join(KEY_FILE), Keyring::from_iter([Key::generate(&OsEntropy)]));
+    let path = dir.path().join(KEY_FILE);
+    let foreign = Keyring::from_iter([Key::generate(&OsEntropy)]);
     foreign.write(&path).unwrap();
 
     assert!(matches!(restart(&dir, &store).await, Err(EncryptionError::MissingKey { .. })));

@@ -81,7 +81,8 @@ pub(super) fn write(
 ) -> Result<(), SnapshotError> {
     let head = format!("{MAGIC}{VERSION}\n{}\n", serde_json::to_string(header).map_err(io::Error::from)?);
     out.write_all(head.as_bytes())?;
-    let (checksum, contexts) = (Sha256::new_with_prefix(&head), Contexts::new(head.as_bytes()));
+    let checksum = Sha256::new_with_prefix(&head);
+    let contexts = Contexts::new(head.as_bytes());
     let chunks = ChunkWriter { out, checksum, contexts, key, entropy, pending: Vec::with_capacity(CHUNK_BYTES) };
     let mut plaintext = BufWriter::with_capacity(BUFFER_BYTES, GzEncoder::new(chunks, Compression::fast()));
 
@@ -110,7 +111,8 @@ impl<R: Read + Seek> Reader<R> {
     pub fn open(mut input: R) -> Result<Self, SnapshotError> {
         let size = input.seek(SeekFrom::End(0))?;
         input.rewind()?;
-        let (mut input, mut head) = (BufReader::with_capacity(BUFFER_BYTES, input), Vec::new());
+        let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+        let mut head = Vec::new();
 
         let first_line = input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
         let version = str::from_utf8(&head).ok().and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
@@ -130,7 +132,8 @@ impl<R: Read + Seek> Reader<R> {
 
     /// Reads the whole file and compares its checksum.
     pub fn verify(&mut self) -> Result<(), SnapshotError> {
-        let (mut actual, mut expected) = (Sha256::new_with_prefix(&self.head), [0; CHECKSUM_BYTES]);
+        let mut actual = Sha256::new_with_prefix(&self.head);
+        let mut expected = [0; CHECKSUM_BYTES];
         io::copy(&mut self.input.by_ref().take(self.body_bytes), &mut actual)?;
         self.input.read_exact(&mut expected)?;
         if *actual.finalize() != expected {
@@ -143,7 +146,8 @@ impl<R: Read + Seek> Reader<R> {
 
     /// Returns the metadata and a reader of what follows it. Only reading that to its end proves that it is complete.
     pub fn decrypt(self, keys: Keyring) -> Result<(Metadata, impl Read), SnapshotError> {
-        let (input, contexts) = (self.input.take(self.body_bytes), Contexts::new(&self.head));
+        let input = self.input.take(self.body_bytes);
+        let contexts = Contexts::new(&self.head);
         let chunks = ChunkReader { input, contexts, keys, chunk: Cursor::default() };
         let mut plaintext = BufReader::with_capacity(BUFFER_BYTES, GzDecoder::new(chunks));
 
@@ -229,7 +233,8 @@ fn length_of(block: &[u8]) -> io::Result<[u8; 4]> {
 }
 
 fn read_block(input: &mut impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
-    let (mut length, mut block) = ([0; 4], Vec::new());
+    let mut length = [0; 4];
+    let mut block = Vec::new();
     input.read_exact(&mut length)?;
     let length = u64::from(u32::from_be_bytes(length));
 
@@ -250,7 +255,9 @@ mod tests {
     /// Returns a snapshot of `bytes` random bytes, its keys, and those bytes.
     fn snapshot(seed: u64, bytes: usize) -> (Vec<u8>, Keyring, Vec<u8>) {
         let entropy = SeededEntropy::new(seed);
-        let (key, mut content, mut file) = (Key::generate(&entropy), vec![0; bytes], Vec::new());
+        let key = Key::generate(&entropy);
+        let mut content = vec![0; bytes];
+        let mut file = Vec::new();
         entropy.fill(&mut content);
 
         let created = Timestamp::UNIX_EPOCH;
@@ -271,7 +278,8 @@ mod tests {
     }
 
     fn decrypt(file: &[u8], keys: &Keyring) -> Result<Vec<u8>, SnapshotError> {
-        let (mut reader, mut content) = (Reader::open(Cursor::new(file))?, Vec::new());
+        let mut reader = Reader::open(Cursor::new(file))?;
+        let mut content = Vec::new();
         reader.verify()?;
         reader.decrypt(keys.clone())?.1.read_to_end(&mut content)?;
         Ok(content)
@@ -302,7 +310,8 @@ mod tests {
     fn modified_snapshot_with_a_valid_checksum_fails_to_decrypt() {
         let (file, keys, _) = snapshot(2, 3 * CHUNK_BYTES + 100);
         let head = Reader::open(Cursor::new(&file)).unwrap().head;
-        let (mut body, mut chunks) = (&file[head.len()..file.len() - CHECKSUM_BYTES], Vec::new());
+        let mut body = &file[head.len()..file.len() - CHECKSUM_BYTES];
+        let mut chunks = Vec::new();
         while !body.is_empty() {
             let value = read_block(&mut body, u64::MAX).unwrap();
             chunks.push([&length_of(&value).unwrap()[..], &value].concat());

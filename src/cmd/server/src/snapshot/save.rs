@@ -47,14 +47,16 @@ impl Source {
         }
 
         let keyspace = self.store.keyspace().pin(Vec::new());
-        let (created, revision) = (self.clock.now(), keyspace.revision());
+        let created = self.clock.now();
+        let revision = keyspace.revision();
         let keys = self.encryption.keys_at(revision).map_err(crate::ServerError::from)?;
         let key = keys.keys().first().cloned().ok_or(SnapshotError::Unavailable(
             "the cluster has no encryption key until all servers are upgraded; see `coracle encryption status`",
         ))?;
         let blobs = self.registry.export(revision).await?;
 
-        let (store_format, missing_blobs) = (DataDir::FORMAT, blobs.missing);
+        let store_format = DataDir::FORMAT;
+        let missing_blobs = blobs.missing;
         let header = Header { created, revision, store_format, key: key.id(), missing_blobs };
         let metadata = Metadata {
             pki: join::read_keys(&self.pki_dir)?,

@@ -80,7 +80,8 @@ struct Files {
 impl Files {
     async fn wait_until_due(&self, source: &Source) {
         loop {
-            let (jump, revision) = (source.clock.jump(), source.store.revision());
+            let jump = source.clock.jump();
+            let revision = source.store.revision();
             let files = self.clone();
             // If the directory is unusable, saving reports it.
             let Ok(Some((_, newest))) = spawn_blocking(move || files.list().ok()?.pop()).await else { return };
@@ -96,13 +97,15 @@ impl Files {
 
     async fn save(&self, source: &Source, stopping: &CancellationToken) -> Result<(), SnapshotError> {
         let snapshot = stopping.run_until_cancelled(source.take()).await.ok_or_else(shutting_down)??;
-        let (files, stopping) = (self.clone(), stopping.clone());
+        let files = self.clone();
+        let stopping = stopping.clone();
         spawn_blocking(move || files.write(&snapshot, stopping)).await.map_err(io::Error::other)?
     }
 
     /// Old snapshots are deleted only once the new one is durable.
     fn write(&self, snapshot: &Snapshot, stopping: CancellationToken) -> Result<(), SnapshotError> {
-        let (Schedule { dir, retention, .. }, header) = (&self.schedule, &snapshot.header);
+        let Schedule { dir, retention, .. } = &self.schedule;
+        let header = &snapshot.header;
         let path = dir.join(directory::file_name(&self.prefix, header.created, header.revision));
         let mut out = CancellableFile { file: PartialFile::create(dir, &self.prefix, self.disk_budget)?, stopping };
         snapshot.write_to(&mut out)?;

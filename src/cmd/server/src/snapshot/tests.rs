@@ -31,14 +31,16 @@ async fn wait_for_files(dir: &Path, condition: impl Fn(&[Header]) -> bool) -> Ve
 
 async fn post(server: &Server, path: &str) -> kube::Result<Vec<u8>> {
     let request = http::Request::post(path).body(Vec::new()).unwrap();
-    let (mut body, mut bytes) = (Box::pin(loopback_client(&server.api).request_stream(request).await?), Vec::new());
+    let mut body = Box::pin(loopback_client(&server.api).request_stream(request).await?);
+    let mut bytes = Vec::new();
     futures::AsyncReadExt::read_to_end(&mut body, &mut bytes).await.unwrap();
     Ok(bytes)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn schedule_follows_the_clock_and_key_rotations_and_deletes_only_its_own_files() {
-    let (data, manual) = (TempDir::new().unwrap(), Arc::new(ManualClock::new(SystemClock.now())));
+    let data = TempDir::new().unwrap();
+    let manual = Arc::new(ManualClock::new(SystemClock.now()));
     let dir = data.path().join(DEFAULT_DIR);
     let schedule =
         Schedule { dir: dir.clone(), interval: HOUR.unsigned_abs(), retention: NonZeroUsize::new(2).unwrap() };
@@ -66,8 +68,9 @@ async fn schedule_follows_the_clock_and_key_rotations_and_deletes_only_its_own_f
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_clears_alarms_and_corrupt_store_is_not_saved() {
-    let (old, new, clock): (_, _, SharedClock) =
-        (TempDir::new().unwrap(), TempDir::new().unwrap(), Arc::new(SystemClock));
+    let old = TempDir::new().unwrap();
+    let new = TempDir::new().unwrap();
+    let clock: SharedClock = Arc::new(SystemClock);
     let server = start(config(&old, clock.clone(), None)).await.unwrap();
     server.store.set_alarm(Alarm { member: Alarm::CLUSTER, kind: AlarmKind::NoSpace }, true).await.unwrap();
     let file = old.path().join("full.snapshot");
@@ -79,7 +82,8 @@ async fn restore_clears_alarms_and_corrupt_store_is_not_saved() {
     server.stop().await;
 
     let key_file = Some(old.path().join("server").join(encryption::KEY_FILE));
-    let (data_dir, entropy) = (new.path().to_owned(), Arc::new(OsEntropy));
+    let data_dir = new.path().to_owned();
+    let entropy = Arc::new(OsEntropy);
     let restored =
         Restore { file, data_dir, key_file, force: true, clock: clock.clone(), entropy }.run().await.unwrap();
 

@@ -203,7 +203,8 @@ fn describe_added_capabilities(pod: &PodView, allowed: &[&str]) -> Option<String
         let added = container.security_context.and_then(|context| context.capabilities.as_ref()?.add.as_ref());
         added.into_iter().flatten().filter(|capability| !allowed.contains(&capability.as_str())).collect()
     })?;
-    let (containers, capabilities) = (describe_containers(&names), join_quoted(capabilities));
+    let containers = describe_containers(&names);
+    let capabilities = join_quoted(capabilities);
     Some(format!("{containers} must not include {capabilities} in securityContext.capabilities.add"))
 }
 
@@ -410,7 +411,8 @@ fn app_armor(pod: &PodView) -> Option<Violation> {
     let mut count = 0;
     if let Some(offenders) = Offenders::find(pod, |settings| is_forbidden_profile(settings.app_armor_type)) {
         let types: BTreeSet<_> = offenders.settings.iter().map(|settings| settings.app_armor_type).collect();
-        let (setters, types) = (offenders.describe(), join_quoted(types));
+        let setters = offenders.describe();
+        let types = join_quoted(types);
         details.push(format!("{setters} must not set securityContext.appArmorProfile.type to {types}"));
         count += offenders.settings.len();
     }
@@ -441,7 +443,8 @@ fn app_armor(pod: &PodView) -> Option<Violation> {
 fn baseline_seccomp(pod: &PodView) -> Option<Violation> {
     let offenders = Offenders::find(pod, |settings| is_forbidden_profile(settings.seccomp_type))?;
     let types: BTreeSet<_> = offenders.settings.iter().map(|settings| settings.seccomp_type).collect();
-    let (setters, types) = (offenders.describe(), join_quoted(types));
+    let setters = offenders.describe();
+    let types = join_quoted(types);
     violation("seccompProfile", format!("{setters} must not set securityContext.seccompProfile.type to {types}"))
 }
 

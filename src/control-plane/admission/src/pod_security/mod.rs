@@ -142,7 +142,8 @@ fn namespace_metadata(request: &Request<'_>, reader: &dyn ObjectReader) -> Resul
 
 fn validate_pod(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
     let Some(namespace) = namespace_metadata(request, reader)? else { return Ok(Vec::new()) };
-    let (enforce, warn) = (Policy::from_labels(&namespace, "enforce"), Policy::from_labels(&namespace, "warn"));
+    let enforce = Policy::from_labels(&namespace, "enforce");
+    let warn = Policy::from_labels(&namespace, "warn");
     if enforce.level == Level::Privileged && warn.level == Level::Privileged {
         return Ok(Vec::new());
     }
@@ -269,7 +270,8 @@ fn validate_namespace(request: &Request<'_>, object: &Value, reader: &dyn Object
     }
 
     let Some(old) = old else { return Ok(Vec::new()) };
-    let (enforce, old_enforce) = (Policy::from_labels(&new, "enforce"), Policy::from_labels(&old, "enforce"));
+    let enforce = Policy::from_labels(&new, "enforce");
+    let old_enforce = Policy::from_labels(&old, "enforce");
     if enforce == old_enforce || enforce.version == old_enforce.version && enforce.level <= old_enforce.level {
         return Ok(Vec::new());
     }

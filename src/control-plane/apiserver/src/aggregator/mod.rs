@@ -76,7 +76,8 @@ pub async fn run(core: Arc<Core>) {
         return;
     };
     let stopping = core.tasks.stopping();
-    let (mut changes, mut endpoints) = (services.snapshot(&Scope::All).1, slices.snapshot(&Scope::All).1);
+    let mut changes = services.snapshot(&Scope::All).1;
+    let mut endpoints = slices.snapshot(&Scope::All).1;
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let (backends, all_available) = check_all(&core).await;
@@ -120,7 +121,8 @@ async fn check_all(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
     let results = join_all(entries.iter().map(|entry| async move {
         let spec = entry.object()["spec"].clone();
         let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
-        let (group, version) = (text("group"), text("version"));
+        let group = text("group");
+        let version = text("version");
         let mut service = ApiService { group, version, spec, resources: None, openapi_url: None, is_available: false };
         let discovery = tokio::time::timeout(CHECK_TIMEOUT, proxy::discover(core, &service)).await;
         let result = discovery.unwrap_or_else(|_| {

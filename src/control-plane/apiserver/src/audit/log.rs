@@ -36,7 +36,8 @@ impl Log {
             None => io::stdout().write_all(line),
         };
 
-        let ((lines, receiver), queued_bytes) = (mpsc::channel(), watch::Sender::new(0));
+        let (lines, receiver) = mpsc::channel();
+        let queued_bytes = watch::Sender::new(0);
         let queued = queued_bytes.clone();
         thread::Builder::new().name("audit-log".to_owned()).spawn(move || write_lines(&receiver, &queued, append))?;
         Ok(Self { lines, queued_bytes })

@@ -97,7 +97,8 @@ impl RotatingFile {
     }
 
     fn delete_old_backups(&self) {
-        let (Rotation { max_backups, max_age_days, .. }, now) = (self.rotation, self.clock.now());
+        let Rotation { max_backups, max_age_days, .. } = self.rotation;
+        let now = self.clock.now();
         let max_age = SignedDuration::from_secs(i64::from(max_age_days) * SECONDS_PER_DAY);
         let is_old = |newer: usize, time: Timestamp| {
             (max_backups > 0 && newer >= max_backups) || (max_age_days > 0 && now.duration_since(time) > max_age)

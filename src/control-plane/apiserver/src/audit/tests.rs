@@ -29,7 +29,9 @@ fn clock() -> Arc<ManualClock> {
 #[test]
 fn rules_match_like_those_of_kubernetes() {
     let user = UserInfo { name: "ann".into(), groups: vec!["dev".into()], ..UserInfo::default() };
-    let (pod, log, node) = ("/api/v1/namespaces/n/pods/p", "/api/v1/namespaces/n/pods/p/log", "/api/v1/nodes/a");
+    let pod = "/api/v1/namespaces/n/pods/p";
+    let log = "/api/v1/namespaces/n/pods/p/log";
+    let node = "/api/v1/nodes/a";
     let paths = [pod, log, node, "/apis/apps/v1/deployments", "/healthz", "/healthz/etcd"];
 
     for (rule, expected) in [
@@ -61,7 +63,8 @@ fn rules_match_like_those_of_kubernetes() {
 fn first_matching_rule_decides_and_inherits_from_the_policy() {
     let rules = "[{level: None, users: [ann]}, {level: Request, omitStages: [Panic]}, {level: Metadata}]";
     let text = format!("{HEADER}omitStages: [RequestReceived]\nomitManagedFields: true\nrules: {rules}");
-    let (policy, ann) = (Policy::parse(&text).unwrap(), UserInfo { name: "ann".into(), ..UserInfo::default() });
+    let policy = Policy::parse(&text).unwrap();
+    let ann = UserInfo { name: "ann".into(), ..UserInfo::default() };
     assert!(policy.evaluate(&info("/version"), Some(&ann)).is_none());
 
     let settings = policy.evaluate(&info("/version"), None).unwrap();
@@ -112,8 +115,10 @@ fn secret_values_are_redacted_in_every_shape() {
 
 #[test]
 fn file_is_rotated_by_size_and_backups_are_deleted_by_count_and_age() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), clock());
-    let (path, rotation) = (dir.path().join("audit.log"), Rotation { max_bytes: 4, max_backups: 2, max_age_days: 7 });
+    let dir = tempfile::tempdir().unwrap();
+    let clock = clock();
+    let path = dir.path().join("audit.log");
+    let rotation = Rotation { max_bytes: 4, max_backups: 2, max_age_days: 7 };
     fs::write(dir.path().join("audit-notes.log"), "x").unwrap();
     let files = || {
         let describe =
@@ -139,7 +144,8 @@ fn file_is_rotated_by_size_and_backups_are_deleted_by_count_and_age() {
 /// Audits one request for a Pod, which `respond` serves. It is abandoned if that does not finish at once.
 async fn last_event(respond: impl Future<Output = Body>) -> Value {
     let dir = tempfile::tempdir().unwrap();
-    let (policy_file, log_path) = (dir.path().join("policy"), dir.path().join("log"));
+    let policy_file = dir.path().join("policy");
+    let log_path = dir.path().join("log");
     fs::write(&policy_file, format!("{HEADER}rules: [{{level: RequestResponse}}]")).unwrap();
     let config = Config { policy_file, log_path, rotation: Rotation::default() };
     let auditor = Auditor::open(&config, clock(), Arc::new(OsEntropy)).unwrap();

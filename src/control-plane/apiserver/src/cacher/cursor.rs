@@ -28,7 +28,9 @@ pub struct Cursor {
 impl Cursor {
     pub(super) fn new(cache: Arc<ResourceCache>, index: Option<IndexValue>) -> Self {
         let mut state = cache.state.write();
-        let (notifier, after, loads) = (state.history.subscribe(index.as_ref()), state.changed, state.loads);
+        let notifier = state.history.subscribe(index.as_ref());
+        let after = state.changed;
+        let loads = state.loads;
         drop(state);
         Self { cache, index, after, loads, notifier }
     }

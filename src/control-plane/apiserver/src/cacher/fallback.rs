@@ -39,7 +39,9 @@ impl Cacher {
             }
         }
 
-        let (mut listing, mut range, mut revision) = (Listing::default(), cache.store_range(query), query.revision);
+        let mut listing = Listing::default();
+        let mut range = cache.store_range(query);
+        let mut revision = query.revision;
         loop {
             let wanted = query.limit - listing.entries.len();
             let limit = if query.selects_all { wanted.min(OBJECTS_PER_READ) } else { OBJECTS_PER_READ };

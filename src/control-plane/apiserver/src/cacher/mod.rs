@@ -128,12 +128,14 @@ impl Cacher {
             groups.entry(group).or_default().insert(resource, Arc::new(cache));
         }
 
-        let (resources, cleanup) = (ArcSwap::from_pointee(groups), Arc::new(Notify::new()));
+        let resources = ArcSwap::from_pointee(groups);
+        let cleanup = Arc::new(Notify::new());
         let decoded = Arc::new(DecodedPool::new(cleanup.clone()));
         let cacher = Arc::new(Self { store, resources, revision: watch::Sender::new(0), decoded, cleanup });
         let revision = cacher.load().await?;
 
-        let (dispatcher, cleaner) = (cacher.clone(), cacher.clone());
+        let dispatcher = cacher.clone();
+        let cleaner = cacher.clone();
         tasks.spawn("watch cache", async move { dispatcher.dispatch(revision).await });
         tasks.spawn("watch cache cleanup", async move { cleaner.release_memory().await });
         Ok(cacher)
@@ -210,7 +212,8 @@ impl Cacher {
     }
 
     async fn load(&self) -> Result<u64, StoreError> {
-        let (all, events) = (KeyRange::prefix(keys::ROOT), KeyRange::prefix(keys::prefix(EVENTS.0, EVENTS.1)));
+        let all = KeyRange::prefix(keys::ROOT);
+        let events = KeyRange::prefix(keys::prefix(EVENTS.0, EVENTS.1));
         let counted = self.store.range(RangeRequest { count_only: true, ..RangeRequest::new(events.clone()) }).await?;
         let revision = counted.revision;
 

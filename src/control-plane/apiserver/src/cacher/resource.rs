@@ -227,7 +227,8 @@ impl ResourceCache {
     /// Reads the objects that `select` accepts. Returns `None` if only the store has that state.
     pub(super) fn query(&self, query: &ListQuery<'_>, select: &mut dyn FnMut(&Entry) -> bool) -> Option<Listing> {
         let state = self.state.read();
-        let (log, revision) = (state.history.log(None), query.revision.unwrap_or(u64::MAX));
+        let log = state.history.log(None);
+        let revision = query.revision.unwrap_or(u64::MAX);
         if self.is_history_only() || revision < log.since {
             return None;
         }
@@ -279,7 +280,8 @@ impl ResourceCache {
     pub(super) fn entry(&self, kv: &storage::KeyValue) -> Option<Entry> {
         let (_, _, key) = keys::split(&kv.key)?;
         // The copy has no spare capacity, and does not keep a larger buffer alive.
-        let (value, revision) = (Bytes::copy_from_slice(&kv.value), kv.mod_revision);
+        let value = Bytes::copy_from_slice(&kv.value);
+        let revision = kv.mod_revision;
         let entry = Entry::read(&self.group, &self.resource, key.to_owned(), value, revision);
         let report = |error: &serde_json::Error| {
             tracing::error!(resource = self.resource, key, revision, %error, "failed to decode stored object");

@@ -103,7 +103,8 @@ fn reload_expires_existing_cursors() {
 #[test]
 fn history_is_bounded_in_bytes_and_age() {
     const SIZE: usize = 100 << 10;
-    let (cache, start) = (loaded(Vec::new(), 0), Instant::now());
+    let cache = loaded(Vec::new(), 0);
+    let start = Instant::now();
     let mut slow = cache.cursor(None);
     let mut versions = Vec::new();
     for revision in 1..=200 {
@@ -123,7 +124,8 @@ fn history_is_bounded_in_bytes_and_age() {
 
 #[test]
 fn change_wakes_only_the_cursors_of_its_index_values() {
-    let (cache, start) = (loaded(vec![entry("a/x", 1)], 1), Instant::now());
+    let cache = loaded(vec![entry("a/x", 1)], 1);
+    let start = Instant::now();
     let values = [
         (Index::Node, ""),
         (Index::Node, "n1"),
@@ -187,9 +189,12 @@ fn queries_and_indexed_cursors_match_a_model() {
 
         // The node and revision of each key, at each revision.
         let mut states: Vec<BTreeMap<String, (&str, u64)>> = vec![BTreeMap::new()];
-        let (cache, start) = (loaded(Vec::new(), 0), Instant::now());
+        let cache = loaded(Vec::new(), 0);
+        let start = Instant::now();
         for revision in 1..=60 {
-            let (mut state, key, node) = (states[states.len() - 1].clone(), any_key(), any_node());
+            let mut state = states[states.len() - 1].clone();
+            let key = any_key();
+            let node = any_node();
             let event = if random(2) == 0 && state.remove(&key).is_some() {
                 delete(&key, revision)
             } else {
@@ -207,8 +212,10 @@ fn queries_and_indexed_cursors_match_a_model() {
             let selects = |key: &str, node: &str| {
                 index.is_none_or(|(index, value)| value == if *index == Index::Key { key } else { node })
             };
-            let (start, limit) = (["", "3", "a/3"][random(3)], 1 + random(6));
-            let (revision_read, selects_all) = (Some(revision), index.is_none());
+            let start = ["", "3", "a/3"][random(3)];
+            let limit = 1 + random(6);
+            let revision_read = Some(revision);
+            let selects_all = index.is_none();
             let query = ListQuery { scope: &scope, index, start, revision: revision_read, limit, selects_all };
 
             let Some(listing) = cache.query(&query, &mut |entry| selects(&entry.key, entry.field("spec.nodeName")))

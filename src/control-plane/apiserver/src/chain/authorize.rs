@@ -58,7 +58,8 @@ impl Authorizers {
             return Ok(Decision::Allow(String::new()));
         }
 
-        let (mut responses, mut reasons) = (responses.iter(), Vec::new());
+        let mut responses = responses.iter();
+        let mut reasons = Vec::new();
         for authorizer in self.plugins.authorizers.as_slice() {
             let decision = match authorizer {
                 Authorizer::Node => node::authorize(attributes, &self.nodes),
@@ -80,7 +81,8 @@ impl Index for RbacAuthorizer {
     const RESOURCES: &[&str] = &["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
 
     fn put(&mut self, resource: &str, entry: &Entry) {
-        let (namespace, name) = (entry.namespace(), entry.name());
+        let namespace = entry.namespace();
+        let name = entry.name();
         if resource.ends_with("roles") {
             self.insert_role(namespace, name, &entry.decode());
         } else if let Err(error) = self.insert_binding(namespace, name, &entry.decode()) {

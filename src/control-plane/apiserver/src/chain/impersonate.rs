@@ -101,7 +101,8 @@ fn service_account(name: &str) -> Option<(&str, &str)> {
 /// Returns whether a constrained mode applies to the target user.
 fn mode_applies(mode: &str, target: &UserInfo, requester: &UserInfo) -> bool {
     let name_only = target.uid.is_empty() && target.groups.is_empty() && target.extra.is_empty();
-    let (node, account) = (node_name(&target.name), service_account(&target.name));
+    let node = node_name(&target.name);
+    let account = service_account(&target.name);
     match mode {
         // A Pod's ServiceAccount may impersonate the node that the Pod runs on.
         "associated-node" => {

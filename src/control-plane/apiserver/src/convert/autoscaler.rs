@@ -122,8 +122,10 @@ pub fn to_v1(object: &mut Value) {
         Some(Value::Array(items)) => items,
         _ => Vec::new(),
     };
-    let (metrics, current) = (list(take("spec", "metrics")), list(take("status", "currentMetrics")));
-    let (behavior, conditions) = (take("spec", "behavior"), list(take("status", "conditions")));
+    let metrics = list(take("spec", "metrics"));
+    let current = list(take("status", "currentMetrics"));
+    let behavior = take("spec", "behavior");
+    let conditions = list(take("status", "conditions"));
     if let Some(target) = metrics.iter().find_map(|metric| cpu_utilization(metric, "target")) {
         object["spec"]["targetCPUUtilizationPercentage"] = target.clone();
     }

@@ -144,7 +144,8 @@ fn desired_status(core: &Core, crd: &Value, crds: &Summaries) -> Value {
     let mut status = if crd["status"].is_object() { crd["status"].clone() } else { json!({}) };
     let names = requested_names(crd);
     let mut accepted = if status["acceptedNames"].is_object() { status["acceptedNames"].clone() } else { json!({}) };
-    let (group, own_name) = (str_at(crd, "/spec/group"), str_at(crd, "/metadata/name"));
+    let group = str_at(crd, "/spec/group");
+    let own_name = str_at(crd, "/metadata/name");
     let others = || crds.values().filter(|other| other.group == group && other.entry.name() != own_name);
     let mut conflict = None;
     for (field, is_kind, reason) in [
@@ -248,7 +249,8 @@ pub fn set_condition(status: &mut Value, kind: &str, (state, reason, message): (
 
 /// Deletes the custom resources of a terminating CRD, and removes the cleanup finalizer once none remain.
 async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Requeue) {
-    let (group, plural) = (str_at(crd, "/spec/group"), str_at(crd, "/spec/names/plural"));
+    let group = str_at(crd, "/spec/group");
+    let plural = str_at(crd, "/spec/names/plural");
     let table = core.table();
     let served = table.custom().filter(|resource| resource.group == group && resource.name == plural);
 

@@ -122,7 +122,8 @@ fn validate_converted(
 
     for (field, name) in [("name", "name"), ("namespace", "namespace"), ("uid", "UID")] {
         let get = |object| str_at(object, &format!("/metadata/{field}")).to_owned();
-        let (before, after) = (get(original), get(&converted));
+        let before = get(original);
+        let after = get(&converted);
         if before != after {
             return Err(format!("invalid object: must have the same {name}: {before} != {after}"));
         }
@@ -202,7 +203,8 @@ pub async fn convert_entries(
 ) -> Result<Vec<Arc<Entry>>, Failure> {
     let Some(custom) = resource.custom.as_ref().filter(|custom| custom.webhook.is_some()) else { return Ok(entries) };
     let api_version = resource.api_version();
-    let (mut converted, mut missing) = (Vec::new(), Vec::new());
+    let mut converted = Vec::new();
+    let mut missing = Vec::new();
     for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.encoded.api_version() != api_version) {
         let (result, sender) = entry.conversion(&api_version, custom.crd_revision.0);
         converted.push((index, result));

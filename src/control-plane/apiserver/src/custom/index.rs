@@ -72,7 +72,8 @@ pub(crate) async fn sync_table(core: &Core) -> Arc<Summaries> {
         return previous.clone();
     }
 
-    let (mut current, mut has_changed) = (Summaries::new(), false);
+    let mut current = Summaries::new();
+    let mut has_changed = false;
     for entry in entries {
         let summary = match previous.get(&entry.key) {
             Some(known) if Arc::ptr_eq(&known.entry, &entry) => known.clone(),

@@ -229,7 +229,8 @@ pub fn compare_versions(a: &str, b: &str) -> std::cmp::Ordering {
     fn rank(version: &str) -> Option<(u8, u64, u64)> {
         let rest = version.strip_prefix('v')?;
         let digits = rest.find(|character: char| !character.is_ascii_digit()).unwrap_or(rest.len());
-        let (major, rest) = (rest[..digits].parse().ok()?, &rest[digits..]);
+        let major = rest[..digits].parse().ok()?;
+        let rest = &rest[digits..];
         let (stability, minor) = match rest {
             "" => return Some((2, major, 0)),
             _ if rest.starts_with("beta") => (1, &rest[4..]),

@@ -23,7 +23,8 @@ impl Outline {
         let encoded_versions: Vec<Option<&RawValue>> =
             serde_json::from_str(encoded_versions.map_or("[]", RawValue::get))?;
 
-        let (mut versions, mut schemas) = (Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut schemas = Vec::new();
         for version in encoded_versions {
             let (version, validation) = decode_except(version, "schema")?;
             let (_, schema) = decode_except(validation, "openAPIV3Schema")?;

@@ -185,7 +185,8 @@ impl CrdVersion {
     /// needed.
     pub fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
         if subresource == Some("status") {
-            let (status, metadata) = (new.get("status").cloned(), new["metadata"].take());
+            let status = new.get("status").cloned();
+            let metadata = new["metadata"].take();
             *new = old.clone();
 
             let fields = new.as_object_mut();

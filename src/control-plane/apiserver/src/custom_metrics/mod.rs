@@ -86,7 +86,8 @@ pub async fn handle(core: &Core, context: &Context) -> HandlerResult {
         return Err(no_metric(metric.name, &format!("{} {}: it has no Wasm HTTP component", info.resource, info.name)));
     }
 
-    let (kind, now) = (if is_pods { "Pod" } else { "Service" }, meta::time(core.clock.now()));
+    let kind = if is_pods { "Pod" } else { "Service" };
+    let now = meta::time(core.clock.now());
     let items: Vec<_> = loads.iter().map(|(object, load)| metric_value(kind, object, metric, *load, &now)).collect();
     let list =
         json!({"kind": "MetricValueList", "apiVersion": format!("{GROUP}/{VERSION}"), "metadata": {}, "items": items});

@@ -63,7 +63,8 @@ pub async fn activity(core: &Core, service: &Entry, is_draining: bool) -> Result
 }
 
 async fn proxy_loads(core: &Core, service: &Entry, is_draining: bool) -> Vec<Result<ProxyLoad, ScrapeError>> {
-    let (namespace, name) = (service.namespace(), service.name());
+    let namespace = service.namespace();
+    let name = service.name();
     let path = format!("{}/{namespace}/{name}?{}={is_draining}", stats::SERVICES_PATH, stats::DRAINING_PARAMETER);
 
     let nodes =

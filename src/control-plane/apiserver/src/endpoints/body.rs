@@ -211,7 +211,8 @@ fn parse(target: &Target, json: &Bytes) -> Result<Value, Failure> {
 /// Checks `apiVersion` and `kind` against the target, and fills them in if missing.
 fn check_type_meta(core: &Core, target: &Target, object: &mut Value) -> Result<(), Failure> {
     let text = |field: &str| str_field(object, field).to_owned();
-    let (kind, api_version) = (text("kind"), text("apiVersion"));
+    let kind = text("kind");
+    let api_version = text("apiVersion");
     let expected = target.api_version();
 
     // Clients older than Kubernetes 1.22 send this version, which has the same fields.
@@ -251,8 +252,9 @@ fn check_type_meta(core: &Core, target: &Target, object: &mut Value) -> Result<(
 
 /// Checks `apiVersion` and `kind` of a custom resource, where both are required.
 fn check_custom_type_meta(target: &Target, object: &Value, json: &Bytes) -> Result<(), Failure> {
-    let (kind, api_version, expected) =
-        (str_field(object, "kind"), str_field(object, "apiVersion"), target.api_version());
+    let kind = str_field(object, "kind");
+    let api_version = str_field(object, "apiVersion");
+    let expected = target.api_version();
     if kind.is_empty() {
         let msg = format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(json));
         return Err(unrecognized(target, &msg, json).into());

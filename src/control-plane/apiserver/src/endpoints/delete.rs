@@ -229,7 +229,8 @@ pub async fn collection(
     let scope = resource.scope_of(&context.info);
     let page = list::page(core, resource, &scope, &list_options).await?;
     let delete = |index: usize| {
-        let (name, options) = (page.entries[index].name(), &options);
+        let name = page.entries[index].name();
+        let options = &options;
         async move {
             match delete_object(core, context, resource, name, options).await {
                 // Already deleted by another client.

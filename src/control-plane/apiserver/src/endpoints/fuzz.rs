@@ -42,7 +42,8 @@ fn pod() -> Value {
 
 /// Fuzzes patches of a Pod. Whatever the server would store must decode again.
 fn fuzz_patches(name: &'static str, media: &str, seeds: &[Value]) {
-    let (target, pod) = (Target::for_resource(&pods()), pod());
+    let target = Target::for_resource(&pods());
+    let pod = pod();
     let fuzzer =
         Fuzzer::new(name, seeds.iter().map(Value::to_string)).iterations(500).memory_limit_mib(PATCH_MEMORY_MIB);
     fuzzer.run(|input| {
@@ -93,7 +94,8 @@ fn patch_strategic() {
 /// The input is a configuration, and an update that another manager makes between two applies.
 #[test]
 fn patch_apply() {
-    let (resource, now) = (pods(), Timestamp::UNIX_EPOCH);
+    let resource = pods();
+    let now = Timestamp::UNIX_EPOCH;
     let target = Target::for_resource(&resource);
     let apply = |live: Option<&Value>, config: &Value, manager: &str, force: bool| {
         let applied = managed_fields::apply(&resource, None, live, config, manager, force, now);
@@ -105,7 +107,8 @@ fn patch_apply() {
     let seeds = [json!({"config": pod(), "update": live}).to_string()];
     Fuzzer::new("patch_apply", seeds).iterations(300).memory_limit_mib(64).run(|input| {
         let input: Value = serde_json::from_slice(input).map_err(|error| error.to_string())?;
-        let (config, mut updated) = (&input["config"], input["update"].clone());
+        let config = &input["config"];
+        let mut updated = input["update"].clone();
         if !config.is_object() || !updated.is_object() {
             return Err("not an object".into());
         }
@@ -141,7 +144,8 @@ fn body_yaml() {
 
 #[test]
 fn json_path() {
-    let (seeds, pod) = ([r#"$.spec.containers[?(@.name=="a")]['ports'][-1].*"#, r".a\.b[*]"], pod());
+    let seeds = [r#"$.spec.containers[?(@.name=="a")]['ports'][-1].*"#, r".a\.b[*]"];
+    let pod = pod();
     Fuzzer::new("json_path", seeds)
         .run_text(|text| JsonPath::parse(text).map(|path| drop(path.find(&pod))).ok_or_else(String::new));
 }

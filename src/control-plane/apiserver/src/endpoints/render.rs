@@ -221,7 +221,8 @@ impl Renderer {
 
     /// Encodes a JSON list of entries that are in the resource's version.
     fn list_from_bytes(&self, entries: &[Arc<Entry>], metadata: &Value) -> Vec<u8> {
-        let (resource, api_version) = (&self.resource, self.resource.api_version());
+        let resource = &self.resource;
+        let api_version = self.resource.api_version();
         let head = |kind: &str, api_version: &str, rest: &str| {
             format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{metadata},{rest}:["#).into_bytes()
         };
@@ -328,7 +329,8 @@ impl Renderer {
     }
 
     fn table(&self, objects: Vec<Value>, metadata: Value, columns: bool) -> Value {
-        let (group, name) = (&self.resource.group, &self.resource.name);
+        let group = &self.resource.group;
+        let name = &self.resource.name;
         let mut table = match &self.resource.custom {
             Some(custom) => custom.table(&objects, self.now),
             None => tables::table(group, &self.resource.version, name, &objects, self.now),

@@ -300,7 +300,8 @@ fn should_remove(resource: &Resource, new: &Value, old: &Value) -> bool {
 
 /// Treats a UID in the request as a precondition, which also fails if the object does not exist.
 fn check_uid(resource: &Resource, new: &Value, old: &Value) -> Result<(), Failure> {
-    let (provided, current) = (meta::str_field(new, "uid"), meta::str_field(old, "uid"));
+    let provided = meta::str_field(new, "uid");
+    let current = meta::str_field(old, "uid");
     if provided.is_empty() || provided == current {
         return Ok(());
     }
@@ -314,7 +315,8 @@ fn check_uid(resource: &Resource, new: &Value, old: &Value) -> Result<(), Failur
 
 /// Returns the etcd key that kube-apiserver would use, for its error messages.
 fn registry_key(resource: &Resource, namespace: &str, name: &str) -> String {
-    let (group, plural) = (resource.group.as_str(), resource.name.as_str());
+    let group = resource.group.as_str();
+    let plural = resource.name.as_str();
     let prefix = match (group, plural) {
         ("", "endpoints") => "services/endpoints",
         ("", "nodes") => "minions",

@@ -75,7 +75,8 @@ async fn events(
         Some(version) => Some(list::parse_version(version).map_err(|msg| Box::new(fail::unknown(msg)))?),
     };
 
-    let (cache, index) = (resource.cache(&core.cacher), selection.index(resource, &scope));
+    let cache = resource.cache(&core.cacher);
+    let index = selection.index(resource, &scope);
     let mut cursor = cache.cursor(index.clone());
     let initial_events = options.send_initial_events.unwrap_or(matches!(requested, None | Some(0)));
     let (initial, from) = if initial_events {
@@ -110,9 +111,11 @@ async fn events(
         Duration::from_secs,
     );
 
-    let (stopping, serving) = (core.tasks.stopping(), core.store.serving());
+    let stopping = core.tasks.stopping();
+    let serving = core.store.serving();
     let interrupted = async move { _ = serving.run_until_cancelled(stopping.cancelled()).await };
-    let (deadline, bookmarks) = (Instant::now() + timeout, options.allow_watch_bookmarks);
+    let deadline = Instant::now() + timeout;
+    let bookmarks = options.allow_watch_bookmarks;
     let watcher = Watcher {
         core: core.clone(),
         resource: resource.clone(),

@@ -128,7 +128,8 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
-        let (scan, mut keys) = (self.scan, HashSet::new());
+        let scan = self.scan;
+        let mut keys = HashSet::new();
         let enclosing = scan.open.len();
         while entries.next_key_seed(Node { scan: &mut *scan, siblings: Some(&mut keys) })?.is_some() {
             entries.next_value_seed(Node { scan: &mut *scan, siblings: None })?;

@@ -172,7 +172,8 @@ mod tests {
         let of_kind = |kind: &str| {
             auth::bootstrap::objects().into_iter().filter(|object| object["kind"] == kind).collect::<Vec<_>>()
         };
-        let (schemas, levels) = (of_kind("FlowSchema"), of_kind("PriorityLevelConfiguration"));
+        let schemas = of_kind("FlowSchema");
+        let levels = of_kind("PriorityLevelConfiguration");
         Config::default().update(&schemas, &levels, 600, &mut Dispatcher::<()>::default())
     }
 
@@ -195,7 +196,8 @@ mod tests {
 
     #[test]
     fn default_schemas_match_in_order_of_precedence() {
-        let (config, lease) = (defaults(), "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/a");
+        let config = defaults();
+        let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/a";
         for (user, group, path, level) in [
             ("admin", "system:masters", "/api/v1/pods", "exempt"),
             ("jane", "dev", "/readyz", "exempt"),
@@ -221,7 +223,8 @@ mod tests {
     fn bootstrap_objects_have_the_mandatory_specs() {
         let objects = auth::bootstrap::objects();
         let fixed = objects.iter().filter_map(|object| {
-            let (kind, name) = (str_at(object, "/kind"), str_at(object, "/metadata/name"));
+            let kind = str_at(object, "/kind");
+            let name = str_at(object, "/metadata/name");
             Some(apis::mandatory_flow_control_spec(kind, name, &object["spec"])? == object["spec"])
         });
         assert_eq!(fixed.collect::<Vec<_>>(), [true; 4]);

@@ -131,7 +131,8 @@ impl FlowControl {
         }
 
         let queued = {
-            let (mut dispatcher, level) = (self.dispatcher.lock(), schema.level.id);
+            let mut dispatcher = self.dispatcher.lock();
+            let level = schema.level.id;
             if dispatcher.try_start(level, seats) {
                 None
             } else {
@@ -144,7 +145,9 @@ impl FlowControl {
         let Some((position, dispatched)) = queued else { return Ok(new_permit(None).start(Duration::ZERO)) };
 
         // Dropping the permit cancels the request, whether it has been dispatched or not.
-        let (permit, since, _excluded) = (new_permit(Some(position)), Instant::now(), ExcludedTime::start());
+        let permit = new_permit(Some(position));
+        let since = Instant::now();
+        let _excluded = ExcludedTime::start();
         schema.stats.queued.inc();
         match Box::pin(tokio::time::timeout(WAIT_TIMEOUT, dispatched)).await {
             Ok(Ok(())) => Ok(permit.start(since.elapsed())),

@@ -172,7 +172,8 @@ mod tests {
 
         #[test]
         fn new_flow_waits_for_at_most_one_request_per_queue(heavy: u64, served in 0..200_usize) {
-            let (queuing, mut set) = (Queuing { queues: 128, hand_size: 6, queue_length_limit: 50 }, QueueSet::default());
+            let queuing = Queuing { queues: 128, hand_size: 6, queue_length_limit: 50 };
+            let mut set = QueueSet::default();
             let accepted = (0..400).filter_map(|_| set.enqueue(queuing, heavy, 1, (0, 1000))).count();
             prop_assert_eq!(accepted, 300);
             (0..served).for_each(|_| _ = serve(&mut set));
@@ -184,7 +185,8 @@ mod tests {
 
         #[test]
         fn requests_leave_exactly_once_and_in_order(requests in vec((0..4_usize, any::<bool>()), 0..100)) {
-            let (mut set, mut expected) = (QueueSet::default(), Vec::new());
+            let mut set = QueueSet::default();
+            let mut expected = Vec::new();
             for (number, (flow, is_cancelled)) in (0..).zip(requests) {
                 let position = set.enqueue(ONE_QUEUE_EACH, flow as u64, 1, (flow, number)).unwrap();
                 if is_cancelled {

@@ -24,7 +24,8 @@ async fn request_waits_for_a_seat_until_the_timeout() {
     let acquire = || flow_control.acquire(&schema, 1, true, || 0);
     let running = acquire().await.unwrap();
 
-    let (started, (queued, excess)) = (Instant::now(), futures::join!(acquire(), acquire()));
+    let started = Instant::now();
+    let (queued, excess) = futures::join!(acquire(), acquire());
     assert_eq!((queued.err(), excess.err()), (Some(Rejection::TimeOut), Some(Rejection::QueueFull)));
     assert_eq!(started.elapsed(), WAIT_TIMEOUT);
 

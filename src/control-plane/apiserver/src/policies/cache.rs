@@ -63,7 +63,8 @@ impl ExpressionCache {
         part: &str,
         compile: impl FnOnce() -> CompiledExpressions,
     ) -> Arc<CompiledExpressions> {
-        let (uid, version) = (meta::str_field(object, "uid"), meta::str_field(object, "resourceVersion"));
+        let uid = meta::str_field(object, "uid");
+        let version = meta::str_field(object, "resourceVersion");
         let key = format!("{uid}/{part}");
         if let Some((cached_version, compiled)) = self.0.lock().get(&key)
             && cached_version == version

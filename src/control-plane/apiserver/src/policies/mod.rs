@@ -109,7 +109,8 @@ fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> R
     }
 
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (api_version, kind) = (text(&kind["apiVersion"]), text(&kind["kind"]));
+    let api_version = text(&kind["apiVersion"]);
+    let kind = text(&kind["kind"]);
     let (group, version) = kinds::split_api_version(&api_version);
     let table = attrs.core.table();
     let resource = table.resources(group, version).iter().find(|resource| resource.kind == kind).cloned();

@@ -59,7 +59,8 @@ async fn dispatch(
 
     match result {
         Err(msg) if policy["spec"]["failurePolicy"] != "Ignore" => {
-            let (policy, binding) = (meta::str_field(policy, "name"), meta::str_field(binding, "name"));
+            let policy = meta::str_field(policy, "name");
+            let binding = meta::str_field(binding, "name");
             let msg = format!("MutatingAdmissionPolicy '{policy}' with binding '{binding}' denied request: {msg}");
             let resource = GroupResource::new(&attrs.resource.group, &attrs.resource.name);
             Err(Box::new(Status::forbidden(&resource, attrs.name, &msg)))
@@ -164,7 +165,8 @@ fn apply_configuration(
         return Err("managedFields must not be set by an ApplyConfiguration".into());
     }
 
-    let (name, object_namespace) = (meta::str_field(object, "name"), meta::str_field(object, "namespace"));
+    let name = meta::str_field(object, "name");
+    let object_namespace = meta::str_field(object, "namespace");
     if !config["metadata"].is_object() {
         config["metadata"] = json!({});
     }

@@ -55,7 +55,8 @@ pub async fn run(core: Arc<Core>) {
 /// Applies the status of a policy that is at `revision`. Returns `false` if that needs a retry.
 async fn update_status(core: &Arc<Core>, policy: &Value, revision: u64) -> bool {
     custom::sync_table(core).await;
-    let (name, warnings) = (meta::str_field(policy, "name"), expression_warnings(&core.table(), policy));
+    let name = meta::str_field(policy, "name");
+    let warnings = expression_warnings(&core.table(), policy);
     // Omitting a list that was applied before would remove `typeChecking` along with it.
     let is_first_check = policy["status"]["typeChecking"].is_null();
     let type_checking =

@@ -54,7 +54,8 @@ pub async fn validate(
         let Some(version) = matched_version(attrs, &policy, &binding, object, old) else { continue };
 
         let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let (policy_name, binding_name) = (name(&policy), name(&binding));
+        let policy_name = name(&policy);
+        let binding_name = name(&binding);
         let violations = match version {
             MatchedVersion::Requested => evaluate_binding(attrs, &policy, &binding, object, old),
             MatchedVersion::Equivalent(other) => {
@@ -78,7 +79,9 @@ pub async fn validate(
             }
 
             if actions.contains(&"Audit") && audit::is_active() {
-                let (message, policy, binding) = (&violation.message, &policy_name, &binding_name);
+                let message = &violation.message;
+                let policy = &policy_name;
+                let binding = &binding_name;
                 audited.push(
                     json!({"message": message, "policy": policy, "binding": binding, "validationActions": actions}),
                 );

@@ -90,7 +90,8 @@ pub const AFTER_ADMISSION: &str = " after mutating admission happens";
 /// Removes duplicate owner references. Returns kube-apiserver's warning if there were any.
 pub fn dedup_owner_references(object: &mut Value, when: &str) -> Option<String> {
     let owners = object.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut()?;
-    let (mut unique, mut duplicates) = (Vec::with_capacity(owners.len()), Vec::new());
+    let mut unique = Vec::with_capacity(owners.len());
+    let mut duplicates = Vec::new();
     for owner in owners.drain(..) {
         if unique.contains(&owner) {
             duplicates.push(owner["uid"].as_str().unwrap_or_default().to_owned());

@@ -108,15 +108,16 @@ fn spec_field<'v>(review: &'v Value, field: &str) -> Option<&'v Value> {
 fn check(review: &Value, kind: Kind) -> ErrorList {
     let mut errors = ErrorList::new();
     let spec = Path::new("spec");
-    let (resource, non_resource) =
-        (spec_field(review, "resourceAttributes"), spec_field(review, "nonResourceAttributes"));
+    let resource = spec_field(review, "resourceAttributes");
+    let non_resource = spec_field(review, "nonResourceAttributes");
     // Upstream prints the internal Go struct, which has no JSON field names.
     let bad_value = non_resource.map_or(
         Value::Null,
         |non_resource| json!({"Path": str_field(non_resource, "path"), "Verb": str_field(non_resource, "verb")}),
     );
 
-    let (resource_path, non_resource_path) = (spec.child("resourceAttributes"), spec.child("nonResourceAttributes"));
+    let resource_path = spec.child("resourceAttributes");
+    let non_resource_path = spec.child("nonResourceAttributes");
     match (resource, non_resource) {
         (Some(_), Some(_)) => {
             let msg = "cannot be specified in combination with resourceAttributes";
@@ -169,7 +170,8 @@ fn check_metadata(errors: &mut ErrorList, review: &Value, kind: Kind) {
 
 fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>, is_label_selector: bool) {
     let Some(selector) = selector.filter(|selector| !selector.is_null()) else { return };
-    let (raw, requirements) = (str_field(selector, "rawSelector"), array_field(selector, "requirements"));
+    let raw = str_field(selector, "rawSelector");
+    let requirements = array_field(selector, "requirements");
     if !raw.is_empty() && !requirements.is_empty() {
         let msg = "may not specified at the same time as requirements";
         errors.push(FieldError::invalid(&path.child("rawSelector"), raw, msg));
@@ -210,7 +212,8 @@ fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>,
             names::is_qualified_name(key).into_iter().map(|msg| FieldError::invalid(&path.child("key"), key, msg)),
         );
         for (index, value) in values.iter().enumerate() {
-            let (value, path) = (value.as_str().unwrap_or_default(), path.child("values").index(index));
+            let value = value.as_str().unwrap_or_default();
+            let path = path.child("values").index(index);
             errors.extend(names::is_label_value(value).into_iter().map(|msg| FieldError::invalid(&path, value, msg)));
         }
     }

@@ -128,7 +128,8 @@ fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
         rules.extend(auth::rbac::all_permissions());
     }
 
-    let (mut resource_rules, mut path_rules) = (Vec::new(), Vec::new());
+    let mut resource_rules = Vec::new();
+    let mut path_rules = Vec::new();
     for rule in rules {
         if let Some(urls) = rule.non_resource_urls.filter(|urls| !urls.is_empty()) {
             path_rules.push(json!({"verbs": rule.verbs, "nonResourceURLs": urls}));

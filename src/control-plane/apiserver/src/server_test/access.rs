@@ -11,7 +11,8 @@ fn node(name: &str) -> UserInfo {
 }
 
 fn token_request(pod: &Value) -> Value {
-    let (name, uid) = (&pod["metadata"]["name"], &pod["metadata"]["uid"]);
+    let name = &pod["metadata"]["name"];
+    let uid = &pod["metadata"]["uid"];
     json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}}})
 }
 
@@ -67,7 +68,8 @@ async fn token_in_use_loses_access_with_its_binding_pod_or_account() {
 async fn node_gets_secrets_and_tokens_only_for_its_own_pods() {
     let cluster = Cluster::start().await;
     cluster.write_and_sync("POST", ACCOUNTS, Some(json!({"metadata": {"name": "app"}}))).await;
-    let (own, foreign) = (cluster.create_app_pod("own", "a").await, cluster.create_app_pod("foreign", "b").await);
+    let own = cluster.create_app_pod("own", "a").await;
+    let foreign = cluster.create_app_pod("foreign", "b").await;
     let as_node = async |method: &str, path: &str, body: Option<Value>| {
         let body = body.map(|body| body.to_string().into_bytes());
         cluster.call_as(&node("a"), method, path, "application/json", body).await.0

@@ -6,7 +6,8 @@ use super::*;
 async fn dangling_condition_tracks_priority_level() {
     let cluster = Cluster::start().await;
     let group = "/apis/flowcontrol.apiserver.k8s.io/v1";
-    let (schemas, levels) = (format!("{group}/flowschemas"), format!("{group}/prioritylevelconfigurations"));
+    let schemas = format!("{group}/flowschemas");
+    let levels = format!("{group}/prioritylevelconfigurations");
     let object = |kind: &str, name: &str, spec: Value| json!({"apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
     let spec = json!({"matchingPrecedence": 9000, "priorityLevelConfiguration": {"name": "late"}});
     let (status, created) = cluster.call("POST", &schemas, Some(object("FlowSchema", "s", spec))).await;

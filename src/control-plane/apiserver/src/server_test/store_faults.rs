@@ -102,7 +102,8 @@ async fn committed_write_with_lost_response_is_timeout_not_conflict() {
 async fn unreadable_event_is_an_internal_error_and_not_missing() {
     let cidr = "127.96.0.0/16".parse::<ipnet::Ipv4Net>().unwrap().into();
     let cluster = Cluster::start_on(&[], cidr, |store| Arc::new(FaultyStore(store, Fault::UnreadableReplica))).await;
-    let (events, event) = ("/api/v1/namespaces/default/events", json!({"metadata": {"name": "e"}}));
+    let events = "/api/v1/namespaces/default/events";
+    let event = json!({"metadata": {"name": "e"}});
     assert_eq!(cluster.call("POST", events, Some(event.clone())).await.0, StatusCode::CREATED);
 
     for (method, body) in [("GET", None), ("DELETE", None), ("PATCH", Some(json!({}))), ("PUT", Some(event))] {

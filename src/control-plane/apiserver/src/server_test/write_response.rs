@@ -12,7 +12,8 @@ async fn writes_respond_with_the_bytes_that_reads_return() {
         response.into_body().collect().await.unwrap().to_bytes()
     };
 
-    let (path, patch) = (format!("{CONFIG_MAPS}/a"), json!({"data": {"k": "changed"}}));
+    let path = format!("{CONFIG_MAPS}/a");
+    let patch = json!({"data": {"k": "changed"}});
     for (method, target, media, body) in [
         ("POST", CONFIG_MAPS, "application/json", &config_map("a")),
         ("PATCH", &path, "application/merge-patch+json", &patch),

@@ -114,7 +114,8 @@ fn check_name(token_request: &Value, name: &str) -> Result<(), Failure> {
 
 /// A UID in the request must match the ServiceAccount, which may have been re-created.
 fn check_uid(token_request: &Value, account: &ServiceAccountRef) -> Result<(), Failure> {
-    let (requested, actual_uid) = (meta::str_field(token_request, "uid"), account.uid.as_str());
+    let requested = meta::str_field(token_request, "uid");
+    let actual_uid = account.uid.as_str();
     if requested.is_empty() || requested == actual_uid {
         return Ok(());
     }
@@ -151,7 +152,9 @@ fn bound_object(
     reference: &Value,
     namespace: &str,
 ) -> Result<auth::tokens::BoundObject, Failure> {
-    let (kind, name, uid) = (str_field(reference, "kind"), str_field(reference, "name"), str_field(reference, "uid"));
+    let kind = str_field(reference, "kind");
+    let name = str_field(reference, "name");
+    let uid = str_field(reference, "uid");
     let location = match (str_field(reference, "apiVersion"), kind) {
         ("v1", "Pod") => ("pods", namespace),
         ("v1", "Secret") => ("secrets", namespace),

@@ -89,7 +89,8 @@ impl<'a> AdmissionAttributes<'a> {
     }
 
     fn kind_and_resource(&self) -> (Value, Value) {
-        let (target, resource) = (self.target(), self.resource);
+        let target = self.target();
+        let resource = self.resource;
         (
             json!({"group": target.group, "version": target.version, "kind": target.kind}),
             json!({"group": resource.group, "version": resource.version, "resource": resource.name}),
@@ -106,7 +107,8 @@ impl<'a> AdmissionAttributes<'a> {
             return None;
         }
 
-        let (resource, table) = (self.resource, self.core.table());
+        let resource = self.resource;
+        let table = self.core.table();
         let storage = strategy::storage_resource(&resource.group, &resource.name);
         let groups = table.groups().filter(|group| strategy::storage_resource(group, &resource.name) == storage);
         let versions = groups.flat_map(|group| table.versions(group).iter().map(move |version| (group, version)));

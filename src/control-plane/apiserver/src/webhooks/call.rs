@@ -46,7 +46,8 @@ fn resolve(core: &Core, config: &Value, seconds: u64) -> Result<Endpoint, String
         });
     }
 
-    let (namespace, name) = (str_at(config, "/service/namespace"), str_at(config, "/service/name"));
+    let namespace = str_at(config, "/service/namespace");
+    let name = str_at(config, "/service/name");
     let port = config.pointer("/service/port").and_then(Value::as_u64).unwrap_or(443);
     let path = match str_at(config, "/service/path") {
         "" => "/",

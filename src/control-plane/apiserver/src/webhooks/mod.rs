@@ -147,7 +147,8 @@ async fn dispatch(
         return invoke(attrs, configuration, webhook, object, old).await;
     };
     let mut converted = attrs.convert_to(&other, object.as_deref()).await?;
-    let (before, converted_old) = (converted.clone(), attrs.convert_to(&other, old).await?);
+    let before = converted.clone();
+    let converted_old = attrs.convert_to(&other, old).await?;
     let converted_attrs = AdmissionAttributes { resource: &other, ..*attrs };
     let was_called =
         invoke(&converted_attrs, configuration, webhook, converted.as_mut(), converted_old.as_ref()).await?;

@@ -240,7 +240,8 @@ impl WebhookConfig {
             })?,
         };
 
-        let (field, path) = ("connectionInfo.kubeConfigFile", &self.connection_info.kube_config_file);
+        let field = "connectionInfo.kubeConfigFile";
+        let path = &self.connection_info.kube_config_file;
         ensure(path.is_absolute(), field, "must be an absolute path")?;
         Ok(WebhookAuthorizer::new(WebhookClient::load(path).map_err(|error| FieldError::new(field, error))?, settings))
     }

@@ -87,7 +87,8 @@ impl WebhookAuthorizer {
 
     /// A false condition takes precedence over one that fails.
     fn matches(&self, spec: &Value) -> Result<bool, String> {
-        let (mut result, mut request) = (Ok(true), None);
+        let mut result = Ok(true);
+        let mut request = None;
         for condition in &self.settings.match_conditions {
             match condition.holds(request.get_or_insert_with(|| cel::Value::from_json(spec))) {
                 Ok(true) => {}

@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn token_needs_an_expiry_in_the_future_and_an_accepted_audience() {
-        let (audiences, now) = (["a".to_owned(), "b".to_owned()], Timestamp::from_second(1000).unwrap());
+        let audiences = ["a".to_owned(), "b".to_owned()];
+        let now = Timestamp::from_second(1000).unwrap();
         for (claims, expected) in [
             (json!({"exp": 1001, "aud": "a"}), true),
             (json!({"exp": 1000.5, "aud": ["x", "b"], "nbf": 1060}), true),

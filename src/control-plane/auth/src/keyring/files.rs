@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn sample_opens_and_corrupt_copies_are_reported() {
-        let (dir, sample) = (tempfile::tempdir().unwrap(), include_str!("../../data/keyring-sample.json"));
+        let dir = tempfile::tempdir().unwrap();
+        let sample = include_str!("../../data/keyring-sample.json");
         let open = |json: &str| {
             fs::write(dir.path().join(KEYRING_FILE), json).unwrap();
             Keyring::open_or_create(dir.path(), &SystemClock).map_err(|error| error.to_string())

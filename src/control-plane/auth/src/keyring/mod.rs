@@ -257,7 +257,8 @@ mod tests {
 
     #[test]
     fn repeated_rotation_activates_the_keys_of_the_interrupted_one() {
-        let (now, names) = (Timestamp::UNIX_EPOCH, &KeyName::CAS[..]);
+        let now = Timestamp::UNIX_EPOCH;
+        let names = &KeyName::CAS[..];
         let staged = Keyring::generate(now).unwrap().stage(names, now).unwrap();
         let lost = staged.activate(names, now);
 
@@ -271,7 +272,8 @@ mod tests {
 
     #[test]
     fn consecutive_versions_trust_each_others_signing_keys() {
-        let (entropy, now) = (SeededEntropy::new(1), Timestamp::UNIX_EPOCH);
+        let entropy = SeededEntropy::new(1);
+        let now = Timestamp::UNIX_EPOCH;
         let mut keyring = Keyring::generate(now).unwrap();
         keyring.keys.remove(&KeyName::KubeletServing);
 
@@ -288,7 +290,8 @@ mod tests {
 
             assert_eq!(next.version, keyring.version + 1);
             for name in KeyName::CAS.into_iter().chain([KeyName::ServiceAccount]) {
-                let (old, new) = (keyring.slot(name), next.slot(name));
+                let old = keyring.slot(name);
+                let new = next.slot(name);
                 assert!(old.trusted().any(|key| *key == new.signing) && new.trusted().any(|key| *key == old.signing));
                 assert!(
                     name == KeyName::ServiceAccount

@@ -122,7 +122,8 @@ impl ClusterCa {
     /// # Errors
     /// Fails if the directory is not accessible or the files are corrupt.
     pub fn open_or_create(dir: &Path, clock: &dyn Clock) -> Result<Self, PkiError> {
-        let (certificate_path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
+        let certificate_path = dir.join("ca.crt");
+        let key_path = dir.join("ca.key");
         create_private_dir(dir)?;
 
         if !certificate_path.exists() {
@@ -141,7 +142,8 @@ impl ClusterCa {
     }
 
     pub(crate) fn key(&self) -> Key {
-        let (certificate, cross_certificate) = (self.certificate.clone(), self.cross_certificate.clone());
+        let certificate = self.certificate.clone();
+        let cross_certificate = self.cross_certificate.clone();
         Key { private_key: self.issuer.key().serialize_pem(), certificate, cross_certificate }
     }
 

@@ -40,7 +40,8 @@ pub(super) fn check_unambiguous(subject: &X509Name<'_>) -> Result<(), PkiError> 
 /// Replaces the subject of `template`, signs it again with `issuer_key`, and returns the certificate as DER.
 pub(super) fn replace(template: &Certificate, subject: &[u8], issuer_key: &KeyPair) -> Result<Vec<u8>, PkiError> {
     let (_, parsed) = X509Certificate::from_der(template.der()).map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
-    let (old_tbs, old_subject) = (parsed.tbs_certificate.as_ref(), parsed.subject().as_raw());
+    let old_tbs = parsed.tbs_certificate.as_ref();
+    let old_subject = parsed.subject().as_raw();
     let fields = contents(old_tbs);
     let (before, rest) = fields.split_at(old_subject.as_ptr().addr() - fields.as_ptr().addr());
     let tbs = der(SEQUENCE, &[before, subject, &rest[old_subject.len()..]].concat());

@@ -100,7 +100,8 @@ fn covers(owner: &PolicyRule, subrule: &PolicyRule) -> bool {
             pattern == "*" || pattern == resource || subresource.is_some() && pattern.strip_prefix("*/") == subresource
         })
     });
-    let (owner_names, requested_names) = (items(&owner.resource_names), items(&subrule.resource_names));
+    let owner_names = items(&owner.resource_names);
+    let requested_names = items(&subrule.resource_names);
     let names = owner_names.is_empty()
         || !requested_names.is_empty() && requested_names.iter().all(|name| owner_names.contains(name));
     verbs && groups && resources && names

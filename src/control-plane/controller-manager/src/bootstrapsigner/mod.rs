@@ -39,7 +39,9 @@ pub fn start(context: &Context) {
     let secrets = Api::<Secret>::namespaced(client, TOKEN_NAMESPACE);
     let queue: Queue<()> = Queue::new(context.clock.clone());
     let state: Arc<Mutex<State>> = Arc::default();
-    let (watch_queue, watch_state, watched) = (queue.clone(), state.clone(), config_maps.clone());
+    let watch_queue = queue.clone();
+    let watch_state = state.clone();
+    let watched = config_maps.clone();
     context.tasks.spawn(NAME, async move {
         let config = watcher::Config::default().fields(&format!("metadata.name={}", CLUSTER_INFO.1));
         let mut events = std::pin::pin!(api_client::watcher(watched, config).default_backoff());
@@ -54,7 +56,8 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (watch_queue, watch_state) = (queue.clone(), state.clone());
+    let watch_queue = queue.clone();
+    let watch_state = state.clone();
     context.tasks.spawn(NAME, async move {
         let config = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
         let mut events = std::pin::pin!(api_client::watcher(secrets, config).default_backoff());
@@ -72,10 +75,13 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (clock, retry_queue) = (context.clock.clone(), queue.clone());
+    let clock = context.clock.clone();
+    let retry_queue = queue.clone();
     spawn_workers(context, NAME, 1, &queue, move |()| {
-        let (config_maps, state, clock, retry_queue) =
-            (config_maps.clone(), state.clone(), clock.clone(), retry_queue.clone());
+        let config_maps = config_maps.clone();
+        let state = state.clone();
+        let clock = clock.clone();
+        let retry_queue = retry_queue.clone();
         async move {
             let (info, data) = {
                 let state = state.lock();

@@ -32,7 +32,8 @@ pub fn token(secret: &Secret, now: Timestamp) -> Option<Token> {
         let value = secret.data.as_ref()?.get(name)?;
         std::str::from_utf8(&value.0).ok().map(str::to_owned).filter(|value| !value.is_empty())
     };
-    let (id, value) = (field("token-id")?, field("token-secret")?);
+    let id = field("token-id")?;
+    let value = field("token-secret")?;
     let expiry = match field("expiration") {
         Some(expiry) => Some(expiry.parse::<Timestamp>().ok()?),
         None => None,

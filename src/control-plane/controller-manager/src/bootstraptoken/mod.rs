@@ -26,7 +26,8 @@ pub fn start(context: &Context) {
     let secrets = Api::<Secret>::namespaced(client, NAMESPACE);
     let queue: Queue<String> = Queue::new(context.clock.clone());
     for kind in plan::TYPES {
-        let (watch_queue, watched) = (queue.clone(), secrets.clone());
+        let watch_queue = queue.clone();
+        let watched = secrets.clone();
         let config = watcher::Config::default().fields(&format!("type={kind}"));
         context.tasks.spawn(NAME, async move {
             let mut events = std::pin::pin!(api_client::watcher(watched, config).default_backoff());
@@ -40,9 +41,12 @@ pub fn start(context: &Context) {
         });
     }
 
-    let (clock, retry_queue) = (context.clock.clone(), queue.clone());
+    let clock = context.clock.clone();
+    let retry_queue = queue.clone();
     spawn_workers(context, NAME, 1, &queue, move |name: String| {
-        let (secrets, clock, retry_queue) = (secrets.clone(), clock.clone(), retry_queue.clone());
+        let secrets = secrets.clone();
+        let clock = clock.clone();
+        let retry_queue = retry_queue.clone();
         async move {
             let Some(secret) = secrets.get_opt(&name).await? else { return Ok(Outcome::Done) };
             match plan::expiry(&secret) {

@@ -70,7 +70,8 @@ pub fn start(context: &Context, signer: Arc<dyn CertificateSigner>) {
     let nodes = context.informers.of::<Node>();
 
     // A kubelet can submit its CSR before the cache has the Node addresses that the CSR names.
-    let (csrs, node_queue) = (requests.clone(), queue.clone());
+    let csrs = requests.clone();
+    let node_queue = queue.clone();
     nodes.on_change(move |change| {
         let hosts_changed = match (&change.old, &change.new) {
             (Some(old), Some(new)) => serving_approver::hosts(old) != serving_approver::hosts(new),

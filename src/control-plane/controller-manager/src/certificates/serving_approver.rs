@@ -66,7 +66,8 @@ mod tests {
         let reported = ["10.0.0.7", "kubernetes-1"].iter().chain(&api_server_hosts);
         let addresses: Vec<_> = reported.map(|host| json!({"type": "Hostname", "address": host})).collect();
         let node = json!({"metadata": {"name": "n"}, "status": {"addresses": addresses}});
-        let (node, api): (Node, _) = (serde_json::from_value(node).expect("a node"), [IpAddr::from([10, 96, 0, 1])]);
+        let node: Node = serde_json::from_value(node).expect("a node");
+        let api = [IpAddr::from([10, 96, 0, 1])];
         let csr = |user: &str| -> CertificateSigningRequest {
             serde_json::from_value(json!({"metadata": {"name": "c"}, "spec": {"signerName": KUBELET_SERVING,
                 "usages": ["digital signature", "server auth"], "request": "", "username": user}}))

@@ -14,7 +14,8 @@ pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
     let roles = context.informers.of::<ClusterRole>();
     let queue = Queue::new(context.clock.clone());
-    let (role_queue, informer) = (queue.clone(), roles.clone());
+    let role_queue = queue.clone();
+    let informer = roles.clone();
     roles.on_change(move |change| {
         // Any role can contribute to any aggregated role.
         let all_roles = informer.list();

@@ -33,7 +33,8 @@ struct Controller {
 /// Starts the CronJob controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder(CONTROLLER);
-    let (crons, jobs) = (context.informers.of::<CronJob>(), context.informers.of::<Job>());
+    let crons = context.informers.of::<CronJob>();
+    let jobs = context.informers.of::<Job>();
     let queue = Queue::new(context.clock.clone());
     let cron_queue = queue.clone();
     crons.on_change(move |change| cron_queue.add(Key::of(&**change.object())));

@@ -90,7 +90,8 @@ impl Plan {
         let active: HashSet<String> = self.status.active.iter().flatten().filter_map(|job| job.uid.clone()).collect();
         let mut finished = HashSet::new();
         for job in jobs {
-            let (uid, name) = (job.metadata.uid.clone().unwrap_or_default(), name(job));
+            let uid = job.metadata.uid.clone().unwrap_or_default();
+            let name = name(job);
             match finished_condition(job) {
                 None if !active.contains(&uid) => {
                     let message = format!("Saw a job that the controller did not create or forgot: {name}");
@@ -106,7 +107,8 @@ impl Plan {
         }
 
         let existing: HashSet<&String> = jobs.iter().filter_map(|job| job.metadata.uid.as_ref()).collect();
-        let (mut remaining, mut missing) = (Vec::new(), Vec::new());
+        let mut remaining = Vec::new();
+        let mut missing = Vec::new();
         for job in self.status.active.take().into_iter().flatten() {
             match &job.uid {
                 Some(uid) if finished.contains(uid) => {}

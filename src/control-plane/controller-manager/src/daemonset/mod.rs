@@ -61,11 +61,13 @@ pub fn start(context: &Context) {
     let set_queue = queue.clone();
     sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
 
-    let (pod_queue, owners) = (queue.clone(), sets.clone());
+    let pod_queue = queue.clone();
+    let owners = sets.clone();
     pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
     let revision_queue = queue.clone();
     revisions.on_change(move |change| enqueue_controller::<DaemonSet, _>(&revision_queue, change));
-    let (node_queue, owners) = (queue.clone(), sets.clone());
+    let node_queue = queue.clone();
+    let owners = sets.clone();
     nodes.on_change(move |change| {
         if affects_placement(change) {
             owners.list().iter().for_each(|set| node_queue.add(Key::of(&**set)));

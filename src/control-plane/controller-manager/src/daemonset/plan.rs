@@ -140,7 +140,9 @@ fn plan_node(
 /// Returns the excess Pods on a node when surge is enabled. The oldest updated Pod stays. So does the oldest outdated
 /// Pod, while it is ready and the updated one is not yet available.
 fn surplus(observed: &ObservedState<'_>, running: &[&Arc<Pod>]) -> Vec<Arc<Pod>> {
-    let (mut new, mut old, mut surplus) = (None, None, Vec::new());
+    let mut new = None;
+    let mut old = None;
+    let mut surplus = Vec::new();
     let generation = template::generation(observed.set);
     for pod in running {
         let updated = template::is_updated(pod, observed.hash, generation);
@@ -209,7 +211,8 @@ fn roll_by_deleting(
     max_unavailable: usize,
     plan: &mut Plan,
 ) {
-    let (mut missing, mut candidates) = (0, Vec::new());
+    let mut missing = 0;
+    let mut candidates = Vec::new();
     for node in nodes {
         match classify(observed, by_node.pods_on(node)) {
             NodePods::New(pod) if is_available(observed, pod) => {}
@@ -234,7 +237,8 @@ fn roll_by_surge(
     max_surge: usize,
     plan: &mut Plan,
 ) {
-    let (mut surging, mut candidates) = (0, Vec::new());
+    let mut surging = 0;
+    let mut candidates = Vec::new();
     for node in nodes {
         match classify(observed, by_node.pods_on(node)) {
             NodePods::Duplicates => surging += 1,
@@ -294,7 +298,11 @@ pub fn status(observed: &ObservedState<'_>) -> DaemonSetStatus {
     let by_node = ByNode::new(observed);
     let previous = observed.set.status.clone().unwrap_or_default();
     let generation = template::generation(observed.set);
-    let (mut scheduled, mut misscheduled, mut ready, mut available, mut updated) = (0, 0, 0, 0, 0);
+    let mut scheduled = 0;
+    let mut misscheduled = 0;
+    let mut ready = 0;
+    let mut available = 0;
+    let mut updated = 0;
     for (node, eligibility) in &by_node.nodes {
         let Some(pod) = by_node.pods_on(node).first() else { continue };
         if !eligibility.should_run {

@@ -49,9 +49,12 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     let deployment_queue = queue.clone();
     deployments.on_change(move |change| deployment_queue.add(Key::of(&**change.object())));
-    let (set_queue, owners) = (queue.clone(), deployments.clone());
+    let set_queue = queue.clone();
+    let owners = deployments.clone();
     sets.on_change(move |change| enqueue_controller_or_adopters(&set_queue, &owners, change, selector));
-    let (pod_queue, owners, set_cache) = (queue.clone(), deployments.clone(), sets.clone());
+    let pod_queue = queue.clone();
+    let owners = deployments.clone();
+    let set_cache = sets.clone();
     pods.on_change(move |change| enqueue_recreate_deployment(&pod_queue, &owners, &set_cache, change));
 
     let controller = Arc::new(Controller {
@@ -147,7 +150,8 @@ impl Controller {
         match step {
             Step::Create(set) => self.create(deployment, *set).await,
             Step::Update { set, scaled } => {
-                let (key, spec) = (Key::of(&*set), set.spec.as_ref());
+                let key = Key::of(&*set);
+                let spec = set.spec.as_ref();
                 let version = versions.get(&key).unwrap_or(&set.metadata.resource_version);
                 let patch = json!({
                     "metadata": {"resourceVersion": version, "annotations": set.metadata.annotations},

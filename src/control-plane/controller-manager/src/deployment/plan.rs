@@ -156,7 +156,8 @@ impl<'a> Rollout<'a> {
             return;
         }
 
-        let (deployment, spec) = (self.deployment, sets::spec(self.deployment));
+        let deployment = self.deployment;
+        let spec = sets::spec(self.deployment);
         let mut template = spec.template;
         let hash = hash::of(&template, self.status.collision_count);
         let labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
@@ -222,7 +223,8 @@ impl<'a> Rollout<'a> {
 
     fn scale_up_newest(&mut self) -> bool {
         let Some(newest) = &self.newest else { return false };
-        let (current, desired_replicas) = (replicas(newest), sets::desired_replicas(self.deployment));
+        let current = replicas(newest);
+        let desired_replicas = sets::desired_replicas(self.deployment);
         let target = if current >= desired_replicas { desired_replicas } else { self.max_size_of_newest(current) };
         // A ReplicaSet created by this plan already has the target size.
         current != target && self.scale_newest(target)
@@ -246,7 +248,8 @@ impl<'a> Rollout<'a> {
 
         let mut cleaned = 0;
         for index in 0..self.old.len() {
-            let (current, available) = (replicas(&self.old[index]), sets::available(&self.old[index]));
+            let current = replicas(&self.old[index]);
+            let available = sets::available(&self.old[index]);
             let scale_down = (max_scale_down - cleaned).min(current - available);
             if current > 0 && scale_down > 0 {
                 self.scale_old(index, current - scale_down);
@@ -255,7 +258,8 @@ impl<'a> Rollout<'a> {
         }
 
         let available = sets::sum(self.old.iter().chain(&self.newest), sets::available);
-        let (mut shrunk, max_scale_down) = (0, available - min_available);
+        let mut shrunk = 0;
+        let max_scale_down = available - min_available;
         for index in 0..self.old.len() {
             let scale_down = replicas(&self.old[index]).min(max_scale_down - shrunk);
             if scale_down > 0 {
@@ -342,7 +346,8 @@ impl<'a> Rollout<'a> {
             size(b).cmp(&size(a)).then(ages)
         });
 
-        let (mut added, mut sizes) = (0, Vec::new());
+        let mut added = 0;
+        let mut sizes = Vec::new();
         for index in &order {
             let Some(set) = self.set_at(*index) else { continue };
             let share = if to_add == 0 { 0 } else { self.share(set, to_add, added) };
@@ -369,7 +374,8 @@ impl<'a> Rollout<'a> {
     /// Returns a ReplicaSet's proportional share of `to_add` replicas, of which `added` are already assigned. Negative
     /// when scaling down.
     fn share(&self, set: &ReplicaSet, to_add: i32, added: i32) -> i32 {
-        let (current, allowed) = (replicas(set), to_add - added);
+        let current = replicas(set);
+        let allowed = to_add - added;
         if current == 0 || allowed == 0 {
             return 0;
         }
@@ -447,8 +453,8 @@ fn scale_proportionally(current: i32, new_total: i32, old_total: i32) -> i32 {
 /// and the write if any.
 fn scale(deployment: &Deployment, set: &mut ReplicaSet, size: i32) -> (bool, Option<Step>) {
     let current = replicas(set);
-    let (desired_replicas, max_replicas) =
-        (sets::desired_replicas(deployment).to_string(), sets::max_replicas(deployment).to_string());
+    let desired_replicas = sets::desired_replicas(deployment).to_string();
+    let max_replicas = sets::max_replicas(deployment).to_string();
     let annotations = set.metadata.annotations.get_or_insert_default();
     let changes = annotations.get(DESIRED_REPLICAS) != Some(&desired_replicas)
         || annotations.get(MAX_REPLICAS) != Some(&max_replicas);

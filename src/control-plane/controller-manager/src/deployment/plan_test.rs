@@ -96,7 +96,8 @@ impl Cluster {
     /// Gives each ReplicaSet all its Pods, with at most `ready(set)` of them ready.
     fn sync_pods(&mut self, ready: impl Fn(&ReplicaSet) -> i32) {
         for set in &mut self.sets {
-            let (count, ready) = (replicas(set), ready(set).min(replicas(set)));
+            let count = replicas(set);
+            let ready = ready(set).min(replicas(set));
             let non_zero = |count: i32| Some(count).filter(|count| *count != 0);
             set.status = Some(ReplicaSetStatus {
                 replicas: count,

@@ -54,13 +54,17 @@ struct Controller {
 /// Starts the disruption controller.
 pub fn start(context: &Context, inventory: &Inventory) {
     let (client, recorder) = context.client_and_recorder_as(NAME, "controllermanager");
-    let (budgets, pods) = (context.informers.of::<PodDisruptionBudget>(), context.informers.of::<Pod>());
-    let (queue, stale) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
+    let budgets = context.informers.of::<PodDisruptionBudget>();
+    let pods = context.informers.of::<Pod>();
+    let queue = Queue::new(context.clock.clone());
+    let stale = Queue::new(context.clock.clone());
     let budget_queue = queue.clone();
     budgets.on_change(move |change| budget_queue.add(Key::of(&**change.object())));
 
-    let (pod_queue, budget_cache, stale_queue, pod_recorder) =
-        (queue.clone(), budgets.clone(), stale.clone(), recorder.clone());
+    let pod_queue = queue.clone();
+    let budget_cache = budgets.clone();
+    let stale_queue = stale.clone();
+    let pod_recorder = recorder.clone();
     pods.on_change(move |Change { old, new }| {
         if budget_cache.is_empty() {
             return;
@@ -112,7 +116,8 @@ pub fn start(context: &Context, inventory: &Inventory) {
         recorder,
         clock: context.clock.clone(),
     });
-    let (budget_controller, stale_controller) = (controller.clone(), controller);
+    let budget_controller = controller.clone();
+    let stale_controller = controller;
     spawn_workers(context, NAME, 2, &queue, move |key| {
         let controller = budget_controller.clone();
         async move { controller.sync(&key).await }

@@ -66,7 +66,9 @@ pub fn plan(budget: &PodDisruptionBudget, selected: &[&Pod], expected: i32, now:
         (None, None) => 0,
     };
 
-    let (mut disrupted, mut recheck, mut overdue) = (BTreeMap::new(), None, Vec::new());
+    let mut disrupted = BTreeMap::new();
+    let mut recheck = None;
+    let mut overdue = Vec::new();
     for pod in selected.iter().filter(|pod| !pods::is_deleting(pod)) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let Some(time) = current.disrupted_pods.as_ref().and_then(|pods| pods.get(name)) else { continue };
@@ -159,7 +161,9 @@ mod tests {
     #[test]
     fn allowed_disruptions_are_healthy_minus_desired() {
         let none = json!({"currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0});
-        let (a, b, c) = (pod("a", true), pod("b", true), pod("c", false));
+        let a = pod("a", true);
+        let b = pod("b", true);
+        let c = pod("c", false);
         type Case<'a> = (Value, &'a [&'a Pod], i32, (i32, i32, i32));
 
         let cases: [Case<'_>; 6] = [
@@ -184,7 +188,8 @@ mod tests {
     #[test]
     fn admitted_eviction_counts_as_disrupted_until_timeout() {
         let evicted = |time: &str| json!({"currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0, "disruptedPods": {"a": time}});
-        let (a, b) = (pod("a", true), pod("b", true));
+        let a = pod("a", true);
+        let b = pod("b", true);
         let fresh = plan(&budget(&json!({"minAvailable": 1}), &evicted("2026-01-01T00:09:00Z")), &[&a, &b], 2, now());
         assert_eq!(
             (fresh.status.current_healthy, fresh.recheck.map(|time| time.to_string())),

@@ -28,8 +28,9 @@ struct Controller {
 /// Starts the Endpoints controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder(NAME);
-    let (services, pods, endpoints) =
-        (context.informers.of::<Service>(), context.informers.of::<Pod>(), context.informers.of::<Endpoints>());
+    let services = context.informers.of::<Service>();
+    let pods = context.informers.of::<Pod>();
+    let endpoints = context.informers.of::<Endpoints>();
     let queue = Queue::new(context.clock.clone());
     enqueue_on_service_change(&services, &queue);
     enqueue_on_pod_change(&pods, &services, &queue);
@@ -42,7 +43,9 @@ pub fn start(context: &Context) {
     });
 
     // Enqueue all Endpoints once, to clean up after Services that were deleted while the controller was not running.
-    let (startup_queue, informers, endpoints_cache) = (queue.clone(), context.informers.clone(), endpoints.clone());
+    let startup_queue = queue.clone();
+    let informers = context.informers.clone();
+    let endpoints_cache = endpoints.clone();
     context.tasks.spawn(NAME, async move {
         informers.synced().await;
         let is_leader_lock = |endpoints: &Endpoints| endpoints.annotations().contains_key(plan::LEADER);
@@ -70,7 +73,8 @@ pub(crate) fn enqueue_on_service_change(services: &Informer<Service>, queue: &Qu
 /// Enqueues the Services that select a Pod, before or after a change that affects its endpoints.
 pub(crate) fn enqueue_on_pod_change(pods: &Informer<Pod>, services: &Informer<Service>, queue: &Queue<Key>) {
     selection::add_indexes(pods, services);
-    let (services, queue) = (services.clone(), queue.clone());
+    let services = services.clone();
+    let queue = queue.clone();
     pods.on_change(move |Change { old, new }| {
         if let (Some(old), Some(new)) = (old, new)
             && plan::has_same_endpoint(old, new)

@@ -73,7 +73,8 @@ mod tests {
 
         #[test]
         fn indexes_agree_with_a_scan(pod_writes in objects(), service_writes in objects()) {
-            let (pods, services) = (Informer::<Pod>::new(), Informer::<Service>::new());
+            let pods = Informer::<Pod>::new();
+            let services = Informer::<Service>::new();
             add_indexes(&pods, &services);
             for (version, (namespace, name, labels)) in (1..).zip(pod_writes) {
                 let metadata = json!({"namespace": namespace.to_string(), "name": name.to_string(),

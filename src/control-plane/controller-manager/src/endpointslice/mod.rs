@@ -38,8 +38,10 @@ struct Controller {
 /// Starts the EndpointSlice controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder_as(NAME, "endpoint-slice-controller");
-    let (services, pods) = (context.informers.of::<Service>(), context.informers.of::<Pod>());
-    let (nodes, slices) = (context.informers.of::<Node>(), context.informers.of::<EndpointSlice>());
+    let services = context.informers.of::<Service>();
+    let pods = context.informers.of::<Pod>();
+    let nodes = context.informers.of::<Node>();
+    let slices = context.informers.of::<EndpointSlice>();
     index_by_service(&slices);
     let queue = Queue::new(context.clock.clone());
     endpoints::enqueue_on_service_change(&services, &queue);
@@ -82,7 +84,8 @@ pub(crate) fn enqueue_on_slice_change(slices: &Informer<EndpointSlice>, manager:
 /// Enqueues all Services when a node is added, deleted or moved to another zone, and the topology-aware ones when the
 /// capacity of its zone changes.
 fn enqueue_on_node_change(nodes: &Informer<Node>, services: &Informer<Service>, queue: &Queue<Key>) {
-    let (services, queue) = (services.clone(), queue.clone());
+    let services = services.clone();
+    let queue = queue.clone();
     nodes.on_change(move |Change { old, new }| {
         let same = matches!((old, new), (Some(old), Some(new)) if zone_of(old) == zone_of(new));
         let same_cpu = matches!((old, new), (Some(old), Some(new)) if worker_cpu(old) == worker_cpu(new));

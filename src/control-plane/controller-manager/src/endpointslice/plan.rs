@@ -140,7 +140,9 @@ fn plan_address_type(
     }
 
     add_hints(service, desired.values_mut().flat_map(|desired| desired.endpoints.values_mut()), capacity);
-    let (mut create, mut update, mut delete) = (Vec::new(), Vec::new(), Vec::new());
+    let mut create = Vec::new();
+    let mut update = Vec::new();
+    let mut delete = Vec::new();
     let mut existing: BTreeMap<Ports, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
     for slice in slices {
         if owned_by(slice, service) {
@@ -192,9 +194,11 @@ fn distribute(
     update: &mut Vec<EndpointSlice>,
     delete: &mut Vec<Arc<EndpointSlice>>,
 ) {
-    let (mut changed, mut unchanged) = (Vec::new(), Vec::new());
+    let mut changed = Vec::new();
+    let mut unchanged = Vec::new();
     for slice in slices {
-        let (mut retained, mut differs) = (Vec::new(), false);
+        let mut retained = Vec::new();
+        let mut differs = false;
         for endpoint in endpoints_of(slice) {
             if let Some(updated) = desired.endpoints.remove(&identity(endpoint)) {
                 differs |= updated != *endpoint;
@@ -309,7 +313,8 @@ fn endpoint(service: &Service, pod: &Pod, address_type: &str, zone: Option<Strin
     let is_ipv6 = address_type == "IPv6";
     let addresses: Vec<String> =
         endpoints::addresses(pod).filter(|address| address.contains(':') == is_ipv6).map(str::to_owned).collect();
-    let (serving, terminating) = (crate::pods::is_ready(pod), pod.metadata.deletion_timestamp.is_some());
+    let serving = crate::pods::is_ready(pod);
+    let terminating = pod.metadata.deletion_timestamp.is_some();
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
     (!addresses.is_empty()).then(|| Endpoint {
         addresses,
@@ -439,7 +444,8 @@ mod tests {
         /// remain.
         #[test]
         fn slices_contain_each_pod_once(rounds in prop::collection::vec(prop::collection::btree_map(0usize..400, any::<bool>(), 0..300), 1..5)) {
-            let (mut slices, mut names) = (Vec::new(), 0);
+            let mut slices = Vec::new();
+            let mut names = 0;
             for pods in rounds {
                 let pods: Vec<_> = pods.into_iter().map(|(number, ready)| pod(number, ready)).collect();
                 slices = apply(&plan(&plain(), &pods, &slices, in_z1, &NO_ZONES), slices, &mut names);

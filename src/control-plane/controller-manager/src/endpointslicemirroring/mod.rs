@@ -29,7 +29,8 @@ struct Controller {
 /// Starts the EndpointSlice mirroring controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder_as(NAME, "endpoint-slice-mirroring-controller");
-    let (services, endpoints) = (context.informers.of::<Service>(), context.informers.of::<Endpoints>());
+    let services = context.informers.of::<Service>();
+    let endpoints = context.informers.of::<Endpoints>();
     let slices = context.informers.of::<EndpointSlice>();
     endpointslice::index_by_service(&slices);
     let queue = Queue::new(context.clock.clone());
@@ -48,7 +49,8 @@ pub fn start(context: &Context) {
 
 impl Controller {
     async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
-        let (service, endpoints) = (self.services.get(key), self.endpoints.get(key));
+        let service = self.services.get(key);
+        let endpoints = self.endpoints.get(key);
         let is_managed_here =
             |slice: &Arc<EndpointSlice>| slice.labels().get(MANAGED_BY).is_some_and(|by| by == plan::CONTROLLER);
         let slices: Vec<_> = self.slices.cache().by_index(BY_SERVICE, &key.to_string());

@@ -16,7 +16,8 @@ const NAME: &str = "ephemeral-volume-controller";
 /// Starts the ephemeral volume controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder_as(NAME, "ephemeral_volume");
-    let (claims, pods) = (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<Pod>());
+    let claims = context.informers.of::<PersistentVolumeClaim>();
+    let pods = context.informers.of::<Pod>();
     index_by_claim(&pods);
     let queue = Queue::new(context.clock.clone());
     let pod_queue = queue.clone();
@@ -27,7 +28,8 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (claim_queue, pod_cache) = (queue.clone(), pods.clone());
+    let claim_queue = queue.clone();
+    let pod_cache = pods.clone();
     claims.on_change(move |change| {
         if change.new.is_none() {
             let key = Key::of(&**change.object());
@@ -37,7 +39,9 @@ pub fn start(context: &Context) {
 
     let claims = CachedApi::new(client, claims, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (claims, pods, recorder) = (claims.clone(), pods.clone(), recorder.clone());
+        let claims = claims.clone();
+        let pods = pods.clone();
+        let recorder = recorder.clone();
         async move {
             let Some(pod) = pods.get(&key) else { return Ok(Outcome::Done) };
             let get_claim = |name: &str| claims.cache().get(&Key::new(key.namespace.clone(), name));

@@ -16,7 +16,8 @@ pub fn plan(
     pod: &Pod,
     get_claim: impl Fn(&str) -> Option<std::sync::Arc<PersistentVolumeClaim>>,
 ) -> (Vec<PersistentVolumeClaim>, Vec<String>) {
-    let (mut missing, mut not_owned) = (Vec::new(), Vec::new());
+    let mut missing = Vec::new();
+    let mut not_owned = Vec::new();
     if pods::is_deleting(pod) {
         return (missing, not_owned);
     }

@@ -15,7 +15,9 @@ pub async fn slow_start<T, E, Fut>(count: usize, start: impl Fn(usize) -> Fut) -
 where
     Fut: Future<Output = Result<T, E>>,
 {
-    let (mut done, mut size, mut succeeded) = (0, INITIAL_BATCH_SIZE, Vec::with_capacity(count));
+    let mut done = 0;
+    let mut size = INITIAL_BATCH_SIZE;
+    let mut succeeded = Vec::with_capacity(count);
     while done < count {
         let batch_size = size.min(count - done);
         let mut failure = None;

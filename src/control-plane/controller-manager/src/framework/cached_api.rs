@@ -65,7 +65,8 @@ where
     /// # Errors
     /// Fails if the request fails, with a conflict if the object has changed since it was read.
     pub async fn replace(&self, object: &K) -> kube::Result<Arc<K>> {
-        let (key, body) = (Key::of(object), serde_json::to_vec(object).map_err(kube::Error::SerdeError)?);
+        let key = Key::of(object);
+        let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
         self.write_through(build(self.request_for(&key.namespace).replace(&key.name, &PostParams::default(), body))?)
             .await
     }
@@ -94,7 +95,8 @@ where
     /// # Errors
     /// Fails if the request fails.
     pub async fn patch_status(&self, key: &Key, patch: &Value) -> kube::Result<Arc<K>> {
-        let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
+        let params = PatchParams::default();
+        let patch = Patch::Merge(patch);
         let request = self.request_for(&key.namespace).patch_subresource("status", &key.name, &params, &patch);
         self.write_through(build(request)?).await
     }
@@ -104,7 +106,8 @@ where
     /// # Errors
     /// Fails if the request fails, with a conflict if the object has changed since it was read.
     pub async fn replace_status(&self, object: &K) -> kube::Result<Arc<K>> {
-        let (key, body) = (Key::of(object), serde_json::to_vec(object).map_err(kube::Error::SerdeError)?);
+        let key = Key::of(object);
+        let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
         let request =
             self.request_for(&key.namespace).replace_subresource("status", &key.name, &PostParams::default(), body);
         self.write_through(build(request)?).await
@@ -123,7 +126,8 @@ where
     /// # Errors
     /// Fails if the request fails. An object that was already deleted or replaced counts as success.
     pub async fn delete_with_policy(&self, object: &K, policy: PropagationPolicy) -> kube::Result<()> {
-        let (key, uid) = (Key::of(object), object.meta().uid.clone());
+        let key = Key::of(object);
+        let uid = object.meta().uid.clone();
         let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
         let params =
             DeleteParams { propagation_policy: Some(policy), ..DeleteParams::default() }.preconditions(preconditions);

@@ -40,7 +40,8 @@ mod tests {
 
     #[tokio::test]
     async fn every_jump_runs_every_handler() {
-        let (handlers, calls) = (ClockJumpHandlers::default(), Arc::new(AtomicUsize::new(0)));
+        let handlers = ClockJumpHandlers::default();
+        let calls = Arc::new(AtomicUsize::new(0));
         for _ in 0..2 {
             let calls = calls.clone();
             handlers.add(move || {

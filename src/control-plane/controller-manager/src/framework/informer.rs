@@ -49,7 +49,8 @@ impl Informers {
         let informer = Informer::new();
         let source = reflector::Source::of::<K>();
         let reflector = reflector::run(self.client.clone(), source, informer.clone());
-        let (stopping, owner) = (self.tasks.stopping(), informer.clone());
+        let stopping = self.tasks.stopping();
+        let owner = informer.clone();
         self.tasks.spawn_graceful("informer", async move {
             stopping.run_until_cancelled(reflector).await;
             owner.drop_handlers();
@@ -92,7 +93,8 @@ impl<K> Clone for Informer<K> {
 impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
     /// Creates an empty informer with no watch. Used by [`Informers`] and by tests that fill it directly.
     pub fn new() -> Self {
-        let (store, handlers) = (RwLock::new(Store::new()), RwLock::default());
+        let store = RwLock::new(Store::new());
+        let handlers = RwLock::default();
         Self(Arc::new(InformerInner { store, handlers, synced: watch::channel(false).0 }))
     }
 

@@ -304,7 +304,8 @@ mod tests {
 
     #[test]
     fn key_is_deduplicated_and_requeued_if_added_during_processing() {
-        let (mut state, now) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let now = Instant::now();
         assert!(state.add("a") && !state.add("a"));
         assert_eq!(state.get(now), Some("a"));
         assert!(!state.add("a"), "another worker must not take it now");
@@ -315,7 +316,8 @@ mod tests {
 
     #[test]
     fn earliest_delay_wins() {
-        let (mut state, now) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let now = Instant::now();
         for seconds in [9, 2, 5] {
             state.add_at("a", now + SECOND * seconds);
         }
@@ -327,7 +329,8 @@ mod tests {
 
     #[test]
     fn clock_jump_requeues_delayed_keys() {
-        let (mut state, now) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let now = Instant::now();
         state.add_at("a", now + SECOND * 3600);
         assert_eq!(state.get(now), None);
         state.requeue_delayed();

@@ -85,7 +85,8 @@ impl<K> Index<K> {
     }
 
     fn replace(&mut self, key: &Key, old: &K, new: &Arc<K>) {
-        let (before, after) = ((self.by)(old), (self.by)(new));
+        let before = (self.by)(old);
+        let after = (self.by)(new);
         if before != after {
             self.remove(key, before);
         }

@@ -49,8 +49,10 @@ where
     context.clock_jumps.add(move || delayed.requeue_delayed());
 
     for _ in 0..count {
-        let (queue, sync, informers, metrics) =
-            (queue.clone(), sync.clone(), context.informers.clone(), metrics.clone());
+        let queue = queue.clone();
+        let sync = sync.clone();
+        let informers = context.informers.clone();
+        let metrics = metrics.clone();
         context.tasks.spawn(name, async move {
             informers.synced().await;
             loop {

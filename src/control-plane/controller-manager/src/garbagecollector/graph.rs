@@ -139,7 +139,8 @@ impl Graph {
         let mut work = Work::default();
         let deleting = meta.deletion_timestamp.is_some();
         let is_blocked_by = |finalizer: &str| deleting && meta.finalizers.iter().any(|name| name == finalizer);
-        let (foreground, orphaning) = (is_blocked_by(FOREGROUND), is_blocked_by(ORPHAN));
+        let foreground = is_blocked_by(FOREGROUND);
+        let orphaning = is_blocked_by(ORPHAN);
         if let Some(node) = self.nodes.get(meta.uid.as_str())
             && (node.deleting, node.foreground, node.orphaning) == (deleting, foreground, orphaning)
             && node.owners.iter().eq(&meta.owner_references)

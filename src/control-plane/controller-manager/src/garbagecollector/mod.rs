@@ -56,7 +56,8 @@ pub fn start(context: &Context, inventory: &Inventory) {
     let handler = collector.clone();
     inventory.on_change(move |change| handler.handle_event(change));
 
-    let (deleter, orphaner) = (collector.clone(), collector.clone());
+    let deleter = collector.clone();
+    let orphaner = collector.clone();
     spawn_workers(context, NAME, WORKERS, &collector.delete, move |uid| {
         let collector = deleter.clone();
         async move {

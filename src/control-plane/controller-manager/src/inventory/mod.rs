@@ -178,7 +178,8 @@ impl Inventory {
             pending: signal::channel(None).0,
             rediscover: Notify::new(),
         }));
-        let (this, watch_tasks) = (inventory.clone(), tasks.clone());
+        let this = inventory.clone();
+        let watch_tasks = tasks.clone();
         tasks.spawn("inventory", async move {
             let mut unserved = Vec::new();
             loop {
@@ -276,7 +277,8 @@ impl Inventory {
             let stop = CancellationToken::new();
             running.insert(key, (resource.clone(), stop.clone()));
 
-            let (inventory, resource) = (self.clone(), resource.clone());
+            let inventory = self.clone();
+            let resource = resource.clone();
             tasks.spawn("inventory", async move {
                 let is_pending = AtomicBool::new(true);
                 // Stops `synced` from waiting for this resource. Returns whether it was still waiting.

@@ -38,7 +38,8 @@ pub struct StatusUpdate {
 
 /// Computes the interim status after the Pod plan was applied. `all_succeeded` is whether all its requests succeeded.
 pub fn plan_status_update(state: &JobState<'_>, changes: PodChanges, all_succeeded: bool) -> StatusUpdate {
-    let (job, mut status) = (state.job, state.job.status.clone().unwrap_or_default());
+    let job = state.job;
+    let mut status = state.job.status.clone().unwrap_or_default();
     let active = to_i32(state.active.len()) - changes.deleted + changes.created;
     let mut outcome = state.outcome.clone();
     if outcome.is_some() && active > 0 {
@@ -100,7 +101,8 @@ fn count_released(status: &mut JobStatus, tracked: &HashSet<&str>) {
         *uids = Some(remaining).filter(|remaining| !remaining.is_empty());
         released
     };
-    let (succeeded, failed) = (released(&mut uncounted.succeeded), released(&mut uncounted.failed));
+    let succeeded = released(&mut uncounted.succeeded);
+    let failed = released(&mut uncounted.failed);
     let add = |count: &mut Option<i32>, added: i32| {
         *count = Some(count.unwrap_or_default() + added).filter(|count| *count != 0);
     };
@@ -113,8 +115,10 @@ fn record_finished_pods(state: &JobState<'_>, status: &mut JobStatus, outcome: O
     let job = state.job;
     let indexed = pod::is_indexed(job);
     let uncounted = UncountedPods::new(status);
-    let (mut release, mut new_indexes) = (Vec::new(), Vec::new());
-    let (mut succeeded, mut failed) = (Vec::new(), Vec::new());
+    let mut release = Vec::new();
+    let mut new_indexes = Vec::new();
+    let mut succeeded = Vec::new();
+    let mut failed = Vec::new();
     let mut pods: Vec<_> = state.pods.iter().filter(|pod| pod::is_tracked(pod)).collect();
     pods.sort_by_key(|pod| pod::index(job, pod));
 
@@ -124,7 +128,8 @@ fn record_finished_pods(state: &JobState<'_>, status: &mut JobStatus, outcome: O
             break;
         }
 
-        let (pod_succeeded, pod_failed) = (pod::has_succeeded(pod), pod::has_failed(job, pod));
+        let pod_succeeded = pod::has_succeeded(pod);
+        let pod_failed = pod::has_failed(job, pod);
         if !can_remove_finalizer(state, pod, pod_failed, outcome) {
             continue;
         }

@@ -11,7 +11,8 @@ impl Indexes {
     pub fn parse(text: &str, completions: i32) -> Self {
         let interval = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last): (i32, i32) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
+            let first: i32 = first.trim().parse().ok()?;
+            let last: i32 = last.trim().parse().ok()?;
             let last = last.min(completions - 1);
             (first >= 0 && first <= last).then_some((first, last))
         };

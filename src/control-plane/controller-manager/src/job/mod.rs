@@ -56,9 +56,13 @@ struct Controller {
 /// Starts the Job controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder(CONTROLLER);
-    let (jobs, pods) = (context.informers.of::<Job>(), context.informers.of::<Pod>());
-    let (queue, orphans) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
-    let (job_queue, orphan_queue, pod_cache) = (queue.clone(), orphans.clone(), pods.clone());
+    let jobs = context.informers.of::<Job>();
+    let pods = context.informers.of::<Pod>();
+    let queue = Queue::new(context.clock.clone());
+    let orphans = Queue::new(context.clock.clone());
+    let job_queue = queue.clone();
+    let orphan_queue = orphans.clone();
+    let pod_cache = pods.clone();
     jobs.on_change(move |change| {
         job_queue.add(Key::of(&**change.object()));
         if change.new.is_none() {
@@ -71,7 +75,9 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (job_queue, orphan_queue, job_cache) = (queue.clone(), orphans.clone(), jobs.clone());
+    let job_queue = queue.clone();
+    let orphan_queue = orphans.clone();
+    let job_cache = jobs.clone();
     pods.on_change(move |change| {
         match batched_job(&job_cache, change) {
             Some((key, delay)) => job_queue.add_after(key, delay),
@@ -97,7 +103,8 @@ pub fn start(context: &Context) {
     });
 
     // Orphans cannot be detected before the Job cache has synced, so check all Pods once afterwards.
-    let (startup_controller, informers) = (orphan_controller.clone(), context.informers.clone());
+    let startup_controller = orphan_controller.clone();
+    let informers = context.informers.clone();
     let startup_queue = orphans.clone();
     context.tasks.spawn(CONTROLLER, async move {
         informers.synced().await;
@@ -119,7 +126,8 @@ fn selector(job: &Job) -> Result<LabelSelector, SyncError> {
 /// Returns the Job's key and a batch delay if the updated Pod is one of several active ones, so that simultaneous
 /// updates are counted in one reconcile.
 fn batched_job(jobs: &Informer<Job>, change: &Change<Pod>) -> Option<(Key, Duration)> {
-    let (old, new) = (change.old.as_ref()?, change.new.as_ref()?);
+    let old = change.old.as_ref()?;
+    let new = change.new.as_ref()?;
     let owner = controller_of(&**new).filter(|owner| owner.kind == "Job")?;
     controller_of(&**old)?;
     let key = Key::new(new.metadata.namespace.as_deref().unwrap_or_default(), owner.name.as_str());

@@ -171,7 +171,8 @@ impl<'a> JobState<'a> {
     }
 
     fn evaluate_indexes(&mut self, status: &JobStatus) {
-        let (job, completions) = (self.job, pod::completions(self.job));
+        let job = self.job;
+        let completions = pod::completions(self.job);
         let parse = |text: &Option<String>| Indexes::parse(text.as_deref().unwrap_or_default(), completions);
         let indexes_where = |predicate: &dyn Fn(&Pod) -> bool| {
             let tracked = self.pods.iter().filter(|pod| pod::is_tracked(pod) && predicate(pod));

@@ -46,7 +46,8 @@ impl Cluster {
             return;
         }
 
-        let (job, pods) = (self.job.clone(), self.pods.iter().cloned().map(Arc::new).collect::<Vec<_>>());
+        let job = self.job.clone();
+        let pods = self.pods.iter().cloned().map(Arc::new).collect::<Vec<_>>();
         let state = JobState::new(&job, &pods, &self.failures, now());
         let PodsPlan { end, remove, create, .. } = state.pods_plan();
         let mut changes = PodChanges { created: to_i32(create.len()), ..PodChanges::default() };
@@ -321,7 +322,8 @@ proptest! {
         let mode = if indexed { "Indexed" } else { "NonIndexed" };
         let spec = json!({"parallelism": parallelism, "completions": completions, "backoffLimit": 100, "completionMode": mode});
         let mut cluster = Cluster::new(json!({"spec": spec}));
-        let (mut succeeded, mut failed) = (0, 0);
+        let mut succeeded = 0;
+        let mut failed = 0;
         for (code, writes) in exits {
             cluster.reconcile(writes);
             if cluster.finish_one(code) {

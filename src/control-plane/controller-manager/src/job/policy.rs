@@ -52,7 +52,8 @@ pub fn fails_index(job: &Job, failed: &Pod) -> bool {
 
 /// Returns a description of the match if the rule matches the Pod.
 fn matches(rule: &PodFailurePolicyRule, failed: &Pod) -> Option<String> {
-    let (namespace, name) = (failed.metadata.namespace.as_deref(), failed.metadata.name.as_deref());
+    let namespace = failed.metadata.namespace.as_deref();
+    let name = failed.metadata.name.as_deref();
     let subject = format!("{}/{}", namespace.unwrap_or_default(), name.unwrap_or_default());
     let status = failed.status.as_ref()?;
     if let Some(codes) = &rule.on_exit_codes {

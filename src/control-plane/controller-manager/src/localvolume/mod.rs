@@ -57,14 +57,17 @@ struct Provisioner {
 /// Starts the local volume provisioner.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder(NAME);
-    let (nodes, classes) = (context.informers.of::<Node>(), context.informers.of::<StorageClass>());
-    let (claims, volumes) =
-        (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<PersistentVolume>());
+    let nodes = context.informers.of::<Node>();
+    let classes = context.informers.of::<StorageClass>();
+    let claims = context.informers.of::<PersistentVolumeClaim>();
+    let volumes = context.informers.of::<PersistentVolume>();
     volumes.add_index(BY_NODE, |volume| volume.annotations().get(NODE).cloned().into_iter().collect());
-    let (provision_queue, reclaim_queue) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
+    let provision_queue = Queue::new(context.clock.clone());
+    let reclaim_queue = Queue::new(context.clock.clone());
 
-    let (node_queue, node_reclaim_queue, volume_cache) =
-        (provision_queue.clone(), reclaim_queue.clone(), volumes.clone());
+    let node_queue = provision_queue.clone();
+    let node_reclaim_queue = reclaim_queue.clone();
+    let volume_cache = volumes.clone();
     nodes.on_change(move |change| {
         let relevant_state = |node: &Arc<Node>| (plan::volumes_dir(node).is_some(), readiness(node) == "True");
         if change.old.as_ref().map(relevant_state) != change.new.as_ref().map(relevant_state) {
@@ -74,7 +77,8 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (class_queue, claim_cache) = (provision_queue.clone(), claims.clone());
+    let class_queue = provision_queue.clone();
+    let claim_cache = claims.clone();
     classes.on_change(move |_| {
         class_queue.add(Work::Class);
         let selected = claim_cache.list().into_iter().filter(|claim| plan::selected_node(claim).is_some());
@@ -83,7 +87,8 @@ pub fn start(context: &Context) {
 
     let claim_queue = provision_queue.clone();
     claims.on_change(move |change| claim_queue.add(Work::Claim(Key::of(&**change.object()))));
-    let (deleted_queue, volume_queue) = (provision_queue.clone(), reclaim_queue.clone());
+    let deleted_queue = provision_queue.clone();
+    let volume_queue = reclaim_queue.clone();
     volumes.on_change(move |change| {
         volume_queue.add(Key::of(&**change.object()));
         if let Some(key) = claim_of(change.object()).filter(|_| change.new.is_none()) {

@@ -59,7 +59,8 @@ async fn delete(client: &Client, collection: &Request, name: String) -> kube::Re
 }
 
 async fn list(client: &Client, collection: &Request) -> kube::Result<Content> {
-    let (mut content, mut params) = (Content::default(), ListParams::default().limit(PAGE_SIZE));
+    let mut content = Content::default();
+    let mut params = ListParams::default().limit(PAGE_SIZE);
     loop {
         let request = collection.list_metadata(&params).map_err(kube::Error::BuildRequest)?;
         let page: Page = match api_client::request(client, request).await {

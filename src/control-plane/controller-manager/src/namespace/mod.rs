@@ -42,7 +42,8 @@ pub fn start(context: &Context, inventory: &Inventory) {
     let namespaces = context.informers.of::<Namespace>();
     let queue = Queue::new(context.clock.clone());
     let terminating: Arc<Mutex<HashSet<String>>> = Arc::default();
-    let (namespace_queue, tracked) = (queue.clone(), terminating.clone());
+    let namespace_queue = queue.clone();
+    let tracked = terminating.clone();
     namespaces.on_change(move |change| match &change.new {
         Some(namespace) if namespace.metadata.deletion_timestamp.is_some() => namespace_queue.add(namespace.name_any()),
         Some(_) => {}
@@ -51,7 +52,8 @@ pub fn start(context: &Context, inventory: &Inventory) {
         }
     });
 
-    let (inventory_queue, watched) = (queue.clone(), terminating.clone());
+    let inventory_queue = queue.clone();
+    let watched = terminating.clone();
     inventory.on_change(move |change| {
         if let InventoryEvent::Deleted(_, meta) = change
             && !meta.namespace.is_empty()
@@ -61,7 +63,8 @@ pub fn start(context: &Context, inventory: &Inventory) {
         }
     });
 
-    let (inventory, clock) = (inventory.clone(), context.clock.clone());
+    let inventory = inventory.clone();
+    let clock = context.clock.clone();
     let controller = Arc::new(Controller { client, namespaces, inventory, queue: queue.clone(), clock, terminating });
     spawn_workers(context, NAME, 5, &queue, move |name: String| {
         let controller = controller.clone();

@@ -47,11 +47,13 @@ pub struct PodRange {
 /// Starts the node IPAM controller.
 pub fn start(context: &Context, range: PodRange) {
     let (client, recorder) = context.client_and_recorder_as(SERVICE_ACCOUNT, "cidrAllocator");
-    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    let nodes = context.informers.of::<Node>();
+    let pods = context.informers.of::<Pod>();
     index_by_node(&pods);
 
     let queue = Queue::new(context.clock.clone());
-    let (node_queue, node_cache) = (queue.clone(), nodes.clone());
+    let node_queue = queue.clone();
+    let node_cache = nodes.clone();
     nodes.on_change(move |change| match &change.new {
         Some(node) => node_queue.add(Key::of(&**node)),
         // A deleted node frees blocks that other nodes may be waiting for.

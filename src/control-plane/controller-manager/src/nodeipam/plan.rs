@@ -196,7 +196,8 @@ mod tests {
 
     #[test]
     fn block_is_added_before_the_node_is_full() {
-        let (range, first) = (range("10.0.0.0/23", ""), "10.0.0.0/24");
+        let range = range("10.0.0.0/23", "");
+        let first = "10.0.0.0/24";
         assert!(demand(first, 221).is_met(&range) && !demand(first, 222).is_met(&range));
         assert!(demand(first, 9999).is_met(&PodRange { on_demand: false, ..range }));
 

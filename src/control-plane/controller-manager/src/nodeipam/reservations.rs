@@ -44,7 +44,8 @@ mod tests {
             serde_json::from_value(node).expect("a Node")
         };
         let block: IpNet = "10.32.0.0/24".parse().expect("a CIDR");
-        let (nodes, mut reservations) = (Informer::new(), Reservations::default());
+        let nodes = Informer::new();
+        let mut reservations = Reservations::default();
         nodes.observe_write(node("1"));
 
         reservations.insert(&node("1"), [block]);

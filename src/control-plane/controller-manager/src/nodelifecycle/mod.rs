@@ -67,7 +67,8 @@ pub(crate) fn index_by_node(pods: &Informer<Pod>) {
 /// Starts the node lifecycle controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder(NAME);
-    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    let nodes = context.informers.of::<Node>();
+    let pods = context.informers.of::<Pod>();
     let leases = context.informers.of::<Lease>();
     index_by_node(&pods);
 
@@ -227,7 +228,8 @@ impl Controller {
         }
 
         let nodes = self.nodes.cache().list();
-        let (zones, zone) = (plan::zones(nodes.iter().map(|node| &**node)), plan::zone(node));
+        let zones = plan::zones(nodes.iter().map(|node| &**node));
+        let zone = plan::zone(node);
         let Some(interval) = plan::eviction_interval(&zones, &zone) else { return Ok(false) };
         let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
         if taints.into_iter().any(|taint| taint.effect == "NoExecute" && taint.key.starts_with("node.kubernetes.io/")) {

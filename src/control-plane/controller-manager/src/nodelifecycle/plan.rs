@@ -247,7 +247,8 @@ mod tests {
 
     #[test]
     fn offline_autonomous_nodes_do_not_suspend_the_eviction_from_others() {
-        let (healthy, unhealthy) = (node("True", &json!([])), node("Unknown", &json!([])));
+        let healthy = node("True", &json!([]));
+        let unhealthy = node("Unknown", &json!([]));
         let mut autonomous = unhealthy.clone();
         autonomous.metadata.annotations = Some([(AUTONOMOUS.to_owned(), "true".to_owned())].into());
 
@@ -257,7 +258,8 @@ mod tests {
 
     #[test]
     fn eviction_stops_when_all_or_most_nodes_are_not_ready() {
-        let (healthy, unhealthy) = (node("True", &json!([])), node("Unknown", &json!([])));
+        let healthy = node("True", &json!([]));
+        let unhealthy = node("Unknown", &json!([]));
         let interval = |nodes: &[&Node]| eviction_interval(&zones(nodes.iter().copied()), &zone(&healthy));
         assert_eq!(interval(&[&unhealthy]), None);
         assert_eq!(interval(&[&unhealthy, &healthy]), Some(10));

@@ -41,13 +41,15 @@ struct Binder {
 /// Starts the PersistentVolume binder.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder_as(NAME, COMPONENT);
-    let (volumes, claims) =
-        (context.informers.of::<PersistentVolume>(), context.informers.of::<PersistentVolumeClaim>());
-    let (classes, pods) = (context.informers.of::<StorageClass>(), context.informers.of::<Pod>());
+    let volumes = context.informers.of::<PersistentVolume>();
+    let claims = context.informers.of::<PersistentVolumeClaim>();
+    let classes = context.informers.of::<StorageClass>();
+    let pods = context.informers.of::<Pod>();
     index_by_claim(&pods);
 
     let queue = Queue::new(context.clock.clone());
-    let (volume_queue, claim_cache) = (queue.clone(), claims.clone());
+    let volume_queue = queue.clone();
+    let claim_cache = claims.clone();
     volumes.on_change(move |change| {
         volume_queue.add(Work::Volume(Key::of(&**change.object())));
         // Any unbound claim may have been waiting for this volume.
@@ -61,7 +63,8 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (claim_queue, volume_cache) = (queue.clone(), volumes.clone());
+    let claim_queue = queue.clone();
+    let volume_cache = volumes.clone();
     claims.on_change(move |change| {
         let key = Key::of(&**change.object());
         for volume in volume_cache.list() {
@@ -75,7 +78,8 @@ pub fn start(context: &Context) {
         claim_queue.add(Work::Claim(key));
     });
 
-    let (class_queue, claim_cache) = (queue.clone(), claims.clone());
+    let class_queue = queue.clone();
+    let claim_cache = claims.clone();
     classes.on_change(move |_| {
         let unbound = claim_cache.list();
         let unbound = unbound.iter().filter(|claim| !claim.annotations().contains_key(BIND_COMPLETED));
@@ -121,7 +125,8 @@ impl Binder {
                 let Some(claim) = self.claims.cache().get(key) else { return Ok(false) };
                 let users = self.pods.by_index(BY_CLAIM, &key.to_string());
                 let waiting = users.iter().filter(|pod| pods::node_name(pod).is_empty() && pods::is_active(pod));
-                let (volumes, classes) = (self.volumes.cache().list(), self.classes.list());
+                let volumes = self.volumes.cache().list();
+                let classes = self.classes.list();
                 let waiting = waiting.map(|pod| pod.name_any()).collect();
                 plan::claim(&claim, &ClusterView { volumes: &volumes, classes: &classes, waiting })
             }

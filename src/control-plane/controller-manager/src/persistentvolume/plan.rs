@@ -118,7 +118,8 @@ fn mode(mode: Option<&String>) -> &str {
 
 /// Returns why the PV does not satisfy the PVC, or `None` if it does.
 fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
-    let (volume_spec, claim_spec) = (volume.spec.as_ref()?, claim.spec.as_ref()?);
+    let volume_spec = volume.spec.as_ref()?;
+    let claim_spec = claim.spec.as_ref()?;
     let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
     if capacity(volume) < requested(claim) {
         Some("requested PV is too small")

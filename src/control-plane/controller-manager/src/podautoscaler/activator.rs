@@ -73,7 +73,8 @@ pub(super) fn start(context: &Context, controller: &Arc<Controller>) {
         .add_index(BY_WAKE_SERVICE, |hpa| zero::wake_services(hpa).iter().map(Key::to_string).collect());
 
     let is_needed = Arc::new(Notify::new());
-    let (queue, needs_watch) = (services.clone(), is_needed.clone());
+    let queue = services.clone();
+    let needs_watch = is_needed.clone();
     controller.autoscalers.on_change(move |change| {
         let [old, new] =
             [&change.old, &change.new].map(|hpa| hpa.as_deref().map(zero::wake_services).unwrap_or_default());

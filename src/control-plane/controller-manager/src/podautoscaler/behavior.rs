@@ -121,7 +121,8 @@ impl History {
     }
 
     fn stabilize(&mut self, current: i32, desired: i32, up: i32, down: i32, has_behavior: bool, now: Timestamp) -> i32 {
-        let (up_from, down_from) = (before(now, up), before(now, down));
+        let up_from = before(now, up);
+        let down_from = before(now, down);
         let since = |from: Timestamp| {
             self.recommendations.iter().filter(move |(at, _)| *at > from).map(|(_, recommended)| *recommended)
         };
@@ -230,7 +231,8 @@ struct Rules<'a> {
 
 impl<'a> Rules<'a> {
     fn of(behavior: &'a HorizontalPodAutoscalerBehavior) -> Self {
-        let (up, down) = (behavior.scale_up.as_ref(), behavior.scale_down.as_ref());
+        let up = behavior.scale_up.as_ref();
+        let down = behavior.scale_down.as_ref();
         let window = |rules: Option<&HPAScalingRules>| rules.and_then(|rules| rules.stabilization_window_seconds);
         Self {
             up,

@@ -67,7 +67,8 @@ impl MetricsClient {
         }
 
         if let Some(source) = &spec.object {
-            let (name, object) = (&source.metric.name, &source.described_object);
+            let name = &source.metric.name;
+            let object = &source.described_object;
             let measured = self.object_metric(&source.metric, namespace, object).await;
             let add_context =
                 |error| format!("unable to get metric {name}: {} on {namespace} {}/{error}", object.kind, object.name);
@@ -139,7 +140,8 @@ impl MetricsClient {
         namespace: &str,
         object: &CrossVersionObjectReference,
     ) -> Result<i64, String> {
-        let (name, query) = (escape(&metric.name), metric_selector('?', metric.selector.as_ref())?);
+        let name = escape(&metric.name);
+        let query = metric_selector('?', metric.selector.as_ref())?;
         let group = split_api_version(object.api_version.as_deref().unwrap_or_default()).0;
         let (path, resource) = if group.is_empty() && object.kind == "Namespace" {
             (format!("namespaces/{namespace}/metrics/{name}{query}"), "metrics".to_owned())

@@ -176,7 +176,8 @@ impl Controller {
         let message = "the HPA controller was able to get the target's current scale";
         draft.condition("AbleToScale", true, "SucceededGetScale", message);
 
-        let (current, now) = (target.spec_replicas(), self.clock.now());
+        let current = target.spec_replicas();
+        let now = self.clock.now();
         history.seed(current, now);
         let is_scaled_to_zero = zero::is_scaled_to_zero(hpa);
         if is_scaled_to_zero && current > 0 {

@@ -112,7 +112,8 @@ pub fn propose(
             message,
         };
 
-        let (container, target) = (Some(source.container.as_str()), &source.target);
+        let container = Some(source.container.as_str());
+        let target = &source.target;
         let (replicas, name, current) =
             propose_for_resource(target, &source.name, container, measured, observed).map_err(failed)?;
         let container = source.container.clone();

@@ -30,7 +30,8 @@ impl Target {
             return Err(format!("unexpected GroupVersion string: {version}"));
         }
 
-        let (group, kind) = (split_api_version(version).0, &reference.kind);
+        let group = split_api_version(version).0;
+        let kind = &reference.kind;
         inventory.synced().await;
 
         let resource = inventory

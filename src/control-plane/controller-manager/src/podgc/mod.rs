@@ -43,11 +43,13 @@ struct Collector {
 /// Starts the Pod garbage collector.
 pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
-    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    let nodes = context.informers.of::<Node>();
+    let pods = context.informers.of::<Pod>();
     index_by_node(&pods);
 
     let queue = Queue::new(context.clock.clone());
-    let (node_queue, pod_index) = (queue.clone(), pods.clone());
+    let node_queue = queue.clone();
+    let pod_index = pods.clone();
     nodes.on_change(move |change| {
         for pod in pod_index.by_index(BY_NODE, &change.object().name_any()) {
             if change.new.is_none() || pods::is_deleting(&pod) {
@@ -56,7 +58,8 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (pod_queue, pod_cache) = (queue.clone(), pods.clone());
+    let pod_queue = queue.clone();
+    let pod_cache = pods.clone();
     pods.on_change(move |Change { old, new }| {
         let Some(pod) = new else { return };
         let relevant_state = |pod: &Pod| (pods::is_deleting(pod), pods::node_name(pod).to_owned());

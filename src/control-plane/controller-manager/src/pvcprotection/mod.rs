@@ -26,7 +26,8 @@ pub(crate) fn index_by_claim(pods: &Informer<Pod>) {
 /// Starts the PVC protection controller.
 pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
-    let (claims, pods) = (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<Pod>());
+    let claims = context.informers.of::<PersistentVolumeClaim>();
+    let pods = context.informers.of::<Pod>();
     index_by_claim(&pods);
     let queue = Queue::new(context.clock.clone());
     let claim_queue = queue.clone();
@@ -44,7 +45,8 @@ pub fn start(context: &Context) {
 
     let claims = CachedApi::new(client, claims, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (claims, pods) = (claims.clone(), pods.clone());
+        let claims = claims.clone();
+        let pods = pods.clone();
         async move {
             let Some(claim) = claims.cache().get(&key) else { return Ok(Outcome::Done) };
             let in_use = pods.by_index(BY_CLAIM, &key.to_string()).iter().any(|pod| plan::uses(pod, &claim));

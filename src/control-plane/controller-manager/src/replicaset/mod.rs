@@ -47,11 +47,13 @@ struct Controller<O> {
 impl<O: ReplicaOwner> Controller<O> {
     fn start(context: &Context) {
         let (client, recorder) = context.client_and_recorder(O::CONTROLLER);
-        let (owners, pods) = (context.informers.of::<O>(), context.informers.of::<Pod>());
+        let owners = context.informers.of::<O>();
+        let pods = context.informers.of::<Pod>();
         let queue = Queue::new(context.clock.clone());
         let owner_queue = queue.clone();
         owners.on_change(move |change| owner_queue.add(Key::of(&**change.object())));
-        let (pod_queue, owner_cache) = (queue.clone(), owners.clone());
+        let pod_queue = queue.clone();
+        let owner_cache = owners.clone();
         pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owner_cache, change, O::selector));
 
         let controller = Arc::new(Self {
@@ -135,7 +137,8 @@ impl<O: ReplicaOwner> Controller<O> {
         let Some(template) = owner.template() else { return (Vec::new(), None) };
         let key = Key::of(owner);
         let pod = pods::from_template(template, &key.name, controller_ref(owner));
-        let (pod, namespace) = (&pod, &*key.namespace);
+        let pod = &pod;
+        let namespace = &*key.namespace;
         slow_start(count, |_| async move {
             match self.pods.create(namespace, pod).await {
                 Ok(pod) => {
@@ -160,7 +163,8 @@ impl<O: ReplicaOwner> Controller<O> {
 
     async fn delete(&self, owner: &O, victims: &[Arc<Pod>]) -> (Vec<Arc<Pod>>, Option<kube::Error>) {
         slow_start(victims.len(), |index| async move {
-            let (pod, name) = (&victims[index], victims[index].metadata.name.as_deref().unwrap_or_default());
+            let pod = &victims[index];
+            let name = victims[index].metadata.name.as_deref().unwrap_or_default();
             match self.pods.delete(&**pod).await {
                 Ok(()) => {
                     self.recorder.normal(owner, "SuccessfulDelete", format!("Deleted pod: {name}"));

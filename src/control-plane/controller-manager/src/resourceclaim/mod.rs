@@ -38,7 +38,8 @@ struct Controller {
 /// Starts the ResourceClaim controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder_as(NAME, COMPONENT);
-    let (pods, claims) = (context.informers.of::<Pod>(), context.informers.of::<ResourceClaim>());
+    let pods = context.informers.of::<Pod>();
+    let claims = context.informers.of::<ResourceClaim>();
     let templates = context.informers.of::<ResourceClaimTemplate>();
     let path = |pod: &Pod, name: &str| format!("{}/{name}", pod.namespace().unwrap_or_default());
     pods.add_index(BY_CLAIM, move |pod| claim_names(pod).map(|name| path(pod, &name)).collect());
@@ -47,8 +48,10 @@ pub fn start(context: &Context) {
         names.map(|name| path(pod, name)).collect()
     });
 
-    let (pod_queue, claim_queue) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
-    let (pod_changed, claim_used) = (pod_queue.clone(), claim_queue.clone());
+    let pod_queue = Queue::new(context.clock.clone());
+    let claim_queue = Queue::new(context.clock.clone());
+    let pod_changed = pod_queue.clone();
+    let claim_used = claim_queue.clone();
     pods.on_change(move |Change { old, new }| {
         let Some(pod) = new.as_ref().or(old.as_ref()).filter(|pod| !plan::claims(pod).is_empty()) else { return };
         if new.is_some() {
@@ -60,7 +63,9 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (claim_changed, dependent_pods, pod_cache) = (claim_queue.clone(), pod_queue.clone(), pods.clone());
+    let claim_changed = claim_queue.clone();
+    let dependent_pods = pod_queue.clone();
+    let pod_cache = pods.clone();
     claims.on_change(move |change| {
         let key = Key::of(&**change.object());
         pod_cache.by_index(BY_CLAIM, &key.to_string()).iter().for_each(|pod| dependent_pods.add(Key::of(&**pod)));
@@ -70,7 +75,8 @@ pub fn start(context: &Context) {
         claim_changed.add(key);
     });
 
-    let (dependent_pods, pod_cache) = (pod_queue.clone(), pods.clone());
+    let dependent_pods = pod_queue.clone();
+    let pod_cache = pods.clone();
     templates.on_change(move |change| {
         let key = Key::of(&**change.object());
         pod_cache.by_index(BY_TEMPLATE, &key.to_string()).iter().for_each(|pod| dependent_pods.add(Key::of(&**pod)));
@@ -82,7 +88,8 @@ pub fn start(context: &Context) {
         templates,
         recorder,
     });
-    let (pod_controller, claim_controller) = (controller.clone(), controller);
+    let pod_controller = controller.clone();
+    let claim_controller = controller;
     spawn_workers(context, NAME, 2, &pod_queue, move |key| {
         let controller = pod_controller.clone();
         async move { controller.sync_pod(&key).await }

@@ -143,7 +143,8 @@ pub fn plan(claim: &ResourceClaim, uses: impl Fn(&ResourceClaimConsumerReference
     let valid: Vec<_> = reserved.iter().filter(|entry| uses(entry)).cloned().collect();
     let protected = claim.metadata.finalizers.iter().flatten().any(|entry| entry == FINALIZER);
     let deleting = claim.metadata.deletion_timestamp.is_some();
-    let (unreserved, has_stale) = (valid.is_empty(), valid.len() < reserved.len());
+    let unreserved = valid.is_empty();
+    let has_stale = valid.len() < reserved.len();
     let release = unreserved && protected && status.allocation.is_some() && (has_stale || deleting || !needed);
     if has_stale || release {
         let allocation = if release { None } else { status.allocation };

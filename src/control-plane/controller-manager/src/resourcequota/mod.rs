@@ -53,7 +53,8 @@ pub fn start(context: &Context, inventory: &Inventory) {
         }
     });
 
-    let (quota_cache, usage_queue) = (quotas.clone(), queue.clone());
+    let quota_cache = quotas.clone();
+    let usage_queue = queue.clone();
     let enqueue_quotas = move |namespace: &str, is_affected: &dyn Fn(&str) -> bool| {
         for quota in quota_cache.in_namespace(namespace) {
             let limits = quota.spec.iter().flat_map(|spec| spec.hard.iter().flatten());

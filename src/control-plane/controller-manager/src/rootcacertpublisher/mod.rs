@@ -15,7 +15,8 @@ const NAME: &str = "root-ca-cert-publisher";
 /// Starts the root CA publisher.
 pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
-    let (namespaces, config_maps) = (context.informers.of::<Namespace>(), context.informers.of::<ConfigMap>());
+    let namespaces = context.informers.of::<Namespace>();
+    let config_maps = context.informers.of::<ConfigMap>();
     let queue = Queue::new(context.clock.clone());
     let namespace_queue = queue.clone();
     namespaces.on_change(move |change| namespace_queue.add(change.object().name_any()));
@@ -26,9 +27,12 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (config_maps, root_ca) = (CachedApi::new(client, config_maps, context.clock.clone()), context.root_ca.clone());
+    let config_maps = CachedApi::new(client, config_maps, context.clock.clone());
+    let root_ca = context.root_ca.clone();
     spawn_workers(context, NAME, 1, &queue, move |name: String| {
-        let (namespaces, config_maps, root_ca) = (namespaces.clone(), config_maps.clone(), root_ca.clone());
+        let namespaces = namespaces.clone();
+        let config_maps = config_maps.clone();
+        let root_ca = root_ca.clone();
         async move {
             let Some(namespace) = namespaces.get(&Key::new("", name.as_str())) else { return Ok(Outcome::Done) };
             let existing = config_maps.cache().get(&Key::new(name.as_str(), plan::NAME));

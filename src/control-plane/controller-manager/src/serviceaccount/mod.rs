@@ -15,7 +15,8 @@ const NAME: &str = "service-account-controller";
 /// Starts the ServiceAccount controller.
 pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
-    let (namespaces, accounts) = (context.informers.of::<Namespace>(), context.informers.of::<ServiceAccount>());
+    let namespaces = context.informers.of::<Namespace>();
+    let accounts = context.informers.of::<ServiceAccount>();
     let queue = Queue::new(context.clock.clone());
     let namespace_queue = queue.clone();
     namespaces.on_change(move |change| namespace_queue.add(change.object().name_any()));
@@ -28,7 +29,8 @@ pub fn start(context: &Context) {
 
     let accounts = CachedApi::new(client, accounts, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |name: String| {
-        let (namespaces, accounts) = (namespaces.clone(), accounts.clone());
+        let namespaces = namespaces.clone();
+        let accounts = accounts.clone();
         async move {
             let Some(namespace) = namespaces.get(&Key::new("", name.as_str())) else { return Ok(Outcome::Done) };
             let exists = accounts.cache().get(&Key::new(name.as_str(), plan::DEFAULT)).is_some();

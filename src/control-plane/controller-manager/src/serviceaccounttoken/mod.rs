@@ -47,7 +47,8 @@ pub fn start(context: &Context) {
     // Maps each token Secret to its ServiceAccount. Only keys are stored, because caching all Secrets would use too
     // much memory.
     let secret_accounts: Arc<Mutex<std::collections::HashMap<Key, Key>>> = Arc::default();
-    let (account_queue, names) = (queue.clone(), secret_accounts.clone());
+    let account_queue = queue.clone();
+    let names = secret_accounts.clone();
     accounts.on_change(move |change| {
         if change.old.is_none() || change.new.is_none() {
             let account = Key::of(&**change.object());
@@ -60,7 +61,8 @@ pub fn start(context: &Context) {
     });
 
     let secrets = Api::<Secret>::all(client.clone());
-    let (watch_queue, config) = (queue.clone(), watcher::Config::default().fields(&format!("type={}", plan::TYPE)));
+    let watch_queue = queue.clone();
+    let config = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
     context.tasks.spawn(NAME, async move {
         let mut events = std::pin::pin!(api_client::watcher(secrets, config).default_backoff());
         while let Some(event) = events.next().await {

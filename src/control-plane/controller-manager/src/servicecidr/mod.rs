@@ -21,9 +21,11 @@ const DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 /// Starts the ServiceCIDR controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder_as(NAME, "service-cidr-controller");
-    let (service_cidrs, addresses) = (context.informers.of::<ServiceCIDR>(), context.informers.of::<IPAddress>());
+    let service_cidrs = context.informers.of::<ServiceCIDR>();
+    let addresses = context.informers.of::<IPAddress>();
     let queue = Queue::new(context.clock.clone());
-    let (cidr_queue, cidr_cache) = (queue.clone(), service_cidrs.clone());
+    let cidr_queue = queue.clone();
+    let cidr_cache = service_cidrs.clone();
     service_cidrs.on_change(move |change| {
         cidr_queue.add(Key::of(&**change.object()));
         // An overlapping ServiceCIDR may unblock the deletion of another.
@@ -32,7 +34,8 @@ pub fn start(context: &Context) {
         terminating.for_each(|service_cidr| cidr_queue.add(Key::of(&*service_cidr)));
     });
 
-    let (address_queue, cidr_cache) = (queue.clone(), service_cidrs.clone());
+    let address_queue = queue.clone();
+    let cidr_cache = service_cidrs.clone();
     addresses.on_change(move |Change { new, .. }| {
         if new.is_none() {
             let terminating =
@@ -44,12 +47,15 @@ pub fn start(context: &Context) {
     let service_cidrs = CachedApi::new(client, service_cidrs, context.clock.clone());
     let clock = context.clock.clone();
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (service_cidrs, addresses, recorder, clock) =
-            (service_cidrs.clone(), addresses.clone(), recorder.clone(), clock.clone());
+        let service_cidrs = service_cidrs.clone();
+        let addresses = addresses.clone();
+        let recorder = recorder.clone();
+        let clock = clock.clone();
         async move {
             let Some(service_cidr) = service_cidrs.cache().get(&key) else { return Ok(Outcome::Done) };
             let now = clock.now();
-            let (others, used) = (service_cidrs.cache().list(), addresses.list());
+            let others = service_cidrs.cache().list();
+            let used = addresses.list();
             match plan::plan(&service_cidr, &others, used.iter().filter_map(|address| address.metadata.name.as_deref()))
             {
                 Step::Keep => mark_ready(&service_cidrs, &key, &service_cidr, now).await,

@@ -43,7 +43,8 @@ struct Controller {
 /// Starts the load balancer controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder(NAME);
-    let (services, nodes) = (context.informers.of::<Service>(), context.informers.of::<Node>());
+    let services = context.informers.of::<Service>();
+    let nodes = context.informers.of::<Node>();
     let slices = context.informers.of::<EndpointSlice>();
     services.add_index(RELEVANT, |service| plan::is_relevant(service).then(String::new).into_iter().collect());
     services.add_index(BY_NODE_PORT, plan::node_ports);
@@ -80,7 +81,8 @@ fn register_handlers(
         }
     });
 
-    let (handler_queue, services) = (queue.clone(), services.clone());
+    let handler_queue = queue.clone();
+    let services = services.clone();
     slices.on_change(move |change| {
         let service = service_of(change.object()).and_then(|key| services.get(&key));
         if service.is_some_and(|service| plan::is_local(&service)) {

@@ -210,7 +210,8 @@ fn choose(
         }
     }
 
-    let (mut addresses, mut rejections) = (BTreeSet::new(), BTreeSet::new());
+    let mut addresses = BTreeSet::new();
+    let mut rejections = BTreeSet::new();
     for host in hosts {
         let refusal = ports(service).find_map(|port| {
             let cause = host.offer.refusal(transport(port), u16::try_from(port.port).unwrap_or_default())?;
@@ -285,7 +286,8 @@ fn condition_of(conditions: &[Condition]) -> Option<&Condition> {
 /// Returns the events for moving a Service from its current status to `assignment`. Reasons and messages match upstream's
 /// service controller.
 pub fn events(service: &Service, assignment: Option<&Assignment>) -> Vec<(Severity, &'static str, String)> {
-    let (before, previous_ips) = (condition(service), addresses(service));
+    let before = condition(service);
+    let previous_ips = addresses(service);
     let mut events = Vec::new();
     let mut push = |severity, reason, message: &str| events.push((severity, reason, message.to_owned()));
     let Some(Assignment { addresses, problem }) = assignment else {
@@ -434,7 +436,8 @@ mod tests {
 
     #[test]
     fn free_port_goes_to_oldest_service_and_holder_keeps_it() {
-        let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
+        let older = service("older", 1, 80, json!({}));
+        let younger = service("younger", 2, 80, json!({}));
         let first = planned(&[younger.clone(), older.clone()], &two_usable_hosts());
         assert_eq!(first["older"].as_ref().map(|assignment| assignment.addresses.len()), Some(2));
         let pending_assignment = first["younger"].as_ref().expect("the Service has an assignment");
@@ -457,7 +460,8 @@ mod tests {
                 .as_ref()
                 .is_some_and(|older| older.problem.ends_with("n/younger"))
         };
-        let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
+        let older = service("older", 1, 80, json!({}));
+        let younger = service("younger", 2, 80, json!({}));
         let status = settled(service("older", 1, 8080, json!({})), &two_usable_hosts()).status.clone();
         assert!(keeps(settled(younger.clone(), &two_usable_hosts()), Arc::new(Service { status, ..(*older).clone() })));
 

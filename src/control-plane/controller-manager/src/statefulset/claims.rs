@@ -39,7 +39,8 @@ impl Claims {
 
     /// Creates the missing PVCs of an ordinal.
     pub async fn create_missing(&self, set: &StatefulSet, ordinal: i32) -> Result<(), SyncError> {
-        let (pod_name, set_name) = (identity::pod_name(set, ordinal), identity::name(set));
+        let pod_name = identity::pod_name(set, ordinal);
+        let set_name = identity::name(set);
         for (_, claim) in identity::claims(set, ordinal) {
             let key = Key::of(&claim);
             match self.claims.cache().get(&key) {

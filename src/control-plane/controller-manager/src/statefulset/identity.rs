@@ -166,7 +166,8 @@ pub fn desired_owners(
     policy: ClaimOwners,
 ) -> Option<Vec<OwnerReference>> {
     let current = claim.metadata.owner_references.clone().unwrap_or_default();
-    let (set_uid, pod_uid) = (set.meta().uid.as_deref(), pod.meta().uid.as_deref());
+    let set_uid = set.meta().uid.as_deref();
+    let pod_uid = pod.meta().uid.as_deref();
     let has_uid = |owner: &OwnerReference, uid: Option<&str>| Some(owner.uid.as_str()) == uid;
 
     // Leave a PVC alone if it has another controller.

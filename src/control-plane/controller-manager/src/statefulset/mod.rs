@@ -60,11 +60,13 @@ pub fn start(context: &Context) {
     let set_queue = queue.clone();
     sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
 
-    let (pod_queue, owners) = (queue.clone(), sets.clone());
+    let pod_queue = queue.clone();
+    let owners = sets.clone();
     pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
     let revision_queue = queue.clone();
     revisions.on_change(move |change| enqueue_controller::<StatefulSet, _>(&revision_queue, change));
-    let (claim_queue, owners) = (queue.clone(), sets.clone());
+    let claim_queue = queue.clone();
+    let owners = sets.clone();
     claims.on_change(move |change| enqueue_on_claim_deletion(&claim_queue, &owners, change));
 
     let clock = &context.clock;
@@ -117,7 +119,8 @@ impl Controller {
         let current = set.status.as_ref().and_then(|status| status.current_revision.as_deref());
         let current =
             owned_revisions.iter().find(|revision| Some(history::name(revision)) == current).unwrap_or(&update).clone();
-        let (current, update) = (decode_revision(&current)?, decode_revision(&update)?);
+        let current = decode_revision(&current)?;
+        let update = decode_revision(&update)?;
         let observed =
             |pods| ObservedState { set: &set, pods, current: &current, update: &update, now: self.clock.now() };
         let result = async {

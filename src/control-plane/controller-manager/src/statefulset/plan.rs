@@ -268,7 +268,9 @@ pub fn status(observed: &ObservedState<'_>, collision_count: i32) -> StatefulSet
     let non_zero = |count: i32| Some(count).filter(|count| *count != 0);
     let count_at =
         |revision: &Revision| count(&|pod| !pods::is_deleting(pod) && identity::revision(pod) == revision.name);
-    let (replicas, ready, updated) = (count(&|_| true), count(&is_running_and_ready), count_at(update));
+    let replicas = count(&|_| true);
+    let ready = count(&is_running_and_ready);
+    let updated = count_at(update);
     let available = count(&|pod| is_running_and_ready(pod) && pods::is_available(pod, min_ready_seconds(set), *now));
     let mut status = StatefulSetStatus {
         observed_generation: set.metadata.generation,

@@ -40,7 +40,8 @@ fn pod(ordinal: i32, revision_name: &str, state: &str) -> Arc<Pod> {
 }
 
 fn planned(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
-    let (current, update) = (revision("old"), revision("new"));
+    let current = revision("old");
+    let update = revision("new");
     let now = "2024-01-01T00:00:00Z".parse().expect("a time");
     let observed = ObservedState { set, pods, current: &current, update: &update, now };
     let text = |step: &Step| match step {
@@ -188,7 +189,8 @@ fn claim_owners_follow_retention_policy() {
 #[test]
 fn rollout_completes_when_all_replicas_are_updated_and_ready() {
     let status_of = |pods: &[Arc<Pod>]| {
-        let (current, update) = (revision("old"), revision("new"));
+        let current = revision("old");
+        let update = revision("new");
         let now = "2024-01-01T00:00:00Z".parse().expect("a time");
         let status = status(&ObservedState { set: &set(json!({})), pods, current: &current, update: &update, now }, 0);
         serde_json::to_value(status).expect("encoding succeeds")

@@ -39,10 +39,12 @@ struct Controller {
 /// Starts the taint eviction controller.
 pub fn start(context: &Context) {
     let (client, recorder) = context.client_and_recorder_as(SERVICE_ACCOUNT, "taint-eviction-controller");
-    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    let nodes = context.informers.of::<Node>();
+    let pods = context.informers.of::<Pod>();
     index_by_node(&pods);
     let queue = Queue::new(context.clock.clone());
-    let (node_queue, pod_cache) = (queue.clone(), pods.clone());
+    let node_queue = queue.clone();
+    let pod_cache = pods.clone();
     nodes.on_change(move |Change { old, new }| {
         let Some(node) = new else { return };
         if old.as_ref().is_none_or(|old| no_execute_taints(old) != no_execute_taints(node)) {

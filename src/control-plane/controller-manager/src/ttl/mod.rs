@@ -19,7 +19,8 @@ pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
     let nodes = context.informers.of::<Node>();
     let queue = Queue::new(context.clock.clone());
-    let (node_queue, node_cache) = (queue.clone(), nodes.clone());
+    let node_queue = queue.clone();
+    let node_cache = nodes.clone();
     let last: Arc<Mutex<Option<u32>>> = Arc::default();
     let current = last.clone();
     nodes.on_change(move |change| {
@@ -33,7 +34,8 @@ pub fn start(context: &Context) {
 
     let nodes = CachedApi::new(client, nodes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (nodes, last) = (nodes.clone(), last.clone());
+        let nodes = nodes.clone();
+        let last = last.clone();
         async move {
             let Some(node) = nodes.cache().get(&key) else { return Ok(Outcome::Done) };
             let seconds = plan::seconds(nodes.cache().len(), *last.lock()).to_string();

@@ -23,10 +23,13 @@ pub fn start(context: &Context) {
         }
     });
 
-    let (jobs, clock, retry_queue) =
-        (CachedApi::new(client, jobs, context.clock.clone()), context.clock.clone(), queue.clone());
+    let jobs = CachedApi::new(client, jobs, context.clock.clone());
+    let clock = context.clock.clone();
+    let retry_queue = queue.clone();
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (jobs, clock, retry_queue) = (jobs.clone(), clock.clone(), retry_queue.clone());
+        let jobs = jobs.clone();
+        let clock = clock.clone();
+        let retry_queue = retry_queue.clone();
         async move {
             // Read from the API server, because the TTL may have changed or the Job may have been re-created.
             let job = match jobs.get(&key).await {

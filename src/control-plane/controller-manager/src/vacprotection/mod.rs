@@ -22,8 +22,8 @@ const BY_CLASS: &str = "volume-attributes-class";
 pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
     let classes = context.informers.of::<VolumeAttributesClass>();
-    let (claims, volumes) =
-        (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<PersistentVolume>());
+    let claims = context.informers.of::<PersistentVolumeClaim>();
+    let volumes = context.informers.of::<PersistentVolume>();
     claims.add_index(BY_CLASS, |claim| plan::classes_of_claim(claim).map(str::to_owned).collect());
     volumes.add_index(BY_CLASS, |volume| plan::classes_of_volume(volume).map(str::to_owned).collect());
     let queue = Queue::new(context.clock.clone());
@@ -44,7 +44,9 @@ pub fn start(context: &Context) {
 
     let classes = CachedApi::new(client, classes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (classes, claims, volumes) = (classes.clone(), claims.clone(), volumes.clone());
+        let classes = classes.clone();
+        let claims = claims.clone();
+        let volumes = volumes.clone();
         async move {
             let Some(class) = classes.cache().get(&key) else { return Ok(Outcome::Done) };
             let in_use =

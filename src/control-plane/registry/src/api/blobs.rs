@@ -64,7 +64,8 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
         ("", suffix) => Some(size.saturating_sub(suffix.parse().ok()?)..size),
         (first, "") => Some(first.parse().ok()?..size),
         (first, last) => {
-            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+            let first: u64 = first.parse().ok()?;
+            let last: u64 = last.parse().ok()?;
             (first <= last).then(|| first..last.saturating_add(1).min(size))
         }
     }
@@ -92,7 +93,9 @@ pub async fn start_upload(context: &Context<'_>, name: &Name, body: Body) -> Res
 /// Finds the blob to mount. An unreadable source looks like a missing one: the client gets an upload session.
 async fn find_mount_source(context: &Context<'_>) -> Result<Option<(Blob, Hold)>, Error> {
     let (Some(digest), Some(from)) = (context.parameter("mount"), context.parameter("from")) else { return Ok(None) };
-    let (registry, digest, from) = (context.registry, Digest::parse(digest)?, Name::parse(from)?);
+    let registry = context.registry;
+    let digest = Digest::parse(digest)?;
+    let from = Name::parse(from)?;
     if context.authorize(Verb::Get, Some(&from)).await.is_err() {
         return Ok(None);
     }
@@ -136,7 +139,8 @@ fn check_chunk(content_range: Option<&str>, offset: u64, body: &Body) -> Result<
     let Some(content_range) = content_range else { return Ok(()) };
     let length = || {
         let (first, last) = content_range.split_once('-')?;
-        let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+        let first: u64 = first.parse().ok()?;
+        let last: u64 = last.parse().ok()?;
         last.checked_add(1)?.checked_sub(first).filter(|_| first == offset)
     };
     let matches_body = |length: &u64| body.size_hint().exact().is_none_or(|exact| exact == *length);

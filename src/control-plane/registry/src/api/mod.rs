@@ -29,7 +29,8 @@ const METHOD_NOT_ALLOWED: Error = Error::NotAllowed("the endpoint does not suppo
 
 pub fn router(registry: Arc<Registry>, access: Arc<dyn AccessControl>) -> Router {
     Router::new().fallback(move |request: Request<Body>| {
-        let (registry, access) = (registry.clone(), access.clone());
+        let registry = registry.clone();
+        let access = access.clone();
         async move {
             let mut response = handle(&registry, &*access, request).await.into_response();
             let headers = response.headers_mut();

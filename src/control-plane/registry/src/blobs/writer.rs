@@ -104,7 +104,8 @@ impl BlobWriter {
 
         file.flush().await.map_err(Error::io("write", &partial.path))?;
         let file = file.into_inner().into_std().await;
-        let (blob, path) = (Blob { digest: actual, size }, partial.store.path(actual));
+        let blob = Blob { digest: actual, size };
+        let path = partial.store.path(actual);
         blocking(move || partial.persist(&file, blob)).await.map_err(Error::io("write", &path))?;
         Ok(blob)
     }

@@ -22,7 +22,8 @@ fn sample() -> Sample {
 
 #[tokio::test]
 async fn format_1_opens_whole() {
-    let (mut cluster, sample) = (Cluster::new(0).await, sample());
+    let mut cluster = Cluster::new(0).await;
+    let sample = sample();
     let puts =
         sample.records.into_iter().map(|(key, value)| Op::Put { key: key.into(), value: value.into(), lease: 0 });
     cluster.store.txn(Txn { success: puts.collect(), ..Txn::default() }).await.unwrap();
@@ -47,7 +48,8 @@ async fn format_1_opens_whole() {
 
 #[tokio::test]
 async fn pushes_write_format_1() {
-    let (cluster, sample) = (Cluster::new(1).await, sample());
+    let cluster = Cluster::new(1).await;
+    let sample = sample();
     let server = &cluster.servers[0];
     for content in ["{}", "layer", "pending"] {
         server.put_blob("team/app", content.as_bytes()).await.expect(201);

@@ -91,7 +91,8 @@ async fn file_without_record_survives_while_a_push_may_need_it() {
     let later = || Instant::now() + Duration::from_secs(1);
 
     // The record of a hold that ends after the records were read may have been missed.
-    let (read_at, hold) = (Instant::now(), origin.registry.blobs.hold(Digest::of(b"layer"), Duration::ZERO));
+    let read_at = Instant::now();
+    let hold = origin.registry.blobs.hold(Digest::of(b"layer"), Duration::ZERO);
     assert!(sync_files(&origin.registry, later()).await.unwrap());
     drop(hold);
     assert!(sync_files(&origin.registry, read_at).await.unwrap());

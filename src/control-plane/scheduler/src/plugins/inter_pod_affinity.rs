@@ -119,7 +119,8 @@ pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
 
 /// Sums the weights of the incoming Pod's preferred terms and of existing Pods' terms that match it.
 pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
-    let (pod, cache) = (cycle.pod, cycle.cache);
+    let pod = cycle.pod;
+    let cache = cycle.cache;
     let mut weights: HashMap<Domain, i64> = HashMap::new();
     let mut add = |term: &PodAffinityTerm, owner: &PodInfo, other: &PodInfo, node: &NodeInfo, weight: i64| {
         if term_matches(term, owner, other, cache)

@@ -28,7 +28,8 @@ pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
 /// Scores nodes by the fraction of CPU and memory that would remain free.
 pub fn least_allocated(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let score_node = |node: &&NodeInfo| {
-        let (mut sum, mut count) = (0_i64, 0);
+        let mut sum = 0_i64;
+        let mut count = 0;
         for name in SCORED {
             let allocatable = node.allocatable.get(name);
             if allocatable > 0 {
@@ -53,8 +54,8 @@ pub fn balanced_allocation(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "scores are approximate")]
     let score_node = |node: &&NodeInfo| {
         let fractions = SCORED.map(|name| {
-            let (used, allocatable) =
-                (node.requested.get(name).saturating_add(requests.get(name)), node.allocatable.get(name));
+            let used = node.requested.get(name).saturating_add(requests.get(name));
+            let allocatable = node.allocatable.get(name);
             (allocatable > 0).then(|| (used as f64 / allocatable as f64).min(1.0))
         });
         let deviation = match fractions {

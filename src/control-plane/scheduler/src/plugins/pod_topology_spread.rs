@@ -202,7 +202,8 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     #[expect(clippy::cast_precision_loss, reason = "scores are approximate")]
     let counted = soft.iter().map(|constraint| {
         let mut pods: HashMap<&str, i64> = HashMap::new();
-        let (domain, is_host) = (NodeInfo::label_reader(&constraint.key), constraint.key == HOSTNAME_LABEL);
+        let domain = NodeInfo::label_reader(&constraint.key);
+        let is_host = constraint.key == HOSTNAME_LABEL;
         if !is_host && candidates.iter().any(|node| domain(node).is_some()) {
             pods.extend(candidates.iter().map(|node| (domain(node).unwrap_or_default(), 0)));
             for node in &cycle.nodes {

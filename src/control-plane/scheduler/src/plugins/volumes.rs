@@ -207,7 +207,8 @@ pub fn pre_filter(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
         }
 
         if ephemeral && !claim.owner_references().iter().any(|owner| owner.uid == pod.uid) {
-            let (namespace, pod) = (&pod.namespace, &pod.name);
+            let namespace = &pod.namespace;
+            let pod = &pod.name;
             return Some(format!(
                 "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
             ));

@@ -111,7 +111,8 @@ mod tests {
         let blobs = Blobs::open(layout.path()).unwrap();
         let put = |content: Value| json!({"digest": blobs.put(content.to_string().as_bytes()).unwrap()});
         let image = |name: &str| put(json!({"schemaVersion": 2, "config": put(json!(name)), "layers": []}));
-        let (first, second) = (image("first"), image("second"));
+        let first = image("first");
+        let second = image("second");
         let index = put(json!({"schemaVersion": 2, "manifests": [first, second]}));
         fs::write(layout.path().join("index.json"), json!({"schemaVersion": 2, "manifests": [index]}).to_string())
             .unwrap();

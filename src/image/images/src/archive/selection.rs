@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn platforms_of_one_image_are_selected_but_different_images_are_not() {
-        let (windows, wasm) = (json!({"os": "windows"}), json!({"os": "wasip2", "architecture": "wasm"}));
+        let windows = json!({"os": "windows"});
+        let wasm = json!({"os": "wasip2", "architecture": "wasm"});
         let pair = |first: Value, second: Value| {
             [on(windows.clone(), entry("first", first)), on(wasm.clone(), entry("second", second))]
         };

@@ -76,7 +76,8 @@ impl<R: Read> Entries<R> {
     /// Advances to the next entry, skipping any unread content of the current one.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         let mut extended = PaxHeader::default();
-        let (mut long_path, mut long_link) = (None, None);
+        let mut long_path = None;
+        let mut long_link = None;
         let mut has_extension = false;
         loop {
             self.skip_content()?;

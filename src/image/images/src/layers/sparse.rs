@@ -86,7 +86,8 @@ pub fn from_content(content: &mut impl Read) -> io::Result<Vec<Extent>> {
 
 /// Validates a map against the file's logical size and the number of bytes stored in the archive.
 pub fn check(extents: &[Extent], size: u64, stored: u64) -> io::Result<()> {
-    let (mut end, mut sum) = (0_u64, 0_u64);
+    let mut end = 0_u64;
+    let mut sum = 0_u64;
     for Extent { offset, length } in extents {
         let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);
         end = next.ok_or_else(|| malformed("sparse extents overlap or exceed the file size"))?;

@@ -81,7 +81,8 @@ impl<R: Read> Stream<R> {
 
         let (_, packed) = source.into_inner().into_inner();
         if packed.length != self.expected.size {
-            let (received, size) = (packed.length, self.expected.size);
+            let received = packed.length;
+            let size = self.expected.size;
             return Err(LayerError::Invalid(format!("ends after {received} of its {size} bytes")));
         }
 

@@ -141,7 +141,8 @@ pub async fn check(response: Response) -> Result<Response, RequestError> {
         return Ok(response);
     }
 
-    let (status, headers) = (response.status(), response.headers().clone());
+    let status = response.status();
+    let headers = response.headers().clone();
     let body = read_message(response).await.unwrap_or_default();
     Err(RequestError::Status(ErrorResponse::new(status, &headers, &body)))
 }

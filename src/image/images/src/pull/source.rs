@@ -134,7 +134,8 @@ impl Store {
         }
 
         let causes = failures.iter().filter_map(|(host, error)| Some(format!("{host}: {}", endpoint_cause(error)?)));
-        let (image, message) = (image.to_string(), causes.collect::<Vec<_>>().join("; "));
+        let image = image.to_string();
+        let message = causes.collect::<Vec<_>>().join("; ");
         Err(if failures.iter().any(|(_, error)| is_interruption(error)) {
             ImageError::Connection { image, message }
         } else {

@@ -81,7 +81,8 @@ async fn artifact_is_pulled_by_tag_and_found_by_digest() {
 #[tokio::test]
 async fn loopback_registry_may_use_plain_http() {
     let dir = dir();
-    let (store, registry) = (store(dir.path()), wasm_registry(MODULE));
+    let store = store(dir.path());
+    let registry = wasm_registry(MODULE);
     for host in [registry.host().to_owned(), registry.host().replace("127.0.0.1", "localhost")] {
         store.pull(&format!("{host}/app:v1"), None, &Registries::default()).await.expect("pull succeeds");
     }
@@ -90,7 +91,9 @@ async fn loopback_registry_may_use_plain_http() {
 #[tokio::test]
 async fn endpoint_that_requires_https_does_not_fall_back_and_names_the_option() {
     let dir = dir();
-    let (store, registry, file) = (store(dir.path()), wasm_registry(MODULE), dir.path().join("registries.yaml"));
+    let store = store(dir.path());
+    let registry = wasm_registry(MODULE);
+    let file = dir.path().join("registries.yaml");
     let host = registry.host();
     std::fs::write(&file, format!("mirrors: {{'{host}': {{endpoint: ['https://{host}']}}}}")).expect("write succeeds");
 
@@ -199,13 +202,15 @@ async fn failed_layer_aborts_pull_and_leaves_nothing() {
 async fn retry_after_stall_reuses_downloaded_layers() {
     test_support::require_root!();
     for removes in [false, true] {
-        let (dir, image) = (dir(), large());
+        let dir = dir();
+        let image = large();
         let store = store(dir.path());
         let last = Digest::of(image.layers.last().expect("one")).to_string();
         let registry = linux_registry(&image);
         registry.stall_on(Some(&last));
         let host = registry.host();
-        let (name, registries) = (format!("{host}/app:v1"), plain(host));
+        let name = format!("{host}/app:v1");
+        let registries = plain(host);
         let error = store.pull(&name, None, &registries).await.expect_err("must time out");
         assert!(matches!(error, ImageError::Stalled { .. }) && store.list().is_empty(), "{error}");
 
@@ -233,7 +238,8 @@ async fn concurrent_pulls_fetch_image_once() {
     let store = store(dir.path());
     let registry = linux_registry(&large());
     let host = registry.host();
-    let (name, registries) = (format!("{host}/app:v1"), plain(host));
+    let name = format!("{host}/app:v1");
+    let registries = plain(host);
     let (first, second) = tokio::join!(store.pull(&name, None, &registries), store.pull(&name, None, &registries));
     assert_eq!(first.expect("pull succeeds"), second.expect("pull succeeds"));
     assert_eq!(std::fs::read_dir(store.root().join("layers")).expect("a directory").count(), 6);
@@ -245,7 +251,8 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
     let dir = dir();
     let config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
     let store = Store::open(config).expect("a store");
-    let (base, slow) = (layer(&[TarEntry::File("base", "")]), layer(&[TarEntry::File("slow", "")]));
+    let base = layer(&[TarEntry::File("base", "")]);
+    let slow = layer(&[TarEntry::File("slow", "")]);
     let small = image(std::slice::from_ref(&base), serde_json::json!({}));
     let registry = linux_registry(&image(&[base.clone(), slow.clone()], serde_json::json!({})));
     put_image(&registry, "small", &small);
@@ -253,7 +260,9 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
     let bytes = (base.len() + slow.len()) as u64;
     let host = registry.host();
 
-    let (large, small, registries) = (format!("{host}/app:v1"), format!("{host}/app:small"), plain(host));
+    let large = format!("{host}/app:v1");
+    let small = format!("{host}/app:small");
+    let registries = plain(host);
     let both = async {
         while store.progress(&large) != Some((crate::Phase::Downloading, base.len() as u64, bytes)) {
             tokio::task::yield_now().await;
@@ -272,7 +281,9 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
 #[tokio::test]
 async fn layer_missing_from_the_registry_is_named() {
     let dir = dir();
-    let (store, complete, registry) = (store(dir.path()), wasm_registry(MODULE), FakeRegistry::start());
+    let store = store(dir.path());
+    let complete = wasm_registry(MODULE);
+    let registry = FakeRegistry::start();
     registry.put("/v2/app/manifests/v1", OCI_MANIFEST, complete.get("/v2/app/manifests/v1"));
     put_blob(&registry, &Digest::of(b"{}"), b"{}");
 
@@ -284,11 +295,14 @@ async fn layer_missing_from_the_registry_is_named() {
 #[tokio::test]
 async fn imported_latest_tag_satisfies_a_pull() {
     let dir = dir();
-    let (store, registry) = (store(dir.path()), FakeRegistry::start());
-    let (file, host) = (dir.path().join("app.wasm"), registry.host());
+    let store = store(dir.path());
+    let registry = FakeRegistry::start();
+    let file = dir.path().join("app.wasm");
+    let host = registry.host();
     std::fs::write(&file, MODULE).expect("write succeeds");
 
-    let (untagged, versioned) = (format!("{host}/app"), format!("{host}/app:v2"));
+    let untagged = format!("{host}/app");
+    let versioned = format!("{host}/app:v2");
     store.import(&file, &versioned).await.expect("import succeeds");
     let imported = store.import(&file, &untagged).await.expect("import succeeds");
     let pulled = store.pull(&format!("{untagged}:latest"), None, &plain(host)).await.expect("it is imported");
@@ -299,8 +313,10 @@ async fn imported_latest_tag_satisfies_a_pull() {
 #[tokio::test]
 async fn pulled_latest_tag_of_an_imported_image_still_follows_the_registry() {
     let dir = dir();
-    let (store, registry) = (store(dir.path()), wasm_registry(MODULE));
-    let (file, host) = (dir.path().join("app.wasm"), registry.host());
+    let store = store(dir.path());
+    let registry = wasm_registry(MODULE);
+    let file = dir.path().join("app.wasm");
+    let host = registry.host();
     std::fs::write(&file, MODULE).expect("write succeeds");
     let imported = store.import(&file, &format!("{host}/app:v0")).await.expect("import succeeds");
 
@@ -320,8 +336,10 @@ async fn pulled_latest_tag_of_an_imported_image_still_follows_the_registry() {
 async fn mirrored_image_is_not_replaced_while_the_cluster_registry_is_unavailable() {
     let dir = dir();
     let store = store(dir.path());
-    let (upstream, cluster) = (wasm_registry(MODULE), FakeRegistry::start());
-    let (host, socket) = (upstream.host(), dir.path().join("relay.sock"));
+    let upstream = wasm_registry(MODULE);
+    let cluster = FakeRegistry::start();
+    let host = upstream.host();
+    let socket = dir.path().join("relay.sock");
     let registries = Registries { cluster_socket: Some(socket.clone()), ..plain(host) };
 
     // The cluster mirrors `app:mirrored`, and has no `app:v1`.
@@ -330,7 +348,8 @@ async fn mirrored_image_is_not_replaced_while_the_cluster_registry_is_unavailabl
     for content in [MODULE, b"{}"] {
         cluster.put(format!("{mirror}/blobs/{}", Digest::of(content)), "application/octet-stream", content.to_vec());
     }
-    let (listener, address) = (tokio::net::UnixListener::bind(&socket).expect("bind"), cluster.host().to_owned());
+    let listener = tokio::net::UnixListener::bind(&socket).expect("bind");
+    let address = cluster.host().to_owned();
     tokio::spawn(async move {
         while let Ok((mut near, _)) = listener.accept().await {
             let mut far = tokio::net::TcpStream::connect(&address).await.expect("connect");
@@ -338,7 +357,8 @@ async fn mirrored_image_is_not_replaced_while_the_cluster_registry_is_unavailabl
         }
     });
 
-    let (mirrored, public) = (format!("{host}/app:mirrored"), format!("{host}/app:v1"));
+    let mirrored = format!("{host}/app:mirrored");
+    let public = format!("{host}/app:v1");
     store.pull(&mirrored, None, &registries).await.expect("pull from the mirror");
     assert_eq!(upstream.take_requests(), [""; 0]);
 

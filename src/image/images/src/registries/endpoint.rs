@@ -80,7 +80,8 @@ impl Registries {
     }
 
     fn endpoint(&self, file: &RegistriesFile, url: &MirrorUrl, repository: String) -> Endpoint {
-        let (options, config) = (self.registries.get(&url.host).cloned().unwrap_or_default(), file.config(&url.host));
+        let options = self.registries.get(&url.host).cloned().unwrap_or_default();
+        let config = file.config(&url.host);
         let scheme = match url.plain_http {
             Some(true) => Scheme::Http,
             Some(false) => Scheme::Https,

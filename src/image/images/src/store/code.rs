@@ -50,7 +50,8 @@ impl Store {
         capacity: &Semaphore,
         progress: &Progress,
     ) -> Result<Program, ImageError> {
-        let (input, code) = (self.blobs.path(binary), self.compiled.join(binary.hex()));
+        let input = self.blobs.path(binary);
+        let code = self.compiled.join(binary.hex());
         let format = image_root::read_format(&input).map_err(ImageError::io("read", &input))?.ok_or_else(|| {
             ImageError::InvalidWasm { image: image.to_owned(), problem: "missing WebAssembly header".to_owned() }
         })?;

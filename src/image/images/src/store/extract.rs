@@ -143,7 +143,8 @@ impl Extractor<'_, '_> {
         let locked = files::read_bounded(&blobs.path(application), spin::LOCKED_BYTES_MAX)
             .map_err(|source| invalid(SpinError::Read { subject: "the locked application".to_owned(), source }))?;
 
-        let (members, roots) = (blobs.scratch_dir()?, blobs.scratch_dir()?);
+        let members = blobs.scratch_dir()?;
+        let roots = blobs.scratch_dir()?;
         let content = LayerContent::new(blobs, &plan.layers, bundles, &members).map_err(invalid)?;
         let mut writer = RootWriter::default();
         if let Some(command) = Component::from_locked_command(&locked).map_err(|error| invalid(error.into()))? {

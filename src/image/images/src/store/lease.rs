@@ -77,7 +77,8 @@ impl Store {
 
     /// Retains the content of an interrupted pull of `name` so that the retry need not fetch it again.
     pub(crate) fn retain_partial_pull(&self, name: &str, mut lease: Lease<'_>) {
-        let (content, partial_blob) = (std::mem::take(&mut lease.content), lease.partial_blob.take());
+        let content = std::mem::take(&mut lease.content);
+        let partial_blob = lease.partial_blob.take();
         let partial_pull = PartialPull { content, partial_blob, since: Instant::now() };
         self.partial_pulls.lock().insert(name.to_owned(), partial_pull);
     }

@@ -71,7 +71,8 @@ impl Store {
 
         // Wait for other pulls that are unpacking the same layers. Locks are taken lowest layer first, which prevents
         // deadlock.
-        let (mut locks, mut missing) = (HashMap::new(), Vec::new());
+        let mut locks = HashMap::new();
+        let mut missing = Vec::new();
         for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
             let lock = self.lock_for(layer.chain.as_str()).lock_owned().await;
             if !self.layers.has(&layer.chain) {
@@ -132,8 +133,12 @@ impl Store {
         source: &dyn LayerSource,
         queue: &CommitQueue<'_>,
     ) -> Result<(), ImageError> {
-        let (permits, stop, failed) = (Semaphore::new(CONCURRENT_LAYERS), CancellationToken::new(), Mutex::new(None));
-        let (permits, stop, failure) = (&permits, &stop, &failed);
+        let permits = Semaphore::new(CONCURRENT_LAYERS);
+        let stop = CancellationToken::new();
+        let failed = Mutex::new(None);
+        let permits = &permits;
+        let stop = &stop;
+        let failure = &failed;
         let fetches = missing.iter().map(|layer| async move {
             let permit = permits.acquire().await;
             if stop.is_cancelled() {

@@ -196,15 +196,19 @@ async fn corrupt_index_is_reported() {
 #[tokio::test]
 async fn whole_archive_is_imported_and_pinned_despite_an_invalid_image() {
     let dir = dir();
-    let (store, layout) = (open(dir.path()), dir.path().join("layout"));
+    let store = open(dir.path());
+    let layout = dir.path().join("layout");
     let blobs = Blobs::open(&layout).expect("a directory");
     let describe = |kind: &str, content: &[u8]| serde_json::json!({"mediaType": kind, "digest": blobs.put(content).expect("stored"), "size": content.len()});
     let image = |binary: &[u8]| {
-        let (config, layer) = (describe(layout::WASM_CONFIG, b"{}"), describe(layout::WASM_LAYER, binary));
+        let config = describe(layout::WASM_CONFIG, b"{}");
+        let layer = describe(layout::WASM_LAYER, binary);
         let manifest = serde_json::json!({"schemaVersion": 2, "config": config, "layers": [layer]});
         blobs.put(manifest.to_string().as_bytes()).expect("stored")
     };
-    let (broken, tagged, untagged) = (image(b"\0asm\x01\0\0\0\xff"), image(MODULE), image(COMPONENT));
+    let broken = image(b"\0asm\x01\0\0\0\xff");
+    let tagged = image(MODULE);
+    let untagged = image(COMPONENT);
     let by_digest = format!("a.b/untagged@{untagged}");
     let entries = [("a.b/broken:v1", &broken), ("a.b/tagged:v1", &tagged), (&by_digest, &untagged)]
         .map(|(name, digest)| serde_json::json!({"digest": digest, "annotations": {"io.containerd.image.name": name}}));

@@ -114,7 +114,8 @@ impl HostPortTable {
 
     /// Replaces the table of an earlier runtime, and then commits every change and restores the table after drift. Never returns.
     pub async fn run(&self) {
-        let (mut table, mut changes) = (Table::new(TABLE), self.desired.subscribe());
+        let mut table = Table::new(TABLE);
+        let mut changes = self.desired.subscribe();
         let mut committed = BTreeSet::new();
 
         loop {
@@ -193,7 +194,8 @@ async fn delete_stale_udp_flows(old: &BTreeSet<PortMapping>, new: &BTreeSet<Port
     let udp = |mappings: BTreeSet<PortMapping>| -> Vec<_> {
         mappings.into_iter().filter(|mapping| mapping.protocol == Protocol::Udp).collect()
     };
-    let (removed, added) = (udp(old - new), udp(new - old));
+    let removed = udp(old - new);
+    let added = udp(new - old);
     if removed.is_empty() && added.is_empty() {
         return;
     }
@@ -201,7 +203,8 @@ async fn delete_stale_udp_flows(old: &BTreeSet<PortMapping>, new: &BTreeSet<Port
     let delete = move || -> Result<usize, NetworkError> {
         let node_ips = node_ips()?;
         let is_stale = |flow: &Flow| {
-            let (destination, server) = (flow.original.destination, flow.reply.source);
+            let destination = flow.original.destination;
+            let server = flow.reply.source;
             removed.iter().any(|mapping| mapping.matches(destination) && mapping.pod == server)
                 || node_ips.contains(&destination.ip())
                     && added.iter().any(|mapping| mapping.matches(destination) && mapping.pod != server)

@@ -34,9 +34,12 @@ fn start(node: &Namespace) -> Arc<HostPortTable> {
 fn host_ports_preserve_the_client_ip_and_support_hairpin() {
     test_support::require_root!();
     on_node(async |node| {
-        let (table, outside, pod) = (start(node), add_outside_host(node), pod(5));
+        let table = start(node);
+        let outside = add_outside_host(node);
+        let pod = pod(5);
         shell(node, "ip addr add 192.0.2.2/24 dev uplink");
-        let (server, on_loopback) = (listen(&pod, "[::]:80"), listen(node, "127.0.0.1:8080"));
+        let server = listen(&pod, "[::]:80");
+        let on_loopback = listen(node, "127.0.0.1:8080");
         let mappings = vec![
             mapping(Protocol::Tcp, "0.0.0.0:8080", "10.32.0.5:80"),
             mapping(Protocol::Tcp, "[::]:8080", "[fd00::5]:80"),
@@ -75,8 +78,10 @@ fn host_ports_preserve_the_client_ip_and_support_hairpin() {
 fn udp_flow_follows_the_owner_of_the_host_port() {
     test_support::require_root!();
     on_node(async |node| {
-        let (table, outside) = (start(node), add_outside_host(node));
-        let (client, on_node) = (bind_udp(&outside, "192.0.2.9:0"), bind_udp(node, "192.0.2.1:53"));
+        let table = start(node);
+        let outside = add_outside_host(node);
+        let client = bind_udp(&outside, "192.0.2.9:0");
+        let on_node = bind_udp(node, "192.0.2.1:53");
         assert!(udp_source_seen(&on_node, &client, "192.0.2.1:53").is_some());
 
         for host in [5, 6] {

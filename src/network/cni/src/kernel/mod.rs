@@ -55,7 +55,8 @@ pub struct LinkConfig {
 /// # Errors
 /// Fails without root, or if the kernel lacks veth or a required IP family.
 pub fn attach(ips: PodIps, config: &LinkConfig, host_ids: Option<&Range<u32>>) -> Result<Namespace, NetworkError> {
-    let (name, namespace) = (link_name(ips.ipv4), veth::create_pod_namespace(host_ids)?);
+    let name = link_name(ips.ipv4);
+    let namespace = veth::create_pod_namespace(host_ids)?;
     let connect = || {
         let link = veth::create(&name, ips.ipv4, &namespace)?;
         veth::set_mtu(link, &namespace, config.mtu)?;

@@ -24,7 +24,8 @@ fn linux_pods_are_routed_in_both_families_without_nat() {
     test_support::require_root!();
     on_node(async |node| {
         let wasm = wasm_namespace(node);
-        let (one, two) = (pod("10.32.0.5", "fd00::5"), pod("10.32.7.6", "fd00::6"));
+        let one = pod("10.32.0.5", "fd00::5");
+        let two = pod("10.32.7.6", "fd00::6");
         let server = listen(&one, "[::]:80");
         let guests = [listen(wasm.namespace(), "10.32.7.9:80"), listen(wasm.namespace(), "[fd00::9]:80")];
 
@@ -122,7 +123,8 @@ fn routes_follow_the_blocks_and_are_deleted_with_the_link() {
 fn running_pod_of_the_userspace_datapath_is_converted() {
     test_support::require_root!();
     on_node(async |node| {
-        let (ip, block) = (parse("10.32.0.5"), parse("10.32.0.0/24"));
+        let ip = parse("10.32.0.5");
+        let block = parse("10.32.0.0/24");
         let old = userspace::attach(ip, block, None).expect("attaching succeeds");
         userspace::sync_rules().await.expect("the rules are installed");
         let server = listen(&old, "0.0.0.0:80");
@@ -134,7 +136,8 @@ fn running_pod_of_the_userspace_datapath_is_converted() {
         }
         userspace::sync_rules().await.expect("the rules are deleted");
 
-        let (new, guest) = (pod("10.32.7.6", "fd00::6"), listen(wasm.namespace(), "10.32.7.9:80"));
+        let new = pod("10.32.7.6", "fd00::6");
+        let guest = listen(wasm.namespace(), "10.32.7.9:80");
         assert_eq!(source_seen(&server, &new, "10.32.0.5:80").as_deref(), Some("10.32.7.6"));
         assert_eq!(source_seen(&guest, &old, "10.32.7.9:80").as_deref(), Some("10.32.0.5"));
         assert_eq!(shell(&old, "ip -4 -o addr | awk '{print $4}'"), "127.0.0.1/8\n10.32.0.5/32");
@@ -151,7 +154,8 @@ fn only_flows_of_released_ips_are_deleted() {
         let allow_established = "type filter hook forward priority 0; ct state established accept;";
         shell(node, &format!("nft 'table inet test {{ chain main {{ {allow_established} }}; }}'"));
         let socket = |host: u8| bind_udp(wasm.namespace(), &format!("10.32.0.{host}:53"));
-        let (server, clients) = (socket(2), [10, 20, 30].map(socket));
+        let server = socket(2);
+        let clients = [10, 20, 30].map(socket);
         let exchange = |client: &std::net::UdpSocket| {
             let address = client.local_addr().expect("an address").to_string();
             udp_source_seen(&server, client, "10.32.0.2:53").and_then(|_| udp_source_seen(client, &server, &address))

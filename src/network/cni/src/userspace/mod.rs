@@ -98,7 +98,8 @@ fn create_link(ip: Ipv4Addr, block: Ipv4Net, namespace: &Namespace) -> Result<()
     // Drops packets with a spoofed source.
     veth::set_ipv4_conf(&name, "rp_filter", "1")?;
 
-    let (pod, alias) = (Ipv4Net::from(ip), Ipv4Net::from(alias(ip)));
+    let pod = Ipv4Net::from(ip);
+    let alias = Ipv4Net::from(alias(ip));
     veth::inside(namespace, || {
         veth::set_ipv4_conf(POD_END_NAME, "route_localnet", "1")?;
         rtnetlink::execute([

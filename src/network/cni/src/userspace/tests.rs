@@ -18,8 +18,10 @@ async fn pod(ip: &str) -> Namespace {
 fn pods_and_guests_reach_each_other_without_nat() {
     test_support::require_root!();
     on_node(async |node| {
-        let (one, two) = (pod("127.64.0.5").await, pod("127.64.0.6").await);
-        let (guest, service) = (listen(node, "127.64.0.9:80"), listen(node, "127.96.0.10:53"));
+        let one = pod("127.64.0.5").await;
+        let two = pod("127.64.0.6").await;
+        let guest = listen(node, "127.64.0.9:80");
+        let service = listen(node, "127.96.0.10:53");
         let server = listen(&one, "0.0.0.0:80");
 
         for (listener, from, to, source) in [
@@ -34,7 +36,8 @@ fn pods_and_guests_reach_each_other_without_nat() {
         }
         assert!(connect(&two, "127.0.0.1:80").is_err(), "localhost is private to each Pod");
 
-        let (server, guest) = (bind_udp(&one, "0.0.0.0:53"), bind_udp(node, "127.64.0.9:5353"));
+        let server = bind_udp(&one, "0.0.0.0:53");
+        let guest = bind_udp(node, "127.64.0.9:5353");
         assert_eq!(udp_source_seen(&server, &guest, "127.64.0.5:53"), Some(parse("127.64.0.9")));
         assert_eq!(udp_source_seen(&guest, &server, "127.64.0.9:5353"), Some(parse("127.64.0.5")));
     });
@@ -45,8 +48,10 @@ fn cidrs_outside_loopback_work_with_local_routes() {
     test_support::require_root!();
     on_node(async |node| {
         add_local_route(parse("10.96.0.10/32")).expect("a local route");
-        let (one, two) = (pod("10.244.0.5").await, pod("10.244.0.6").await);
-        let (guest, service) = (listen(node, "10.244.0.9:80"), listen(node, "10.96.0.10:53"));
+        let one = pod("10.244.0.5").await;
+        let two = pod("10.244.0.6").await;
+        let guest = listen(node, "10.244.0.9:80");
+        let service = listen(node, "10.96.0.10:53");
         let server = listen(&one, "0.0.0.0:80");
 
         assert_eq!(source_seen(&guest, &one, "10.244.0.9:80").as_deref(), Some("10.244.0.5"));
@@ -60,7 +65,8 @@ fn cidrs_outside_loopback_work_with_local_routes() {
 fn rules_keep_pods_from_the_nodes_loopback() {
     test_support::require_root!();
     on_node(async |node| {
-        let (pod, server) = (pod("127.64.0.5").await, listen(node, "127.0.0.1:99"));
+        let pod = pod("127.64.0.5").await;
+        let server = listen(node, "127.0.0.1:99");
 
         // A container with `CAP_NET_ADMIN` can do this.
         shell(&pod, "ip addr del 127.0.0.1/10 dev lo; ip route add 127.0.0.0/10 dev eth0 src 127.64.0.5");
@@ -75,7 +81,8 @@ fn rules_keep_pods_from_the_nodes_loopback() {
 fn spoofed_sources_are_dropped() {
     test_support::require_root!();
     on_node(async |node| {
-        let (one, _two) = (pod("127.64.0.5").await, pod("127.64.0.6").await);
+        let one = pod("127.64.0.5").await;
+        let _two = pod("127.64.0.6").await;
         let guest = bind_udp(node, "127.64.0.9:53");
 
         for (source, arrives) in
@@ -92,8 +99,10 @@ fn spoofed_sources_are_dropped() {
 fn egress_is_masqueraded_and_survives_a_firewall_reload() {
     test_support::require_root!();
     on_node(async |node| {
-        let (pod, outside) = (pod("127.64.0.5").await, add_outside_host(node));
-        let (server, on_node) = (listen(&outside, "192.0.2.9:80"), listen(node, "192.0.2.1:80"));
+        let pod = pod("127.64.0.5").await;
+        let outside = add_outside_host(node);
+        let server = listen(&outside, "192.0.2.9:80");
+        let on_node = listen(node, "192.0.2.1:80");
         assert_eq!(source_seen(&server, &pod, "192.0.2.9:80").as_deref(), Some("192.0.2.1"));
         assert_eq!(source_seen(&on_node, &pod, "192.0.2.1:80").as_deref(), Some("240.64.0.5"));
 
@@ -127,7 +136,8 @@ fn unused_namespace_leaves_no_link_or_rule() {
     test_support::require_root!();
     on_node(async |node| {
         let links = || shell(node, "ip -o link").lines().count() - 1;
-        let (dropped, held) = (pod("127.64.0.5").await, pod("127.64.0.6").await);
+        let dropped = pod("127.64.0.5").await;
+        let held = pod("127.64.0.6").await;
         assert_eq!(links(), 2);
 
         drop(dropped);

@@ -136,7 +136,8 @@ fn convert_headers(filter: &api::HeaderFilter) -> Result<HeaderModifier, Problem
         header.unsupported.check("header").map_err(Problem::unsupported)?;
     }
 
-    let (set, add) = (filter.set.iter().map(Into::into).collect(), filter.add.iter().map(Into::into).collect());
+    let set = filter.set.iter().map(Into::into).collect();
+    let add = filter.add.iter().map(Into::into).collect();
     Ok(HeaderModifier { set, add, remove: filter.remove.clone() })
 }
 

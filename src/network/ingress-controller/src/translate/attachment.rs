@@ -118,7 +118,8 @@ impl<'a> Parent<'a> {
     /// Claims the hosts of the parent's route. A claim to the listener's own host only orders that listener's routes.
     pub fn claims<'c>(&'c self, route: &'c Route<'_>) -> impl Iterator<Item = Claim<'c>> {
         self.hosts().filter_map(move |(listener, host)| {
-            let (port, protocol) = (listener.spec.port, listener.valid_protocol()?);
+            let port = listener.spec.port;
+            let protocol = listener.valid_protocol()?;
             let route = Some(RouteClaim {
                 source: &route.source,
                 is_rejected: route.is_rejected(),

@@ -94,7 +94,8 @@ fn ineffective_fields(spec: &GatewaySpec) -> impl Iterator<Item = String> {
 impl Gateway<'_> {
     pub fn claims(&self) -> impl Iterator<Item = Claim<'_>> {
         self.listeners.iter().filter(|_| self.rejection.is_none()).filter_map(|listener| {
-            let (port, protocol) = (listener.spec.port, listener.valid_protocol()?);
+            let port = listener.spec.port;
+            let protocol = listener.valid_protocol()?;
             Some(Claim { owner: &self.owner, port, protocol, host: &listener.host, route: None })
         })
     }

@@ -81,7 +81,8 @@ impl<'a> Listener<'a> {
 
         let is_supported = |entry: &&Reference| supported.iter().any(|kind| entry.is(GROUP, kind));
         if let Some(entry) = requested.iter().find(|entry| !is_supported(entry)) {
-            let (kind, group) = (entry.kind.as_deref().unwrap_or_default(), entry.group.as_deref().unwrap_or(GROUP));
+            let kind = entry.kind.as_deref().unwrap_or_default();
+            let group = entry.group.as_deref().unwrap_or(GROUP);
             let message = format!("the route kind {kind}.{group} is not supported");
             self.unresolved.get_or_insert(Problem::new("InvalidRouteKinds", message));
         }
@@ -89,7 +90,8 @@ impl<'a> Listener<'a> {
 
     fn conflict_with(&self, other: &Self) -> Option<Problem> {
         let (Ok(protocol), Ok(other_protocol)) = (&self.protocol, &other.protocol) else { return None };
-        let (port, name) = (self.spec.port, &other.spec.name);
+        let port = self.spec.port;
+        let name = &other.spec.name;
         if port != other.spec.port {
             None
         } else if protocol != other_protocol {

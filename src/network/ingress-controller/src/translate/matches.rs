@@ -37,8 +37,8 @@ impl RuleMatch for HttpMatch {
         };
 
         let rank = PathRank::of(&path);
-        let (headers, query) =
-            (fields(&self.headers, str::to_ascii_lowercase)?, fields(&self.query_params, str::to_owned)?);
+        let headers = fields(&self.headers, str::to_ascii_lowercase)?;
+        let query = fields(&self.query_params, str::to_owned)?;
         Ok((Match { path, method: self.method.clone(), headers, query }, rank))
     }
 }

@@ -57,7 +57,8 @@ where
     RouteSpec<M>: Spec,
 {
     let mut compile = |object: &'a Object<RouteSpec<M>>| {
-        let (source, spec) = (Source::of(object), &object.spec);
+        let source = Source::of(object);
+        let spec = &object.spec;
         let mut route = Route {
             parents: attachment::parents(&source, &spec.parent_refs, &spec.hostnames, gateways, references),
             source,

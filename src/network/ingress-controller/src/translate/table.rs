@@ -85,7 +85,8 @@ pub struct Candidate {
 
 impl Candidate {
     pub fn new(source: &Arc<Source>, route: Route, tier: Tier, rank: PathRank, index: usize) -> Rc<Self> {
-        let (match_json, bytes) = (to_json(&route.matches), list_item_bytes(&route));
+        let match_json = to_json(&route.matches);
+        let bytes = list_item_bytes(&route);
         Rc::new(Self { source: source.clone(), route, tier, rank, index, is_placeholder: false, match_json, bytes })
     }
 
@@ -155,7 +156,8 @@ impl Table {
 
         for ((port, host), mut entry) in self.0 {
             entry.enforce_size_limit(&host, output);
-            let (certificates, routes) = (entry.sorted_certificates(), entry.sorted_routes(&host, output));
+            let certificates = entry.sorted_certificates();
+            let routes = entry.sorted_routes(&host, output);
             output.virtual_hosts.push(VirtualHost { port, protocol: entry.protocol, host, certificates, routes });
         }
     }

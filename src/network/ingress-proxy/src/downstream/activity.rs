@@ -173,7 +173,8 @@ impl<'a> Watchdog<'a> {
 
     /// Returns the phase that timed out. It must be polled after every poll of the connection.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Phase> {
-        let (activity, limits) = (&self.client.activity, &self.client.shared.limits);
+        let activity = &self.client.activity;
+        let limits = &self.client.shared.limits;
         let phase = activity.phase();
         let timeout = match phase {
             Phase::Head => limits.header_timeout,

@@ -70,7 +70,8 @@ impl ProxyError {
 
     /// The response in HTTP/1.1's wire format, for a request whose head never became complete.
     pub fn encode(self) -> String {
-        let (status, body) = (self.status(), self.body());
+        let status = self.status();
+        let body = self.body();
         let length = body.len();
         format!(
             "HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}"

@@ -168,7 +168,8 @@ impl Retries {
 
     /// Waits until another round of attempts is worthwhile, or fails.
     async fn wait(&mut self, upstream: &Upstream, limits: &Limits) -> Result<(), ProxyError> {
-        let (changed, activation) = (upstream.changed(), upstream.traffic.activation());
+        let changed = upstream.changed();
+        let activation = upstream.traffic.activation();
         if upstream.pick(&self.failed).is_some() {
             return Ok(());
         }

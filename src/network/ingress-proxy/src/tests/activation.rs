@@ -24,7 +24,8 @@ async fn in_flight(proxy: &Proxy) -> u64 {
 
 #[tokio::test]
 async fn request_signals_demand_and_waits_for_a_ready_endpoint() {
-    let (old, new) = (Backend::echo("old").await, Backend::echo("new").await);
+    let old = Backend::echo("old").await;
+    let new = Backend::echo("new").await;
     let proxy = Proxy::to(&[]).await;
     proxy.set_endpoints(&[(old.address, json!({"ready": false, "serving": true, "terminating": true}))]).await;
     proxy.traffic.service(&web()).set_activation(Activation::Enabled);

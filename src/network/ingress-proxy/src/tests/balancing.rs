@@ -157,7 +157,8 @@ async fn refused_http2_stream_is_retried_with_its_body() {
 
 #[tokio::test]
 async fn terminating_endpoint_is_the_last_resort() {
-    let (old, new) = (Backend::echo("old").await, Backend::echo("new").await);
+    let old = Backend::echo("old").await;
+    let new = Backend::echo("new").await;
     let terminating = |serving| (old.address, json!({"ready": false, "serving": serving, "terminating": true}));
     let proxy = Proxy::to(&[]).await;
 
@@ -173,7 +174,8 @@ async fn terminating_endpoint_is_the_last_resort() {
 
 #[tokio::test]
 async fn request_is_held_while_the_first_endpoint_starts() {
-    let (backend, proxy) = (Backend::echo("a").await, Proxy::to(&[]).await);
+    let backend = Backend::echo("a").await;
+    let proxy = Proxy::to(&[]).await;
     proxy.set_endpoints(&[(backend.address, json!({"ready": false}))]).await;
     let mut response = Box::pin(proxy.get("/"));
 
@@ -214,9 +216,10 @@ async fn request_waits_for_a_ready_endpoint_that_does_not_listen_yet() {
 async fn rolling_update_fails_no_request() {
     for (protocol, method) in [("http", "PUT"), ("h2c", "POST")] {
         let start = async || {
-            let (stop, listener) =
-                (CancellationToken::new(), tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind"));
-            let (address, stopping) = (listener.local_addr().expect("bound"), stop.clone());
+            let stop = CancellationToken::new();
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+            let address = listener.local_addr().expect("bound");
+            let stopping = stop.clone();
             tokio::spawn(stop.clone().run_until_cancelled_owned(net_utils::accept(listener, move |socket, _| {
                 socket.set_nodelay(true).expect("set option");
                 tokio::spawn(serve_echo("pod", socket, stopping.clone()));
@@ -226,7 +229,8 @@ async fn rolling_update_fails_no_request() {
         let mut old = start().await;
         let limits = Limits { retry_timeout: TIMEOUT, ..Limits::default() };
         let proxy = Proxy::serving(limits, route_with_protocol(protocol), &[old.0]).await;
-        let (done, responses) = (CancellationToken::new(), std::cell::Cell::new(0));
+        let done = CancellationToken::new();
+        let responses = std::cell::Cell::new(0);
 
         let load = join_all((0..8).map(|_| async {
             let mut client = proxy.client().await;

@@ -89,7 +89,8 @@ impl Proxy {
 
     /// Sends `request` verbatim, and reads until the proxy closes the connection.
     pub async fn exchange(&self, request: &str) -> String {
-        let (mut socket, mut response) = (self.connect().await, String::new());
+        let mut socket = self.connect().await;
+        let mut response = String::new();
         socket.write_all(request.as_bytes()).await.expect("write");
         within(socket.read_to_string(&mut response)).await.expect("read");
         response

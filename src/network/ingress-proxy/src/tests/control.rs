@@ -13,7 +13,8 @@ async fn port_and_watches_are_held_only_while_a_virtual_host_exists() {
     assert!(proxy.watches.services.lock().is_none() && proxy.status.borrow().ports.is_empty());
 
     proxy.apply(http_host(json!([]))).await;
-    let (address, mut client) = (proxy.address(80).await, proxy.client().await);
+    let address = proxy.address(80).await;
+    let mut client = proxy.client().await;
     assert_eq!(client.get("/").await.status(), 404);
 
     proxy.send_secret(Event::Delete(http_host(json!([])).into())).await;

@@ -222,7 +222,8 @@ async fn redirect_on_a_moved_listener_keeps_the_port_that_the_client_used() {
 async fn each_backend_failure_has_its_own_status_and_message() {
     let limits = Limits { retry_timeout: Duration::from_millis(20), ..Limits::default() };
     let (_reserved, refusing) = backends::refusing();
-    let (garbage, silent) = (Backend::replying("SSH-2.0\r\n\r\n").await, Backend::replying("").await);
+    let garbage = Backend::replying("SSH-2.0\r\n\r\n").await;
+    let silent = Backend::replying("").await;
     let switching = Backend::replying("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n").await;
     let mut unknown_port = web_route();
     unknown_port["backends"][0]["service"]["port"] = json!("grpc");

@@ -156,7 +156,8 @@ async fn client_that_does_not_read_releases_the_backend() {
 async fn slow_clients_are_evicted_at_the_connection_limit() {
     let limits = Limits { max_connections: 4, header_timeout: TIMEOUT * 2, ..Limits::default() };
     let proxy = Proxy::serving(limits, web_route(), &[Backend::echo("a").await.address]).await;
-    let ((sender, body), mut busy) = (streaming_body(), proxy.client().await);
+    let (sender, body) = streaming_body();
+    let mut busy = proxy.client().await;
     let mut stream = busy.start(Request::post("/stream").body(body).expect("valid")).await;
 
     let mut slow = Vec::new();

@@ -41,7 +41,9 @@ impl Proxy {
 
 #[tokio::test]
 async fn sni_selects_the_most_specific_certificate() {
-    let (exact, first, second) = (generate("a.test"), generate("b.test"), generate("c.test"));
+    let exact = generate("a.test");
+    let first = generate("b.test");
+    let second = generate("c.test");
     let proxy = Proxy::start(Limits::default(), 0).await;
     proxy.apply(https_host(json!({"exact": "a.test"}), &[&exact])).await;
     assert_eq!(proxy.certificate("127.0.0.1").await.as_ref(), Some(exact.cert.der()));
@@ -58,7 +60,8 @@ async fn sni_selects_the_most_specific_certificate() {
 
 #[tokio::test]
 async fn new_certificate_is_served_and_open_connections_continue() {
-    let (old, new) = (generate(HOST), generate(HOST));
+    let old = generate(HOST);
+    let new = generate(HOST);
     let proxy = Proxy::to(&[Backend::echo("a").await.address]).await;
     proxy.apply(https_host(json!({"exact": HOST}), &[&old])).await;
     let http1 = Client::http1(proxy.handshake(HOST, "http/1.1").await.expect("handshake")).await;

@@ -93,7 +93,8 @@ pub fn frontend_key(key: FrontendKey) -> Key {
 
 /// The key of one of a frontend's endpoints in [`Group::endpoints`].
 pub fn endpoint_key(key: FrontendKey, index: u32) -> Key {
-    let ([ip, protocol, port], index) = (values(key), Value::integer(index));
+    let [ip, protocol, port] = values(key);
+    let index = Value::integer(index);
     if key.is_wildcard() { Key::new([protocol, port, index]) } else { Key::new([ip, protocol, port, index]) }
 }
 
@@ -130,7 +131,8 @@ pub fn cidrs(network: &ClusterNetwork) -> impl Iterator<Item = (IpNet, IpNet)> +
 }
 
 pub fn define(table: &mut Table, network: &ClusterNetwork) {
-    let (mut services, mut postrouting) = (Vec::new(), Vec::new());
+    let mut services = Vec::new();
+    let mut postrouting = Vec::new();
     for (pod_cidr, service_cidr) in cidrs(network) {
         services.extend(define_services(table, pod_cidr, service_cidr));
         postrouting.push(define_hairpin(table, Family::of(pod_cidr.addr())));

@@ -233,7 +233,8 @@ impl<'a> Renderer<'a> {
     }
 
     fn add_source_ranges(&mut self) {
-        let (frontend, family) = (self.frontend, self.group.family);
+        let frontend = self.frontend;
+        let family = self.group.family;
         let Some(cidrs) = frontend.source_ranges.cidrs() else { return };
         let allowed = cidrs.iter().filter(|cidr| Family::of(cidr.addr()) == family);
         let allowed = allowed.map(|cidr| Rule::new().in_cidr(Field::Saddr, *cidr).verdict(Verdict::Return));
@@ -297,9 +298,11 @@ impl<'a> Renderer<'a> {
         let Frontend { service, key, service_port, .. } = self.frontend;
         let source = [Field::Saddr(self.group.family)];
 
-        let (mut known, mut new) = (Vec::new(), Vec::new());
+        let mut known = Vec::new();
+        let mut new = Vec::new();
         for (endpoint, remaining) in endpoints.iter().zip((1..=endpoints.len() as u32).rev()) {
-            let (protocol, target) = (key.protocol.as_str(), identifier(endpoint.address));
+            let protocol = key.protocol.as_str();
+            let target = identifier(endpoint.address);
             let set = format!("affinity-{service}/{protocol}/{service_port}/{target}/{}s", timeout.as_secs());
             let assign = |rule: Rule| rule.update(&set, &source, &[]).dnat(endpoint.address);
 

@@ -95,11 +95,14 @@ mod tests {
 
         #[test]
         fn map_follows_the_endpoints_with_writes_proportional_to_the_change(lists in vec(btree_set(0..40_u16, 0..40), 1..12)) {
-            let (mut slots, mut map, mut old) = (Slots::default(), BTreeMap::new(), Vec::new());
+            let mut slots = Slots::default();
+            let mut map = BTreeMap::new();
+            let mut old = Vec::new();
             for ports in lists {
                 let endpoint = |port| Endpoint { address: ([10, 0, 0, 1], port).into(), locality: Locality::Unknown };
                 let new: Vec<_> = ports.into_iter().map(endpoint).collect();
-                let (difference, mut writes) = (Difference::of(&old, &new), 0);
+                let difference = Difference::of(&old, &new);
+                let mut writes = 0;
 
                 slots.apply(&difference, |index, address| {
                     writes += 1;

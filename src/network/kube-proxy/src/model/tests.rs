@@ -122,7 +122,10 @@ fn hints_apply_if_they_are_complete_and_one_matches() {
         };
         ips(&cluster_action(&[endpoint(0), endpoint(1)]))
     };
-    let (here, there, east, west) = (Some(NODE), Some("there"), Some(ZONE), Some("west"));
+    let here = Some(NODE);
+    let there = Some("there");
+    let east = Some(ZONE);
+    let west = Some("west");
 
     assert_eq!(selected([(None, west), (None, east)]), ["10.32.0.1"]);
     assert_eq!(selected([(here, west), (there, east)]), ["10.32.0.0"], "node hints come first");
@@ -246,8 +249,10 @@ proptest! {
 
     #[test]
     fn incremental_changes_add_up_to_a_fresh_list(batches in vec(vec(generators::change(), 1..4), 0..10)) {
-        let (mut model, mut state) = (synced_model(&[]), Changes::default());
-        let (mut services, mut slices) = (BTreeMap::new(), BTreeMap::new());
+        let mut model = synced_model(&[]);
+        let mut state = Changes::default();
+        let mut services = BTreeMap::new();
+        let mut slices = BTreeMap::new();
         for batch in batches {
             for change in batch {
                 match &change {

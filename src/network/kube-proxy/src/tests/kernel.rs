@@ -233,7 +233,8 @@ async fn sctp_is_translated() {
     let sctp = NonZeroU32::new(132).map(rustix::net::Protocol::from_raw);
     let open =
         || UdpSocket::from(rustix::net::socket(AddressFamily::INET, SocketType::RAW, sctp).expect("a raw socket"));
-    let (client, server) = (lab.a.enter(open), lab.b.enter(open));
+    let client = lab.a.enter(open);
+    let server = lab.b.enter(open);
     let header = [0x30, 0x39, 0, 80, 0, 0, 0, 0, 0, 0, 0, 0];
     let init_chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
     client.send_to(&[&header[..], &init_chunk].concat(), CLUSTER_IP).expect("send");
@@ -398,7 +399,8 @@ async fn only_the_api_server_may_have_a_loopback_endpoint() {
 async fn node_local_address_needs_no_service() {
     require_root!();
     let mut lab = Lab::new();
-    let (service, target) = (address("10.96.0.10:53"), address("169.254.1.1:5353"));
+    let service = address("10.96.0.10:53");
+    let target = address("169.254.1.1:5353");
     lab.config.node_local =
         [Protocol::Tcp, Protocol::Udp].map(|protocol| NodeLocalEndpoint { protocol, service, target }).into();
     lab.node.serve("dns", "169.254.1.1:5353");
@@ -464,7 +466,8 @@ async fn failed_commit_is_reported_and_retried() {
 async fn saved_ruleset_can_be_loaded_again() {
     require_root!();
     let mut lab = Lab::new();
-    let (service, target) = (address("10.96.0.10:53"), address("169.254.1.1:5353"));
+    let service = address("10.96.0.10:53");
+    let target = address("169.254.1.1:5353");
     lab.config.node_local = vec![NodeLocalEndpoint { protocol: Protocol::Udp, service, target }];
     let service = web(json!({
         "clusterIPs": ["10.96.0.9", "fd00:96::9"], "externalTrafficPolicy": "Local", "sessionAffinity": "ClientIP",

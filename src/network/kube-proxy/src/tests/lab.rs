@@ -105,7 +105,8 @@ impl Host {
         };
         let host = thread::spawn(create).join().expect("create the host");
 
-        let (link, namespace) = (format!("to-{name}"), format!("/proc/{}/fd/{}", process::id(), host.0.as_raw_fd()));
+        let link = format!("to-{name}");
+        let namespace = format!("/proc/{}/fd/{}", process::id(), host.0.as_raw_fd());
         shell(&format!(
             "ip link add {link} up type veth peer name eth0 netns {namespace}
              ip address add fe80::1/64 dev {link}
@@ -136,7 +137,8 @@ impl Host {
     pub fn serve(&self, name: &'static str, on: &str) {
         let listener = self.enter(|| std::net::TcpListener::bind(on)).expect("listen");
         listener.set_nonblocking(true).expect("set O_NONBLOCK");
-        let (listener, socket) = (TcpListener::from_std(listener).expect("register"), self.bind_udp(on));
+        let listener = TcpListener::from_std(listener).expect("register");
+        let socket = self.bind_udp(on);
 
         let reply = move |client: SocketAddr| format!("{name} {}", client.ip().to_canonical());
         tokio::spawn(async move {

@@ -62,7 +62,8 @@ fn free_port() -> u16 {
 
 impl Fixture {
     async fn new(config: Config, spec: Value) -> Self {
-        let (port, target_port) = (free_port(), free_port());
+        let port = free_port();
+        let target_port = free_port();
         let [high, low] = port.to_be_bytes();
         let [web, first, second, closed] = [124, 125, 126, 127].map(|block| format!("127.{block}.{high}.{low}"));
         for ip in [&first, &second] {

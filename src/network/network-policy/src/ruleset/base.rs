@@ -82,7 +82,8 @@ pub(super) fn define(table: &mut Table, dns_ip: IpAddr) {
 fn define_dispatch(table: &mut Table, direction: Direction) {
     let mut rules = Vec::new();
     for family in FAMILIES {
-        let (key, map) = ([direction.subject()(family)], set_name(direction.name(), family));
+        let key = [direction.subject()(family)];
+        let map = set_name(direction.name(), family);
         table.define_set(&map, SetSpec::verdict_map(&key));
         rules.push(Rule::new().in_set(&both_ends(family), &set_name(SELF, family)).verdict(Verdict::Accept));
         rules.push(Rule::new().verdict_from_map(&key, &map));

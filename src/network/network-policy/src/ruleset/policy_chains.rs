@@ -113,7 +113,8 @@ struct Compiler<'a> {
 impl Compiler<'_> {
     fn compile(mut self, direction: Direction, id: PolicyId, policy: &Policy) -> PolicyChain {
         let name = format!("{}-{id}/{}/{:.POLICY_NAME_CHARS_MAX$}", direction.name(), policy.namespace, policy.name);
-        let (mut rules, mut port_chains) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut port_chains = Vec::new();
 
         for (index, rule) in policy.rules(direction).unwrap_or_default().iter().enumerate() {
             // A separate chain for the ports avoids a rule for each combination of peer and port.

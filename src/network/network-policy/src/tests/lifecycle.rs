@@ -67,7 +67,8 @@ async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
 #[tokio::test(start_paused = true)]
 async fn cluster_without_policies_has_no_table_and_no_other_watch() {
     require_root!();
-    let (_node, api) = (TestNode::enter(), FakeApi::default());
+    let _node = TestNode::enter();
+    let api = FakeApi::default();
     run("nft", &format!("add table inet {TABLE}"));
     let config = config(&api);
     let (handle, _tasks) = start(config.clone());
@@ -81,7 +82,8 @@ async fn cluster_without_policies_has_no_table_and_no_other_watch() {
 #[tokio::test(start_paused = true)]
 async fn pod_waits_for_a_policy_whose_watch_event_is_late() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     let config = config(&api);
     let (handle, _tasks) = start(config.clone());
     sleep(UNTIL_IDLE).await;
@@ -100,7 +102,8 @@ async fn pod_waits_for_a_policy_whose_watch_event_is_late() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_pod_starts_share_consistent_reads() {
     require_root!();
-    let (_node, api) = (TestNode::enter(), FakeApi::default());
+    let _node = TestNode::enter();
+    let api = FakeApi::default();
     let (handle, _tasks) = start(config(&api));
     api.block(&["networkpolicies"]);
 
@@ -120,7 +123,8 @@ async fn concurrent_pod_starts_share_consistent_reads() {
 #[tokio::test(start_paused = true)]
 async fn pod_starts_under_the_cached_policies_when_no_server_responds() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     api.create_policy(&isolate_db());
     let (handle, _tasks) = start(config(&api));
     sleep(UNTIL_IDLE).await;
@@ -134,7 +138,8 @@ async fn pod_starts_under_the_cached_policies_when_no_server_responds() {
 #[tokio::test(start_paused = true)]
 async fn previous_table_stays_and_pods_wait_until_everything_is_listed() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     api.create_policy(&isolate_db());
     let (handle, tasks) = start(config(&api));
     start_pod(&handle, &pod("1", "db")).await.expect("the first agent's Pod");
@@ -157,11 +162,13 @@ async fn previous_table_stays_and_pods_wait_until_everything_is_listed() {
 #[tokio::test(start_paused = true)]
 async fn established_flow_survives_isolation_but_not_the_reuse_of_its_ip() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     api.create_policy(&isolate_db());
     let (handle, _tasks) = start(config(&api));
     start_pod(&handle, &pod("old", "web")).await.expect("the old Pod");
-    let (client, server) = (SocketAddr::new(OUTSIDE_IP, 4000), SocketAddr::new(POD_IP, 5000));
+    let client = SocketAddr::new(OUTSIDE_IP, 4000);
+    let server = SocketAddr::new(POD_IP, 5000);
     assert!(node.send(client, server, "UDP") && node.send(server, client, "UDP"));
 
     handle.update_pod(&pod("old", "db"), &[POD_IP]);
@@ -177,7 +184,8 @@ async fn established_flow_survives_isolation_but_not_the_reuse_of_its_ip() {
 #[tokio::test(start_paused = true)]
 async fn further_pods_change_only_set_elements() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     let mut policy = isolate_db();
     policy["ingress"] = json!([{"from": [{"podSelector": {}}], "ports": [{"port": 80}]}]);
     api.create_policy(&policy);
@@ -199,7 +207,8 @@ async fn further_pods_change_only_set_elements() {
 #[tokio::test]
 async fn table_is_restored_after_a_flush() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     api.create_policy(&isolate_db());
     let (handle, _tasks) = start(config(&api));
     start_pod(&handle, &pod("1", "db")).await.expect("the Pod");
@@ -213,7 +222,8 @@ async fn table_is_restored_after_a_flush() {
 #[tokio::test]
 async fn listing_of_the_table_can_be_loaded_again() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     let mut policy = isolate_db();
     policy["egress"] =
         json!([{"to": [{"podSelector": {}}, {"ipBlock": {"cidr": "::/0"}}], "ports": [{"port": "web"}]}]);
@@ -233,7 +243,8 @@ async fn listing_of_the_table_can_be_loaded_again() {
 #[tokio::test]
 async fn failed_commit_holds_back_pods_is_reported_and_is_retried() {
     require_root!();
-    let (mut node, api) = (TestNode::enter(), FakeApi::default());
+    let mut node = TestNode::enter();
+    let api = FakeApi::default();
     // No other process can change an owned table, which exists until its owner exits.
     let mut owner = Command::new("nft").arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("run nft");
     writeln!(owner.stdin.as_ref().expect("a pipe"), "add table inet {TABLE} {{ flags owner; }}").expect("write to nft");
@@ -259,7 +270,8 @@ async fn failed_commit_holds_back_pods_is_reported_and_is_retried() {
 #[tokio::test(start_paused = true)]
 async fn external_network_is_reported_once_there_is_a_policy() {
     require_root!();
-    let (_node, api) = (TestNode::enter(), FakeApi::default());
+    let _node = TestNode::enter();
+    let api = FakeApi::default();
     let config = Config { has_external_network: true, ..config(&api) };
     let problems = config.problems.subscribe();
     let reasons = || problems.borrow().values().map(|problem| problem.reason).collect::<Vec<_>>();

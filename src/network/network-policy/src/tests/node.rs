@@ -91,7 +91,8 @@ impl TestNode {
         let mut packet = [0; 1500];
         for mut link in [&self.pod_link, &self.uplink] {
             while link.read(&mut packet).is_ok() {
-                let (is_ipv6, is_multicast) = (packet[0] >> 4 == 6, packet[24] == 0xff);
+                let is_ipv6 = packet[0] >> 4 == 6;
+                let is_multicast = packet[24] == 0xff;
                 has_output |= !(is_ipv6 && (is_multicast || (packet[6], packet[40]) == (ICMPV6, ICMPV6_REDIRECT)));
             }
         }
@@ -138,7 +139,8 @@ fn packet(from: SocketAddr, to: SocketAddr, protocol: &str) -> Vec<u8> {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     };
-    let (addresses, length) = ([octets(from), octets(to)].concat(), segment.len() as u8);
+    let addresses = [octets(from), octets(to)].concat();
+    let length = segment.len() as u8;
     let pseudo_header = if number == 1 { Vec::new() } else { [&addresses[..], &[0, number, 0, length]].concat() };
     let sum = checksum(&[&pseudo_header[..], &segment[..]].concat());
     segment[checksum_at..][..2].copy_from_slice(&sum);

@@ -83,7 +83,8 @@ impl Simulation {
     }
 
     fn change_something(&mut self) {
-        let (namespace, slot) = (self.random.pick(&NAMESPACES[..2]), self.random.below(POD_IPS.len()));
+        let namespace = self.random.pick(&NAMESPACES[..2]);
+        let slot = self.random.below(POD_IPS.len());
         let name = self.random.pick(&["a", "b"]);
         match self.random.below(16) {
             0..5 => {
@@ -99,7 +100,8 @@ impl Simulation {
                 self.enforcer.handle(Input::Pods(Source::Pods, Update::Changed(slot.to_string(), status)));
             }
             12..14 => {
-                let (name, labels) = (self.random.pick(&NAMESPACES).to_owned(), self.random.labels());
+                let name = self.random.pick(&NAMESPACES).to_owned();
+                let labels = self.random.labels();
                 self.model.namespaces.insert(name.clone(), labels.clone());
                 self.enforcer.handle(Input::Namespaces(Update::Changed(name, Some(labels))));
             }
@@ -174,8 +176,10 @@ impl Simulation {
     /// Probes every path of both families, and calls `check` with a description, the kernel's verdict and the model's.
     fn compare(&mut self, node: &mut TestNode, mut check: impl FnMut(&dyn Fn() -> String, bool, bool)) {
         self.model.policies = self.policies.values().cloned().collect();
-        let (model, random) = (&self.model, &mut self.random);
-        let (proxy, dns) = (ModelPod::ingress_proxy(), ModelPod::cluster_dns());
+        let model = &self.model;
+        let random = &mut self.random;
+        let proxy = ModelPod::ingress_proxy();
+        let dns = ModelPod::cluster_dns();
 
         // A node enforces only the policies of its own Pods, and drops the traffic of unknown IPs on Pod links.
         let passes = |subject: Endpoint<'_>, is_allowed: bool| {
@@ -196,16 +200,19 @@ impl Simulation {
             let mut endpoints: Vec<_> =
                 POD_IPS.into_iter().zip(&self.pods).map(|(ips, pod)| endpoint(ips, pod.as_ref())).collect();
             endpoints.extend([endpoint(OUTSIDE_IPS, None), endpoint(REMOTE_INGRESS_IPS, Some(&proxy))]);
-            let (own_node, own_proxy) = (endpoint(NODE_IPS, None), endpoint(INGRESS_IPS, Some(&proxy)));
+            let own_node = endpoint(NODE_IPS, None);
+            let own_proxy = endpoint(INGRESS_IPS, Some(&proxy));
 
             for &local in endpoints.iter().filter(|endpoint| is_in_local_block(endpoint.ip)) {
                 for (from, to) in endpoints.iter().flat_map(|&other| [(local, other), (other, local)]) {
-                    let (protocol, port) = (random.pick(&["TCP", "TCP", "UDP", "SCTP", "ICMP"]), random.pick(&PORTS));
+                    let protocol = random.pick(&["TCP", "TCP", "UDP", "SCTP", "ICMP"]);
+                    let port = random.pick(&PORTS);
                     let expected = egress(from, to, protocol, port) && ingress(from, to, protocol, port);
                     check(from, to, protocol, port, node.probe(from.ip, to.ip, protocol, port), expected);
                 }
 
-                let (protocol, port) = (random.pick(&["TCP", "UDP", "ICMP"]), random.pick(&PORTS));
+                let protocol = random.pick(&["TCP", "UDP", "ICMP"]);
+                let port = random.pick(&PORTS);
                 let actual = node.probe(local.ip, own_node.ip, protocol, port);
                 check(local, own_node, protocol, port, actual, egress(local, own_node, protocol, port));
                 check(own_node, local, "UDP", port, node.probe_from_node(own_node.ip, local.ip, port), true);

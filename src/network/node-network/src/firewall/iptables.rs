@@ -135,7 +135,8 @@ fn commands(listing: &str, built_in: &str, own: &str, matches: &[String]) -> Vec
         return if exists { [vec![declaration], delete_jumps, vec![format!("-X {own}")]].concat() } else { Vec::new() };
     }
 
-    let (current, position) = (rules_of(own), final_rule.unwrap_or(others.len()));
+    let current = rules_of(own);
+    let position = final_rule.unwrap_or(others.len());
     let is_current = current.len() == matches.len()
         && current.iter().zip(matches).all(|(rule, wanted)| has_same_addresses(rule, wanted));
     let is_reached = rules.iter().take(position + 1).any(|rule| *rule == jump);
@@ -205,7 +206,8 @@ mod tests {
 
     #[test]
     fn unreachable_jump_and_outdated_rules_are_replaced() {
-        let (current, jump) = ("-A OWN -d 10.32.0.0/12 -j ACCEPT", "-A FORWARD -j OWN");
+        let current = "-A OWN -d 10.32.0.0/12 -j ACCEPT";
+        let jump = "-A FORWARD -j OWN";
         assert!(forward(&["-P FORWARD DROP", "-N OWN", jump, current]).is_empty());
 
         let expected = [":OWN - [0:0]", current, "-D FORWARD -j OWN", "-I FORWARD 1 -j OWN"];

@@ -99,7 +99,8 @@ fn random_topology(random: &mut StdRng) -> Topology {
 fn one_plan_converges_from_any_state() {
     for seed in 0..200 {
         let mut random = StdRng::seed_from_u64(seed);
-        let (mut config, mut host) = (config(), host());
+        let mut config = config();
+        let mut host = host();
         config.network.pods = DualStack { ipv6: "fd00:32::/48".parse().ok(), ..config.network.pods };
 
         for _ in 0..8 {

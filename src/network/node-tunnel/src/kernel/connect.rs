@@ -51,8 +51,10 @@ impl PacketTunnel {
     }
 
     async fn dial_with_retries(&self, peer: &Peer, problem_key: &str) -> Option<(Stream, Path)> {
-        let (started, mut last_packet) = (Instant::now(), Instant::now());
-        let (mut backoff, mut is_reported) = (Backoff::new(&self.entropy), false);
+        let started = Instant::now();
+        let mut last_packet = Instant::now();
+        let mut backoff = Backoff::new(&self.entropy);
+        let mut is_reported = false;
 
         while last_packet.elapsed() < IDLE_TIMEOUT {
             let errors = match self.dial_any_path(&peer.name).await {
@@ -141,7 +143,9 @@ impl PacketTunnel {
 
 /// Starts the attempts in order, each after a failure or after [`FALLBACK_DELAY`]. Returns the first success, or all errors.
 async fn first_success<T>(attempts: Vec<Attempt<'_, T>>) -> Result<T, Vec<String>> {
-    let (mut waiting, mut running, mut errors) = (attempts.into_iter(), FuturesUnordered::new(), Vec::new());
+    let mut waiting = attempts.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
         running.extend(waiting.next());
         tokio::select! {

@@ -140,7 +140,9 @@ mod tests {
 
     /// Runs both ends of a connection until it closes gracefully. Returns its lifetime and the packets that the acceptor received.
     async fn run_pair(dialer: &Connection, when_idle: WhenIdle) -> (Duration, usize) {
-        let ((near, far), acceptor, started) = (duplex(64), Connection::default(), Instant::now());
+        let (near, far) = duplex(64);
+        let acceptor = Connection::default();
+        let started = Instant::now();
         let mut packets = 0;
 
         let accept =
@@ -183,7 +185,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_peer_is_detected() {
-        let ((near, _far), started) = (duplex(64), Instant::now());
+        let (near, _far) = duplex(64);
+        let started = Instant::now();
 
         let error = Connection::default().run(near, WhenIdle::KeepOpen, |_| ()).await.expect_err("a dead peer");
 

@@ -229,7 +229,8 @@ impl PacketTunnel {
     async fn reconcile_device(&self, device: &Device) -> Result<Infallible, DeviceError> {
         let mut netlink = Connection::open(NETLINK_ROUTE)?;
         let mut monitor = Monitor::open(NETLINK_ROUTE, &MONITORED_GROUPS)?.ignoring(netlink.port_id());
-        let (mut nodes, mut applied) = (self.context.nodes.clone(), Vec::new());
+        let mut nodes = self.context.nodes.clone();
+        let mut applied = Vec::new();
 
         loop {
             let node = nodes.borrow_and_update().get(&self.context.node_name).cloned();

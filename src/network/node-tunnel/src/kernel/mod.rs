@@ -60,7 +60,8 @@ impl PacketTunnel {
 
     /// Accepts a packet connection from a peer.
     pub fn accept_connection(self: &Arc<Self>, caller: &Caller, is_relayed: bool) -> Result<Session, Rejection> {
-        let (tunnel, peer) = (self.clone(), self.calling_peer(caller)?);
+        let tunnel = self.clone();
+        let peer = self.calling_peer(caller)?;
         if is_relayed {
             // The peer cannot dial this node, but the opposite direction may work.
             self.spawn_for(&peer, "tunnel-dial", self.clone().try_direct_connection(peer.clone()));

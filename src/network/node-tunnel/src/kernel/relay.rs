@@ -58,7 +58,8 @@ impl RelayState {
     }
 
     fn expect_callback(&self, target: &str) -> (u64, oneshot::Receiver<Stream>) {
-        let (id, (sender, receiver)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, receiver) = oneshot::channel();
         let mut pending = self.pending.lock();
         // Removes the requests that timed out or were cancelled.
         pending.retain(|_, sender| !sender.is_closed());
@@ -108,7 +109,9 @@ impl PacketTunnel {
         let nodes = self.context.nodes();
         let (Some(local), Some(remote)) = (nodes.get(&self.context.node_name), nodes.get(&relay.name)) else { return };
         let Ok(permit) = self.relay.acquire() else { return };
-        let (local, remote, dialer) = (local.clone(), remote.clone(), self.context.dialer.clone());
+        let local = local.clone();
+        let remote = remote.clone();
+        let dialer = self.context.dialer.clone();
 
         self.spawn_for(relay, "tunnel-callback", async move {
             let path = format!("{CALLBACK_PATH_PREFIX}{id}");

@@ -84,7 +84,8 @@ impl PeerConnection {
             return attempt.clone();
         }
 
-        let (dialer, node) = (self.dialer.clone(), self.node.clone());
+        let dialer = self.dialer.clone();
+        let node = self.node.clone();
         let attempt = async move { timeout(CONNECT_TIMEOUT, connect(&dialer, &node)).await? };
         let attempt = attempt.map(|result| result.map_err(Arc::new)).boxed().shared();
         // The attempt must finish even if all its callers are cancelled, or the next caller would get its stale timeout.

@@ -49,7 +49,8 @@ impl StreamTunnel {
 
     /// Starts capturing traffic that is addressed directly to remote Pod IPs.
     pub(crate) fn start(self: &Arc<Self>, guest_socket: PathBuf) {
-        let (tasks, listeners) = (&self.context.tasks, Listeners::new(self.clone()));
+        let tasks = &self.context.tasks;
+        let listeners = Listeners::new(self.clone());
         tasks.spawn("tunnel-connections", self.clone().prune_connections());
         tasks.spawn_graceful("tunnel-redirect", redirect::run(listeners, guest_socket));
     }

@@ -103,7 +103,8 @@ impl Listeners {
     fn listen_tcp(self: &Arc<Self>, pod: SocketAddr) -> io::Result<()> {
         let listener = std::net::TcpListener::bind(cni::dial_address(pod))?;
         listener.set_nonblocking(true)?;
-        let (listener, tunnel) = (TcpListener::from_std(listener)?, self.tunnel.clone());
+        let listener = TcpListener::from_std(listener)?;
+        let tunnel = self.tunnel.clone();
 
         let serve = net_utils::accept(listener, move |client, _| tunnel.spawn_forward_tcp(client, pod));
         self.spawn_until_idle((Protocol::Tcp, pod), serve);
@@ -153,7 +154,8 @@ impl Listeners {
         );
         let problem =
             Problem { kind: ProblemKind::HostPortConflict, reason: "HostPortConflict", message, object: None };
-        let (listeners, key) = (self.clone(), format!("node-tunnel/UDP/{port}"));
+        let listeners = self.clone();
+        let key = format!("node-tunnel/UDP/{port}");
         self.tunnel.context.problems.set(&key, problem);
 
         self.tunnel.context.tasks.spawn("tunnel-conflict", async move {

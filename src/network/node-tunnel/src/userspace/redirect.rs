@@ -186,7 +186,8 @@ async fn serve_udp(socket: UdpSocket, listeners: Arc<Listeners>) {
 
 /// Returns the length of a datagram, its source and its original destination.
 fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr, SocketAddr)> {
-    let (mut buffers, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(sockaddr_in));
+    let mut buffers = [IoSliceMut::new(buffer)];
+    let mut control = nix::cmsg_space!(sockaddr_in);
     let message = recvmsg::<SockaddrIn>(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())?;
 
     let destination = message.cmsgs()?.find_map(|control| match control {

@@ -107,7 +107,8 @@ impl StreamTunnel {
         receive: R,
     ) -> Option<(UdpSender, impl Future<Output = ()> + Send + use<R>)> {
         let permit = self.outgoing_flows.clone().try_acquire_owned().ok()?;
-        let (tunnel, flow) = (self.clone(), Arc::new(Flow::new()));
+        let tunnel = self.clone();
+        let flow = Arc::new(Flow::new());
         let sender = UdpSender(flow.clone());
 
         let run = async move {
@@ -135,7 +136,8 @@ impl StreamTunnel {
 
         Ok(Box::new(|stream| {
             async move {
-                let (_permit, flow) = (permit, Flow::new());
+                let _permit = permit;
+                let flow = Flow::new();
                 tokio::select! {
                     _ = flow.run(stream, &flows, |datagram| socket.send(datagram, None)) => {}
                     // The Pod's port is closed. Ending the flow lets a Service choose another endpoint.
@@ -193,8 +195,11 @@ mod tests {
 
     /// Runs a flow that receives a datagram every second for `active_seconds`, and returns its lifetime in seconds.
     async fn lifetime(active_seconds: u64, free_flows: usize) -> u64 {
-        let ((near, far), flows) = (duplex(1024), Semaphore::new(free_flows));
-        let (flow, peer, started) = (Flow::new(), Flow::new(), Instant::now());
+        let (near, far) = duplex(1024);
+        let flows = Semaphore::new(free_flows);
+        let flow = Flow::new();
+        let peer = Flow::new();
+        let started = Instant::now();
         let send = async {
             for _ in 0..active_seconds {
                 sleep(Duration::from_millis(999)).await;
@@ -226,7 +231,8 @@ mod tests {
     #[tokio::test]
     async fn closed_port_ends_receiving() {
         let bind = || std::net::UdpSocket::bind("127.0.0.1:0").expect("bind a socket");
-        let (socket, peer) = (bind(), bind());
+        let socket = bind();
+        let peer = bind();
         socket.connect(peer.local_addr().expect("a bound socket")).expect("connect");
         let socket = DatagramSocket::new(socket).expect("register the socket");
         drop(peer);

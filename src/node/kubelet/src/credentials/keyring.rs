@@ -38,8 +38,10 @@ impl Keyring {
 /// the path is any prefix of the image's, not only one of whole components.
 pub fn matches(pattern: &str, image: &Reference) -> bool {
     let (host, path) = split_url(pattern);
-    let ((globs, port), (labels, image_port)) = (split_port(host), split_port(image.registry()));
-    let (globs, labels) = (globs.split('.'), labels.split('.'));
+    let (globs, port) = split_port(host);
+    let (labels, image_port) = split_port(image.registry());
+    let globs = globs.split('.');
+    let labels = labels.split('.');
 
     port.unwrap_or_default() == image_port.unwrap_or_default()
         && image.repository().starts_with(path.strip_prefix('/').unwrap_or(path))

@@ -47,7 +47,8 @@ impl PodDisk {
         }
 
         let root = &context.config.root_dir;
-        let (logs, volumes) = (log_directory(root, pod), pod_directory(root, pod.uid()).join("volumes"));
+        let logs = log_directory(root, pod);
+        let volumes = pod_directory(root, pod.uid()).join("volumes");
         let names = pod.init_containers().iter().chain(pod.containers()).map(|container| container.name.clone());
         let names: Vec<String> = names.collect();
         let count = move || {

@@ -136,7 +136,8 @@ pub fn memory() -> Option<Observation> {
 
     let cgroup = CGROUP_FILES.iter().find_map(|[limit, used, statistics, cached]| {
         let read = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-        let (limit, used) = (read(limit)?, read(used)?);
+        let limit = read(limit)?;
+        let used = read(used)?;
         let statistics = fs::read_to_string(statistics).ok()?;
         let cached = statistics.lines().find_map(|line| line.strip_prefix(cached)?.trim().parse().ok()).unwrap_or(0);
         let available = limit.saturating_sub(used.saturating_sub(cached));

@@ -35,7 +35,8 @@ pub fn rank(signal: Signal, candidates: &mut [Candidate]) {
 
 /// Builds the upstream eviction message for `candidate`.
 pub fn message(threshold: &Threshold, observation: Observation, candidate: &Candidate) -> String {
-    let (signal, resource) = (threshold.signal, threshold.signal.resource());
+    let signal = threshold.signal;
+    let resource = threshold.signal.resource();
     let mut message = format!(
         "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. ",
         signal.format_quantity(threshold.min_available(observation.capacity)),

@@ -101,7 +101,8 @@ impl Rotation {
             return Err(io::Error::other(status.message().to_owned()));
         }
 
-        let (path, files_max) = (log.path.clone(), self.0.files_max);
+        let path = log.path.clone();
+        let files_max = self.0.files_max;
         tokio::task::spawn_blocking(move || rotation::remove_excess(&path, files_max)).await?
     }
 

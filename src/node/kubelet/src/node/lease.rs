@@ -24,7 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Renews the node's Lease until the task is cancelled.
 pub(super) async fn renew_forever(client: Client, clock: SharedClock, node_name: String) {
-    let (api, nodes) = (Api::<Lease>::namespaced(client.clone(), LEASE_NAMESPACE), Api::<Node>::all(client));
+    let api = Api::<Lease>::namespaced(client.clone(), LEASE_NAMESPACE);
+    let nodes = Api::<Node>::all(client);
     loop {
         let now = MicroTime(clock.now());
         let renewal = json!({"spec": {

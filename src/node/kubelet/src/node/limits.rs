@@ -42,8 +42,8 @@ pub struct NodeLimits {
 impl NodeLimits {
     /// Starts without a shortage.
     pub fn new(capacity: &Capacity) -> Self {
-        let ([eviction_threshold, _], headroom) =
-            (capacity.reserved, (capacity.memory / 32).clamp(16 << 20, 256 << 20));
+        let [eviction_threshold, _] = capacity.reserved;
+        let headroom = (capacity.memory / 32).clamp(16 << 20, 256 << 20);
         let memory_min = eviction_threshold.saturating_add(headroom);
         Self { memory_min, measured_at: Mutex::new(None), shortages: watch::Sender::default() }
     }

@@ -63,7 +63,8 @@ pub struct Kill {
 
 /// Computes the next actions for a Pod. A pure function.
 pub fn compute_pod_actions(view: &ActionInputs<'_>) -> PodActions {
-    let (pod, observed) = (view.pod, view.observed);
+    let pod = view.pod;
+    let observed = view.observed;
     let mut actions = PodActions::default();
     let sandbox = observed.sandbox();
     let usable = |sandbox: &super::observed_pod::ObservedSandbox| {
@@ -169,7 +170,8 @@ fn kill_reason(
 /// The scan runs from last to first because completed containers may have been garbage collected. The last one with a
 /// status marks the Pod's progress, and before it only sidecars need attention.
 fn plan_init_containers(view: &ActionInputs<'_>, actions: &mut PodActions) -> bool {
-    let (pod, observed) = (view.pod, view.observed);
+    let pod = view.pod;
+    let observed = view.observed;
     let containers = pod.init_containers();
     if containers.is_empty() {
         return true;
@@ -210,7 +212,8 @@ fn plan_init_containers(view: &ActionInputs<'_>, actions: &mut PodActions) -> bo
             Phase::Running if sidecar => match kill_reason(view, container, status) {
                 Some((reason, probe, always)) => {
                     let message = format!("Init container {} {reason}", container.name);
-                    let (id, name) = (status.id.clone(), container.name.clone());
+                    let id = status.id.clone();
+                    let name = container.name.clone();
                     actions.to_kill.push(Kill { id, name, message, probe, restart: always });
                     actions.init_to_start.push(index);
                 }

@@ -130,13 +130,15 @@ pub fn supports_oom_group() -> bool {
 
 /// Builds the CRI configuration of a container.
 pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
-    let (pod, container) = (parts.pod, parts.container);
+    let pod = parts.pod;
+    let container = parts.container;
     let lookup =
         |name: &str| parts.environment.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
     let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
         list.iter().flatten().map(|text| expand(text, lookup)).collect()
     };
-    let (command, args) = (expanded(&container.command), expanded(&container.args));
+    let command = expanded(&container.command);
+    let args = expanded(&container.args);
     let mut security = security_context(pod, container, parts.root);
 
     // If the Pod shares its PID namespace, the target's processes are already visible.

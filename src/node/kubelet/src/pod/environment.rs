@@ -138,7 +138,9 @@ fn value_from(
     }
 
     let missing = |kind, name: &str, key: &str| {
-        let (namespace, name, key) = (pod.namespace().to_owned(), name.to_owned(), key.to_owned());
+        let namespace = pod.namespace().to_owned();
+        let name = name.to_owned();
+        let key = key.to_owned();
         ObjectError::NoKey { kind, namespace, name, key }
     };
 

@@ -55,7 +55,8 @@ pub(super) async fn add(
             create_file(&host_path, &content).map_err(failed(&host_path))?;
         }
 
-        let (container_path, host_path) = (container_path.to_owned(), host_path.to_string_lossy().into_owned());
+        let container_path = container_path.to_owned();
+        let host_path = host_path.to_string_lossy().into_owned();
         config.mounts.push(v1::Mount { container_path, host_path, ..Default::default() });
     }
 

@@ -230,7 +230,8 @@ pub struct ResizeResult {
 
 /// Applies a resize, unless a new memory limit is below the current usage of its container or of the Pod.
 pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: Vec<ContainerResize>) -> ResizeResult {
-    let (mut applied, mut applied_pod) = (Vec::new(), None);
+    let mut applied = Vec::new();
+    let mut applied_pod = None;
     if let Err(cause) = check_memory(context, pod_resize.as_ref(), &changes).await {
         return ResizeResult { pod_resize: applied_pod, applied, outcome: Err(cause) };
     }
@@ -239,7 +240,8 @@ pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: V
     let is_builtin_runtime = **context.runtime_name.load() == cri::RUNTIME_NAME;
     let mut runtime = context.cri.runtime.clone();
     let mut update = async |id: &str, resources: v1::LinuxContainerResources| {
-        let (container_id, linux) = (id.to_owned(), Some(resources));
+        let container_id = id.to_owned();
+        let linux = Some(resources);
         let request = v1::UpdateContainerResourcesRequest { container_id, linux, ..Default::default() };
         runtime.update_container_resources(request).await.map_err(|status| crate::rpc_error(&status))
     };
@@ -290,7 +292,8 @@ async fn check_memory(
     }
 
     let Some(PodResize { sandbox, before, after }) = pod_resize else { return Ok(()) };
-    let (before, after) = (before.memory_limit_in_bytes, after.limits.memory_limit_in_bytes);
+    let before = before.memory_limit_in_bytes;
+    let after = after.limits.memory_limit_in_bytes;
     if after == 0 || before != 0 && before <= after {
         return Ok(());
     }

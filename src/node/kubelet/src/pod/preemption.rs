@@ -41,8 +41,9 @@ pub fn pods_to_preempt(
         all.sort_by_key(|(uid, _)| *uid);
         all
     };
-    let (best_effort, burstable, guaranteed) =
-        (of(QosClass::BestEffort), of(QosClass::Burstable), of(QosClass::Guaranteed));
+    let best_effort = of(QosClass::BestEffort);
+    let burstable = of(QosClass::Burstable);
+    let guaranteed = of(QosClass::Guaranteed);
 
     // Take from each class only what the lower classes cannot cover. That may in turn spare Pods of the lower classes.
     let from_guaranteed = choose(guaranteed, without(&without(&shortfall, &best_effort), &burstable))?;

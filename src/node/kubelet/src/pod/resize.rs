@@ -108,7 +108,8 @@ pub fn event_message(stage: &str, pod: &Pod, generation: i64, error: &str) -> St
         };
         containers.iter().map(part).collect()
     };
-    let (init_containers, containers) = (parts(pod.init_containers()), parts(pod.containers()));
+    let init_containers = parts(pod.init_containers());
+    let containers = parts(pod.containers());
     let summary = Summary { init_containers, containers, generation, error: error.to_owned() };
     format!("Pod resize {stage}: {}", serde_json::to_string(&summary).expect("plain data always serializes"))
 }

@@ -100,7 +100,8 @@ pub fn inherited(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements 
 pub fn for_container(pod: &Pod, container: &Container, memory_capacity: i64) -> v1::LinuxContainerResources {
     let all = inherited(pod, &container.resources.clone().unwrap_or_default());
     let milli = |list: &Option<List>, name: &str| i64::try_from(milli_of(list.as_ref(), name)).unwrap_or(i64::MAX);
-    let (request, limit) = (milli(&all.requests, "cpu"), milli(&all.limits, "cpu"));
+    let request = milli(&all.requests, "cpu");
+    let limit = milli(&all.limits, "cpu");
     v1::LinuxContainerResources {
         cpu_shares: shares(if request == 0 { limit } else { request }),
         memory_limit_in_bytes: milli(&all.limits, "memory") / 1_000,

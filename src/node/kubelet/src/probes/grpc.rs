@@ -15,7 +15,8 @@ pub(super) async fn check(
     service: String,
     limit: Duration,
 ) -> Result<(), String> {
-    let (address, seconds) = (join(host, port), limit.as_secs());
+    let address = join(host, port);
+    let seconds = limit.as_secs();
     let deadline = Instant::now() + limit;
     let endpoint = Endpoint::from_shared(format!("http://{}", join(host, real_port)))
         .and_then(|endpoint| endpoint.user_agent("kube-probe/1.36"))

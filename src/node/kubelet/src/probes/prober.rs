@@ -245,7 +245,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cri_socket = dir.path().join("cri.sock");
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let (listener, received) = (probe::Listener::bind(&probe::socket_path(&cri_socket)).unwrap(), requests.clone());
+        let listener = probe::Listener::bind(&probe::socket_path(&cri_socket)).unwrap();
+        let received = requests.clone();
         tokio::spawn(listener.serve(move |request: probe::Request| {
             received.lock().push(request.clone());
             respond(request)

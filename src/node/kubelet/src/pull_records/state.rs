@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn image_is_restricted_to_the_same_secret_or_credentials() {
-        let (mut state, images) = (State::default(), [image("id", NAME)]);
+        let mut state = State::default();
+        let images = [image("id", NAME)];
         let pull = state.begin(&[], NAME);
         assert!(!state.is_open(&images[0]), "the image appears before the pull returns");
         state.finish(pull, &images, "id", credential("secret", "hash"));
@@ -179,7 +180,8 @@ mod tests {
         let mut state = State::default();
         let _pull = state.begin(&[], NAME);
 
-        let (mut state, images) = (restarted(&state), [image("id", NAME), image("other", "other.example/app:v1")]);
+        let mut state = restarted(&state);
+        let images = [image("id", NAME), image("other", "other.example/app:v1")];
         assert_eq!(images.each_ref().map(|image| state.is_open(image)), [false, true]);
         state.reconcile(&images);
         assert!(!state.is_open(&image("id", "the tag has moved")));
@@ -190,7 +192,8 @@ mod tests {
     #[test]
     fn open_image_stays_open_when_pulled_with_credentials() {
         for name in [NAME, "other.example/app:v1"] {
-            let (mut state, images) = (State::default(), [image("id", name)]);
+            let mut state = State::default();
+            let images = [image("id", name)];
             let pull = state.begin(&images, NAME);
             assert!(state.is_open(&images[0]));
             state.finish(pull, &images, "id", credential("secret", "hash"));
@@ -201,7 +204,8 @@ mod tests {
     #[test]
     fn anonymous_pull_opens_an_image_despite_a_concurrent_pull_with_credentials() {
         for succeeds in [true, false] {
-            let (mut state, images) = (State::default(), [image("id", NAME)]);
+            let mut state = State::default();
+            let images = [image("id", NAME)];
             let pull = state.begin(&[], NAME);
             state.publish(&images, "id");
             assert!(state.is_open(&images[0]));
@@ -218,8 +222,8 @@ mod tests {
 
     #[test]
     fn lost_records_restrict_all_but_pinned_images_until_they_are_pulled() {
-        let (mut state, images) =
-            (State::lost(), [image("id", NAME), v1::Image { pinned: true, ..image("imported", "a") }]);
+        let mut state = State::lost();
+        let images = [image("id", NAME), v1::Image { pinned: true, ..image("imported", "a") }];
         state.reconcile(&images);
         assert_eq!(images.each_ref().map(|image| state.is_open(image)), [false, true]);
         state.publish(&images, "id");

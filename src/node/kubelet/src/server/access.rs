@@ -35,7 +35,8 @@ pub(super) async fn check(
     }
 
     let config = &api.context.config;
-    let (verb, subresources) = (verb(request.method()), subresources(request.uri().path()));
+    let verb = verb(request.method());
+    let subresources = subresources(request.uri().path());
     let token = bearer(request.headers()).map(str::to_owned);
     let denial = async {
         let Some(user) = authenticate(&config.client, caller, token).await? else {
@@ -49,7 +50,8 @@ pub(super) async fn check(
             }
         }
 
-        let (name, subresources) = (user.username.unwrap_or_default(), subresources.join(" "));
+        let name = user.username.unwrap_or_default();
+        let subresources = subresources.join(" ");
         let message =
             format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{subresources}])\n");
         Ok::<_, kube::Error>(Some((StatusCode::FORBIDDEN, message)))

@@ -11,7 +11,9 @@ use crate::{
 pub(super) fn probes(pods: &[Snapshot]) -> String {
     let mut out = "# HELP prober_probe_total Probe attempts by result.\n# TYPE prober_probe_total counter\n".to_owned();
     for Snapshot { pod, probes, .. } in pods {
-        let (namespace, name, uid) = (pod.namespace(), pod.name(), pod.uid());
+        let namespace = pod.namespace();
+        let name = pod.name();
+        let uid = pod.uid();
         for ProbeCounts { container, kind, successful, failed, unknown } in probes.counts() {
             let results = [("failed", failed), ("successful", successful), ("unknown", unknown)];
             for (result, count) in results.into_iter().filter(|(_, count)| *count > 0) {

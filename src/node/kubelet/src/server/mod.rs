@@ -59,7 +59,9 @@ pub async fn serve(listener: TcpListener, acceptor: TlsAcceptor, api: Arc<Api>) 
     let limiter = ConnectionLimiter::default();
     accept(listener, |stream, peer| {
         let connection = limiter.admit(peer.ip());
-        let (acceptor, router, tunnel) = (acceptor.clone(), router.clone(), tunnel.clone());
+        let acceptor = acceptor.clone();
+        let router = router.clone();
+        let tunnel = tunnel.clone();
         tokio::spawn(async move {
             let served = pin!(serve_connection(stream, &connection, acceptor, router, tunnel));
             if let Some(Err(error)) = connection.until_evicted(served).await {
@@ -91,11 +93,13 @@ async fn serve_connection(
     }
 
     let router = router.layer(axum::Extension(caller.clone())).layer(axum::Extension(connection.clone()));
-    let (router, tracked) = (TowerToHyperService::new(router), connection.clone());
+    let router = TowerToHyperService::new(router);
+    let tracked = connection.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let in_flight = tracked.start_request();
         let response = if connect::is_tunnel_request(&request) {
-            let (tunnel, caller) = (tunnel.clone(), caller.clone());
+            let tunnel = tunnel.clone();
+            let caller = caller.clone();
             Either::Right(
                 async move { Ok::<_, Infallible>(connect::connect(&tunnel, &caller, request.map(drop)).await) },
             )

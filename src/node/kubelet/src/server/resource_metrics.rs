@@ -41,7 +41,8 @@ pub(super) fn cadvisor(summary: &Summary, now: Timestamp) -> String {
     let mut text = Encoder { out: String::new(), now_ms: now.as_millisecond() };
     let series = |cpu: &str| {
         container_series(summary, |name, stats, pod| {
-            let (image, PodReference { namespace, name: pod, .. }) = (escaped(&stats.image), pod);
+            let image = escaped(&stats.image);
+            let PodReference { namespace, name: pod, .. } = pod;
             format!("{{container=\"{name}\",{cpu}image=\"{image}\",namespace=\"{namespace}\",pod=\"{pod}\"}}")
         })
     };

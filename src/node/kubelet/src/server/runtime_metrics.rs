@@ -14,7 +14,8 @@ pub(super) async fn scrape(context: &Context, filter: &PodFilter) -> String {
     }
 
     let cri = &context.cri;
-    let (mut first, mut second) = (cri.runtime.clone(), cri.runtime.clone());
+    let mut first = cri.runtime.clone();
+    let mut second = cri.runtime.clone();
     let metrics = async {
         let (descriptors, metrics) = tokio::try_join!(
             first.list_metric_descriptors(v1::ListMetricDescriptorsRequest {}),

@@ -150,7 +150,8 @@ fn pod_stats(snapshot: &Snapshot, containers: &[v1::ContainerStats], time: &Time
 }
 
 fn container_usage(stats: &v1::ContainerStats, time: &Time) -> ResourceUsage {
-    let (cpu, memory) = (stats.cpu.unwrap_or_default(), stats.memory.unwrap_or_default());
+    let cpu = stats.cpu.unwrap_or_default();
+    let memory = stats.memory.unwrap_or_default();
     let value = |field: Option<v1::UInt64Value>| field.map(|field| field.value);
 
     ResourceUsage {

@@ -38,7 +38,8 @@ pub enum TlsError {
 /// Builds an acceptor that verifies client certificates against the cluster CA. Clients without one may connect, but
 /// need a bearer token for anything except health checks.
 pub fn acceptor(files: &TlsFiles) -> TlsAcceptor {
-    let (certificate, client_cas) = (files.certificate.clone(), files.client_cas.clone());
+    let certificate = files.certificate.clone();
+    let client_cas = files.client_cas.clone();
     let config = server_config_with_resolver(certificate, client_cas, ClientAuth::VerifyIfGiven, &[b"h2", b"http/1.1"]);
     TlsAcceptor::from(Arc::new(config))
 }

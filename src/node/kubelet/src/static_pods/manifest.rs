@@ -33,9 +33,11 @@ pub struct Manifest {
 /// Returns the upstream kubelet's message if the manifest is invalid.
 pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Manifest, String> {
     let value: Value = serde_yaml_ng::from_slice(text).map_err(|error| parse_error(&error))?;
-    let (version, kind) = (value["apiVersion"].as_str(), value["kind"].as_str());
+    let version = value["apiVersion"].as_str();
+    let kind = value["kind"].as_str();
     if (version, kind) != (Some("v1"), Some("Pod")) {
-        let (version, kind) = (version.unwrap_or_default(), kind.unwrap_or_default());
+        let version = version.unwrap_or_default();
+        let kind = kind.unwrap_or_default();
         return Err(parse_error(&format!(
             "expected apiVersion \"v1\" and kind \"Pod\", found apiVersion {version:?} and kind {kind:?}"
         )));

@@ -134,7 +134,8 @@ impl Mirrors {
 
     /// Reconciles mirror Pods until the task is cancelled.
     pub async fn reconcile(context: Arc<Context>) {
-        let (mirrors, client) = (&context.mirrors, &context.config.client);
+        let mirrors = &context.mirrors;
+        let client = &context.config.client;
         let mut backoff = RetryBackoff::default();
         loop {
             let actions = mirrors.state.lock().plan();
@@ -226,7 +227,8 @@ mod tests {
     fn mirror_pod_exists_as_long_as_static_pod() {
         let mirrors = Mirrors::default();
         let plan = || mirrors.state.lock().plan();
-        let (web, old) = (pod("web", None), pod("m1", Some("before")));
+        let web = pod("web", None);
+        let old = pod("m1", Some("before"));
         mirrors.replace_observed([old.clone()].into_iter());
         assert_eq!(plan(), [], "the manifests have not been read yet");
 

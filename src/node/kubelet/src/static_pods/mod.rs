@@ -42,7 +42,9 @@ pub async fn follow(path: PathBuf, context: Arc<Context>, files: FsWatch, pods: 
         let dir = path.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
         watch = files.watch_entries(dir);
 
-        let (from, node, now) = (path.clone(), context.config.node_name.clone(), context.config.clock.now());
+        let from = path.clone();
+        let node = context.config.node_name.clone();
+        let now = context.config.clock.now();
         let reading = tokio::task::spawn_blocking(move || read_all(&from, &node, now));
         let Ok((found, errors)) = reading.await else { return };
         for (file, message) in errors.iter().filter(|(file, message)| reported.get(*file) != Some(*message)) {

@@ -157,7 +157,8 @@ mod tests {
     fn reported_status_needs_no_patch() {
         let condition = |kind: &str, status: &str| json!({"type": kind, "status": status});
         let status = |phase: &str, conditions: &[&Value]| json!({"phase": phase, "conditions": conditions});
-        let (ready, gate) = (condition("Ready", "True"), condition("example.com/gate", "True"));
+        let ready = condition("Ready", "True");
+        let gate = condition("example.com/gate", "True");
         let desired: PodStatus = serde_json::from_value(status("Running", &[&ready])).expect("a status");
 
         for (old, expected) in [

@@ -56,7 +56,8 @@ async fn resolve_claim(
     let claim = claims.get(name).await.map_err(|error| format!("failed to fetch PVC from API server: {error}"))?;
     let owners = claim.metadata.owner_references.iter().flatten();
     if volume.ephemeral.is_some() && !owners.clone().any(|owner| owner.uid == pod.uid()) {
-        let (namespace, pod) = (pod.namespace(), pod.name());
+        let namespace = pod.namespace();
+        let pod = pod.name();
         return Err(format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"));
     }
 

@@ -73,7 +73,8 @@ impl Deferral {
     /// Describes the volumes of `container` that do not exist yet.
     pub async fn of_container(&self, context: &Context, pod: &Pod, container: &Container) -> Option<DeferredVolumes> {
         let objects = self.objects.lock().await.clone()?;
-        let (mut mounts, mut cluster_ca) = (Vec::new(), None);
+        let mut mounts = Vec::new();
+        let mut cluster_ca = None;
         for mount in container.volume_mounts.iter().flatten() {
             let volume = specified(pod).iter().find(|volume| volume.name == mount.name && is_deferrable(pod, volume));
             let (Some(volume), path) = (volume, PathBuf::from(container_path(mount))) else { continue };
@@ -153,9 +154,11 @@ pub fn serve_requests(context: &Arc<Context>, pods: &Pods, tasks: &Tasks) {
     };
     context.deferrals.is_served.store(true, Ordering::Relaxed);
 
-    let (context, pods) = (context.clone(), pods.clone());
+    let context = context.clone();
+    let pods = pods.clone();
     tasks.spawn("volume-requests", async move {
-        let (context, pods) = (&*context, &pods);
+        let context = &*context;
+        let pods = &pods;
         listener.serve(|uid| async move { write_on_request(context, pods, &uid).await }).await;
     });
 }

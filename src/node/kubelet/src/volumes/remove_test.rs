@@ -27,7 +27,8 @@ fn remove_naively(dir: &Path) {
 #[test]
 fn symlink_race_during_removal_does_not_delete_host_files() {
     let root = tempfile::tempdir().expect("a temporary directory");
-    let (pod, outside) = (pod_directory(root.path(), "uid"), root.path().join("outside"));
+    let pod = pod_directory(root.path(), "uid");
+    let outside = root.path().join("outside");
     let volume = pod.join("volumes/kubernetes.io~empty-dir/data");
     let [dir, link] = ["dir", "link"].map(|name| volume.join(name));
     let canary = outside.join("canary");

@@ -44,7 +44,8 @@ type Disks = BTreeMap<String, DiskIo>;
 impl Cgroup {
     /// Reads the current counters.
     pub fn counters(&self) -> Counters {
-        let (memory, cpu) = (self.read("memory.stat"), self.read("cpu.stat"));
+        let memory = self.read("memory.stat");
+        let cpu = self.read("cpu.stat");
         let first_number = |names: [&str; 2]| names.iter().find_map(|name| self.read_number(name));
         let throttled_time = parse_keyed(&cpu, "throttled_usec").map(Duration::from_micros);
         let throttled_time = throttled_time.or_else(|| parse_keyed(&cpu, "throttled_time").map(Duration::from_nanos));
@@ -80,7 +81,8 @@ fn parse_v2_io(text: &str) -> Disks {
     let parse = |line: &str| {
         let (device, fields) = line.split_once(' ')?;
         let field = |key: &str| fields.split(' ').find_map(|field| field.strip_prefix(key)?.parse().ok());
-        let (read_bytes, written_bytes) = (field("rbytes=")?, field("wbytes=")?);
+        let read_bytes = field("rbytes=")?;
+        let written_bytes = field("wbytes=")?;
         Some((device.to_owned(), DiskIo { reads: field("rios=")?, writes: field("wios=")?, read_bytes, written_bytes }))
     };
     text.lines().filter_map(parse).collect()
@@ -93,7 +95,8 @@ fn parse_v1_io(operations: &str, bytes: &str) -> Disks {
             let prefix = format!("{device} {key} ");
             text.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
         };
-        let (reads, writes) = (field(operations, "Read")?, field(operations, "Write")?);
+        let reads = field(operations, "Read")?;
+        let writes = field(operations, "Write")?;
         let io = DiskIo { reads, writes, read_bytes: field(bytes, "Read")?, written_bytes: field(bytes, "Write")? };
         Some((device.to_owned(), io))
     };

@@ -59,7 +59,9 @@ impl Container {
         stdio_config: StdioConfig,
         log: CriLog,
     ) -> io::Result<(Self, Stdio)> {
-        let (mut outputs, mut console, mut input) = ([None, None], None, None);
+        let mut outputs = [None, None];
+        let mut console = None;
+        let mut input = None;
         let stdio = if stdio_config.terminal {
             let (ours, theirs) = terminal::socket_pair()?;
             console = Some(ours);
@@ -72,7 +74,8 @@ impl Container {
             } else {
                 fs::File::open("/dev/null")?.into()
             };
-            let ((stdout, their_stdout), (stderr, their_stderr)) = (super::output()?, super::output()?);
+            let (stdout, their_stdout) = super::output()?;
+            let (stderr, their_stderr) = super::output()?;
             outputs = [Some(stdout), Some(stderr)];
             Stdio::Pipes([their_stdin, their_stdout, their_stderr])
         };

@@ -333,7 +333,9 @@ impl EventLoop {
             created.map_err(|error| format!("failed to create the container's stdio: {error}"))?;
         container.stop_signal = stop_signal;
 
-        let (dir, cgroup, users) = (container.dir.clone(), container.cgroup.clone(), self.users.clone());
+        let dir = container.dir.clone();
+        let cgroup = container.cgroup.clone();
+        let users = self.users.clone();
         self.spawn_child(id, Some(name.clone()), |reporter| {
             create(&dir, &name, (users, pid_namespace), &cgroup, stdio, reporter)
         })?;
@@ -347,7 +349,8 @@ impl EventLoop {
             return Err(format!("container {name} is not running"));
         };
         let stdio = Stdio::from_fds(fds)?;
-        let (dir, cgroup) = (container.dir.clone(), container.cgroup.clone());
+        let dir = container.dir.clone();
+        let cgroup = container.cgroup.clone();
         let root = self.users.as_ref().map_or(0, |users| users.start);
         self.spawn_child(id, None, |reporter| {
             exec_in_container(&dir, (init_pid, root), &cgroup, command, stdio, reporter)

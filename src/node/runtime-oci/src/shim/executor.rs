@@ -66,7 +66,8 @@ pub fn run(process: &Process, console: Option<Console>) -> String {
     let Ok(path) = CString::new(program.as_os_str().as_encoded_bytes()) else {
         return format!("exec {}: invalid path", program.display());
     };
-    let (arguments, environment) = (list(process.args()), list(process.env()));
+    let arguments = list(process.args());
+    let environment = list(process.env());
     if let Some(Err(message)) = console.map(Console::attach_pty) {
         return message;
     }

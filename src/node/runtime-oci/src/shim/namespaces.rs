@@ -40,7 +40,8 @@ pub fn user_namespace() -> io::Result<OwnedFd> {
 /// Fails if a syscall fails.
 pub fn become_root_of(users: &OwnedFd) -> io::Result<()> {
     setns(users, CloneFlags::CLONE_NEWUSER)?;
-    let (user, group) = (Uid::from_raw(0), Gid::from_raw(0));
+    let user = Uid::from_raw(0);
+    let group = Gid::from_raw(0);
     setresgid(group, group, group)?;
     Ok(setresuid(user, user, user)?)
 }

@@ -138,7 +138,8 @@ fn isolate(ready: &io::PipeWriter) -> io::Result<()> {
     umount2(".", MntFlags::MNT_DETACH)?;
     setgroups(&[])?;
 
-    let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+    let user = Uid::from_raw(NOBODY);
+    let group = Gid::from_raw(NOBODY);
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
     prctl::set_no_new_privs()?;

@@ -38,7 +38,8 @@ pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, String> {
     let mut found = Vec::new();
     for device in devices {
         let access = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
-        let (host, destination) = (Path::new(&device.host_path), Path::new(&device.container_path));
+        let host = Path::new(&device.host_path);
+        let destination = Path::new(&device.container_path);
         let destination = if device.container_path.is_empty() { host } else { destination };
         let before = found.len();
         collect(host, destination, access, &mut found)

@@ -141,7 +141,8 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, String> {
 
 /// Lists the namespaces that the container creates or joins. It inherits the Pod's other namespaces from the shim.
 fn namespaces(security: &v1::LinuxContainerSecurityContext, inputs: &SpecInputs<'_>) -> Vec<Value> {
-    let (has_users, processes) = (inputs.users.is_some(), inputs.processes);
+    let has_users = inputs.users.is_some();
+    let processes = inputs.processes;
     let mut own = vec![json!({"type": "mount"})];
     if has_users {
         own.push(json!({"type": "user"}));

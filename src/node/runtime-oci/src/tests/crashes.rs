@@ -24,7 +24,8 @@ fn containers_survive_runtime_restart_and_are_adopted() {
 
     // The closest thing to SIGKILL within one process: nothing is notified.
     first.shutdown_background();
-    let (log, start_time) = (dir.path().join("logs/ends"), Instant::now());
+    let log = dir.path().join("logs/ends");
+    let start_time = Instant::now();
     while !fs::read_to_string(&log).is_ok_and(|output| output.contains("last words")) {
         assert!(start_time.elapsed() < DEADLINE, "the container did not finish");
         std::thread::yield_now();

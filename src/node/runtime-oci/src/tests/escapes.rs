@@ -14,7 +14,9 @@ const FLOOD: u64 = 300 << 20;
 async fn while_exchanged<T>([one, other]: [&Path; 2], work: impl Future<Output = T>) -> T {
     let done = Arc::new(AtomicBool::new(false));
     let exchange = {
-        let (done, one, other) = (done.clone(), one.to_owned(), other.to_owned());
+        let done = done.clone();
+        let one = one.to_owned();
+        let other = other.to_owned();
         move || {
             while !done.load(Ordering::Relaxed) {
                 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -47,7 +49,8 @@ async fn subpath_symlink_race_cannot_reach_host() {
         let mut seen = Vec::new();
         for attempt in 0..20 {
             let name = format!("{kind}-{attempt}");
-            let (container_path, host_path) = ("/data".to_owned(), host.to_string_lossy().into_owned());
+            let container_path = "/data".to_owned();
+            let host_path = host.to_string_lossy().into_owned();
             let mounts = vec![v1::Mount { container_path, host_path, ..Default::default() }];
 
             // Creation may be rejected, because the path is a symlink half of the time.
@@ -224,7 +227,9 @@ async fn large_output_and_disconnecting_clients_leak_no_memory() {
     let (client, mut output) = tokio::io::duplex(1 << 20);
     let streams = Streams { stdin: None, stdout: Some(Box::new(client)), stderr: None, sizes: None };
     let flood = ["dd", "if=/dev/zero", "bs=1M", "count=1024"].map(str::to_owned).to_vec();
-    let (mut received, mut peak, mut buffer) = (0, 0, vec![0; 1 << 20]);
+    let mut received = 0;
+    let mut peak = 0;
+    let mut buffer = vec![0; 1 << 20];
     let read = async {
         while let length @ 1.. = output.read(&mut buffer).await.expect("read succeeds") {
             received += length;
@@ -241,7 +246,8 @@ async fn large_output_and_disconnecting_clients_leak_no_memory() {
 
     let shim = *node.cgroup().child("pod").child("helper").processes().first().expect("a shim");
     let open = || fs::read_dir(format!("/proc/{shim}/fd")).expect("readable").count();
-    let (idle, small) = (open(), rss(shim.cast_unsigned()));
+    let idle = open();
+    let small = rss(shim.cast_unsigned());
     let container = Arc::new(container);
     let attach = || {
         let container = container.clone();

@@ -163,7 +163,8 @@ fn host_network_sandbox() -> v1::PodSandboxConfig {
 }
 
 fn namespaces() -> v1::NamespaceOption {
-    let (network, pid) = (v1::NamespaceMode::Node as i32, v1::NamespaceMode::Container as i32);
+    let network = v1::NamespaceMode::Node as i32;
+    let pid = v1::NamespaceMode::Container as i32;
     v1::NamespaceOption { network, pid, ..Default::default() }
 }
 

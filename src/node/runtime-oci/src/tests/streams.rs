@@ -60,7 +60,8 @@ async fn exec_reads_stdin_to_eof_and_slow_client_gets_all_output() {
 
     let exchange = async {
         let long = vec![b'x'; 1 << 20];
-        let (mut stdin, mut received) = (client.stdin, Vec::new());
+        let mut stdin = client.stdin;
+        let mut received = Vec::new();
         let write = async move {
             stdin.write_all(&long).await.expect("write succeeds");
             drop(stdin);

@@ -13,7 +13,9 @@ use super::*;
 const USERS: Range<u32> = 65536..131_072;
 
 fn pod(users: &Range<u32>, pid: v1::NamespaceMode) -> v1::PodSandboxConfig {
-    let (network, pid, userns_options) = (v1::NamespaceMode::Pod as i32, pid as i32, Some(user_namespace(users)));
+    let network = v1::NamespaceMode::Pod as i32;
+    let pid = pid as i32;
+    let userns_options = Some(user_namespace(users));
     let options = v1::NamespaceOption { network, pid, userns_options, ..Default::default() };
     let security = v1::LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() };
     let sysctls = ["kernel.shmmni", "net.ipv4.ip_default_ttl"].map(|name| (name.to_owned(), "77".to_owned()));
@@ -52,7 +54,8 @@ async fn start(node: &Node, users: &Range<u32>, name: &str, config: &v1::Contain
 
 fn volume(dir: &Path, users: &Range<u32>) -> v1::Mount {
     let v1::UserNamespace { uids: uid_mappings, gids: gid_mappings, .. } = user_namespace(users);
-    let (container_path, host_path) = ("/data".to_owned(), dir.to_string_lossy().into_owned());
+    let container_path = "/data".to_owned();
+    let host_path = dir.to_string_lossy().into_owned();
     v1::Mount { container_path, host_path, uid_mappings, gid_mappings, ..Default::default() }
 }
 

@@ -65,7 +65,8 @@ fn metric<'a>((name, _): Family, labels: impl IntoIterator<Item = &'a str>, valu
 }
 
 pub(super) fn container_metrics(container: &Container, workload: &Workload, timestamp: i64) -> Vec<v1::Metric> {
-    let (pod, image) = (&container.sandbox.record.metadata, container.record.status().image.unwrap_or_default());
+    let pod = &container.sandbox.record.metadata;
+    let image = container.record.status().image.unwrap_or_default();
     let image = if image.user_specified_image.is_empty() { image.image } else { image.user_specified_image };
     let labels = [container.record.metadata.name.as_str(), &image, &pod.namespace, &pod.name];
     let plain = |(family, value): (Family, u64)| metric(family, labels, value, timestamp);
@@ -110,7 +111,8 @@ pub(super) fn network_metrics(sandbox: &Sandbox, timestamp: i64) -> Vec<v1::Metr
     let table = namespace.enter(|| std::fs::read_to_string("/proc/thread-self/net/dev"));
     let table = table.and_then(|table| table).unwrap_or_default();
 
-    let (pod, mut metrics) = (&sandbox.record.metadata, Vec::new());
+    let pod = &sandbox.record.metadata;
+    let mut metrics = Vec::new();
     let interfaces = table.lines().filter_map(|line| line.trim_start().split_once(':'));
     for (interface, columns) in interfaces.filter(|(interface, _)| *interface != "lo") {
         let columns: Vec<u64> = columns.split_whitespace().map_while(|column| column.parse().ok()).collect();

@@ -38,7 +38,8 @@ impl Pods {
 
     async fn start(self: &Arc<Self>, container: Arc<Container>) -> Result<Vec<StartEvent>, Status> {
         let starting = container.starting.lock().await;
-        let (sandbox, id) = (&container.sandbox, container.id());
+        let sandbox = &container.sandbox;
+        let id = container.id();
         let workload = match &*container.state.lock() {
             Lifecycle::Created(workload) => workload.clone(),
             other => {
@@ -62,7 +63,8 @@ impl Pods {
         let events = workload.start().await.inspect_err(|error| {
             if matches!(*workload, Workload::Linux(_)) {
                 // As in other runtimes, the container is now exited and its status has the reason.
-                let (code, reason) = (EXIT_NOT_STARTED, "StartError".to_owned());
+                let code = EXIT_NOT_STARTED;
+                let reason = "StartError".to_owned();
                 let exit = ExitRecord { code, reason, message: error.message().to_owned(), at: self.now() };
                 self.record_exit(&container, exit, |state| matches!(state, Lifecycle::Created(_)));
             } else {
@@ -86,7 +88,8 @@ impl Pods {
     /// Spawns a task that records the exit of a running container.
     pub(super) fn watch_exit(self: &Arc<Self>, container: Arc<Container>, workload: &Workload) {
         // The task does not keep the workload alive. The container holds it until it exits.
-        let (pods, exited) = (self.clone(), workload.wait_for_exit());
+        let pods = self.clone();
+        let exited = workload.wait_for_exit();
         self.tasks.spawn(async move {
             // Shutdown itself stops the Wasm containers, and Linux containers keep running.
             if let Some(Some(exit)) = pods.shutdown.run_until_cancelled(exited).await {

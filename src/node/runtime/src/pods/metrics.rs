@@ -50,7 +50,8 @@ impl Pods {
             }
         };
 
-        let (mut by_sandbox, now) = (BTreeMap::new(), self.now());
+        let mut by_sandbox = BTreeMap::new();
+        let now = self.now();
         for container in &containers {
             let Ok(workload) = running(container) else { continue };
             let mut metrics =

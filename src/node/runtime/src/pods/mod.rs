@@ -194,7 +194,8 @@ impl Container {
 
         let resources = Mutex::new(resources);
         let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| RateWindow::new(record.created_at, 0));
-        let (state, cpu_samples) = (Mutex::new(state), Mutex::new(cpu_samples));
+        let state = Mutex::new(state);
+        let cpu_samples = Mutex::new(cpu_samples);
         let record = CompactContainer::new(record);
         Arc::new(Self { record, sandbox, state, starting: Default::default(), resources, cpu_samples })
     }

@@ -28,7 +28,8 @@ impl Pods {
         match container.probe_http(get).await {
             Ok(response) => {
                 let location = response.headers().get(http::header::LOCATION).and_then(|value| value.to_str().ok());
-                let (status, location) = (response.status().as_u16().into(), location.map(str::to_owned));
+                let status = response.status().as_u16().into();
+                let location = location.map(str::to_owned);
                 Response { status, location, ..Outcome::Completed.into() }
             }
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Outcome::Refused.into(),

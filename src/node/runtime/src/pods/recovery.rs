@@ -54,7 +54,8 @@ impl Pods {
 
         if !sandbox.is_ready() && has_linux {
             // Finish the interrupted stop.
-            let (pods, sandbox) = (self.clone(), sandbox.clone());
+            let pods = self.clone();
+            let sandbox = sandbox.clone();
             self.tasks.spawn(async move { pods.stop(&sandbox).await });
         }
     }

@@ -18,7 +18,8 @@ impl Pods {
             let containers: Vec<_> = self.table.lock().containers.values().cloned().collect();
             for container in containers {
                 if let Ok(workload) = running(&container) {
-                    let (now, cpu_samples) = (self.now(), workload.cpu_ns());
+                    let now = self.now();
+                    let cpu_samples = workload.cpu_ns();
                     container.cpu_samples.lock().get_or_insert(RateWindow::new(now, cpu_samples)).add(now, cpu_samples);
                 }
             }

@@ -31,7 +31,8 @@ impl Pods {
     /// Lists the sandboxes that match `filter`.
     pub fn list_sandboxes(&self, filter: &v1::PodSandboxFilter) -> Vec<v1::PodSandbox> {
         let item = |sandbox: Arc<Sandbox>| {
-            let (state, config) = (state(&sandbox), sandbox.record.config());
+            let state = state(&sandbox);
+            let config = sandbox.record.config();
             let is_match = filter.state.is_none_or(|wanted| wanted.state() == state)
                 && labels_match(&filter.label_selector, &config.labels);
             is_match.then(|| v1::PodSandbox {
@@ -50,7 +51,8 @@ impl Pods {
     /// Lists the containers that match `filter`.
     pub fn list_containers(&self, filter: &v1::ContainerFilter) -> Vec<v1::Container> {
         let item = |container: Arc<Container>| {
-            let ((state, ..), status) = (phase(&container), container.record.status());
+            let (state, ..) = phase(&container);
+            let status = container.record.status();
             let is_match = filter.state.is_none_or(|wanted| wanted.state() == state)
                 && labels_match(&filter.label_selector, &status.labels);
             is_match.then(|| v1::Container {
@@ -120,7 +122,8 @@ fn state(sandbox: &Sandbox) -> PodSandboxState {
 }
 
 fn sandbox_status(sandbox: &Sandbox, state: PodSandboxState) -> v1::PodSandboxStatus {
-    let (record, config) = (&sandbox.record, sandbox.record.config());
+    let record = &sandbox.record;
+    let config = sandbox.record.config();
     let options = config.linux.and_then(|linux| linux.security_context?.namespace_options);
     let namespaces = options.map(|options| v1::Namespace { options: Some(options) });
 
@@ -141,7 +144,8 @@ fn sandbox_status(sandbox: &Sandbox, state: PodSandboxState) -> v1::PodSandboxSt
 }
 
 fn container_status(container: &Container, (state, started_at, exit): Phase) -> v1::ContainerStatus {
-    let (exit, resources) = (exit.unwrap_or_default(), container.resources.lock().clone());
+    let exit = exit.unwrap_or_default();
+    let resources = container.resources.lock().clone();
     v1::ContainerStatus {
         state: state as i32,
         started_at,

@@ -107,7 +107,8 @@ fn removal_succeeds_while_the_journal_is_unwritable() {
     ["old", "kept", "also"].iter().for_each(|id| records.create_sandbox(&sandbox(id)).expect("recording succeeds"));
 
     let (records, _) = open(&root);
-    let (path, moved) = (records.dir().join(JOURNAL), root.path().join("moved"));
+    let path = records.dir().join(JOURNAL);
+    let moved = root.path().join("moved");
     fs::rename(&path, &moved).expect("move succeeds");
     records.remove_sandbox("old").expect("removal is queued");
     records.create_sandbox(&sandbox("rejected")).expect_err("the journal is unwritable");
@@ -180,7 +181,8 @@ proptest! {
         let (mut records, mut model) = open(&root);
 
         for (number, (operation, choice)) in steps.into_iter().enumerate() {
-            let (id, index) = (number.to_string(), choice % model.len().max(1));
+            let id = number.to_string();
+            let index = choice % model.len().max(1);
             match (operation, model.get_mut(index)) {
                 (0, _) | (_, None) => {
                     records.create_sandbox(&sandbox(&id)).expect("recording succeeds");

@@ -64,7 +64,8 @@ impl Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sockets_cannot_reach_the_nodes_loopback() {
-    let (node, servers) = (Node::start().await, LoopbackServers::start());
+    let node = Node::start().await;
+    let servers = LoopbackServers::start();
     let (sandbox, _) = node.sandbox("guest").await;
     let addresses = LOOPBACK_IPS.map(|ip| format!("{ip}:{}", servers.port));
 
@@ -79,7 +80,8 @@ async fn sockets_cannot_reach_the_nodes_loopback() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outgoing_http_cannot_reach_the_nodes_loopback() {
-    let (node, servers) = (Node::start().await, LoopbackServers::start());
+    let node = Node::start().await;
+    let servers = LoopbackServers::start();
     let image = node.image("probe-http").await;
     let (sandbox, ip) = node.sandbox("guest").await;
     node.run(&sandbox, container("web", &image, &[])).await;
@@ -100,7 +102,8 @@ async fn outgoing_http_cannot_reach_the_nodes_loopback() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn host_network_pods_reach_the_nodes_loopback() {
-    let (node, servers) = (Node::start().await, LoopbackServers::start());
+    let node = Node::start().await;
+    let servers = LoopbackServers::start();
     let options = v1::NamespaceOption { network: v1::NamespaceMode::Node.into(), ..Default::default() };
     let context = v1::LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() };
     let linux = Some(v1::LinuxPodSandboxConfig { security_context: Some(context), ..Default::default() });
@@ -119,7 +122,8 @@ async fn host_network_pods_reach_the_nodes_loopback() {
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_cannot_bind_the_ip_of_another_pod() {
     let node = Node::start().await;
-    let ((sandbox, own), (_, other)) = (node.sandbox("guest").await, node.sandbox("other").await);
+    let (sandbox, own) = node.sandbox("guest").await;
+    let (_, other) = node.sandbox("other").await;
 
     for (guest, error) in GUESTS.into_iter().zip(["AddrNotAvailable", "ErrorCode::AddressNotBindable"]) {
         let log = node.probe_addresses(guest, &sandbox, "bind", &[own, other].map(|ip| format!("{ip}:7000"))).await;
@@ -164,7 +168,8 @@ async fn check_echo_on_both_wildcards(node: &Node, guest: &str) {
     let image = node.image(guest).await;
     let (sandbox, ip) = node.sandbox(guest).await;
     let port = LoopbackServers::start().port;
-    let (ipv6, ipv4) = (format!("[::]:{port}"), format!("0.0.0.0:{port}"));
+    let ipv6 = format!("[::]:{port}");
+    let ipv4 = format!("0.0.0.0:{port}");
     let id = node.run(&sandbox, container("server", &image, &["echo-once", &ipv6, &ipv4])).await;
 
     let status = node.status(&id).await.expect("a status");

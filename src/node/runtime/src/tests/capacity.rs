@@ -17,9 +17,11 @@ impl Node {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_leave_slots_to_requests_and_restarts() {
     let node = Node::start_with(|config| Config { pool: PoolSize::with_slots(4), ..config }).await;
-    let (http, probe) = (node.image("probe-http").await, node.image("probe").await);
+    let http = node.image("probe-http").await;
+    let probe = node.image("probe").await;
     let sleep = |name: &str| container(name, &probe, &["sleep", "600000"]);
-    let ((old, ip), (late, _)) = (node.sandbox("old").await, node.sandbox("late").await);
+    let (old, ip) = node.sandbox("old").await;
+    let (late, _) = node.sandbox("late").await;
     node.run(&old, container("web", &http, &[])).await;
 
     let fill = async { [node.run(&old, sleep("one")).await, node.run(&old, sleep("two")).await] };

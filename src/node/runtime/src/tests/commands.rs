@@ -41,7 +41,8 @@ async fn module_and_component_commands_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn volumes_are_mounted_with_requested_access() {
     let node = Node::start().await;
-    let (counter, probe) = (node.image("counter-cli").await, node.image("probe").await);
+    let counter = node.image("counter-cli").await;
+    let probe = node.image("probe").await;
     let (sandbox, _) = node.sandbox("files").await;
     let data = node.path("data");
     std::fs::create_dir(&data).expect("a directory");
@@ -85,7 +86,8 @@ async fn volumes_are_mounted_with_requested_access() {
 #[tokio::test(flavor = "multi_thread")]
 async fn c_guest_runs_and_stop_terminates_commands() {
     let node = Node::start().await;
-    let (fortune, probe) = (node.image("fortune-c").await, node.image("probe").await);
+    let fortune = node.image("fortune-c").await;
+    let probe = node.image("probe").await;
     let (sandbox, _) = node.sandbox("c").await;
     let status = node.run_to_completion(&sandbox, container("fortune", &fortune, &["3"])).await;
     assert_eq!((status.exit_code, node.log(&status).len()), (0, 3));

@@ -35,7 +35,8 @@ impl Probe {
         let mut config = container("probe", &node.image("probe-spin").await, &[]);
         for (annotation, dir, readonly) in [("sqlite", "data", false), ("sqlite-schema", "schema", true)] {
             std::fs::create_dir_all(node.path(dir)).expect("a volume");
-            let (host_path, container_path) = (node.path(dir).to_string_lossy().into_owned(), format!("/{dir}"));
+            let host_path = node.path(dir).to_string_lossy().into_owned();
+            let container_path = format!("/{dir}");
             pod.annotations.insert(format!("coracle.dev/{annotation}"), container_path.clone());
             config.mounts.push(v1::Mount { host_path, container_path, readonly, ..Default::default() });
         }
@@ -51,7 +52,8 @@ impl Probe {
     async fn get(&self, path: &str) -> String {
         // HTTP/1.0 has no chunked encoding.
         let mut stream = tokio::net::TcpStream::connect(cni::dial_address(self.address)).await.expect("a connection");
-        let (request, mut response) = (format!("GET {path} HTTP/1.0\r\nhost: pod\r\n\r\n"), String::new());
+        let request = format!("GET {path} HTTP/1.0\r\nhost: pod\r\n\r\n");
+        let mut response = String::new();
         stream.write_all(request.as_bytes()).await.expect("a request");
         tokio::time::timeout(DEADLINE, stream.read_to_string(&mut response)).await.expect(path).expect("a response");
 
@@ -91,7 +93,8 @@ async fn sqlite_transactions_of_two_pods_are_serialized_and_a_trap_rolls_back() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_redis_version_runs_every_function() {
-    let (node, server) = (Node::start().await, RedisServer::start());
+    let node = Node::start().await;
+    let server = RedisServer::start();
     let probe = Probe::with_server(&node, &[("ADDRESS", &server.url())]).await;
 
     let common = r#"2 | 1 | ["b"] | () | [RedisResult::Binary([55])] | 2"#;
@@ -111,7 +114,8 @@ async fn every_redis_version_runs_every_function() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_postgres_version_gets_the_types_that_it_has() {
-    let (node, server) = (Node::start().await, PostgresServer::shared());
+    let node = Node::start().await;
+    let server = PostgresServer::shared();
     let probe = Probe::with_server(&node, &[("ADDRESS", &server.url()), ("CA", &server.ca_pem)]).await;
     let get = async |path| probe.get(path).await.replace("DbValue::", "");
 

@@ -50,7 +50,8 @@ async fn idle_components_are_unloaded_until_their_next_request() {
     let mut ips = Vec::new();
     for number in 0..40 {
         // A custom section changes the digest but not the code, so the test does not have to compile it.
-        let (variant, name) = ([&wasm[..], &[0, 3, 1, b'n', number]].concat(), format!("variant-{number}"));
+        let variant = [&wasm[..], &[0, 3, 1, b'n', number]].concat();
+        let name = format!("variant-{number}");
         std::fs::copy(code(&wasm), code(&variant)).expect("copy succeeds");
         std::fs::write(node.path("variant.wasm"), variant).expect("write succeeds");
         let image = node.import(&node.path("variant.wasm"), &format!("test.local/{name}:v1")).await.expect("an image");

@@ -20,7 +20,8 @@ async fn event_stream_starts_with_the_current_state_only_on_request() {
     let expected = Extensions { initial_events: Some(1), probes: true, service_env: true, deferred_files: true };
     assert_eq!(Extensions::decode(response.metadata()), expected);
 
-    let (mut extended, mut plain) = (response.into_inner(), node.events().await);
+    let mut extended = response.into_inner();
+    let mut plain = node.events().await;
     let initial = extended.message().await.expect("no error").expect("an event");
     assert_eq!(initial.pod_sandbox_status, node.sandbox_status(&sandbox).await.ok());
     assert_eq!(initial.containers_statuses, [node.status(&id).await.expect("it exists")]);
@@ -42,7 +43,9 @@ async fn probe_socket_runs_the_guest_and_declines_other_ports() {
     tokio::spawn(async move { driver.run().await });
 
     let check = async |port, path: Option<&str>, timeout: Duration| {
-        let (container_id, path, timeout_ms) = (id.clone(), path.map(str::to_owned), timeout.as_millis() as u64);
+        let container_id = id.clone();
+        let path = path.map(str::to_owned);
+        let timeout_ms = timeout.as_millis() as u64;
         let request = probe::Request { container_id, port, timeout_ms, path, headers: Vec::new() };
         let response = client.probe(request).await.expect("the socket is open");
         (response.outcome(), response.status)

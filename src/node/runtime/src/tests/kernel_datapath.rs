@@ -61,7 +61,8 @@ fn count_server_listeners(client: &TcpStream) -> Option<usize> {
 impl Node {
     /// Runs a Pod that serves HTTP on port 9090 from a Linux container, and returns its sandbox ID.
     async fn linux_server(&self, ip: &str) -> String {
-        let (linux, (sandbox, _)) = (image(self, "server", SERVE).await, self.sandbox("linux").await);
+        let linux = image(self, "server", SERVE).await;
+        let (sandbox, _) = self.sandbox("linux").await;
         self.run(&sandbox, container("linux", &linux, &[])).await;
         until("httpd serves", || get(address(&format!("{ip}:9090")), "/")).await;
         sandbox
@@ -80,7 +81,8 @@ fn calls_between_wasm_pods_move_to_memory() {
         let node = Node::start_with(kernel(BLOCKS)).await;
         let image = node.image("probe-http").await;
         let start = |name| local_calls::Pod::start(&node, name, &image, &[]);
-        let (client, server) = (start("client").await, start("server").await);
+        let client = start("client").await;
+        let server = start("server").await;
 
         assert!(client.calls_in_memory(&server).await);
     });
@@ -96,7 +98,8 @@ fn guests_send_only_as_their_pod_ips_in_both_families() {
         assert_eq!((network.ip.as_str(), network.additional_ips[0].ip.as_str()), ("10.32.0.2", "fd00::2"));
 
         // Servers on the node's wildcard address.
-        let (tcp, udp) = (TcpListener::bind("[::]:80").expect("a port"), UdpSocket::bind("[::]:80").expect("a port"));
+        let tcp = TcpListener::bind("[::]:80").expect("a port");
+        let udp = UdpSocket::bind("[::]:80").expect("a port");
         tcp.set_nonblocking(true).and_then(|()| udp.set_nonblocking(true)).expect("non-blocking sockets");
         let sources = || {
             let tcp = std::iter::from_fn(|| tcp.accept().ok()).map(|(_, source)| format!("tcp {}", source.ip()));
@@ -135,14 +138,16 @@ fn dual_stack_guests_serve_on_their_ipv6_address() {
         for (guest, ipv4, ipv6) in
             [("probe", "10.32.0.2:53", "[fd00::2]:53"), ("probe-sockets", "10.32.0.3:53", "[fd00::3]:53")]
         {
-            let ((sandbox, _), image) = (node.sandbox(guest).await, node.image(guest).await);
+            let (sandbox, _) = node.sandbox(guest).await;
+            let image = node.image(guest).await;
             let id = node.run(&sandbox, container("server", &image, &["echo-once", "[::]:53", "0.0.0.0:53"])).await;
             let status = node.status(&id).await.expect("a status");
             let log =
                 until("the guest listens", || async { Some(node.log(&status)).filter(|log| log.len() == 2) }).await;
             assert_eq!(log, [ipv6, ipv4].map(|address| format!("stdout listening on {address}")));
 
-            let (mut tcp, mut echo) = (TcpStream::connect(ipv6).expect("a connection"), [0; 3]);
+            let mut tcp = TcpStream::connect(ipv6).expect("a connection");
+            let mut echo = [0; 3];
             tcp.set_read_timeout(Some(DEADLINE)).expect("a timeout");
             tcp.write_all(b"tcp").and_then(|()| tcp.read_exact(&mut echo)).expect("an echo");
             assert_eq!(&echo, b"tcp");
@@ -160,8 +165,10 @@ fn http_pods_share_a_listener_but_keep_their_own_ports() {
     test_support::require_root!();
     in_namespace(async || {
         let node = Node::start_with(kernel(BLOCKS)).await;
-        let (probe, hello) = (node.image("probe-http").await, node.image("hello-http").await);
-        let (first, second) = (node.sandbox("first").await.0, node.sandbox("second").await.0);
+        let probe = node.image("probe-http").await;
+        let hello = node.image("hello-http").await;
+        let first = node.sandbox("first").await.0;
+        let second = node.sandbox("second").await.0;
         let is_refused = |text: &str| {
             let error = TcpStream::connect_timeout(&address(text), DEADLINE).err();
             error.is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused)
@@ -189,7 +196,8 @@ fn http_pods_share_a_listener_but_keep_their_own_ports() {
         until("the guest listens", || async { has_logged().then_some(()) }).await;
         let late = node.create(&second, container("late", &hello, &[])).await.expect("creation succeeds");
         node.start_container(&late).await.expect_err("the port is taken");
-        let (mut tcp, mut reply) = (TcpStream::connect("10.32.0.3:8080").expect("a connection"), [0; 3]);
+        let mut tcp = TcpStream::connect("10.32.0.3:8080").expect("a connection");
+        let mut reply = [0; 3];
         tcp.set_read_timeout(Some(DEADLINE)).expect("a timeout");
         tcp.write_all(b"tcp").and_then(|()| tcp.read_exact(&mut reply)).expect("an echo");
         assert_eq!(&reply, b"tcp");
@@ -218,7 +226,8 @@ fn wasm_and_linux_pods_reach_each_other_and_survive_a_restart() {
     test_support::require_root!();
     in_namespace(async || {
         let node = Node::start_with(|config| Config { end_containers: true, ..kernel(BLOCKS)(config) }).await;
-        let (wasm, guest) = (node.image("probe-http").await, address("10.32.0.3:8080"));
+        let wasm = node.image("probe-http").await;
+        let guest = address("10.32.0.3:8080");
         let mixed = node.linux_server("10.32.0.2").await;
         node.run(&mixed, container("wasm", &wasm, &[])).await;
 

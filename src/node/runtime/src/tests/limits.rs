@@ -5,7 +5,9 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn exceeding_memory_limit_kills_only_that_container() {
     let node = Node::start().await;
-    let (http, probe, p1) = (node.image("probe-http").await, node.image("probe").await, node.image("probe-p1").await);
+    let http = node.image("probe-http").await;
+    let probe = node.image("probe").await;
+    let p1 = node.image("probe-p1").await;
     let (sandbox, ip) = node.sandbox("hungry").await;
     let resources = v1::LinuxContainerResources { memory_limit_in_bytes: 32 << 20, ..Default::default() };
     let limited =
@@ -31,7 +33,8 @@ async fn exceeding_memory_limit_kills_only_that_container() {
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_loops_are_throttled_and_do_not_delay_requests() {
     let node = Node::start().await;
-    let (http, probe) = (node.image("probe-http").await, node.image("probe").await);
+    let http = node.image("probe-http").await;
+    let probe = node.image("probe").await;
     let (sandbox, ip) = node.sandbox("busy").await;
     let resources = v1::LinuxContainerResources { cpu_quota: 10_000, cpu_period: 100_000, ..Default::default() };
     let busy = |name: &str| with_resources(container(name, &probe, &["spin"]), resources.clone());

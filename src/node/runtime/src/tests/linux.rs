@@ -50,7 +50,8 @@ async fn image_with_config(node: &Node, name: &str, defaults: serde_json::Value)
 }
 
 fn host_network() -> v1::NamespaceOption {
-    let (network, pid) = (v1::NamespaceMode::Node as i32, v1::NamespaceMode::Container as i32);
+    let network = v1::NamespaceMode::Node as i32;
+    let pid = v1::NamespaceMode::Container as i32;
     v1::NamespaceOption { network, pid, ..Default::default() }
 }
 
@@ -160,7 +161,8 @@ async fn image_config_cannot_mount_host_paths_or_set_labels() {
     assert!(output.contains("end") && !output.contains("the node's"), "{output}");
 
     // The control: a mount from the kubelet is honoured.
-    let (container_path, host_path) = (node.path("secret").display().to_string(), node.path("secret"));
+    let container_path = node.path("secret").display().to_string();
+    let host_path = node.path("secret");
     let mount = v1::Mount { container_path, host_path: host_path.display().to_string(), ..Default::default() };
     let metadata = Some(v1::ContainerMetadata { name: "given".to_owned(), attempt: 0 });
     let status = node.run_to_completion(&sandbox, v1::ContainerConfig { metadata, mounts: vec![mount], ..plain }).await;

@@ -6,7 +6,8 @@ use super::*;
 async fn all_filter_fields_must_match() {
     let node = Node::start().await;
     let image = node.image("hello-http").await;
-    let (first, second) = (node.sandbox("first").await.0, node.sandbox("second").await.0);
+    let first = node.sandbox("first").await.0;
+    let second = node.sandbox("second").await.0;
     let web = node.run(&first, container("web", &image, &[])).await;
     node.create(&second, container("idle", &image, &[])).await.expect("creation succeeds");
     let selector = |pairs: &[(&str, &str)]| pairs.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();

@@ -88,9 +88,10 @@ async fn local_calls_behave_like_calls_over_tcp() {
 async fn handed_off_connection_moves_to_memory_and_relayed_one_does_not() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
-    let (client, server) =
-        (Pod::start(&node, "client", &image, &[]).await, Pod::start(&node, "server", &image, &[]).await);
-    let (handoff, endpoint) = (HandoffClient::new(node.path("runtime/handoff.sock")), server.address);
+    let client = Pod::start(&node, "client", &image, &[]).await;
+    let server = Pod::start(&node, "server", &image, &[]).await;
+    let handoff = HandoffClient::new(node.path("runtime/handoff.sock"));
+    let endpoint = server.address;
 
     let service = proxy(&node, move |stream| {
         let handoff = handoff.clone();
@@ -126,8 +127,8 @@ async fn recursion_works_and_times_out_when_it_exhausts_the_slots() {
 async fn local_grpc_calls_carry_bodies_and_trailers() {
     let node = Node::start().await;
     let image = node.image("probe-client").await;
-    let (client, server) =
-        (Pod::start(&node, "client", &image, &[]).await, Pod::start(&node, "server", &image, &[]).await);
+    let client = Pod::start(&node, "client", &image, &[]).await;
+    let server = Pod::start(&node, "server", &image, &[]).await;
 
     for _ in 0..3 {
         let response = get(client.address, &format!("/grpc/http/{}/echo.Echo/Say", server.address)).await;
@@ -141,13 +142,14 @@ async fn local_grpc_calls_carry_bodies_and_trailers() {
 async fn killing_the_caller_cancels_its_local_call() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
-    let (client, server) =
-        (Pod::start(&node, "client", &image, &[]).await, Pod::start(&node, "server", &image, &[]).await);
+    let client = Pod::start(&node, "client", &image, &[]).await;
+    let server = Pod::start(&node, "server", &image, &[]).await;
     let in_flight = async |count| (server.metric("requests_in_flight").await == count).then_some(());
     assert!(client.calls_in_memory(&server).await);
     until("the server is idle", || in_flight(0)).await;
 
-    let (address, path) = (client.address, format!("/fetch/http/{}/sleep/600000", server.address));
+    let address = client.address;
+    let path = format!("/fetch/http/{}/sleep/600000", server.address);
     tokio::spawn(async move { get(address, &path).await });
     until("the call is running", || in_flight(1)).await;
     node.stop(&client.id, 0).await;

@@ -130,7 +130,8 @@ impl Client {
             let volume = node.path(name);
             std::fs::create_dir(&volume).and_then(|()| std::fs::write(volume.join("ca.pem"), pem)).expect("a volume");
             let source = if container_path.ends_with(".crt") { volume.join("ca.pem") } else { volume };
-            let (container_path, host_path) = (container_path.to_owned(), source.to_string_lossy().into_owned());
+            let container_path = container_path.to_owned();
+            let host_path = source.to_string_lossy().into_owned();
             config.mounts.push(v1::Mount { container_path, host_path, readonly: true, ..Default::default() });
         }
 
@@ -165,8 +166,8 @@ impl Client {
 async fn connections_are_reused_within_a_container_only() {
     let node = Node::start().await;
     let server = Server::start(&node, &[]).await;
-    let (first, second) =
-        (Client::start(&node, "first", &[], None).await, Client::start(&node, "second", &[], None).await);
+    let first = Client::start(&node, "first", &[], None).await;
+    let second = Client::start(&node, "second", &[], None).await;
 
     first.wait_for_reuse(server.address).await;
 
@@ -196,8 +197,8 @@ async fn only_safe_requests_are_retried_on_a_stale_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_between_components_carries_trailers_both_ways() {
     let node = Node::start().await;
-    let (client, server) =
-        (Client::start(&node, "client", &[], None).await, Client::start(&node, "server", &[], None).await);
+    let client = Client::start(&node, "client", &[], None).await;
+    let server = Client::start(&node, "server", &[], None).await;
 
     for _ in 0..2 {
         assert_eq!(client.send("grpc", "http", server.0, "/echo.Echo/Say").await, "ping 0 te=trailers checksum=42");
@@ -239,7 +240,8 @@ async fn https_negotiates_http2_and_shares_the_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_forwards_http_and_tunnels_https() {
     let node = Node::start().await;
-    let (proxy, plain) = (Server::start(&node, &[]).await, Server::start(&node, &[]).await);
+    let proxy = Server::start(&node, &[]).await;
+    let plain = Server::start(&node, &[]).await;
     let secure = Server::start(&node, &["http/1.1"]).await;
     let url = format!("http://user:secret@{}", proxy.address);
     let env = [("http_proxy", url.as_str()), ("HTTPS_PROXY", url.as_str())];
@@ -267,7 +269,8 @@ async fn proxy_forwards_http_and_tunnels_https() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failures_have_their_wasi_error_codes() {
     let node = Node::start().await;
-    let (server, client) = (Server::start(&node, &[]).await, Client::start(&node, "client", &[], None).await);
+    let server = Server::start(&node, &[]).await;
+    let client = Client::start(&node, "client", &[], None).await;
     let cases = [
         ("impatient", "http", server.address, "/stall", "ConnectionReadTimeout"),
         ("impatient", "http", server.address, "/stall-in-body", "ConnectionReadTimeout"),
@@ -283,7 +286,8 @@ async fn failures_have_their_wasi_error_codes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn spins_legacy_interface_sends_requests() {
     let node = Node::start().await;
-    let (server, client) = (Server::start(&node, &[]).await, Client::start(&node, "client", &[], None).await);
+    let server = Server::start(&node, &[]).await;
+    let client = Client::start(&node, "client", &[], None).await;
 
     assert_eq!(client.send("spin", "http", server.address, "/page").await, "200 1 HTTP/1.1 POST /page ping");
     assert_eq!(client.send("spin", "ftp", server.address, "/page").await, "invalid-url");

@@ -32,7 +32,8 @@ impl Web {
 
     /// Sends `request` and returns the raw response.
     pub async fn exchange(&self, request: &str) -> String {
-        let (mut stream, mut response) = (self.send(request), String::new());
+        let mut stream = self.send(request);
+        let mut response = String::new();
         let read = tokio::task::spawn_blocking(move || stream.read_to_string(&mut response).map(|_| response));
         read.await.expect("no panic").expect("a response")
     }

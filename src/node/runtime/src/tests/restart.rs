@@ -5,7 +5,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn runtime_crash_keeps_sandboxes_and_marks_wasm_containers_exited() {
     let node = Node::start().await;
-    let (http, probe) = (node.image("probe-http").await, node.image("probe").await);
+    let http = node.image("probe-http").await;
+    let probe = node.image("probe").await;
     let (sandbox, ip) = node.sandbox("web").await;
     let (stopped, _) = node.sandbox("stopped").await;
     node.stop_sandbox(&stopped).await;

@@ -70,7 +70,8 @@ impl Kv for EtcdServer {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<crate::pb::TxnResponse>, Status> {
         let request = request.into_inner();
-        let (serializable, txn) = (request::is_serializable(&request), self.validate_txn(&request)?);
+        let serializable = request::is_serializable(&request);
+        let txn = self.validate_txn(&request)?;
         let result = if serializable && txn.is_read_only() {
             self.check_healthy()?;
             self.read_local(move |keyspace| keyspace.read_txn(&txn)).await?

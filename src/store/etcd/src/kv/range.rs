@@ -103,7 +103,8 @@ mod tests {
     use super::*;
 
     fn kv(key: &'static str, create: u64, modified: u64, version: u64) -> KeyValue {
-        let (create_revision, mod_revision) = (create, modified);
+        let create_revision = create;
+        let mod_revision = modified;
         KeyValue { key: key.into(), value: key.into(), create_revision, mod_revision, version, lease: 0 }
     }
 

@@ -136,7 +136,8 @@ async fn etcdctl_grants_renews_and_revokes_leases() {
 
     // A lease outlives its TTL while it is kept alive, and expires after the keep-alives stop.
     let granted = json(&coracle.ctl(&["lease", "grant", "2", "--write-out=json"]).await);
-    let (id, ttl) = (format!("{:016x}", granted["ID"].as_i64().unwrap()), Duration::from_secs(2));
+    let id = format!("{:016x}", granted["ID"].as_i64().unwrap());
+    let ttl = Duration::from_secs(2);
     coracle.ctl(&["put", "kept", "x", &format!("--lease={id}")]).await;
     let mut keeper = coracle.command(&["lease", "keep-alive", &id]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(keeper.stdout.take().unwrap()).lines();

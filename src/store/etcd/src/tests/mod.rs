@@ -111,7 +111,9 @@ impl TestServer {
             let store = store.clone();
             move || {
                 let progress = store.progress();
-                let (term, index, applied) = (progress.term, progress.committed, progress.applied);
+                let term = progress.term;
+                let index = progress.committed;
+                let applied = progress.applied;
                 MemberStatus { cluster: 7, id: store.id(), leader: store.id(), term, index, applied }
             }
         };
@@ -144,7 +146,9 @@ impl TestServer {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(tool("etcdctl"));
         let endpoint = format!("--endpoints=https://127.0.0.1:{}", self.port);
-        let (ca, cert, key) = (self.file("ca"), self.file("cert"), self.file("key"));
+        let ca = self.file("ca");
+        let cert = self.file("cert");
+        let key = self.file("key");
         command.args([endpoint, format!("--cacert={ca}"), format!("--cert={cert}"), format!("--key={key}")]);
         command.args(arguments);
         command

@@ -148,7 +148,8 @@ impl Members for CorruptMember {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_replica_rejects_local_reads() {
     let coracle = TestServer::start().await;
-    let (store, keyspace) = (Arc::new(coracle.store.clone()), coracle.store.keyspace().clone());
+    let store = Arc::new(coracle.store.clone());
+    let keyspace = coracle.store.keyspace().clone();
     let server =
         EtcdServer::new(store, keyspace, Arc::new(CorruptMember), Arc::new(OsEntropy), &[], coracle.tasks.clone());
     let range = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };

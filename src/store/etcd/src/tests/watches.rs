@@ -76,8 +76,8 @@ async fn write(clients: &mut Clients) {
 async fn watch_create_progress_and_cancel_match_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let coracle = TestServer::start_with_reserved(None).await;
-    let (mut coracle_clients, mut etcd) =
-        (Clients::new(&coracle.channel().await), Etcd::start(&dir.path().join("etcd")).await);
+    let mut coracle_clients = Clients::new(&coracle.channel().await);
+    let mut etcd = Etcd::start(&dir.path().join("etcd")).await;
     let mut found = Vec::new();
     for clients in [&mut coracle_clients, &mut *etcd] {
         write(clients).await;
@@ -125,8 +125,8 @@ async fn watch_create_progress_and_cancel_match_etcd() {
 async fn watch_events_match_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let coracle = TestServer::start_with_reserved(None).await;
-    let (mut coracle_clients, mut etcd) =
-        (Clients::new(&coracle.channel().await), Etcd::start(&dir.path().join("etcd")).await);
+    let mut coracle_clients = Clients::new(&coracle.channel().await);
+    let mut etcd = Etcd::start(&dir.path().join("etcd")).await;
 
     let requests = [
         create("a", "", 2),
@@ -172,7 +172,8 @@ async fn progress_notification_follows_all_events_it_covers() {
         }
     });
 
-    let (mut last, mut notifications) = (1, 0);
+    let mut last = 1;
+    let mut notifications = 0;
     watch_stream.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
 
     while last < 501 {

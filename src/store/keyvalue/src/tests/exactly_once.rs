@@ -78,7 +78,8 @@ async fn delayed_attempt_of_an_older_batch_is_not_applied() {
 #[tokio::test]
 async fn session_records_are_bounded_and_an_evicted_batch_is_not_applied_again() {
     let mut fixture = Fixture::start().await;
-    let (guest, first) = (fixture.guest("a"), Session { id: 0, sequence: 1, since: fixture.store.revision() });
+    let guest = fixture.guest("a");
+    let first = Session { id: 0, sequence: 1, since: fixture.store.revision() };
     guest.set("k", "before").await.unwrap();
     fixture.send(first, increment()).await;
 

@@ -49,7 +49,8 @@ impl Fixture {
             bootstrap: true,
             guard: raft::GuardOptions { quota_bytes: store_quota, ..raft::GuardOptions::default() },
         };
-        let (store, metrics) = (RaftStore::open(&dir.path().join("db"), options).await.unwrap(), Metrics::new());
+        let store = RaftStore::open(&dir.path().join("db"), options).await.unwrap();
+        let metrics = Metrics::new();
         let service = new_service(&store, limits, store_quota, &metrics);
 
         let mut fixture = Self { store, service, metrics, tasks: Vec::new(), dir };
@@ -97,7 +98,8 @@ impl Fixture {
 
     /// Sends a write batch to namespace `a`, bypassing the client.
     async fn send(&self, session: Session, operations: Vec<Operation>) -> Reply {
-        let (namespace, namespace_uid) = ("a".to_owned(), "uid-a".to_owned());
+        let namespace = "a".to_owned();
+        let namespace_uid = "uid-a".to_owned();
         self.service.execute(Request { namespace, namespace_uid, session: Some(session), operations }).await
     }
 

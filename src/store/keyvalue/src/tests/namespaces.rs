@@ -9,7 +9,8 @@ fn has_no_key_of(uid: &'static str) -> impl Fn(&[KeyValue]) -> bool {
 #[tokio::test]
 async fn namespaces_and_buckets_do_not_share_keys() {
     let fixture = Fixture::start().await;
-    let (a, b) = (fixture.guest("a"), fixture.guest("b"));
+    let a = fixture.guest("a");
+    let b = fixture.guest("b");
     a.set("x/y", "secret").await.unwrap();
     assert_eq!(b.get("x/y").await, None);
     assert_eq!(b.get("../../../uid-a/entries/7:default/x/y").await, None);
@@ -19,7 +20,8 @@ async fn namespaces_and_buckets_do_not_share_keys() {
 #[tokio::test]
 async fn deleting_a_namespace_deletes_its_data_and_releases_its_quota() {
     let fixture = Fixture::with_limits(Limits { total_bytes: 20_000, ..Limits::default() }, 0).await;
-    let (a, b) = (fixture.guest("a"), fixture.guest("b"));
+    let a = fixture.guest("a");
+    let b = fixture.guest("b");
     b.set("kept", "value").await.unwrap();
     assert!(a.fill(0..400, "value").await.contains(&Err(Reason::TotalQuota)));
     assert_eq!(b.set("large", vec![0; 10_000]).await, Err(Reason::TotalQuota));

@@ -55,7 +55,8 @@ fn apply_to_model(model: &mut BTreeMap<Bytes, Bytes>, operation: &Operation, key
 async fn random_batches_match_a_sequential_model() {
     let run = |seed| async move {
         let mut fixture = Fixture::with_limits(Limits { namespace_keys: 4, ..Limits::default() }, 0).await;
-        let (mut random, mut model) = (StdRng::seed_from_u64(seed), BTreeMap::new());
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut model = BTreeMap::new();
         for sequence in 1..=30 {
             let mut batch = || (0..random.random_range(1..8)).map(|_| random_write(&mut random)).collect::<Vec<_>>();
             let batches = [batch(), batch(), batch()];
@@ -84,7 +85,8 @@ async fn random_batches_match_a_sequential_model() {
 #[tokio::test]
 async fn concurrent_increments_of_a_hot_key_share_transactions() {
     let fixture = Fixture::start().await;
-    let (guest, before) = (fixture.guest("a"), fixture.store.revision());
+    let guest = fixture.guest("a");
+    let before = fixture.store.revision();
     let sums = join_all((0..1280).map(|_| guest.run("n", Action::Increment(1)))).await;
     assert!(sums.iter().all(Result::is_ok));
     assert_eq!(guest.get("n").await.unwrap(), "1280");

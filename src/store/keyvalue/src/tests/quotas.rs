@@ -20,7 +20,8 @@ async fn byte_quota_is_exact_under_concurrency_and_loses_no_data() {
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 100);
 
     for (key, result) in results.iter().enumerate() {
-        let (key, guest) = (format!("{key:04}"), &nodes[0]);
+        let key = format!("{key:04}");
+        let guest = &nodes[0];
         match result {
             Ok(()) => {
                 assert_eq!(guest.set(&key, "longer").await, Err(Reason::ByteQuota));

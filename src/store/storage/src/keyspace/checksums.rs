@@ -85,7 +85,9 @@ impl Checksums {
 
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut reader = Reader::copied(bytes);
-        let (present, leases, added) = (reader.u128()?, reader.u128()?, reader.u128()?);
+        let present = reader.u128()?;
+        let leases = reader.u128()?;
+        let added = reader.u128()?;
         let checksums = Self { present, leases, added, bytes: reader.u64()? };
         reader.finish()?;
         Ok(checksums)

@@ -107,7 +107,8 @@ impl ReclaimBatch<'_> {
         }
         let change = change()?;
         self.reclaimed.add(&change);
-        let (database, families) = (self.database, self.families);
+        let database = self.database;
+        let families = self.families;
         self.batch.delete_cf(database.family(families.revisions), position.key());
         self.batch.delete_cf(database.family(families.index), layout::version_key(&change.kv.key, position.revision));
         Ok(())

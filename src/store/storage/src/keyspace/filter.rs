@@ -61,7 +61,8 @@ impl BloomFilter {
     fn bit_positions(&self, key: &[u8]) -> impl Iterator<Item = (usize, u64)> + use<> {
         let hash = self.hasher.hash_one(key);
         // Double hashing (Kirsch and Mitzenmacher).
-        let (first, step) = (hash >> 32, (hash & u64::from(u32::MAX)) | 1);
+        let first = hash >> 32;
+        let step = (hash & u64::from(u32::MAX)) | 1;
         (0..BITS_PER_KEY).map(move |number| {
             let position = first.wrapping_add(number.wrapping_mul(step)) % BITS;
             ((position / 64) as usize, 1 << (position % 64))

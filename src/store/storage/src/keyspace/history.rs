@@ -28,7 +28,9 @@ impl Keyspace {
         }
 
         let mut batcher = Batcher { batches: Vec::new(), revision: 0, events: Vec::new() };
-        let (mut changes, mut bytes, mut next) = (0, 0, until + 1);
+        let mut changes = 0;
+        let mut bytes = 0;
+        let mut next = until + 1;
         let mut cursor = view.changes(Position::first(from));
         while let Some((key, value)) = cursor.item() {
             let position = Position::read(key)?;

@@ -131,7 +131,8 @@ fn missing_checksums_are_computed_on_open() {
     fill(&keyspace);
     apply(&keyspace, &Command::Compact { revision: 6 });
     while keyspace.reclaim(2).unwrap() {}
-    let (digest, bytes) = (keyspace.digest(), *keyspace.size_changes().borrow());
+    let digest = keyspace.digest();
+    let bytes = *keyspace.size_changes().borrow();
     let family = keyspace.database().family(GENERATIONS[0].state);
     for name in [layout::state::CHECKSUMS, layout::state::RECLAIM_TOTALS] {
         keyspace.database().raw().delete_cf(family, name).unwrap();

@@ -317,7 +317,8 @@ impl Keyspace {
 
     /// Persists freshly computed checksums, along with the generation record that marks them as maintained.
     fn persist_checksums(&self, checksums: Checksums) -> Result<(), StoreError> {
-        let (database, reclaimed) = (&self.inner.database, ReclaimTotals::default());
+        let database = &self.inner.database;
+        let reclaimed = ReclaimTotals::default();
         let generation = self.inner.generation.load(Ordering::Acquire);
         let family = database.family(GENERATIONS[generation].state);
         let mut batch = rocksdb::WriteBatch::default();
@@ -398,7 +399,8 @@ impl ReadTxn<'_> {
     }
 
     fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
-        let (current, compacted) = (self.revision, self.compacted);
+        let current = self.revision;
+        let compacted = self.compacted;
         match request.revision {
             Some(requested) if requested > current => Err(StoreError::FutureRevision { requested, current }),
             Some(requested) if requested < compacted => Err(StoreError::Compacted { requested, compacted }),

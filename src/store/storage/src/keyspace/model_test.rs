@@ -88,7 +88,8 @@ impl Model {
     }
 
     fn put(&self, next: &mut Keys, key: &Bytes, value: Bytes, lease: i64, changed: &mut bool) {
-        let (old, revision) = (next.get(&key[..]), self.revision() + 1);
+        let old = next.get(&key[..]);
+        let revision = self.revision() + 1;
         let kv = KeyValue {
             key: key.clone(),
             value,

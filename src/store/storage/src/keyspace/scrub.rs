@@ -124,7 +124,8 @@ fn scrub<P: FnMut(ScrubStats) -> bool>(
     let reclaimed = ReclaimTotals::read(view)?;
     let families = view.families();
 
-    let (mut versions, mut expected_index) = (0_u128, 0_u128);
+    let mut versions = 0_u128;
+    let mut expected_index = 0_u128;
     let mut cursor = view.scan(families.revisions);
     while let Some((key, value)) = cursor.item() {
         progress.record(key, value)?;
@@ -139,7 +140,8 @@ fn scrub<P: FnMut(ScrubStats) -> bool>(
 
     view.check_status(&cursor)?;
 
-    let (mut index, mut expected_attached) = (0_u128, 0_u128);
+    let mut index = 0_u128;
+    let mut expected_attached = 0_u128;
     let mut newest: Vec<u8> = Vec::new();
     let mut cursor = view.scan(families.index);
     while let Some((key, value)) = cursor.item() {
@@ -160,7 +162,8 @@ fn scrub<P: FnMut(ScrubStats) -> bool>(
 
     view.check_status(&cursor)?;
 
-    let (mut granted, mut attached) = (0_u128, 0_u128);
+    let mut granted = 0_u128;
+    let mut attached = 0_u128;
     let mut cursor = view.scan(families.leases);
     while let Some((key, value)) = cursor.item() {
         progress.record(key, value)?;

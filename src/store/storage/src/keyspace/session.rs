@@ -482,7 +482,8 @@ impl<'a> Session<'a> {
     }
 
     fn record(&mut self, changes: &mut Changes, event: Event) {
-        let (database, families) = (self.view.database(), self.view.families());
+        let database = self.view.database();
+        let families = self.view.families();
         let deleted = event.kind == EventKind::Delete;
 
         // The operations of a transaction are limited to far fewer than `u32::MAX`, and its deletions to the existing

@@ -18,7 +18,8 @@ pub(super) struct ProcessCollector;
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
-        let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+        let stat = read("/proc/self/stat");
+        let status = read("/proc/self/status");
         let seconds = |number| Some(stat_field(&stat, number)? / TICKS_PER_SECOND);
         let bytes = |key| Some(keyed_value(&status, key)? * 1024.0);
 

@@ -115,7 +115,8 @@ impl Connection {
         graceful_shutdown: fn(Pin<&mut C>),
         stopping: impl Future<Output = ()>,
     ) -> Result<(), E> {
-        let (activity, mut stopping) = (&self.0.activity, pin!(stopping));
+        let activity = &self.0.activity;
+        let mut stopping = pin!(stopping);
         let is_stopping = tokio::select! {
             biased;
             result = http.as_mut() => return result,

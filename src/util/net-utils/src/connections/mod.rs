@@ -72,7 +72,8 @@ impl ConnectionLimiter {
     pub fn admit(&self, source: IpAddr) -> Connection {
         let mut pools = self.0.lock();
         pools.next_id += 1;
-        let (id, activity) = (pools.next_id, Arc::new(Activity::new()));
+        let id = pools.next_id;
+        let activity = Arc::new(Activity::new());
         pools.anonymous.insert(source, id, activity.clone());
         Connection(Arc::new(Registration { limiter: self.clone(), source, id, activity }))
     }

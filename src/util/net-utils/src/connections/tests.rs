@@ -21,7 +21,8 @@ fn is_evicted(connection: &Connection) -> bool {
 
 /// Returns how long a connection stays open if its client never closes it, or `None` if that exceeds two hours.
 async fn lifetime(connection: &Connection, stopping: impl Future<Output = ()>) -> Option<Duration> {
-    let (started, http) = (Instant::now(), pin!(pending::<Result<(), ()>>()));
+    let started = Instant::now();
+    let http = pin!(pending::<Result<(), ()>>());
     timeout(2 * HOUR, connection.drive(http, |_| {}, stopping)).await.ok().map(|_| started.elapsed())
 }
 

@@ -135,7 +135,8 @@ impl ServerCertVerifier for TrustBundle {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let (roots, parsed) = (self.roots(), ParsedCertificate::try_from(end_entity)?);
+        let roots = self.roots();
+        let parsed = ParsedCertificate::try_from(end_entity)?;
         if roots.certificates.contains(end_entity) {
             check_trusted_leaf(end_entity, now)?;
         } else {
@@ -214,7 +215,8 @@ mod tests {
 
     fn verify(bundle: &TrustBundle, certificate: &Certificate, name: &str, year: i32) -> Result<(), CertificateError> {
         let now = u64::try_from(rcgen::date_time_ymd(year, 6, 1).unix_timestamp()).unwrap();
-        let (name, now) = (ServerName::try_from(name).unwrap(), UnixTime::since_unix_epoch(Duration::from_secs(now)));
+        let name = ServerName::try_from(name).unwrap();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
         match bundle.verify_server_cert(certificate.der(), &[], &name, &[], now) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InvalidCertificate(error)) => Err(error),
@@ -224,7 +226,8 @@ mod tests {
 
     #[test]
     fn certificate_in_the_bundle_needs_no_chain_but_name_time_and_usage() {
-        let (trusted, client_only) = (self_signed(&[]), self_signed(&[ExtendedKeyUsagePurpose::ClientAuth]));
+        let trusted = self_signed(&[]);
+        let client_only = self_signed(&[ExtendedKeyUsagePurpose::ClientAuth]);
         let bundle = TrustBundle::from_pem(trusted.pem() + &client_only.pem()).unwrap();
 
         assert_eq!(verify(&bundle, &trusted, "hook.test", 2026), Ok(()));
@@ -237,7 +240,8 @@ mod tests {
 
     #[test]
     fn replacement_applies_only_if_it_is_valid() {
-        let (old, new) = (self_signed(&[]), self_signed(&[]));
+        let old = self_signed(&[]);
+        let new = self_signed(&[]);
         let bundle = TrustBundle::from_pem(old.pem()).unwrap();
 
         assert!(matches!(bundle.replace("nonsense"), Err(TrustError::Empty)));

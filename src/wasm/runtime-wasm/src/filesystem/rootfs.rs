@@ -68,12 +68,14 @@ fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> 
         if mount.container == HOSTS {
             return Ok(());
         }
-        let (container, parent) = (mount.container.clone(), preopen.mount.container.clone());
+        let container = mount.container.clone();
+        let parent = preopen.mount.container.clone();
         return Err(MountError::FileInMount { container, parent });
     }
 
     let Some((parent, name)) = relative.parent().zip(relative.file_name()) else {
-        let (host, container) = (mount.host.clone(), mount.container.clone());
+        let host = mount.host.clone();
+        let container = mount.container.clone();
         return Err(MountError::Source { host, container, source: io::ErrorKind::NotADirectory.into() });
     };
     let target = create_dirs(&preopen.mount.host, parent)?.join(name);
@@ -118,7 +120,8 @@ fn copy_tree(from: &Path, to: &Path, quota: &DiskQuota) -> Result<(), MountError
     while let Some((from, to)) = pending.pop() {
         for entry in fs::read_dir(&from).map_err(prepare_error("read", &from))? {
             let entry = entry.map_err(prepare_error("read", &from))?;
-            let (source, target) = (entry.path(), to.join(entry.file_name()));
+            let source = entry.path();
+            let target = to.join(entry.file_name());
             let kind = entry.file_type().map_err(prepare_error("read", &source))?;
 
             if kind.is_dir() {

@@ -34,9 +34,11 @@ impl Host {
     }
 
     fn filesystem(&self, mounts: &[Mount], read_only_root: bool, eager: bool) -> Result<Filesystem, MountError> {
-        let (dir, image) = (self.path("container"), self.dir("image"));
+        let dir = self.path("container");
+        let image = self.dir("image");
         let image_files = Some(image.as_path());
-        let (deferred, working_dir) = (&Arc::default(), "/app");
+        let deferred = &Arc::default();
+        let working_dir = "/app";
         Filesystem::new(FilesystemSpec {
             dir: &dir,
             quota: &unlimited(),
@@ -92,7 +94,8 @@ fn directories_are_preopened_and_files_are_placed_in_the_root() {
 #[test]
 fn invalid_mounts_are_rejected() {
     let host = Host::new();
-    let (volume, file) = (host.dir("volume"), host.file("file", ""));
+    let volume = host.dir("volume");
+    let file = host.file("file", "");
     let new = |mounts: &[Mount]| host.filesystem(mounts, false, true);
 
     assert!(matches!(new(&[read_only(host.path("missing"), "/x")]), Err(MountError::Source { .. })));
@@ -156,7 +159,8 @@ fn lazy_file_system_is_readable_without_being_populated() {
 #[test]
 fn symlinks_do_not_lead_to_host_files() {
     let host = Host::new();
-    let (outside, secret) = (host.dir("outside"), host.file("secret", "host"));
+    let outside = host.dir("outside");
+    let secret = host.file("secret", "host");
     for (target, link) in [(&outside, "dev"), (&outside, "tmp"), (&outside, "app"), (&secret, "link")] {
         symlink(target, host.dir("image").join(link)).expect("create a symlink");
     }
@@ -195,7 +199,8 @@ fn host_reads_of_deferred_files_create_nothing_and_need_no_kubelet() {
     let mounts = [read_only(host.path("pod/hosts"), HOSTS), read_only(host.path("pod/token"), SERVICE_ACCOUNT_DIR)];
     let volumes = DeferredVolumes::new(host.path("no.sock"), vec![SERVICE_ACCOUNT_DIR.into()], Some("PEM".into()));
     let deferred = &Arc::new(DeferredFiles { files: vec![(HOSTS.into(), "names".into())], volumes: Some(volumes) });
-    let (dir, mounts) = (&host.path("container"), &mounts);
+    let dir = &host.path("container");
+    let mounts = &mounts;
     let spec = FilesystemSpec {
         dir,
         quota: &unlimited(),

@@ -50,8 +50,8 @@ enum Event {
 pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     let _ = stream.set_nodelay(true);
     let unspecified = |_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    let (local, client) =
-        (stream.local_addr().unwrap_or_else(unspecified), stream.peer_addr().unwrap_or_else(unspecified));
+    let local = stream.local_addr().unwrap_or_else(unspecified);
+    let client = stream.peer_addr().unwrap_or_else(unspecified);
     let connection =
         Arc::new(Connection { server, socket: Socket::new(stream), local, client, offer: OnceLock::new() });
 

@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn next_window_reports_how_many_messages_were_suppressed() {
-        let (mut limiter, start) = (LogLimiter::default(), Instant::now());
+        let mut limiter = LogLimiter::default();
+        let start = Instant::now();
 
         let burst: Vec<_> = (0..7).map(|_| limiter.admit(start)).collect();
 

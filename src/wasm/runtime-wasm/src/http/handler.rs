@@ -61,7 +61,8 @@ impl Admitted {
     fn attempt(&self, leases: &Leases, evictable: Evictable, is_reuse: bool) -> (Job, Attempt) {
         let (lease, released) = leases.acquire(self.in_flight.clone());
         let (responder, result) = Responder::new(evictable);
-        let (in_flight, permit) = (self.in_flight.clone(), self.permit.clone());
+        let in_flight = self.in_flight.clone();
+        let permit = self.permit.clone();
 
         (
             Job { request: self.request.issue(), responder, released, in_flight, permit },
@@ -97,7 +98,8 @@ impl Handler {
         let context = &self.context;
         let is_nested = chain.as_ref().is_some_and(Chain::is_nested);
         let may_share = context.options.requests_per_instance.get() > 1 && !is_nested && !is_probe(&request);
-        let (in_flight, queued_at) = (context.begin_request()?, Instant::now());
+        let in_flight = context.begin_request()?;
+        let queued_at = Instant::now();
 
         let queue = pin!(self.concurrency.acquire(is_nested));
         let permit = Arc::new(context.wait_in_queue(queued_at, queue).await?);
@@ -107,9 +109,11 @@ impl Handler {
             None => self.start_instance(&admitted, may_share, queued_at).await?,
         };
 
-        let (was_reuse, mut reuse_failed) = (attempt.is_reuse, false);
+        let was_reuse = attempt.is_reuse;
+        let mut reuse_failed = false;
         loop {
-            let (is_reuse, leases) = (attempt.is_reuse, attempt.lease.leases().clone());
+            let is_reuse = attempt.is_reuse;
+            let leases = attempt.lease.leases().clone();
             let reason = match self.finish(attempt).await {
                 Ok(response) => {
                     if is_reuse {

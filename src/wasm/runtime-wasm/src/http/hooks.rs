@@ -52,7 +52,8 @@ impl HttpHooks {
     fn is_allowed(&self, request: &Request, target: Option<&LocalTarget>) -> bool {
         let Some(allowed) = &self.allowed_hosts else { return true };
         let uri = request.uri();
-        let (scheme, host) = (uri.scheme_str().unwrap_or("http"), uri.host().unwrap_or_default());
+        let scheme = uri.scheme_str().unwrap_or("http");
+        let host = uri.host().unwrap_or_default();
         let port = uri.port_u16().unwrap_or(if uri.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 });
 
         let is_allowed = match target {

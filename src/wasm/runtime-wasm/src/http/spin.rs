@@ -58,12 +58,14 @@ impl SpinApp {
             None => image.app.clone(),
         };
 
-        let (mut components, mut programs) = (HashMap::new(), Vec::new());
+        let mut components = HashMap::new();
+        let mut programs = Vec::new();
         for (index, manifest) in app.components.iter().enumerate() {
             let load = || {
                 let content = image.components.get(&manifest.id).ok_or("the image has no code for it")?;
                 let program = context.container.runtime.loader.load(&content.program)?;
-                let (files, dir) = (content.files.as_deref(), spec.dir.join(format!("component-{index}")));
+                let files = content.files.as_deref();
+                let dir = spec.dir.join(format!("component-{index}"));
                 let environment = environment.for_spin_component(spec, &app, manifest, &program, files, &dir)?;
                 Component::new(context.clone(), environment, &program, &manifest.executor).map(|it| (it, program))
             };

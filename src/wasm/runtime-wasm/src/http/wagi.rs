@@ -95,7 +95,8 @@ impl WagiHandler {
         stdin: Vec<u8>,
         chain: Chain,
     ) -> Result<bytes::Bytes, FailureReason> {
-        let (context, failures) = (&self.context, &self.context.failures);
+        let context = &self.context;
+        let failures = &self.context.failures;
         let queue = async {
             let permit = self.concurrency.acquire(chain.is_nested()).await?;
             let policy = if chain.is_nested() { Policy::NestedRequest } else { Policy::Request(Evictable::default()) };
@@ -145,7 +146,8 @@ fn cgi_variables(head: &Parts, content_length: usize) -> Vec<(String, String)> {
 fn parse_response(output: &bytes::Bytes) -> Result<Response, &'static str> {
     const INVALID: &str = "the guest wrote an invalid CGI header";
     let mut response = Response::new(full_body(""));
-    let (mut status, mut head_length) = (None, 0);
+    let mut status = None;
+    let mut head_length = 0;
 
     for line in output.split_inclusive(|byte| *byte == b'\n') {
         head_length += line.len();
@@ -158,7 +160,8 @@ fn parse_response(output: &bytes::Bytes) -> Result<Response, &'static str> {
         if name.eq_ignore_ascii_case("status") {
             status = Some(value.split_whitespace().next().and_then(|code| code.parse().ok()).ok_or(INVALID)?);
         } else {
-            let (name, value) = (HeaderName::try_from(name), HeaderValue::try_from(value.trim()));
+            let name = HeaderName::try_from(name);
+            let value = HeaderValue::try_from(value.trim());
             response
                 .headers_mut()
                 .try_append(name.map_err(|_| INVALID)?, value.map_err(|_| INVALID)?)

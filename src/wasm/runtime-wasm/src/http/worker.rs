@@ -54,7 +54,8 @@ pub(super) fn start(handler: Arc<Handler>, instance: Instance, job: Job, is_nest
 }
 
 async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
-    let (context, leases) = (&handler.context, instance.leases.clone());
+    let context = &handler.context;
+    let leases = instance.leases.clone();
     let result = {
         let serving = pin!(serve(&handler, &mut instance, job));
         tokio::select! {

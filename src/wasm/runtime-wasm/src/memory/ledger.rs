@@ -302,7 +302,8 @@ impl Ledger {
     }
 
     fn fits(&self, entry: &Entry, bytes: u64) -> bool {
-        let (total, half) = (self.guest_bytes.saturating_add(bytes), self.limit / 2);
+        let total = self.guest_bytes.saturating_add(bytes);
+        let half = self.limit / 2;
         let within_share = || {
             let counted =
                 || self.accounts.values().filter(|other| entry.held == 0 || !other.is_dormant).map(|other| other.held);

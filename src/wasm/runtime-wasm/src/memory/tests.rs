@@ -100,7 +100,8 @@ async fn waiting_ends_after_the_timeout() {
 #[tokio::test(start_paused = true)]
 async fn raising_the_limit_wakes_waiters() {
     let budget = MemoryBudget::new(Some(10));
-    let (holder, waiter) = (request(&budget, false), request(&budget, false));
+    let holder = request(&budget, false);
+    let waiter = request(&budget, false);
     holder.grow(8).await.expect("fits");
 
     let raise = budget.contended().map(|()| budget.set_limit(Some(20)));

@@ -210,7 +210,8 @@ mod tests {
     async fn wasi_0_2_and_0_3_streams_share_one_stdin() {
         let console = console(true);
         let stdin = console.stdin.clone().expect("stdin");
-        let (mut p2, mut p3) = (stdin.p2_stream(), Pin::from(stdin.async_stream()));
+        let mut p2 = stdin.p2_stream();
+        let mut p3 = Pin::from(stdin.async_stream());
         assert_eq!(p2.read(10).expect("no input yet"), "");
 
         let streams = Streams { stdin: Some(Box::new(&b"abcdef"[..])), stdout: None, stderr: None, sizes: None };

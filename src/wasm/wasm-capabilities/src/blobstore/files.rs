@@ -120,7 +120,8 @@ impl Files {
 
     pub(super) fn move_object(&self, from: &(Name, Name), to: &(Name, Name)) -> Result<(), Error> {
         self.open_object(&from.0, &from.1)?;
-        let (source, destination) = (self.open_container(&from.0)?, self.open_container(&to.0)?);
+        let source = self.open_container(&from.0)?;
+        let destination = self.open_container(&to.0)?;
         fs::renameat(&source, &from.1.file_name, &destination, &to.1.file_name)?;
         fs::fsync(destination)?;
         Ok(fs::fsync(source)?)

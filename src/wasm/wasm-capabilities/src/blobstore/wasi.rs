@@ -104,7 +104,8 @@ impl container::HostContainer for CapabilitiesCtxView<'_> {
         start: u64,
         end: u64,
     ) -> Outcome<Resource<IncomingValue>, String> {
-        let (blobstore, container) = (self.blobstore()?, self.table.get(&this)?.clone());
+        let blobstore = self.blobstore()?;
+        let container = self.table.get(&this)?.clone();
         let value = async { IncomingValue::open(&blobstore, container, Name::new(name)?, start, end).await }.await;
         self.push_ok(value)
     }
@@ -224,7 +225,8 @@ impl types::HostOutgoingValue for CapabilitiesCtxView<'_> {
 
 impl types::HostIncomingValue for CapabilitiesCtxView<'_> {
     async fn incoming_value_consume_sync(&mut self, this: Resource<IncomingValue>) -> Outcome<Vec<u8>, String> {
-        let (blobstore, value) = (self.blobstore()?, self.table.delete(this)?);
+        let blobstore = self.blobstore()?;
+        let value = self.table.delete(this)?;
         Ok(value.read_all(&blobstore).await.map_err(Into::into))
     }
 

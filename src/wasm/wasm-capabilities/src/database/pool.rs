@@ -143,7 +143,9 @@ impl<C: Poolable> Deref for Lease<C> {
 
 impl<C: Poolable> Drop for Lease<C> {
     fn drop(&mut self) {
-        let (connection, permit, pool) = (self.connection.clone(), self.permit.take(), self.pool.clone());
+        let connection = self.connection.clone();
+        let permit = self.permit.take();
+        let pool = self.pool.clone();
         self.runtime.spawn(async move {
             let reusable = timeout(RESET_TIMEOUT, connection.reset()).await == Ok(true);
             match pool.upgrade() {

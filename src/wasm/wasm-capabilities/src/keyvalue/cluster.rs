@@ -105,7 +105,8 @@ impl Backend for ClusterBackend {
     async fn get_many(&self, store: &str, keys: &[String]) -> Result<Vec<Option<Vec<u8>>>, BackendError> {
         let mut outputs =
             self.execute_all(keys.iter().map(|key| Operation::new(store, key, Action::Get(()))).collect());
-        let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut values = Vec::with_capacity(keys.len());
+        let mut bytes = 0;
         while let Some(output) = outputs.try_next().await? {
             let value = value(output)?;
             bytes += value.as_ref().map_or(0, Vec::len);

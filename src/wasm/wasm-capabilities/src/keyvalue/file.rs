@@ -127,7 +127,8 @@ impl Backend for FileBackend {
         expected: Option<&[u8]>,
         value: Vec<u8>,
     ) -> Result<bool, BackendError> {
-        let (key, expected) = (key.to_owned(), expected.map(<[u8]>::to_vec));
+        let key = key.to_owned();
+        let expected = expected.map(<[u8]>::to_vec);
         self.transact(store, Immediate, move |entries| {
             let unchanged = entries.get(&key)? == expected;
             if unchanged {

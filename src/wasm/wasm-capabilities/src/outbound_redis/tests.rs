@@ -39,7 +39,8 @@ async fn release(redis: &OutboundRedis, connection: Connection) {
 
 #[tokio::test]
 async fn execute_flattens_replies_of_both_protocols() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let redis = configure(&container);
     execute(&redis, &server.url(), "HSET hash a 1").await;
 
@@ -52,7 +53,8 @@ async fn execute_flattens_replies_of_both_protocols() {
 
 #[tokio::test]
 async fn server_error_leaves_the_connection_usable() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let connection = configure(&container).open(server.url()).await.expect("connect");
     connection.clone().sadd("set".into(), vec!["a".into()]).await.expect("SADD");
 
@@ -63,7 +65,8 @@ async fn server_error_leaves_the_connection_usable() {
 
 #[tokio::test]
 async fn tls_requires_a_trusted_certificate() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let redis = configure(&container);
     let error = redis.open(server.tls_url()).await.err().expect("unknown CA").to_string();
     assert!(error.contains("invalid peer certificate"), "{error}");
@@ -74,7 +77,8 @@ async fn tls_requires_a_trusted_certificate() {
 
 #[tokio::test]
 async fn allowed_hosts_apply_to_pooled_connections() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let redis = configure(&container);
     release(&redis, redis.open(server.url()).await.expect("connect")).await;
 
@@ -86,7 +90,8 @@ async fn allowed_hosts_apply_to_pooled_connections() {
 
 #[tokio::test]
 async fn connection_is_reused_until_it_runs_execute() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let redis = configure(&container);
     for _ in 0..3 {
         let connection = redis.open(server.url()).await.expect("connect");
@@ -102,7 +107,8 @@ async fn connection_is_reused_until_it_runs_execute() {
 
 #[tokio::test]
 async fn connection_that_the_server_closed_is_not_reused() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let redis = configure(&container);
     release(&redis, redis.open(server.url()).await.expect("connect")).await;
 
@@ -114,7 +120,8 @@ async fn connection_that_the_server_closed_is_not_reused() {
 
 #[tokio::test]
 async fn dropped_blocking_command_closes_its_connection() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let redis = configure(&container);
     let connection = redis.open(server.url()).await.expect("connect");
     assert!(timeout(Duration::from_millis(50), try_execute(&connection, "BLPOP list 0")).await.is_err());
@@ -127,7 +134,8 @@ async fn dropped_blocking_command_closes_its_connection() {
 
 #[tokio::test]
 async fn replies_count_against_the_memory_limit() {
-    let (server, container) = (RedisServer::start(), TestContainer::new());
+    let server = RedisServer::start();
+    let container = TestContainer::new();
     let redis = configure(&container);
     container.host.set_memory_limit(1 << 20);
     execute(&redis, &server.url(), "SETRANGE large 2000000 x").await;
@@ -139,7 +147,8 @@ async fn replies_count_against_the_memory_limit() {
 #[tokio::test]
 async fn silent_server_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
-    let (address, container) = (listener.local_addr().expect("address"), TestContainer::new());
+    let address = listener.local_addr().expect("address");
+    let container = TestContainer::new();
     let connection = configure(&container).open(format!("redis://{address}")).await.expect("connect");
 
     tokio::time::pause();

@@ -53,7 +53,8 @@ impl Preparer {
 
 /// Runs `future`, or returns `None` once it was woken more than `limit` times.
 async fn limit_wakeups<F: Future>(future: F, limit: usize) -> Option<F::Output> {
-    let (mut future, mut polls) = (pin!(future), 0..=limit);
+    let mut future = pin!(future);
+    let mut polls = 0..=limit;
     let limited = poll_fn(move |cx| match polls.next() {
         Some(_) => future.as_mut().poll(cx).map(Some),
         None => Poll::Ready(None),

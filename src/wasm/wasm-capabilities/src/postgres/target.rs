@@ -100,7 +100,8 @@ impl Target {
     }
 
     pub(super) fn keepalive(&self) -> Keepalive {
-        let (config, default) = (&self.config, Keepalive::default());
+        let config = &self.config;
+        let default = Keepalive::default();
         let idle = Some(config.get_keepalives_idle()).filter(|&idle| idle != Config::new().get_keepalives_idle());
         Keepalive {
             enabled: config.get_keepalives(),

@@ -240,7 +240,8 @@ async fn deeply_nested_types_fail_only_their_statement() {
 #[tokio::test]
 async fn dropped_query_is_cancelled_on_the_server() {
     let fixture = Fixture::new();
-    let (connection, observer) = (fixture.open().await, fixture.open().await);
+    let connection = fixture.open().await;
+    let observer = fixture.open().await;
     let pid = text(&connection, "pg_backend_pid()").await;
     let sleeping = format!("EXISTS (SELECT FROM pg_stat_activity WHERE pid = {pid} AND wait_event = 'PgSleep')");
     let until = async |expected: &str| while text(&observer, &sleeping).await != expected {};

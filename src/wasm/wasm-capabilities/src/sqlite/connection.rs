@@ -72,7 +72,8 @@ impl Connection {
         let Ok(Ok(permit)) = permit else { return Err(TooManyConnections.into()) };
 
         let open = {
-            let (sqlite, name) = (sqlite.clone(), name.clone());
+            let sqlite = sqlite.clone();
+            let name = name.clone();
             move || Self::open_blocking(sqlite, name, permit)
         };
         let (connection, schema) = spawn_blocking(open).await.map_err(|_| Error::Closed)?.map_err(explain)?;

@@ -87,7 +87,8 @@ fn directories_must_be_on_volumes() {
 
 #[tokio::test]
 async fn sql_cannot_reach_other_files_or_process_settings() {
-    let (container, outside) = (on_volume(), tempfile::tempdir().expect("create temp dir"));
+    let container = on_volume();
+    let outside = tempfile::tempdir().expect("create temp dir");
     let connection = open(&configure(&container)).await;
     run(&connection, "CREATE TABLE t (x)").await;
 
@@ -131,7 +132,8 @@ async fn common_statements_are_allowed() {
 
 #[tokio::test]
 async fn database_that_is_a_symlink_is_rejected() {
-    let (container, outside) = (on_volume(), tempfile::tempdir().expect("create temp dir"));
+    let container = on_volume();
+    let outside = tempfile::tempdir().expect("create temp dir");
     symlink(outside.path().join("target"), container.host.path("/data/default.db")).expect("create symlink");
 
     assert!(matches!(open_error(&configure(&container), "default").await, Error::OpenFile));
@@ -247,7 +249,8 @@ async fn concurrent_transactions_wait_for_each_other() {
 async fn open_transaction_blocks_only_writers_and_rolls_back_on_drop() {
     let container = on_volume();
     let sqlite = configure(&container);
-    let (first, second) = (open(&sqlite).await, open(&sqlite).await);
+    let first = open(&sqlite).await;
+    let second = open(&sqlite).await;
     for sql in ["CREATE TABLE t (x)", "BEGIN", "INSERT INTO t VALUES (1)"] {
         run(&first, sql).await;
     }

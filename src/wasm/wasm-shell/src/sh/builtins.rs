@@ -98,7 +98,8 @@ fn checked_name(name: &str) -> Result<&str, Unwind> {
 }
 
 async fn help(scope: &Scope) -> Outcome {
-    let (builtins, tools) = (SPECIAL_BUILTINS.join(" "), tools::names().collect::<Vec<_>>().join(" "));
+    let builtins = SPECIAL_BUILTINS.join(" ");
+    let tools = tools::names().collect::<Vec<_>>().join(" ");
     let text = format!("Shell: {builtins} cd help\nTools: {tools}\nThe image's Wasm programs run by name or path.\n");
     scope.stdio.stdout.send(text).await?;
     Ok(0)

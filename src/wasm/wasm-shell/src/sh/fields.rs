@@ -98,7 +98,8 @@ async fn glob(fs: &Fs, pattern: &str) -> Result<Vec<String>, Unwind> {
     let mut paths = vec![String::new()];
     for (index, component) in pattern.split('/').enumerate() {
         let matcher = compile(component);
-        let (mut matches, mut bytes) = (Vec::new(), 0);
+        let mut matches = Vec::new();
+        let mut bytes = 0;
         for path in paths {
             consume_budget().await;
             let dir = if index == 0 { path } else { path + "/" };

@@ -47,7 +47,8 @@ impl Shell {
 
     /// Runs a tool, script or Wasm program with the exported variables.
     pub(super) async fn run_external(&self, args: Vec<String>, scope: &Scope) -> i32 {
-        let (env, working_dir) = (self.variables.exported(), self.fs.working_dir.clone());
+        let env = self.variables.exported();
+        let working_dir = self.fs.working_dir.clone();
         let command = crate::Command { args, env, working_dir, stdio: scope.stdio.clone() };
         Process::new(self.session.clone(), command).run_as_child_of("sh").await
     }

@@ -95,7 +95,8 @@ impl Container {
     }
 
     fn try_run(self: &Rc<Self>, args: &[&str], input: &[u8]) -> Result<Finished, LookupError> {
-        let ((stdout_reader, stdout), (stderr_reader, stderr)) = (pipe(), pipe());
+        let (stdout_reader, stdout) = pipe();
+        let (stderr_reader, stderr) = pipe();
         let stdio = Stdio { stdin: Input::new(io::Cursor::new(input.to_vec())), stdout, stderr };
         let run = crate::run(self.clone(), command(args, stdio), false);
 

@@ -3,7 +3,8 @@ use crate::Output;
 
 /// Runs `args` on a terminal. Each step types its keys and asserts the exact output that follows.
 fn converse(container: Rc<Container>, args: &[&str], steps: &[(&str, &str)]) -> i32 {
-    let ((stdin, keyboard), (screen, stdout)) = (pipe(), pipe());
+    let (stdin, keyboard) = pipe();
+    let (screen, stdout) = pipe();
     let run = crate::run(container, command(args, Stdio { stdin, stdout, stderr: Output::null() }), true);
     let user = async {
         for (keys, expected) in steps {

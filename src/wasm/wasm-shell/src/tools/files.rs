@@ -41,7 +41,8 @@ fn create_dir_all(fs: &Fs, path: &str) -> io::Result<()> {
 
 pub(super) async fn rm(process: &Process) -> ToolResult {
     let options = Options::parse(process.args(), "frR")?;
-    let (force, recursive) = (options.has('f'), options.has('r') || options.has('R'));
+    let force = options.has('f');
+    let recursive = options.has('r') || options.has('R');
     let operands = if force { &options.operands } else { options.required_operands()? };
 
     for operand in operands {

@@ -18,7 +18,8 @@ pub(super) async fn grep(process: &Process) -> ToolResult {
     }
     let regex = compile(&patterns.join("\n"), &options)?;
 
-    let (mut matched, mut failed) = (false, false);
+    let mut matched = false;
+    let mut failed = false;
     for path in options.operands_or("-") {
         let Some(input) = process.check(path, process.open_input(path)).await else {
             failed = true;

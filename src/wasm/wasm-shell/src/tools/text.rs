@@ -115,7 +115,8 @@ async fn skip(input: &Input, mut count: u64, by_line: bool) -> std::io::Result<(
 }
 
 async fn read_last(input: &Input, count: usize, by_line: bool) -> std::io::Result<Vec<u8>> {
-    let (mut last, mut lines) = (VecDeque::new(), 0);
+    let mut last = VecDeque::new();
+    let mut lines = 0;
     loop {
         let part = if by_line { input.read_line(TAIL_BYTES_MAX).await? } else { input.read_chunk(CHUNK_BYTES).await? };
         if part.is_empty() {

@@ -347,7 +347,8 @@ impl Validator {
 /// Returns the number of valid alternatives and the result to report: the first valid one, or else the one that passed
 /// the most checks.
 fn pick_alternative(alternatives: impl Iterator<Item = Outcome>, first_is_enough: bool) -> (usize, Outcome) {
-    let (mut valid, mut best): (usize, Option<Outcome>) = (0, None);
+    let mut valid: usize = 0;
+    let mut best: Option<Outcome> = None;
     for one in alternatives {
         if one.errors.is_empty() {
             valid += 1;

@@ -42,7 +42,8 @@ pub(super) fn check(spec: &Value, min: Option<i64>, path: &Path, errors: &mut Er
 }
 
 fn check_metric(metric: &Value, path: &Path, errors: &mut ErrorList) {
-    let (field_path, kind) = (path.child("type"), text(metric, "type"));
+    let field_path = path.child("type");
+    let kind = text(metric, "type");
     if kind.is_empty() {
         errors.push(FieldError::required(&field_path, "must specify a metric source type"));
     }
@@ -84,12 +85,14 @@ fn check_source(name: &str, source: &Value, path: &Path, errors: &mut ErrorList)
         _ => check_resource(name, source, path, errors),
     }
 
-    let (path, target) = (path.child("target"), field(source, "target"));
+    let path = path.child("target");
+    let target = field(source, "target");
     check_target(target, &path, errors);
 
     let mut require = |name: &str, detail: &str| errors.push(FieldError::required(&path.child(name), detail));
-    let (value, average, utilization) =
-        (has(target, "value"), has(target, "averageValue"), has(target, "averageUtilization"));
+    let value = has(target, "value");
+    let average = has(target, "averageValue");
+    let utilization = has(target, "averageUtilization");
     match name {
         "object" if !value && !average => require("averageValue", "must set either a target value or averageValue"),
         "external" if !value && !average => {
@@ -114,7 +117,8 @@ fn check_source(name: &str, source: &Value, path: &Path, errors: &mut ErrorList)
 }
 
 fn check_identifier(source: &Value, path: &Path, errors: &mut ErrorList) {
-    let (path, name) = (path.child("metric").child("name"), text(field(source, "metric"), "name"));
+    let path = path.child("metric").child("name");
+    let name = text(field(source, "metric"), "name");
     if name.is_empty() {
         errors.push(FieldError::required(&path, "must specify a metric name"));
     } else {
@@ -131,7 +135,8 @@ fn check_resource(kind: &str, source: &Value, path: &Path, errors: &mut ErrorLis
     }
 
     if kind == "containerResource" {
-        let (path, container) = (path.child("container"), text(source, "container"));
+        let path = path.child("container");
+        let container = text(source, "container");
         if container.is_empty() {
             errors.push(FieldError::required(&path, "must specify a container"));
         } else {
@@ -141,7 +146,8 @@ fn check_resource(kind: &str, source: &Value, path: &Path, errors: &mut ErrorLis
 }
 
 fn check_target(target: &Value, path: &Path, errors: &mut ErrorList) {
-    let (field_path, kind) = (path.child("type"), text(target, "type"));
+    let field_path = path.child("type");
+    let kind = text(target, "type");
     if kind.is_empty() {
         errors.push(FieldError::required(&field_path, "must specify a metric target type"));
     }

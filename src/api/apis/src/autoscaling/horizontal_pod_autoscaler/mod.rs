@@ -54,7 +54,8 @@ impl Kind for HorizontalPodAutoscaler {
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
         if subresource == Some("status") {
-            let (path, status) = (Path::new("status"), field(new, "status"));
+            let path = Path::new("status");
+            let status = field(new, "status");
             for name in ["currentReplicas", "desiredReplicas"] {
                 checks::non_negative(errors, &path.child(name), int(status, name));
             }
@@ -86,7 +87,8 @@ fn behavior_defaults(behavior: &mut Value) {
 
 fn validate(spec: &Value, errors: &mut ErrorList) {
     let path = Path::new("spec");
-    let (min, max) = (int(spec, "minReplicas"), int(spec, "maxReplicas").unwrap_or_default());
+    let min = int(spec, "minReplicas");
+    let max = int(spec, "maxReplicas").unwrap_or_default();
     let lowest = i64::from(!metrics::allow_scale_to_zero(spec));
     if let Some(min) = min.filter(|min| *min < lowest) {
         let detail = format!("must be greater than or equal to {lowest}");
@@ -101,11 +103,13 @@ fn validate(spec: &Value, errors: &mut ErrorList) {
         errors.push(FieldError::invalid(&field_path, max, "must be greater than or equal to `minReplicas`"));
     }
 
-    let (field_path, target) = (path.child("scaleTargetRef"), field(spec, "scaleTargetRef"));
+    let field_path = path.child("scaleTargetRef");
+    let target = field(spec, "scaleTargetRef");
     check_reference(target, &field_path, errors);
     check_version(text(target, "apiVersion"), &field_path.child("apiVersion"), errors);
     metrics::check(spec, min, &path.child("metrics"), errors);
-    let (path, behavior) = (path.child("behavior"), field(spec, "behavior"));
+    let path = path.child("behavior");
+    let behavior = field(spec, "behavior");
     for name in ["scaleUp", "scaleDown"] {
         if has(behavior, name) {
             check_rules(field(behavior, name), &path.child(name), errors);
@@ -116,7 +120,8 @@ fn validate(spec: &Value, errors: &mut ErrorList) {
 /// Validates a `CrossVersionObjectReference`.
 fn check_reference(reference: &Value, path: &Path, errors: &mut ErrorList) {
     for name in ["kind", "name"] {
-        let (path, value) = (path.child(name), text(reference, name));
+        let path = path.child(name);
+        let value = text(reference, name);
         if checks::required(errors, &path, value) {
             checks::invalid(errors, &path, value, names::is_path_segment_name(value));
         }

@@ -72,7 +72,9 @@ impl Kind for PersistentVolume {
             return;
         }
 
-        let (path, spec, old_spec) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
+        let path = Path::new("spec");
+        let spec = field(new, "spec");
+        let old_spec = field(old, "spec");
         // kube-apiserver validates the spec twice on update, so each error appears twice.
         check_spec(spec, Some(meta::name(new)), &path, errors);
         metadata::validate(&|name| self.check_name(name), new, errors);
@@ -83,7 +85,8 @@ impl Kind for PersistentVolume {
             with_field(&mut compared, "csi", |csi| remove_field(csi, EXPAND_SECRET));
         }
 
-        let (new_source, old_source) = (golang::SOURCE.render(&compared), golang::SOURCE.render(old_spec));
+        let new_source = golang::SOURCE.render(&compared);
+        let old_source = golang::SOURCE.render(old_spec);
         if new_source != old_source {
             let changes = diff::diff_json(&old_source, &new_source);
             let detail = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
@@ -186,7 +189,8 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
     if inline && has(spec, "nodeAffinity") {
         errors.push(FieldError::forbidden(&path.child("nodeAffinity"), INLINE));
     } else if has(spec, "nodeAffinity") {
-        let (field_path, affinity) = (path.child("nodeAffinity").child("required"), field(spec, "nodeAffinity"));
+        let field_path = path.child("nodeAffinity").child("required");
+        let affinity = field(spec, "nodeAffinity");
         if has(affinity, "required") {
             check_node_selector(errors, &field_path, field(affinity, "required"));
         } else {
@@ -203,7 +207,8 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
         errors.push(FieldError::forbidden(&path.child("persistentVolumeReclaimPolicy"), detail));
     }
 
-    let (field_path, class) = (path.child("storageClassName"), text(spec, "storageClassName"));
+    let field_path = path.child("storageClassName");
+    let class = text(spec, "storageClassName");
     if !class.is_empty() {
         if inline {
             errors.push(FieldError::forbidden(&field_path, INLINE));
@@ -213,7 +218,8 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
     }
 
     if has(spec, "volumeMode") {
-        let (field_path, mode) = (path.child("volumeMode"), text(spec, "volumeMode"));
+        let field_path = path.child("volumeMode");
+        let mode = text(spec, "volumeMode");
         if !inline {
             checks::one_of(errors, &field_path, mode, &["Block", "Filesystem"]);
         } else if mode != "Filesystem" {
@@ -228,7 +234,8 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
 }
 
 fn check_attributes_class(spec: &Value, path: &Path, errors: &mut ErrorList) {
-    let (field_path, name) = (path.child("volumeAttributesClassName"), text(spec, "volumeAttributesClassName"));
+    let field_path = path.child("volumeAttributesClassName");
+    let name = text(spec, "volumeAttributesClassName");
     if name.is_empty() {
         errors.push(FieldError::required(&field_path, "an empty string is disallowed"));
     } else {
@@ -330,7 +337,8 @@ mod tests {
 
     #[test]
     fn volume_source_is_immutable() {
-        let (old, new) = (volume(|_| {}), volume(|spec| spec["hostPath"] = json!({"path": "/b"})));
+        let old = volume(|_| {});
+        let new = volume(|spec| spec["hostPath"] = json!({"path": "/b"}));
         let errors = crate::validate_update("", "PersistentVolume", None, &new, &old).to_string();
         assert!(errors.contains("-  \"Path\": \"/a\",\n+  \"Path\": \"/b\","), "{errors}");
     }

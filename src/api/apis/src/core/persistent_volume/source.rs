@@ -76,7 +76,8 @@ fn check_source(name: &str, source: &Value, volume: &str, path: &Path, errors: &
         "glusterfs" => {
             plugin::check_glusterfs(errors, path, source, &options);
             if has(source, "endpointsNamespace") {
-                let (field_path, namespace) = (path.child("endpointsNamespace"), text(source, "endpointsNamespace"));
+                let field_path = path.child("endpointsNamespace");
+                let namespace = text(source, "endpointsNamespace");
                 if namespace.is_empty() {
                     let detail = "if the endpointnamespace is set, it must be a valid namespace name";
                     errors.push(FieldError::invalid(&field_path, namespace, detail));
@@ -130,7 +131,8 @@ fn check_source(name: &str, source: &Value, volume: &str, path: &Path, errors: &
 }
 
 fn check_host_path(source: &Value, path: &Path, errors: &mut ErrorList) {
-    let (field_path, file_path) = (path.child("path"), text(source, "path"));
+    let field_path = path.child("path");
+    let file_path = text(source, "path");
     if !checks::required(errors, &field_path, file_path) {
         return;
     }
@@ -170,11 +172,13 @@ fn check_csi(source: &Value, path: &Path, errors: &mut ErrorList) {
     {
         let Some(secret) = non_null(source, name) else { continue };
         let path = path.child(name);
-        let (field_path, value) = (path.child("name"), text(secret, "name"));
+        let field_path = path.child("name");
+        let value = text(secret, "name");
         if checks::required(errors, &field_path, value) {
             checks::dns_subdomain(errors, &field_path, value);
         }
-        let (field_path, value) = (path.child("namespace"), text(secret, "namespace"));
+        let field_path = path.child("namespace");
+        let value = text(secret, "namespace");
         if checks::required(errors, &field_path, value) {
             checks::dns_label(errors, &field_path, value);
         }

@@ -181,7 +181,8 @@ fn check_profile_matches(errors: &mut ErrorList, path: &Path, annotation: &str, 
 pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     let path = Path::new("metadata").child("annotations");
     let spec = field(new, "spec");
-    let (new, old) = (field(field(new, "metadata"), "annotations"), field(field(old, "metadata"), "annotations"));
+    let new = field(field(new, "metadata"), "annotations");
+    let old = field(field(old, "metadata"), "annotations");
 
     let mut reject = |key: &str, verb: &str| {
         let subject = match key {

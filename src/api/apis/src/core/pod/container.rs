@@ -42,7 +42,8 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, pod_
 fn check_resize_policy(errors: &mut ErrorList, path: &Path, policies: &[Value], pod_context: &PodContext<'_>) {
     let mut seen = Vec::new();
     for (index, policy) in policies.iter().enumerate() {
-        let (resource, restart) = (text(policy, "resourceName"), text(policy, "restartPolicy"));
+        let resource = text(policy, "resourceName");
+        let restart = text(policy, "restartPolicy");
         if seen.contains(&resource) {
             errors.push(FieldError::duplicate(&path.index(index), resource));
         }

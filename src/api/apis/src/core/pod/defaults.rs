@@ -29,7 +29,8 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
 
 /// Syncs the deprecated `serviceAccount` with `serviceAccountName`, which takes precedence.
 fn sync_service_account(spec: &mut Value) {
-    let (name, old) = (text(spec, "serviceAccountName"), text(spec, "serviceAccount"));
+    let name = text(spec, "serviceAccountName");
+    let old = text(spec, "serviceAccount");
     let name = if name.is_empty() { old } else { name }.to_owned();
     if !name.is_empty() {
         set(spec, "serviceAccount", name.as_str());

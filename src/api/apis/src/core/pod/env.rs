@@ -175,7 +175,8 @@ pub(crate) fn check_env_from(errors: &mut ErrorList, path: &Path, sources: &[Val
 
 /// Validates a `fieldRef` against the `allowed` field paths.
 pub(crate) fn check_field(errors: &mut ErrorList, path: &Path, reference: &Value, allowed: &[&str]) {
-    let (version, label) = (text(reference, "apiVersion"), text(reference, "fieldPath"));
+    let version = text(reference, "apiVersion");
+    let label = text(reference, "fieldPath");
     let label_path = path.child("fieldPath");
     if !checks::required(errors, &path.child("apiVersion"), version) || !checks::required(errors, &label_path, label) {
         return;

@@ -99,7 +99,8 @@ pub(crate) fn check_host_process(errors: &mut ErrorList, path: &Path, spec: &Val
     let host_process =
         |context: &Value| non_null(field(context, "windowsOptions"), "hostProcess").and_then(Value::as_bool);
     let pod_value = host_process(field(spec, "securityContext"));
-    let (mut has_host_process, mut has_regular) = (pod_value == Some(true), false);
+    let mut has_host_process = pod_value == Some(true);
+    let mut has_regular = false;
     let mut count = 0;
     for (path, container) in super::each_container(path, spec) {
         count += 1;

@@ -160,8 +160,10 @@ pub(crate) fn check(
     claims: &BTreeSet<&str>,
     check_name: fn(&mut ErrorList, &Path, &str),
 ) {
-    let (limits_path, requests_path) = (path.child("limits"), path.child("requests"));
-    let (mut has_huge_pages, mut has_cpu_or_memory) = (false, false);
+    let limits_path = path.child("limits");
+    let requests_path = path.child("requests");
+    let mut has_huge_pages = false;
+    let mut has_cpu_or_memory = false;
     let limits = field(resources, "limits");
     for (name, value) in entries(resources, "limits") {
         let path = limits_path.key(name);
@@ -180,7 +182,8 @@ pub(crate) fn check(
         match (parse_quantity(value), non_null(limits, name).and_then(parse_quantity)) {
             (Some(request), Some(limit)) => {
                 let order = request.cmp(&limit);
-                let (request, limit) = (request.canonical(), limit.canonical());
+                let request = request.canonical();
+                let limit = limit.canonical();
                 if order.is_ne() && !may_be_overcommitted(name) {
                     let detail = format!("must be equal to {name} limit of {limit}");
                     errors.push(FieldError::invalid(&requests_path, request, detail));
@@ -221,7 +224,8 @@ fn check_claims(errors: &mut ErrorList, path: &Path, references: &[Value], claim
     let mut seen = HashSet::new();
     for (index, claim) in references.iter().enumerate() {
         let path = path.index(index);
-        let (name, request) = (text(claim, "name"), text(claim, "request"));
+        let name = text(claim, "name");
+        let request = text(claim, "request");
         if name.is_empty() {
             errors.push(FieldError::required(&path, ""));
         } else {

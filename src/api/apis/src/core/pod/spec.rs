@@ -161,8 +161,8 @@ fn check_claims(errors: &mut ErrorList, path: &Path, claims: &[Value], metadata:
 
         let path = path.index(index);
         let name = text(claim, "name");
-        let (by_name, by_template) =
-            (non_null(claim, "resourceClaimName"), non_null(claim, "resourceClaimTemplateName"));
+        let by_name = non_null(claim, "resourceClaimName");
+        let by_template = non_null(claim, "resourceClaimTemplateName");
         if name.is_empty() {
             errors.push(FieldError::required(&path.child("name"), ""));
         } else if !seen.insert(name) {

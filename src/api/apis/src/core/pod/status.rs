@@ -92,8 +92,10 @@ fn sync_pod_ips(status: &mut Value) {
 pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     annotations::check_update(errors, new, old);
     let path = Path::new("status");
-    let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
-    let (status, old_status) = (field(new, "status"), field(old, "status"));
+    let spec = field(new, "spec");
+    let old_spec = field(old, "spec");
+    let status = field(new, "status");
+    let old_status = field(old, "status");
     check_conditions(errors, &path.child("conditions"), list(status, "conditions"));
     if text(spec, "nodeName") != text(old_spec, "nodeName") {
         errors.push(FieldError::forbidden(&path.child("nodeName"), "may not be changed directly"));

@@ -19,7 +19,8 @@ const IMMUTABLE_SPEC_DETAIL: &str = "pod updates may not change fields other tha
 pub(crate) fn check(errors: &mut ErrorList, new: &Value, old: &Value) {
     annotations::check_update(errors, new, old);
     let path = Path::new("spec");
-    let (new, old) = (field(new, "spec"), field(old, "spec"));
+    let new = field(new, "spec");
+    let old = field(old, "spec");
     for name in ["containers", "initContainers"] {
         let path = path.child(name);
         if list(new, name).len() != list(old, name).len() {
@@ -75,7 +76,8 @@ pub(crate) fn check(errors: &mut ErrorList, new: &Value, old: &Value) {
 
 /// `activeDeadlineSeconds` may be set or lowered. Returns whether validation should continue.
 fn check_deadline(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value) -> bool {
-    let (new, old) = (int(new, "activeDeadlineSeconds"), int(old, "activeDeadlineSeconds"));
+    let new = int(new, "activeDeadlineSeconds");
+    let old = int(old, "activeDeadlineSeconds");
     match (new, old) {
         (Some(new), _) if !(0..=i64::from(i32::MAX)).contains(&new) => {
             errors.push(FieldError::invalid(path, new, names::range_message(0, i64::from(i32::MAX))));
@@ -127,14 +129,16 @@ fn check_node_selector(errors: &mut ErrorList, path: &Path, new: &Value, old: &V
 
 fn check_node_affinity(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value) {
     let required = |spec| field(field(field(spec, "affinity"), "nodeAffinity"), REQUIRED);
-    let (new, old) = (required(new), required(old));
+    let new = required(new);
+    let old = required(old);
     if old.is_null() || new == old {
         return;
     }
 
     let path = path.child(REQUIRED);
     let path = path.child("nodeSelectorTerms");
-    let (terms, before) = (list(new, "nodeSelectorTerms"), list(old, "nodeSelectorTerms"));
+    let terms = list(new, "nodeSelectorTerms");
+    let before = list(old, "nodeSelectorTerms");
     if !before.is_empty() && terms.len() != before.len() {
         let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
         errors.push(FieldError::invalid(&path, terms.to_vec(), detail));
@@ -146,7 +150,8 @@ fn check_node_affinity(errors: &mut ErrorList, path: &Path, new: &Value, old: &V
             |term: &Value| ["matchExpressions", "matchFields"].iter().all(|name| list(term, name).is_empty());
         let only_adds = (!is_empty_term(before) || is_empty_term(term))
             && ["matchExpressions", "matchFields"].into_iter().all(|name| {
-                let (after, before) = (list(term, name), list(before, name));
+                let after = list(term, name);
+                let before = list(before, name);
                 after.len() >= before.len() && after[..before.len()] == *before
             });
         if !only_adds {
@@ -160,7 +165,8 @@ fn check_node_affinity(errors: &mut ErrorList, path: &Path, new: &Value, old: &V
 fn diff_spec(new: &Value, old: &Value, ignored: &[&str], gated: bool) -> String {
     let mut out = String::new();
     for name in all_keys(old, new).into_iter().filter(|name| !ignored.contains(name)) {
-        let (before, after) = (field(old, name), field(new, name));
+        let before = field(old, name);
+        let after = field(new, name);
         match name {
             "containers" | "initContainers" => {
                 for (index, (before, after)) in list(old, name).iter().zip(list(new, name)).enumerate() {

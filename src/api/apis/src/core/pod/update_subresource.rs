@@ -101,8 +101,10 @@ pub(crate) fn resize_unsupported(old: &Value) -> Option<FieldError> {
 /// class.
 pub(crate) fn check_resize(errors: &mut ErrorList, new: &Value, old: &Value) {
     let path = Path::new("spec");
-    let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
-    let (before, after) = (qos_class(old_spec), qos_class(spec));
+    let spec = field(new, "spec");
+    let old_spec = field(old, "spec");
+    let before = qos_class(old_spec);
+    let after = qos_class(spec);
     if before != after {
         let rendered = text(field(new, "status"), "qosClass");
         errors.push(FieldError::invalid(&path, rendered, "Pod QOS Class may not change as a result of resizing"));

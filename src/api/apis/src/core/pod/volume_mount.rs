@@ -17,7 +17,8 @@ pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Valu
     let mut seen = HashSet::new();
     for (index, mount) in list(container, "volumeMounts").iter().enumerate() {
         let field_path = path.index(index);
-        let (name, mount_path) = (text(mount, "name"), text(mount, "mountPath"));
+        let name = text(mount, "name");
+        let mount_path = text(mount, "mountPath");
         checks::required(errors, &field_path.child("name"), name);
         if !volumes.contains_key(name) {
             errors.push(FieldError::not_found(&field_path.child("name"), name));
@@ -41,7 +42,8 @@ pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Valu
             errors.push(FieldError::invalid(&field_path.child("mountPath"), mount_path, detail));
         }
 
-        let (sub_path, expression) = (text(mount, "subPath"), text(mount, "subPathExpr"));
+        let sub_path = text(mount, "subPath");
+        let expression = text(mount, "subPathExpr");
         if !sub_path.is_empty() {
             check_descending_path(errors, &path.child("subPath"), sub_path);
         }
@@ -87,11 +89,14 @@ fn check_recursive_read_only(errors: &mut ErrorList, path: &Path, mount: &Value)
 /// Validates `volumeDevices`.
 pub(crate) fn check_devices(errors: &mut ErrorList, path: &Path, container: &Value, volumes: &Volumes<'_>) {
     let mounts = list(container, "volumeMounts");
-    let (mut names, mut device_paths) = (HashSet::new(), HashSet::new());
+    let mut names = HashSet::new();
+    let mut device_paths = HashSet::new();
     for (index, device) in list(container, "volumeDevices").iter().enumerate() {
         let path = path.index(index);
-        let (name, device_path) = (text(device, "name"), text(device, "devicePath"));
-        let (name_path, device_field) = (path.child("name"), path.child("devicePath"));
+        let name = text(device, "name");
+        let device_path = text(device, "devicePath");
+        let name_path = path.child("name");
+        let device_field = path.child("devicePath");
         checks::required(errors, &name_path, name);
         if !name.is_empty() && !names.insert(name) {
             errors.push(FieldError::invalid(&name_path, name, "must be unique"));

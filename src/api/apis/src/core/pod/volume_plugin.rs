@@ -112,7 +112,8 @@ pub(crate) fn check_glusterfs(errors: &mut ErrorList, path: &Path, source: &Valu
 }
 
 pub(crate) fn check_flocker(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
-    let (name, uuid) = (text(source, "datasetName"), text(source, "datasetUUID"));
+    let name = text(source, "datasetName");
+    let uuid = text(source, "datasetUUID");
     if name.is_empty() && uuid.is_empty() {
         errors.push(FieldError::required(path, "one of datasetName and datasetUUID is required"));
     }
@@ -146,7 +147,8 @@ pub(crate) fn check_cinder(errors: &mut ErrorList, path: &Path, source: &Value, 
 }
 
 pub(crate) fn check_fc(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
-    let (targets, ids) = (list(source, "targetWWNs"), list(source, "wwids"));
+    let targets = list(source, "targetWWNs");
+    let ids = list(source, "wwids");
     let targets_path = path.child("targetWWNs");
     if targets.is_empty() && ids.is_empty() {
         let detail = "must specify either targetWWNs or wwids, but not both";
@@ -223,7 +225,8 @@ pub(crate) fn check_scale_io(errors: &mut ErrorList, path: &Path, source: &Value
 }
 
 pub(crate) fn check_storageos(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
-    let (name, namespace) = (text(source, "volumeName"), text(source, "volumeNamespace"));
+    let name = text(source, "volumeName");
+    let namespace = text(source, "volumeNamespace");
     if checks::required(errors, &path.child("volumeName"), name) {
         checks::dns_label(errors, &path.child("volumeName"), name);
     }
@@ -235,7 +238,8 @@ pub(crate) fn check_storageos(errors: &mut ErrorList, path: &Path, source: &Valu
 
 pub(crate) fn check_quobyte(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
     const REGISTRY_DETAIL: &str = "must be a host:port pair or multiple pairs separated by commas";
-    let (registry, tenant) = (text(source, "registry"), text(source, "tenant"));
+    let registry = text(source, "registry");
+    let tenant = text(source, "tenant");
     if registry.is_empty() {
         errors.push(FieldError::required(&path.child("registry"), REGISTRY_DETAIL));
     } else if tenant.len() >= 65 {

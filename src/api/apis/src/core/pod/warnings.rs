@@ -273,7 +273,8 @@ impl ProfileAnnotations<'_> {
             return;
         }
 
-        let (context, name) = (field(container, "securityContext"), text(container, "name"));
+        let context = field(container, "securityContext");
+        let name = text(container, "name");
         let mut warn = |prefix: &str, message: &str| {
             let key = format!("{prefix}{name}");
             if has(self.annotations, &key) {
@@ -300,10 +301,12 @@ fn container_warnings(path: &Path, container: &Value, warnings: &mut Vec<String>
     let variables = list(container, "env");
     for (index, name) in duplicates(variables, "name") {
         let variable = &variables[index];
-        let (value, reference) = (text(variable, "value"), format!("$({name})"));
+        let value = text(variable, "value");
+        let reference = format!("$({name})");
         // A value that extends the previous definition is intentional.
         if has(variable, "valueFrom") || value == reference || !value.contains(&reference) {
-            let (path, name) = (path.child("env").index(index), gotext::quote(name));
+            let path = path.child("env").index(index);
+            let name = gotext::quote(name);
             warnings
                 .push(format!("{path}: hides previous definition of {name}, which may be dropped when using apply"));
         }
@@ -315,7 +318,8 @@ fn warn_fractional_bytes(path: &Path, quantities: &Value, name: &str, warnings: 
     let quantity =
         non_null(quantities, name).and_then(parse_quantity).filter(|quantity| quantity.milli_value() % 1000 != 0);
     if let Some(quantity) = quantity {
-        let (path, rendered) = (path.key(name), gotext::quote(&quantity.canonical()));
+        let path = path.key(name);
+        let rendered = gotext::quote(&quantity.canonical());
         warnings.push(format!("{path}: fractional byte value {rendered} is invalid, must be an integer"));
     }
 }
@@ -338,7 +342,8 @@ fn port_warnings(containers: &[(Path, &Value)], warnings: &mut Vec<String>) {
 
             let others = seen.entry((container_port, protocol)).or_default();
             for (other_path, other) in others.iter() {
-                let (other_host, other_address) = (number(other, "hostPort"), text(other, "hostIP"));
+                let other_host = number(other, "hostPort");
+                let other_address = text(other, "hostIP");
                 let conflict = if address == other_address && host == other_host {
                     "duplicate"
                 } else if host == 0 || other_host == 0 {

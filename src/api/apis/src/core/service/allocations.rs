@@ -45,7 +45,8 @@ fn release_secondary_family(new: &mut Value, old: &Value) {
 
 /// Updates `clusterIPs` for a client that changed only `clusterIP`.
 fn normalize_cluster_ips(new: &mut Value, old: &Value) {
-    let (new_ip, old_ip) = (text(new, "clusterIP"), text(old, "clusterIP"));
+    let new_ip = text(new, "clusterIP");
+    let old_ip = text(old, "clusterIP");
     if new_ip == old_ip || list(new, "clusterIPs") != list(old, "clusterIPs") {
         return;
     }

@@ -161,7 +161,8 @@ pub(super) fn check_update(new: &Value, old: &Value, errors: &mut ErrorList) {
 fn check_list_update(new: &Value, old: &Value, name: &str, singular: &str, errors: &mut ErrorList) {
     let path = Path::new("spec");
     let field_path = path.child(name);
-    let (new_values, old_values) = (list(new, name), list(old, name));
+    let new_values = list(new, name);
+    let old_values = list(old, name);
     let mut reject = |index: usize, detail: &str| {
         errors.push(FieldError::invalid(&field_path.index(index), new_values.to_vec(), detail));
     };

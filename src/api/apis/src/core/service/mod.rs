@@ -76,7 +76,8 @@ impl Kind for Service {
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
+        let spec = field(new, "spec");
+        let old_spec = field(old, "spec");
         if subresource == Some("status") {
             let status = field(field(new, "status"), "loadBalancer");
             let old_status = field(field(old, "status"), "loadBalancer");
@@ -105,7 +106,8 @@ impl Kind for Service {
             ));
         }
 
-        let (path, spec) = (Path::new("spec"), field(object, "spec"));
+        let path = Path::new("spec");
+        let spec = field(object, "spec");
         let strings = |name: &'static str| list(spec, name).iter().filter_map(Value::as_str).enumerate();
         if spec_type(spec) != "ExternalName" && !matches!(text(spec, "clusterIP"), "" | "None") {
             for (index, address) in strings("clusterIPs") {

@@ -39,7 +39,8 @@ static PORT: Struct = Struct(&[
 /// Validates a Service. `old` is the stored spec, or `null` on create.
 pub(super) fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     check_topology(object, errors);
-    let (path, spec) = (Path::new("spec"), field(object, "spec"));
+    let path = Path::new("spec");
+    let spec = field(object, "spec");
     let ports = list(spec, "ports");
     if ports.is_empty() && !is_headless(spec) && spec_type(spec) != "ExternalName" {
         errors.push(FieldError::required(&path.child("ports"), ""));
@@ -55,7 +56,8 @@ pub(super) fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     check_session_affinity(spec, &path, errors);
     let stored: Vec<&str> = list(old, "externalIPs").iter().filter_map(Value::as_str).collect();
     for (index, address) in list(spec, "externalIPs").iter().enumerate() {
-        let (field_path, address) = (path.child("externalIPs").index(index), address.as_str().unwrap_or_default());
+        let field_path = path.child("externalIPs").index(index);
+        let address = address.as_str().unwrap_or_default();
         let before = errors.len();
         ip::check_legacy(errors, &field_path, address, &stored);
         if errors.len() == before {
@@ -178,7 +180,8 @@ fn check_session_affinity(spec: &Value, path: &Path, errors: &mut ErrorList) {
 }
 
 fn check_port_conflicts(spec: &Value, path: &Path, errors: &mut ErrorList) {
-    let (mut seen_node_ports, mut seen_ports) = (HashSet::new(), HashSet::new());
+    let mut seen_node_ports = HashSet::new();
+    let mut seen_ports = HashSet::new();
     let ports = list(spec, "ports");
     let number = |port: &Value| int(port, "nodePort").unwrap_or_default();
     let field_path = path.child("ports");
@@ -229,14 +232,16 @@ fn check_source_ranges(object: &Value, spec: &Value, old: &Value, path: &Path, e
 }
 
 fn check_traffic_policies(spec: &Value, path: &Path, errors: &mut ErrorList) {
-    let (field_path, policy) = (path.child("externalTrafficPolicy"), text(spec, "externalTrafficPolicy"));
+    let field_path = path.child("externalTrafficPolicy");
+    let policy = text(spec, "externalTrafficPolicy");
     if is_externally_accessible(spec) {
         required_one_of(errors, &field_path, policy, POLICIES);
     } else if !policy.is_empty() {
         errors.push(FieldError::invalid(&field_path, policy, "may only be set for externally-accessible services"));
     }
 
-    let (field_path, port) = (path.child("healthCheckNodePort"), int(spec, "healthCheckNodePort").unwrap_or_default());
+    let field_path = path.child("healthCheckNodePort");
+    let port = int(spec, "healthCheckNodePort").unwrap_or_default();
     if port != 0 {
         if needs_health_check(spec) {
             checks::invalid(errors, &field_path, port, names::is_valid_port_number(port));
@@ -271,7 +276,8 @@ pub(super) fn check_health_check_port_update(new: &Value, old: &Value, errors: &
 /// `loadBalancerClass` is immutable while the type is `LoadBalancer`.
 pub(super) fn check_load_balancer_class_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     if [new, old].iter().all(|spec| spec_type(spec) == "LoadBalancer") {
-        let (new_class, old_class) = (field(new, "loadBalancerClass"), field(old, "loadBalancerClass"));
+        let new_class = field(new, "loadBalancerClass");
+        let old_class = field(old, "loadBalancerClass");
         if new_class != old_class {
             let field_path = Path::new("spec").child("loadBalancerClass");
             errors.push(FieldError::invalid(&field_path, new_class.clone(), "may not change once set"));

@@ -142,7 +142,9 @@ impl State {
 
     /// Removes the next batch from the queue. If there is none, the task must exit.
     fn next_batch(&mut self) -> Option<Vec<Pending>> {
-        let (mut batch, mut bytes, now) = (Vec::new(), 0, Instant::now());
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let now = Instant::now();
         while batch.len() < BATCH_OPERATIONS_MAX
             && let Some(next) = self.pending.pop_front()
         {

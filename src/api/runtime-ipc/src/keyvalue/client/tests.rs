@@ -17,8 +17,10 @@ impl Fixture {
     /// Starts an agent that sends `replies` in order, and then repeats the last.
     fn new(replies: &[Reply]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (path, requests) = (dir.path().join(SOCKET), Arc::new(Mutex::new(Vec::new())));
-        let (replies, log) = (replies.to_vec(), requests.clone());
+        let path = dir.path().join(SOCKET);
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let replies = replies.to_vec();
+        let log = requests.clone();
         let relay = move |request: Bytes| {
             let mut log = log.lock();
             let reply = replies[log.len().min(replies.len() - 1)].clone();

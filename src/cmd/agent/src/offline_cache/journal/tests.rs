@@ -136,7 +136,8 @@ fn plaintext_of_format_1_is_encrypted_on_open() {
 #[test]
 fn changed_secret_rotates_the_key() {
     let disk = encrypted_sample();
-    let ((mut journal, found, _), old_text) = (disk.open(), disk.text());
+    let (mut journal, found, _) = disk.open();
+    let old_text = disk.text();
     assert_eq!(found, SAMPLE_RECORDS);
 
     journal.set("secrets/n/key", "n/key", &json!("changed"));

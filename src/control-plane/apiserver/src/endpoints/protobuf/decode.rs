@@ -39,7 +39,10 @@ type DecodeResult<T> = Result<T, ProtobufError>;
 /// Fails if the body is malformed or its kind is unknown.
 pub fn decode(body: &[u8]) -> DecodeResult<Value> {
     let envelope = body.strip_prefix(MAGIC).ok_or(ProtobufError::Prefix)?;
-    let (mut api_version, mut kind, mut raw, mut content_type) = (String::new(), String::new(), &[][..], String::new());
+    let mut api_version = String::new();
+    let mut kind = String::new();
+    let mut raw = &[][..];
+    let mut content_type = String::new();
     for_each_field(envelope, |number, wire| {
         match number {
             1 => for_each_field(wire.bytes()?, |number, wire| {
@@ -186,7 +189,8 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
                 }
             }
             Cardinality::Map => {
-                let (mut key, mut inner) = (String::new(), None);
+                let mut key = String::new();
+                let mut inner = None;
                 for_each_field(wire.bytes()?, |number, wire| {
                     match number {
                         1 => key = text(wire)?,
@@ -228,7 +232,9 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
             quantity.into()
         }
         Type::IntOrString => {
-            let (mut is_text, mut number_value, mut text_value) = (false, 0, String::new());
+            let mut is_text = false;
+            let mut number_value = 0;
+            let mut text_value = String::new();
             for_each_field(wire.bytes()?, |number, wire| {
                 match number {
                     1 => is_text = wire.number()? == 1,
@@ -266,7 +272,9 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
 }
 
 fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> DecodeResult<Value> {
-    let (mut allows, mut schema, mut items) = (false, None, Vec::new());
+    let mut allows = false;
+    let mut schema = None;
+    let mut items = Vec::new();
     for_each_field(bytes, |number, wire| {
         match (kind, number) {
             (Type::SchemaOrBool, 1) => allows = wire.number()? != 0,
@@ -286,7 +294,8 @@ fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> DecodeResult<Value> {
 }
 
 fn time(bytes: &[u8], micro: bool) -> DecodeResult<Value> {
-    let (mut seconds, mut nanoseconds) = (0, 0);
+    let mut seconds = 0;
+    let mut nanoseconds = 0;
     for_each_field(bytes, |number, wire| {
         match number {
             1 => seconds = wire.number()?.cast_signed(),

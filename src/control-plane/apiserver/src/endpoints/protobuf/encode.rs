@@ -118,7 +118,8 @@ impl Writer {
 
     /// Writes one occurrence of a field.
     fn value(&mut self, field: Field, value: &Value) -> EncodeResult {
-        let (number, wrong_type) = (field.number, || EncodeError::WrongType(field.name));
+        let number = field.number;
+        let wrong_type = || EncodeError::WrongType(field.name);
         match (field.kind, value) {
             (Type::Text, Value::String(text)) => self.bytes(number, text.as_bytes()),
             (Type::Bytes, Value::String(text)) => self.bytes(number, &STANDARD.decode(text).map_err(|_| wrong_type())?),

@@ -55,7 +55,8 @@ pub(super) fn allocate(
 
 /// Returns the IP families, primary first: those that `spec` or `ips` name, completed according to the policy.
 fn families(spec: &Value, ips: &[String], old: &Value, is_dual_stack: bool) -> Result<Vec<String>, ErrorList> {
-    let (path, policy) = (Path::new("spec"), spec["ipFamilyPolicy"].as_str().unwrap_or_default());
+    let path = Path::new("spec");
+    let policy = spec["ipFamilyPolicy"].as_str().unwrap_or_default();
     let mut families = strings(spec, "ipFamilies");
     let has_selector = spec["selector"].as_object().is_some_and(|selector| !selector.is_empty());
     // The endpoints of such a Service are managed externally, and may use a family that the cluster lacks.

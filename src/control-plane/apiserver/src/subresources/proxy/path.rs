@@ -15,7 +15,8 @@ impl<'a> ProxyPath<'a> {
     /// Splits by position, because names and the backend's path may contain `/proxy` too.
     pub fn split(info: &'a RequestInfo) -> Self {
         let segments = || info.path.split('/').filter(|segment| !segment.is_empty());
-        let (mut prefix, mut backend) = (String::new(), info.path.as_str());
+        let mut prefix = String::new();
+        let mut backend = info.path.as_str();
         for segment in segments().take(segments().count().saturating_sub(info.rest.len())) {
             backend = &backend.trim_start_matches('/')[segment.len()..];
             prefix.push('/');

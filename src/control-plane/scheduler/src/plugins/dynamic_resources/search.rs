@@ -75,7 +75,8 @@ struct Search<'d> {
 
 impl<'d> Search<'d> {
     fn new(demand: &'d Demand<'_>, node: &'d NodeInfo) -> Self {
-        let (mut pools, mut candidates) = (Vec::new(), Vec::new());
+        let mut pools = Vec::new();
+        let mut candidates = Vec::new();
         for pool in &demand.pools {
             let accessible = pool.slices.iter().copied().flat_map(|slice| {
                 let devices = slice.spec.devices.iter().flatten();
@@ -165,7 +166,8 @@ impl<'d> Search<'d> {
 
     /// Allocates every matching device (allocation mode `All`). At least one must match.
     fn allocate_all(&mut self, index: RequestIndex) -> Result<bool, Rejection> {
-        let (claim, choice) = (key_of(self.demand.claims[index.0].claim), self.choice(index));
+        let claim = key_of(self.demand.claims[index.0].claim);
+        let choice = self.choice(index);
         let request = &choice.name;
         if let Some(pool) = self.pools.iter().find(|pool| !pool.is_complete || !pool.is_valid) {
             let reason = if pool.is_complete { "invalid" } else { "being updated" };
@@ -255,7 +257,8 @@ impl<'d> Search<'d> {
 
     /// Returns whether the device's taints are tolerated and its pool has enough of the shared counters left.
     fn is_usable(&self, index: RequestIndex, position: usize) -> bool {
-        let (candidate, tolerations) = (&self.candidates[position], self.choice(index).tolerations);
+        let candidate = &self.candidates[position];
+        let tolerations = self.choice(index).tolerations;
         let is_untolerated = |taint: &DeviceTaint| {
             matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute")
                 && !tolerations.iter().any(|toleration| tolerates(toleration, taint))
@@ -275,7 +278,8 @@ impl<'d> Search<'d> {
 
     /// Returns whether the claim's constraints still hold with this device added.
     fn satisfies_constraints(&self, index: RequestIndex, position: usize) -> bool {
-        let (pending, choice) = (&self.demand.claims[index.0], self.choice(index));
+        let pending = &self.demand.claims[index.0];
+        let choice = self.choice(index);
         pending.constraints.iter().all(|constraint| {
             let requests = constraint.requests.as_deref().unwrap_or_default();
             let applies_to = |choice: &Alternative<'_>| {

@@ -87,7 +87,8 @@ newline' > "$(printf 'odd\nnäme')" && chmod 0 usr/lib/large empty
 
         let ours = fixture.unpack(&fs::read(&archive).expect("an archive")).expect("unpacking succeeds");
         ours.finalize(&[]).expect("settled");
-        let (ours, expected) = (listing(ours.dir.path()), listing(&gnu_dir));
+        let ours = listing(ours.dir.path());
+        let expected = listing(&gnu_dir);
         assert!(expected.len() > 20);
 
         for (path, what) in &expected {
@@ -110,7 +111,8 @@ fn malicious_layers_are_rejected_or_confined() {
     let outside = canary.to_str().expect("text");
     let into = format!("{outside}/new");
     let up = "../".repeat(20);
-    let (up_new, up_canary) = (format!("{up}{}", &into[1..]), format!("{up}{}", &outside[1..]));
+    let up_new = format!("{up}{}", &into[1..]);
+    let up_canary = format!("{up}{}", &outside[1..]);
     for (entries, expected_error) in [
         (vec![TarEntry::File("../new", "")], "escapes the layer root"),
         (vec![TarEntry::File(&up_new, "")], "escapes the layer root"),
@@ -181,7 +183,8 @@ fn ambiguous_archives_cannot_smuggle_entries() {
 
     let smuggled = entry(EntryType::Regular, "smuggled", 0);
     let long_name = [entry(EntryType::GNULongName, "long", 5), b"long".to_vec(), vec![0; 508]].concat();
-    let (file, dir) = (|size| entry(EntryType::Regular, "file", size), entry(EntryType::Directory, "dir", 512));
+    let file = |size| entry(EntryType::Regular, "file", size);
+    let dir = entry(EntryType::Directory, "dir", 512);
     let cases = [
         // A reader that ignores the PAX size finds another entry inside the content.
         (vec![pax(EntryType::XHeader, "12 size=512\n"), file(0), smuggled.clone()], ""),
@@ -199,7 +202,8 @@ fn ambiguous_archives_cannot_smuggle_entries() {
             }
             Ok(unpacked) => {
                 assert_eq!(expected_error, "", "{number}");
-                let (path, gnu_dir) = (fixture.dir.path().join("archive.tar"), fixture.dir.path().join("theirs"));
+                let path = fixture.dir.path().join("archive.tar");
+                let gnu_dir = fixture.dir.path().join("theirs");
                 fs::write(&path, &archive).expect("write succeeds");
                 fs::create_dir(&gnu_dir).expect("a directory");
                 let tar = Command::new("tar").arg("-xf").arg(&path).arg("-C").arg(&gnu_dir).status();

@@ -37,7 +37,8 @@ fn manifest_requests(registry: &FakeRegistry) -> Vec<String> {
 
 #[tokio::test]
 async fn unchanged_tag_is_resolved_with_a_head_request_only() {
-    let (node, registry) = (Node::new(), wasm_registry(MODULE));
+    let node = Node::new();
+    let registry = wasm_registry(MODULE);
     let manifest = registry.get(MANIFEST);
     let index = serde_json::json!({"schemaVersion": 2, "manifests": [{"digest": Digest::of(&manifest)}]});
     registry.put(format!("/v2/app/manifests/{}", Digest::of(&manifest)), OCI_MANIFEST, manifest.clone());
@@ -58,7 +59,9 @@ async fn unchanged_tag_is_resolved_with_a_head_request_only() {
 
 #[tokio::test]
 async fn stored_image_is_pulled_again_only_with_access_to_its_registry() {
-    let (node, private, other) = (Node::new(), wasm_registry(MODULE), wasm_registry(MODULE));
+    let node = Node::new();
+    let private = wasm_registry(MODULE);
+    let other = wasm_registry(MODULE);
     other.put(MANIFEST, OCI_MANIFEST, [&other.get(MANIFEST)[..], b"\n"].concat());
     let id = node.pull_app(&private).await.expect("pull succeeds").id;
     let other_id = node.pull_app(&other).await.expect("pull succeeds").id;
@@ -74,7 +77,9 @@ async fn stored_image_is_pulled_again_only_with_access_to_its_registry() {
 
 #[tokio::test]
 async fn transient_errors_are_retried_after_the_requested_delay() {
-    let (node, registry, start) = (Node::new(), wasm_registry(MODULE), Instant::now());
+    let node = Node::new();
+    let registry = wasm_registry(MODULE);
+    let start = Instant::now();
     registry.respond_next("/manifests/", 1, "429 Too Many Requests", "retry-after: 1\r\n", "");
     registry.respond_next("/blobs/", 1, "503 Service Unavailable", "", "");
     node.pull_app(&registry).await.expect("pull succeeds");
@@ -89,7 +94,8 @@ async fn retries_are_limited_and_report_the_response() {
         ("502 X", "", "<html>", 5, "the registry responded with 502 Bad Gateway"),
         ("400 X", "", "bad", 1, "the registry responded with 400 Bad Request: bad"),
     ] {
-        let (node, registry) = (Node::new(), wasm_registry(MODULE));
+        let node = Node::new();
+        let registry = wasm_registry(MODULE);
         registry.respond_next("/manifests/", 9, status, headers, body);
         let error = node.pull_app(&registry).await.expect_err(status);
         assert!(error.ends_with(expected), "{error}");
@@ -99,7 +105,8 @@ async fn retries_are_limited_and_report_the_response() {
 
 /// Returns a registry that needs a token, and its token service.
 fn with_token_service() -> (FakeRegistry, FakeRegistry) {
-    let (registry, service) = (wasm_registry(MODULE), FakeRegistry::start());
+    let registry = wasm_registry(MODULE);
+    let service = FakeRegistry::start();
     registry.require_token(&format!("http://{}/token", service.host()), "granted");
     service.put("/token", "application/json", br#"{"token":"granted"}"#.to_vec());
     (registry, service)
@@ -113,7 +120,8 @@ async fn failure_of_the_token_service_names_it() {
         ("200 OK", "<html>Log in to this Wi-Fi</html>", "the response is not a JSON object with a token"),
         ("200 OK", "{}", "the response has no token"),
     ] {
-        let (node, (registry, service)) = (Node::new(), with_token_service());
+        let node = Node::new();
+        let (registry, service) = with_token_service();
         service.respond_next("/token", 1, status, "", body);
         let error = node.pull_app(&registry).await.expect_err(status);
         assert!(
@@ -122,7 +130,8 @@ async fn failure_of_the_token_service_names_it() {
         );
     }
 
-    let (node, (registry, service)) = (Node::new(), with_token_service());
+    let node = Node::new();
+    let (registry, service) = with_token_service();
     service.stall_on(Some("/token"));
     let error = node.pull_app(&registry).await.expect_err("it never responds");
     assert!(error.contains("failed to get a token") && error.contains("timed out"), "{error}");
@@ -130,7 +139,8 @@ async fn failure_of_the_token_service_names_it() {
 
 #[tokio::test]
 async fn identity_token_is_exchanged_despite_a_transient_error() {
-    let (node, (registry, service)) = (Node::new(), with_token_service());
+    let node = Node::new();
+    let (registry, service) = with_token_service();
     service.respond_next("/token", 1, "503 Service Unavailable", "", "");
     let credentials = Some(Credentials::IdentityToken("a&b".to_owned()));
     node.pull(&format!("{}/app:v1", registry.host()), credentials).await.expect("pull succeeds");
@@ -148,7 +158,8 @@ async fn wasm_download_is_resumed_within_a_pull_and_by_the_next() {
     };
 
     for ignores_ranges in [false, true] {
-        let (node, registry) = (Node::new(), wasm_registry(MODULE));
+        let node = Node::new();
+        let registry = wasm_registry(MODULE);
         registry.truncate_blobs_after(3);
         registry.stall_on(Some("bytes=6-"));
         node.pull_app(&registry).await.expect_err("the third request stalls");
@@ -167,8 +178,11 @@ async fn wasm_download_is_resumed_within_a_pull_and_by_the_next() {
 
 #[tokio::test]
 async fn mirrors_are_tried_in_order_with_their_own_credentials() {
-    let (node, registry) = (Node::new(), FakeRegistry::start());
-    let (empty, corrupt, mirror) = (FakeRegistry::start(), wasm_registry(b"corrupt"), wasm_registry(MODULE));
+    let node = Node::new();
+    let registry = FakeRegistry::start();
+    let empty = FakeRegistry::start();
+    let corrupt = wasm_registry(b"corrupt");
+    let mirror = wasm_registry(MODULE);
     mirror.require_authorization("Basic dXNlcjpzZWNyZXQ=");
     let [host, empty_host, corrupt_host, mirror_host] = [&registry, &empty, &corrupt, &mirror].map(FakeRegistry::host);
     let mirrors = format!(

@@ -74,7 +74,8 @@ impl Node {
     /// Imports an artifact. Each layer is its media type, annotations and content.
     async fn import(&self, config: (&str, Value), layers: &[(&str, Value, &[u8])]) -> Result<WasmImage, ImageError> {
         let descriptor = |(kind, annotations, content): &(&str, Value, &[u8])| json!({"mediaType": kind, "digest": Digest::of(content), "size": content.len(), "annotations": annotations});
-        let (config_type, config) = (config.0, config.1.to_string().into_bytes());
+        let config_type = config.0;
+        let config = config.1.to_string().into_bytes();
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
@@ -132,7 +133,8 @@ fn read(root: &Option<PathBuf>, path: &str) -> Option<String> {
 
 fn assert_is_shop(image: &WasmImage) {
     let Entry::Spin(spin) = &image.entry else { panic!("{:?}", image.entry) };
-    let (web, api) = (&spin.components["web"], &spin.components["api"]);
+    let web = &spin.components["web"];
+    let api = &spin.components["api"];
     assert_compiled_from(&web.program, COMPONENT);
     assert_compiled_from(&api.program, OTHER_COMPONENT);
     assert_eq!(read(&web.files, "static/index.html").as_deref(), Some("home"));
@@ -296,7 +298,8 @@ async fn spin_application_of_one_command_runs_as_a_binary() {
 
 #[tokio::test]
 async fn packaging_is_reproducible_and_matches_import() {
-    let (first, second) = (project(&SPIN_FILES), project(&SPIN_FILES));
+    let first = project(&SPIN_FILES);
+    let second = project(&SPIN_FILES);
     let artifact = Artifact::from_path(first.path()).expect("a valid project");
     assert_eq!(artifact, Artifact::from_path(&second.path().join("spin.toml")).expect("a valid project"));
 
@@ -313,7 +316,8 @@ async fn packaging_is_reproducible_and_matches_import() {
 
 #[tokio::test]
 async fn import_reports_a_compiling_phase() {
-    let (node, project) = (Node::new(), project(&SPIN_FILES));
+    let node = Node::new();
+    let project = project(&SPIN_FILES);
     // The lock holds back one compilation, so that the phase can be observed.
     let lock = node.store.lock_for(&node.store.compiled.join(digest(COMPONENT).hex()).display().to_string());
     let held = lock.lock().await;
@@ -328,7 +332,8 @@ async fn import_reports_a_compiling_phase() {
 
 /// Stores an image as releases before `spin` and `modules` did, with `/a.wasm` as its binary.
 fn store_of_earlier_release(layout: &str) -> Node {
-    let (id, binary) = (digest("manifest"), digest(MODULE));
+    let id = digest("manifest");
+    let binary = digest(MODULE);
     let index = json!({"images": {id.as_str(): {
         "id": id, "tags": ["docker.io/library/app:v1"], "digests": [], "size": 8, "layout": layout,
         "program": binary, "program_name": "a.wasm", "blobs": [id, binary], "has_files": true,

@@ -219,7 +219,9 @@ mod tests {
 
     /// Decodes a response to GET that arrives in pieces of `step` bytes, followed by the end of the stream.
     fn decode(wire: &[u8], step: usize) -> Result<Decoded, ProxyError> {
-        let (mut pieces, mut input, mut scanner) = (wire.chunks(step), BytesMut::new(), HeadScanner::default());
+        let mut pieces = wire.chunks(step);
+        let mut input = BytesMut::new();
+        let mut scanner = HeadScanner::default();
         let received = loop {
             match scanner.final_head(&mut input)? {
                 Some(received) => break received,

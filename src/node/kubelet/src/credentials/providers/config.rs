@@ -56,7 +56,8 @@ struct EnvVar {
 /// Reads the file at `path`, or the JSON and YAML files of that directory in name order.
 pub fn load(path: &Path, bin_dir: &Path) -> Result<Vec<ProviderConfig>, ConfigError> {
     let failed = |path: &Path, problem: String| ConfigError(format!("failed to load {}: {problem}", path.display()));
-    let (mut providers, mut names) = (Vec::new(), HashSet::new());
+    let mut providers = Vec::new();
+    let mut names = HashSet::new();
     for file in files(path).map_err(|error| failed(path, error.to_string()))? {
         let text = fs_utils::text::read(&file).map_err(|error| failed(&file, error.to_string()))?;
         for provider in parse(&text, bin_dir).map_err(|problem| failed(&file, problem))? {

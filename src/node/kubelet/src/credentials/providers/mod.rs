@@ -61,7 +61,8 @@ impl CredentialProviders {
 
     /// Returns the credentials that the matching providers have for `image`, and a message for each one that failed.
     pub(crate) async fn lookup(&self, image: &Reference, clock: &dyn Clock) -> (Vec<Credential>, Vec<String>) {
-        let (mut keyring, mut failures) = (Keyring::default(), Vec::new());
+        let mut keyring = Keyring::default();
+        let mut failures = Vec::new();
         for provider in self.0.iter() {
             if !provider.config.match_images.iter().any(|pattern| matches(pattern, image)) {
                 continue;

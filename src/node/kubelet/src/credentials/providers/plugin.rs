@@ -92,7 +92,8 @@ impl Plugin {
         if let Some(mut stdin) = child.stdin.take() {
             let _ = stdin.write_all(request.as_bytes()).await;
         }
-        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         let (stdout, stderr, status) = tokio::try_join!(read_output(stdout), read_output(stderr), child.wait())?;
 
         if !status.success() {

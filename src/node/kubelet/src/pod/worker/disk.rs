@@ -32,7 +32,9 @@ impl Worker {
         }
 
         self.disk.busy = true;
-        let (context, pod, observed) = (self.context.clone(), self.pod.clone(), self.observed.clone());
+        let context = self.context.clone();
+        let pod = self.pod.clone();
+        let observed = self.observed.clone();
         self.spawn(async move {
             let start = Instant::now();
             let exceeded = limits.exceeded_message(&context, &pod, &observed).await;

@@ -411,7 +411,8 @@ impl Worker {
             wake
         };
 
-        let (maps, secrets) = (&self.context.config_maps, &self.context.secrets);
+        let maps = &self.context.config_maps;
+        let secrets = &self.context.secrets;
         self.watched = Arc::new(ObjectWatches {
             config_maps: references
                 .config_maps

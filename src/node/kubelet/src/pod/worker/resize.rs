@@ -80,7 +80,8 @@ fn applied_pod_level(pod: &Pod) -> Option<ResourceRequirements> {
         own.clone()
             .map(|list| list.into_iter().map(|(name, own)| (name.clone(), current(&name).unwrap_or(own))).collect())
     };
-    let (requests, limits) = (of(&own.requests, &applied.requests), of(&own.limits, &applied.limits));
+    let requests = of(&own.requests, &applied.requests);
+    let limits = of(&own.limits, &applied.limits);
     Some(ResourceRequirements { requests, limits, ..own.clone() })
 }
 
@@ -118,7 +119,8 @@ impl Worker {
                 continue;
             }
 
-            let (id, name) = (running.id.clone(), name.clone());
+            let id = running.id.clone();
+            let name = name.clone();
             match resize_action(container, applied, &inherited(&pod, &container.resources.clone().unwrap_or_default()))
             {
                 ResizeAction::Unchanged => {}
@@ -195,7 +197,8 @@ impl Worker {
             let limit = resources.limits.as_ref().and_then(|limits| limits.get("memory"));
             limit.and_then(quantity::units).map_or(0, i128::from)
         };
-        let (before, after) = (limit(applied), limit(&desired));
+        let before = limit(applied);
+        let after = limit(&desired);
         operations::ContainerResize {
             id,
             name: container.name.clone(),

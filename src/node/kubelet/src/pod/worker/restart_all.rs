@@ -17,7 +17,8 @@ impl Worker {
 
         for instance in observed.containers.iter().filter(|instance| instance.phase == Phase::Running) {
             if restart_rounds::is_superseded(&self.pod, instance, round) {
-                let (id, name) = (instance.id.clone(), instance.name.clone());
+                let id = instance.id.clone();
+                let name = instance.name.clone();
                 let message = format!("Stopping container {name} to restart all containers");
                 self.kill_within(Kill { id, name, message, probe: None, restart: false }, 0);
                 must_wait = true;

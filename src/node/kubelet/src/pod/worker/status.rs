@@ -162,7 +162,8 @@ impl Worker {
                 self.status.failures = 0;
                 self.status.not_before = None;
                 if let Some((patch, before)) = sent.as_deref() {
-                    let (before, after) = (before.status.as_ref(), pod.status.as_ref());
+                    let before = before.status.as_ref();
+                    let after = pod.status.as_ref();
                     self.status.write_backoff.record_response(patch, before, after, Instant::now());
                     self.record_start(before, after);
                 }

@@ -133,7 +133,9 @@ impl Worker {
 
         self.sandbox.busy = true;
         self.resize.pod_resources = PodResources::of(&self.pod);
-        let (context, pod, observed) = (self.context.clone(), self.pod.clone(), self.observed.clone());
+        let context = self.context.clone();
+        let pod = self.pod.clone();
+        let observed = self.observed.clone();
         let has_running_sandbox =
             self.observed.alive().next().is_some() || self.observed.sandboxes.iter().any(|sandbox| sandbox.ready);
         if attempt > 0 && self.sandbox.failures == 0 {
@@ -180,7 +182,9 @@ impl Worker {
         }
 
         self.volumes.busy = true;
-        let (context, pod, watched) = (self.context.clone(), self.pod.clone(), self.watched.clone());
+        let context = self.context.clone();
+        let pod = self.pod.clone();
+        let watched = self.watched.clone();
         self.spawn(async move { operations::prepare_volumes(&context, &pod, &watched).await });
     }
 
@@ -231,7 +235,8 @@ impl Worker {
             self.probes.retain(|probe| probe.container_id != kill.id);
         }
 
-        let (context, pod) = (self.context.clone(), self.pod.clone());
+        let context = self.context.clone();
+        let pod = self.pod.clone();
         let sandbox = self.observed.sandbox().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
         self.spawn(async move {
             let stopped = stop::stop_container(&context, &pod, &kill.name, &kill.id, grace, &kill.message).await;
@@ -310,7 +315,9 @@ impl Worker {
             objects: self.objects.clone(),
         };
 
-        let (context, name, observer) = (self.context.clone(), name.clone(), self.observer());
+        let context = self.context.clone();
+        let name = name.clone();
+        let observer = self.observer();
         self.spawn(async move { OperationResult::Started(name, start::start(&context, start, observer).await) });
     }
 
@@ -348,7 +355,9 @@ impl Worker {
             .is_some_and(|spec| spec.image_pull_secrets.as_ref().is_some_and(|list| !list.is_empty()));
 
         self.images.insert(container.name.clone(), Image::Busy);
-        let (context, pod, container) = (self.context.clone(), self.pod.clone(), container.clone());
+        let context = self.context.clone();
+        let pod = self.pod.clone();
+        let container = container.clone();
         let watched = self.watched.clone();
         self.spawn(async move {
             let objects = if pulls_with_secrets { watched.read().await } else { PodObjects::default() };
@@ -423,7 +432,8 @@ impl Worker {
         self.abandoned.insert(container.id.clone());
         self.starting.insert(container.name.clone());
 
-        let (context, name) = (self.context.clone(), container.name.clone());
+        let context = self.context.clone();
+        let name = container.name.clone();
         self.spawn(async move {
             let mut failures = 0;
             while let Err(status) = operations::remove_container(&context, &container).await {

@@ -78,7 +78,9 @@ impl Worker {
         if let Stage::Stopping { calls, .. } = &mut self.stage {
             *calls += 1;
         }
-        let (context, pod, observed) = (self.context.clone(), self.pod.clone(), self.observed.clone());
+        let context = self.context.clone();
+        let pod = self.pod.clone();
+        let observed = self.observed.clone();
         let already_stopping = self.killing.clone();
         self.killing.extend(observed.alive().map(|container| container.id.clone()));
         self.spawn(async move {
@@ -148,7 +150,8 @@ impl Worker {
                     *deleting = true;
                 }
 
-                let (context, pod) = (self.context.clone(), self.pod.clone());
+                let context = self.context.clone();
+                let pod = self.pod.clone();
                 self.spawn(async move { OperationResult::Deleted(operations::delete(&context, &pod).await) });
             }
             Stage::Removing { busy, not_before } => {
@@ -160,7 +163,8 @@ impl Worker {
                 }
 
                 *busy = true;
-                let (context, pod) = (self.context.clone(), self.pod.clone());
+                let context = self.context.clone();
+                let pod = self.pod.clone();
                 let logs = log_directory(&self.context.config.root_dir, &self.pod);
                 self.spawn(async move {
                     OperationResult::Removed(operations::remove_pod(&context, pod.uid(), Some(logs)).await)

@@ -126,7 +126,8 @@ impl HostPort {
             None => node_ips()?,
         };
 
-        let (port, pod) = (self.host_port, cni::dial_address(SocketAddr::new(pod_ip, self.container_port)));
+        let port = self.host_port;
+        let pod = cni::dial_address(SocketAddr::new(pod_ip, self.container_port));
         let open = |address| {
             listen(address, pod).map_err(|error| format!("failed to open hostPort {port} at {address}: {error}"))
         };

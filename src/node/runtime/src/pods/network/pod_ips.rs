@@ -69,7 +69,8 @@ impl Pods {
             return Ok(());
         }
 
-        let (path, list) = (self.pod_cidr_path(), format_blocks(&blocks));
+        let path = self.pod_cidr_path();
+        let list = format_blocks(&blocks);
         ipam.set_blocks(blocks);
         let persist = || match fs_utils::files::write_private(&path, list.as_bytes()) {
             // Pods must start on a full disk. The kubelet sends the blocks to the next runtime again.

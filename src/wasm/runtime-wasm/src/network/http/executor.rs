@@ -43,7 +43,8 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_task_holds_the_permit_until_shutdown() {
-        let (budget, shutdown) = (MemoryBudget::new(None), CancellationToken::new());
+        let budget = MemoryBudget::new(None);
+        let shutdown = CancellationToken::new();
         let permit = SocketLimit::new(budget.clone()).acquire().expect("a permit");
         let task = ConnectionExecutor::new(permit, shutdown.clone()).spawn(std::future::pending::<()>());
         tokio::task::yield_now().await;

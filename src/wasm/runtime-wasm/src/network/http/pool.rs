@@ -80,7 +80,8 @@ impl Pool {
 
     /// Closes expired connections and returns the next expiry. The reaper must exit if there is none.
     fn remove_expired(&self) -> Option<Instant> {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
         state.entries.retain(|entry| entry.expiry > now);
 
         let next = state.entries.front().map(|entry| entry.expiry);
@@ -126,7 +127,8 @@ mod tests {
         let pool = Arc::new(Pool::default());
 
         for _ in 0..2 {
-            let (mut server, start) = (insert(&pool, origin(0)).await, Instant::now());
+            let mut server = insert(&pool, origin(0)).await;
+            let start = Instant::now();
 
             assert_eq!(server.read(&mut [0]).await.expect("end of stream"), 0);
             assert_eq!(start.elapsed().as_secs(), IDLE_TIMEOUT.as_secs());
@@ -136,7 +138,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn full_pool_evicts_the_oldest_connection() {
-        let (pool, mut servers) = (Arc::new(Pool::default()), Vec::new());
+        let pool = Arc::new(Pool::default());
+        let mut servers = Vec::new();
 
         for number in 0..=CONNECTIONS_MAX {
             servers.push(insert(&pool, origin(number)).await);

@@ -48,7 +48,8 @@ impl Socket {
 
     /// Sends all further bytes between the two ends of a connection through a pipe, even in the middle of a message.
     pub(super) fn splice(client: &Self, server: &Self) {
-        let (mut client, mut server) = (client.state.lock(), server.state.lock());
+        let mut client = client.state.lock();
+        let mut server = server.state.lock();
         if [&client, &server].iter().any(|end| end.is_shut_down || end.pipe.is_some()) {
             return;
         }
@@ -73,7 +74,8 @@ impl Socket {
     /// Reads from TCP, and returns the number of bytes.
     fn poll_receive(&self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<usize>> {
         let receive = || {
-            let (capacity, mut length) = (buffer.remaining(), 0);
+            let capacity = buffer.remaining();
+            let mut length = 0;
             let result = self.tcp.try_io(Interest::READABLE, || {
                 length = self.tcp.try_read_buf(buffer)?;
                 // A short read has emptied the socket. Clearing the readiness saves the syscall that would confirm it.

@@ -34,8 +34,10 @@ fn response(offer: &Offer) -> HeaderMap {
 #[tokio::test]
 async fn offer_splices_only_the_connection_that_it_arrives_on() {
     let calls = LocalCalls::new(Arc::new(OsEntropy));
-    let ((client, server), (other_client, _other_server)) = (connect().await, connect().await);
-    let (caller, _same_source) = (calls.register(&client, address(1)), calls.register(&other_client, address(1)));
+    let (client, server) = connect().await;
+    let (other_client, _other_server) = connect().await;
+    let caller = calls.register(&client, address(1));
+    let _same_source = calls.register(&other_client, address(1));
     let offer = calls.offer(&server, "[::ffff:10.32.0.2]:1".parse().expect("an address")).expect("an offer");
     let mut headers = response(&offer);
 
@@ -48,8 +50,10 @@ async fn offer_splices_only_the_connection_that_it_arrives_on() {
 #[tokio::test]
 async fn forwarded_guessed_and_withdrawn_tokens_are_ignored() {
     let calls = LocalCalls::new(Arc::new(OsEntropy));
-    let ((client, server), (other_client, _other_server)) = (connect().await, connect().await);
-    let (caller, other) = (calls.register(&client, address(1)), calls.register(&other_client, address(2)));
+    let (client, server) = connect().await;
+    let (other_client, _other_server) = connect().await;
+    let caller = calls.register(&client, address(1));
+    let other = calls.register(&other_client, address(2));
     let offer = calls.offer(&server, address(1)).expect("an offer");
     let mut withdrawn = response(&offer);
 
@@ -63,8 +67,10 @@ async fn forwarded_guessed_and_withdrawn_tokens_are_ignored() {
 
 #[tokio::test]
 async fn address_gets_offers_until_its_last_connection_closes() {
-    let (calls, (client, server)) = (LocalCalls::new(Arc::new(OsEntropy)), connect().await);
-    let (first, second) = (calls.register(&client, address(1)), calls.register(&client, address(1)));
+    let calls = LocalCalls::new(Arc::new(OsEntropy));
+    let (client, server) = connect().await;
+    let first = calls.register(&client, address(1));
+    let second = calls.register(&client, address(1));
     assert!(calls.offer(&server, address(2)).is_none());
 
     drop(first);
@@ -77,10 +83,13 @@ async fn address_gets_offers_until_its_last_connection_closes() {
 
 #[tokio::test]
 async fn spliced_connection_bypasses_tcp_and_fails_when_tcp_is_reset() {
-    let ((client, peer), (server, _server_peer)) = (connect_tcp().await, connect_tcp().await);
-    let (client, server) = (Socket::new(client), Socket::new(server));
+    let (client, peer) = connect_tcp().await;
+    let (server, _server_peer) = connect_tcp().await;
+    let client = Socket::new(client);
+    let server = Socket::new(server);
     Socket::splice(&client, &server);
-    let (mut client, mut server) = (SocketIo(client), SocketIo(server));
+    let mut client = SocketIo(client);
+    let mut server = SocketIo(server);
 
     server.write_u8(7).await.expect("write");
     assert_eq!(client.read_u8().await.expect("read"), 7);
@@ -94,8 +103,10 @@ async fn spliced_connection_bypasses_tcp_and_fails_when_tcp_is_reset() {
 /// Sends `chunks` to an echo server, splices before chunk number `splice_at`, and returns the echo.
 async fn echo(chunks: &[Vec<u8>], splice_at: usize) -> Vec<u8> {
     let (client, server) = connect().await;
-    let (mut writer, mut reader) = (SocketIo(client.clone()), SocketIo(client.clone()));
-    let (mut server_reader, mut server_writer) = (SocketIo(server.clone()), SocketIo(server.clone()));
+    let mut writer = SocketIo(client.clone());
+    let mut reader = SocketIo(client.clone());
+    let mut server_reader = SocketIo(server.clone());
+    let mut server_writer = SocketIo(server.clone());
     let serve = tokio::spawn(async move {
         tokio::io::copy(&mut server_reader, &mut server_writer).await?;
         server_writer.shutdown().await

@@ -40,7 +40,8 @@ impl Allowlist {
             Protocol::Tcp => "tcp",
             Protocol::Udp => "udp",
         };
-        let (ip, port) = (destination.ip().to_canonical(), destination.port());
+        let ip = destination.ip().to_canonical();
+        let port = destination.port();
 
         self.hosts.allows_ip(scheme, SocketAddr::new(ip, port))
             || self

@@ -87,7 +87,9 @@ impl NetworkState {
 
     /// `permit` is held until the context and all sockets and listen streams created from it are dropped.
     fn configure_sockets(&self, builder: &mut WasiCtxBuilder, permit: Option<Arc<SocketPermit>>) {
-        let (pod, accepted, may_listen) = (self.pod.clone(), self.accepted.clone(), self.allowlist.is_none());
+        let pod = self.pod.clone();
+        let accepted = self.accepted.clone();
+        let may_listen = self.allowlist.is_none();
 
         builder.allow_tcp(true).allow_udp(true).socket_addr_check(move |address, usage| {
             let _permit = &permit;
@@ -203,7 +205,8 @@ impl NetworkState {
 
     /// Resolves a name for `ip-name-lookup`.
     fn lookup(&self, name: String) -> impl Future<Output = Result<Vec<IpAddr>, LookupError>> + Send + use<> {
-        let (pod, allowlist) = (self.pod.clone(), self.allowlist.clone());
+        let pod = self.pod.clone();
+        let allowlist = self.allowlist.clone();
         async move {
             let _permit = pod.socket_limit.acquire().map_err(|_| LookupError::Unavailable)?;
             let ips = pod.resolver.lookup(&name).await?;

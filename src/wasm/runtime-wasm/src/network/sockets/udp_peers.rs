@@ -23,7 +23,8 @@ impl UdpPeers {
             return;
         }
 
-        let (mut expiries, now) = (self.0.lock(), Instant::now());
+        let mut expiries = self.0.lock();
+        let now = Instant::now();
         if expiries.len() == expiries.capacity() {
             expiries.retain(|_, expiry| *expiry > now);
         }
@@ -42,7 +43,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_recent_client_gets_replies() {
-        let (peers, client) = (UdpPeers::default(), SocketAddr::from(([127, 0, 0, 1], 40_000)));
+        let peers = UdpPeers::default();
+        let client = SocketAddr::from(([127, 0, 0, 1], 40_000));
 
         peers.record(client);
 

@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn peer_in_the_pod_is_reported_as_the_guest_addressed_it() {
-        let (mut view, actual) = (SocketView::new(POLICY, false), address("127.64.0.9:5353"));
+        let mut view = SocketView::new(POLICY, false);
+        let actual = address("127.64.0.9:5353");
         view.record_bind(address("0.0.0.0:0"));
 
         for requested in [address("127.0.0.1:5353"), actual] {

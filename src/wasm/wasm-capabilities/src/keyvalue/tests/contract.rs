@@ -50,7 +50,9 @@ async fn listing_is_paged(store: &Store) {
     // Integer cursors work in the bucket that issued them, and in a new one.
     for reopen in [false, true] {
         let mut bucket = DraftBucket::new(store.clone());
-        let (mut listed, mut pages, mut cursor) = (BTreeSet::new(), 0, Some(0));
+        let mut listed = BTreeSet::new();
+        let mut pages = 0;
+        let mut cursor = Some(0);
         while let Some(number) = cursor {
             if reopen {
                 bucket = DraftBucket::new(store.clone());
@@ -117,7 +119,8 @@ async fn batches_keep_their_order(store: &Store) {
 }
 
 async fn limits_are_reachable(store: &Store) {
-    let (key, value) = ("k".repeat(KEY_BYTES_MAX), vec![7; VALUE_BYTES_MAX]);
+    let key = "k".repeat(KEY_BYTES_MAX);
+    let value = vec![7; VALUE_BYTES_MAX];
     store.set(&key, value.clone()).await.expect("set");
 
     let fitting = BATCH_BYTES_MAX / VALUE_BYTES_MAX;

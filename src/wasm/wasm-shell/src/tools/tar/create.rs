@@ -75,7 +75,8 @@ fn open(fs: &Fs, path: &Path, name: &Path, metadata: Metadata) -> io::Result<Sou
 /// Writes exactly the `size` bytes that the header announced. The outer error is the archive's and the inner one the
 /// file's, whose missing data is replaced by zeros.
 async fn append_data(archive: &Output, mut file: File, size: u64) -> io::Result<io::Result<()>> {
-    let (mut remaining, mut result) = (size, Ok(()));
+    let mut remaining = size;
+    let mut result = Ok(());
     while remaining > 0 {
         let mut chunk = vec![0; usize::try_from(remaining).unwrap_or(usize::MAX).min(CHUNK_BYTES)];
         result = result.and_then(|()| file.read_exact(&mut chunk));

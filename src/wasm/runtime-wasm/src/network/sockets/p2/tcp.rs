@@ -82,7 +82,8 @@ async fn start_bind(state: &mut InstanceState, (socket, network, requested): Add
 }
 
 async fn start_connect(state: &mut InstanceState, (socket, network, requested): AddressParams) -> SocketResult<()> {
-    let (requested, pod) = (SocketAddr::from(requested), state.network.pod.clone());
+    let requested = SocketAddr::from(requested);
+    let pod = state.network.pod.clone();
     let destination = state.network.destination(socket.rep(), Protocol::Tcp, requested)?;
     pod.prepare_route(requested).await;
 

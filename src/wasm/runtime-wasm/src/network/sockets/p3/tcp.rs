@@ -183,7 +183,8 @@ fn listen(mut store: Store<'_>, socket: Socket) -> SocketResult<StreamReader<Soc
     let connections = complete(WasiSockets::listen(access(&mut store), borrow(&socket)))?;
 
     let state = store.data_mut();
-    let (view, local) = (state.network.view(socket.rep()), state.sockets().get_local_address(socket)?);
+    let view = state.network.view(socket.rep());
+    let local = state.sockets().get_local_address(socket)?;
     state.network.listeners.insert(listener_key(local.into()), view);
     Ok(connections)
 }

@@ -58,7 +58,8 @@ pub(super) fn add_to_linker(types: &mut LinkerInstance<'_, InstanceState>) -> wa
 
 async fn create(state: &mut InstanceState, requested: IpAddressFamily) -> SocketResult<Socket> {
     let record = state.network.new_socket(Protocol::Udp, requested == IpAddressFamily::Ipv6).map_err(socket_error)?;
-    let (pod, host_family) = (state.network.pod.clone(), family(record.view.host_is_ipv6()));
+    let pod = state.network.pod.clone();
+    let host_family = family(record.view.host_is_ipv6());
     let socket =
         pod.dialer.namespace.enter_async(state.sockets().create(host_family)).await.map_err(socket_error)??;
 
