@@ -4,18 +4,20 @@
 //! `lastTransitionTime` is `null`, for example. A strict decode is tried first, so ordinary objects cost nothing extra.
 //!
 //! One object never stops a watch: [`watcher`] logs and skips an object that cannot be decoded even so. All watchers of a process
-//! share one decoded copy of each object.
+//! share one decoded copy of each object. A component that keeps a store of objects uses a [`Reflector`].
 
 mod decode;
 mod instances;
 pub mod node_liveness;
 mod raw_object;
+mod reflector;
 mod shared;
 mod watcher;
 
 pub use decode::{decode, request, request_object};
 pub use instances::INSTANCES;
 pub use raw_object::RawObject;
+pub use reflector::{Delta, ObjectKey, Reflector};
 pub use shared::decode_shared;
 pub use watcher::{dynamic_watcher, full_watcher, watcher};
 

@@ -37,7 +37,7 @@ pub fn safe_encode(bytes: &[u8]) -> String {
 /// An [`Entropy`] source shared between components.
 pub type SharedEntropy = Arc<dyn Entropy>;
 
-/// A CSPRNG seeded by the operating system. Only the roles (server, agent, runtime) construct it.
+/// A CSPRNG seeded by the operating system. Only the roles (server, agent, runtime) and backoff jitter use it directly.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct OsEntropy;
 

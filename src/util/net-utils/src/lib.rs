@@ -1,8 +1,10 @@
-//! Networking helpers shared by the servers and proxies: listeners, connection limits, TCP and UDP relays, and TLS configuration.
+//! Networking helpers shared by the servers and proxies: listeners, connection limits, TCP and UDP relays, TLS configuration,
+//! one-shot HTTP requests and discovery of servers on the LAN.
 
 mod accept;
 mod coalesce;
 pub mod connections;
+pub mod http1;
 pub mod lan_discovery;
 mod listen;
 mod relay;
