@@ -6,7 +6,8 @@ use bytes::Bytes;
 use component_base::Tasks;
 use http::{Request, header};
 use http_body_util::{BodyExt, Limited};
-use runtime_ipc::keyvalue::{self, MESSAGE_BYTES_MAX, PATH, Reply};
+use keyvalue_proto::{MESSAGE_BYTES_MAX, PATH, Reply};
+use runtime_ipc::keyvalue;
 use tokio::sync::Semaphore;
 use tower::BoxError;
 

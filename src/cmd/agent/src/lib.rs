@@ -3,14 +3,9 @@
 //! and the kubelet.
 
 mod claim;
-mod data_dir;
-pub mod files;
-pub mod identity;
 mod keyvalue;
 mod local_server;
 mod network;
-mod offline_cache;
-pub mod pool;
 mod registry_relay;
 mod runtime_process;
 
@@ -30,14 +25,17 @@ use futures::{FutureExt, future::BoxFuture};
 use tokio::sync::watch;
 
 use claim::{Claimant, Gate};
-pub use data_dir::{DataDir, DataDirError};
-pub use identity::{Credentials, Identity, JoinConfig, JoinError};
 pub use local_server::LocalServer;
 pub use network::{
     ingress::IngressPorts,
     teardown::{HostNetwork, TeardownError},
 };
-use offline_cache::{LineCodec, OfflineCache, SERVER_WAIT};
+use node_client::offline_cache::{self, LineCodec, OfflineCache, SERVER_WAIT};
+pub use node_client::{
+    DataDir, DataDirError, files,
+    identity::{self, Credentials, Identity, JoinConfig, JoinError},
+    pool,
+};
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
 const OFFLINE_CACHE_DIR: &str = "memory";

@@ -10,8 +10,8 @@
 //! Records are protobuf. `LENGTH` is that of the bucket name, so no bucket's prefix is a prefix of another's.
 
 use bytes::Bytes;
+use keyvalue_proto::Outcome;
 use prost::Message;
-use runtime_ipc::keyvalue::Outcome;
 
 /// The prefix of all keys of the service. Nothing else may write them.
 pub const PREFIX: &str = "/coracle/keyvalue/";

@@ -5,7 +5,7 @@
 //!  writes   Raft leader   queue ─► plan against the local keyspace ─► one transaction       (`writer`, `plan`)
 //! ```
 //!
-//! The protocol is [`runtime_ipc::keyvalue`]. The caller authorizes requests and forwards writes to the leader.
+//! The protocol is [`keyvalue_proto`]. The caller authorizes requests and forwards writes to the leader.
 //!
 //! Guarantees:
 //! - Operations are linearizable.
@@ -26,8 +26,8 @@ mod writer;
 use std::sync::Arc;
 
 use component_base::{SharedEntropy, metrics::Metrics};
+use keyvalue_proto::{Reply, Request};
 use parking_lot::Mutex;
-use runtime_ipc::keyvalue::{Reply, Request};
 use storage::{Keyspace, SharedStore, StoreError};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 

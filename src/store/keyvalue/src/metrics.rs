@@ -1,8 +1,8 @@
 //! The service's Prometheus metrics. Namespaces are not labels, because their number is unbounded.
 
 use component_base::metrics::Metrics;
+use keyvalue_proto::{Output, Reason, Reply};
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
-use runtime_ipc::keyvalue::{Output, Reason, Reply};
 
 use crate::layout::Usage;
 

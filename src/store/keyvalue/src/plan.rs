@@ -9,10 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use keyvalue_proto::{Action, Failure, Operation, Outcome, Output, Reason, Reply, Request, Results, Session, Swap};
 use prost::Message;
-use runtime_ipc::keyvalue::{
-    Action, Failure, Operation, Outcome, Output, Reason, Reply, Request, Results, Session, Swap,
-};
 use storage::{AlarmKind, KeyRange, Op, RangeRequest, StoreError};
 
 use crate::{

@@ -5,8 +5,8 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use keyvalue_proto::Reply;
 use parking_lot::Mutex;
-use runtime_ipc::keyvalue::Reply;
 use tokio::time::Instant;
 
 /// The minimum cost of touching a key, in bytes. It stands for the store's work per key.

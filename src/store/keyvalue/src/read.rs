@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use runtime_ipc::keyvalue::{Action, KeyPage, List, Operation, Output, Reply, Request, Results};
+use keyvalue_proto::{Action, KeyPage, List, Operation, Output, Reply, Request, Results};
 use storage::{KeyRange, StoreError};
 
 use crate::{Service, blocking, layout, rate_limit::KEY_COST, view::View};

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt;
-use runtime_ipc::keyvalue::{BATCH_BYTES_MAX, Reply, Request};
+use keyvalue_proto::{BATCH_BYTES_MAX, Reply, Request};
 use storage::{EventKind, KeyRange, Op, SharedStore, StoreError, Txn, WatchRequest};
 use tokio::{
     sync::{mpsc, oneshot},

@@ -9,15 +9,9 @@
 //! restarted agent or another server. Only the socket's owner can connect to it.
 
 mod client;
-mod message;
 mod socket;
 
 pub use self::{
     client::{Client, Error},
-    message::{
-        Action, BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, BUCKET_BYTES_MAX, Failure, KEY_BYTES_MAX, KeyPage, List,
-        MESSAGE_BYTES_MAX, Operation, Outcome, Output, PATH, Reason, Reply, Request, Response, Results, Session, Swap,
-        VALUE_BYTES_MAX,
-    },
     socket::{SOCKET, serve},
 };

@@ -11,8 +11,8 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::MESSAGE_BYTES_MAX;
 use crate::frame::{read_frame, write_frame};
+use keyvalue_proto::MESSAGE_BYTES_MAX;
 
 /// The name of the agent's socket in the runtime's directory.
 pub const SOCKET: &str = "kv.sock";

@@ -24,9 +24,9 @@ use axum::{
 use component_base::{Tasks, metrics::Metrics};
 use http::header;
 use keyvalue::Service;
+use keyvalue_proto::{MESSAGE_BYTES_MAX, PATH, Reply, Request};
 use prost::Message;
 use raft::RaftStore;
-use runtime_ipc::keyvalue::{MESSAGE_BYTES_MAX, PATH, Reply, Request};
 use rustls::ClientConfig;
 use storage::Store;
 use tokio::sync::{Semaphore, watch};

@@ -1,7 +1,7 @@
 //! Retries and session records.
 
 use futures::future::join_all;
-use runtime_ipc::keyvalue::Swap;
+use keyvalue_proto::Swap;
 
 use super::{faulty_store::FaultyStore, *};
 use crate::plan::SESSIONS_MAX;

@@ -1,7 +1,7 @@
 //! Compatibility with stored data. `testdata/layout-1.txt` has one key and its value in hex per line. It must never
 //! change: a new layout gets a new sample, and the old ones must stay readable.
 
-use runtime_ipc::keyvalue::{Failure, Swap};
+use keyvalue_proto::{Failure, Swap};
 
 use super::*;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
+use keyvalue_proto::{BATCH_OPERATIONS_MAX, Failure, KEY_BYTES_MAX, List, Swap, VALUE_BYTES_MAX};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
-use runtime_ipc::keyvalue::{BATCH_OPERATIONS_MAX, Failure, KEY_BYTES_MAX, List, Swap, VALUE_BYTES_MAX};
 
 use super::*;
 use crate::layout::Usage;

@@ -9,10 +9,9 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, List, Operation, Output, Reason, Swap};
 use parking_lot::Mutex;
-use runtime_ipc::keyvalue::{
-    Action, BATCH_OPERATIONS_MAX, Client, Error, List, Operation, Output, Reason, SOCKET, Swap,
-};
+use runtime_ipc::keyvalue::{Client, Error, SOCKET};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage};
 use crate::ContainerContext;

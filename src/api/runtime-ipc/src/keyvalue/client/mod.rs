@@ -19,8 +19,9 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-use super::{
-    BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session, socket,
+use super::socket;
+use keyvalue_proto::{
+    BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
 };
 
 /// Time limit for an operation to be sent, and again for its batch to succeed. It covers a leader election and an

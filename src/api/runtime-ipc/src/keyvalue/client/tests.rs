@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::keyvalue::{Action, Results, SOCKET, VALUE_BYTES_MAX, serve};
+use crate::keyvalue::{SOCKET, serve};
+use keyvalue_proto::{Action, Results, VALUE_BYTES_MAX};
 
 const SESSION: Session = Session { id: 7, sequence: 1, since: 3 };
 

@@ -70,7 +70,7 @@ impl DataDir {
     }
 
     /// Logs a warning if the directory is mounted `noexec`, which the volumes in it inherit.
-    pub(crate) fn warn_if_noexec(&self) {
+    pub fn warn_if_noexec(&self) {
         if fs_utils::filesystem::is_noexec(&self.path) {
             tracing::warn!(
                 path = %self.path.display(),

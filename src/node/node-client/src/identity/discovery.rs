@@ -15,7 +15,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 impl Identity {
     /// Searches for servers whenever all of them are unreachable. Never returns.
-    pub(crate) async fn discover_servers(self: Arc<Self>) {
+    pub async fn discover_servers(self: Arc<Self>) {
         let mut backoff = BACKOFF_MIN;
         loop {
             let idle_since = tokio::time::Instant::now();

@@ -1,4 +1,4 @@
-//! The protobuf messages that the runtime and the servers exchange.
+//! The protobuf messages of the key-value service, which the runtime and the servers exchange.
 //!
 //! The two sides may run different versions, and [`Outcome`] is also persisted in the store. Never reuse a tag.
 
@@ -117,7 +117,7 @@ impl Operation {
         self.bucket.len() + self.key.len() + value
     }
 
-    pub(super) fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         check_length("bucket name", self.bucket.len(), BUCKET_BYTES_MAX)?;
         check_length("key", self.key.len(), KEY_BYTES_MAX)?;
         match &self.action {

@@ -246,22 +246,22 @@ impl Identity {
     }
 
     /// The path of the cached [`ClusterInfo`]. Without it, the next start waits for a server.
-    pub(crate) fn cluster_info_file(data_dir: &Path) -> PathBuf {
+    pub fn cluster_info_file(data_dir: &Path) -> PathBuf {
         IdentityFiles::of(data_dir).cluster_info()
     }
 
     /// The path of the record of the host that last ran as the node.
-    pub(crate) fn host_file(data_dir: &Path) -> PathBuf {
+    pub fn host_file(data_dir: &Path) -> PathBuf {
         IdentityFiles::of(data_dir).host()
     }
 
     /// Whether another host was running as the node `name` when this one last tried to.
-    pub(crate) fn was_rejected(data_dir: &Path, name: &str) -> bool {
+    pub fn was_rejected(data_dir: &Path, name: &str) -> bool {
         std::fs::read(IdentityFiles::of(data_dir).rejected_name()).is_ok_and(|rejected| rejected == name.as_bytes())
     }
 
     /// Records or clears the name for [`Self::was_rejected`].
-    pub(crate) fn set_rejected(data_dir: &Path, name: Option<&str>) -> Result<(), FileError> {
+    pub fn set_rejected(data_dir: &Path, name: Option<&str>) -> Result<(), FileError> {
         let path = IdentityFiles::of(data_dir).rejected_name();
         match name {
             Some(name) if Self::was_rejected(data_dir, name) => Ok(()),
@@ -346,7 +346,7 @@ impl Identity {
     }
 
     /// Closes the connections of [`Self::client`].
-    pub(crate) fn disconnect(&self) {
+    pub fn disconnect(&self) {
         self.pool.close();
     }
 
