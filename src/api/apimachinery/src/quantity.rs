@@ -270,7 +270,8 @@ impl Quantity {
                 (mantissa, _) => Some(mantissa),
             };
             if let Some(result) = at_scale(self).zip(at_scale(other)).and_then(|(left, right)| operation(left, right)) {
-                (self.mantissa, self.scale) = (result, scale);
+                self.mantissa = result;
+                self.scale = scale;
                 return;
             }
         }

@@ -40,7 +40,9 @@ impl<'a> Translator<'a> {
     }
 
     fn accept(&mut self, prefix: &str) -> bool {
-        self.rest.strip_prefix(prefix).inspect(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else { return false };
+        self.rest = rest;
+        true
     }
 
     /// Copies the input up to and including `end`, or all of it.

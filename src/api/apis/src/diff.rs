@@ -28,7 +28,8 @@ fn indent(compact: &str) -> String {
     while let Some(c) = chars.next() {
         if quoted {
             out.push(c);
-            (escaped, quoted) = (c == '\\' && !escaped, c != '"' || escaped);
+            quoted = c != '"' || escaped;
+            escaped = c == '\\' && !escaped;
             continue;
         }
 
@@ -136,7 +137,8 @@ fn diff_runs(old: &[&str], new: &[&str]) -> Vec<Run> {
             runs.push(Run { equal: false, old: old_index..start, new: new_index..new_start });
         }
 
-        (old_index, new_index) = (start + length, new_start + length);
+        old_index = start + length;
+        new_index = new_start + length;
         match runs.last_mut() {
             Some(last) if last.equal && last.old.end == start && last.new.end == new_start => {
                 last.old.end = old_index;

@@ -35,7 +35,9 @@ impl NodeFactory {
         let mut height = 1;
         visit_children(&expr, &mut |child| height = height.max(self.heights[child.id as usize] + 1));
         if height > HEIGHT_MAX || self.heights.len() > NODES_MAX {
-            (expr.kind, height, self.is_truncated) = (Kind::Literal(Value::Null), 1, true);
+            expr.kind = Kind::Literal(Value::Null);
+            height = 1;
+            self.is_truncated = true;
         }
 
         self.heights.push(height);

@@ -106,7 +106,9 @@ impl PodGraph {
         for edge in pod.edges {
             match self.edges.get_mut(&edge) {
                 Some(count) if *count > 1 => *count -= 1,
-                _ => drop(self.edges.remove(&edge)),
+                _ => {
+                    self.edges.remove(&edge);
+                }
             }
         }
 

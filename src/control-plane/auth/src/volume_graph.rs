@@ -31,7 +31,9 @@ impl VolumeGraph {
             Some(BoundVolume { secrets: node_secrets(spec, &claim.0), claim })
         });
         match bound {
-            Some(bound) => drop(self.0.insert(name.to_owned(), bound)),
+            Some(bound) => {
+                self.0.insert(name.to_owned(), bound);
+            }
             None => self.remove(name),
         }
     }

@@ -86,8 +86,12 @@ fn remove(node: &mut Map<String, Value>, set: &FieldSet) {
         match (member, has_children(child)) {
             (true, true) => {}
             (true, false) => child.clear(),
-            (false, true) => drop(child.remove(MEMBER)),
-            (false, false) => drop(node.remove(&key)),
+            (false, true) => {
+                child.remove(MEMBER);
+            }
+            (false, false) => {
+                node.remove(&key);
+            }
         }
     }
 }

@@ -125,19 +125,35 @@ struct Unchecked {
     retired_cas: Vec<String>,
 }
 
-impl TryFrom<Unchecked> for Keyring {
-    type Error = String;
+/// The reason that a stored or received keyring is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidKeyring {
+    /// A key that every cluster has is missing.
+    #[error("the {} key is missing", .0.as_str())]
+    MissingKey(KeyName),
+    /// A key or its certificate cannot be parsed.
+    #[error("the {} key is invalid: {source}", .name.as_str())]
+    InvalidKey {
+        /// The key's purpose.
+        name: KeyName,
+        /// The parse error.
+        source: PkiError,
+    },
+}
 
-    fn try_from(Unchecked { version, generation, keys, retired_cas }: Unchecked) -> Result<Self, String> {
+impl TryFrom<Unchecked> for Keyring {
+    type Error = InvalidKeyring;
+
+    fn try_from(Unchecked { version, generation, keys, retired_cas }: Unchecked) -> Result<Self, InvalidKeyring> {
         for name in [KeyName::Cluster, KeyName::Peer, KeyName::Etcd, KeyName::ServiceAccount] {
-            keys.get(&name).ok_or_else(|| format!("the {} key is missing", name.as_str()))?;
+            keys.get(&name).ok_or(InvalidKeyring::MissingKey(name))?;
         }
         for (name, key) in keys.iter().flat_map(|(name, slot)| slot.trusted().map(move |key| (*name, key))) {
             let parsed = match name {
                 KeyName::ServiceAccount => tokens::key_id(&key.private_key).map(drop),
                 _ => ClusterCa::new(key).map(drop),
             };
-            parsed.map_err(|error| format!("the {} key is invalid: {error}", name.as_str()))?;
+            parsed.map_err(|source| InvalidKeyring::InvalidKey { name, source })?;
         }
         Ok(Self { version, generation, keys, retired_cas })
     }
