@@ -23,8 +23,25 @@ use crate::{Operation, Request};
 /// A ResourceQuota update to commit together with the admitted object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Charge {
-    /// The quota with its new `status.used`. Its `resourceVersion` is the one that was read.
+    /// The quota's namespace.
+    pub namespace: String,
+    /// The quota's name.
+    pub name: String,
+    /// The revision at which the quota was read. The update is valid only while the quota has this revision.
+    pub revision: u64,
+    /// The quota with its new `status.used`.
     pub quota: Value,
+}
+
+impl Charge {
+    fn new(quota: Value) -> Result<Self, Status> {
+        let name = meta::name(&quota).to_owned();
+        let version = meta::resource_version(&quota);
+        let revision = version.parse().map_err(|_| {
+            Status::internal(format!("failed to charge quota {name}: invalid resourceVersion {version:?}"))
+        })?;
+        Ok(Self { namespace: meta::namespace(&quota).to_owned(), name, revision, quota })
+    }
 }
 
 /// If a quota limits one of these resources, every container must specify it.
@@ -148,7 +165,7 @@ fn charge(
     for name in requested.keys() {
         quota["status"]["used"][name.as_str()] = used[name].canonical().into();
     }
-    Ok(Some(Charge { quota }))
+    Charge::new(quota).map(Some)
 }
 
 /// Returns the object count quota name (`count/RESOURCE.GROUP`) of the request's resource.
@@ -225,9 +242,23 @@ mod tests {
     }
 
     #[test]
+    fn charge_identifies_the_quota_revision_that_was_read() {
+        let charge = Charge::new(json!({"metadata": {"namespace": "n", "name": "q", "resourceVersion": "7"}})).unwrap();
+        assert_eq!((charge.namespace.as_str(), charge.name.as_str(), charge.revision), ("n", "q", 7));
+    }
+
+    #[test]
+    fn quota_without_a_valid_resource_version_cannot_be_charged() {
+        for version in [json!(null), json!(""), json!("x")] {
+            let status = Charge::new(json!({"metadata": {"name": "q", "resourceVersion": version}})).unwrap_err();
+            assert_eq!(status.code, 500);
+        }
+    }
+
+    #[test]
     fn charges_quota_until_exceeded() {
         let quota = |used: &str| {
-            SingleQuota(json!({"metadata": {"name": "q"}, "status": {
+            SingleQuota(json!({"metadata": {"name": "q", "resourceVersion": "7"}, "status": {
                 "hard": {"configmaps": "3", "requests.cpu": "1", "services.nodeports": "0", "pods": "1"},
                 "used": {"configmaps": used, "requests.cpu": "0", "services.nodeports": "0", "pods": "0"}}}))
         };

@@ -1,6 +1,6 @@
 //! Runs the admission chain for a request: built-in plugins, then admission policies, then webhooks.
 
-use admission::Operation;
+use admission::{Charge, Operation};
 use apimachinery::{
     field::ErrorList,
     status::{GroupKind, Status},
@@ -149,11 +149,8 @@ impl<'a> Admission<'a> {
         let options = json!({});
         let request = self.request(operation, &name, Some(object), old, &options);
         let mut mutation = Mutation::default();
-        for charge in self.core.admission.charges(&request)? {
-            let quota = charge.quota;
-            let key =
-                keys::full("", "resourcequotas", meta::str_field(&quota, "namespace"), meta::str_field(&quota, "name"));
-            let revision = meta::str_field(&quota, "resourceVersion").parse().unwrap_or(0);
+        for Charge { namespace, name, revision, quota } in self.core.admission.charges(&request)? {
+            let key = keys::full("", "resourcequotas", &namespace, &name);
             mutation.unchanged(key.clone(), revision).put(key, encoding::encode(&quota).stored().clone());
         }
         Ok(mutation)

@@ -88,8 +88,10 @@ pub struct Core {
     pub authorizers: Arc<Authorizers>,
     /// Built-in admission plugins.
     pub admission: Arc<admission::Chain>,
-    /// Compiled CEL expressions of admission policies and webhook match conditions.
-    pub policies: Arc<crate::policies::ExpressionCache>,
+    /// Compiled admission policies.
+    pub policies: Arc<crate::policies::PolicyCache>,
+    /// Decoded admission webhooks.
+    pub webhooks: Arc<crate::webhooks::WebhookCache>,
     /// Signs ServiceAccount tokens.
     pub tokens: Arc<auth::TokenSigner>,
     /// API Priority and Fairness.

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
-use http::Method;
+use http::{Method, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
 use service_traffic::stats::{PODS_MAX, PODS_PARAMETER};
 
-use crate::{cacher::Entry, core::Core, query, subresources};
+use crate::{cacher::Entry, core::Core, endpoints::Failure, query, subresources};
 
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of kubelets scraped concurrently.
@@ -16,22 +16,39 @@ const SCRAPE_CONCURRENCY: usize = 64;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// A node that did not return its statistics.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("failed to query node {node}: {cause}")]
+#[derive(Debug, thiserror::Error)]
+#[error("failed to query node {node}: {source}")]
 pub struct ScrapeError {
     node: String,
-    cause: String,
+    source: QueryError,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum QueryError {
+    #[error(transparent)]
+    Send(#[from] Failure),
+    #[error("no response within {} s", SCRAPE_TIMEOUT.as_secs())]
+    Timeout,
+    #[error(transparent)]
+    Body(axum::BoxError),
+    #[error("{code}: {body}")]
+    Status { code: StatusCode, body: String },
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
 }
 
 /// Sends a GET for each node and path, and returns the results in the same order.
 pub async fn scrape<T: DeserializeOwned>(core: &Core, requests: Vec<(String, String)>) -> Vec<Result<T, ScrapeError>> {
     let scrapes = requests.into_iter().map(|(node, path)| async move {
         let result = tokio::time::timeout(SCRAPE_TIMEOUT, get(core, &node, &path)).await;
-        let body = result.unwrap_or_else(|_| Err(format!("no response within {} s", SCRAPE_TIMEOUT.as_secs())));
-        let stats = body.and_then(|body| serde_json::from_slice(&body).map_err(|error| error.to_string()));
+        let body = result.unwrap_or(Err(QueryError::Timeout));
+        let stats = body.and_then(|body| serde_json::from_slice(&body).map_err(QueryError::Json));
+
+        let stats = stats.map_err(|source| ScrapeError { node, source });
+        if let Err(error) = &stats {
+            tracing::warn!(%error, "metrics are incomplete");
+        }
         stats
-            .map_err(|cause| ScrapeError { node, cause })
-            .inspect_err(|error| tracing::warn!(%error, "metrics are incomplete"))
     });
     stream::iter(scrapes).buffered(SCRAPE_CONCURRENCY).collect().await
 }
@@ -58,13 +75,16 @@ pub fn decode<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
     serde_json::from_slice(entry.encoded.stored()).ok()
 }
 
-async fn get(core: &Core, node: &str, path: &str) -> Result<bytes::Bytes, String> {
-    let location = subresources::locate(core, node).map_err(|status| status.message)?;
-    let request = subresources::request(Method::GET, path).map_err(|status| status.message)?;
-    let response = core.kubelets.send(&location, request).await.map_err(|status| status.message)?;
+async fn get(core: &Core, node: &str, path: &str) -> Result<bytes::Bytes, QueryError> {
+    let location = subresources::locate(core, node)?;
+    let request = subresources::request(Method::GET, path)?;
+    let response = core.kubelets.send(&location, request).await?;
 
     let code = response.status();
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| error.to_string())?.to_bytes();
-    if code.is_success() { Ok(body) } else { Err(format!("{code}: {}", String::from_utf8_lossy(&body))) }
+    let body = body.map_err(QueryError::Body)?.to_bytes();
+    if !code.is_success() {
+        return Err(QueryError::Status { code, body: String::from_utf8_lossy(&body).into_owned() });
+    }
+    Ok(body)
 }

@@ -110,6 +110,7 @@ impl ApiServer {
             metrics: ServerMetrics::new(metrics),
             extra_routes,
             policies: Arc::default(),
+            webhooks: Arc::default(),
             crds: Arc::default(),
             bootstrapped: Arc::new(AtomicBool::new(false)),
             config,

@@ -13,6 +13,7 @@ mod proxy;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use apimachinery::json::string_vec_at;
+use component_base::Backoff;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
@@ -31,8 +32,8 @@ pub const FRONT_PROXY: &str = "front-proxy-client";
 /// Interval between availability checks. Polling is needed because no event signals that a server has stopped
 /// responding.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// First retry delay for an unavailable server, which may still be starting. Doubles up to `CHECK_INTERVAL`.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// An unavailable server is checked sooner, because it may still be starting.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), CHECK_INTERVAL);
 /// Timeout of one availability check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -78,11 +79,16 @@ pub async fn run(core: Arc<Core>) {
     let stopping = core.tasks.stopping();
     let mut changes = services.snapshot(&Scope::All).1;
     let mut endpoints = slices.snapshot(&Scope::All).1;
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = BACKOFF;
     loop {
         let (backends, all_available) = check_all(&core).await;
-        let delay = if all_available { CHECK_INTERVAL } else { backoff };
-        backoff = if all_available { INITIAL_BACKOFF } else { (backoff * 2).min(CHECK_INTERVAL) };
+        let delay = if all_available {
+            backoff.reset();
+            CHECK_INTERVAL
+        } else {
+            backoff.next_delay()
+        };
+
         tokio::select! {
             () = changes.changed() => {}
             () = endpoints_changed(&mut endpoints, &backends), if !backends.is_empty() => {}
@@ -131,7 +137,8 @@ async fn check_all(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
         let condition = match result {
             Ok((list, openapi_url)) => {
                 service.resources = Some(resources(&service, &list));
-                (service.openapi_url, service.is_available) = (openapi_url, true);
+                service.openapi_url = openapi_url;
+                service.is_available = true;
                 ("True", "Passed", "all checks passed".to_owned())
             }
             Err((reason, msg)) => {

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use apimachinery::json::str_field;
 use auth::UserInfo;
 use axum::body::Body;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use rustls::ClientConfig;
@@ -16,11 +17,26 @@ use crate::{
     endpoints::{Context, Failure, HandlerResult, body::LIMIT},
     fail, keys, query,
     subresources::{self, Backend},
-    webhooks,
+    webhooks::{self, CaBundleError},
 };
 
 /// Reason and message of an `Available=False` condition, as kube-aggregator sets them.
 type Unavailable = (&'static str, String);
+
+/// A discovery request that yielded no document.
+#[derive(Debug, thiserror::Error)]
+enum DiscoveryError {
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    Send(#[from] Failure),
+    #[error(transparent)]
+    Body(axum::BoxError),
+    #[error("bad status: {0}")]
+    Status(StatusCode),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
 
 /// Proxies a client's request to the extension server of `service`.
 ///
@@ -51,7 +67,7 @@ pub(super) async fn discover(core: &Core, service: &ApiService) -> Result<(Value
     }
     backend(core, service).map_err(|status| ("MissingEndpoints", status.message))?;
     let list = get_json(core, service, &path).await;
-    let failed = |msg| ("FailedDiscoveryCheck", format!("failing or missing response from {path}: {msg}"));
+    let failed = |error| ("FailedDiscoveryCheck", format!("failing or missing response from {path}: {error}"));
     Ok((list.map_err(failed)?, openapi_url(core, service).await))
 }
 
@@ -63,26 +79,23 @@ async fn openapi_url(core: &Core, service: &ApiService) -> Option<String> {
 }
 
 /// Sends a GET as `system:kube-aggregator` and parses the JSON response.
-async fn get_json(core: &Core, service: &ApiService, path: &str) -> Result<Value, String> {
-    let mut request = Request::get(path)
-        .header(header::ACCEPT, "application/json")
-        .body(Body::empty())
-        .map_err(|error| error.to_string())?;
+async fn get_json(core: &Core, service: &ApiService, path: &str) -> Result<Value, DiscoveryError> {
+    let mut request = Request::get(path).header(header::ACCEPT, "application/json").body(Body::empty())?;
 
     let aggregator = UserInfo {
         name: "system:kube-aggregator".to_owned(),
         groups: vec!["system:masters".to_owned()],
         ..UserInfo::default()
     };
-    set_identity_headers(&aggregator, request.headers_mut()).map_err(|status| status.message)?;
+    set_identity_headers(&aggregator, request.headers_mut())?;
 
-    let response = send(core, service, request).await.map_err(|status| status.message)?;
+    let response = send(core, service, request).await?;
     let code = response.status();
-    let body = Limited::new(response.into_body(), LIMIT).collect().await.map_err(|error| error.to_string())?;
+    let body = Limited::new(response.into_body(), LIMIT).collect().await.map_err(DiscoveryError::Body)?;
     if !code.is_success() {
-        return Err(format!("bad status: {code}"));
+        return Err(DiscoveryError::Status(code));
     }
-    serde_json::from_slice(&body.to_bytes()).map_err(|error| error.to_string())
+    Ok(serde_json::from_slice(&body.to_bytes())?)
 }
 
 fn service_ref(service: &ApiService) -> (&str, &str) {
@@ -97,18 +110,18 @@ fn backend(core: &Core, service: &ApiService) -> Result<Backend, Failure> {
 }
 
 async fn send(core: &Core, service: &ApiService, request: Request<Body>) -> Result<Response<Incoming>, Failure> {
-    let tls = tls(core, &service.spec).map_err(|msg| Box::new(fail::unavailable(msg)))?;
+    let tls = tls(core, &service.spec).map_err(|error| Box::new(fail::unavailable(error.to_string())))?;
     let (namespace, name) = service_ref(service);
     let name = format!("{name}.{namespace}.svc");
     subresources::send(core, &backend(core, service)?, Some((name, Arc::new(tls))), request).await
 }
 
 /// Builds the TLS configuration: server verification as in `spec`, and the front-proxy client certificate.
-fn tls(core: &Core, spec: &Value) -> Result<ClientConfig, String> {
+fn tls(core: &Core, spec: &Value) -> Result<ClientConfig, CaBundleError> {
     let builder = if spec["insecureSkipTLSVerify"] == true {
         net_utils::tls::client_config(net_utils::tls::insecure_verifier())
     } else {
-        webhooks::roots(spec)?.client_config()
+        webhooks::roots(str_field(spec, "caBundle"))?.client_config()
     };
     Ok(match &core.config.front_proxy {
         Some(resolver) => builder.with_client_cert_resolver(resolver.clone()),

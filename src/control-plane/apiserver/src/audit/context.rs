@@ -100,7 +100,8 @@ impl RequestContext {
 
     fn write(&self, record: &mut Record, stage: Stage) {
         if !record.settings.omit_stages.contains(&stage) {
-            (record.event.stage, record.event.stage_timestamp) = (stage, self.auditor.clock.now());
+            record.event.stage = stage;
+            record.event.stage_timestamp = self.auditor.clock.now();
             self.auditor.log.write(&record.event);
         }
     }
@@ -300,6 +301,7 @@ pub(crate) fn request_object(object: &Value) {
 pub(crate) fn panicked() {
     with_record(|record| {
         let status = json!({"metadata": {}, "status": "Failure", "reason": "InternalError", "code": 500});
-        (record.last_stage, record.event.response_status) = (Stage::Panic, Some(status));
+        record.last_stage = Stage::Panic;
+        record.event.response_status = Some(status);
     });
 }

@@ -29,8 +29,11 @@ pub(crate) use self::context::{
     RequestContext, admission_annotation, authenticated, authorized, current, impersonated, is_active, panicked,
     request_body, request_object,
 };
-pub use self::rotating_file::Rotation;
 use self::{log::Log, policy::Policy};
+pub use self::{
+    policy::{PolicyError, RuleError},
+    rotating_file::Rotation,
+};
 use crate::chain::{AUDIT_ID, request_id};
 
 /// How long shutdown waits for a slow disk.
@@ -51,12 +54,12 @@ pub struct Config {
 #[derive(Debug, thiserror::Error)]
 pub enum AuditError {
     /// The policy file is unreadable or invalid.
-    #[error("failed to load --audit-policy-file {}: {reason}", path.display())]
+    #[error("failed to load --audit-policy-file {}: {source}", path.display())]
     Policy {
         /// The policy file.
         path: PathBuf,
         /// The problem with it.
-        reason: String,
+        source: PolicyError,
     },
     /// The log file could not be opened.
     #[error("failed to open --audit-log-path {}: {source}", path.display())]
@@ -87,9 +90,8 @@ impl Auditor {
     /// # Errors
     /// Fails if the policy is invalid or the log is not writable.
     pub fn open(config: &Config, clock: SharedClock, entropy: SharedEntropy) -> Result<Arc<Self>, AuditError> {
-        let policy = fs_utils::text::read(&config.policy_file).map_err(|error| error.to_string());
-        let policy = policy.and_then(|text| Policy::parse(&text));
-        let policy = policy.map_err(|reason| AuditError::Policy { path: config.policy_file.clone(), reason })?;
+        let policy = Policy::load(&config.policy_file);
+        let policy = policy.map_err(|source| AuditError::Policy { path: config.policy_file.clone(), source })?;
 
         let log = Log::open(&config.log_path, config.rotation, clock.clone());
         let log = log.map_err(|source| AuditError::Log { path: config.log_path.clone(), source })?;

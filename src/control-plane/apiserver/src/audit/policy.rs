@@ -1,5 +1,7 @@
 //! The audit `Policy`: parsing, validation and matching.
 
+use std::{io, path::Path};
+
 use apimachinery::names;
 use auth::UserInfo;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -7,6 +9,53 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 use crate::chain::RequestInfo;
 
 const API_VERSION: &str = "audit.k8s.io/v1";
+
+/// The reason that a policy file is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyError {
+    /// The file is unreadable.
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    /// The file is not YAML, or has an unknown or mistyped field.
+    #[error(transparent)]
+    Syntax(#[from] serde_yaml_ng::Error),
+    /// The file holds another type of object.
+    #[error("expected a Policy of {API_VERSION}, found {kind} of {api_version}")]
+    WrongType {
+        /// The object's `apiVersion`.
+        api_version: String,
+        /// The object's `kind`.
+        kind: String,
+    },
+    /// The policy would audit nothing.
+    #[error("the policy has no rules")]
+    NoRules,
+    /// A rule is invalid.
+    #[error("rules[{index}].{source}")]
+    Rule {
+        /// The rule's position, from 0.
+        index: usize,
+        /// The problem with it.
+        source: RuleError,
+    },
+}
+
+/// An invalid rule. Each message starts with the path of the field.
+#[derive(Debug, thiserror::Error)]
+pub enum RuleError {
+    /// No request is both for a resource and for a non-resource URL.
+    #[error("nonResourceURLs: a rule cannot also have resources or namespaces")]
+    MixedTargets,
+    /// This non-resource URL is malformed.
+    #[error("nonResourceURLs: {0:?} must start with \"/\", and may have \"*\" only at its end")]
+    InvalidUrl(String),
+    /// This group is not a DNS subdomain.
+    #[error("resources.group: {0:?} is not the name of an API group")]
+    InvalidGroup(String),
+    /// `resourceNames` is set without `resources`.
+    #[error("resources.resourceNames: requires at least one resource")]
+    NamesWithoutResources,
+}
 
 /// How much of a request is recorded, in increasing order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -82,18 +131,23 @@ pub(super) struct Settings {
 }
 
 impl Policy {
+    /// Reads and parses a policy file.
+    pub fn load(path: &Path) -> Result<Self, PolicyError> {
+        Self::parse(&fs_utils::text::read(path)?)
+    }
+
     /// Parses YAML or JSON.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let policy: Self = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
+    pub fn parse(text: &str) -> Result<Self, PolicyError> {
+        let policy: Self = serde_yaml_ng::from_str(text)?;
         if (policy.api_version.as_str(), policy.kind.as_str()) != (API_VERSION, "Policy") {
-            return Err(format!("expected a Policy of {API_VERSION}, found {} of {}", policy.kind, policy.api_version));
+            return Err(PolicyError::WrongType { api_version: policy.api_version, kind: policy.kind });
         }
         if policy.rules.is_empty() {
-            return Err("the policy has no rules".to_owned());
+            return Err(PolicyError::NoRules);
         }
 
         for (index, rule) in policy.rules.iter().enumerate() {
-            rule.validate().map_err(|reason| format!("rules[{index}].{reason}"))?;
+            rule.validate().map_err(|source| PolicyError::Rule { index, source })?;
         }
         Ok(policy)
     }
@@ -119,23 +173,23 @@ impl Rule {
         !self.resources.is_empty() || !self.namespaces.is_empty()
     }
 
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), RuleError> {
         if self.selects_resources() && !self.non_resource_urls.is_empty() {
-            return Err("nonResourceURLs: a rule cannot also have resources or namespaces".to_owned());
+            return Err(RuleError::MixedTargets);
         }
 
         let is_valid = |prefix: &str| prefix.starts_with('/') && !prefix.contains('*');
         let mut urls = self.non_resource_urls.iter().filter(|url| *url != "*");
         if let Some(url) = urls.find(|url| !is_valid(url.strip_suffix('*').unwrap_or(url))) {
-            return Err(format!("nonResourceURLs: {url:?} must start with \"/\", and may have \"*\" only at its end"));
+            return Err(RuleError::InvalidUrl(url.clone()));
         }
 
         for GroupResources { group, resources, resource_names } in &self.resources {
             if !matches!(group.as_str(), "" | "*") && !names::is_dns1123_subdomain(group).is_empty() {
-                return Err(format!("resources.group: {group:?} is not the name of an API group"));
+                return Err(RuleError::InvalidGroup(group.clone()));
             }
             if resources.is_empty() && !resource_names.is_empty() {
-                return Err("resources.resourceNames: requires at least one resource".to_owned());
+                return Err(RuleError::NamesWithoutResources);
             }
         }
         Ok(())

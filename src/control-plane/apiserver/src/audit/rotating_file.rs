@@ -50,8 +50,12 @@ impl RotatingFile {
             length = 0;
         }
 
-        // The write's error is the one to report.
-        self.file.write_all(line).inspect_err(|_| drop(self.file.set_len(length)))
+        let written = self.file.write_all(line);
+        if written.is_err() {
+            // Remove the partial line. The write's error is the one to report.
+            let _ = self.file.set_len(length);
+        }
+        written
     }
 
     fn rotate(&mut self) -> io::Result<()> {

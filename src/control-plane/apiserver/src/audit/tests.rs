@@ -86,7 +86,7 @@ fn invalid_policy_is_rejected_with_the_field() {
         ("[{level: None}, {level: None, resources: [{group: apps/v1}]}]", "rules[1].resources.group"),
         ("[{level: None, resources: [{resourceNames: [a]}]}]", "requires at least one resource"),
     ] {
-        let error = Policy::parse(&format!("{HEADER}rules: {rules}")).unwrap_err();
+        let error = Policy::parse(&format!("{HEADER}rules: {rules}")).unwrap_err().to_string();
         assert!(error.contains(expected), "{rules}: {error}");
     }
     assert!(Policy::parse("apiVersion: audit.k8s.io/v1beta1\nkind: Policy\nrules: [{level: None}]").is_err());

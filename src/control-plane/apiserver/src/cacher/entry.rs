@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use apimachinery::status::Status;
 use bytes::Bytes;
 use futures::{FutureExt, future::Shared};
 use parking_lot::Mutex;
@@ -18,7 +19,7 @@ use super::{
 use crate::encoding::{self, EncodedObject};
 
 /// The entry converted to another API version, or the conversion error.
-type ConversionResult = Result<Arc<Entry>, String>;
+type ConversionResult = Result<Arc<Entry>, Box<Status>>;
 
 /// A pending or finished conversion that any number of readers can await.
 pub type ConversionFuture = Shared<oneshot::Receiver<ConversionResult>>;

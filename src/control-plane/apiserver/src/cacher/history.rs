@@ -101,7 +101,8 @@ impl Log {
     }
 
     fn reset(&mut self, revision: u64) {
-        (self.changes, self.since) = (VecDeque::new(), revision);
+        self.changes = VecDeque::new();
+        self.since = revision;
         self.notifier.send_replace(());
     }
 }
@@ -178,7 +179,8 @@ impl History {
 
     /// Empties all logs, which then start at `revision`.
     pub fn reset(&mut self, revision: u64) {
-        (self.accounting, self.bytes) = (VecDeque::new(), 0);
+        self.accounting = VecDeque::new();
+        self.bytes = 0;
         self.all.reset(revision);
         self.indexed.iter_mut().flat_map(BTreeMap::values_mut).for_each(|log| log.reset(revision));
     }

@@ -120,8 +120,10 @@ impl ResourceCache {
 
     fn reset(&self, objects: Objects, uncached: usize, revision: u64) {
         let mut state = self.state.write();
-        (state.objects, state.uncached) = (objects, uncached);
-        (state.changed, state.loaded) = (revision, revision);
+        state.objects = objects;
+        state.uncached = uncached;
+        state.changed = revision;
+        state.loaded = revision;
         state.loads += 1;
         state.history.reset(revision);
     }

@@ -50,10 +50,10 @@ pub fn impersonate(
     }
 
     // If every mode is denied, report the first denial.
-    Impersonator { verb: "impersonate", constrained: false, requester: &user, require }
-        .authorize(&target)
-        .inspect(audit::impersonated)
-        .map_err(|failure| first_denial.unwrap_or(failure))
+    let impersonator = Impersonator { verb: "impersonate", constrained: false, requester: &user, require };
+    let impersonated = impersonator.authorize(&target).map_err(|failure| first_denial.unwrap_or(failure))?;
+    audit::impersonated(&impersonated);
+    Ok(impersonated)
 }
 
 /// Parses the impersonation headers; `None` if there are none.
@@ -153,8 +153,9 @@ impl Impersonator<'_> {
             user_attributes.name = if self.verb == "impersonate:associated-node" { "*".into() } else { node.into() };
             user.groups = vec!["system:nodes".into()];
         } else if let Some((namespace, account)) = service_account(&target.name) {
-            (user_attributes.resource, user_attributes.namespace, user_attributes.name) =
-                ("serviceaccounts".into(), namespace.into(), account.into());
+            user_attributes.resource = "serviceaccounts".into();
+            user_attributes.namespace = namespace.into();
+            user_attributes.name = account.into();
             if target.groups.is_empty() {
                 user.groups = vec!["system:serviceaccounts".into(), format!("system:serviceaccounts:{namespace}")];
             }

@@ -246,7 +246,11 @@ async fn authenticate_further(
     }
 
     core.cacher.sync().await?;
-    authenticate(core, request).inspect_err(|_| audit::authenticated(info, None)).map_err(unauthorized)
+    let result = authenticate(core, request);
+    if result.is_err() {
+        audit::authenticated(info, None);
+    }
+    result.map_err(unauthorized)
 }
 
 /// Logs the cause and returns a bare 401. Join failures are warnings, so that operators can see why a node cannot join.

@@ -10,6 +10,7 @@ use apimachinery::{
     field, gotext,
     json::{str_at, string_vec_at},
 };
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::CrdVersion;
@@ -17,20 +18,94 @@ use crate::{
     cacher::{ConversionSender, Entry},
     core::Core,
     endpoints::Failure,
-    fail,
+    fail, lenient,
     resources::Resource,
-    webhooks,
+    webhooks::{self, CallError, ClientConfig},
 };
 
 /// Timeout of one webhook call.
 const TIMEOUT_SECONDS: u64 = 30;
 /// Maximum size of a batch. A single larger object is sent on its own.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
+/// The type of a v1 response, as Go formats it.
+const REVIEW_TYPE: &str = "apiextensions.k8s.io/v1, Kind=ConversionReview";
+
+/// A failed conversion. The messages match kube-apiserver. `gvk` is the type of the objects that were sent.
+#[derive(Debug, thiserror::Error)]
+enum ConversionError {
+    #[error("no supported conversion review versions")]
+    NoReviewVersion,
+    #[error("conversion webhook for {gvk} failed: {source}")]
+    Review { gvk: String, source: ReviewError },
+    #[error("conversion webhook for {gvk} returned {actual} objects, expected {expected}")]
+    ObjectCount { gvk: String, actual: usize, expected: usize },
+    #[error("conversion webhook for {gvk} returned {source}")]
+    Object { gvk: String, source: ObjectError },
+    #[error("conversion was interrupted; try again")]
+    Interrupted,
+}
+
+impl From<ConversionError> for Failure {
+    fn from(error: ConversionError) -> Self {
+        Box::new(fail::unknown(error.to_string()))
+    }
+}
+
+/// A call that yielded no objects.
+#[derive(Debug, thiserror::Error)]
+enum ReviewError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("expected webhook response of {REVIEW_TYPE}, got {actual}")]
+    WrongType { actual: String },
+    #[error("no response provided")]
+    NoResponse,
+    #[error("expected response.uid={}, got {}", gotext::quote(.expected), gotext::quote(.actual))]
+    WrongUid { expected: String, actual: String },
+    #[error("response.result.status was '{status}', not 'Success'")]
+    Unsuccessful { status: String },
+    /// The webhook's own explanation.
+    #[error("{message}")]
+    Rejected { message: String },
+}
+
+/// A converted object with changes that a webhook may not make.
+#[derive(Debug, thiserror::Error)]
+enum ObjectError {
+    #[error("invalid object at index {index}: invalid {field} (expected {expected}, received {actual})")]
+    WrongType { index: usize, field: &'static str, expected: String, actual: String },
+    #[error("invalid object: must have the same {field}: {before} != {after}")]
+    IdentityChanged { field: &'static str, before: String, after: String },
+    /// The message is one of Kubernetes' metadata validation.
+    #[error("invalid metadata: {message}")]
+    Metadata { message: String },
+}
+
+/// The `response` of a ConversionReview.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct ConversionResponse {
+    #[serde(deserialize_with = "lenient::field")]
+    uid: String,
+    #[serde(deserialize_with = "lenient::field")]
+    result: ConversionStatus,
+    #[serde(deserialize_with = "lenient::field")]
+    converted_objects: Vec<Value>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct ConversionStatus {
+    #[serde(deserialize_with = "lenient::field")]
+    status: String,
+    #[serde(deserialize_with = "lenient::field")]
+    message: String,
+}
 
 /// The conversion webhook of a CRD.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Webhook {
-    client_config: Value,
+    client_config: ClientConfig,
     /// The first entry of `conversionReviewVersions` that this server supports.
     review_version: Option<String>,
 }
@@ -41,65 +116,63 @@ impl Webhook {
         let conversion = crd.pointer("/spec/conversion").filter(|conversion| conversion["strategy"] == "Webhook")?;
         let versions = string_vec_at(conversion, "/webhook/conversionReviewVersions");
         Some(Self {
-            client_config: conversion["webhook"]["clientConfig"].clone(),
+            client_config: ClientConfig::deserialize(&conversion["webhook"]["clientConfig"]).unwrap_or_default(),
             review_version: versions.into_iter().find(|version| matches!(version.as_str(), "v1" | "v1beta1")),
         })
     }
 
     /// Converts `objects`, none of which may already be in `api_version`.
-    async fn convert(&self, core: &Core, objects: &[Value], api_version: &str) -> Result<Vec<Value>, String> {
+    async fn convert(&self, core: &Core, objects: &[Value], api_version: &str) -> Result<Vec<Value>, ConversionError> {
         let Some(first) = objects.first() else { return Ok(Vec::new()) };
-        let prefix =
-            format!("conversion webhook for {}, Kind={}", str_at(first, "/apiVersion"), str_at(first, "/kind"));
-        let version = self.review_version.as_deref().ok_or("no supported conversion review versions")?;
+        let version = self.review_version.as_deref().ok_or(ConversionError::NoReviewVersion)?;
+
         let uid = core.entropy.uuid();
         let review = json!({
             "kind": "ConversionReview", "apiVersion": format!("apiextensions.k8s.io/{version}"),
             "request": {"uid": uid, "desiredAPIVersion": api_version, "objects": objects},
         });
         let review = webhooks::call(core, &self.client_config, TIMEOUT_SECONDS, &review).await;
-        let converted = review.and_then(|review| parse_response(review, version, &uid));
-        let converted = converted.map_err(|msg| format!("{prefix} failed: {msg}"))?;
+
+        let converted = review.map_err(ReviewError::Call).and_then(|review| parse_response(review, version, &uid));
+        let converted = converted.map_err(|source| ConversionError::Review { gvk: gvk(first), source })?;
         if converted.len() != objects.len() {
-            return Err(format!("{prefix} returned {} objects, expected {}", converted.len(), objects.len()));
+            return Err(ConversionError::ObjectCount {
+                gvk: gvk(first),
+                actual: converted.len(),
+                expected: objects.len(),
+            });
         }
 
         let validated = objects.iter().zip(converted).enumerate().map(|(index, (original, converted))| {
             validate_converted(original, converted, api_version, index)
-                .map_err(|msg| format!("{prefix} returned {msg}"))
+                .map_err(|source| ConversionError::Object { gvk: gvk(first), source })
         });
         validated.collect()
     }
 }
 
+/// Formats an object's type like Go's `GroupVersionKind`.
+fn gvk(object: &Value) -> String {
+    format!("{}, Kind={}", str_at(object, "/apiVersion"), str_at(object, "/kind"))
+}
+
 /// Validates a ConversionReview response and returns its objects.
-fn parse_response(review: Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
-    let kind = |review: &Value| format!("{}, Kind={}", str_at(review, "/apiVersion"), str_at(review, "/kind"));
+fn parse_response(review: Value, version: &str, uid: &str) -> Result<Vec<Value>, ReviewError> {
     // v1beta1 responses are not required to carry their type or the request UID.
     let is_strict = version == "v1";
-    let expected = "apiextensions.k8s.io/v1, Kind=ConversionReview";
-    if is_strict && kind(&review) != expected {
-        return Err(format!("expected webhook response of {expected}, got {}", kind(&review)));
+    if is_strict && gvk(&review) != REVIEW_TYPE {
+        return Err(ReviewError::WrongType { actual: gvk(&review) });
     }
 
-    let response = webhooks::response(review).ok_or("no response provided")?;
-    let response_uid = str_at(&response, "/uid");
-    if is_strict && response_uid != uid {
-        return Err(format!("expected response.uid={}, got {}", gotext::quote(uid), gotext::quote(response_uid)));
+    let response: ConversionResponse = webhooks::response(review).ok_or(ReviewError::NoResponse)?;
+    if is_strict && response.uid != uid {
+        return Err(ReviewError::WrongUid { expected: uid.to_owned(), actual: response.uid });
     }
 
-    match (str_at(&response, "/result/status"), str_at(&response, "/result/message")) {
-        ("Success", _) => {}
-        (status, "") => return Err(format!("response.result.status was '{status}', not 'Success'")),
-        (_, message) => return Err(message.to_owned()),
-    }
-
-    match response {
-        Value::Object(mut response) => match response.remove("convertedObjects") {
-            Some(Value::Array(objects)) => Ok(objects),
-            _ => Ok(Vec::new()),
-        },
-        _ => Ok(Vec::new()),
+    match response.result {
+        ConversionStatus { status, .. } if status == "Success" => Ok(response.converted_objects),
+        ConversionStatus { status, message } if message.is_empty() => Err(ReviewError::Unsuccessful { status }),
+        ConversionStatus { message, .. } => Err(ReviewError::Rejected { message }),
     }
 }
 
@@ -109,9 +182,12 @@ fn validate_converted(
     mut converted: Value,
     api_version: &str,
     index: usize,
-) -> Result<Value, String> {
-    let mismatch = |what: &str, expected: &str, got: &str| {
-        format!("invalid object at index {index}: invalid {what} (expected {expected}, received {got})")
+) -> Result<Value, ObjectError> {
+    let mismatch = |field, expected: &str, actual: &str| ObjectError::WrongType {
+        index,
+        field,
+        expected: expected.to_owned(),
+        actual: actual.to_owned(),
     };
     if str_at(&converted, "/apiVersion") != api_version {
         return Err(mismatch("groupVersion", api_version, str_at(&converted, "/apiVersion")));
@@ -125,11 +201,11 @@ fn validate_converted(
         let before = get(original);
         let after = get(&converted);
         if before != after {
-            return Err(format!("invalid object: must have the same {name}: {before} != {after}"));
+            return Err(ObjectError::IdentityChanged { field: name, before, after });
         }
     }
 
-    let merged = merge_metadata(original, &mut converted).map_err(|msg| format!("invalid metadata: {msg}"))?;
+    let merged = merge_metadata(original, &mut converted).map_err(|message| ObjectError::Metadata { message })?;
     converted["metadata"] = merged.into();
     Ok(converted)
 }
@@ -186,8 +262,7 @@ impl CrdVersion {
     /// Returns 500 if the webhook fails.
     pub async fn convert(&self, core: &Core, object: Value, api_version: &str) -> Result<Value, Failure> {
         let Some(webhook) = &self.webhook else { return Ok(object) };
-        let converted = webhook.convert(core, std::slice::from_ref(&object), api_version).await;
-        let converted = converted.map_err(|msg| Box::new(fail::unknown(msg)))?;
+        let converted = webhook.convert(core, std::slice::from_ref(&object), api_version).await?;
         Ok(converted.into_iter().next().map_or(object, |converted| self.prune(converted)))
     }
 }
@@ -217,8 +292,7 @@ pub async fn convert_entries(
     }
 
     for (index, result) in converted {
-        let result = result.await.unwrap_or_else(|_| Err("conversion was interrupted; try again".to_owned()));
-        entries[index] = result.map_err(|msg| Box::new(fail::unknown(msg)))?;
+        entries[index] = result.await.map_err(|_| ConversionError::Interrupted)??;
     }
     Ok(entries)
 }
@@ -240,13 +314,14 @@ async fn convert_missing(
         };
         let batch: Vec<(Arc<Entry>, ConversionSender)> = iter::from_fn(|| missing.next_if(&mut fits)).collect();
         let objects: Vec<Value> = batch.iter().map(|(entry, _)| custom.prune_and_default(entry.decode())).collect();
-        let mut converted = webhook.convert(&core, &objects, &api_version).await.map(Vec::into_iter);
+        let mut converted =
+            webhook.convert(&core, &objects, &api_version).await.map(Vec::into_iter).map_err(Failure::from);
         for (entry, sender) in batch {
             let result = match &mut converted {
                 Ok(objects) => objects.next().map(|object| Arc::new(entry.converted(&custom.prune(object)))),
-                Err(msg) => {
+                Err(failure) => {
                     // All waiters may have been cancelled.
-                    let _ = sender.send(Err(msg.clone()));
+                    let _ = sender.send(Err(failure.clone()));
                     continue;
                 }
             };
@@ -280,9 +355,9 @@ mod tests {
             (json!({"kind": "Status", "apiVersion": "v1"}), expected),
             (json!({"kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1"}), "no response provided"),
         ] {
-            assert_eq!(parse_response(review, "v1", "u").unwrap_err(), msg);
+            assert_eq!(parse_response(review, "v1", "u").unwrap_err().to_string(), msg);
         }
-        assert_eq!(parse_response(json!([]), "v1beta1", "u").unwrap_err(), "no response provided");
+        assert_eq!(parse_response(json!([]), "v1beta1", "u").unwrap_err().to_string(), "no response provided");
     }
 
     #[test]
@@ -305,10 +380,10 @@ mod tests {
                 "invalid metadata: metadata.labels[a] must be a string, but is int64 in converted object",
             ),
         ] {
-            assert_eq!(validated(version, metadata).unwrap_err(), msg);
+            assert_eq!(validated(version, metadata).unwrap_err().to_string(), msg);
         }
 
-        let error = validated("g/v2", json!({"name": "n", "uid": "u", "labels": {"a": "/"}})).unwrap_err();
+        let error = validated("g/v2", json!({"name": "n", "uid": "u", "labels": {"a": "/"}})).unwrap_err().to_string();
         assert!(error.starts_with("invalid metadata: metadata.labels: Invalid value: \"/\": "), "{error}");
     }
 }

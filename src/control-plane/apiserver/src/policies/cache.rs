@@ -1,24 +1,52 @@
-//! Cache of compiled CEL expressions, keyed by the UID and `resourceVersion` of their policy or webhook configuration.
+//! The compiled CEL expressions and decoded resource constraints of admission policies.
 
-use std::{collections::HashMap, fmt, sync::Arc};
+use std::sync::Arc;
 
 use apimachinery::json::{array_field, str_field};
 use cel::{Environment, Extension, Program};
-use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::Value;
 
-use crate::registry::meta;
+use crate::{
+    derived::DerivedCache,
+    lenient,
+    webhooks::matcher::{MatchPolicy, Rule, Selector},
+};
 
-/// The cache is cleared when it reaches this many entries.
-const MAX_ENTRIES: usize = 1024;
+/// Compiles and decodes each policy and binding once per `resourceVersion`.
+#[derive(Debug, Default)]
+pub struct PolicyCache {
+    expressions: DerivedCache<CompiledExpressions>,
+    constraints: DerivedCache<MatchResources>,
+}
 
-/// Holds the compiled expressions of one `resourceVersion` per object.
-#[derive(Default)]
-pub struct ExpressionCache(Mutex<HashMap<String, (String, Arc<CompiledExpressions>)>>);
+/// A policy's `matchConstraints` or a binding's `matchResources`. The default matches everything.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct MatchResources {
+    #[serde(deserialize_with = "lenient::list")]
+    pub resource_rules: Vec<Rule>,
+    #[serde(deserialize_with = "lenient::list")]
+    pub exclude_resource_rules: Vec<Rule>,
+    #[serde(deserialize_with = "lenient::field")]
+    pub match_policy: MatchPolicy,
+    pub namespace_selector: Selector,
+    pub object_selector: Selector,
+}
 
-impl fmt::Debug for ExpressionCache {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} objects", self.0.lock().len())
+/// One of the `matchConditions` of a policy or webhook.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct MatchCondition {
+    #[serde(deserialize_with = "lenient::field")]
+    name: String,
+    #[serde(deserialize_with = "lenient::field")]
+    expression: String,
+}
+
+impl MatchCondition {
+    fn compile(&self, env: &Environment) -> (String, Expression) {
+        (self.name.trim().to_owned(), Program::compile(self.expression.trim(), env))
     }
 }
 
@@ -54,36 +82,34 @@ fn trimmed<'v>(value: &'v Value, field: &str) -> &'v str {
     str_field(value, field).trim()
 }
 
-impl ExpressionCache {
-    /// Returns the cached expressions, calling `compile` on a miss. `part` distinguishes several entries for one
-    /// object.
-    fn get(
-        &self,
-        object: &Value,
-        part: &str,
-        compile: impl FnOnce() -> CompiledExpressions,
-    ) -> Arc<CompiledExpressions> {
-        let uid = meta::str_field(object, "uid");
-        let version = meta::str_field(object, "resourceVersion");
-        let key = format!("{uid}/{part}");
-        if let Some((cached_version, compiled)) = self.0.lock().get(&key)
-            && cached_version == version
-        {
-            return compiled.clone();
+impl CompiledExpressions {
+    /// Compiles the `matchConditions` of a webhook.
+    pub fn of_webhook(conditions: &[MatchCondition]) -> Self {
+        if conditions.is_empty() {
+            return Self::default();
         }
 
-        let compiled = Arc::new(compile());
-        let mut entries = self.0.lock();
-        if entries.len() >= MAX_ENTRIES {
-            entries.clear();
-        }
-        entries.insert(key, (version.to_owned(), compiled.clone()));
-        compiled
+        let env = apis::environment(false, false);
+        Self { conditions: conditions.iter().map(|condition| condition.compile(&env)).collect(), ..Self::default() }
+    }
+}
+
+impl PolicyCache {
+    /// Returns the `matchConstraints` of a policy.
+    pub(super) fn match_constraints(&self, policy: &Value) -> Arc<MatchResources> {
+        self.constraints
+            .get(policy, || MatchResources::deserialize(&policy["spec"]["matchConstraints"]).unwrap_or_default())
+    }
+
+    /// Returns the `matchResources` of a binding.
+    pub(super) fn match_resources(&self, binding: &Value) -> Arc<MatchResources> {
+        self.constraints
+            .get(binding, || MatchResources::deserialize(&binding["spec"]["matchResources"]).unwrap_or_default())
     }
 
     /// Returns the expressions of an admission policy.
     pub fn policy(&self, policy: &Value) -> Arc<CompiledExpressions> {
-        self.get(policy, "", || {
+        self.expressions.get(policy, || {
             let spec = &policy["spec"];
             let env = apis::environment(true, spec["paramKind"].is_object());
             let conditions = conditions(spec, &env);
@@ -118,21 +144,9 @@ impl ExpressionCache {
             }
         })
     }
-
-    /// Returns the match conditions of one webhook in a configuration.
-    pub fn webhook(&self, configuration: &Value, webhook: &Value) -> Arc<CompiledExpressions> {
-        self.get(configuration, trimmed(webhook, "name"), || CompiledExpressions {
-            conditions: conditions(webhook, &apis::environment(false, false)),
-            ..CompiledExpressions::default()
-        })
-    }
 }
 
-fn conditions(object: &Value, env: &Environment) -> Vec<(String, Expression)> {
-    let declared = array_field(object, "matchConditions").iter();
-    declared
-        .map(|condition| {
-            (trimmed(condition, "name").to_owned(), Program::compile(trimmed(condition, "expression"), env))
-        })
-        .collect()
+fn conditions(spec: &Value, env: &Environment) -> Vec<(String, Expression)> {
+    let declared = array_field(spec, "matchConditions").iter();
+    declared.map(|condition| MatchCondition::deserialize(condition).unwrap_or_default().compile(env)).collect()
 }

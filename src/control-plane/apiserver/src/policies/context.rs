@@ -27,14 +27,33 @@ pub struct EvalContext<'c> {
 }
 
 /// The result of evaluating `matchConditions`.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum MatchResult {
     /// All conditions are true.
     Match,
     /// At least one condition is false.
     NoMatch,
     /// No condition is false, but one failed to evaluate.
-    Error(String),
+    Error(ConditionError),
+}
+
+/// An expression that yielded no value.
+#[derive(Debug, thiserror::Error)]
+pub enum ExpressionError {
+    #[error("compilation failed: {0}")]
+    Compile(#[from] cel::CompileError),
+    #[error("validation failed due to running out of cost budget, no further validation rules will be run")]
+    BudgetExhausted,
+    #[error(transparent)]
+    Evaluate(#[from] EvalError),
+}
+
+/// A match condition that yielded no value.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to evaluate matchCondition {name:?}: {source}")]
+pub struct ConditionError {
+    name: String,
+    source: ExpressionError,
 }
 
 /// Implements the CEL `authorizer` variable for the requesting user.
@@ -117,20 +136,15 @@ impl<'c> EvalContext<'c> {
     }
 
     /// Evaluates an expression and deducts its cost from the budget.
-    ///
-    /// # Errors
-    /// Fails on a compilation error, an evaluation error or an exhausted budget.
-    pub fn run(&self, expression: &Expression) -> Result<CelValue, String> {
-        let program = expression.as_ref().map_err(|msg| format!("compilation failed: {msg}"))?;
+    pub fn run(&self, expression: &Expression) -> Result<CelValue, ExpressionError> {
+        let program = expression.as_ref().map_err(Clone::clone)?;
         let (outcome, cost) = program.run(self, PER_CALL_LIMIT);
         let mut budget = self.budget.borrow_mut();
         if cost > *budget {
-            return Err(
-                "validation failed due to running out of cost budget, no further validation rules will be run".into()
-            );
+            return Err(ExpressionError::BudgetExhausted);
         }
         *budget -= cost;
-        outcome.map_err(|error| error.to_string())
+        Ok(outcome?)
     }
 }
 
@@ -182,8 +196,8 @@ pub fn evaluate_conditions(eval: &EvalContext<'_>) -> MatchResult {
         match eval.run(condition) {
             Ok(value) if value.is_true() => {}
             Ok(_) => return MatchResult::NoMatch,
-            Err(msg) => {
-                first_error.get_or_insert_with(|| format!("failed to evaluate matchCondition {name:?}: {msg}"));
+            Err(source) => {
+                first_error.get_or_insert_with(|| ConditionError { name: name.clone(), source });
             }
         }
     }

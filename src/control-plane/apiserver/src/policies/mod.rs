@@ -13,21 +13,44 @@ mod validating_policy;
 
 use std::sync::Arc;
 
-use apimachinery::{json::array_field, kinds};
+use apimachinery::{
+    kinds,
+    selectors::{LabelSelector, SelectorError},
+};
 use serde_json::Value;
 
+use self::cache::MatchResources;
 pub use self::{
-    cache::ExpressionCache,
+    cache::{CompiledExpressions, MatchCondition, PolicyCache},
     context::{EvalContext, MatchResult, evaluate_conditions},
     mutating_policy::mutate,
     validating_policy::validate,
 };
 use crate::{
     cacher::{Entry, Scope},
-    webhooks::{AdmissionAttributes, MatchedVersion, matcher},
+    endpoints::Failure,
+    webhooks::{AdmissionAttributes, MatchedVersion},
 };
 
 const GROUP: &str = "admissionregistration.k8s.io";
+
+/// A binding whose `paramRef` cannot be resolved. The policy's `failurePolicy` applies.
+#[derive(Debug, thiserror::Error)]
+enum ParamError {
+    #[error("failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'")]
+    UnknownKind { api_version: String, kind: String },
+    #[error("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")]
+    NoNamespace,
+    #[error(transparent)]
+    Selector(#[from] SelectorError),
+    #[error("no params found for policy binding with `Deny` parameterNotFoundAction")]
+    NotFound,
+}
+
+/// An object that could not be converted to or from the version that a policy matches.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to convert object version: {0}")]
+struct VersionError(#[source] Failure);
 
 /// Returns (policy, binding) pairs in name order; none for resources that are exempt from admission policies.
 fn bound_policies(attrs: &AdmissionAttributes<'_>, policies: &str, bindings: &str) -> Vec<(Arc<Entry>, Arc<Value>)> {
@@ -64,28 +87,32 @@ fn matched_version(
     object: Option<&Value>,
     old: Option<&Value>,
 ) -> Option<MatchedVersion> {
-    let version = match_resources(attrs, &policy["spec"]["matchConstraints"], object, old)?;
-    match_resources(attrs, &binding["spec"]["matchResources"], object, old).map(|_| version)
+    let version = match_resources(attrs, &attrs.core.policies.match_constraints(policy), object, old)?;
+    match_resources(attrs, &attrs.core.policies.match_resources(binding), object, old).map(|_| version)
 }
 
-/// Matches the request against a `MatchResources`. Absent constraints match everything.
+/// Returns the version of the resource that `constraints` match, if any.
 fn match_resources(
     attrs: &AdmissionAttributes<'_>,
-    constraints: &Value,
+    constraints: &MatchResources,
     object: Option<&Value>,
     old: Option<&Value>,
 ) -> Option<MatchedVersion> {
-    let match_rules = |field: &str| attrs.match_rules(&constraints[field], &constraints["matchPolicy"]);
-    let has_rules = |field: &str| !array_field(constraints, field).is_empty();
-    let version = if has_rules("resourceRules") { match_rules("resourceRules")? } else { MatchedVersion::Requested };
-    if has_rules("excludeResourceRules") && match_rules("excludeResourceRules").is_some() {
+    let MatchResources { resource_rules, exclude_resource_rules, match_policy, namespace_selector, object_selector } =
+        constraints;
+    let version = if resource_rules.is_empty() {
+        MatchedVersion::Requested
+    } else {
+        attrs.match_rules(resource_rules, *match_policy)?
+    };
+    if !exclude_resource_rules.is_empty() && attrs.match_rules(exclude_resource_rules, *match_policy).is_some() {
         return None;
     }
 
     let objects: Vec<&Value> = object.into_iter().chain(old).collect();
-    let selects_namespace = namespace(attrs, object, old)
-        .is_none_or(|namespace| matcher::matches_selector(constraints, "namespaceSelector", &[&namespace]));
-    (selects_namespace && matcher::matches_selector(constraints, "objectSelector", &objects)).then_some(version)
+    let selects_namespace =
+        namespace(attrs, object, old).is_none_or(|namespace| namespace_selector.matches_any(&[&namespace]));
+    (selects_namespace && object_selector.matches_any(&objects)).then_some(version)
 }
 
 /// Returns the request's Namespace, which is the object itself in a request for a Namespace.
@@ -101,7 +128,11 @@ fn namespace(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Optio
 ///
 /// # Errors
 /// Fails if the reference cannot be resolved, or nothing matches and `parameterNotFoundAction` is `Deny`.
-fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> Result<Vec<Option<Arc<Value>>>, String> {
+fn params(
+    attrs: &AdmissionAttributes<'_>,
+    policy: &Value,
+    binding: &Value,
+) -> Result<Vec<Option<Arc<Value>>>, ParamError> {
     let kind = &policy["spec"]["paramKind"];
     let param_ref = &binding["spec"]["paramRef"];
     if !kind.is_object() || !param_ref.is_object() {
@@ -115,17 +146,13 @@ fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> R
     let table = attrs.core.table();
     let resource = table.resources(group, version).iter().find(|resource| resource.kind == kind).cloned();
     let Some(resource) = resource else {
-        return Err(format!("failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'"));
+        return Err(ParamError::UnknownKind { api_version, kind });
     };
     let scope = if resource.namespaced {
         let request_namespace = attrs.resource.namespace_of(&attrs.context.info);
         match text(&param_ref["namespace"]) {
             explicit if !explicit.is_empty() => Scope::Namespace(explicit),
-            _ if request_namespace.is_empty() => {
-                return Err(
-                    "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".into()
-                );
-            }
+            _ if request_namespace.is_empty() => return Err(ParamError::NoNamespace),
             _ => Scope::Namespace(request_namespace.to_owned()),
         }
     } else {
@@ -134,10 +161,7 @@ fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> R
 
     let name = text(&param_ref["name"]);
     let selector = Some(&param_ref["selector"]).filter(|selector| selector.is_object());
-    let selector = selector
-        .map(apimachinery::selectors::LabelSelector::from_value)
-        .transpose()
-        .map_err(|error| error.to_string())?;
+    let selector = selector.map(LabelSelector::from_value).transpose()?;
 
     let list = resource.cache(&attrs.core.cacher).list(&scope, None, |_| true).0;
     let params: Vec<Option<Arc<Value>>> = list
@@ -148,7 +172,7 @@ fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> R
         .map(Some)
         .collect();
     if params.is_empty() && param_ref["parameterNotFoundAction"] == "Deny" {
-        return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
+        return Err(ParamError::NotFound);
     }
     Ok(params)
 }

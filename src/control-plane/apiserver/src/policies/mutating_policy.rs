@@ -2,12 +2,14 @@
 
 use admission::Operation;
 use apimachinery::status::{GroupResource, Status};
-use cel::{Key, Value as CelValue};
+use cel::{EvalError, Key, Value as CelValue};
 use serde_json::{Value, json};
 
 use super::{
-    EvalContext, MatchResult, bound_policies, cache::Expression, evaluate_conditions, matched_version, namespace,
-    params,
+    EvalContext, MatchResult, ParamError, VersionError, bound_policies,
+    cache::Expression,
+    context::{ConditionError, ExpressionError},
+    evaluate_conditions, matched_version, namespace, params,
 };
 use crate::{
     convert,
@@ -18,6 +20,42 @@ use crate::{
     schemas,
     webhooks::{AdmissionAttributes, MatchedVersion},
 };
+
+/// The reason that a policy could not be applied. Its `failurePolicy` decides whether the request fails.
+#[derive(Debug, thiserror::Error)]
+enum MutationError {
+    #[error("failed to configure binding: {0}")]
+    Params(#[from] ParamError),
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    #[error(transparent)]
+    Condition(#[from] ConditionError),
+    #[error(transparent)]
+    Expression(#[from] ExpressionError),
+    #[error(transparent)]
+    NotJson(#[from] EvalError),
+    #[error("invalid JSONPatch: {0}")]
+    InvalidPatch(#[source] serde_json::Error),
+    #[error("JSON Patch: {0}")]
+    Patch(#[from] json_patch::PatchError),
+    #[error("JSON Patch: the result is not an object")]
+    NotAnObject,
+    #[error("an ApplyConfiguration cannot change the options of a CONNECT request; use a JSONPatch")]
+    ApplyToConnect,
+    #[error("unsupported return type from ApplyConfiguration expression: {0}")]
+    ReturnType(Value),
+    #[error(
+        "unexpected type name {actual:?}, expected {expected:?}, which matches field name path from root Object type"
+    )]
+    TypeName { actual: String, expected: String },
+    #[error("managedFields must not be set by an ApplyConfiguration")]
+    ManagedFields,
+    #[error(transparent)]
+    Merge(Failure),
+    /// The mutated object does not match its schema. The message is that of Go's decoder.
+    #[error("{message}")]
+    Schema { message: String },
+}
 
 /// Applies all bound policies in name order. A policy with `reinvocationPolicy: IfNeeded` runs once more if the object
 /// changed after it.
@@ -58,10 +96,10 @@ async fn dispatch(
     };
 
     match result {
-        Err(msg) if policy["spec"]["failurePolicy"] != "Ignore" => {
+        Err(error) if policy["spec"]["failurePolicy"] != "Ignore" => {
             let policy = meta::str_field(policy, "name");
             let binding = meta::str_field(binding, "name");
-            let msg = format!("MutatingAdmissionPolicy '{policy}' with binding '{binding}' denied request: {msg}");
+            let msg = format!("MutatingAdmissionPolicy '{policy}' with binding '{binding}' denied request: {error}");
             let resource = GroupResource::new(&attrs.resource.group, &attrs.resource.name);
             Err(Box::new(Status::forbidden(&resource, attrs.name, &msg)))
         }
@@ -77,15 +115,14 @@ async fn invoke_converted(
     binding: &Value,
     object: &mut Value,
     old: Option<&Value>,
-) -> Result<(), String> {
-    let failed = |failure: Failure| format!("failed to convert object version: {}", failure.message);
-    let before = convert::between(attrs.core, attrs.resource, resource, object.clone()).await.map_err(failed)?;
-    let old = attrs.convert_to(resource, old).await.map_err(failed)?;
+) -> Result<(), MutationError> {
+    let before = convert::between(attrs.core, attrs.resource, resource, object.clone()).await.map_err(VersionError)?;
+    let old = attrs.convert_to(resource, old).await.map_err(VersionError)?;
 
     let mut converted = before.clone();
     invoke(&AdmissionAttributes { resource, ..*attrs }, policy, binding, &mut converted, old.as_ref())?;
     if converted != before {
-        *object = convert::between(attrs.core, resource, attrs.resource, converted).await.map_err(failed)?;
+        *object = convert::between(attrs.core, resource, attrs.resource, converted).await.map_err(VersionError)?;
     }
     Ok(())
 }
@@ -97,8 +134,8 @@ fn invoke(
     binding: &Value,
     object: &mut Value,
     old: Option<&Value>,
-) -> Result<(), String> {
-    let param_objects = params(attrs, policy, binding).map_err(|msg| format!("failed to configure binding: {msg}"))?;
+) -> Result<(), MutationError> {
+    let param_objects = params(attrs, policy, binding)?;
     let compiled = attrs.core.policies.policy(policy);
     for params in param_objects {
         for (index, (is_patch, expression)) in compiled.mutations.iter().enumerate() {
@@ -109,7 +146,7 @@ fn invoke(
                 match evaluate_conditions(&eval) {
                     MatchResult::Match => {}
                     MatchResult::NoMatch => break,
-                    MatchResult::Error(msg) => return Err(msg),
+                    MatchResult::Error(error) => return Err(error.into()),
                 }
             }
 
@@ -122,20 +159,19 @@ fn invoke(
     }
 
     let target = attrs.target();
-    schemas::canonicalize(&target, object)?;
+    schemas::canonicalize(&target, object).map_err(|message| MutationError::Schema { message })?;
     apis::set_defaults(&target.group, &target.version, &target.kind, object);
     Ok(())
 }
 
 /// Evaluates a `JSONPatch` mutation and returns the patched object.
-fn apply_json_patch(eval: &EvalContext<'_>, expression: &Expression, object: &Value) -> Result<Value, String> {
-    let operations = eval.run(expression)?.to_json().map_err(|error| error.to_string())?;
-    let patch: json_patch::Patch =
-        serde_json::from_value(operations).map_err(|error| format!("invalid JSONPatch: {error}"))?;
+fn apply_json_patch(eval: &EvalContext<'_>, expression: &Expression, object: &Value) -> Result<Value, MutationError> {
+    let operations = eval.run(expression)?.to_json()?;
+    let patch: json_patch::Patch = serde_json::from_value(operations).map_err(MutationError::InvalidPatch)?;
     let mut changed = object.clone();
-    json_patch::patch(&mut changed, &patch).map_err(|error| format!("JSON Patch: {error}"))?;
+    json_patch::patch(&mut changed, &patch)?;
     if !changed.is_object() {
-        return Err("JSON Patch: the result is not an object".to_owned());
+        return Err(MutationError::NotAnObject);
     }
     Ok(changed)
 }
@@ -146,23 +182,23 @@ fn apply_configuration(
     eval: &EvalContext<'_>,
     expression: &Expression,
     object: &Value,
-) -> Result<Value, String> {
+) -> Result<Value, MutationError> {
     if attrs.operation == Operation::Connect {
-        return Err("an ApplyConfiguration cannot change the options of a CONNECT request; use a JSONPatch".to_owned());
+        return Err(MutationError::ApplyToConnect);
     }
 
     let value = eval.run(expression)?;
     check_type_names(&value, "Object")?;
-    let mut config = value.to_json().map_err(|error| error.to_string())?;
+    let mut config = value.to_json()?;
     if !config.is_object() {
-        return Err(format!("unsupported return type from ApplyConfiguration expression: {config}"));
+        return Err(MutationError::ReturnType(config));
     }
 
     for field in ["apiVersion", "kind"] {
         config[field] = object[field].clone();
     }
     if config.pointer("/metadata/managedFields").is_some() {
-        return Err("managedFields must not be set by an ApplyConfiguration".into());
+        return Err(MutationError::ManagedFields);
     }
 
     let name = meta::str_field(object, "name");
@@ -181,7 +217,7 @@ fn apply_configuration(
     let Target { group, version, kind, .. } = attrs.target();
     let resource = Resource { group, version, kind, ..attrs.resource.clone() };
     let mut changed = managed_fields::apply(&resource, None, Some(object), &config, manager, true, now)
-        .map_err(|failure| failure.message)?;
+        .map_err(MutationError::Merge)?;
     // Field ownership stays with the client, not the policy.
     match object.pointer("/metadata/managedFields") {
         Some(fields) => meta::set(&mut changed, "managedFields", fields.clone()),
@@ -191,13 +227,10 @@ fn apply_configuration(
 }
 
 /// Checks that each CEL object initializer has the type name of its path, such as `Object.spec` for `spec`.
-fn check_type_names(value: &CelValue, path: &str) -> Result<(), String> {
+fn check_type_names(value: &CelValue, path: &str) -> Result<(), MutationError> {
     let Some((name, fields)) = value.message() else { return Ok(()) };
     if name != path {
-        let msg = format!(
-            "unexpected type name {name:?}, expected {path:?}, which matches field name path from root Object type"
-        );
-        return Err(msg);
+        return Err(MutationError::TypeName { actual: name.to_owned(), expected: path.to_owned() });
     }
 
     for (key, field) in fields {

@@ -4,8 +4,8 @@ use apimachinery::status::{GroupResource, Status, StatusCause};
 use serde_json::{Value, json};
 
 use super::{
-    EvalContext, MatchResult, bound_policies, cache::CompiledExpressions, evaluate_conditions, matched_version,
-    namespace, params,
+    EvalContext, MatchResult, ParamError, VersionError, bound_policies, cache::CompiledExpressions,
+    evaluate_conditions, matched_version, namespace, params,
 };
 use crate::{
     audit,
@@ -20,6 +20,15 @@ const MESSAGE_MAX: usize = 5 * 1024;
 const ANNOTATION_MAX: usize = 10 * 1024;
 /// The audit annotation that lists the violations of bindings with the `Audit` action.
 const VALIDATION_FAILURE: &str = "validation.policy.admission.k8s.io/validation_failure";
+
+/// The reason that the validations of a binding could not run.
+#[derive(Debug, thiserror::Error)]
+enum BindingError {
+    #[error(transparent)]
+    Params(#[from] ParamError),
+    #[error(transparent)]
+    Version(#[from] VersionError),
+}
 
 /// A failed validation or an evaluation error.
 struct Violation {
@@ -65,7 +74,7 @@ pub async fn validate(
         let violations = match violations {
             Ok(violations) => violations,
             Err(_) if policy["spec"]["failurePolicy"] == "Ignore" => continue,
-            Err(msg) => vec![Violation::new(format!("failed to configure binding: {msg}"))],
+            Err(error) => vec![Violation::new(format!("failed to configure binding: {error}"))],
         };
 
         let actions: Vec<&str> =
@@ -129,10 +138,9 @@ async fn evaluate_converted(
     binding: &Value,
     object: Option<&Value>,
     old: Option<&Value>,
-) -> Result<Vec<Violation>, String> {
-    let failed = |failure: Failure| format!("failed to convert object version: {}", failure.message);
-    let object = attrs.convert_to(resource, object).await.map_err(failed)?;
-    let old = attrs.convert_to(resource, old).await.map_err(failed)?;
+) -> Result<Vec<Violation>, BindingError> {
+    let object = attrs.convert_to(resource, object).await.map_err(VersionError)?;
+    let old = attrs.convert_to(resource, old).await.map_err(VersionError)?;
     evaluate_binding(&AdmissionAttributes { resource, ..*attrs }, policy, binding, object.as_ref(), old.as_ref())
 }
 
@@ -143,7 +151,7 @@ fn evaluate_binding(
     binding: &Value,
     object: Option<&Value>,
     old: Option<&Value>,
-) -> Result<Vec<Violation>, String> {
+) -> Result<Vec<Violation>, BindingError> {
     let fail_closed = policy["spec"]["failurePolicy"] != "Ignore";
     let compiled = attrs.core.policies.policy(policy);
     let mut eval = EvalContext::new(attrs, object, old, namespace(attrs, object, old).as_deref(), &compiled);
@@ -193,9 +201,9 @@ fn evaluate(
     match evaluate_conditions(eval) {
         MatchResult::Match => {}
         MatchResult::NoMatch => return,
-        MatchResult::Error(msg) => {
+        MatchResult::Error(error) => {
             if fail_closed {
-                violations.push(Violation::new(msg));
+                violations.push(Violation::new(error.to_string()));
             }
             return;
         }
@@ -224,8 +232,8 @@ fn evaluate(
                 };
                 violations.push(Violation { message, reason: reason.to_owned() });
             }
-            Err(msg) if fail_closed => {
-                let message = format!("expression '{}' resulted in error: {msg}", text("expression"));
+            Err(error) if fail_closed => {
+                let message = format!("expression '{}' resulted in error: {error}", text("expression"));
                 violations.push(Violation::new(message));
             }
             Err(_) => {}

@@ -18,7 +18,7 @@ use http::{Method, Request};
 
 pub use self::{
     binding::bind_named,
-    kubelet::{Backend, KubeletClient, dial, locate, request},
+    kubelet::{Backend, DialError, KubeletClient, dial, locate, request},
     proxy::{backend, forward, send},
 };
 use crate::{

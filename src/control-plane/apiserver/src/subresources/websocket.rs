@@ -98,6 +98,9 @@ async fn forward(mut source: BodyDataStream, to_messages: impl Fn(Bytes) -> Vec<
     };
     tokio::select! {
         () = &mut disconnected => {}
-        () = writer => drop(tokio::time::timeout(CLOSE_TIMEOUT, disconnected).await),
+        () = writer => {
+            // The connection closes whether or not the client acknowledges in time.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, disconnected).await;
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use admission::Operation;
 use serde_json::{Value, json};
 
-use super::matcher::{self, Subject};
+use super::matcher::{MatchPolicy, Rule, Subject};
 use crate::{
     convert,
     core::Core,
@@ -99,11 +99,12 @@ impl<'a> AdmissionAttributes<'a> {
 
     /// Matches the request against `rules` under a `matchPolicy`, and returns the version of the resource that matched.
     /// The requested version is preferred.
-    pub fn match_rules(&self, rules: &Value, match_policy: &Value) -> Option<MatchedVersion> {
-        if matcher::matches_any_rule(rules, &self.subject(), self.name) {
+    pub fn match_rules(&self, rules: &[Rule], match_policy: MatchPolicy) -> Option<MatchedVersion> {
+        let subject = self.subject();
+        if rules.iter().any(|rule| rule.matches(&subject, self.name)) {
             return Some(MatchedVersion::Requested);
         }
-        if match_policy == "Exact" {
+        if match_policy == MatchPolicy::Exact {
             return None;
         }
 
@@ -114,10 +115,10 @@ impl<'a> AdmissionAttributes<'a> {
         let versions = groups.flat_map(|group| table.versions(group).iter().map(move |version| (group, version)));
         let equivalents: Vec<&Arc<Resource>> =
             versions.filter_map(|(group, version)| table.find(group, version, &resource.name)).collect();
-        rules.as_array()?.iter().find_map(|rule| {
-            let found = equivalents.iter().find(|other| {
-                matcher::matches_rule(rule, &AdmissionAttributes { resource: other, ..*self }.subject(), self.name)
-            });
+        rules.iter().find_map(|rule| {
+            let found = equivalents
+                .iter()
+                .find(|other| rule.matches(&AdmissionAttributes { resource: other, ..*self }.subject(), self.name));
             found.map(|other| MatchedVersion::Equivalent(Arc::clone(other)))
         })
     }

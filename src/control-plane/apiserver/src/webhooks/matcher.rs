@@ -1,7 +1,10 @@
 //! Matches requests against the rules and selectors of webhooks and admission policies.
 
-use apimachinery::{json::strs_field, selectors::LabelSelector};
+use apimachinery::selectors::LabelSelector;
+use serde::Deserialize;
 use serde_json::Value;
+
+use crate::lenient;
 
 /// The request attributes that rules match on.
 #[derive(Debug, Clone, Copy)]
@@ -20,40 +23,103 @@ pub struct Subject<'a> {
     pub namespace: &'a str,
 }
 
-/// Returns whether any of `rules` matches the request. `name` is compared with `resourceNames`.
-pub fn matches_any_rule(rules: &Value, subject: &Subject<'_>, name: &str) -> bool {
-    rules.as_array().into_iter().flatten().any(|rule| matches_rule(rule, subject, name))
+/// Whether a rule also matches requests for other versions of its resources.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+pub enum MatchPolicy {
+    /// Only the listed groups and versions match.
+    Exact,
+    /// Any group and version with the same storage matches, and the object is converted.
+    #[default]
+    Equivalent,
 }
 
-/// Returns whether `rule` matches the request.
-pub fn matches_rule(rule: &Value, subject: &Subject<'_>, name: &str) -> bool {
-    let has = |field, value: &str| strs_field(rule, field).any(|pattern| pattern == "*" || pattern == value);
-    let scope = match rule.get("scope").and_then(Value::as_str) {
-        Some("Cluster") => subject.namespace.is_empty(),
-        Some("Namespaced") => !subject.namespace.is_empty(),
-        _ => true,
-    };
-
-    let mut names = strs_field(rule, "resourceNames").peekable();
-    let named = names.peek().is_none() || names.any(|pattern| pattern == name);
-    scope
-        && named
-        && has("operations", subject.operation)
-        && has("apiGroups", subject.group)
-        && has("apiVersions", subject.version)
-        && strs_field(rule, "resources").any(|pattern| {
-            let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
-            let subresource_matches = subresource == subject.subresource || subresource == "*";
-            (resource == "*" || resource == subject.resource) && subresource_matches
-        })
+/// A webhook's `RuleWithOperations` or a policy's `NamedRuleWithOperations`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Rule {
+    #[serde(deserialize_with = "lenient::list")]
+    operations: Vec<String>,
+    #[serde(deserialize_with = "lenient::list")]
+    api_groups: Vec<String>,
+    #[serde(deserialize_with = "lenient::list")]
+    api_versions: Vec<String>,
+    #[serde(deserialize_with = "lenient::list")]
+    resources: Vec<String>,
+    /// Empty matches every name.
+    #[serde(deserialize_with = "lenient::list")]
+    resource_names: Vec<String>,
+    #[serde(deserialize_with = "lenient::field")]
+    scope: RuleScope,
 }
 
-/// Returns whether the label selector in `field` matches any of `objects`. A missing or empty selector matches
-/// everything.
-pub fn matches_selector(webhook: &Value, field: &str, objects: &[&Value]) -> bool {
-    let Some(selector) = webhook.get(field).filter(|selector| selector.is_object()) else { return true };
-    let Ok(selector) = LabelSelector::from_value(selector) else { return false };
-    selector.is_empty() || objects.iter().any(|object| selector.matches_object(object))
+#[derive(Debug, Default, Deserialize)]
+enum RuleScope {
+    #[default]
+    #[serde(rename = "*")]
+    All,
+    Cluster,
+    Namespaced,
+}
+
+impl Rule {
+    /// Returns whether the rule matches a request for the object `name`.
+    pub fn matches(&self, subject: &Subject<'_>, name: &str) -> bool {
+        let has = |patterns: &[String], value: &str| patterns.iter().any(|pattern| pattern == "*" || pattern == value);
+        let is_in_scope = match self.scope {
+            RuleScope::All => true,
+            RuleScope::Cluster => subject.namespace.is_empty(),
+            RuleScope::Namespaced => !subject.namespace.is_empty(),
+        };
+
+        is_in_scope
+            && (self.resource_names.is_empty() || self.resource_names.iter().any(|listed| listed == name))
+            && has(&self.operations, subject.operation)
+            && has(&self.api_groups, subject.group)
+            && has(&self.api_versions, subject.version)
+            && self.resources.iter().any(|pattern| {
+                let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
+                let subresource_matches = subresource == subject.subresource || subresource == "*";
+                (resource == "*" || resource == subject.resource) && subresource_matches
+            })
+    }
+}
+
+/// A `namespaceSelector` or `objectSelector`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(from = "Value")]
+pub enum Selector {
+    /// A missing or empty selector, which also matches a request without objects.
+    #[default]
+    Everything,
+    /// A selector with at least one requirement.
+    Labels(LabelSelector),
+    /// A selector with an invalid key, value or operator, which matches nothing.
+    Invalid,
+}
+
+impl From<Value> for Selector {
+    fn from(selector: Value) -> Self {
+        if !selector.is_object() {
+            return Self::Everything;
+        }
+
+        match LabelSelector::from_value(&selector) {
+            Ok(selector) if selector.is_empty() => Self::Everything,
+            Ok(selector) => Self::Labels(selector),
+            Err(_) => Self::Invalid,
+        }
+    }
+}
+
+impl Selector {
+    /// Returns whether the labels of any of `objects` match.
+    pub fn matches_any(&self, objects: &[&Value]) -> bool {
+        match self {
+            Self::Everything => true,
+            Self::Labels(selector) => objects.iter().any(|object| selector.matches_object(object)),
+            Self::Invalid => false,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -63,7 +129,7 @@ mod tests {
     use super::*;
 
     fn matches_rules(webhook: &Value, subject: &Subject<'_>) -> bool {
-        matches_any_rule(&webhook["rules"], subject, "")
+        Rule::deserialize(&webhook["rules"][0]).unwrap().matches(subject, "")
     }
 
     #[test]
@@ -108,7 +174,7 @@ mod tests {
             (json!({"s": {"matchLabels": {"a": "b"}}}), true),
             (json!({"s": {"matchLabels": {"a": "c"}}}), false),
         ] {
-            assert_eq!(matches_selector(&webhook, "s", &[&none, &labelled]), want, "{webhook}");
+            assert_eq!(Selector::from(webhook["s"].clone()).matches_any(&[&none, &labelled]), want, "{webhook}");
         }
     }
 }

@@ -73,7 +73,8 @@ fn every_field_of_every_built_in_kind_survives_a_round_trip() {
         let api_version = if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") };
         assert!(has_message(&api_version, kind), "{api_version} {kind}");
         let mut object = populated(&builtin::of(group, version, kind).expect(kind), &[]);
-        (object["apiVersion"], object["kind"]) = (api_version.into(), kind.into());
+        object["apiVersion"] = api_version.into();
+        object["kind"] = kind.into();
 
         let encoded = encode(object.to_string().as_bytes()).expect(kind);
         differences(&decode(&encoded).expect(kind), &object, kind, &mut lost);

@@ -40,7 +40,11 @@ pub(super) fn allocate(
             let address = match ips.get(index).map(|ip| ip.parse::<IpAddr>()) {
                 Some(Ok(address)) if current.contains(&address.to_string()) => continue,
                 Some(_) => validate_requested(core, service, range, &ips, index)?,
-                None => pick_free(core, range).inspect(|address| ips.push(address.to_string()))?,
+                None => {
+                    let address = pick_free(core, range)?;
+                    ips.push(address.to_string());
+                    address
+                }
             };
             reservations.allocate_ip(core, address, service);
         }

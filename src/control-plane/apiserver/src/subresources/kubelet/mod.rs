@@ -14,9 +14,9 @@ use axum::body::Body;
 use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
 use http::{Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body_util::BodyExt;
-use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Node;
+use net_utils::http1;
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use serde_json::Value;
@@ -127,18 +127,11 @@ async fn exchange(
     location: &Location,
     mut request: Request<Body>,
 ) -> io::Result<Response<hyper::body::Incoming>> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "kubelet connection failed");
-        }
-    });
-
     *request.version_mut() = Version::HTTP_11;
     if let Ok(host) = format!("{}:{}", location.host, location.port).parse() {
         request.headers_mut().insert(header::HOST, host);
     }
-    sender.send_request(request).await.map_err(io::Error::other)
+    http1::send(stream, request).await.map_err(io::Error::other)
 }
 
 /// A byte stream, with or without TLS.
@@ -157,28 +150,44 @@ pub struct Backend {
     pub node: Option<String>,
 }
 
+/// The reason that a backend is unreachable.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    /// A direct connection failed.
+    #[error("{}", dial_error(.0))]
+    Connect(#[from] io::Error),
+    /// The tunnel request did not reach the kubelet of the Pod's node.
+    #[error(transparent)]
+    KubeletUnreachable(#[from] Box<Status>),
+    /// The kubelet responded to `CONNECT` with an error.
+    #[error("{body}")]
+    TunnelRejected {
+        /// The kubelet's explanation.
+        body: String,
+    },
+    /// The connection to the kubelet failed before it became a tunnel.
+    #[error(transparent)]
+    Tunnel(#[from] hyper::Error),
+}
+
 /// Connects to a backend. A server need not be a node, and so may have no route to Pod IPs. They are tunnelled through
 /// the kubelet of the Pod's node.
-///
-/// # Errors
-/// Returns the connection error as a message.
-pub async fn dial(core: &Core, backend: &Backend) -> Result<Box<dyn Stream>, String> {
+pub async fn dial(core: &Core, backend: &Backend) -> Result<Box<dyn Stream>, DialError> {
     let Backend { host, port, node } = backend;
     let Some((node, ip)) = node.as_ref().zip(host.parse().ok()).filter(|(node, ip)| is_pod_ip(core, node, *ip)) else {
-        let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| dial_error(&error))?;
+        let stream = TcpStream::connect((host.as_str(), *port)).await?;
         return Ok(Box::new(stream));
     };
 
-    let status = |status: Box<Status>| status.message;
-    let location = locate(core, node).map_err(status)?;
-    let connect = request(Method::CONNECT, &SocketAddr::new(ip, *port).to_string()).map_err(status)?;
-    let response = core.kubelets.send(&location, connect).await.map_err(status)?;
+    let location = locate(core, node)?;
+    let connect = request(Method::CONNECT, &SocketAddr::new(ip, *port).to_string())?;
+    let response = core.kubelets.send(&location, connect).await?;
     if !response.status().is_success() {
-        let msg = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
-        return Err(String::from_utf8_lossy(&msg).into_owned());
+        let body = response.into_body().collect().await?.to_bytes();
+        return Err(DialError::TunnelRejected { body: String::from_utf8_lossy(&body).into_owned() });
     }
 
-    let stream = hyper::upgrade::on(response).await.map_err(|error| error.to_string())?;
+    let stream = hyper::upgrade::on(response).await?;
     Ok(Box::new(TokioIo::new(stream)))
 }
 

@@ -15,8 +15,8 @@ use apimachinery::json::str_field;
 use auth::Attributes;
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use hyper::body::Incoming;
+use net_utils::http1;
 use rustls::{ClientConfig, pki_types::ServerName};
 use serde_json::{Value, json};
 use tokio_rustls::TlsConnector;
@@ -292,7 +292,7 @@ pub async fn send(
     let unreachable = |msg: String| -> Failure {
         Box::new(fail::unavailable(format!("error trying to reach service: dial tcp {host}:{port}: {msg}")))
     };
-    let tcp = kubelet::dial(core, backend).await.map_err(unreachable)?;
+    let tcp = kubelet::dial(core, backend).await.map_err(|error| unreachable(error.to_string()))?;
     let stream: Box<dyn Stream> = match tls {
         Some((name, config)) => {
             let name = ServerName::try_from(name).map_err(|error| unreachable(error.to_string()))?;
@@ -301,18 +301,11 @@ pub async fn send(
         }
         None => tcp,
     };
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(error.to_string()))?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "proxied connection failed");
-        }
-    });
 
     if let Ok(host) = format!("{host}:{port}").parse() {
         request.headers_mut().insert(header::HOST, host);
     }
-    sender.send_request(request).await.map_err(|error| unreachable(error.to_string()))
+    http1::send(stream, request).await.map_err(|error| unreachable(error.to_string()))
 }
 
 #[cfg(test)]
