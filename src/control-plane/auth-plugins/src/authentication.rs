@@ -9,7 +9,7 @@ use serde::Deserialize;
 use crate::{
     ConfigError, Options,
     config::{self, FieldError, ITEMS_MAX, each, ensure},
-    jwt::{JwtAuthenticator, JwtConfig, Token},
+    jwt::{JwtAuthenticator, JwtConfig, JwtError, Token},
     token_webhook::TokenWebhook,
 };
 
@@ -39,8 +39,27 @@ struct AnonymousCondition {
 
 /// The reason that no external authenticator accepted a token. It never contains the token.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct TokenRejection(String);
+pub enum TokenRejection {
+    /// The token is of no configured issuer, and the webhook, if any, did not accept it.
+    #[error("no authenticator accepts the token")]
+    Unrecognized,
+    /// The token names a configured issuer, but is invalid.
+    #[error("token of {issuer}: {source}")]
+    Jwt {
+        /// The issuer's URL.
+        issuer: String,
+        /// The check that failed.
+        source: JwtError,
+    },
+    /// The token is valid, but for other audiences.
+    #[error("token audiences {valid:?} do not include any of {requested:?}")]
+    Audience {
+        /// The token's audiences.
+        valid: Vec<String>,
+        /// The audiences that the caller accepts.
+        requested: Vec<String>,
+    },
+}
 
 /// The external token authenticators, and the policy for anonymous requests.
 #[derive(Default)]
@@ -105,13 +124,13 @@ impl Authentication {
     ) -> Result<(UserInfo, Vec<String>), TokenRejection> {
         let api_audiences = std::slice::from_ref(&self.api_audience);
         let requested = if audiences.is_empty() { api_audiences } else { audiences };
-        let (mut user, confirmed) = self.identify(token, requested, now).await.map_err(TokenRejection)?;
+        let (mut user, confirmed) = self.identify(token, requested, now).await?;
 
         // An authenticator that confirms no audience authenticates for the API server only.
         let valid = if confirmed.is_empty() { api_audiences } else { &confirmed };
         let matched: Vec<_> = requested.iter().filter(|audience| valid.contains(audience)).cloned().collect();
         if matched.is_empty() {
-            return Err(TokenRejection(format!("token audiences {valid:?} do not include any of {requested:?}")));
+            return Err(TokenRejection::Audience { valid: valid.to_vec(), requested: requested.to_vec() });
         }
 
         let is_classified =
@@ -127,15 +146,15 @@ impl Authentication {
         token: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<(UserInfo, Vec<String>), String> {
-        let mut reason = "no authenticator accepts the token".to_owned();
+    ) -> Result<(UserInfo, Vec<String>), TokenRejection> {
+        let mut reason = TokenRejection::Unrecognized;
         if !self.issuers.is_empty()
             && let Some(jwt) = Token::parse(token)
             && let Some(issuer) = self.issuers.iter().find(|issuer| jwt.claims["iss"] == issuer.issuer())
         {
             match issuer.authenticate(&jwt, now).await {
                 Ok(user) => return Ok((user, Vec::new())),
-                Err(error) => reason = format!("token of {}: {error}", issuer.issuer()),
+                Err(source) => reason = TokenRejection::Jwt { issuer: issuer.issuer().to_owned(), source },
             }
         }
 

@@ -1,8 +1,17 @@
 //! CEL expressions over one variable.
 
-use cel::{Environment, PER_CALL_LIMIT, Program, Type, Value};
+use cel::{Environment, EvalError, PER_CALL_LIMIT, Program, Type, Value};
 
 use crate::config::FieldError;
+
+/// An expression that yielded no usable value.
+#[derive(Debug, thiserror::Error)]
+pub enum ExpressionError {
+    #[error("expression '{expression}' resulted in error: {source}")]
+    Evaluate { expression: String, source: EvalError },
+    #[error("expression '{expression}' must evaluate to bool")]
+    NotBool { expression: String },
+}
 
 pub struct Expression {
     source: String,
@@ -31,15 +40,15 @@ impl Expression {
         &self.source
     }
 
-    pub fn evaluate(&self, value: &Value) -> Result<Value, String> {
+    pub fn evaluate(&self, value: &Value) -> Result<Value, ExpressionError> {
         let (result, _cost) = self.program.run(&[(self.variable, value.clone())], PER_CALL_LIMIT);
-        result.map_err(|error| format!("expression '{}' resulted in error: {error}", self.source))
+        result.map_err(|source| ExpressionError::Evaluate { expression: self.source.clone(), source })
     }
 
-    pub fn holds(&self, value: &Value) -> Result<bool, String> {
+    pub fn holds(&self, value: &Value) -> Result<bool, ExpressionError> {
         match self.evaluate(value)? {
             Value::Bool(holds) => Ok(holds),
-            _ => Err(format!("expression '{}' must evaluate to bool", self.source)),
+            _ => Err(ExpressionError::NotBool { expression: self.source.clone() }),
         }
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::review;
 use crate::{
     ReviewVersion,
-    expression::Expression,
+    expression::{Expression, ExpressionError},
     kubeconfig::WebhookClient,
     ttl_cache::{Key, TtlCache},
 };
@@ -86,7 +86,7 @@ impl WebhookAuthorizer {
     }
 
     /// A false condition takes precedence over one that fails.
-    fn matches(&self, spec: &Value) -> Result<bool, String> {
+    fn matches(&self, spec: &Value) -> Result<bool, ExpressionError> {
         let mut result = Ok(true);
         let mut request = None;
         for condition in &self.settings.match_conditions {

@@ -10,8 +10,29 @@ use serde_json::{Value, json};
 
 use crate::{
     config::{FieldError, each, ensure},
-    expression::Expression,
+    expression::{Expression, ExpressionError},
 };
+
+/// The reason that the claims of a verified token yield no user.
+#[derive(Debug, thiserror::Error)]
+pub enum MappingError {
+    #[error("required claim {0:?} is missing or does not match")]
+    RequiredClaim(String),
+    #[error("validation expression '{expression}' failed: {message}")]
+    RuleFailed { expression: String, message: String },
+    #[error("the email address is not verified")]
+    UnverifiedEmail,
+    #[error("{0:?} is a distributed claim, which is not supported")]
+    DistributedClaim(String),
+    #[error("the username is empty")]
+    EmptyUsername,
+    #[error("claim {claim:?} must be {expected}")]
+    ClaimType { claim: String, expected: &'static str },
+    #[error("expression '{expression}' must return {expected}")]
+    ResultType { expression: String, expected: &'static str },
+    #[error(transparent)]
+    Expression(#[from] ExpressionError),
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
@@ -134,19 +155,19 @@ impl UserMapper {
     }
 
     /// Applies the rules and mappings to the claims of a verified token.
-    pub fn map(&self, claims: &Value) -> Result<UserInfo, String> {
+    pub fn map(&self, claims: &Value) -> Result<UserInfo, MappingError> {
         let input = Input::new(claims);
         self.claim_rules.iter().try_for_each(|rule| rule.check(&input))?;
         if self.username.claim() == Some("email")
             && claims.get("email_verified").is_some_and(|verified| verified != true)
         {
-            return Err("the email address is not verified".to_owned());
+            return Err(MappingError::UnverifiedEmail);
         }
         if let Some(name) = self.groups.as_ref().and_then(Source::claim)
             && claims.get(name).is_none()
             && claims["_claim_names"].get(name).is_some()
         {
-            return Err(format!("{name:?} is a distributed claim, which is not supported"));
+            return Err(MappingError::DistributedClaim(name.to_owned()));
         }
 
         let mut extra = BTreeMap::new();
@@ -159,7 +180,7 @@ impl UserMapper {
         extra.retain(|_, values| !values.is_empty());
 
         let user = UserInfo {
-            name: self.username.string(&input)?.ok_or("the username is empty")?,
+            name: self.username.string(&input)?.ok_or(MappingError::EmptyUsername)?,
             uid: self.uid.as_ref().map(|uid| uid.string(&input)).transpose()?.flatten().unwrap_or_default(),
             groups: self.groups.as_ref().map(|groups| groups.strings(&input)).transpose()?.unwrap_or_default(),
             extra,
@@ -192,13 +213,11 @@ impl ClaimRule {
 }
 
 impl Rule {
-    fn check(&self, input: &Input<'_>) -> Result<(), String> {
+    fn check(&self, input: &Input<'_>) -> Result<(), MappingError> {
         match self {
-            Self::Claim { name, value } if input.json[name] != *value => {
-                Err(format!("required claim {name:?} is missing or does not match"))
-            }
+            Self::Claim { name, value } if input.json[name] != *value => Err(MappingError::RequiredClaim(name.clone())),
             Self::Expression { condition, message } if !condition.holds(&input.cel)? => {
-                Err(format!("validation expression '{}' failed: {message}", condition.source()))
+                Err(MappingError::RuleFailed { expression: condition.source().to_owned(), message: message.clone() })
             }
             _ => Ok(()),
         }
@@ -232,29 +251,31 @@ impl Source {
     }
 
     /// Returns the value and its prefix.
-    fn evaluate(&self, input: &Input<'_>) -> Result<(cel::Value, &str), String> {
+    fn evaluate(&self, input: &Input<'_>) -> Result<(cel::Value, &str), MappingError> {
         match self {
             Self::Claim { name, prefix } => Ok((cel::Value::from_json(&input.json[name]), prefix)),
             Self::Expression(expression) => Ok((expression.evaluate(&input.cel)?, "")),
         }
     }
 
-    fn wrong_type(&self, expected: &str) -> String {
+    fn wrong_type(&self, expected: &'static str) -> MappingError {
         match self {
-            Self::Claim { name, .. } => format!("claim {name:?} must be {expected}"),
-            Self::Expression(expression) => format!("expression '{}' must return {expected}", expression.source()),
+            Self::Claim { name, .. } => MappingError::ClaimType { claim: name.clone(), expected },
+            Self::Expression(expression) => {
+                MappingError::ResultType { expression: expression.source().to_owned(), expected }
+            }
         }
     }
 
     /// Reads a string. An empty one is `None`, even with a prefix.
-    fn string(&self, input: &Input<'_>) -> Result<Option<String>, String> {
+    fn string(&self, input: &Input<'_>) -> Result<Option<String>, MappingError> {
         let (value, prefix) = self.evaluate(input)?;
         let text = value.as_str().ok_or_else(|| self.wrong_type("a string"))?;
         Ok((!text.is_empty()).then(|| format!("{prefix}{text}")))
     }
 
     /// Reads a string, a list of strings or null, and drops empty strings.
-    fn strings(&self, input: &Input<'_>) -> Result<Vec<String>, String> {
+    fn strings(&self, input: &Input<'_>) -> Result<Vec<String>, MappingError> {
         let (value, prefix) = self.evaluate(input)?;
         let items = value.items().unwrap_or(std::slice::from_ref(&value));
         let present = items.iter().filter(|item| !matches!(item, cel::Value::Null) && item.as_str() != Some(""));
@@ -298,7 +319,7 @@ fn check_extra_key(key: &str) -> Result<(), FieldError> {
 mod tests {
     use super::*;
 
-    fn map(mappings: &str, claims: Value) -> Result<UserInfo, String> {
+    fn map(mappings: &str, claims: Value) -> Result<UserInfo, MappingError> {
         let mapper = UserMapper::new(Vec::new(), serde_yaml_ng::from_str(mappings).unwrap(), Vec::new());
         mapper.unwrap().map(&claims)
     }

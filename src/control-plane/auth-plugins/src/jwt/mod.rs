@@ -15,7 +15,7 @@ use serde_json::Value;
 pub use self::jws::Token;
 use self::{
     key_set::RemoteKeySet,
-    mapping::{ClaimMappings, ClaimRule, UserMapper, UserRule},
+    mapping::{ClaimMappings, ClaimRule, MappingError, UserMapper, UserRule},
 };
 use crate::{
     config::{FieldError, ensure},
@@ -26,6 +26,21 @@ use crate::{
 const NOT_BEFORE_LEEWAY: f64 = 60.0;
 /// How long a verified token is cached, as in kube-apiserver.
 const CACHE_TTL: Duration = Duration::from_secs(10);
+
+/// The reason that an issuer's token was rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum JwtError {
+    #[error("it has expired, or has no exp claim")]
+    Expired,
+    #[error("it is not yet valid")]
+    NotYetValid,
+    #[error("it has none of the configured audiences")]
+    Audience,
+    #[error("no key of the issuer verifies the signature")]
+    Signature,
+    #[error(transparent)]
+    Mapping(#[from] MappingError),
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -69,7 +84,7 @@ impl JwtAuthenticator {
     }
 
     /// Authenticates a token whose `iss` claim names this issuer.
-    pub async fn authenticate(&self, token: &Token<'_>, now: Timestamp) -> Result<UserInfo, String> {
+    pub async fn authenticate(&self, token: &Token<'_>, now: Timestamp) -> Result<UserInfo, JwtError> {
         check_claims(&token.claims, &self.audiences, now)?;
         let key = Key::of(token.encoded.as_bytes());
         if let Some(user) = self.verified.get(key) {
@@ -77,7 +92,7 @@ impl JwtAuthenticator {
         }
 
         if !self.keys.verify(token).await {
-            return Err("no key of the issuer verifies the signature".to_owned());
+            return Err(JwtError::Signature);
         }
         let user = self.mapper.map(&token.claims)?;
         self.verified.insert(key, user.clone(), CACHE_TTL);
@@ -117,18 +132,18 @@ fn parse_url(field: &str, text: &str) -> Result<Url, FieldError> {
 }
 
 /// Checks `exp`, `nbf` and `aud`.
-fn check_claims(claims: &Value, audiences: &[String], now: Timestamp) -> Result<(), &'static str> {
+fn check_claims(claims: &Value, audiences: &[String], now: Timestamp) -> Result<(), JwtError> {
     let now = now.as_second() as f64;
     if claims["exp"].as_f64().is_none_or(|expiry| expiry <= now) {
-        return Err("it has expired, or has no exp claim");
+        return Err(JwtError::Expired);
     }
     if claims.get("nbf").is_some_and(|start| start.as_f64().is_none_or(|start| now + NOT_BEFORE_LEEWAY < start)) {
-        return Err("it is not yet valid");
+        return Err(JwtError::NotYetValid);
     }
 
     let actual = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
     let is_accepted = actual.iter().any(|actual| audiences.iter().any(|audience| actual == audience));
-    if is_accepted { Ok(()) } else { Err("it has none of the configured audiences") }
+    if is_accepted { Ok(()) } else { Err(JwtError::Audience) }
 }
 
 #[cfg(test)]
