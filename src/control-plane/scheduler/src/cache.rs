@@ -239,8 +239,12 @@ impl Cache {
     /// Sets or clears the nominated node of `pod`.
     pub fn nominate(&mut self, pod: Arc<PodInfo>, node: Option<&str>) {
         match node {
-            Some(node) => drop(self.nominated.insert(pod.uid.clone(), (node.to_owned(), pod))),
-            None => drop(self.nominated.remove(&pod.uid)),
+            Some(node) => {
+                self.nominated.insert(pod.uid.clone(), (node.to_owned(), pod));
+            }
+            None => {
+                self.nominated.remove(&pod.uid);
+            }
         }
     }
 
@@ -269,7 +273,9 @@ impl Cache {
         self.node_of.shrink_to(self.node_of.len() * 4);
 
         if let Some(node) = self.nodes.get_mut(&name) {
-            node.remove(uid).inspect(|pod| self.groups.remove(pod));
+            if let Some(pod) = node.remove(uid) {
+                self.groups.remove(&pod);
+            }
             if !node.exists && node.pods.is_empty() {
                 self.nodes.remove(&name);
             }

@@ -5,12 +5,13 @@ use std::{
     hash::Hash,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
 };
 
+use api_client::{Delta, Reflector};
 use futures::{
-    Stream, StreamExt,
+    Stream, StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
 use k8s_openapi::{
@@ -25,10 +26,7 @@ use k8s_openapi::{
 };
 use kube::{
     Api, Client, ResourceExt,
-    runtime::{
-        WatchStreamExt,
-        watcher::{self, Event},
-    },
+    runtime::watcher::{self, Event},
 };
 
 use crate::cache::Cache;
@@ -36,15 +34,15 @@ use crate::cache::Cache;
 /// A watch event that the scheduler handles.
 pub enum ClusterEvent {
     /// A Pod event.
-    Pod(Event<Arc<Pod>>),
+    Pod(Delta<Arc<Pod>>),
     /// A Node event.
-    Node(Event<Arc<Node>>),
+    Node(Delta<Arc<Node>>),
     /// A Namespace event.
-    Namespace(Event<Arc<Namespace>>),
+    Namespace(Delta<Arc<Namespace>>),
     /// A PersistentVolumeClaim event.
-    Claim(Event<Arc<PersistentVolumeClaim>>),
+    Claim(Delta<Arc<PersistentVolumeClaim>>),
     /// A ResourceClaim event.
-    ResourceClaim(Event<Arc<ResourceClaim>>),
+    ResourceClaim(Delta<Arc<ResourceClaim>>),
     /// An event for a kind that only needs to be cached.
     CacheUpdate {
         /// Applies the event to the cache.
@@ -52,37 +50,35 @@ pub enum ClusterEvent {
         /// Whether the event may make unschedulable Pods schedulable.
         requeue: bool,
     },
-    /// A watch failed and will be retried.
-    Failed(watcher::Error),
 }
 
 /// Creates the watches and tracks whether they have synced.
 pub struct InformerFactory {
     client: Client,
-    /// The number of watches whose list or relist has not completed.
-    unsynced: Arc<AtomicUsize>,
+    /// One flag per watch, which is clear while it lists or relists.
+    synced: Vec<Arc<AtomicBool>>,
 }
 
 impl InformerFactory {
     /// Creates a factory with no watches yet.
     pub fn new(client: Client) -> Self {
-        Self { client, unsynced: Arc::default() }
+        Self { client, synced: Vec::new() }
     }
 
     /// Returns whether every watch has completed its list. Until then a node may appear emptier than it is.
     pub fn has_synced(&self) -> bool {
-        self.unsynced.load(Ordering::Relaxed) == 0
+        self.synced.iter().all(|is_synced| is_synced.load(Ordering::Relaxed))
     }
 }
 
 /// Watches every kind that the scheduler needs.
-pub fn watch_all(informers: &InformerFactory) -> impl Stream<Item = ClusterEvent> + Unpin + use<> {
+pub fn watch_all(informers: &mut InformerFactory) -> impl Stream<Item = ClusterEvent> + Unpin + use<> {
     stream::select_all([
-        watch::<Pod>(informers, ClusterEvent::Pod),
-        watch::<Node>(informers, ClusterEvent::Node),
-        watch::<Namespace>(informers, ClusterEvent::Namespace),
-        watch::<PersistentVolumeClaim>(informers, ClusterEvent::Claim),
-        watch::<ResourceClaim>(informers, ClusterEvent::ResourceClaim),
+        watch(informers, Some, ClusterEvent::Pod),
+        watch(informers, Some, ClusterEvent::Node),
+        watch(informers, Some, ClusterEvent::Namespace),
+        watch(informers, Some, ClusterEvent::Claim),
+        watch(informers, Some, ClusterEvent::ResourceClaim),
         reflect(
             informers,
             true,
@@ -131,52 +127,67 @@ pub fn watch_all(informers: &InformerFactory) -> impl Stream<Item = ClusterEvent
     ])
 }
 
-/// Watches all objects of one kind.
-fn watch<Kind>(
-    informers: &InformerFactory,
-    wrap: impl Fn(Event<Arc<Kind>>) -> ClusterEvent + Send + 'static,
-) -> BoxStream<'static, ClusterEvent>
-where
-    Kind: api_client::Object,
-{
-    let api = Api::<Kind>::all(informers.client.clone());
-    let unsynced = informers.unsynced.clone();
-    let mut has_synced = false;
-    unsynced.fetch_add(1, Ordering::Relaxed);
+/// Watches all objects of one kind, and yields the changes to their projections.
+fn watch<Kind: api_client::Object, Value: Send + 'static>(
+    informers: &mut InformerFactory,
+    project: impl FnMut(Arc<Kind>) -> Option<Value> + Send + 'static,
+    wrap: impl Fn(Delta<Value>) -> ClusterEvent + Send + 'static,
+) -> BoxStream<'static, ClusterEvent> {
+    let is_synced = Arc::new(AtomicBool::new(false));
+    informers.synced.push(is_synced.clone());
 
-    let count = move |event: &watcher::Result<Event<Arc<Kind>>>| match event {
-        Ok(Event::Init) if std::mem::replace(&mut has_synced, false) => _ = unsynced.fetch_add(1, Ordering::Relaxed),
-        Ok(Event::InitDone) if !std::mem::replace(&mut has_synced, true) => {
-            _ = unsynced.fetch_sub(1, Ordering::Relaxed)
+    let events = api_client::watcher(Api::<Kind>::all(informers.client.clone()), watcher::Config::default());
+    track_sync::<Kind, _>(events, project, is_synced).map(wrap).boxed()
+}
+
+/// Reflects `events`. `is_synced` is clear from the start of each list until its result has been yielded.
+fn track_sync<Kind: api_client::Object, Value: Send + 'static>(
+    events: BoxStream<'static, watcher::Result<Event<Arc<Kind>>>>,
+    project: impl FnMut(Arc<Kind>) -> Option<Value> + Send + 'static,
+    is_synced: Arc<AtomicBool>,
+) -> impl Stream<Item = Delta<Value>> {
+    // A relist means that changes were missed, and the Reflector yields nothing until it has completed.
+    let is_current = is_synced.clone();
+    let events = events.map_ok(move |event| {
+        if matches!(event, Event::Init) {
+            is_current.store(false, Ordering::Relaxed);
         }
-        _ => {}
-    };
-    let events = api_client::watcher(api, watcher::Config::default()).default_backoff().inspect(count);
-    events.map(move |event| event.map_or_else(ClusterEvent::Failed, &wrap)).boxed()
+        event
+    });
+
+    Reflector::from_events::<Kind, _>(events.boxed(), project).into_stream().map(move |delta| {
+        if matches!(delta, Delta::Replace(_)) {
+            is_synced.store(true, Ordering::Relaxed);
+        }
+        delta
+    })
 }
 
 /// Watches a kind and mirrors it into a map in the cache, converting each object with `to_entry`.
 fn reflect<Kind, Key, Value>(
-    informers: &InformerFactory,
+    informers: &mut InformerFactory,
     requeue: bool,
     store: fn(&mut Cache) -> &mut HashMap<Key, Value>,
     to_entry: fn(Kind) -> (Key, Value),
 ) -> BoxStream<'static, ClusterEvent>
 where
     Kind: api_client::Object,
-    Key: Eq + Hash + 'static,
-    Value: 'static,
+    Key: Eq + Hash + Send + 'static,
+    Value: Send + 'static,
 {
-    watch(informers, move |event: Event<Arc<Kind>>| {
+    let project = move |object| Some(to_entry(Arc::unwrap_or_clone(object)));
+    watch(informers, project, move |delta| {
         let apply = move |cache: &mut Cache| {
             let store = store(cache);
-            match event {
-                Event::Init => store.clear(),
-                Event::InitApply(object) | Event::Apply(object) => {
-                    store.extend([to_entry(Arc::unwrap_or_clone(object))])
+            match delta {
+                Delta::Replace(entries) => *store = entries.into_values().collect(),
+                Delta::Apply(_, (key, value)) => {
+                    store.insert(key, value);
                 }
-                Event::Delete(object) => drop(store.remove(&to_entry(Arc::unwrap_or_clone(object)).0)),
-                Event::InitDone => {}
+                Delta::Delete(_, Some((key, _))) => {
+                    store.remove(&key);
+                }
+                Delta::Delete(_, None) => {}
             }
         };
         ClusterEvent::CacheUpdate { apply: Box::new(apply), requeue }
@@ -186,4 +197,30 @@ where
 /// Returns an object's namespace and name.
 pub fn key_of(object: &impl ResourceExt) -> (String, String) {
     (object.namespace().unwrap_or_default(), object.name_any())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt, channel::mpsc};
+
+    use super::*;
+
+    #[test]
+    fn watch_is_unsynced_during_every_list() {
+        let (sender, events) = mpsc::unbounded();
+        let is_synced = Arc::new(AtomicBool::new(false));
+        let mut deltas = track_sync::<Node, _>(events.boxed(), Some, is_synced.clone()).boxed();
+        let mut is_synced_after = |event| {
+            sender.unbounded_send(Ok(event)).unwrap();
+            let _ = deltas.next().now_or_never();
+            is_synced.load(Ordering::Relaxed)
+        };
+
+        for _ in 0..2 {
+            assert!(!is_synced_after(Event::Init));
+            assert!(!is_synced_after(Event::InitApply(Arc::default())));
+            assert!(is_synced_after(Event::InitDone));
+            assert!(is_synced_after(Event::Apply(Arc::default())));
+        }
+    }
 }

@@ -25,11 +25,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use api_client::{Delta, ObjectKey};
 use component_base::{SharedClock, Tasks};
 use event_recorder::{Broadcaster, Recorder, Source};
 use futures::{FutureExt, StreamExt};
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::{ResourceExt, runtime::watcher::Event};
+use k8s_openapi::api::{
+    core::v1::{Namespace, Node, PersistentVolumeClaim, Pod},
+    resource::v1::ResourceClaim,
+};
+use kube::ResourceExt;
 use tokio::sync::mpsc;
 
 pub use crate::metrics::SchedulerMetrics;
@@ -88,9 +92,7 @@ struct Scheduler {
     cache: Cache,
     queue: Queue,
     round: usize,
-    // Objects not yet seen in the current relist. Any that remain when it completes were deleted.
-    unseen_pods: HashSet<String>,
-    unseen_nodes: HashSet<String>,
+    /// The UIDs of all Pods that are not terminal, for detecting those that a relist lacks.
     known_pods: HashSet<String>,
     /// Pods waiting for volume binding, by UID.
     waiting: HashMap<String, WaitingPod>,
@@ -115,8 +117,6 @@ impl Scheduler {
             cache: Cache::default(),
             queue: Queue::default(),
             round: 0,
-            unseen_pods: HashSet::new(),
-            unseen_nodes: HashSet::new(),
             known_pods: HashSet::new(),
             waiting: HashMap::new(),
             gated: HashMap::new(),
@@ -125,8 +125,8 @@ impl Scheduler {
     }
 
     async fn run(mut self) {
-        let informers = InformerFactory::new(self.client.clone());
-        let mut events = watch_all(&informers);
+        let mut informers = InformerFactory::new(self.client.clone());
+        let mut events = watch_all(&mut informers);
         loop {
             // Apply every pending event before starting a scheduling cycle.
             while let Some(Some(event)) = events.next().now_or_never() {
@@ -252,52 +252,11 @@ impl Scheduler {
 
     fn handle_event(&mut self, event: ClusterEvent) {
         match event {
-            ClusterEvent::Pod(event) => self.handle_pod_event(event),
-            ClusterEvent::Node(event) => self.handle_node_event(event),
-            ClusterEvent::Namespace(Event::Apply(namespace) | Event::InitApply(namespace)) => {
-                if self.cache.set_namespace(&namespace) {
-                    self.queue.on_cluster_change(Instant::now());
-                }
-            }
-            ClusterEvent::Namespace(Event::Delete(namespace)) => self.cache.remove_namespace(&namespace.name_any()),
-            ClusterEvent::Namespace(Event::Init | Event::InitDone) => {}
-            ClusterEvent::Claim(event) => {
-                let claims = &mut self.cache.volumes.claims;
-                match event {
-                    Event::Init => claims.clear(),
-                    Event::InitApply(claim) | Event::Apply(claim) => {
-                        let key = key_of(&*claim);
-                        if claims.get(&key).is_some_and(|before| volumes::was_node_deselected(before, &claim)) {
-                            let waiting = self.waiting.values_mut().filter(|waiting| volumes::uses(&waiting.pod, &key));
-                            waiting.for_each(|waiting| waiting.deadline = Instant::now());
-                        }
-                        claims.insert(key, Arc::unwrap_or_clone(claim));
-                    }
-                    Event::Delete(claim) => drop(claims.remove(&key_of(&*claim))),
-                    Event::InitDone => {}
-                }
-
-                self.bind_waiting();
-                self.queue.on_cluster_change(Instant::now());
-            }
-            ClusterEvent::ResourceClaim(event) => {
-                let devices = &mut self.cache.devices;
-                match event {
-                    Event::Init => devices.claims.clear(),
-                    Event::InitApply(claim) | Event::Apply(claim) => {
-                        devices.set_claim(key_of(&*claim), Arc::unwrap_or_clone(claim))
-                    }
-                    Event::Delete(claim) => drop(devices.claims.remove(&key_of(&*claim))),
-                    Event::InitDone => {}
-                }
-
-                let devices = &self.cache.devices;
-                let ready = self.gated.extract_if(|_, pod| dynamic_resources::claims_exist(pod, devices));
-                for (_, pod) in ready.collect::<Vec<_>>() {
-                    self.queue.put(pod, Instant::now());
-                }
-                self.queue.on_cluster_change(Instant::now());
-            }
+            ClusterEvent::Pod(delta) => self.handle_pod_delta(delta),
+            ClusterEvent::Node(delta) => self.handle_node_delta(delta),
+            ClusterEvent::Namespace(delta) => self.handle_namespace_delta(delta),
+            ClusterEvent::Claim(delta) => self.handle_pvc_delta(delta),
+            ClusterEvent::ResourceClaim(delta) => self.handle_resource_claim_delta(delta),
             ClusterEvent::CacheUpdate { apply, requeue } => {
                 apply(&mut self.cache);
                 if requeue {
@@ -305,8 +264,71 @@ impl Scheduler {
                     self.queue.on_cluster_change(Instant::now());
                 }
             }
-            ClusterEvent::Failed(error) => tracing::warn!(%error, "watch failed, retrying"),
         }
+    }
+
+    fn handle_namespace_delta(&mut self, delta: Delta<Arc<Namespace>>) {
+        let mut has_changed = false;
+        match delta {
+            Delta::Replace(namespaces) => {
+                for namespace in namespaces.values() {
+                    has_changed |= self.cache.set_namespace(namespace);
+                }
+            }
+            Delta::Apply(_, namespace) => has_changed = self.cache.set_namespace(&namespace),
+            Delta::Delete(key, _) => self.cache.remove_namespace(&key.name),
+        }
+
+        if has_changed {
+            self.queue.on_cluster_change(Instant::now());
+        }
+    }
+
+    fn handle_pvc_delta(&mut self, delta: Delta<Arc<PersistentVolumeClaim>>) {
+        let claims = &mut self.cache.volumes.claims;
+        match delta {
+            Delta::Replace(listed) => {
+                *claims = listed.into_values().map(|claim| (key_of(&*claim), Arc::unwrap_or_clone(claim))).collect();
+            }
+            Delta::Apply(_, claim) => {
+                let key = key_of(&*claim);
+                // The provisioner has rejected the selected node, so the Pods that wait for this PVC must be rescheduled.
+                if claims.get(&key).is_some_and(|before| volumes::was_node_deselected(before, &claim)) {
+                    let waiting = self.waiting.values_mut().filter(|waiting| volumes::uses(&waiting.pod, &key));
+                    waiting.for_each(|waiting| waiting.deadline = Instant::now());
+                }
+                claims.insert(key, Arc::unwrap_or_clone(claim));
+            }
+            Delta::Delete(ObjectKey { namespace, name }, _) => {
+                claims.remove(&(namespace, name));
+            }
+        }
+
+        self.bind_waiting();
+        self.queue.on_cluster_change(Instant::now());
+    }
+
+    fn handle_resource_claim_delta(&mut self, delta: Delta<Arc<ResourceClaim>>) {
+        let devices = &mut self.cache.devices;
+        match delta {
+            Delta::Replace(claims) => {
+                devices.claims.clear();
+                for claim in claims.into_values() {
+                    devices.set_claim(key_of(&*claim), Arc::unwrap_or_clone(claim));
+                }
+            }
+            Delta::Apply(_, claim) => devices.set_claim(key_of(&*claim), Arc::unwrap_or_clone(claim)),
+            Delta::Delete(ObjectKey { namespace, name }, _) => {
+                devices.claims.remove(&(namespace, name));
+            }
+        }
+
+        let devices = &self.cache.devices;
+        let ready = self.gated.extract_if(|_, pod| dynamic_resources::claims_exist(pod, devices));
+        for (_, pod) in ready.collect::<Vec<_>>() {
+            self.queue.put(pod, Instant::now());
+        }
+        self.queue.on_cluster_change(Instant::now());
     }
 
     /// Binds the Pods whose PVCs are now bound. A Pod is rescheduled if a PVC was bound for another Pod to a volume
@@ -329,17 +351,25 @@ impl Scheduler {
         expired.iter().for_each(|(uid, _)| self.unreserve(uid, now));
     }
 
-    fn handle_pod_event(&mut self, event: Event<Arc<Pod>>) {
-        match event {
-            Event::Init => self.unseen_pods.clone_from(&self.known_pods),
-            Event::InitApply(pod) | Event::Apply(pod) => self.set_pod(PodInfo::new(pod)),
-            Event::Delete(pod) => self.remove_pod(&pod.uid().unwrap_or_default()),
-            Event::InitDone => std::mem::take(&mut self.unseen_pods).iter().for_each(|uid| self.remove_pod(uid)),
+    fn handle_pod_delta(&mut self, delta: Delta<Arc<Pod>>) {
+        match delta {
+            Delta::Replace(pods) => {
+                // Compare UIDs, because a Pod may have been re-created under its name while no watch was open.
+                let mut deleted = self.known_pods.clone();
+                for pod in pods.into_values().map(PodInfo::new) {
+                    deleted.remove(&pod.uid);
+                    self.set_pod(pod);
+                }
+                for uid in deleted {
+                    self.remove_pod(&uid);
+                }
+            }
+            Delta::Apply(_, pod) => self.set_pod(PodInfo::new(pod)),
+            Delta::Delete(_, pod) => self.remove_pod(&pod.and_then(|pod| pod.uid()).unwrap_or_default()),
         }
     }
 
     fn set_pod(&mut self, pod: PodInfo) {
-        self.unseen_pods.remove(&pod.uid);
         if pod.is_terminal() {
             self.remove_pod(&pod.uid);
             return;
@@ -392,26 +422,27 @@ impl Scheduler {
         }
     }
 
-    fn handle_node_event(&mut self, event: Event<Arc<Node>>) {
-        let changed = match event {
-            Event::Init => {
-                self.unseen_nodes = self.cache.nodes().map(|node| node.name.clone()).collect();
-                false
+    fn handle_node_delta(&mut self, delta: Delta<Arc<Node>>) {
+        let changed = match delta {
+            Delta::Replace(nodes) => {
+                let mut deleted: HashSet<String> = self.cache.nodes().map(|node| node.name.clone()).collect();
+                let mut changed = false;
+                for (key, node) in nodes {
+                    deleted.remove(&key.name);
+                    changed |= self.cache.set_node(&node);
+                }
+                for name in &deleted {
+                    self.cache.remove_node(name);
+                }
+                changed || !deleted.is_empty()
             }
-            Event::InitApply(node) | Event::Apply(node) => {
-                self.unseen_nodes.remove(&node.name_any());
-                self.cache.set_node(&node)
-            }
-            Event::Delete(node) => {
-                self.cache.remove_node(&node.name_any());
+            Delta::Apply(_, node) => self.cache.set_node(&node),
+            Delta::Delete(key, _) => {
+                self.cache.remove_node(&key.name);
                 true
             }
-            Event::InitDone => {
-                let deleted = std::mem::take(&mut self.unseen_nodes);
-                deleted.iter().for_each(|name| self.cache.remove_node(name));
-                !deleted.is_empty()
-            }
         };
+
         if changed {
             self.queue.on_cluster_change(Instant::now());
         }

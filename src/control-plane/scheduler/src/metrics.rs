@@ -78,7 +78,8 @@ impl SchedulerMetrics {
 
     /// Records the outcome of a binding, if the Pod had an attempt in flight.
     pub(crate) fn record_binding(&self, attempt: Option<Attempt>, is_bound: bool) {
-        let (Some(Attempt { number, queued, started }), now) = (attempt, Instant::now()) else { return };
+        let Some(Attempt { number, queued, started }) = attempt else { return };
+        let now = Instant::now();
         self.record_attempt(if is_bound { "scheduled" } else { "error" }, now - started);
         if is_bound {
             self.pod_durations

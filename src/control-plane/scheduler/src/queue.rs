@@ -8,12 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use component_base::Backoff;
+
 use crate::pod::PodInfo;
 
-/// The initial backoff. It is shorter than kube-scheduler's one second because retries are event-driven.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-/// The maximum backoff, the same as kube-scheduler's.
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// The maximum is kube-scheduler's. The initial delay is shorter than its one second, because retries are event-driven.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(10)).without_jitter();
 
 /// The state of a queued Pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,7 +155,7 @@ impl Queue {
     /// waits for a cluster change.
     pub fn failed(&mut self, uid: &str, retry: bool, now: Instant) {
         let Some(queued) = self.pods.get_mut(uid).filter(|queued| queued.state == State::InFlight) else { return };
-        queued.backoff_expiry = now + backoff(queued.attempts);
+        queued.backoff_expiry = now + BACKOFF.delay_after(queued.attempts);
         queued.state = if retry { State::BackingOff } else { State::Unschedulable };
         if retry {
             self.backing_off.push(Reverse((queued.backoff_expiry, uid.to_owned())));
@@ -221,15 +221,14 @@ impl Queue {
     }
 }
 
-fn backoff(attempts: u32) -> Duration {
-    INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1))).min(MAX_BACKOFF)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+    const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
     fn pod(name: &str, priority: i32) -> Arc<PodInfo> {
         let pod = json!({"metadata": {"name": name, "uid": name}, "spec": {"priority": priority, "containers": []}});

@@ -74,7 +74,9 @@ pub async fn release(client: &Client, pod: &PodInfo, claim: &str) -> Result<(), 
     if status.reserved_for.iter().flatten().any(|consumer| consumer.uid != pod.uid) {
         return Ok(());
     }
-    (status.allocation, status.reserved_for, status.devices) = (None, None, None);
+    status.allocation = None;
+    status.reserved_for = None;
+    status.devices = None;
     match api.replace_status(claim, &current).await {
         Err(error) if !is_conflict(&error) => Err(error),
         _ => Ok(()),
