@@ -5,16 +5,9 @@ pub mod plan;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use futures::StreamExt;
+use api_client::{ObjectKey, Reflector};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::{
-    Api, ResourceExt,
-    api::PostParams,
-    runtime::{
-        WatchStreamExt,
-        watcher::{self, Event},
-    },
-};
+use kube::{Api, api::PostParams, runtime::watcher};
 use parking_lot::Mutex;
 
 use crate::framework::{Context, Outcome, Queue, SyncError, is_not_found, spawn_workers};
@@ -23,14 +16,8 @@ const NAME: &str = "bootstrap-signer";
 const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
 const TOKEN_NAMESPACE: &str = "kube-system";
 
-/// The latest state of the two watches.
-#[derive(Default)]
-struct State {
-    secrets: BTreeMap<String, Arc<Secret>>,
-    info: Option<Arc<ConfigMap>>,
-    /// Whether the ConfigMap watch and the Secret watch have completed their initial list.
-    synced: (bool, bool),
-}
+/// The objects of one watch, or `None` until its first list has completed.
+type Store<K> = Arc<Mutex<Option<BTreeMap<ObjectKey, Arc<K>>>>>;
 
 /// Starts the bootstrap signer.
 pub fn start(context: &Context) {
@@ -38,58 +25,26 @@ pub fn start(context: &Context) {
     let config_maps = Api::<ConfigMap>::namespaced(client.clone(), CLUSTER_INFO.0);
     let secrets = Api::<Secret>::namespaced(client, TOKEN_NAMESPACE);
     let queue: Queue<()> = Queue::new(context.clock.clone());
-    let state: Arc<Mutex<State>> = Arc::default();
-    let watch_queue = queue.clone();
-    let watch_state = state.clone();
-    let watched = config_maps.clone();
-    context.tasks.spawn(NAME, async move {
-        let config = watcher::Config::default().fields(&format!("metadata.name={}", CLUSTER_INFO.1));
-        let mut events = std::pin::pin!(api_client::watcher(watched, config).default_backoff());
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Apply(info) | Event::InitApply(info)) => watch_state.lock().info = Some(info),
-                Ok(Event::Init | Event::Delete(_)) => watch_state.lock().info = None,
-                Ok(Event::InitDone) => watch_state.lock().synced.0 = true,
-                Err(error) => tracing::debug!(%error, "failed to watch cluster-info; retrying"),
-            }
-            watch_queue.add(());
-        }
-    });
-
-    let watch_queue = queue.clone();
-    let watch_state = state.clone();
-    context.tasks.spawn(NAME, async move {
-        let config = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
-        let mut events = std::pin::pin!(api_client::watcher(secrets, config).default_backoff());
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Apply(secret) | Event::InitApply(secret)) => {
-                    watch_state.lock().secrets.insert(secret.name_any(), secret);
-                }
-                Ok(Event::Delete(secret)) => drop(watch_state.lock().secrets.remove(&secret.name_any())),
-                Ok(Event::Init) => watch_state.lock().secrets.clear(),
-                Ok(Event::InitDone) => watch_state.lock().synced.1 = true,
-                Err(error) => tracing::debug!(%error, "failed to watch bootstrap tokens; retrying"),
-            }
-            watch_queue.add(());
-        }
-    });
+    let infos = reflect(context, config_maps.clone(), &format!("metadata.name={}", CLUSTER_INFO.1), queue.clone());
+    let secrets = reflect(context, secrets, &format!("type={}", plan::TYPE), queue.clone());
 
     let clock = context.clock.clone();
     let retry_queue = queue.clone();
     spawn_workers(context, NAME, 1, &queue, move |()| {
         let config_maps = config_maps.clone();
-        let state = state.clone();
+        let infos = infos.clone();
+        let secrets = secrets.clone();
         let clock = clock.clone();
         let retry_queue = retry_queue.clone();
         async move {
             let (info, data) = {
-                let state = state.lock();
-                let Some(info) = state.info.clone().filter(|_| state.synced == (true, true)) else {
-                    return Ok(Outcome::Done);
-                };
+                let info = infos.lock().as_ref().and_then(|infos| infos.values().next().cloned());
+                let secrets = secrets.lock();
+                // Signing before the Secrets are listed would remove every signature.
+                let Some((info, secrets)) = info.zip(secrets.as_ref()) else { return Ok(Outcome::Done) };
+
                 let now = clock.now();
-                let tokens: Vec<_> = state.secrets.values().filter_map(|secret| plan::token(secret, now)).collect();
+                let tokens: Vec<_> = secrets.values().filter_map(|secret| plan::token(secret, now)).collect();
                 if let Some(next) = tokens.iter().filter_map(|token| token.expiry).min() {
                     retry_queue.add_at((), next);
                 }
@@ -104,4 +59,25 @@ pub fn start(context: &Context) {
             }
         }
     });
+}
+
+/// Mirrors the objects that match the field selector `fields`, and queues a reconcile after each change.
+fn reflect<K: api_client::Object + PartialEq>(
+    context: &Context,
+    api: Api<K>,
+    fields: &str,
+    queue: Queue<()>,
+) -> Store<K> {
+    let store = Store::default();
+    let updated = store.clone();
+    let config = watcher::Config::default().fields(fields);
+    context.tasks.spawn(NAME, async move {
+        let mut reflector = Reflector::objects(api, config);
+        while let Some(delta) = reflector.next().await {
+            if delta.apply_to(updated.lock().get_or_insert_default()) {
+                queue.add(());
+            }
+        }
+    });
+    store
 }

@@ -2,15 +2,9 @@
 
 pub mod plan;
 
-use futures::StreamExt;
+use api_client::{Delta, Reflector};
 use k8s_openapi::api::core::v1::Secret;
-use kube::{
-    Api, ResourceExt,
-    runtime::{
-        WatchStreamExt,
-        watcher::{self, Event},
-    },
-};
+use kube::{Api, runtime::watcher};
 
 use crate::{
     framework::{Context, Outcome, Queue, is_conflict, is_not_found, spawn_workers},
@@ -30,12 +24,12 @@ pub fn start(context: &Context) {
         let watched = secrets.clone();
         let config = watcher::Config::default().fields(&format!("type={kind}"));
         context.tasks.spawn(NAME, async move {
-            let mut events = std::pin::pin!(api_client::watcher(watched, config).default_backoff());
-            while let Some(event) = events.next().await {
-                match event {
-                    Ok(Event::Apply(secret) | Event::InitApply(secret)) => watch_queue.add(secret.name_any()),
-                    Ok(_) => {}
-                    Err(error) => tracing::warn!(%error, kind, "failed to watch tokens; retrying"),
+            let mut reflector = Reflector::new(watched, config, |_| Some(()));
+            while let Some(delta) = reflector.next().await {
+                match delta {
+                    Delta::Replace(tokens) => tokens.into_keys().for_each(|key| watch_queue.add(key.name)),
+                    Delta::Apply(key, ()) => watch_queue.add(key.name),
+                    Delta::Delete(..) => {}
                 }
             }
         });

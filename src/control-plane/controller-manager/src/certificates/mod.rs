@@ -177,7 +177,8 @@ impl Controller {
     async fn sign(&self, csr: &CertificateSigningRequest) -> Result<(), SyncError> {
         let request = String::from_utf8_lossy(&csr.spec.request.0);
         let usages = csr.spec.usages.clone().unwrap_or_default();
-        let checked = plan::subject(request.as_bytes()).and_then(|subject| plan::validate(csr, &subject));
+        let subject = plan::subject(request.as_bytes()).map_err(|error| error.to_string());
+        let checked = subject.and_then(|subject| plan::validate(csr, &subject));
         let seconds = csr.spec.expiration_seconds.map(i64::from);
         match checked.and_then(|()| {
             self.signer.sign(&csr.spec.signer_name, &request, &usages, seconds).map_err(|error| error.to_string())

@@ -6,7 +6,9 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 use x509_parser::{
     certification_request::X509CertificationRequest,
+    error::{PEMError, X509Error},
     extensions::{GeneralName, ParsedExtension},
+    nom,
     prelude::FromDer,
 };
 
@@ -34,15 +36,24 @@ pub struct Subject {
     pub hosts: Vec<String>,
 }
 
+/// A request that is not a PEM-encoded CSR.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    /// It has no PEM block.
+    #[error("PEM block type must be CERTIFICATE REQUEST: {0}")]
+    Pem(#[from] nom::Err<PEMError>),
+    /// The block is not a PKCS #10 request.
+    #[error("malformed certificate request: {0}")]
+    Der(#[from] nom::Err<X509Error>),
+}
+
 /// Parses the subject of a PEM CSR.
 ///
 /// # Errors
 /// Fails if `request` is not a valid PEM-encoded CSR.
-pub fn subject(request: &[u8]) -> Result<Subject, String> {
-    let (_, pem) = x509_parser::pem::parse_x509_pem(request)
-        .map_err(|error| format!("PEM block type must be CERTIFICATE REQUEST: {error}"))?;
-    let parsed = X509CertificationRequest::from_der(&pem.contents)
-        .map_err(|error| format!("malformed certificate request: {error}"))?;
+pub fn subject(request: &[u8]) -> Result<Subject, ParseError> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(request)?;
+    let parsed = X509CertificationRequest::from_der(&pem.contents)?;
     let info = &parsed.1.certification_request_info;
 
     let strings = |mut attributes: Box<dyn Iterator<Item = &x509_parser::x509::AttributeTypeAndValue<'_>> + '_>| {

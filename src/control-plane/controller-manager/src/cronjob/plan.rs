@@ -219,8 +219,8 @@ impl Plan {
     }
 }
 
-/// Returns the most recent start time in `(since, now]` and the number of start times in it, capped at `MISSED_MAX +
-/// 1`.
+/// Returns the most recent start time in `(since, now]` and the number of start times in it, capped at
+/// [`MAX_MISSED_STARTS`] + 1.
 fn due(schedule: &Schedule, zone: &TimeZone, since: Timestamp, now: Timestamp) -> Option<(Timestamp, usize)> {
     let times = |from| std::iter::successors(schedule.next(from, zone), |time| schedule.next(*time, zone));
     let first = schedule.next(since, zone).filter(|time| *time <= now)?;

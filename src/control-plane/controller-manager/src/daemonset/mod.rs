@@ -6,7 +6,7 @@ mod template;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use apimachinery::selectors::LabelSelector;
-use component_base::SharedClock;
+use component_base::{Backoff, SharedClock};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
     api::{
@@ -34,9 +34,10 @@ const COMPONENT: &str = "daemonset-controller";
 const WORKERS: usize = 2;
 /// Maximum number of Pods created, and of Pods deleted, in one reconcile.
 const BURST_REPLICAS: usize = 250;
-/// Bounds of the exponential backoff for replacing Pods that keep failing on a node.
-const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
-const MAX_BACKOFF: SignedDuration = SignedDuration::from_mins(15);
+/// The backoff for replacing Pods that keep failing on a node, as upstream.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(15)).without_jitter();
+/// The backoff resets after twice its maximum passes without a failure.
+const BACKOFF_RESET: SignedDuration = SignedDuration::from_mins(30);
 
 struct Controller {
     sets: CachedApi<DaemonSet>,
@@ -46,8 +47,8 @@ struct Controller {
     recorder: Recorder,
     queue: Queue<Key>,
     clock: SharedClock,
-    /// Time of the last Pod failure and the current backoff, by DaemonSet and node.
-    failures: Mutex<HashMap<(Key, String), (Timestamp, SignedDuration)>>,
+    /// Time of the last Pod failure and the number of consecutive failures, by DaemonSet and node.
+    failures: Mutex<HashMap<(Key, String), (Timestamp, u32)>>,
 }
 
 /// Starts the DaemonSet controller.
@@ -209,21 +210,23 @@ impl Controller {
 
         let now = self.clock.now();
         let mut failures = self.failures.lock();
-        let failure = failures.entry((key.clone(), node.to_owned()));
-        let (last, backoff) = match &failure {
-            std::collections::hash_map::Entry::Occupied(entry) => *entry.get(),
-            std::collections::hash_map::Entry::Vacant(_) => (Timestamp::UNIX_EPOCH, SignedDuration::ZERO),
-        };
-        let since = now.duration_since(last);
-        if since < backoff {
-            self.queue.add_after(key.clone(), Duration::try_from(backoff - since).unwrap_or_default());
-            return false;
+        let (last, count) = failures.entry((key.clone(), node.to_owned())).or_insert((now, 0));
+        let since = now.duration_since(*last);
+        if since > BACKOFF_RESET {
+            *count = 0;
         }
 
-        // The backoff resets after twice its maximum passes without a failure.
-        let reset = backoff.is_zero() || since > MAX_BACKOFF * 2;
-        let next = if reset { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
-        failure.insert_entry((now, next));
+        if *count > 0 {
+            let backoff =
+                SignedDuration::try_from(BACKOFF.delay_after(*count)).expect("the backoff is at most 15 minutes");
+            if since < backoff {
+                self.queue.add_after(key.clone(), (backoff - since).unsigned_abs());
+                return false;
+            }
+        }
+
+        *last = now;
+        *count = count.saturating_add(1);
         let message = format!("Found failed daemon pod {location}, will try to kill it");
         self.recorder.warning(set, "FailedDaemonPod", message);
         true
@@ -235,7 +238,7 @@ impl Controller {
         set: &DaemonSet,
         sorted: &[Arc<ControllerRevision>],
     ) -> Result<Arc<ControllerRevision>, SyncError> {
-        let Some(spec) = &set.spec else { return Err(SyncError::Other("DaemonSet has no spec".to_owned())) };
+        let Some(spec) = &set.spec else { return Err(SyncError::MissingSpec("DaemonSet")) };
         let (equal, others): (Vec<_>, Vec<_>) =
             sorted.iter().partition(|revision| history::has_template(revision, &spec.template));
         let number = others.last().map_or(1, |last| last.revision + 1);

@@ -31,6 +31,15 @@ const CONTROLLER: &str = "deployment-controller";
 /// Number of Deployments reconciled concurrently.
 const WORKERS: usize = 5;
 
+/// A ReplicaSet whose name is already taken. A retry resolves both cases.
+#[derive(Debug, thiserror::Error)]
+enum CreateError {
+    #[error("failed to create ReplicaSet {0}: it already exists but was not cached")]
+    NotCached(Key),
+    #[error("failed to create ReplicaSet {0}: template hash collision")]
+    HashCollision(Key),
+}
+
 struct Controller {
     deployments: CachedApi<Deployment>,
     sets: CachedApi<ReplicaSet>,
@@ -211,15 +220,13 @@ impl Controller {
             (|| Some((set.spec.as_ref()?.template.as_ref()?, existing.spec.as_ref()?.template.as_ref()?)))();
         if owned && templates.is_some_and(|(a, b)| sets::same_template(a, b)) {
             self.sets.cache().observe_write(existing);
-            return Err(SyncError::Other(format!(
-                "failed to create ReplicaSet {key}: it already exists but was not cached"
-            )));
+            return Err(SyncError::controller(CreateError::NotCached(key.clone())));
         }
 
         let mut status = deployment.status.clone().unwrap_or_default();
         status.collision_count = Some(status.collision_count.unwrap_or_default() + 1);
         self.update_status(deployment, status, None).await?;
-        Err(SyncError::Other(format!("failed to create ReplicaSet {key}: template hash collision")))
+        Err(SyncError::controller(CreateError::HashCollision(key.clone())))
     }
 
     /// Writes the status and the revision annotation if either has changed.

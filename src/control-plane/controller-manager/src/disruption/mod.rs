@@ -38,6 +38,15 @@ const NAME: &str = "disruption-controller";
 /// How often a PDB reads the `scale` subresource of a controller whose kind is not watched.
 const SCALE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The reason that the expected number of Pods is unknown. The messages match upstream.
+#[derive(Debug, thiserror::Error)]
+enum ScaleError {
+    #[error("found no controllers for pod {pod:?}")]
+    NoController { pod: String },
+    #[error("{resource}.{group} does not implement the scale subresource")]
+    NotScalable { resource: String, group: String },
+}
+
 struct Controller {
     client: Client,
     budgets: CachedApi<PodDisruptionBudget>,
@@ -174,10 +183,14 @@ impl Controller {
 
         let expected = match plan::expected(budget) {
             ExpectedCount::SelectedPods => i32::try_from(selected.len()).unwrap_or(i32::MAX),
-            ExpectedCount::Scale => self.expected_scale(&selected, key, budget).await.inspect_err(|error| {
-                let message = format!("Failed to calculate the number of expected pods: {error}");
-                self.recorder.warning(budget, "CalculateExpectedPodCountFailed", message);
-            })?,
+            ExpectedCount::Scale => {
+                let scale = self.expected_scale(&selected, key, budget).await;
+                if let Err(error) = &scale {
+                    let message = format!("Failed to calculate the number of expected pods: {error}");
+                    self.recorder.warning(budget, "CalculateExpectedPodCountFailed", message);
+                }
+                scale?
+            }
         };
 
         let now = self.clock.now();
@@ -215,7 +228,7 @@ impl Controller {
             }
             let found = self.scale(owner, &key.namespace).await?;
             let (uid, scale) =
-                found.ok_or_else(|| SyncError::Other(format!("found no controllers for pod {:?}", pod.name_any())))?;
+                found.ok_or_else(|| SyncError::controller(ScaleError::NoController { pod: pod.name_any() }))?;
             scales.insert(uid, scale);
         }
 
@@ -279,9 +292,10 @@ impl Controller {
         let Some(resource) = self.inventory.resource_for_kind(group, &owner.kind) else { return Ok(None) };
         let request = Request::new(resource.path(namespace)).get_subresource("scale", &owner.name);
         match self.client.request::<Scale>(request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if is_not_found(&error) => {
-                Err(SyncError::Other(format!("{}.{group} does not implement the scale subresource", resource.plural)))
-            }
+            Err(error) if is_not_found(&error) => Err(SyncError::controller(ScaleError::NotScalable {
+                resource: resource.plural.clone(),
+                group: group.to_owned(),
+            })),
             response => {
                 let scale = response?;
                 let desired = scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or_default();
@@ -312,7 +326,8 @@ impl Controller {
         let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
         for condition in conditions.iter_mut().filter(|condition| condition.type_ == "DisruptionTarget") {
             condition.status = "False".to_owned();
-            (condition.reason, condition.message) = (None, None);
+            condition.reason = None;
+            condition.message = None;
             condition.last_transition_time = Some(Time(now));
         }
 

@@ -10,7 +10,8 @@ use kube::ResourceExt;
 
 use self::plan::Action;
 use crate::framework::{
-    CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_not_found, spawn_workers,
+    CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_not_found,
+    is_terminating_namespace, spawn_workers,
 };
 
 const NAME: &str = "endpoint-controller";
@@ -121,7 +122,7 @@ impl Controller {
 
         match result {
             Ok(_) => Ok(Outcome::Done),
-            Err(error) if is_not_found(&error) || is_terminating(&error) => Ok(Outcome::Done),
+            Err(error) if is_not_found(&error) || is_terminating_namespace(&error) => Ok(Outcome::Done),
             Err(error) => {
                 if let Some(Action::Create(endpoints) | Action::Update(endpoints)) = &action {
                     self.recorder.warning(endpoints, reason, format!("{message}: {error}"));
@@ -130,9 +131,4 @@ impl Controller {
             }
         }
     }
-}
-
-/// Returns whether a create was rejected because the namespace is terminating.
-pub(crate) fn is_terminating(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 403 && status.message.contains("because it is being terminated"))
 }

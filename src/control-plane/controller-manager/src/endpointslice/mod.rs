@@ -13,10 +13,10 @@ use kube::ResourceExt;
 
 use self::hints::{ZoneCapacity, is_topology_aware, worker_cpu, zone_capacity, zone_of};
 use crate::{
-    endpoints::{self, is_terminating, plan::is_managed, selection},
+    endpoints::{self, plan::is_managed, selection},
     framework::{
         CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_conflict, is_not_found,
-        spawn_workers,
+        is_terminating_namespace, spawn_workers,
     },
 };
 
@@ -128,7 +128,7 @@ impl Controller {
 pub(crate) async fn apply(slices: &CachedApi<EndpointSlice>, namespace: &str, plan: &plan::Plan) -> kube::Result<()> {
     for slice in &plan.create {
         match slices.create(namespace, slice).await {
-            Err(error) if is_terminating(&error) || is_not_found(&error) => return Ok(()),
+            Err(error) if is_terminating_namespace(&error) || is_not_found(&error) => return Ok(()),
             result => result?,
         };
     }

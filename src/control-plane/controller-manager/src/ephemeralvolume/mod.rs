@@ -6,12 +6,22 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 
 use crate::{
-    endpoints::is_terminating,
-    framework::{CachedApi, Context, Key, Outcome, Queue, SyncError, is_conflict, is_not_found, spawn_workers},
+    framework::{
+        CachedApi, Context, Key, Outcome, Queue, SyncError, is_conflict, is_not_found, is_terminating_namespace,
+        spawn_workers,
+    },
     pvcprotection::{BY_CLAIM, index_by_claim},
 };
 
 const NAME: &str = "ephemeral-volume-controller";
+
+/// A PVC that has the name of an ephemeral volume, but belongs to something else.
+#[derive(Debug, thiserror::Error)]
+#[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]
+struct NotOwner {
+    claim: Key,
+    pod: Key,
+}
 
 /// Starts the ephemeral volume controller.
 pub fn start(context: &Context) {
@@ -48,7 +58,7 @@ pub fn start(context: &Context) {
             let (missing, not_owned) = plan::plan(&pod, get_claim);
             for claim in &missing {
                 match claims.create(&key.namespace, claim).await {
-                    Err(error) if is_terminating(&error) || is_not_found(&error) => return Ok(Outcome::Done),
+                    Err(error) if is_terminating_namespace(&error) || is_not_found(&error) => return Ok(Outcome::Done),
                     // Another client created the PVC first. The retry checks its owner once it is cached.
                     Err(error) if is_conflict(&error) => return Err(error.into()),
                     Err(error) => {
@@ -61,9 +71,9 @@ pub fn start(context: &Context) {
             }
 
             if let Some(name) = not_owned.first() {
-                let message = format!("PVC {}/{name} was not created for pod {key} (pod is not owner)", key.namespace);
-                recorder.warning(&*pod, "FailedBinding", format!("ephemeral volume controller: {message}"));
-                return Err(SyncError::Other(message));
+                let error = NotOwner { claim: Key::new(key.namespace.clone(), name.as_str()), pod: key.clone() };
+                recorder.warning(&*pod, "FailedBinding", format!("ephemeral volume controller: {error}"));
+                return Err(SyncError::controller(error));
             }
             Ok(Outcome::Done)
         }

@@ -31,7 +31,8 @@ where
         if failure.is_some() {
             return (succeeded, failure);
         }
-        (done, size) = (done + batch_size, size * 2);
+        done += batch_size;
+        size *= 2;
     }
 
     (succeeded, None)

@@ -189,10 +189,7 @@ where
             let key = Key::of(owner);
             let fresh = owners.get(&key).await?;
             if fresh.meta().uid != owner.meta().uid || fresh.meta().deletion_timestamp.is_some() {
-                return Err(SyncError::Other(format!(
-                    "failed to adopt objects: {} {key} has been deleted",
-                    O::kind(&())
-                )));
+                return Err(SyncError::OwnerDeleted { kind: O::kind(&()).into_owned(), key });
             }
         }
 

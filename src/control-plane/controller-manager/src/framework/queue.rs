@@ -12,16 +12,15 @@ use std::{
     time::Duration,
 };
 
-use component_base::SharedClock;
+use component_base::{Backoff, SharedClock};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::queue_metrics::QueueMetrics;
 
-/// Bounds of the per-key exponential backoff, as in client-go.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_secs(1000);
+/// The per-key backoff, as in client-go.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1000)).without_jitter();
 
 /// The number of objects up to which a reconcile is cheap enough to follow every change.
 const UNTHROTTLED_OBJECTS_MAX: usize = 16;
@@ -288,9 +287,8 @@ impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
 
     fn backoff(&mut self, key: &T) -> Duration {
         let failures = self.failures.entry(key.clone()).or_default();
-        let delay = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(*failures)).min(MAX_BACKOFF);
         *failures = failures.saturating_add(1);
-        delay
+        BACKOFF.delay_after(*failures)
     }
 }
 
@@ -344,9 +342,9 @@ mod tests {
         let mut state = State::default();
         let delays: Vec<_> = (0..40).map(|_| state.backoff(&"a")).collect();
         assert_eq!(delays[..3], [5, 10, 20].map(Duration::from_millis));
-        assert_eq!(delays[39], MAX_BACKOFF);
+        assert_eq!(delays[39], Duration::from_secs(1000));
         state.failures.remove("a");
-        assert_eq!(state.backoff(&"a"), INITIAL_BACKOFF);
+        assert_eq!(state.backoff(&"a"), Duration::from_millis(5));
     }
 
     #[tokio::test]

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use api_client::RawObject;
+use component_base::Backoff;
 use futures::{AsyncBufReadExt, TryStreamExt};
 use kube::{
     Client, Resource,
@@ -16,9 +17,8 @@ use super::{Informer, store};
 
 /// Maximum number of objects per list request.
 const PAGE_SIZE: u32 = 500;
-/// Bounds of the exponential backoff after a failed list or watch.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// The backoff after a failed list or watch.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
 /// Timeout of each watch request. It must stay below the limit of 295 s.
 const WATCH_TIMEOUT_SECONDS: u32 = 290;
 
@@ -67,12 +67,12 @@ pub(super) async fn run<K>(client: Client, source: Source, informer: Informer<K>
 where
     K: api_client::Object,
 {
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = BACKOFF;
     loop {
         let result = match list(&client, &source).await {
             Ok((objects, version)) => {
                 informer.replaced(objects, version);
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
                 watch_from(&client, &source, &informer, version).await
             }
             Err(error) => Err(error),
@@ -80,8 +80,7 @@ where
 
         if let Err(error) = result {
             tracing::warn!(%error, kind = source.0, "failed to list or watch; retrying");
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            backoff.wait().await;
         }
     }
 }

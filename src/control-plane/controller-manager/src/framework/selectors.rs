@@ -13,7 +13,7 @@ use super::SyncError;
 /// # Errors
 /// Fails if a key, value or operator is invalid.
 pub fn parse_selector(selector: Option<&v1::LabelSelector>) -> Result<LabelSelector, SyncError> {
-    LabelSelector::from_typed(selector).map_err(|error| SyncError::Other(error.to_string()))
+    LabelSelector::from_typed(selector).map_err(SyncError::Selector)
 }
 
 /// Returns an object's labels, or an empty map.

@@ -1,11 +1,12 @@
 //! The worker loop that takes keys from a queue and reconciles them.
 
-use std::{fmt::Debug, future::Future, hash::Hash, sync::Arc, time::Duration};
+use std::{error::Error, fmt::Debug, future::Future, hash::Hash, sync::Arc, time::Duration};
 
+use apimachinery::selectors::SelectorError;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::{Context, Queue, is_conflict, is_terminating_namespace};
+use super::{Context, Key, Queue, is_conflict, is_terminating_namespace};
 
 /// The result of a successful reconcile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,9 +29,30 @@ pub enum SyncError {
     /// An API request failed.
     #[error(transparent)]
     Api(#[from] kube::Error),
-    /// Any other failure, described by a message.
-    #[error("{0}")]
-    Other(String),
+    /// The object has an invalid label selector.
+    #[error(transparent)]
+    Selector(#[from] SelectorError),
+    /// An object of this kind has no `spec`.
+    #[error("{0} has no spec")]
+    MissingSpec(&'static str),
+    /// The cache still holds an owner that has been deleted.
+    #[error("failed to adopt objects: {kind} {key} has been deleted")]
+    OwnerDeleted {
+        /// The owner's kind.
+        kind: String,
+        /// The owner's namespace and name.
+        key: Key,
+    },
+    /// An error of a type that one controller defines.
+    #[error(transparent)]
+    Controller(Box<dyn Error + Send + Sync>),
+}
+
+impl SyncError {
+    /// Wraps a controller's own error.
+    pub fn controller(error: impl Error + Send + Sync + 'static) -> Self {
+        Self::Controller(Box::new(error))
+    }
 }
 
 /// Spawns `count` workers that wait for the informers to sync and then call `sync` for each key in `queue`.

@@ -33,6 +33,19 @@ const NAME: &str = "generic-garbage-collector";
 /// Number of deletion candidates processed concurrently.
 const WORKERS: usize = 8;
 
+/// An owner reference that cannot be checked, so that its dependent is retained.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "failed to resolve owner {api_version} {kind} of {dependent}: the kind is not served{}",
+    .discovery_failure.as_ref().map(|failure| format!(" ({failure})")).unwrap_or_default()
+)]
+struct UnknownOwnerKind {
+    api_version: String,
+    kind: String,
+    dependent: String,
+    discovery_failure: Option<String>,
+}
+
 struct Collector {
     client: Client,
     inventory: Inventory,
@@ -189,11 +202,12 @@ impl Collector {
 
         let (group, _) = apimachinery::kinds::split_api_version(&owner.api_version);
         let resource = self.inventory.resource_for_kind(group, &owner.kind).ok_or_else(|| {
-            let cause = self.inventory.last_discovery().error.map(|error| format!(" ({error})")).unwrap_or_default();
-            SyncError::Other(format!(
-                "failed to resolve owner {} {} of {}: the kind is not served{cause}",
-                owner.api_version, owner.kind, dependent_node.name
-            ))
+            SyncError::controller(UnknownOwnerKind {
+                api_version: owner.api_version.to_string(),
+                kind: owner.kind.to_string(),
+                dependent: dependent_node.name.to_string(),
+                discovery_failure: self.inventory.last_discovery().error,
+            })
         })?;
         if resource.namespaced && dependent_node.namespace.is_empty() {
             // A cluster-scoped object cannot have a namespaced owner. Leave the object alone.

@@ -2,6 +2,7 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use futures::TryStreamExt;
 use kube::{
     Client,
@@ -13,8 +14,7 @@ use serde::Deserialize;
 use super::{InventoryEvent, PartialObject, Resource};
 
 const PAGE_SIZE: u32 = 500;
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(30));
 const WATCH_TIMEOUT_SECONDS: u32 = 290;
 
 #[derive(Deserialize)]
@@ -34,11 +34,11 @@ struct ListMeta {
 
 /// Passes every object of `resource`, and every later change, to `emit`. Never returns.
 pub(super) async fn run(client: &Client, resource: &Arc<Resource>, mut emit: impl FnMut(InventoryEvent)) {
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = BACKOFF;
     loop {
         let result = match list(client, resource, &mut emit).await {
             Ok(version) => {
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
                 watch_from(client, resource, version, &mut emit).await
             }
             Err(error) => Err(error),
@@ -46,8 +46,7 @@ pub(super) async fn run(client: &Client, resource: &Arc<Resource>, mut emit: imp
 
         if let Err(error) = result {
             tracing::debug!(%error, resource = resource.plural, "failed to list or watch; retrying");
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            backoff.wait().await;
         }
     }
 }

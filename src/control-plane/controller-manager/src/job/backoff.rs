@@ -1,15 +1,15 @@
 //! The exponential backoff before a Job replaces failed Pods.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::pod;
 
-/// Bounds of the backoff, which doubles with each failure.
-const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
-const MAX_BACKOFF: SignedDuration = SignedDuration::from_mins(10);
+/// The backoff of upstream's Job controller.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_mins(10)).without_jitter();
 
 /// A Job's Pod failures since its last success.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -44,8 +44,11 @@ pub fn remaining_for_index(failed: &Pod, now: Timestamp) -> Option<SignedDuratio
 }
 
 fn remaining(failures: u32, last: Timestamp, now: Timestamp) -> Option<SignedDuration> {
-    let doublings = failures.checked_sub(1)?;
-    let backoff = INITIAL_BACKOFF.checked_mul(2_i32.saturating_pow(doublings)).unwrap_or(MAX_BACKOFF).min(MAX_BACKOFF);
+    if failures == 0 {
+        return None;
+    }
+
+    let backoff = SignedDuration::try_from(BACKOFF.delay_after(failures)).expect("the backoff is at most ten minutes");
     let remaining = backoff - now.duration_since(last);
     remaining.is_positive().then_some(remaining)
 }

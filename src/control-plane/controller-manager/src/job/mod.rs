@@ -44,6 +44,12 @@ const FINAL_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// The `spec.managedBy` value of this controller. Jobs with another value are ignored.
 const MANAGER: &str = "kubernetes.io/job-controller";
 
+#[derive(Debug, thiserror::Error)]
+#[error("failed to remove the tracking finalizer from some Pods of Job {job}")]
+struct FinalizersRemain {
+    job: Key,
+}
+
 struct Controller {
     jobs: CachedApi<Job>,
     pods: CachedApi<Pod>,
@@ -213,9 +219,7 @@ impl Controller {
         }
 
         if released.len() < update.release.len() {
-            return Err(SyncError::Other(format!(
-                "failed to remove the tracking finalizer from some Pods of Job {key}"
-            )));
+            return Err(SyncError::controller(FinalizersRemain { job: key.clone() }));
         }
 
         match failure {

@@ -295,7 +295,8 @@ impl<'a> JobState<'a> {
             let (keep, duplicates): (Vec<_>, Vec<_>) = candidates
                 .into_iter()
                 .partition(|pod| pod::index(self.job, pod).is_some_and(|index| seen.insert(index)));
-            (candidates, surplus) = (keep, duplicates);
+            candidates = keep;
+            surplus = duplicates;
             candidates.reverse();
         }
 

@@ -26,6 +26,19 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// See [`Queue::cool_down`].
 const COOLDOWN_PER_OBJECT: Duration = Duration::from_micros(200);
 
+/// The reason that a namespace cannot be finalized yet.
+#[derive(Debug, thiserror::Error)]
+enum DeletionError {
+    /// The messages of the `NamespaceDeletionContentFailure` condition.
+    #[error("{}", .messages.join(", "))]
+    Content { messages: Vec<String> },
+    /// The message of the `NamespaceDeletionDiscoveryFailure` condition.
+    #[error("{message}")]
+    Discovery { message: String },
+    #[error("unexpected items still remain in namespace: {namespace} for gvr: {api}")]
+    ItemsRemain { namespace: String, api: String },
+}
+
 struct Controller {
     client: Client,
     namespaces: Informer<Namespace>,
@@ -95,10 +108,10 @@ impl Controller {
         self.queue.cool_down(&name.to_owned(), result.remaining.values().sum(), COOLDOWN_PER_OBJECT);
         let namespace = self.update_status(namespace, &result).await?;
         if !result.failures.is_empty() {
-            return Err(SyncError::Other(result.failures.join(", ")));
+            return Err(SyncError::controller(DeletionError::Content { messages: result.failures }));
         }
-        if let Some(error) = result.discovery {
-            return Err(SyncError::Other(error));
+        if let Some(message) = result.discovery {
+            return Err(SyncError::controller(DeletionError::Discovery { message }));
         }
         if !result.remaining.is_empty() {
             return Ok(Outcome::RequeueAfter(RECHECK_INTERVAL));
@@ -158,9 +171,7 @@ impl Controller {
 
         if !remaining.undeleted.is_empty() {
             let api = format!("{}/{}, Resource={}", resource.group, resource.version, resource.plural);
-            return Err(SyncError::Other(format!(
-                "unexpected items still remain in namespace: {namespace} for gvr: {api}"
-            )));
+            return Err(SyncError::controller(DeletionError::ItemsRemain { namespace: namespace.to_owned(), api }));
         }
         Ok(())
     }

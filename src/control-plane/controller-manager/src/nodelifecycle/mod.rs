@@ -211,7 +211,8 @@ impl Controller {
                 if last.renewed != renewed || status_updated {
                     last.observed_at = now;
                 }
-                (last.renewed, last.heartbeat) = (renewed, heartbeat);
+                last.renewed = renewed;
+                last.heartbeat = heartbeat;
                 last
             }
         };

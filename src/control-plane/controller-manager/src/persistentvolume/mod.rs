@@ -24,6 +24,11 @@ const COMPONENT: &str = "persistentvolume-controller";
 /// Maximum steps per reconcile. Binding needs fewer unless another client keeps changing the objects.
 const MAX_STEPS: usize = 16;
 
+/// A reconcile that still had work after [`MAX_STEPS`].
+#[derive(Debug, thiserror::Error)]
+#[error("failed to converge: another client keeps changing the object")]
+struct NotConverged;
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Work {
     Volume(Key),
@@ -103,7 +108,7 @@ pub fn start(context: &Context) {
                     return Ok(Outcome::Done);
                 }
             }
-            Err(SyncError::Other("failed to converge: another client keeps changing the object".to_owned()))
+            Err(SyncError::controller(NotConverged))
         }
     });
 }

@@ -5,13 +5,10 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use futures::StreamExt;
+use api_client::{Delta, Reflector};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Event, Service};
-use kube::{
-    Api,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, runtime::watcher};
 use parking_lot::Mutex;
 use serde_json::json;
 use service_traffic::{Activation, demand};
@@ -107,30 +104,30 @@ pub(super) fn start(context: &Context, controller: &Arc<Controller>) {
 impl Controller {
     async fn watch_demand(&self) {
         let selector = watcher::Config::default().fields(&format!("reason={}", demand::REASON));
-        let mut events =
-            api_client::watcher(Api::<Event>::all(self.client.clone()), selector).default_backoff().boxed();
-        let is_current = |event: &Event| {
-            event
-                .last_timestamp
-                .as_ref()
-                .is_some_and(|at| self.clock.now().duration_since(at.0).abs() < DEMAND_LIFETIME)
-        };
+        let mut reflector = Reflector::new(Api::<Event>::all(self.client.clone()), selector, |event| {
+            let service = demand::service_of(&event)?;
+            Some((service.to_string(), event.last_timestamp.as_ref().map(|time| time.0)))
+        });
+        let is_current = |at: Timestamp| self.clock.now().duration_since(at).abs() < DEMAND_LIFETIME;
 
-        while let Some(event) = events.next().await {
-            let service = match event {
-                Ok(watcher::Event::Apply(event)) => demand::service_of(&event),
-                Ok(watcher::Event::InitApply(event)) if is_current(&event) => demand::service_of(&event),
-                Ok(_) => None,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to watch for demand; retrying");
-                    None
+        while let Some(delta) = reflector.next().await {
+            match delta {
+                // A list also returns the Events of clients that stopped waiting long ago.
+                Delta::Replace(events) => {
+                    for (service, _) in events.into_values().filter(|(_, at)| at.is_some_and(is_current)) {
+                        self.enqueue_wakes(&service);
+                    }
                 }
-            };
-
-            let Some(service) = service else { continue };
-            for hpa in self.autoscalers.by_index(BY_WAKE_SERVICE, &service.to_string()) {
-                self.activator.wakes.add(Key::of(&*hpa));
+                Delta::Apply(_, (service, _)) => self.enqueue_wakes(&service),
+                Delta::Delete(..) => {}
             }
+        }
+    }
+
+    /// Queues a wake for each HPA of `service`, given as `namespace/name`.
+    fn enqueue_wakes(&self, service: &str) {
+        for hpa in self.autoscalers.by_index(BY_WAKE_SERVICE, service) {
+            self.activator.wakes.add(Key::of(&*hpa));
         }
     }
 
@@ -161,7 +158,7 @@ impl Controller {
             return Ok(());
         }
 
-        target.rescale(&self.client, &key.namespace, 1).await.map_err(SyncError::Other)?;
+        target.rescale(&self.client, &key.namespace, 1).await.map_err(SyncError::controller)?;
         if let Some(state) = self.activator.states.lock().get_mut(key) {
             state.was_woken = true;
         }

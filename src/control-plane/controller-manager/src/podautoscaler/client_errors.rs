@@ -5,8 +5,24 @@ const UNPARSABLE_REASON: &str = "Failed to parse error data";
 /// The message for a path that is not served, which may also arrive in a `Status`.
 const NOT_FOUND_MESSAGE: &str = "the server could not find the requested resource";
 
-/// Formats the error of a request with the lower-case `verb` for a `resource` such as `pods.metrics.k8s.io`.
-pub fn format_error(error: &kube::Error, verb: &str, resource: &str, name: Option<&str>) -> String {
+/// A failed API request, displayed as client-go does.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", format_error(.source, .verb, .resource, .name.as_deref()))]
+pub struct RequestError {
+    source: Box<kube::Error>,
+    verb: &'static str,
+    resource: String,
+    name: Option<String>,
+}
+
+impl RequestError {
+    /// Describes a request with the lower-case `verb` for a `resource` such as `pods.metrics.k8s.io`.
+    pub fn new(source: kube::Error, verb: &'static str, resource: &str, name: Option<&str>) -> Self {
+        Self { source: Box::new(source), verb, resource: resource.to_owned(), name: name.map(str::to_owned) }
+    }
+}
+
+fn format_error(error: &kube::Error, verb: &str, resource: &str, name: Option<&str>) -> String {
     let kube::Error::Api(status) = error else { return error.to_string() };
     if status.reason != UNPARSABLE_REASON && status.message != NOT_FOUND_MESSAGE {
         return status.message.clone();

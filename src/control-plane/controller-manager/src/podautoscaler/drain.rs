@@ -9,10 +9,10 @@ use k8s_openapi::api::{autoscaling::v2::HorizontalPodAutoscaler, discovery::v1::
 use service_traffic::DRAIN_TIMEOUT;
 use tokio::time::timeout;
 
-use super::{Controller, activator::Drain, target::Target, zero};
+use super::{Controller, activator::Drain, client_errors::RequestError, target::Target, zero};
 use crate::{
     endpointslice::BY_SERVICE,
-    framework::{Key, labels_of},
+    framework::{Key, SyncError, labels_of},
 };
 
 /// How long a target keeps its last replica after demand. A client whose SYN was dropped has no connection that would keep it.
@@ -30,7 +30,20 @@ pub enum DrainError {
     #[error("Service {0} needs a cluster IP and a TCP port to wake the target")]
     CannotHold(Key),
     #[error("failed to drain Service {0}: {1}")]
-    Failed(Key, String),
+    Failed(Key, #[source] DrainFailure),
+}
+
+/// The reason that a Service's activity is unknown.
+#[derive(Debug, thiserror::Error)]
+pub enum DrainFailure {
+    #[error("scaling was disabled until now")]
+    WasDisabled,
+    #[error(transparent)]
+    Publish(#[from] SyncError),
+    #[error("timed out waiting for the nodes")]
+    Timeout,
+    #[error(transparent)]
+    Query(#[from] RequestError),
 }
 
 impl DrainError {
@@ -54,7 +67,7 @@ impl Controller {
     ) -> Result<(), DrainError> {
         let mut services = zero::wake_services(hpa);
         if let Some(service) = zero::traffic_services(hpa).into_iter().find(|_| zero::is_disabled(hpa)) {
-            return Err(DrainError::Failed(service, "scaling was disabled until now".to_owned()));
+            return Err(DrainError::Failed(service, DrainFailure::WasDisabled));
         }
         services.retain(|service| !self.has_other_backends(service, target));
 
@@ -103,21 +116,21 @@ impl Controller {
     }
 
     async fn hold_and_check_idle(&self, service: &Key) -> Result<(), DrainError> {
-        let failed = |cause: String| DrainError::Failed(service.clone(), cause);
+        let failed = |cause: DrainFailure| DrainError::Failed(service.clone(), cause);
         // The condition's worker may be writing too, so the first attempt can conflict.
         if self.publish_activation(service).await.is_err() {
-            self.publish_activation(service).await.map_err(|error| failed(error.to_string()))?;
+            self.publish_activation(service).await.map_err(|error| failed(error.into()))?;
         }
 
         let check = timeout(PHASE_TIMEOUT, self.check_idle(service, true)).await;
-        check.map_err(|_| failed("timed out waiting for the nodes".to_owned()))?
+        check.map_err(|_| failed(DrainFailure::Timeout))?
     }
 
     async fn check_idle(&self, service: &Key, is_draining: bool) -> Result<(), DrainError> {
         match self.metrics.service_activity(service, is_draining).await {
             Ok(0) => Ok(()),
             Ok(_) => Err(DrainError::Active(service.clone())),
-            Err(cause) => Err(DrainError::Failed(service.clone(), cause)),
+            Err(cause) => Err(DrainError::Failed(service.clone(), cause.into())),
         }
     }
 

@@ -1,6 +1,10 @@
 //! Clients for the resource, custom and external metrics APIs, all reached through the API server's aggregation layer.
 
-use apimachinery::{kinds::split_api_version, quantity::Quantity, selectors::LabelSelector};
+use apimachinery::{
+    kinds::split_api_version,
+    quantity::Quantity,
+    selectors::{LabelSelector, SelectorError},
+};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
     api::autoscaling::v2::{CrossVersionObjectReference, MetricIdentifier, MetricSpec},
@@ -12,7 +16,7 @@ use serde_json::Value;
 use service_traffic::stats::{ACTIVITY_PATH, DRAINING_PARAMETER};
 
 use super::{
-    client_errors,
+    client_errors::RequestError,
     replicas::{Sample, Samples},
 };
 use crate::{
@@ -34,6 +38,43 @@ pub enum Measurement {
     Value(i64),
 }
 
+/// A metric that is unavailable. The messages match kube-controller-manager.
+#[derive(Debug, thiserror::Error)]
+pub enum MeasureError {
+    #[error("unable to get metrics for resource {resource}: {source}")]
+    Resource { resource: String, source: Box<QueryError> },
+    #[error("unable to get metric {metric}: {source}")]
+    Pods { metric: String, source: Box<QueryError> },
+    #[error("unable to get metric {metric}: {kind} on {namespace} {name}/{source}")]
+    Object { metric: String, kind: String, namespace: String, name: String, source: Box<QueryError> },
+    #[error("unable to get external metric {namespace}/{metric}/{selector}: {source}")]
+    External { namespace: String, metric: String, selector: String, source: Box<QueryError> },
+    #[error("unknown metric source type {0:?}")]
+    UnknownSource(String),
+}
+
+/// A query of a metrics API that yielded no usable value.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    #[error(transparent)]
+    Selector(#[from] SelectorError),
+    #[error("unable to map kind {kind} to resource: no matches for kind {kind:?} in group {group:?}")]
+    UnknownKind { kind: String, group: String },
+    #[error("unable to fetch metrics from {api} metrics API: {source}")]
+    Request { api: &'static str, source: RequestError },
+    #[error("unable to fetch metrics from custom metrics API: no custom metrics API ({CUSTOM}) registered")]
+    NoCustomApi,
+    #[error("no metrics returned from {api} metrics API")]
+    Empty { api: &'static str },
+    #[error(
+        "unable to fetch metrics from custom metrics API: the custom metrics API server returned {0} results when we asked for \
+         exactly one"
+    )]
+    ResultCount(usize),
+    #[error("container {container} not present in metrics for pod {pod}")]
+    MissingContainer { container: String, pod: Key },
+}
+
 /// A client for the three metrics APIs.
 pub struct MetricsClient {
     client: Client,
@@ -50,7 +91,12 @@ impl MetricsClient {
     ///
     /// # Errors
     /// Fails with the same message as kube-controller-manager if the metric is unavailable.
-    pub async fn measure(&self, spec: &MetricSpec, namespace: &str, selector: &str) -> Result<Measurement, String> {
+    pub async fn measure(
+        &self,
+        spec: &MetricSpec,
+        namespace: &str,
+        selector: &str,
+    ) -> Result<Measurement, MeasureError> {
         if let Some(source) = &spec.resource {
             return self.resource(&source.name, None, namespace, selector).await.map(Measurement::Pods);
         }
@@ -63,26 +109,34 @@ impl MetricsClient {
             let measured = self.pods_metric(&source.metric, namespace, selector).await;
             return measured
                 .map(Measurement::Pods)
-                .map_err(|error| format!("unable to get metric {}: {error}", source.metric.name));
+                .map_err(|error| MeasureError::Pods { metric: source.metric.name.clone(), source: Box::new(error) });
         }
 
         if let Some(source) = &spec.object {
             let name = &source.metric.name;
             let object = &source.described_object;
             let measured = self.object_metric(&source.metric, namespace, object).await;
-            let add_context =
-                |error| format!("unable to get metric {name}: {} on {namespace} {}/{error}", object.kind, object.name);
+            let add_context = |error| MeasureError::Object {
+                metric: name.clone(),
+                kind: object.kind.clone(),
+                namespace: namespace.to_owned(),
+                name: object.name.clone(),
+                source: Box::new(error),
+            };
             return measured.map(Measurement::Value).map_err(add_context);
         }
 
         if let Some(source) = &spec.external {
             let metric = &source.metric;
-            let shown = format_selector(metric.selector.as_ref());
-            let add_context =
-                |error| format!("unable to get external metric {namespace}/{}/{shown}: {error}", metric.name);
+            let add_context = |error| MeasureError::External {
+                namespace: namespace.to_owned(),
+                metric: metric.name.clone(),
+                selector: format_selector(metric.selector.as_ref()),
+                source: Box::new(error),
+            };
             return self.external(metric, namespace).await.map(Measurement::Value).map_err(add_context);
         }
-        Err(format!("unknown metric source type {:?}", spec.type_))
+        Err(MeasureError::UnknownSource(spec.type_.clone()))
     }
 
     /// Returns the number of a Service's open connections and requests in flight. If `is_draining`, all nodes must also confirm that
@@ -90,15 +144,13 @@ impl MetricsClient {
     ///
     /// # Errors
     /// Fails unless a result of zero would be certain.
-    pub async fn service_activity(&self, service: &Key, is_draining: bool) -> Result<u64, String> {
+    pub async fn service_activity(&self, service: &Key, is_draining: bool) -> Result<u64, RequestError> {
         let path = format!(
             "{ACTIVITY_PATH}/{}/{}?{DRAINING_PARAMETER}={is_draining}",
             service.namespace,
             escape(&service.name)
         );
-        self.get(&path)
-            .await
-            .map_err(|error| client_errors::format_error(&error, "get", "services", Some(&service.name)))
+        self.get(&path).await.map_err(|error| RequestError::new(error, "get", "services", Some(&service.name)))
     }
 
     async fn resource(
@@ -107,20 +159,25 @@ impl MetricsClient {
         container: Option<&str>,
         namespace: &str,
         selector: &str,
-    ) -> Result<Samples, String> {
+    ) -> Result<Samples, MeasureError> {
         let path =
             format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={}", escape(selector));
         let samples = match self.get::<List<PodMetrics>>(&path).await {
             Ok(list) => samples_of(list.items, resource, container, namespace),
             Err(error) => {
-                let error = client_errors::format_error(&error, "get", "pods.metrics.k8s.io", None);
-                Err(format!("unable to fetch metrics from resource metrics API: {error}"))
+                let source = RequestError::new(error, "get", "pods.metrics.k8s.io", None);
+                Err(QueryError::Request { api: "resource", source })
             }
         };
-        samples.map_err(|error| format!("unable to get metrics for resource {resource}: {error}"))
+        samples.map_err(|error| MeasureError::Resource { resource: resource.to_owned(), source: Box::new(error) })
     }
 
-    async fn pods_metric(&self, metric: &MetricIdentifier, namespace: &str, selector: &str) -> Result<Samples, String> {
+    async fn pods_metric(
+        &self,
+        metric: &MetricIdentifier,
+        namespace: &str,
+        selector: &str,
+    ) -> Result<Samples, QueryError> {
         let path = format!(
             "namespaces/{namespace}/pods/*/{}?labelSelector={}{}",
             escape(&metric.name),
@@ -129,7 +186,7 @@ impl MetricsClient {
         );
         let list = self.custom(&path, "pods", "*").await?;
         if list.is_empty() {
-            return Err("no metrics returned from custom metrics API".to_owned());
+            return Err(QueryError::Empty { api: "custom" });
         }
         Ok(list.into_iter().map(|value| (value.described_object.name.clone(), value.sample())).collect())
     }
@@ -139,19 +196,17 @@ impl MetricsClient {
         metric: &MetricIdentifier,
         namespace: &str,
         object: &CrossVersionObjectReference,
-    ) -> Result<i64, String> {
+    ) -> Result<i64, QueryError> {
         let name = escape(&metric.name);
         let query = metric_selector('?', metric.selector.as_ref())?;
         let group = split_api_version(object.api_version.as_deref().unwrap_or_default()).0;
         let (path, resource) = if group.is_empty() && object.kind == "Namespace" {
             (format!("namespaces/{namespace}/metrics/{name}{query}"), "metrics".to_owned())
         } else {
-            let found = self.inventory.resource_for_kind(group, &object.kind).ok_or_else(|| {
-                format!(
-                    "unable to map kind {} to resource: no matches for kind {:?} in group {group:?}",
-                    object.kind, object.kind
-                )
-            })?;
+            let found = self
+                .inventory
+                .resource_for_kind(group, &object.kind)
+                .ok_or_else(|| QueryError::UnknownKind { kind: object.kind.clone(), group: group.to_owned() })?;
             let plural = if group.is_empty() { found.plural.clone() } else { format!("{}.{group}", found.plural) };
             (format!("namespaces/{namespace}/{plural}/{}/{name}{query}", escape(&object.name)), plural)
         };
@@ -159,33 +214,27 @@ impl MetricsClient {
         let list = self.custom(&path, &resource, requested_name).await?;
         match list.as_slice() {
             [value] => Ok(value.value.milli_value()),
-            more => Err(format!(
-                "unable to fetch metrics from custom metrics API: the custom metrics API server returned {} results when we asked for \
-                 exactly one",
-                more.len()
-            )),
+            more => Err(QueryError::ResultCount(more.len())),
         }
     }
 
     /// Queries the custom metrics API in whichever supported version is served.
-    async fn custom(&self, path: &str, resource: &str, name: &str) -> Result<Vec<MetricValue>, String> {
-        let failed = |error: String| format!("unable to fetch metrics from custom metrics API: {error}");
+    async fn custom(&self, path: &str, resource: &str, name: &str) -> Result<Vec<MetricValue>, QueryError> {
+        let failed = |source| QueryError::Request { api: "custom", source };
         let group: Result<Group, _> = self.get(&format!("/apis/{CUSTOM}")).await;
         let version = match group {
             Ok(group) => group.version(),
             Err(kube::Error::Api(status)) if status.code == 404 => None,
-            Err(error) => return Err(failed(client_errors::format_error(&error, "get", CUSTOM, None))),
+            Err(error) => return Err(failed(RequestError::new(error, "get", CUSTOM, None))),
         };
-        let version = version.ok_or_else(|| failed(format!("no custom metrics API ({CUSTOM}) registered")))?;
+        let version = version.ok_or(QueryError::NoCustomApi)?;
         match self.get::<List<MetricValue>>(&format!("/apis/{CUSTOM}/{version}/{path}")).await {
             Ok(list) => Ok(list.items),
-            Err(error) => {
-                Err(failed(client_errors::format_error(&error, "get", &format!("{resource}.{CUSTOM}"), Some(name))))
-            }
+            Err(error) => Err(failed(RequestError::new(error, "get", &format!("{resource}.{CUSTOM}"), Some(name)))),
         }
     }
 
-    async fn external(&self, metric: &MetricIdentifier, namespace: &str) -> Result<i64, String> {
+    async fn external(&self, metric: &MetricIdentifier, namespace: &str) -> Result<i64, QueryError> {
         let name = escape(&metric.name);
         let query = match &metric.selector {
             Some(selector) => format!("?labelSelector={}", escape(&selector_string(selector)?)),
@@ -193,12 +242,11 @@ impl MetricsClient {
         };
         let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}{query}");
         let list = self.get::<List<ExternalValue>>(&path).await.map_err(|error| {
-            let error =
-                client_errors::format_error(&error, "get", &format!("{}.external.metrics.k8s.io", metric.name), None);
-            format!("unable to fetch metrics from external metrics API: {error}")
+            let source = RequestError::new(error, "get", &format!("{}.external.metrics.k8s.io", metric.name), None);
+            QueryError::Request { api: "external", source }
         })?;
         if list.items.is_empty() {
-            return Err("no metrics returned from external metrics API".to_owned());
+            return Err(QueryError::Empty { api: "external" });
         }
         Ok(list.items.iter().fold(0, |sum, item| sum.saturating_add(item.value.milli_value())))
     }
@@ -209,11 +257,11 @@ impl MetricsClient {
     }
 }
 
-fn selector_string(selector: &v1::LabelSelector) -> Result<String, String> {
-    LabelSelector::from_typed(Some(selector)).map(|selector| selector.to_string()).map_err(|error| error.to_string())
+fn selector_string(selector: &v1::LabelSelector) -> Result<String, SelectorError> {
+    LabelSelector::from_typed(Some(selector)).map(|selector| selector.to_string())
 }
 
-fn metric_selector(before: char, selector: Option<&v1::LabelSelector>) -> Result<String, String> {
+fn metric_selector(before: char, selector: Option<&v1::LabelSelector>) -> Result<String, SelectorError> {
     let Some(selector) = selector else { return Ok(String::new()) };
     Ok(format!("{before}metricLabelSelector={}", escape(&selector_string(selector)?)))
 }
@@ -312,9 +360,9 @@ fn samples_of(
     resource: &str,
     container: Option<&str>,
     namespace: &str,
-) -> Result<Samples, String> {
+) -> Result<Samples, QueryError> {
     if pods.is_empty() {
-        return Err("no metrics returned from resource metrics API".to_owned());
+        return Err(QueryError::Empty { api: "resource" });
     }
 
     let mut samples = Samples::new();
@@ -322,7 +370,10 @@ fn samples_of(
         let used = match container {
             Some(container) => {
                 let found = pod.containers.iter().find(|item| item.name == container).ok_or_else(|| {
-                    format!("container {container} not present in metrics for pod {namespace}/{}", pod.metadata.name)
+                    QueryError::MissingContainer {
+                        container: container.to_owned(),
+                        pod: Key::new(namespace, pod.metadata.name.as_str()),
+                    }
                 })?;
                 found.usage(resource)
             }
@@ -367,9 +418,9 @@ mod tests {
         assert_eq!((all["a"].value, all["a"].window), (2002, SignedDuration::from_secs(20)));
 
         let error = of("cpu", Some("c")).expect_err("pod e has no container c");
-        assert_eq!(error, "container c not present in metrics for pod n/e");
+        assert_eq!(error.to_string(), "container c not present in metrics for pod n/e");
         let none = samples_of(Vec::new(), "cpu", None, "n");
-        assert_eq!(none, Err("no metrics returned from resource metrics API".to_owned()));
+        assert_eq!(none.expect_err("no Pods").to_string(), "no metrics returned from resource metrics API");
     }
 
     #[test]

@@ -44,7 +44,7 @@ use self::{
     behavior::{History, ReplicaRange},
     metrics::MetricsClient,
     plan::{BoundsCheck, Recommendation, StatusBuilder},
-    target::Target,
+    target::{Target, TargetError},
 };
 use crate::{
     endpoints::selection,
@@ -60,6 +60,18 @@ const NAME: &str = "horizontal-pod-autoscaler";
 const WORKERS: usize = 5;
 /// The default `--horizontal-pod-autoscaler-sync-period` of kube-controller-manager.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
+
+/// The reason that a reconcile left its target unscaled.
+#[derive(Debug, thiserror::Error)]
+enum ScaleError {
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    /// The message is that of the `FailedComputeMetricsReplicas` Event.
+    #[error("{message}")]
+    NoRecommendation { message: String },
+    #[error(transparent)]
+    WriteStatus(#[from] SyncError),
+}
 
 struct Controller {
     client: Client,
@@ -165,14 +177,16 @@ impl Controller {
         key: &Key,
         draft: &mut StatusBuilder,
         history: &mut History,
-    ) -> Result<(), String> {
+    ) -> Result<(), ScaleError> {
         let spec = &hpa.spec;
         let found = Target::find(&self.client, &self.inventory, &key.namespace, &spec.scale_target_ref).await;
-        let target = found.inspect_err(|error| {
-            self.recorder.warning(hpa, "FailedGetScale", error.as_str());
+        if let Err(error) = &found {
+            self.recorder.warning(hpa, "FailedGetScale", error.to_string());
             let message = format!("the HPA controller was unable to get the target's current scale: {error}");
             draft.condition("AbleToScale", false, "FailedGetScale", message);
-        })?;
+        }
+
+        let target = found?;
         let message = "the HPA controller was able to get the target's current scale";
         draft.condition("AbleToScale", true, "SucceededGetScale", message);
 
@@ -205,7 +219,7 @@ impl Controller {
                 }
                 Recommendation::Unknown(error) => {
                     self.recorder.warning(hpa, "FailedComputeMetricsReplicas", error.as_str());
-                    return Err(error);
+                    return Err(ScaleError::NoRecommendation { message: error });
                 }
             },
         };
@@ -234,7 +248,7 @@ impl Controller {
         replicas: i32,
         reason: &str,
         draft: &mut StatusBuilder,
-    ) -> Result<(), String> {
+    ) -> Result<(), ScaleError> {
         if replicas == target.spec_replicas() {
             draft.desired(replicas, false);
             return Ok(());
@@ -243,7 +257,7 @@ impl Controller {
         if replicas == 0 {
             // If the leader failed between the two writes in the other order, the target would look as if its user had scaled it.
             draft.scaled_to_zero(true);
-            self.write(hpa, key, draft).await.map_err(|error| error.to_string())?;
+            self.write(hpa, key, draft).await?;
         }
 
         if let Err(error) = target.rescale(&self.client, &key.namespace, replicas).await {
@@ -251,7 +265,7 @@ impl Controller {
             self.recorder.warning(hpa, "FailedRescale", event);
             let message = format!("the HPA controller was unable to update the target scale: {error}");
             draft.condition("AbleToScale", false, "FailedUpdateScale", message);
-            return Err(error);
+            return Err(error.into());
         }
 
         if replicas > 0 && (hpa.spec.min_replicas == Some(0) || zero::is_scaled_to_zero(hpa)) {

@@ -13,8 +13,8 @@ use k8s_openapi::{
 
 use super::{
     behavior::{History, ReplicaRange},
-    metrics::Measurement,
-    replicas::{self, Proposal, TargetState, Tolerance},
+    metrics::{MeasureError, Measurement},
+    replicas::{self, Proposal, ReplicaError, TargetState, Tolerance},
     zero::SCALED_TO_ZERO,
 };
 use crate::framework::format_selector;
@@ -73,6 +73,25 @@ pub struct MetricProposal {
     pub status: MetricStatus,
 }
 
+/// The cause of a [`MetricError`].
+#[derive(Debug, thiserror::Error)]
+enum ProposalError {
+    #[error(transparent)]
+    Measure(#[from] MeasureError),
+    #[error(transparent)]
+    Replicas(#[from] ReplicaError),
+    #[error("failed to get {resource} utilization: {source}")]
+    Utilization { resource: String, source: Box<ProposalError> },
+    #[error("invalid resource metric source: neither a utilization target nor an average value target was set")]
+    NoResourceTarget,
+    #[error("invalid {source_type} metric source: neither a value target nor an average value target was set")]
+    NoValueTarget { source_type: &'static str },
+    #[error("expected per-pod samples, got a single value")]
+    ExpectedSamples,
+    #[error("expected a single value, got per-pod samples")]
+    ExpectedValue,
+}
+
 /// A metric that could not be evaluated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricError {
@@ -90,14 +109,14 @@ pub struct MetricError {
 /// Fails if the measurement failed or is unusable, or if the metric spec is invalid.
 pub fn propose(
     spec: &MetricSpec,
-    measured: Result<Measurement, String>,
+    measured: Result<Measurement, MeasureError>,
     observed: TargetState<'_>,
 ) -> Result<MetricProposal, MetricError> {
     if let Some(source) = &spec.resource {
-        let failed = |message: String| MetricError {
+        let failed = |cause: ProposalError| MetricError {
             reason: "FailedGetResourceMetric",
-            error: format!("failed to get {} resource metric value: {message}", source.name),
-            message,
+            error: format!("failed to get {} resource metric value: {cause}", source.name),
+            message: cause.to_string(),
         };
         let (replicas, name, current) =
             propose_for_resource(&source.target, &source.name, None, measured, observed).map_err(failed)?;
@@ -106,10 +125,10 @@ pub fn propose(
     }
 
     if let Some(source) = &spec.container_resource {
-        let failed = |message: String| MetricError {
+        let failed = |cause: ProposalError| MetricError {
             reason: "FailedGetContainerResourceMetric",
-            error: format!("failed to get {} container metric value: {message}", source.container),
-            message,
+            error: format!("failed to get {} container metric value: {cause}", source.container),
+            message: cause.to_string(),
         };
 
         let container = Some(source.container.as_str());
@@ -126,14 +145,14 @@ pub fn propose(
     }
 
     if let Some(source) = &spec.pods {
-        let failed = |message: String| MetricError {
+        let failed = |cause: ProposalError| MetricError {
             reason: "FailedGetPodsMetric",
-            error: format!("failed to get pods metric value: {message}"),
-            message,
+            error: format!("failed to get pods metric value: {cause}"),
+            message: cause.to_string(),
         };
 
         let target = milli(source.target.average_value.as_ref()).unwrap_or_default();
-        let proposal = pods_of(measured).and_then(|samples| replicas::by_average(observed, samples, None, target));
+        let proposal = pods_of(measured).and_then(|samples| Ok(replicas::by_average(observed, samples, None, target)?));
         let proposal = proposal.map_err(failed)?;
         let pods = Some(PodsMetricStatus { current: average(proposal, None), metric: source.metric.clone() });
         let name = format!("pods metric {}", source.metric.name);
@@ -147,16 +166,16 @@ pub fn propose(
     if let Some(source) = &spec.object {
         let metric = &source.metric.name;
         let is_average = source.target.type_ == "AverageValue";
-        let failed = |message: String| MetricError {
+        let failed = |cause: ProposalError| MetricError {
             reason: "FailedGetObjectMetric",
             error: match is_average {
-                true => format!("failed to get object metric value: failed to get {metric} object metric: {message}"),
-                false => format!("failed to get object metric value: {message}"),
+                true => format!("failed to get object metric value: failed to get {metric} object metric: {cause}"),
+                false => format!("failed to get object metric value: {cause}"),
             },
-            message,
+            message: cause.to_string(),
         };
 
-        let value = measured.and_then(value_of);
+        let value = value_of(measured);
         let (proposal, current) = propose_for_value(&source.target, value, observed, "object").map_err(failed)?;
         let name = if is_average {
             format!("external metric {metric}({})", format_selector(source.metric.selector.as_ref()))
@@ -175,21 +194,21 @@ pub fn propose(
 
     if let Some(source) = &spec.external {
         let metric = &source.metric.name;
-        let failed = |message: String| MetricError {
+        let failed = |cause: ProposalError| MetricError {
             reason: "FailedGetExternalMetric",
             error: match (&source.target.average_value, &source.target.value) {
                 (Some(_), _) => format!(
-                    "failed to get {metric} external metric value: failed to get {metric} external metric: {message}"
+                    "failed to get {metric} external metric value: failed to get {metric} external metric: {cause}"
                 ),
                 (_, Some(_)) => format!(
-                    "failed to get {metric} external metric value: failed to get external metric {metric}: {message}"
+                    "failed to get {metric} external metric value: failed to get external metric {metric}: {cause}"
                 ),
-                (None, None) => format!("failed to get {metric} external metric value: {message}"),
+                (None, None) => format!("failed to get {metric} external metric value: {cause}"),
             },
-            message,
+            message: cause.to_string(),
         };
         let (proposal, current) =
-            propose_for_value(&source.target, measured.and_then(value_of), observed, "external").map_err(failed)?;
+            propose_for_value(&source.target, value_of(measured), observed, "external").map_err(failed)?;
         let name = format!("external metric {metric}({})", format_selector(source.metric.selector.as_ref()));
         let external = Some(ExternalMetricStatus { current, metric: source.metric.clone() });
         return Ok(MetricProposal {
@@ -211,34 +230,33 @@ fn propose_for_resource(
     target: &MetricTarget,
     resource: &str,
     container: Option<&str>,
-    measured: Result<Measurement, String>,
+    measured: Result<Measurement, MeasureError>,
     observed: TargetState<'_>,
-) -> Result<(i32, String, MetricValueStatus), String> {
-    let failed = |error: String| format!("failed to get {resource} utilization: {error}");
+) -> Result<(i32, String, MetricValueStatus), ProposalError> {
+    let failed = |error| ProposalError::Utilization { resource: resource.to_owned(), source: Box::new(error) };
     if let Some(target) = milli(target.average_value.as_ref()) {
         let proposal =
-            pods_of(measured).and_then(|samples| replicas::by_average(observed, samples, Some(resource), target));
+            pods_of(measured).and_then(|samples| Ok(replicas::by_average(observed, samples, Some(resource), target)?));
         let proposal = proposal.map_err(failed)?;
         Ok((proposal.replicas, format!("{resource} resource"), average(proposal, None)))
     } else if let Some(target) = target.average_utilization {
         let proposal = pods_of(measured)
-            .and_then(|samples| replicas::by_utilization(observed, samples, resource, container, target))
+            .and_then(|samples| Ok(replicas::by_utilization(observed, samples, resource, container, target)?))
             .map_err(failed)?;
         let name = format!("{resource} resource utilization (percentage of request)");
         Ok((proposal.replicas, name, average(proposal, proposal.percent)))
     } else {
-        Err("invalid resource metric source: neither a utilization target nor an average value target was set"
-            .to_owned())
+        Err(ProposalError::NoResourceTarget)
     }
 }
 
 /// Evaluates a single-valued metric against a `Value` or `AverageValue` target.
 fn propose_for_value(
     target: &MetricTarget,
-    value: Result<i64, String>,
+    value: Result<i64, ProposalError>,
     observed: TargetState<'_>,
-    source_type: &str,
-) -> Result<(Proposal, MetricValueStatus), String> {
+    source_type: &'static str,
+) -> Result<(Proposal, MetricValueStatus), ProposalError> {
     if let Some(target) = milli(target.average_value.as_ref()) {
         let proposal = replicas::by_share(observed, value?, target);
         Ok((proposal, average(proposal, None)))
@@ -246,21 +264,21 @@ fn propose_for_value(
         let proposal = replicas::by_value(observed, value?, target)?;
         Ok((proposal, MetricValueStatus { value: Some(quantity(proposal.value)), ..MetricValueStatus::default() }))
     } else {
-        Err(format!("invalid {source_type} metric source: neither a value target nor an average value target was set"))
+        Err(ProposalError::NoValueTarget { source_type })
     }
 }
 
-fn pods_of(measured: Result<Measurement, String>) -> Result<replicas::Samples, String> {
+fn pods_of(measured: Result<Measurement, MeasureError>) -> Result<replicas::Samples, ProposalError> {
     match measured? {
         Measurement::Pods(samples) => Ok(samples),
-        Measurement::Value(_) => Err("expected per-pod samples, got a single value".to_owned()),
+        Measurement::Value(_) => Err(ProposalError::ExpectedSamples),
     }
 }
 
-fn value_of(measured: Measurement) -> Result<i64, String> {
-    match measured {
+fn value_of(measured: Result<Measurement, MeasureError>) -> Result<i64, ProposalError> {
+    match measured? {
         Measurement::Value(value) => Ok(value),
-        Measurement::Pods(_) => Err("expected a single value, got per-pod samples".to_owned()),
+        Measurement::Pods(_) => Err(ProposalError::ExpectedValue),
     }
 }
 

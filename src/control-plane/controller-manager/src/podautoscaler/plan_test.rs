@@ -5,12 +5,26 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, from_value, json};
 
 use super::{
-    super::replicas::{Sample, Samples},
+    super::{
+        client_errors::RequestError,
+        metrics::QueryError,
+        replicas::{Sample, Samples},
+    },
     *,
 };
 
 const ABSENT: &str = "unable to get metrics for resource cpu: unable to fetch metrics from resource metrics API: \
                       the server could not find the requested resource (get pods.metrics.k8s.io)";
+
+/// The error for a cluster that does not serve the resource metrics API.
+fn absent() -> MeasureError {
+    let status = kube::core::Status::failure("the server could not find the requested resource", "NotFound");
+    let source = RequestError::new(kube::Error::Api(status.with_code(404).boxed()), "get", "pods.metrics.k8s.io", None);
+    MeasureError::Resource {
+        resource: "cpu".to_owned(),
+        source: Box::new(QueryError::Request { api: "resource", source }),
+    }
+}
 
 fn now() -> Timestamp {
     Timestamp::from_second(1_700_000_000).expect("a valid time")
@@ -45,12 +59,12 @@ fn pods() -> Vec<Arc<Pod>> {
     vec![pod("a"), pod("b")]
 }
 
-fn measured(millis: i64) -> Result<Measurement, String> {
+fn measured(millis: i64) -> Result<Measurement, MeasureError> {
     let sample = Sample { value: millis, at: now(), window: SignedDuration::from_secs(30) };
     Ok(Measurement::Pods(Samples::from([("a".to_owned(), sample), ("b".to_owned(), sample)])))
 }
 
-fn evaluate(spec: &MetricSpec, measured: Result<Measurement, String>) -> Result<MetricProposal, MetricError> {
+fn evaluate(spec: &MetricSpec, measured: Result<Measurement, MeasureError>) -> Result<MetricProposal, MetricError> {
     let tolerance = Tolerance { down: 0.1, up: 0.1 };
     propose(spec, measured, TargetState { spec_replicas: 2, status_replicas: 2, pods: &pods(), tolerance, now: now() })
 }
@@ -156,7 +170,7 @@ fn each_metric_type_reports_proposal_and_status() {
 #[test]
 fn missing_metrics_api_error_matches_kube_controller_manager() {
     let mut draft = StatusBuilder::of(&hpa(|_| ()), now());
-    let failure = evaluate(&cpu(), Err(ABSENT.to_owned())).expect_err("nothing was measured");
+    let failure = evaluate(&cpu(), Err(absent())).expect_err("nothing was measured");
     assert_eq!(failure.message, format!("failed to get cpu utilization: {ABSENT}"));
     let error = format!(
         "invalid metrics (1 invalid out of 1), first error is: failed to get cpu resource metric value: failed to get cpu utilization: {ABSENT}"
@@ -173,7 +187,7 @@ fn missing_metrics_api_error_matches_kube_controller_manager() {
 #[test]
 fn highest_proposal_wins_and_failed_metric_blocks_only_scale_down() {
     let cpu_at = |millis| evaluate(&cpu(), measured(millis));
-    let unknown = || evaluate(&cpu(), Err(ABSENT.to_owned()));
+    let unknown = || evaluate(&cpu(), Err(absent()));
     let active = "ScalingActive=True ValidMetricFound";
     let above = "cpu resource utilization (percentage of request) above target";
     let mut draft = StatusBuilder::of(&hpa(|_| ()), now());

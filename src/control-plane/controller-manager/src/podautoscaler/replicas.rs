@@ -20,6 +20,25 @@ const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
 /// A Pod whose last transition to unready was this soon after its start has never been ready.
 const INITIAL_READINESS: SignedDuration = SignedDuration::from_secs(30);
 
+/// The reason that samples yield no replica count. The messages match kube-controller-manager.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReplicaError {
+    #[error("no pods returned by selector while calculating replica count")]
+    NoPods,
+    #[error("unable to calculate ready pods: no pods returned by selector while calculating replica count")]
+    NoPodsToCount,
+    #[error("did not receive metrics for targeted pods (pods might be unready)")]
+    NoReadySamples,
+    #[error("no metrics returned matched known pods")]
+    NoMatchingSamples,
+    #[error("missing pod-level request for {resource} in Pod {pod}")]
+    MissingPodRequest { resource: String, pod: String },
+    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    MissingRequest { resource: String, container: String, pod: String },
+    #[error("container {container} not found in Pod {pod}")]
+    MissingContainer { container: String, pod: String },
+}
+
 /// One Pod's metric value.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Sample {
@@ -86,7 +105,7 @@ pub fn by_utilization(
     resource: &str,
     container: Option<&str>,
     target_percent: i32,
-) -> Result<Proposal, String> {
+) -> Result<Proposal, ReplicaError> {
     let groups = PodGroups::of(observed, &samples, Some(resource))?;
     let samples = groups.ready_values(samples)?;
     let requests = requests(observed.pods, resource, container)?;
@@ -108,7 +127,7 @@ pub fn by_average(
     samples: Samples,
     resource: Option<&str>,
     target: i64,
-) -> Result<Proposal, String> {
+) -> Result<Proposal, ReplicaError> {
     let groups = PodGroups::of(observed, &samples, resource)?;
     let samples = groups.ready_values(samples)?;
     let average = |values: &BTreeMap<String, i64>| {
@@ -127,16 +146,14 @@ pub fn by_average(
 ///
 /// # Errors
 /// Fails if scaling is needed and the selector matches no Pods.
-pub fn by_value(observed: TargetState<'_>, value: i64, target: i64) -> Result<Proposal, String> {
+pub fn by_value(observed: TargetState<'_>, value: i64, target: i64) -> Result<Proposal, ReplicaError> {
     let ratio = to_f64(value) / to_f64(target);
     let replicas = if observed.spec_replicas == 0 {
         ceil(ratio)
     } else if observed.tolerance.covers(ratio) {
         observed.spec_replicas
     } else if observed.pods.is_empty() {
-        return Err(
-            "unable to calculate ready pods: no pods returned by selector while calculating replica count".into()
-        );
+        return Err(ReplicaError::NoPodsToCount);
     } else {
         let ready = observed.pods.iter().filter(|pod| pods::phase(pod) == "Running" && pods::is_ready(pod)).count();
         ceil(ratio * count(ready))
@@ -163,9 +180,9 @@ struct PodGroups {
 }
 
 impl PodGroups {
-    fn of(observed: TargetState<'_>, samples: &Samples, resource: Option<&str>) -> Result<Self, String> {
+    fn of(observed: TargetState<'_>, samples: &Samples, resource: Option<&str>) -> Result<Self, ReplicaError> {
         if observed.pods.is_empty() {
-            return Err("no pods returned by selector while calculating replica count".into());
+            return Err(ReplicaError::NoPods);
         }
 
         let mut groups = Self::default();
@@ -191,12 +208,12 @@ impl PodGroups {
     }
 
     /// Returns the values of all Pods that are neither ignored nor unready.
-    fn ready_values(&self, samples: Samples) -> Result<BTreeMap<String, i64>, String> {
+    fn ready_values(&self, samples: Samples) -> Result<BTreeMap<String, i64>, ReplicaError> {
         let counts = |name: &String| !self.ignored.contains(name) && !self.unready.contains(name);
         let values: BTreeMap<_, _> =
             samples.into_iter().filter(|(name, _)| counts(name)).map(|(name, sample)| (name, sample.value)).collect();
         if values.is_empty() {
-            return Err("did not receive metrics for targeted pods (pods might be unready)".into());
+            return Err(ReplicaError::NoReadySamples);
         }
         Ok(values)
     }
@@ -210,8 +227,8 @@ impl PodGroups {
         ratio: f64,
         mut values: BTreeMap<String, i64>,
         missing: impl Fn(&str) -> i64,
-        recompute: impl Fn(&BTreeMap<String, i64>) -> Result<f64, String>,
-    ) -> Result<i32, String> {
+        recompute: impl Fn(&BTreeMap<String, i64>) -> Result<f64, ReplicaError>,
+    ) -> Result<i32, ReplicaError> {
         let scale_up_with_unready = !self.unready.is_empty() && ratio > 1.0;
         if !scale_up_with_unready && self.missing.is_empty() {
             return Ok(if observed.tolerance.covers(ratio) {
@@ -267,26 +284,26 @@ fn utilization(
     values: &BTreeMap<String, i64>,
     requests: &BTreeMap<String, i64>,
     target_percent: i32,
-) -> Result<Utilization, String> {
+) -> Result<Utilization, ReplicaError> {
     let known = values.iter().filter_map(|(pod, value)| Some((*value, *requests.get(pod)?)));
     let (used, requested, pods) = known.fold((0_i64, 0_i64, 0_i64), |(used, requested, pods), (value, request)| {
         (used.saturating_add(value), requested.saturating_add(request), pods + 1)
     });
     if requested == 0 {
-        return Err("no metrics returned matched known pods".into());
+        return Err(ReplicaError::NoMatchingSamples);
     }
     let percent = i32::try_from(used.saturating_mul(100) / requested).unwrap_or(i32::MAX);
     Ok(Utilization { ratio: f64::from(percent) / f64::from(target_percent), percent, average: used / pods.max(1) })
 }
 
 /// Returns each Pod's request for a resource, in milli-units.
-fn requests(pods: &[Arc<Pod>], resource: &str, container: Option<&str>) -> Result<BTreeMap<String, i64>, String> {
+fn requests(pods: &[Arc<Pod>], resource: &str, container: Option<&str>) -> Result<BTreeMap<String, i64>, ReplicaError> {
     let of = |pod: &Arc<Pod>| {
         let name = pod.metadata.name.clone().unwrap_or_default();
         let request = if container.is_none() && has_pod_level_requests(pod) {
             let all = pod_resources::total(&json!(**pod), "requests");
             let found = all.get(resource).map(Quantity::milli_value);
-            found.ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"))?
+            found.ok_or_else(|| ReplicaError::MissingPodRequest { resource: resource.to_owned(), pod: name.clone() })?
         } else {
             containers_request(pod, &name, resource, container)?
         };
@@ -302,7 +319,7 @@ fn has_pod_level_requests(pod: &Pod) -> bool {
     names.any(|name| matches!(name.as_str(), "cpu" | "memory") || name.starts_with("hugepages-"))
 }
 
-fn containers_request(pod: &Pod, name: &str, resource: &str, container: Option<&str>) -> Result<i64, String> {
+fn containers_request(pod: &Pod, name: &str, resource: &str, container: Option<&str>) -> Result<i64, ReplicaError> {
     let Some(spec) = &pod.spec else { return Ok(0) };
     let sidecars =
         spec.init_containers.iter().flatten().filter(|init| init.restart_policy.as_deref() == Some("Always"));
@@ -317,13 +334,20 @@ fn containers_request(pod: &Pod, name: &str, resource: &str, container: Option<&
         let found = requests
             .and_then(|requests| requests.get(resource))
             .and_then(|quantity| quantity.0.parse::<Quantity>().ok());
-        let missing = || format!("missing request for {resource} in container {} of Pod {name}", spec_container.name);
+        let missing = || ReplicaError::MissingRequest {
+            resource: resource.to_owned(),
+            container: spec_container.name.clone(),
+            pod: name.to_owned(),
+        };
         found.map(|quantity| quantity.milli_value()).ok_or_else(missing)
     };
 
     match container {
         Some(container) => {
-            request(chosen.next().ok_or_else(|| format!("container {container} not found in Pod {name}"))?)
+            request(chosen.next().ok_or_else(|| ReplicaError::MissingContainer {
+                container: container.to_owned(),
+                pod: name.to_owned(),
+            })?)
         }
         None => chosen.try_fold(0_i64, |sum, spec_container| Ok(sum.saturating_add(request(spec_container)?))),
     }

@@ -175,7 +175,7 @@ fn errors_match_kubernetes() {
     let pod_level = pod("a", 1000, |pod| pod["spec"]["resources"] = json!({"requests": {"memory": "1Gi"}}));
     let used = || samples(&[("a", 500)]);
     let error = |pods: &[Arc<Pod>], samples, resource, container| {
-        by_utilization(observed(pods, 1), samples, resource, container, 50).expect_err("expected an error")
+        by_utilization(observed(pods, 1), samples, resource, container, 50).expect_err("expected an error").to_string()
     };
     assert_eq!(error(&[], used(), "cpu", None), "no pods returned by selector while calculating replica count");
 

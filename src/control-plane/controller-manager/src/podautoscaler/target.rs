@@ -4,8 +4,21 @@ use apimachinery::kinds::split_api_version;
 use k8s_openapi::api::autoscaling::{v1::Scale, v2::CrossVersionObjectReference};
 use kube::{Client, api::PostParams, core::Request};
 
-use super::client_errors;
+use super::client_errors::RequestError;
 use crate::inventory::{Inventory, Resource};
+
+/// A failure to read or write a target's scale. The messages match kube-controller-manager.
+#[derive(Debug, thiserror::Error)]
+pub enum TargetError {
+    #[error("unexpected GroupVersion string: {0}")]
+    InvalidApiVersion(String),
+    #[error("no matches for kind {kind:?} in group {group:?}")]
+    UnknownKind { kind: String, group: String },
+    #[error(transparent)]
+    Encode(#[from] serde_json::Error),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
 
 /// A target's `Scale` and the API resource that serves it.
 pub struct Target {
@@ -24,10 +37,10 @@ impl Target {
         inventory: &Inventory,
         namespace: &str,
         reference: &CrossVersionObjectReference,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, TargetError> {
         let version = reference.api_version.as_deref().unwrap_or_default();
         if version.matches('/').count() > 1 {
-            return Err(format!("unexpected GroupVersion string: {version}"));
+            return Err(TargetError::InvalidApiVersion(version.to_owned()));
         }
 
         let group = split_api_version(version).0;
@@ -36,14 +49,13 @@ impl Target {
 
         let resource = inventory
             .resource_for_kind(group, kind)
-            .ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))?;
+            .ok_or_else(|| TargetError::UnknownKind { kind: kind.clone(), group: group.to_owned() })?;
         let request = Request::new(resource.path(namespace)).get_subresource("scale", &reference.name);
         let scale = match request.map_err(kube::Error::BuildRequest) {
             Ok(request) => client.request::<Scale>(request).await,
             Err(error) => Err(error),
         };
-        let scale = scale
-            .map_err(|error| client_errors::format_error(&error, "get", &resource.plural, Some(&reference.name)))?;
+        let scale = scale.map_err(|error| RequestError::new(error, "get", &resource.plural, Some(&reference.name)))?;
         Ok(Self { resource, scale })
     }
 
@@ -66,12 +78,12 @@ impl Target {
     ///
     /// # Errors
     /// Fails with a client-go style message, for example on a conflict with a change since [`Target::find`].
-    pub async fn rescale(&self, client: &Client, namespace: &str, replicas: i32) -> Result<(), String> {
+    pub async fn rescale(&self, client: &Client, namespace: &str, replicas: i32) -> Result<(), TargetError> {
         let mut scale = self.scale.clone();
         scale.spec.get_or_insert_default().replicas = Some(replicas);
 
         let name = scale.metadata.name.clone().unwrap_or_default();
-        let body = serde_json::to_vec(&scale).map_err(|error| error.to_string())?;
+        let body = serde_json::to_vec(&scale)?;
         let request = Request::new(self.resource.path(namespace)).replace_subresource(
             "scale",
             &name,
@@ -82,8 +94,7 @@ impl Target {
             Ok(request) => client.request::<Scale>(request).await,
             Err(error) => Err(error),
         };
-        response
-            .map(drop)
-            .map_err(|error| client_errors::format_error(&error, "put", &self.resource.plural, Some(&name)))
+        response.map_err(|error| RequestError::new(error, "put", &self.resource.plural, Some(&name)))?;
+        Ok(())
     }
 }

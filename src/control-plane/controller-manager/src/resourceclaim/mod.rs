@@ -28,6 +28,15 @@ const COMPONENT: &str = "resource_claim";
 const BY_CLAIM: &str = "resource-claim";
 const BY_TEMPLATE: &str = "resource-claim-template";
 
+/// The reason that no ResourceClaim was generated. Events quote it, so the messages match upstream.
+#[derive(Debug, thiserror::Error)]
+enum GenerateError {
+    #[error("resource claim template {0:?}: resourceclaimtemplate.resource.k8s.io {0:?} not found")]
+    TemplateNotFound(String),
+    #[error("create ResourceClaim : {}", error_message(.0))]
+    Create(#[source] kube::Error),
+}
+
 struct Controller {
     pods: CachedApi<Pod>,
     claims: CachedApi<ResourceClaim>,
@@ -125,11 +134,11 @@ impl Controller {
                 Some(ResolvedClaim::Named(name)) => name,
                 Some(ResolvedClaim::FromTemplate(template)) => {
                     let created = self.generate(&pod, key, claim, &template).await;
-                    let created = created.inspect_err(|error| {
+                    if let Err(error) = &created {
                         let message = format!("PodResourceClaim {}: {error}", claim.name);
                         self.recorder.warning(&*pod, "FailedResourceClaimCreation", message);
-                    })?;
-                    created.metadata.name.clone()
+                    }
+                    created?.metadata.name.clone()
                 }
             };
             if claim.resource_claim_template_name.is_some() {
@@ -142,7 +151,8 @@ impl Controller {
             let patch = json!({"metadata": meta, "status": {"resourceClaimStatuses": statuses}});
             match self.pods.patch_status(key, &patch).await {
                 Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
-                response => drop(response?),
+                Err(error) => return Err(error.into()),
+                Ok(_) => {}
             }
         }
 
@@ -162,14 +172,12 @@ impl Controller {
         template: &str,
     ) -> Result<Arc<ResourceClaim>, SyncError> {
         let found = self.templates.get(&Key::new(key.namespace.clone(), template));
-        let template = found.ok_or_else(|| {
-            let missing = format!("resourceclaimtemplate.resource.k8s.io {template:?} not found");
-            SyncError::Other(format!("resource claim template {template:?}: {missing}"))
-        })?;
+        let template =
+            found.ok_or_else(|| SyncError::controller(GenerateError::TemplateNotFound(template.to_owned())))?;
         let created = self.claims.create(&key.namespace, &plan::generate(pod, claim, &template)).await;
         created.map_err(|error| match error {
             error if is_conflict(&error) => error.into(),
-            error => SyncError::Other(format!("create ResourceClaim : {}", error_message(&error))),
+            error => SyncError::controller(GenerateError::Create(error)),
         })
     }
 

@@ -5,9 +5,8 @@ pub mod plan;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::ResourceExt;
 
-use crate::{
-    endpoints::is_terminating,
-    framework::{CachedApi, Context, Key, Outcome, Queue, is_not_found, spawn_workers},
+use crate::framework::{
+    CachedApi, Context, Key, Outcome, Queue, is_not_found, is_terminating_namespace, spawn_workers,
 };
 
 const NAME: &str = "root-ca-cert-publisher";
@@ -43,7 +42,7 @@ pub fn start(context: &Context) {
                 config_maps.create(&name, &map).await
             };
             match result {
-                Err(error) if !is_terminating(&error) && !is_not_found(&error) => Err(error.into()),
+                Err(error) if !is_terminating_namespace(&error) && !is_not_found(&error) => Err(error.into()),
                 _ => Ok(Outcome::Done),
             }
         }

@@ -5,9 +5,8 @@ pub mod plan;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use kube::ResourceExt;
 
-use crate::{
-    endpoints::is_terminating,
-    framework::{CachedApi, Context, Key, Outcome, Queue, is_conflict, is_not_found, spawn_workers},
+use crate::framework::{
+    CachedApi, Context, Key, Outcome, Queue, is_conflict, is_not_found, is_terminating_namespace, spawn_workers,
 };
 
 const NAME: &str = "service-account-controller";
@@ -36,7 +35,7 @@ pub fn start(context: &Context) {
             let exists = accounts.cache().get(&Key::new(name.as_str(), plan::DEFAULT)).is_some();
             let Some(account) = plan::plan(&namespace, exists) else { return Ok(Outcome::Done) };
             match accounts.create(&name, &account).await {
-                Err(error) if !is_conflict(&error) && !is_terminating(&error) && !is_not_found(&error) => {
+                Err(error) if !is_conflict(&error) && !is_terminating_namespace(&error) && !is_not_found(&error) => {
                     Err(error.into())
                 }
                 _ => Ok(Outcome::Done),

@@ -5,21 +5,14 @@
 
 pub mod plan;
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
-use futures::StreamExt;
+use api_client::{Delta, ObjectKey, Reflector};
 use k8s_openapi::api::{
     authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
     core::v1::{Secret, ServiceAccount},
 };
-use kube::{
-    Api, Client, ResourceExt,
-    api::PostParams,
-    runtime::{
-        WatchStreamExt,
-        watcher::{self, Event},
-    },
-};
+use kube::{Api, Client, ResourceExt, api::PostParams, runtime::watcher};
 use parking_lot::Mutex;
 
 use self::plan::Step;
@@ -31,6 +24,12 @@ use crate::{
 const NAME: &str = "tokens-controller";
 /// The maximum `expirationSeconds` of a TokenRequest.
 const MAX_EXPIRATION_SECONDS: i64 = 1 << 32;
+
+#[derive(Debug, thiserror::Error)]
+#[error("failed to request a token for ServiceAccount {account}: the response has no token")]
+struct MissingToken {
+    account: String,
+}
 
 struct Controller {
     client: Client,
@@ -46,7 +45,7 @@ pub fn start(context: &Context) {
 
     // Maps each token Secret to its ServiceAccount. Only keys are stored, because caching all Secrets would use too
     // much memory.
-    let secret_accounts: Arc<Mutex<std::collections::HashMap<Key, Key>>> = Arc::default();
+    let secret_accounts: Arc<Mutex<HashMap<Key, Key>>> = Arc::default();
     let account_queue = queue.clone();
     let names = secret_accounts.clone();
     accounts.on_change(move |change| {
@@ -64,21 +63,26 @@ pub fn start(context: &Context) {
     let watch_queue = queue.clone();
     let config = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
     context.tasks.spawn(NAME, async move {
-        let mut events = std::pin::pin!(api_client::watcher(secrets, config).default_backoff());
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Apply(secret) | Event::InitApply(secret)) => {
-                    let key = Key::of(&*secret);
-                    if let Some(account) = plan::account_of(&secret) {
-                        secret_accounts.lock().insert(key.clone(), Key::new(key.namespace.clone(), account));
-                        watch_queue.add(key);
-                    }
+        let mut reflector = Reflector::new(secrets, config, |secret| {
+            plan::account_of(&secret).map(|account| Key::new(Key::of(&*secret).namespace, account))
+        });
+        let key_of = |secret: ObjectKey| Key::new(secret.namespace, secret.name);
+
+        while let Some(delta) = reflector.next().await {
+            let mut secret_accounts = secret_accounts.lock();
+            match delta {
+                Delta::Replace(listed) => {
+                    *secret_accounts = listed.into_iter().map(|(secret, account)| (key_of(secret), account)).collect();
+                    secret_accounts.keys().for_each(|secret| watch_queue.add(secret.clone()));
                 }
-                Ok(Event::Delete(secret)) => {
-                    secret_accounts.lock().remove(&Key::of(&*secret));
+                Delta::Apply(secret, account) => {
+                    let secret = key_of(secret);
+                    secret_accounts.insert(secret.clone(), account);
+                    watch_queue.add(secret);
                 }
-                Ok(Event::Init | Event::InitDone) => {}
-                Err(error) => tracing::warn!(%error, "failed to watch token Secrets; retrying"),
+                Delta::Delete(secret, _) => {
+                    secret_accounts.remove(&key_of(secret));
+                }
             }
         }
     });
@@ -126,11 +130,7 @@ impl Controller {
                 };
                 let response = accounts.create_token_request(&name, &PostParams::default(), &request).await?;
                 let token = response.status.and_then(|status| status.token).filter(|token| !token.is_empty());
-                let token = token.ok_or_else(|| {
-                    SyncError::Other(format!(
-                        "failed to request a token for ServiceAccount {name}: the response has no token"
-                    ))
-                })?;
+                let token = token.ok_or_else(|| SyncError::controller(MissingToken { account: name }))?;
                 self.replace(&secrets, &plan::with_token(*populated, token)).await?;
             }
         }

@@ -218,8 +218,12 @@ fn choose(
             Some(format!("node {} cannot listen on {}: {cause}", host.name, name(port, port.port)))
         });
         match refusal {
-            None => drop(addresses.insert(host.address.clone())),
-            Some(refusal) => drop(rejections.insert(refusal)),
+            None => {
+                addresses.insert(host.address.clone());
+            }
+            Some(refusal) => {
+                rejections.insert(refusal);
+            }
         }
     }
 

@@ -20,6 +20,13 @@ use crate::{
 /// The index of PVCs by [`identity::marked_by`].
 pub const BY_SCALED_SET: &str = "delete-when-scaled";
 
+/// A PVC that must be deleted before it can be re-created.
+#[derive(Debug, thiserror::Error)]
+#[error("pvc {name} is being deleted")]
+struct ClaimDeleting {
+    name: Arc<str>,
+}
+
 /// API operations on a StatefulSet's PVCs.
 pub struct Claims {
     /// The PVC API and cache.
@@ -45,7 +52,7 @@ impl Claims {
             let key = Key::of(&claim);
             match self.claims.cache().get(&key) {
                 Some(existing) if existing.metadata.deletion_timestamp.is_some() => {
-                    return Err(SyncError::Other(format!("pvc {} is being deleted", key.name)));
+                    return Err(SyncError::controller(ClaimDeleting { name: key.name }));
                 }
                 Some(_) => continue,
                 None => {}

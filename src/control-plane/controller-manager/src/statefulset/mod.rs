@@ -38,6 +38,12 @@ const WORKERS: usize = 5;
 /// The ControllerRevision label that holds its hash.
 const HASH: &str = "controller.kubernetes.io/hash";
 
+#[derive(Debug, thiserror::Error)]
+#[error("failed to decode the Pod template of ControllerRevision {name}")]
+struct InvalidRevision {
+    name: String,
+}
+
 struct Controller {
     sets: CachedApi<StatefulSet>,
     pods: CachedApi<Pod>,
@@ -164,7 +170,7 @@ impl Controller {
         sorted: &[Arc<ControllerRevision>],
         collisions: &mut i32,
     ) -> Result<Arc<ControllerRevision>, SyncError> {
-        let Some(spec) = &set.spec else { return Err(SyncError::Other("StatefulSet has no spec".to_owned())) };
+        let Some(spec) = &set.spec else { return Err(SyncError::MissingSpec("StatefulSet")) };
         match plan::find_update_revision(&spec.template, sorted) {
             UpdateRevision::Latest(revision) => Ok(revision),
             UpdateRevision::Renumber(revision, number) => {
@@ -248,7 +254,7 @@ impl Controller {
         if let Err(error) = self.claims.create_missing(set, ordinal).await {
             let message = match &error {
                 SyncError::Api(error) => error_message(error),
-                SyncError::Other(message) => message.clone(),
+                other => other.to_string(),
             };
             self.record_pod_event(set, "Create", name, Some(message));
             return Err(error);
@@ -316,6 +322,6 @@ fn decode_revision(revision: &ControllerRevision) -> Result<Revision, SyncError>
     let name = history::name(revision).to_owned();
     match history::template_of(revision) {
         Some(template) => Ok(Revision { name, template }),
-        None => Err(SyncError::Other(format!("failed to decode the Pod template of ControllerRevision {name}"))),
+        None => Err(SyncError::controller(InvalidRevision { name })),
     }
 }
