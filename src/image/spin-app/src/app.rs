@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AllowedHosts, AppError, RouteTarget, Router, Template, trigger::HttpTrigger};
+use crate::{
+    AllowedHosts, AllowedHostsError, AppError, RouteTarget, Router, Template, TemplateError, trigger::HttpTrigger,
+};
 
 /// Bounds the work of compiling and linking one application.
 pub(crate) const COMPONENTS_MAX: usize = 256;
@@ -162,10 +164,10 @@ impl App {
 
         let mut ids = BTreeSet::new();
         for component in &components {
-            let invalid = |problem: String| AppError::invalid("component", &component.id, problem);
+            let invalid = |problem: ComponentError| AppError::invalid("component", &component.id, problem);
             component.validate(&variables).map_err(invalid)?;
             if !ids.insert(&component.id) {
-                return Err(invalid("the ID is used twice".to_owned()));
+                return Err(invalid(ComponentError::DuplicateId));
             }
         }
 
@@ -186,39 +188,61 @@ impl App {
     }
 }
 
+/// The reason why a component's definition is invalid.
+#[derive(Debug, thiserror::Error)]
+enum ComponentError {
+    #[error("an ID consists of 1 to 255 letters, digits, '-' and '_'")]
+    InvalidId,
+    #[error("the ID is used twice")]
+    DuplicateId,
+    #[error("variable {name:?}: {source}")]
+    VariableName { name: String, source: InvalidVariableName },
+    #[error("variable {0:?} is not declared; add it to [variables]")]
+    UndeclaredVariable(String),
+    #[error(transparent)]
+    Template(#[from] TemplateError),
+    #[error(transparent)]
+    AllowedHosts(#[from] AllowedHostsError),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("a name starts with a letter and consists of lower-case letters and digits, separated by single '_'")]
+struct InvalidVariableName;
+
 impl Component {
-    fn validate(&self, declared: &BTreeMap<String, Variable>) -> Result<(), String> {
+    fn validate(&self, declared: &BTreeMap<String, Variable>) -> Result<(), ComponentError> {
         let is_id_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         if !(1..=255).contains(&self.id.len()) || !self.id.bytes().all(is_id_byte) {
-            return Err("an ID consists of 1 to 255 letters, digits, '-' and '_'".to_owned());
+            return Err(ComponentError::InvalidId);
         }
 
         let parse = |text: &str| {
-            let template = Template::parse(text).map_err(|error| error.to_string())?;
+            let template = Template::parse(text)?;
             if let Some(name) = template.variables().find(|name| !declared.contains_key(*name)) {
-                return Err(format!("variable {name:?} is not declared; add it to [variables]"));
+                return Err(ComponentError::UndeclaredVariable(name.to_owned()));
             }
             Ok(template)
         };
         for (name, value) in &self.variables {
-            validate_variable_name(name).map_err(|problem| format!("variable {name:?}: {problem}"))?;
+            validate_variable_name(name)
+                .map_err(|source| ComponentError::VariableName { name: name.clone(), source })?;
             parse(value)?;
         }
         for rule in &self.allowed_outbound_hosts {
             // A rule with variables can be checked only when their values are known.
             if parse(rule)?.variables().next().is_none() {
-                AllowedHosts::parse(std::slice::from_ref(rule)).map_err(|error| error.to_string())?;
+                AllowedHosts::parse(std::slice::from_ref(rule))?;
             }
         }
         Ok(())
     }
 }
 
-fn validate_variable_name(name: &str) -> Result<(), &'static str> {
+fn validate_variable_name(name: &str) -> Result<(), InvalidVariableName> {
     let is_word = |word: &str| !word.is_empty() && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'));
     if name.starts_with(|first: char| first.is_ascii_lowercase()) && name.split('_').all(is_word) {
         Ok(())
     } else {
-        Err("a name starts with a letter and consists of lower-case letters and digits, separated by single '_'")
+        Err(InvalidVariableName)
     }
 }

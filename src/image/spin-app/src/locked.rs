@@ -220,14 +220,25 @@ impl LockedTrigger {
     }
 }
 
+/// The reason why the content of a locked component is unusable.
+#[derive(Debug, thiserror::Error)]
+enum ContentError {
+    #[error("the source has no digest; publish it with `spin registry push`")]
+    SourceWithoutDigest,
+    #[error("file {path:?} has invalid inline content: {source}")]
+    InvalidInlineFile { path: String, source: base64::DecodeError },
+    #[error("file {path:?} has neither a digest nor inline content")]
+    FileWithoutContent { path: String },
+}
+
 impl LockedComponent {
     fn into_model(self) -> Result<Component, AppError> {
         let Self { id, metadata, .. } = self;
-        let invalid = |problem: String| AppError::invalid("component", &id, problem);
+        let invalid = |problem: ContentError| AppError::invalid("component", &id, problem);
         let dependencies = self.dependencies.keys().chain(self.trigger_dependencies.keys());
         AppError::reject_dependencies("component", &id, dependencies)?;
 
-        let no_digest = || invalid("the source has no digest; publish it with `spin registry push`".to_owned());
+        let no_digest = || invalid(ContentError::SourceWithoutDigest);
         let source = Source::Digest(self.source.digest.ok_or_else(no_digest)?);
         let files = self.files.into_iter().map(LockedFile::into_model).collect::<Result<_, _>>().map_err(invalid)?;
 
@@ -254,16 +265,16 @@ impl LockedComponent {
 }
 
 impl LockedFile {
-    fn into_model(self) -> Result<FileMount, String> {
+    fn into_model(self) -> Result<FileMount, ContentError> {
         let path = self.path;
         let content = self.content.unwrap_or(self.flat);
         match (content.inline, content.digest) {
             (Some(inline), _) => match BASE64.decode(inline) {
                 Ok(content) => Ok(FileMount::Inline { path, content }),
-                Err(error) => Err(format!("file {path:?} has invalid inline content: {error}")),
+                Err(source) => Err(ContentError::InvalidInlineFile { path, source }),
             },
             (None, Some(digest)) => Ok(FileMount::Blob { path, digest }),
-            (None, None) => Err(format!("file {path:?} has neither a digest nor inline content")),
+            (None, None) => Err(ContentError::FileWithoutContent { path }),
         }
     }
 }

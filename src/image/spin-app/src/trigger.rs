@@ -99,18 +99,26 @@ impl HttpTrigger<String> {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum StaticResponseError {
+    #[error("status_code {0} is not between 200 and 999")]
+    Status(u16),
+    #[error("header {0:?} has an invalid name or value")]
+    Header(String),
+}
+
 impl StaticResponse {
-    fn target(&self) -> Result<RouteTarget, String> {
+    fn target(&self) -> Result<RouteTarget, StaticResponseError> {
         let status = self.status_code.unwrap_or(200);
         if !(200..=999).contains(&status) {
-            return Err(format!("status_code {status} is not between 200 and 999"));
+            return Err(StaticResponseError::Status(status));
         }
 
         let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
         let is_control = |byte: u8| byte.is_ascii_control() && byte != b'\t';
         for (name, value) in &self.headers {
             if name.is_empty() || !name.bytes().all(is_token) || value.bytes().any(is_control) {
-                return Err(format!("header {name:?} has an invalid name or value"));
+                return Err(StaticResponseError::Header(name.clone()));
             }
         }
 
