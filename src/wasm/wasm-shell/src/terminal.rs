@@ -50,7 +50,8 @@ impl Terminal {
         let queue = Arc::new(Mutex::new(queue));
         let mut stdin = Input::new(LineReader { queue: queue.clone(), line: Vec::new() });
         let mut stdout = Output::new(CrlfWriter { client: client.stdout, unwritten: Vec::new() });
-        (stdin.is_terminal, stdout.is_terminal) = (true, true);
+        stdin.is_terminal = true;
+        stdout.is_terminal = true;
 
         let terminal = Self { keys: client.stdin, echo: stdout.clone(), lines, queue };
         (terminal, Stdio { stdin, stderr: stdout.clone(), stdout })
@@ -187,10 +188,11 @@ impl AsyncWrite for CrlfWriter {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { client, unwritten } = self.get_mut();
         while !unwritten.is_empty() {
-            match ready!(Pin::new(&mut *client).poll_write(context, unwritten))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                length => drop(unwritten.drain(..length)),
+            let length = ready!(Pin::new(&mut *client).poll_write(context, unwritten))?;
+            if length == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            unwritten.drain(..length);
         }
         Pin::new(client).poll_flush(context)
     }

@@ -94,7 +94,8 @@ impl Shell {
             }
             if index + 1 < commands.len() {
                 let (reader, writer) = pipe();
-                (previous, scope.stdio.stdout) = (Some(reader), writer);
+                previous = Some(reader);
+                scope.stdio.stdout = writer;
             }
             stages.push(self.in_subshell(scope, async move |shell, scope| shell.run_command(command, scope).await));
         }

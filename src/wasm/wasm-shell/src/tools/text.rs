@@ -45,7 +45,8 @@ pub(super) async fn echo(process: &Process) -> ToolResult {
     let mut newline = !options.contains('n');
     if options.rfind('e') > options.rfind('E') {
         let (unescaped, is_complete) = unescape(&text);
-        (text, newline) = (unescaped, newline && is_complete);
+        text = unescaped;
+        newline &= is_complete;
     }
 
     text.extend(newline.then_some(b'\n'));

@@ -55,7 +55,8 @@ impl Reader {
                 EntryType::XGlobalHeader => {}
                 kind => {
                     if let Some(size) = overrides.size {
-                        (self.remaining, self.padding) = (size, padding(size));
+                        self.remaining = size;
+                        self.padding = padding(size);
                     }
                     return Ok(Some(Member {
                         kind: if overrides.is_sparse { EntryType::GNUSparse } else { kind },
