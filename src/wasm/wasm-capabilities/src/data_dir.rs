@@ -8,7 +8,7 @@ use std::{
 
 use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
 
-use crate::{ConfigError, ContainerContext, Host};
+use crate::{ConfigError, ContainerContext, Host, error::PathError};
 
 /// A directory on a writable volume or in the container's scratch directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,16 +26,20 @@ impl DataDir {
     }
 
     /// Returns the directory at `path` in the container, which must be on a writable volume. Errors name `annotation`.
-    pub(crate) fn on_volume(context: &ContainerContext<'_>, annotation: &str, path: &str) -> Result<Self, ConfigError> {
-        let invalid = |reason: &str| ConfigError(format!("invalid annotation {annotation}: {path:?} {reason}"));
+    pub(crate) fn on_volume(
+        context: &ContainerContext<'_>,
+        annotation: &'static str,
+        path: &str,
+    ) -> Result<Self, ConfigError> {
+        let invalid = |error: PathError| ConfigError::annotation(annotation, error);
         let path = Path::new(path);
         if !path.is_absolute() || path.components().any(|component| component == Component::ParentDir) {
-            return Err(invalid("must be an absolute path without \"..\""));
+            return Err(invalid(PathError::NotAbsolute(path.into())));
         }
 
-        let volume = context.volume_of(path).ok_or_else(|| invalid("is not on a volume; add it to volumeMounts"))?;
+        let volume = context.volume_of(path).ok_or_else(|| invalid(PathError::NotOnVolume(path.into())))?;
         if volume.read_only {
-            return Err(invalid("is on a read-only volume"));
+            return Err(invalid(PathError::ReadOnly(path.into())));
         }
         let subdir = path.components().skip(volume.path.components().count()).collect();
         Ok(Self::Volume { mount: volume.path.clone(), subdir })

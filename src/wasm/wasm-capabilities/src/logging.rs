@@ -1,21 +1,34 @@
 //! `wasi:logging`, which writes each record as one line of the container's log.
 
+use std::sync::Arc;
+
 use wasmtime::component::Linker;
 
 use self::bindings::wasi::{logging::logging as unversioned, logging0_1_0_draft::logging as draft};
-use crate::{CapabilitiesCtxView, CapabilitiesView, HasCapabilities};
+use crate::{CapabilitiesCtxView, CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host};
 
 mod bindings {
     wasmtime::component::bindgen!({ path: "wit/logging", world: "imports" });
 }
 
-pub(crate) const INTERFACES: &[&str] = &["wasi:logging/logging@0.1.0-draft", "wasi:logging/logging"];
-
 /// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16_000;
 
-pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
-    bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+/// The logging capability, which has no configuration.
+pub(crate) struct Logging;
+
+impl Capability for Logging {
+    const INTERFACES: &[&str] = &["wasi:logging/logging@0.1.0-draft", "wasi:logging/logging"];
+
+    type InstanceState = ();
+
+    fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+        bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+    }
+
+    fn configure(_context: &ContainerContext<'_>, _host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
+        Ok(Self)
+    }
 }
 
 macro_rules! impl_logging {

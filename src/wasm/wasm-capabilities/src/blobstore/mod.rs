@@ -15,7 +15,7 @@ use wasmtime::component::Linker;
 
 use self::{bindings::wasi::blobstore as wit, files::Files, names::FILE_NAME_BYTES_MAX};
 use crate::{
-    CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host,
+    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::{Charge, ChargeError},
     data_dir::DataDir,
 };
@@ -35,12 +35,6 @@ mod bindings {
     });
 }
 
-pub(crate) const INTERFACES: &[&str] = &[
-    "wasi:blobstore/blobstore@0.2.0-draft",
-    "wasi:blobstore/container@0.2.0-draft",
-    "wasi:blobstore/types@0.2.0-draft",
-];
-
 /// The directory of the blobstore, on a volume.
 const ANNOTATION: &str = "coracle.dev/blobstore";
 
@@ -48,13 +42,6 @@ const ANNOTATION: &str = "coracle.dev/blobstore";
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum number of objects that a component reads or writes at once. Each holds file descriptors of the runtime.
 const TRANSFERS_MAX: usize = 256;
-
-pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
-    // The world's own function would also define `wasi:io`.
-    wit::types::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
-    wit::container::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
-    wit::blobstore::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
-}
 
 /// A failed operation. The guest receives the message.
 #[derive(Debug, thiserror::Error)]
@@ -105,8 +92,23 @@ struct Transfer {
     _buffer: Charge,
 }
 
-impl Blobstore {
-    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
+impl Capability for Blobstore {
+    const INTERFACES: &[&str] = &[
+        "wasi:blobstore/blobstore@0.2.0-draft",
+        "wasi:blobstore/container@0.2.0-draft",
+        "wasi:blobstore/types@0.2.0-draft",
+    ];
+
+    type InstanceState = ();
+
+    fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+        // The world's own function would also define `wasi:io`.
+        wit::types::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
+        wit::container::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
+        wit::blobstore::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+    }
+
+    fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
         let dir = match context.annotations.get(ANNOTATION) {
             Some(path) => DataDir::on_volume(context, ANNOTATION, path)?,
             None => DataDir::scratch(context, "blobstore"),
@@ -117,7 +119,9 @@ impl Blobstore {
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
         })
     }
+}
 
+impl Blobstore {
     /// Runs `operation` on a blocking thread.
     async fn run<R: Send + 'static>(
         &self,

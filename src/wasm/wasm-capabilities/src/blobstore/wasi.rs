@@ -24,7 +24,7 @@ pub struct ObjectNames {
 
 impl CapabilitiesCtxView<'_> {
     fn blobstore(&self) -> wasmtime::Result<Blobstore> {
-        configured(&self.state.container.blobstore).cloned()
+        Ok(Blobstore::clone(configured(&self.state.container.blobstore)?))
     }
 
     async fn with_files<R: Send + 'static>(

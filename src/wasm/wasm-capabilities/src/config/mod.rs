@@ -12,28 +12,14 @@ use spin_app::TemplateError;
 use wasmtime::component::Linker;
 
 use self::{sources::Sources, variables::Variables};
-use crate::{CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host, charge::ChargeError};
+use crate::{CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, charge::ChargeError};
 
 mod bindings {
     wasmtime::component::bindgen!({ path: "wit/config", world: "imports", imports: { default: async | trappable } });
 }
 
-pub(crate) const INTERFACES: &[&str] = &[
-    "wasi:config/store@0.2.0-rc.1",
-    "wasi:config/store@0.2.0-draft-2024-09-27",
-    "wasi:config/store@0.2.0-draft",
-    "wasi:config/runtime@0.2.0-draft",
-    "fermyon:spin/config",
-    "fermyon:spin/variables@2.0.0",
-    "spin:variables/variables@3.0.0",
-];
-
 /// Maximum size of a value, which is also that of a ConfigMap.
 const VALUE_BYTES_MAX: usize = 1 << 20;
-
-pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
-    bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
-}
 
 /// Substitutes a Spin application's variables in `template`, such as an entry of `allowed_outbound_hosts`. This reads
 /// the container's mounted configuration through [`Host::open_dir`], and blocks.
@@ -48,7 +34,7 @@ pub fn resolve_template(
     let sources = Sources::new(context, host)?;
     let variables = Variables::new(context.spin.unwrap_or(&Default::default()), &sources)?;
     let resolved = variables.parse(template).and_then(|template| variables.resolve(&template, &sources));
-    resolved.map_err(|error| ConfigError(format!("failed to resolve {template:?}: {error}")))
+    resolved.map_err(|error| ConfigError::Template { template: template.to_owned(), source: error.into() })
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -81,13 +67,31 @@ pub(crate) struct Config {
     spin: Option<Variables>,
 }
 
-impl Config {
-    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Arc<Self>, ConfigError> {
-        let sources = Sources::new(context, host.clone())?;
-        let spin = context.spin.map(|spin| Variables::new(spin, &sources)).transpose()?;
-        Ok(Arc::new(Self { sources, spin }))
+impl Capability for Config {
+    const INTERFACES: &[&str] = &[
+        "wasi:config/store@0.2.0-rc.1",
+        "wasi:config/store@0.2.0-draft-2024-09-27",
+        "wasi:config/store@0.2.0-draft",
+        "wasi:config/runtime@0.2.0-draft",
+        "fermyon:spin/config",
+        "fermyon:spin/variables@2.0.0",
+        "spin:variables/variables@3.0.0",
+    ];
+
+    type InstanceState = ();
+
+    fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+        bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
     }
 
+    fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
+        let sources = Sources::new(context, host.clone())?;
+        let spin = context.spin.map(|spin| Variables::new(spin, &sources)).transpose()?;
+        Ok(Self { sources, spin })
+    }
+}
+
+impl Config {
     /// Runs `lookup`, on a blocking thread if it may read files.
     async fn read<R: Send + 'static>(
         self: Arc<Self>,

@@ -13,7 +13,7 @@ use runtime_ipc::service_env::ServiceEnv;
 use rustix::{fs::OFlags, io::Errno};
 
 use super::{Error, VALUE_BYTES_MAX};
-use crate::{ConfigError, ContainerContext, Host, charge::Charge};
+use crate::{ConfigError, ContainerContext, Host, charge::Charge, error::PathError};
 
 /// Volumes that are mounted at or below this path hold configuration.
 const DEFAULT_DIR: &str = "/etc/config";
@@ -44,8 +44,7 @@ impl Sources {
             }
         };
         if let Some(dir) = dirs.iter().find(|dir| context.volume_of(dir).is_none()) {
-            let reason = "is not on a volume; add it to volumeMounts";
-            return Err(ConfigError(format!("invalid annotation {ANNOTATION}: {dir:?} {reason}")));
+            return Err(ConfigError::annotation(ANNOTATION, PathError::NotOnVolume(dir.clone())));
         }
 
         dirs.reverse();

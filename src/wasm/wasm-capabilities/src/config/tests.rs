@@ -6,7 +6,7 @@ use crate::{SpinContext, testing::TestContainer};
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 fn configure(container: &TestContainer) -> Result<Arc<Config>, ConfigError> {
-    Config::configure(&container.context(), &container.dyn_host())
+    Config::configure(&container.context(), &container.dyn_host()).map(Arc::new)
 }
 
 fn write(container: &TestContainer, path: &str, content: impl AsRef<[u8]>) {

@@ -20,13 +20,16 @@ impl Variables {
     pub(super) fn new(spin: &SpinContext, sources: &Sources) -> Result<Self, ConfigError> {
         let mut variables = Self { defaults: spin.app_variables.clone(), templates: BTreeMap::new() };
         for (name, template) in &spin.variables {
-            let template =
-                variables.parse(template).map_err(|error| ConfigError(format!("invalid variable {name}: {error}")))?;
+            let template = variables
+                .parse(template)
+                .map_err(|error| ConfigError::Variable { name: name.clone(), source: error.into() })?;
             variables.templates.insert(name.clone(), template);
         }
 
         for (name, _) in variables.defaults.iter().filter(|(_, default)| default.is_none()) {
-            variables.application_variable(name, sources).map_err(|error| ConfigError(error.to_string()))?;
+            variables
+                .application_variable(name, sources)
+                .map_err(|error| ConfigError::RequiredVariable(error.into()))?;
         }
         Ok(variables)
     }

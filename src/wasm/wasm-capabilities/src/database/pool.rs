@@ -148,9 +148,11 @@ impl<C: Poolable> Drop for Lease<C> {
         let pool = self.pool.clone();
         self.runtime.spawn(async move {
             let reusable = timeout(RESET_TIMEOUT, connection.reset()).await == Ok(true);
-            match pool.upgrade() {
-                Some(pool) if reusable => pool.put_idle(connection),
-                _ => drop(connection),
+            if reusable && let Some(pool) = pool.upgrade() {
+                pool.put_idle(connection);
+            } else {
+                // It must be closed before its permit admits another connection.
+                drop(connection);
             }
             drop(permit);
         });

@@ -45,9 +45,14 @@ impl<D, R: Send + Sync + Unpin + 'static> StreamProducer<D> for RowStream<R> {
         finish: bool,
     ) -> Poll<wasmtime::Result<StreamResult>> {
         while self.rows.as_slice().is_empty() {
-            (self.rows, self.charge) = (Vec::new().into_iter(), None);
+            self.rows = Vec::new().into_iter();
+            self.charge = None;
+
             match self.batches.poll_next_unpin(cx) {
-                Poll::Ready(Some(batch)) => (self.rows, self.charge) = (batch.rows.into_iter(), Some(batch.charge)),
+                Poll::Ready(Some(batch)) => {
+                    self.rows = batch.rows.into_iter();
+                    self.charge = Some(batch.charge);
+                }
                 Poll::Ready(None) => return Poll::Ready(Ok(StreamResult::Dropped)),
                 Poll::Pending if finish => return Poll::Ready(Ok(StreamResult::Cancelled)),
                 Poll::Pending => return Poll::Pending,

@@ -16,17 +16,17 @@ use std::sync::Arc;
 
 use wasmtime::component::Linker;
 
-pub(crate) use self::spin::StoreHandles;
 use self::{
     backend::{Backend, STORE_NAME_BYTES_MAX},
     cluster::ClusterBackend,
     file::FileBackend,
     redis::RedisBackend,
+    spin::StoreHandles,
     store::{Error, Store},
 };
 use crate::{
-    CapabilitiesCtxView, CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host, configured,
-    data_dir::DataDir, redis_client::RedisAddress,
+    CapabilitiesCtxView, CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
+    configured, data_dir::DataDir, redis_client::RedisAddress,
 };
 
 mod bindings {
@@ -44,27 +44,11 @@ mod bindings {
     });
 }
 
-pub(crate) const INTERFACES: &[&str] = &[
-    "wasi:keyvalue/store@0.2.0-draft",
-    "wasi:keyvalue/atomics@0.2.0-draft",
-    "wasi:keyvalue/batch@0.2.0-draft",
-    "wasi:keyvalue/store@0.2.0-draft2",
-    "wasi:keyvalue/atomics@0.2.0-draft2",
-    "wasi:keyvalue/batch@0.2.0-draft2",
-    "fermyon:spin/key-value",
-    "fermyon:spin/key-value@2.0.0",
-    "spin:key-value/key-value@3.0.0",
-];
-
 /// Selects the Pod's backend.
 const ANNOTATION: &str = "coracle.dev/key-value";
 
 /// The store that the empty name refers to. wasmCloud's guests open `""`, and Spin's open `"default"`.
 const DEFAULT_STORE: &str = "default";
-
-pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
-    bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
-}
 
 /// The key-value capability of one component.
 pub(crate) struct KeyValue {
@@ -74,15 +58,35 @@ pub(crate) struct KeyValue {
     allowed_stores: Option<Vec<String>>,
 }
 
-impl KeyValue {
-    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
+impl Capability for KeyValue {
+    const INTERFACES: &[&str] = &[
+        "wasi:keyvalue/store@0.2.0-draft",
+        "wasi:keyvalue/atomics@0.2.0-draft",
+        "wasi:keyvalue/batch@0.2.0-draft",
+        "wasi:keyvalue/store@0.2.0-draft2",
+        "wasi:keyvalue/atomics@0.2.0-draft2",
+        "wasi:keyvalue/batch@0.2.0-draft2",
+        "fermyon:spin/key-value",
+        "fermyon:spin/key-value@2.0.0",
+        "spin:key-value/key-value@3.0.0",
+    ];
+
+    type InstanceState = StoreHandles;
+
+    fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+        bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+    }
+
+    fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
         Ok(Self {
             host: host.clone(),
             backend: select_backend(context, host.clone())?,
             allowed_stores: context.spin.map(|spin| spin.key_value_stores.clone()),
         })
     }
+}
 
+impl KeyValue {
     fn open(&self, name: &str) -> Result<Store, Error> {
         let name = if name.is_empty() { DEFAULT_STORE } else { name };
         if self.allowed_stores.as_ref().is_some_and(|allowed| !allowed.iter().any(|store| store == name)) {
@@ -99,12 +103,21 @@ impl KeyValue {
 
 impl CapabilitiesCtxView<'_> {
     fn key_value(&self) -> wasmtime::Result<&KeyValue> {
-        configured(&self.state.container.key_value)
+        configured(&self.state.container.key_value).map(Arc::as_ref)
     }
 }
 
+/// An invalid value of [`ANNOTATION`].
+#[derive(Debug, thiserror::Error)]
+enum AnnotationError {
+    #[error("the environment variable {0} is not set")]
+    VariableNotSet(String),
+    #[error("expected cluster, file:/DIRECTORY, redis://HOST or env:VARIABLE")]
+    UnknownBackend,
+}
+
 fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result<Arc<dyn Backend>, ConfigError> {
-    let invalid = |reason: String| ConfigError(format!("invalid annotation {ANNOTATION}: {reason}"));
+    let invalid = |error: AnnotationError| ConfigError::annotation(ANNOTATION, error);
     let value = context.annotations.get(ANNOTATION).map_or("cluster", |value| value.trim());
 
     let url = match value.split_once(':') {
@@ -115,11 +128,11 @@ fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result
             return Ok(Arc::new(FileBackend::new(DataDir::on_volume(context, ANNOTATION, path)?, host)));
         }
         Some(("env", name)) => {
-            context.env_var(name).ok_or_else(|| invalid(format!("the environment variable {name} is not set")))?
+            context.env_var(name).ok_or_else(|| invalid(AnnotationError::VariableNotSet(name.to_owned())))?
         }
         Some((_, rest)) if rest.starts_with("//") => value,
-        _ => return Err(invalid("expected cluster, file:/DIRECTORY, redis://HOST or env:VARIABLE".to_owned())),
+        _ => return Err(invalid(AnnotationError::UnknownBackend)),
     };
-    let address = RedisAddress::parse(url).map_err(|error| invalid(error.to_string()))?;
+    let address = RedisAddress::parse(url).map_err(|error| ConfigError::annotation(ANNOTATION, error))?;
     Ok(Arc::new(RedisBackend::new(address, host)))
 }

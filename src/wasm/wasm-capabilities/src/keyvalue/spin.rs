@@ -60,36 +60,36 @@ impl From<Error> for v1::Error {
 impl v1::Host for CapabilitiesCtxView<'_> {
     async fn open(&mut self, name: String) -> Outcome<u32, v1::Error> {
         let store = self.key_value()?.open(&name).map_err(Into::into);
-        Ok(store.and_then(|store| self.state.spin_stores.insert(store).ok_or(v1::Error::StoreTableFull)))
+        Ok(store.and_then(|store| self.state.key_value.insert(store).ok_or(v1::Error::StoreTableFull)))
     }
 
     async fn get(&mut self, handle: u32, key: String) -> Outcome<Vec<u8>, v1::Error> {
-        let Some(store) = self.state.spin_stores.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
+        let Some(store) = self.state.key_value.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
         Ok(store.get(&key).await.map_err(Into::into).and_then(|value| value.ok_or(v1::Error::NoSuchKey)))
     }
 
     async fn set(&mut self, handle: u32, key: String, value: Vec<u8>) -> Outcome<(), v1::Error> {
-        let Some(store) = self.state.spin_stores.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
+        let Some(store) = self.state.key_value.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
         Ok(store.set(&key, value).await.map_err(Into::into))
     }
 
     async fn delete(&mut self, handle: u32, key: String) -> Outcome<(), v1::Error> {
-        let Some(store) = self.state.spin_stores.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
+        let Some(store) = self.state.key_value.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
         Ok(store.delete(&key).await.map_err(Into::into))
     }
 
     async fn exists(&mut self, handle: u32, key: String) -> Outcome<bool, v1::Error> {
-        let Some(store) = self.state.spin_stores.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
+        let Some(store) = self.state.key_value.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
         Ok(store.exists(&key).await.map_err(Into::into))
     }
 
     async fn get_keys(&mut self, handle: u32) -> Outcome<Vec<String>, v1::Error> {
-        let Some(store) = self.state.spin_stores.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
+        let Some(store) = self.state.key_value.get(handle) else { return Ok(Err(v1::Error::InvalidStore)) };
         Ok(store.all_keys().await.map(|(keys, _)| keys).map_err(Into::into))
     }
 
     async fn close(&mut self, handle: u32) -> wasmtime::Result<()> {
-        self.state.spin_stores.remove(handle);
+        self.state.key_value.remove(handle);
         Ok(())
     }
 }

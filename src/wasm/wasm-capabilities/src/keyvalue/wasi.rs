@@ -41,7 +41,8 @@ impl DraftBucket {
             if page.cursor.is_none() {
                 return Ok(draft::store::KeyResponse { keys: Vec::new(), cursor: None });
             }
-            (number, cursor) = (number + 1, page.cursor);
+            number += 1;
+            cursor = page.cursor;
         }
     }
 

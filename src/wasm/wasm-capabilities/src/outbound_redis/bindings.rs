@@ -1,8 +1,11 @@
 //! Adapters for the versions of Spin's Redis interface.
 
-use wasmtime::component::{Accessor, Linker, Resource};
+use wasmtime::component::{Accessor, Resource};
 
-pub(super) use self::generated::fermyon::spin2_0_0::redis::{RedisParameter, RedisResult};
+pub(super) use self::generated::{
+    Imports,
+    fermyon::spin2_0_0::redis::{RedisParameter, RedisResult},
+};
 use self::generated::{
     fermyon::{
         spin::{redis as v1, redis_types},
@@ -11,7 +14,7 @@ use self::generated::{
     spin::redis::redis as v3,
 };
 use super::{Error, connection::Connection};
-use crate::{CapabilitiesCtxView, CapabilitiesView, HasCapabilities, configured, database::cloned_resource};
+use crate::{CapabilitiesCtxView, HasCapabilities, configured, database::cloned_resource};
 
 mod generated {
     wasmtime::component::bindgen!({
@@ -22,13 +25,6 @@ mod generated {
             "spin:redis/redis@3.0.0.connection": crate::outbound_redis::connection::Connection,
         },
     });
-}
-
-pub(crate) const INTERFACES: &[&str] =
-    &["fermyon:spin/redis", "fermyon:spin/redis-types", "fermyon:spin/redis@2.0.0", "spin:redis/redis@3.0.0"];
-
-pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
-    generated::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
 }
 
 type Reply<T, E = v2::Error> = crate::Outcome<T, E>;
@@ -57,7 +53,11 @@ impl CapabilitiesCtxView<'_> {
             Err(Error::InvalidUrl(_) | Error::UrlTooLong | Error::NotAllowed(_)) => return Ok(Err(v1::Error::Error)),
             Err(error) => Err(error),
         };
-        Ok(result.inspect_err(|error| redis.log(error)).map_err(|_| v1::Error::Error))
+
+        if let Err(error) = &result {
+            redis.log(error);
+        }
+        Ok(result.map_err(|_| v1::Error::Error))
     }
 }
 

@@ -10,10 +10,11 @@ mod tests;
 
 use std::{path::PathBuf, sync::Arc};
 
-pub(crate) use self::bindings::{INTERFACES, add_to_linker};
+use wasmtime::component::Linker;
+
 use self::connection::{Connection, Session};
 use crate::{
-    ContainerContext, Host,
+    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::ChargeError,
     database::{MAX_ADDRESS_BYTES, Pool, Registry, TooManyConnections},
     redis_client::{InvalidRedisUrl, RedisAddress},
@@ -23,7 +24,6 @@ use crate::{
 static POOLS: Registry<PathBuf, Pool<Session>> = Registry::new();
 
 /// The outbound Redis access of one component.
-#[derive(Clone)]
 pub(crate) struct OutboundRedis {
     host: Arc<dyn Host>,
     pool: Arc<Pool<Session>>,
@@ -51,14 +51,32 @@ enum Error {
     Redis(#[from] redis::RedisError),
 }
 
-impl OutboundRedis {
-    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Self {
-        Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) }
+impl Capability for OutboundRedis {
+    const INTERFACES: &[&str] =
+        &["fermyon:spin/redis", "fermyon:spin/redis-types", "fermyon:spin/redis@2.0.0", "spin:redis/redis@3.0.0"];
+
+    type InstanceState = ();
+
+    fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+        bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
     }
 
+    fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
+        Ok(Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) })
+    }
+}
+
+impl OutboundRedis {
     async fn open(&self, url: String) -> Result<Connection, Error> {
-        // The guest's `invalid-address` has no message.
-        let address = self.check(&url).inspect_err(|error| self.log(error))?;
+        let address = match self.check(&url) {
+            Ok(address) => address,
+            Err(error) => {
+                // The guest's `invalid-address` has no message.
+                self.log(&error);
+                return Err(error);
+            }
+        };
+
         let lease = self.pool.acquire(&url, Session::connect(&self.host, &url, &address)).await?;
         Ok(Connection::new(lease))
     }

@@ -10,7 +10,7 @@ use super::{
 use crate::testing::TestContainer;
 
 fn configure(container: &TestContainer) -> OutboundRedis {
-    OutboundRedis::configure(&container.context(), &container.dyn_host())
+    OutboundRedis::configure(&container.context(), &container.dyn_host()).expect("valid configuration")
 }
 
 async fn try_execute(connection: &Connection, command: &str) -> Result<Vec<RedisResult>, Error> {

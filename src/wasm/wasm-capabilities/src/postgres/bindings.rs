@@ -1,9 +1,10 @@
 //! The adapter for `spin:postgres@4`.
 
 use futures::{FutureExt, stream};
-use wasmtime::component::{Accessor, FutureReader, Linker, Resource, StreamReader};
+use wasmtime::component::{Accessor, FutureReader, Resource, StreamReader};
 
 pub(super) use self::generated::{
+    Imports,
     fermyon::{
         spin::postgres as v1,
         spin2_0_0::{postgres as v2, rdbms_types},
@@ -16,7 +17,7 @@ use super::{
     target::Target,
 };
 use crate::{
-    CapabilitiesCtxView, CapabilitiesView, HasCapabilities,
+    CapabilitiesCtxView, HasCapabilities,
     charge::Charge,
     configured,
     database::{cloned_resource, row_stream},
@@ -33,23 +34,6 @@ mod generated {
             "spin:postgres/postgres@4.2.0.connection-builder": crate::postgres::bindings::Builder,
         },
     });
-}
-
-/// The linker resolves 4.0.0 and 4.1.0 to 4.2.0, which only adds functions. The unversioned `rdbms-types` has no functions
-/// or resources, and so needs no definition.
-pub(crate) const INTERFACES: &[&str] = &[
-    "fermyon:spin/postgres",
-    "fermyon:spin/rdbms-types",
-    "fermyon:spin/postgres@2.0.0",
-    "fermyon:spin/rdbms-types@2.0.0",
-    "spin:postgres/postgres@3.0.0",
-    "spin:postgres/postgres@4.0.0",
-    "spin:postgres/postgres@4.1.0",
-    "spin:postgres/postgres@4.2.0",
-];
-
-pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
-    generated::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
 }
 
 pub(super) type Reply<T, E = Error> = crate::Outcome<T, E>;

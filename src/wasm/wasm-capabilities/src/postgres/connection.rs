@@ -148,7 +148,11 @@ impl Query {
         let call = Call::new(connection);
         let Session { client, meter, preparer, .. } = &**call.session;
         let statement = call.received(preparer.prepare(client, meter, &sql).await?)?;
-        Parameter::check(&parameters, statement.params()).inspect_err(|_| call.finish())?;
+        if let Err(error) = Parameter::check(&parameters, statement.params()) {
+            call.finish();
+            return Err(error);
+        }
+
         let rows = call.received(client.query_raw(&statement, parameters).await)?;
         Ok(Self { rows: Box::pin(rows), statement, call })
     }

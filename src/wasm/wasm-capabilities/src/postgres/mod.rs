@@ -18,8 +18,8 @@ mod tests;
 use std::{path::PathBuf, sync::Arc};
 
 use tokio_postgres::error::DbError;
+use wasmtime::component::Linker;
 
-pub(crate) use self::bindings::{INTERFACES, add_to_linker};
 use self::{
     bindings::v4::{self, Error, QueryError},
     connection::Connection,
@@ -27,7 +27,7 @@ use self::{
     target::Target,
 };
 use crate::{
-    ContainerContext, Host,
+    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::ChargeError,
     database::{Pool, Registry, TooManyConnections},
 };
@@ -36,17 +36,37 @@ use crate::{
 static POOLS: Registry<PathBuf, Pool<Session>> = Registry::new();
 
 /// The PostgreSQL access of one component.
-#[derive(Clone)]
 pub(crate) struct Postgres {
     host: Arc<dyn Host>,
     pool: Arc<Pool<Session>>,
 }
 
-impl Postgres {
-    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Self {
-        Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) }
+impl Capability for Postgres {
+    /// The linker resolves 4.0.0 and 4.1.0 to 4.2.0, which only adds functions. The unversioned `rdbms-types` has no functions
+    /// or resources, and so needs no definition.
+    const INTERFACES: &[&str] = &[
+        "fermyon:spin/postgres",
+        "fermyon:spin/rdbms-types",
+        "fermyon:spin/postgres@2.0.0",
+        "fermyon:spin/rdbms-types@2.0.0",
+        "spin:postgres/postgres@3.0.0",
+        "spin:postgres/postgres@4.0.0",
+        "spin:postgres/postgres@4.1.0",
+        "spin:postgres/postgres@4.2.0",
+    ];
+
+    type InstanceState = ();
+
+    fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+        bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
     }
 
+    fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
+        Ok(Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) })
+    }
+}
+
+impl Postgres {
     async fn open(&self, target: Target) -> Result<Connection, Error> {
         // The check precedes the pool, which components with different permissions share.
         let mut servers = target.servers.iter();

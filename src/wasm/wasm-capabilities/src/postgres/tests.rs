@@ -31,7 +31,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let container = TestContainer::new();
-        let postgres = Postgres::configure(&container.context(), &container.dyn_host());
+        let postgres = Postgres::configure(&container.context(), &container.dyn_host()).expect("valid configuration");
         Self { server: PostgresServer::shared(), container, postgres }
     }
 

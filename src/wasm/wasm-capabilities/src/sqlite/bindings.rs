@@ -2,9 +2,12 @@
 
 use futures::{future, stream};
 use rusqlite::ErrorCode;
-use wasmtime::component::{Accessor, FutureReader, Linker, Resource, StreamReader};
+use wasmtime::component::{Accessor, FutureReader, Resource, StreamReader};
 
-pub(super) use self::generated::fermyon::spin2_0_0::sqlite::{RowResult, Value};
+pub(super) use self::generated::{
+    Imports,
+    fermyon::spin2_0_0::sqlite::{RowResult, Value},
+};
 use self::generated::{
     fermyon::{
         spin::sqlite as v1,
@@ -14,7 +17,7 @@ use self::generated::{
 };
 use super::connection::Connection;
 use crate::{
-    CapabilitiesCtxView, CapabilitiesView, HasCapabilities, configured,
+    CapabilitiesCtxView, HasCapabilities, configured,
     database::{cloned_resource, row_stream},
 };
 
@@ -27,14 +30,6 @@ mod generated {
             "spin:sqlite/sqlite@3.1.0.connection": crate::sqlite::connection::Connection,
         },
     });
-}
-
-/// The linker resolves 3.0.0 to 3.1.0, which only adds functions.
-pub(crate) const INTERFACES: &[&str] =
-    &["fermyon:spin/sqlite", "fermyon:spin/sqlite@2.0.0", "spin:sqlite/sqlite@3.0.0", "spin:sqlite/sqlite@3.1.0"];
-
-pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
-    generated::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
 }
 
 type Reply<T> = crate::Outcome<T, Error>;

@@ -79,7 +79,10 @@ impl Connection {
         let (connection, schema) = spawn_blocking(open).await.map_err(|_| Error::Closed)?.map_err(explain)?;
 
         if let Some(schema) = schema {
-            connection.apply(schema).await.inspect_err(|error| sqlite.host.log(&format!("sqlite: {error}")))?;
+            if let Err(error) = connection.apply(schema).await {
+                sqlite.host.log(&format!("sqlite: {error}"));
+                return Err(error);
+            }
             sqlite.shared.initialized.lock().insert(name);
         }
         Ok(connection)

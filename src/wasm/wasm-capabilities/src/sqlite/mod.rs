@@ -23,13 +23,14 @@ use std::{
 use parking_lot::Mutex;
 use rusqlite::ErrorCode;
 use tokio::sync::Semaphore;
+use wasmtime::component::Linker;
 
-pub(crate) use self::bindings::{INTERFACES, add_to_linker};
 use crate::{
-    ConfigError, ContainerContext, Host,
+    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::ChargeError,
     data_dir::DataDir,
     database::{MAX_CONNECTIONS, Registry, TooManyConnections},
+    error::PathError,
 };
 
 /// Names the directory of the database files.
@@ -124,8 +125,18 @@ impl Error {
     }
 }
 
-impl Sqlite {
-    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Arc<Self>, ConfigError> {
+impl Capability for Sqlite {
+    /// The linker resolves 3.0.0 to 3.1.0, which only adds functions.
+    const INTERFACES: &[&str] =
+        &["fermyon:spin/sqlite", "fermyon:spin/sqlite@2.0.0", "spin:sqlite/sqlite@3.0.0", "spin:sqlite/sqlite@3.1.0"];
+
+    type InstanceState = ();
+
+    fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+        bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+    }
+
+    fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
         let dir = match context.annotations.get(DIR_ANNOTATION) {
             Some(path) => DataDir::on_volume(context, DIR_ANNOTATION, path)?,
             None => DataDir::scratch(context, "sqlite"),
@@ -133,19 +144,20 @@ impl Sqlite {
 
         let schema_dir = context.annotations.get(SCHEMA_ANNOTATION);
         if let Some(path) = schema_dir.filter(|path| context.volume_of(Path::new(path)).is_none()) {
-            let reason = "is not on a volume; add it to volumeMounts";
-            return Err(ConfigError(format!("invalid annotation {SCHEMA_ANNOTATION}: {path:?} {reason}")));
+            return Err(ConfigError::annotation(SCHEMA_ANNOTATION, PathError::NotOnVolume(path.into())));
         }
 
-        Ok(Arc::new(Self {
+        Ok(Self {
             host: host.clone(),
             dir,
             schema_dir: schema_dir.map(PathBuf::from),
             allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),
             shared: CONTAINERS.get(context.scratch_dir.to_owned()),
-        }))
+        })
     }
+}
 
+impl Sqlite {
     /// Checks that the component may open `name`, and that it is safe as the stem of a file name.
     fn check_name(&self, name: &str) -> Result<(), Error> {
         if self.allowed.as_ref().is_some_and(|allowed| !allowed.iter().any(|allowed| allowed == name)) {

@@ -16,7 +16,7 @@ fn on_volume() -> TestContainer {
 }
 
 fn configure(container: &TestContainer) -> Arc<Sqlite> {
-    Sqlite::configure(&container.context(), &container.dyn_host()).expect("valid configuration")
+    Arc::new(Sqlite::configure(&container.context(), &container.dyn_host()).expect("valid configuration"))
 }
 
 async fn open(sqlite: &Arc<Sqlite>) -> Connection {
@@ -80,7 +80,8 @@ async fn invalid_names_are_rejected() {
 #[test]
 fn directories_must_be_on_volumes() {
     for annotation in [DIR_ANNOTATION, SCHEMA_ANNOTATION] {
-        let error = TestContainer::new().annotation(annotation, "/none").configure(INTERFACES).err().expect(annotation);
+        let error =
+            TestContainer::new().annotation(annotation, "/none").configure(Sqlite::INTERFACES).err().expect(annotation);
         assert!(error.to_string().contains(&format!("{annotation}: \"/none\" is not on a volume")), "{error}");
     }
 }

@@ -59,7 +59,8 @@ async fn listing_is_paged(store: &Store) {
             }
             let page = bucket.page(number).await.expect("list keys");
             listed.extend(page.keys);
-            (pages, cursor) = (pages + 1, page.cursor);
+            pages += 1;
+            cursor = page.cursor;
         }
         assert!(pages > 1 && listed.iter().eq(&expected), "{} keys on {pages} pages", listed.len());
         assert!(bucket.page(u64::MAX).await.expect("list keys").keys.is_empty());
