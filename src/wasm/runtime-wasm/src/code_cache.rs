@@ -1,4 +1,4 @@
-//! Unloads the machine code of idle HTTP components.
+//! Unloads the machine code of idle handler components, such as those that serve HTTP.
 //!
 //! A loaded component holds a descriptor, three memory maps and a few hundred kilobytes. Loading it again maps the compiled file
 //! and links it, which a request can afford. Nothing is compiled.
@@ -65,7 +65,8 @@ impl<T> CodeCache<T> {
     pub fn get<E>(&self, slot: &Arc<Slot<T>>, load: impl FnOnce() -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut entry = slot.0.lock();
         if let Some(entry) = &mut *entry {
-            (entry.touched_at, entry.was_requested) = (Instant::now(), true);
+            entry.touched_at = Instant::now();
+            entry.was_requested = true;
             return Ok(entry.code.clone());
         }
 

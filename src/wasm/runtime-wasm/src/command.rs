@@ -1,11 +1,83 @@
-//! Runs a WASI command to completion.
+//! Runs a WASI command to completion: as a container's entrypoint, for exec and for Wagi.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use wasmtime_wasi::I32Exit;
 
 use crate::{
+    container::Container,
     environment::Environment,
-    instance::{InstanceOptions, InstanceState, ModuleState},
-    loader::CommandPre,
+    error::RuntimeError,
+    exit::{self, ExitStatus},
+    instance::{ConfigureWasi, InstanceOptions, InstanceState, ModuleState},
+    loader::{CommandPre, LinkedProgram},
+    memory::{GrowError, Limiter, Policy},
+    trigger::{Task, Trigger, TriggerContext},
 };
-use wasmtime_wasi::I32Exit;
+
+/// Runs the entrypoint once, when the container starts. Its unit of failure is the container, as for a process.
+pub(crate) struct CommandTrigger;
+
+impl Trigger for CommandTrigger {
+    fn configure(context: &TriggerContext<'_>) -> Result<Option<Self>, RuntimeError> {
+        Ok(context.guests.is_command().then_some(Self))
+    }
+
+    fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
+        let run = container.command(container.programs[0].clone(), container.environment.clone(), None)?;
+        Ok(Task { executor: container.resources().runtime.command_executor.clone(), run: run.boxed() })
+    }
+}
+
+impl Container {
+    /// Returns a future that runs `program` until it exits or the container is killed. Unless `configure_wasi`
+    /// replaces its stdio, a trap is reported in the container's log.
+    pub(crate) fn command(
+        &self,
+        program: Arc<LinkedProgram>,
+        environment: Arc<Environment>,
+        configure_wasi: Option<ConfigureWasi>,
+    ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
+        let pre = program.command()?;
+        let slot = self.acquire_command_slot()?;
+        let kill = self.kill.clone();
+        let kill_code = self.kill_code.clone();
+        let is_logged = configure_wasi.is_none();
+
+        Ok(async move {
+            let _slot = slot;
+            let guest = async {
+                let account = environment.container.memory.open_account(Policy::Command);
+                let slot_bytes = environment.container.runtime.pool.slot_bytes;
+                let limiter = Limiter::admit(account, program.initial_memory_bytes, slot_bytes)
+                    .await
+                    .map_err(GrowError::into_trap)?;
+                run(&pre, &environment, InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) }).await
+            };
+
+            match kill.run_until_cancelled(guest).await {
+                Some(Ok(code)) => ExitStatus::new(code, ""),
+                Some(Err(error)) => {
+                    if is_logged {
+                        environment.container.report(format_args!("the guest was terminated: {error:?}"));
+                    }
+                    ExitStatus::from_error(&error)
+                }
+                None => ExitStatus::new(kill_code.get().copied().unwrap_or(exit::KILLED), "the container was stopped"),
+            }
+        })
+    }
+
+    fn acquire_command_slot(&self) -> Result<[OwnedSemaphorePermit; 2], RuntimeError> {
+        let runtime = &self.resources().runtime;
+        let acquire = |slots: &Arc<Semaphore>| {
+            slots.clone().try_acquire_owned().map_err(|_| RuntimeError::NoSlot { slots: runtime.pool.slots })
+        };
+        Ok([acquire(&runtime.command_slots)?, acquire(&runtime.slots)?])
+    }
+}
 
 /// Instantiates and runs `command` under the container's CPU quota, and returns its exit code. Dropping the future kills it.
 pub(crate) async fn run(

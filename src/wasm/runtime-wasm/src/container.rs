@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
-    net::{SocketAddr, TcpStream},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -12,26 +11,23 @@ use cri::start_events::StartEvent;
 use cri_streaming::Streams;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    command,
     environment::{ContainerResources, Environment},
     error::RuntimeError,
     exec::ExecState,
     exit::{self, Exit, ExitStatus},
     filesystem::TerminationLog,
-    http::{HttpServer, HttpStats, LatencyBucket},
-    instance::{ConfigureWasi, InstanceOptions},
+    guest::Guests,
     interfaces::{is_provided, unsupported_imports},
-    listener::Listeners,
-    loader::{LinkedProgram, ProgramKind},
-    memory::{GrowError, Limiter, Policy},
+    loader::LinkedProgram,
     runtime::RuntimeState,
-    spec::{ContainerSpec, Entrypoint, Limits},
+    spec::{ContainerSpec, Limits},
     stdio::AttachError,
     throttling::Throttling,
+    trigger::{Task, Triggers},
 };
 
 /// The resource usage of a container.
@@ -54,14 +50,13 @@ pub struct Container {
     id: String,
     pub(crate) environment: Arc<Environment>,
     /// The entrypoint's programs. Holding them keeps them in the loader's cache.
-    programs: Vec<Arc<LinkedProgram>>,
-    /// `None` for a command.
-    http: Option<(SocketAddr, Arc<HttpServer>)>,
+    pub(crate) programs: Box<[Arc<LinkedProgram>]>,
+    pub(crate) triggers: Triggers,
     pub(crate) exec: ExecState,
     termination_log: Option<TerminationLog>,
-    kill: CancellationToken,
+    pub(crate) kill: CancellationToken,
     /// The exit code of a killed command. It is set before `kill` is cancelled.
-    kill_code: Arc<OnceLock<i32>>,
+    pub(crate) kill_code: Arc<OnceLock<i32>>,
     started: Mutex<bool>,
     exit: watch::Sender<Option<Exit>>,
 }
@@ -69,33 +64,16 @@ pub struct Container {
 impl Container {
     pub(crate) fn new(runtime: Arc<RuntimeState>, mut spec: ContainerSpec) -> Result<Self, RuntimeError> {
         let termination_log = TerminationLog::take(&mut spec.mounts, &spec.termination_message_path);
-        let spec = &spec;
         let kill = CancellationToken::new();
-        let (environment, programs, server) = match &spec.entrypoint {
-            Entrypoint::Program(program) => {
-                let program = runtime.loader.load(program)?;
-                let environment = Arc::new(Environment::new(runtime, spec, Some(&program))?);
-                let server = match &program.kind {
-                    ProgramKind::Command(_) => None,
-                    ProgramKind::Http(pre) => {
-                        Some(HttpServer::for_component(&environment, pre.clone(), &program, spec.http, &kill))
-                    }
-                };
-                (environment, vec![program], server)
-            }
-            Entrypoint::Spin(image) => {
-                let environment = Arc::new(Environment::new(runtime, spec, None)?);
-                let (server, programs) = HttpServer::for_spin(&environment, image, spec, &kill)?;
-                (environment, programs, Some(server))
-            }
-        };
+        let guests = Guests::load(runtime, &spec)?;
+        let triggers = Triggers::configure(&spec, &guests, &kill)?;
 
         Ok(Self {
             id: spec.id.clone(),
-            environment,
-            programs,
-            exec: ExecState::new(spec, server.is_none()),
-            http: server.map(|server| (SocketAddr::new(spec.pod.ip, spec.http.port), server)),
+            environment: guests.environment().clone(),
+            programs: guests.programs().cloned().collect(),
+            triggers,
+            exec: ExecState::new(&spec, guests.is_command()),
             termination_log,
             kill,
             kill_code: Arc::default(),
@@ -104,7 +82,7 @@ impl Container {
         })
     }
 
-    /// Runs the command or opens the HTTP listener. Returns the Events to record on the Pod.
+    /// Starts the triggers, which runs the command or opens the HTTP listener. Returns the Events to record on the Pod.
     ///
     /// # Errors
     /// Fails if the container was started before, the port is in use or the node has no free slot.
@@ -114,91 +92,21 @@ impl Container {
             return Err(RuntimeError::AlreadyStarted);
         }
 
-        match &self.http {
-            Some((address, server)) => self.start_server(address.port(), server.clone())?,
-            None => self.start_command()?,
-        }
+        let Task { executor, run } = self.triggers.start(self)?;
+        executor.spawn(self.publish_exit(run));
         *started = true;
-        Ok(self.start_events())
+        Ok(self.triggers.start_events().chain(self.unsupported_imports_event()).collect())
     }
 
-    fn start_server(&self, port: u16, server: Arc<HttpServer>) -> Result<(), RuntimeError> {
-        let executor = &self.resources().runtime.http_executor;
-        let _executor = executor.enter();
-        let listeners = Listeners::open(&self.resources().network, port, &server).map_err(RuntimeError::Listen)?;
-
-        executor.spawn(self.publish_exit(server.serve(listeners)));
-        Ok(())
-    }
-
-    fn start_command(&self) -> Result<(), RuntimeError> {
-        let run = self.command(self.programs[0].clone(), self.environment.clone(), None)?;
-        self.resources().runtime.command_executor.spawn(self.publish_exit(run));
-        Ok(())
-    }
-
-    fn start_events(&self) -> Vec<StartEvent> {
-        let event = |is_warning, reason: &str, message| StartEvent { is_warning, reason: reason.to_owned(), message };
-        let listening = self
-            .http
-            .as_ref()
-            .map(|(address, _)| event(false, "Listening", format!("Serving HTTP on port {}", address.port())));
-
+    fn unsupported_imports_event(&self) -> Option<StartEvent> {
         let stubbed: BTreeSet<_> =
             self.programs.iter().flat_map(|program| unsupported_imports(&program.imports)).collect();
-        let stubbed = (!stubbed.is_empty()).then(|| {
-            let names = Vec::from_iter(stubbed).join(", ");
-            event(true, "UnsupportedImports", format!("Calls to these imports will trap: {names}"))
-        });
+        if stubbed.is_empty() {
+            return None;
+        }
 
-        listening.into_iter().chain(stubbed).collect()
-    }
-
-    /// Returns a future that runs `program` until it exits or the container is killed. Unless `configure_wasi`
-    /// replaces its stdio, a trap is reported in the container's log.
-    pub(crate) fn command(
-        &self,
-        program: Arc<LinkedProgram>,
-        environment: Arc<Environment>,
-        configure_wasi: Option<ConfigureWasi>,
-    ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
-        let pre = program.command()?;
-        let slot = self.acquire_command_slot()?;
-        let kill = self.kill.clone();
-        let kill_code = self.kill_code.clone();
-        let is_logged = configure_wasi.is_none();
-
-        Ok(async move {
-            let _slot = slot;
-            let run = async {
-                let account = environment.container.memory.open_account(Policy::Command);
-                let slot_bytes = environment.container.runtime.pool.slot_bytes;
-                let limiter = Limiter::admit(account, program.initial_memory_bytes, slot_bytes)
-                    .await
-                    .map_err(GrowError::into_trap)?;
-                command::run(&pre, &environment, InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) })
-                    .await
-            };
-
-            match kill.run_until_cancelled(run).await {
-                Some(Ok(code)) => ExitStatus::new(code, ""),
-                Some(Err(error)) => {
-                    if is_logged {
-                        environment.container.report(format_args!("the guest was terminated: {error:?}"));
-                    }
-                    ExitStatus::from_error(&error)
-                }
-                None => ExitStatus::new(kill_code.get().copied().unwrap_or(exit::KILLED), "the container was stopped"),
-            }
-        })
-    }
-
-    fn acquire_command_slot(&self) -> Result<[OwnedSemaphorePermit; 2], RuntimeError> {
-        let runtime = &self.resources().runtime;
-        let acquire = |slots: &Arc<Semaphore>| {
-            slots.clone().try_acquire_owned().map_err(|_| RuntimeError::NoSlot { slots: runtime.pool.slots })
-        };
-        Ok([acquire(&runtime.command_slots)?, acquire(&runtime.slots)?])
+        let message = format!("Calls to these imports will trap: {}", Vec::from_iter(stubbed).join(", "));
+        Some(StartEvent { is_warning: true, reason: "UnsupportedImports".to_owned(), message })
     }
 
     /// Wraps the container's main task so that its result becomes the container's exit.
@@ -222,17 +130,17 @@ impl Container {
 
     /// Stops the container and waits for its exit.
     ///
-    /// An HTTP server stops accepting and has `grace` to finish its requests. WASI has no signals, so a command is
-    /// terminated at once, like a process without a SIGTERM handler.
+    /// An event-driven trigger stops taking events and has `grace` to finish its requests. WASI has no signals, so a command
+    /// is terminated at once, like a process without a SIGTERM handler.
     pub async fn stop(&self, grace: Duration) {
-        if !*self.started.lock() {
+        if !self.is_started() {
             return;
         }
 
         self.kill_code.get_or_init(|| if grace.is_zero() { exit::KILLED } else { exit::TERMINATED });
-        if let Some((_, server)) = self.http.as_ref().filter(|_| !grace.is_zero()) {
+        if self.triggers.invoker.is_some() && !grace.is_zero() {
             let drained = async {
-                server.drain(grace).await;
+                self.triggers.drain(grace).await;
                 self.wait().await;
             };
             let _ = tokio::time::timeout(grace, drained).await;
@@ -268,16 +176,6 @@ impl Container {
         self.resources().cpu.used_ns()
     }
 
-    /// Returns request statistics if the container serves HTTP.
-    pub fn http_stats(&self) -> Option<HttpStats> {
-        self.http.as_ref().map(|(_, server)| server.stats())
-    }
-
-    /// Returns the histogram of the time until a response's head. It is empty before the first response.
-    pub fn http_latency(&self) -> Vec<LatencyBucket> {
-        self.http.as_ref().map(|(_, server)| server.latency()).unwrap_or_default()
-    }
-
     /// Returns the number of live instances, including idle ones that await reuse.
     pub fn instances(&self) -> usize {
         self.resources().memory.instances()
@@ -311,45 +209,11 @@ impl Container {
         self.resources().log.reopen()
     }
 
-    /// Returns the Pod IP and port if the container serves HTTP.
-    pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http.as_ref().map(|(address, _)| *address)
+    pub(crate) fn is_started(&self) -> bool {
+        *self.started.lock()
     }
 
-    /// Serves a connection that the service proxy accepted.
-    ///
-    /// # Errors
-    /// Fails if the container is not serving HTTP.
-    pub fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
-        let (_, server) = self.accepting_server()?;
-
-        let _executor = self.resources().runtime.http_executor.enter();
-        stream.set_nonblocking(true)?;
-        server.spawn_connection(tokio::net::TcpStream::from_std(stream)?);
-        Ok(())
-    }
-
-    /// Sends a probe to the HTTP server without a connection, and returns the head of the response. The request's target may be
-    /// only a path. The caller sets the timeout.
-    ///
-    /// # Errors
-    /// Fails with `ConnectionRefused` if the container is not serving HTTP, and with `UnexpectedEof` if the body is aborted.
-    pub async fn probe_http(&self, request: http::Request<()>) -> io::Result<http::Response<()>> {
-        let (address, server) = self.accepting_server()?;
-        server.clone().probe(request, *address).await
-    }
-
-    /// Returns whether the container accepts HTTP connections.
-    pub fn is_serving(&self) -> bool {
-        self.accepting_server().is_ok()
-    }
-
-    fn accepting_server(&self) -> io::Result<&(SocketAddr, Arc<HttpServer>)> {
-        let server = self.http.as_ref().filter(|(_, server)| *self.started.lock() && server.is_accepting());
-        server.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionRefused, "the container is not serving HTTP"))
-    }
-
-    fn resources(&self) -> &ContainerResources {
+    pub(crate) fn resources(&self) -> &ContainerResources {
         &self.environment.container
     }
 }

@@ -10,7 +10,7 @@ use wasm_capabilities::{Capabilities, ContainerContext, SpinContext, Volume};
 use crate::{
     capability_host::CapabilityHost,
     cpu::CpuMeter,
-    error::RuntimeError,
+    error::{RuntimeError, SpinComponentError},
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
     loader::LinkedProgram,
     memory::MemoryBudget,
@@ -151,7 +151,7 @@ impl Environment {
         program: &LinkedProgram,
         files: Option<&Path>,
         dir: &Path,
-    ) -> Result<Self, Box<dyn std::error::Error>> {
+    ) -> Result<Self, SpinComponentError> {
         let container = self.container.clone();
         let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
             dir,
@@ -178,7 +178,7 @@ impl Environment {
             let allowed_hosts = Some(Arc::new(AllowedHosts::parse(&patterns)?));
 
             let capabilities = Capabilities::configure(&program.imports, context, host(allowed_hosts.clone()))?;
-            Ok::<_, Box<dyn std::error::Error>>((capabilities, allowed_hosts))
+            Ok::<_, SpinComponentError>((capabilities, allowed_hosts))
         })?;
 
         let mut env = component.environment.clone();

@@ -54,7 +54,11 @@ impl Ticker {
 
     fn run(&self, engine: &EngineWeak) {
         let mut idle_ticks = 0;
-        while engine.upgrade().inspect(Engine::increment_epoch).is_some() {
+        while let Some(engine) = engine.upgrade() {
+            engine.increment_epoch();
+            // A sleeping or parked ticker must not keep the engine alive.
+            drop(engine);
+
             idle_ticks = if self.running_guests.load(Ordering::SeqCst) == 0 { idle_ticks + 1 } else { 0 };
             if idle_ticks < IDLE_TICKS_MAX {
                 thread::sleep(TICK);

@@ -23,12 +23,12 @@ pub enum RuntimeError {
     #[error(transparent)]
     Capability(#[from] wasm_capabilities::ConfigError),
     /// A component of a Spin application cannot run.
-    #[error("Spin component {id:?}: {message}")]
+    #[error("Spin component {id:?}: {source}")]
     SpinComponent {
         /// The component's ID in the manifest.
         id: String,
         /// The cause.
-        message: String,
+        source: SpinComponentError,
     },
     /// The selection of a Spin application's components is invalid.
     #[error("failed to apply SPIN_COMPONENTS_TO_RETAIN: {0}")]
@@ -53,6 +53,43 @@ pub enum RuntimeError {
     /// A container starts only once.
     #[error("the container has already been started")]
     AlreadyStarted,
+}
+
+impl RuntimeError {
+    /// Returns whether the container can be created once the kubelet has written its deferred volumes.
+    pub fn requires_volumes(&self) -> bool {
+        matches!(
+            self,
+            Self::Mount(MountError::Deferred(_))
+                | Self::SpinComponent { source: SpinComponentError::Mount(MountError::Deferred(_)), .. }
+        )
+    }
+}
+
+/// The reason why a component of a Spin application cannot run.
+#[derive(Debug, thiserror::Error)]
+pub enum SpinComponentError {
+    /// The image does not match the application.
+    #[error("the image has no code for it")]
+    NoCode,
+    /// Its program cannot run on this host.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// Its file system could not be prepared.
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    /// A capability's configuration is invalid.
+    #[error(transparent)]
+    Capability(#[from] wasm_capabilities::ConfigError),
+    /// An entry of `allowed_outbound_hosts` is invalid once its variables are substituted.
+    #[error(transparent)]
+    AllowedHosts(#[from] spin_app::AllowedHostsError),
+    /// Its executor is `http`, which its program does not support.
+    #[error(r#"it exports no HTTP handler; a CGI program needs executor = {{ type = "wagi" }}"#)]
+    NoHttpHandler,
+    /// Its Wagi executor names this function instead of `_start`.
+    #[error("the Wagi entrypoint {0:?} is not supported; use _start")]
+    WagiEntrypoint(String),
 }
 
 /// The reason why a program cannot run.

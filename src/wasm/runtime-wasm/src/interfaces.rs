@@ -1,6 +1,6 @@
 //! Classifies a program by the names of its imports and exports.
 
-use crate::{error::LoadError, network};
+use crate::{error::LoadError, network, trigger};
 
 /// The WASI interfaces that wasmtime implements, as the package, its compatible versions and its interfaces.
 const WASI: &[(&str, &[&str], &str)] = &[
@@ -38,6 +38,8 @@ pub(crate) enum Export {
     HttpP2,
     /// `wasi:http/handler@0.3`.
     HttpP3,
+    /// The handler of another trigger.
+    Handler,
 }
 
 /// Selects the entry point. Toolchains export a stub `wasi:cli/run@0.2` beside the real one, so the order matters.
@@ -53,6 +55,9 @@ pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
     }
     if has("wasi:http/incoming-handler", "0.2") {
         return Ok(Export::HttpP2);
+    }
+    if trigger::handler_exports().any(|interface| has_export(exports, interface)) {
+        return Ok(Export::Handler);
     }
     if has("wasi:cli/run", "0.3") {
         return Ok(Export::RunP3);
@@ -107,6 +112,11 @@ pub(crate) fn is_provided(name: &str) -> bool {
     is_wasi || others.any(|provided| split_version(provided) == (interface, track))
 }
 
+/// Returns whether one of `exports` is a compatible version of `interface`.
+pub(crate) fn has_export(exports: &[String], interface: &str) -> bool {
+    exports.iter().any(|name| split_version(name) == split_version(interface))
+}
+
 fn is_version_of(name: &str, interface: &str, track: &str) -> bool {
     split_version(name) == (interface, track)
 }
@@ -140,6 +150,7 @@ mod tests {
             ("wasi:cli/run@0.2.6 wasi:cli/run@0.3.0", Export::RunP3),
             ("wasi:cli/run@0.2.6 wasi:http/incoming-handler@0.2.9", Export::HttpP2),
             ("wasi:http/incoming-handler@0.2.0 wasi:http/handler@0.3.0", Export::HttpP3),
+            ("wasi:cli/run@0.2.6 test:queue/handler@0.1.3", Export::Handler),
         ] {
             assert_eq!(select_export(&names(exports)).expect("an entry point"), expected, "{exports}");
         }

@@ -7,6 +7,9 @@
 //!       └ two low-priority tokio runtimes
 //! ```
 //!
+//! The command and HTTP are the two implementations of `trigger::Trigger`. `invocation` has the admission, metrics and failure
+//! handling for any trigger that calls a guest once per event.
+//!
 //! WASI preview 1, 0.2 and 0.3 guests share the same limits, network and file system:
 //!
 //! - **CPU.** A guest yields at every epoch tick, so it holds no thread, and is throttled to `limits.cpu` (`cpu`).
@@ -30,10 +33,12 @@ mod error;
 mod exec;
 mod exit;
 mod filesystem;
+mod guest;
 mod host_resources;
 mod http;
 mod instance;
 mod interfaces;
+mod invocation;
 mod linker;
 mod listener;
 mod loader;
@@ -47,16 +52,17 @@ mod slice_clock;
 mod spec;
 mod stdio;
 mod throttling;
+mod trigger;
 
 pub use self::{
     capacity::EngineUsage,
     container::{Container, Stats},
-    error::{LoadError, RuntimeError},
+    error::{LoadError, RuntimeError, SpinComponentError},
     exec::{ExecError, ExecOutput},
     exit::{Exit, ExitStatus},
     filesystem::{Mount, MountError},
-    http::{FailureReason, HttpStats, LatencyBucket},
     interfaces::{check_exports, unsupported_imports},
+    invocation::{FailureReason, HttpStats, LatencyBucket},
     listener::SharedNamespace,
     network::{DnsConfig, NetworkNamespace},
     pool_size::{HostLimits, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, max_map_count},

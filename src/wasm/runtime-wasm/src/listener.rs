@@ -165,7 +165,9 @@ async fn dispatch(socket: TcpListener, servers: Arc<Servers>) -> Infallible {
         match server {
             Some(server) => server.spawn_connection(stream),
             // The container stopped while the connection was queued. Closing its own listener would reset it too.
-            None => drop(stream.set_zero_linger()),
+            None => {
+                let _ = stream.set_zero_linger();
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use wasmtime::{
     Engine, InstancePre, Module, ResourcesRequired,
-    component::{Component, types::ComponentItem},
+    component::{self, Component, types::ComponentItem},
 };
 use wasmtime_wasi::{p2, p3};
 use wasmtime_wasi_http::handler::ProxyPre;
@@ -21,20 +21,20 @@ use crate::{
     code_cache::{CodeCache, Slot},
     error::LoadError,
     instance::{InstanceState, ModuleState},
-    interfaces::{Export, select_export},
+    interfaces::{Export, has_export, select_export},
     linker::Linkers,
     resident_code::ResidentCode,
 };
 
 const WASM_PAGE_BYTES: u64 = 64 << 10;
-/// The maximum number of loaded HTTP components.
-const HTTP_LOADED_MAX: u64 = 1024;
+/// The maximum number of loaded handler components.
+const HANDLERS_LOADED_MAX: u64 = 1024;
 /// Each loaded component holds a descriptor. They may take this fraction of the limit on open files.
 const OPEN_FILES_DIVISOR: u64 = 16;
 
 /// A program that is ready to be instantiated.
 pub(crate) struct LinkedProgram {
-    pub kind: ProgramKind,
+    kind: ProgramKind,
     /// A component's imported interfaces and functions, or a module's imports as `module::name`.
     pub imports: Vec<String>,
     /// The size of the largest linear memory at instantiation.
@@ -44,16 +44,36 @@ pub(crate) struct LinkedProgram {
     _counted: Option<Arc<()>>,
 }
 
-pub(crate) enum ProgramKind {
+enum ProgramKind {
     Command(Arc<CommandPre>),
-    Http(Arc<HttpCode>),
+    Handler(Arc<HandlerCode>),
 }
 
-/// An HTTP component, whose code [`Loader::http_pre`] loads on demand.
-pub(crate) struct HttpCode {
-    pub is_p3: bool,
+/// A component that is instantiated for each request. [`Loader::handler_pre`] loads its code on demand.
+pub(crate) struct HandlerCode {
+    entrypoint: Export,
+    exports: Vec<String>,
     path: PathBuf,
-    slot: Arc<Slot<ProxyPre<InstanceState>>>,
+    slot: Arc<Slot<HandlerPre>>,
+}
+
+impl HandlerCode {
+    /// Returns whether the component exports a compatible version of `interface`.
+    #[cfg_attr(not(test), expect(dead_code, reason = "`select_export` recognizes the handlers of `wasi:http`"))]
+    pub fn exports(&self, interface: &str) -> bool {
+        has_export(&self.exports, interface)
+    }
+
+    pub fn is_http_p3(&self) -> bool {
+        self.entrypoint == Export::HttpP3
+    }
+}
+
+/// The linked code of a [`HandlerCode`].
+pub(crate) struct HandlerPre {
+    pub instance: component::InstancePre<InstanceState>,
+    /// The same code with its HTTP handler resolved, which saves each request the lookup.
+    pub http: Option<ProxyPre<InstanceState>>,
 }
 
 /// A linked command, by WASI version.
@@ -81,19 +101,27 @@ impl LinkedProgram {
                 CommandPre::P2(pre) => of_component(pre.instance_pre().component()),
                 CommandPre::P3(pre) => of_component(pre.instance_pre().component()),
             },
-            ProgramKind::Http(code) => match code.slot.peek().as_deref() {
-                Some(ProxyPre::P2(pre)) => of_component(pre.instance_pre().component()),
-                Some(ProxyPre::P3(pre)) => of_component(pre.instance_pre().component()),
-                None => 0,
-            },
+            ProgramKind::Handler(code) => code.slot.peek().map_or(0, |pre| of_component(pre.instance.component())),
         };
         bytes.div_ceil(Arc::strong_count(self) as u64)
+    }
+
+    /// Returns `None` for a command.
+    pub fn handler(&self) -> Option<&Arc<HandlerCode>> {
+        match &self.kind {
+            ProgramKind::Command(_) => None,
+            ProgramKind::Handler(code) => Some(code),
+        }
+    }
+
+    pub fn http_handler(&self) -> Option<&Arc<HandlerCode>> {
+        self.handler().filter(|code| matches!(code.entrypoint, Export::HttpP2 | Export::HttpP3))
     }
 
     pub fn command(&self) -> Result<Arc<CommandPre>, LoadError> {
         match &self.kind {
             ProgramKind::Command(command) => Ok(command.clone()),
-            ProgramKind::Http(_) => Err(LoadError::NotACommand),
+            ProgramKind::Handler(_) => Err(LoadError::NotACommand),
         }
     }
 }
@@ -103,7 +131,7 @@ pub(crate) struct Loader {
     engine: Engine,
     linkers: Linkers,
     cache: Mutex<HashMap<Program, Weak<LinkedProgram>>>,
-    http_code: CodeCache<ProxyPre<InstanceState>>,
+    handler_code: CodeCache<HandlerPre>,
     /// Its reference count tracks the loaded commands.
     commands: Arc<()>,
 }
@@ -115,14 +143,14 @@ impl Loader {
             engine: engine.clone(),
             linkers: Linkers::new(engine)?,
             cache: Mutex::default(),
-            http_code: CodeCache::new(HTTP_LOADED_MAX.min(open_files / OPEN_FILES_DIVISOR) as usize),
+            handler_code: CodeCache::new(HANDLERS_LOADED_MAX.min(open_files / OPEN_FILES_DIVISOR) as usize),
             commands: Arc::default(),
         })
     }
 
     /// Returns an upper bound of the number of programs whose code is mapped.
     pub fn loaded(&self) -> usize {
-        self.http_code.loaded() + Arc::strong_count(&self.commands) - 1
+        self.handler_code.loaded() + Arc::strong_count(&self.commands) - 1
     }
 
     /// Returns whether [`Self::load`] would return at once.
@@ -131,14 +159,15 @@ impl Loader {
     }
 
     /// Returns the linked component for a request, loading it again if it was idle.
-    pub fn http_pre(&self, code: &HttpCode) -> Result<Arc<ProxyPre<InstanceState>>, LoadError> {
-        self.http_code
-            .get(&code.slot, || self.link_http(&self.map_component(&code.path)?, code.is_p3).map_err(LoadError::Link))
+    pub fn handler_pre(&self, code: &HandlerCode) -> Result<Arc<HandlerPre>, LoadError> {
+        self.handler_code.get(&code.slot, || {
+            self.link_handler(&self.map_component(&code.path)?, code.entrypoint).map_err(LoadError::Link)
+        })
     }
 
-    /// Unloads HTTP components as they become idle.
+    /// Unloads handler components as they become idle.
     pub async fn unload_idle(&self) -> Infallible {
-        self.http_code.run().await
+        self.handler_code.run().await
     }
 
     pub fn load(&self, program: &Program) -> Result<Arc<LinkedProgram>, LoadError> {
@@ -195,7 +224,8 @@ impl Loader {
         let component = self.map_component(path)?;
         let component_type = component.component_type();
         let exports: Vec<_> = component_type.exports(&self.engine).map(|(name, _)| name.to_owned()).collect();
-        let kind = self.link_component(&component, select_export(&exports)?, path).map_err(LoadError::Link)?;
+        let entrypoint = select_export(&exports)?;
+        let kind = self.link_component(&component, entrypoint, exports, path).map_err(LoadError::Link)?;
         let imports =
             component_type.imports(&self.engine).filter(|(_, import)| !matches!(import.ty, ComponentItem::Type(_)));
 
@@ -208,13 +238,19 @@ impl Loader {
         })
     }
 
-    fn link_component(&self, component: &Component, export: Export, path: &Path) -> wasmtime::Result<ProgramKind> {
+    fn link_component(
+        &self,
+        component: &Component,
+        entrypoint: Export,
+        exports: Vec<String>,
+        path: &Path,
+    ) -> wasmtime::Result<ProgramKind> {
         let link = || self.linkers.link_component(component);
-        let command = match export {
-            Export::HttpP2 | Export::HttpP3 => {
-                let is_p3 = matches!(export, Export::HttpP3);
-                let slot = self.http_code.insert(self.link_http(component, is_p3)?);
-                return Ok(ProgramKind::Http(Arc::new(HttpCode { is_p3, path: path.to_owned(), slot })));
+        let command = match entrypoint {
+            Export::HttpP2 | Export::HttpP3 | Export::Handler => {
+                let slot = self.handler_code.insert(self.link_handler(component, entrypoint)?);
+                let code = HandlerCode { entrypoint, exports, path: path.to_owned(), slot };
+                return Ok(ProgramKind::Handler(Arc::new(code)));
             }
             Export::RunP3 => CommandPre::P3(p3::bindings::CommandPre::new(link()?)?),
             // `_start` is not a valid name in a component.
@@ -223,11 +259,16 @@ impl Loader {
         Ok(ProgramKind::Command(Arc::new(command)))
     }
 
-    fn link_http(&self, component: &Component, is_p3: bool) -> wasmtime::Result<ProxyPre<InstanceState>> {
+    fn link_handler(&self, component: &Component, entrypoint: Export) -> wasmtime::Result<HandlerPre> {
         use wasmtime_wasi_http::{p2::bindings::ProxyPre as ProxyPreP2, p3::bindings::ServicePre};
 
-        let pre = self.linkers.link_component(component)?;
-        Ok(if is_p3 { ProxyPre::P3(ServicePre::new(pre)?) } else { ProxyPre::P2(ProxyPreP2::new(pre)?) })
+        let instance = self.linkers.link_component(component)?;
+        let http = match entrypoint {
+            Export::HttpP2 => Some(ProxyPre::P2(ProxyPreP2::new(instance.clone())?)),
+            Export::HttpP3 => Some(ProxyPre::P3(ServicePre::new(instance.clone())?)),
+            _ => None,
+        };
+        Ok(HandlerPre { instance, http })
     }
 }
 

@@ -16,11 +16,21 @@ use wasmtime_wasi_http::{
     p3,
 };
 
-use super::{Request, Response, context::InFlight};
-use crate::{instance::InstanceState, memory::Evictable};
+use super::{Request, Response};
+use crate::{instance::InstanceState, invocation::InFlight, memory::Evictable};
 
-/// The guest's response, or a description of what it returned instead.
-pub(super) type GuestResult = Result<Response, String>;
+pub(super) type GuestResult = Result<Response, NoResponse>;
+
+/// A guest finished without a response. The codes are boxed, because every request allocates a channel for this type.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoResponse {
+    #[error("the guest returned without setting a response")]
+    NotSet,
+    #[error("the guest returned an error: {0:?}")]
+    ErrorP2(Box<p2::bindings::http::types::ErrorCode>),
+    #[error("the guest returned an error: {0:?}")]
+    ErrorP3(Box<p3::bindings::http::types::ErrorCode>),
+}
 
 /// A request on its way to an instance.
 pub(super) struct Job {
@@ -81,13 +91,14 @@ async fn call_p2(
         let request = http.new_incoming_request(p2::bindings::http::types::Scheme::Http, request)?;
 
         let responder = responder.clone();
-        let response =
-            http.new_response_outparam_from_callback(move |result| responder.send(result.map_err(describe)))?;
+        let response = http.new_response_outparam_from_callback(move |result| {
+            responder.send(result.map_err(|code| NoResponse::ErrorP2(Box::new(code))))
+        })?;
         wasmtime::error::Ok((request, response))
     })?;
 
     proxy.wasi_http_incoming_handler().func_handle().call_concurrent(accessor, arguments).await?;
-    responder.send(Err("the guest returned without setting a response".to_owned()));
+    responder.send(Err(NoResponse::NotSet));
     Ok(())
 }
 
@@ -103,12 +114,8 @@ async fn call_p3(
 
     match service.handle(accessor, request).await? {
         Ok(response) => accessor.with(|store| response.into_http(store, body_result)).map(Ok),
-        Err(code) => Ok(Err(describe(code))),
+        Err(code) => Ok(Err(NoResponse::ErrorP3(Box::new(code)))),
     }
-}
-
-fn describe(code: impl std::fmt::Debug) -> String {
-    format!("the guest returned an error: {code:?}")
 }
 
 /// Makes every unfinished WASI 0.2 body end in an error. Merely dropping one would make a truncated body look complete.

@@ -20,6 +20,7 @@ use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
 };
+use tracing::Instrument;
 
 use super::{Request, Response, full_body, probe::is_probe, server::HttpServer, text_response};
 use crate::network::local_calls::{Offer, Socket, SocketIo};
@@ -63,7 +64,7 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
 
     // The set polls its futures only when they are woken, instead of on every request.
     let mut events = FuturesUnordered::from_iter([
-        connection.server.context.drain.cancelled().map(|()| Event::Drain).boxed(),
+        connection.server.invoker.drain.cancelled().map(|()| Event::Drain).boxed(),
         connection.abandoned().map(|()| Event::Close).boxed(),
     ]);
     loop {
@@ -80,13 +81,13 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
 
 impl Connection {
     async fn handle(self: Arc<Self>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
-        let context = &self.server.context;
+        let runtime = &self.server.invoker.container.runtime;
         let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
 
-        let offer = self.offer.get_or_init(|| context.container.runtime.local_calls.offer(&self.socket, self.client));
+        let offer = self.offer.get_or_init(|| runtime.local_calls.offer(&self.socket, self.client));
         let is_local = offer.is_some() && self.socket.is_spliced();
         if is_local && !is_probe(&request) {
-            context.local_requests.fetch_add(1, Ordering::Relaxed);
+            self.server.local_requests.fetch_add(1, Ordering::Relaxed);
         }
 
         let mut response = respond(&self.server, request, self.local, self.client).await;
@@ -100,7 +101,7 @@ impl Connection {
     async fn abandoned(&self) {
         tokio::select! {
             () = self.socket.read_closed().then(|()| sleep(HALF_CLOSE_TIMEOUT)) => {}
-            () = self.server.context.kill.cancelled().then(|()| sleep(LINGER)) => {}
+            () = self.server.invoker.kill.cancelled().then(|()| sleep(LINGER)) => {}
         }
     }
 }
@@ -112,7 +113,7 @@ pub(super) async fn respond(
     local: SocketAddr,
     client: SocketAddr,
 ) -> Response {
-    let received_at = (!is_probe(&request)).then(|| server.context.count_request());
+    let received_at = (!is_probe(&request)).then(|| server.count_request());
 
     let Some(uri) = absolute_uri(&request, local) else {
         return text_response(StatusCode::BAD_REQUEST, "invalid Host header\n");
@@ -120,9 +121,12 @@ pub(super) async fn respond(
     *request.uri_mut() = uri;
 
     let is_head = request.method() == Method::HEAD;
-    let response = server.handle(request, client).await;
+    // A disabled span evaluates no field and allocates nothing.
+    let span =
+        tracing::debug_span!("guest_request", %local, %client, method = %request.method(), path = request.uri().path());
+    let response = server.handle(request, client).instrument(span).await;
     if let Some(received_at) = received_at {
-        server.context.latency.observe(received_at.elapsed());
+        server.invoker.latency.observe(received_at.elapsed());
     }
     if !is_head {
         return response;

@@ -1,12 +1,6 @@
 //! Assigns the requests for one component to instances, and retries those that failed through no fault of their own.
 
-use std::{
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{num::NonZeroU32, pin::pin, sync::Arc};
 
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
@@ -14,9 +8,9 @@ use tokio::{
 };
 
 use super::{
-    Chain, FailureReason, Request, Response,
+    Chain, Request, Response,
     call::{GuestResult, Job, Responder},
-    context::{ConcurrencyLimit, InFlight, ServerContext},
+    failure_response,
     lease::{Lease, Leases, Outcome, Termination},
     probe::is_probe,
     replay::ReplayableRequest,
@@ -24,22 +18,20 @@ use super::{
     worker::{self, Instance},
 };
 use crate::{
-    environment::Environment,
-    exit::ExitStatus,
     instance::{InstanceOptions, InstanceState},
-    loader::HttpCode,
+    invocation::{Callee, FailureReason, InFlight},
+    loader::HandlerCode,
     memory::{Evictable, Policy},
+    spec::HttpOptions,
 };
 
 /// The handler of one HTTP component.
 pub(super) struct Handler {
-    pub context: Arc<ServerContext>,
-    pub environment: Arc<Environment>,
-    pub pre: Arc<HttpCode>,
-    initial_memory_bytes: u64,
-    concurrency: ConcurrencyLimit,
+    pub callee: Callee,
+    pub code: Arc<HandlerCode>,
     pub reuse: Arc<ReusePool>,
-    was_instantiated: AtomicBool,
+    requests_per_instance: NonZeroU32,
+    pub concurrent_requests_per_instance: NonZeroU32,
 }
 
 /// A request that has left the queue.
@@ -72,90 +64,101 @@ impl Admitted {
 }
 
 impl Handler {
-    pub fn new(
-        context: Arc<ServerContext>,
-        environment: Arc<Environment>,
-        pre: Arc<HttpCode>,
-        initial_memory_bytes: u64,
-    ) -> Arc<Self> {
+    pub fn new(callee: Callee, code: Arc<HandlerCode>, options: &HttpOptions) -> Arc<Self> {
         Arc::new(Self {
-            context,
-            environment,
-            pre,
-            initial_memory_bytes,
-            concurrency: ConcurrencyLimit::new(),
+            callee,
+            code,
             reuse: Arc::default(),
-            was_instantiated: AtomicBool::new(false),
+            requests_per_instance: options.requests_per_instance,
+            concurrent_requests_per_instance: options.concurrent_requests_per_instance,
         })
     }
 
     /// Resolves as soon as the guest has started its response. Dropping the future or the body cancels the request.
     pub async fn handle(self: &Arc<Self>, request: Request, chain: Option<Chain>) -> Response {
-        self.try_handle(request, chain).await.unwrap_or_else(FailureReason::response)
+        self.try_handle(request, chain).await.unwrap_or_else(failure_response)
     }
 
+    /// Queues the request, and then attempts it until it has a response or a failure that is its own.
+    ///
+    /// ```text
+    ///   queued ──► attempt in a reused or new instance ──► response
+    ///                ▲     ├ instance retired or evicted ─────────────► retry ─┐
+    ///                │     ├ shared instance failed ──────────► retry alone ───┤
+    ///                │     └ any other failure ──► error                       │
+    ///                └──────────────────── new instance ◄──────────────────────┘
+    /// ```
     async fn try_handle(self: &Arc<Self>, request: Request, chain: Option<Chain>) -> Result<Response, FailureReason> {
-        let context = &self.context;
+        let invoker = &self.callee.invoker;
         let is_nested = chain.as_ref().is_some_and(Chain::is_nested);
-        let may_share = context.options.requests_per_instance.get() > 1 && !is_nested && !is_probe(&request);
-        let in_flight = context.begin_request()?;
-        let queued_at = Instant::now();
+        // An instance keeps the call depth and memory policy of its first request, so a nested call needs its own. A probe must
+        // not keep an instance alive in an idle Pod.
+        let may_share = self.requests_per_instance.get() > 1 && !is_nested && !is_probe(&request);
 
-        let queue = pin!(self.concurrency.acquire(is_nested));
-        let permit = Arc::new(context.wait_in_queue(queued_at, queue).await?);
+        // Queued. The request keeps its permit and its in-flight marker across all attempts, so a retry is not admitted twice.
+        let in_flight = invoker.begin_request()?;
+        let queued_at = Instant::now();
+        let queue = pin!(self.callee.acquire_permit(is_nested));
+        let permit = Arc::new(invoker.wait_in_queue(queued_at, queue).await?);
         let admitted = Admitted { request: ReplayableRequest::new(request), chain, in_flight, permit };
+
+        // Only the first attempt may reuse an instance. A new one first waits for memory and a slot, under the same queue timeout.
         let mut attempt = match may_share.then(|| self.reuse_instance(&admitted)).flatten() {
             Some(attempt) => attempt,
             None => self.start_instance(&admitted, may_share, queued_at).await?,
         };
 
-        let was_reuse = attempt.is_reuse;
-        let mut reuse_failed = false;
+        let first_was_reuse = attempt.is_reuse;
+        let mut shared_instance_failed = false;
         loop {
             let is_reuse = attempt.is_reuse;
             let leases = attempt.lease.leases().clone();
-            let reason = match self.finish(attempt).await {
+            match self.finish(attempt).await {
                 Ok(response) => {
                     if is_reuse {
+                        // The component supports reuse, so no later failure disables it.
                         self.reuse.record_success();
-                    } else if was_reuse && reuse_failed {
-                        self.reuse.record_failure(context);
+                    } else if first_was_reuse && shared_instance_failed {
+                        // The same request failed in a reused instance and succeeded in a new one, so reuse was the cause.
+                        self.reuse.record_failure(invoker);
                     }
                     return Ok(response);
                 }
-                Err(Termination::Failed(reason)) => Some(reason),
-                // The instance retired before it took the request, or was evicted. The oldest request is never evicted.
-                Err(Termination::Retired | Termination::Evicted) => None,
-            };
-
-            if let Some(reason) = reason {
-                // The retry gets an instance of its own, so a request that traps affects others only once.
-                if !leases.was_shared() || !self.may_retry_alone(reason, &admitted.request, is_reuse) {
-                    return Err(reason);
+                Err(Termination::Failed(reason)) => {
+                    // A request that had the instance to itself caused the failure, and would cause it again.
+                    if !leases.was_shared() || !self.may_retry_alone(reason, &admitted.request, is_reuse) {
+                        return Err(reason);
+                    }
+                    // The retry gets an instance of its own, so a request that traps affects others only once, and its next failure
+                    // is final.
+                    shared_instance_failed = true;
                 }
-                reuse_failed = true;
+                // The instance retired before it took the request, or was evicted, which happens only to a request that can be
+                // repeated. The oldest request is never evicted, so these retries end.
+                Err(Termination::Retired | Termination::Evicted) => {}
             }
-            attempt = self.start_instance(&admitted, may_share && !reuse_failed, Instant::now()).await?;
+
+            // The queue timeout restarts, because the time since `queued_at` includes the previous attempt.
+            attempt = self.start_instance(&admitted, may_share && !shared_instance_failed, Instant::now()).await?;
         }
     }
 
     /// Waits for the response of one attempt.
     async fn finish(&self, attempt: Attempt) -> Result<Response, Termination> {
         let Attempt { mut lease, result, .. } = attempt;
-        let failures = &self.context.failures;
+        let invoker = &self.callee.invoker;
 
         let response = async {
             match result.await {
                 Ok(Ok(response)) => Ok(response),
-                Ok(Err(cause)) => Err(Termination::Failed(failures.record(FailureReason::NoResponse, cause))),
+                Ok(Err(cause)) => Err(Termination::Failed(invoker.failures.record(FailureReason::NoResponse, cause))),
                 Err(_) => Err(lease.termination().await),
             }
         };
-        let result =
-            self.context.wait_for_guest(response).await.unwrap_or_else(|reason| Err(Termination::Failed(reason)));
+        let result = invoker.wait_for_guest(response).await.unwrap_or_else(|reason| Err(Termination::Failed(reason)));
 
         match result {
-            Ok(response) => Ok(lease.attach(response, self.pre.is_p3)),
+            Ok(response) => Ok(lease.attach(response, self.code.is_http_p3())),
             Err(termination) => {
                 lease.outcome = Outcome::Failed;
                 Err(termination)
@@ -189,22 +192,19 @@ impl Handler {
         may_share: bool,
         queued_at: Instant,
     ) -> Result<Attempt, FailureReason> {
-        let context = &self.context;
         let is_nested = admitted.chain.as_ref().is_some_and(Chain::is_nested);
         let is_reusable = may_share && self.reuse.is_enabled();
         let evictable = Evictable::default();
         evictable.set(!is_reusable && admitted.request.is_retriable());
 
         let policy = if is_nested { Policy::NestedRequest } else { Policy::Request(evictable.clone()) };
-        let admission = pin!(async {
-            context.admit_instance(policy, self.initial_memory_bytes).await.map_err(|error| self.record_error(&error))
-        });
-        let (limiter, slot) = context.wait_in_queue(queued_at, admission).await?;
+        let admission = pin!(self.callee.admit_instance(policy));
+        let (limiter, slot) = self.callee.invoker.wait_in_queue(queued_at, admission).await?;
 
         let options = InstanceOptions { chain: admitted.chain.clone(), ..InstanceOptions::new(limiter) };
-        let store = InstanceState::new_store(&self.environment, options).map_err(|error| self.record_error(&error))?;
-        let instance =
-            Instance::new(store, slot, if is_reusable { context.options.requests_per_instance.get() } else { 1 });
+        let store = InstanceState::new_store(&self.callee.environment, options);
+        let store = store.map_err(|error| self.callee.record_error(&error))?;
+        let instance = Instance::new(store, slot, if is_reusable { self.requests_per_instance.get() } else { 1 });
 
         let (job, attempt) = admitted.attempt(&instance.leases, evictable, false);
         worker::start(self.clone(), instance, job, is_nested);
@@ -223,23 +223,8 @@ impl Handler {
 
         let is_intact = request.is_intact();
         if !is_intact {
-            self.reuse.record_failure(&self.context);
+            self.reuse.record_failure(&self.callee.invoker);
         }
         is_intact
-    }
-
-    pub fn mark_instantiated(&self) {
-        self.was_instantiated.store(true, Ordering::Relaxed);
-    }
-
-    /// Records the failure of an instance. If the component has never been instantiated, the container exits, unless the
-    /// cause is load.
-    pub fn record_error(&self, error: &wasmtime::Error) -> FailureReason {
-        let reason = self.context.failures.record_error(error);
-        if reason != FailureReason::Overloaded && !self.was_instantiated.load(Ordering::Relaxed) {
-            self.context.fatal.get_or_init(|| ExitStatus::from_error(error));
-            self.context.drain.cancel();
-        }
-        reason
     }
 }

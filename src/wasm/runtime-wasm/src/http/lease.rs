@@ -19,7 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use wasmtime_wasi_http::{Error, WasiBody};
 
-use super::{FailureReason, Response, context::InFlight};
+use super::Response;
+use crate::invocation::{FailureReason, InFlight};
 
 /// How long a guest may keep running after its client has disconnected.
 const CANCEL_GRACE: Duration = Duration::from_secs(1);
@@ -80,7 +81,11 @@ impl Leases {
 
     /// Takes a lease. The receiver resolves when it is dropped.
     pub fn acquire(&self, in_flight: InFlight) -> (Lease, oneshot::Receiver<()>) {
-        self.update(|state| (state.leases, state.total) = (state.leases + 1, state.total + 1));
+        self.update(|state| {
+            state.leases += 1;
+            state.total += 1;
+        });
+
         let (released, on_release) = oneshot::channel();
         (
             Lease { leases: self.clone(), outcome: Outcome::Abandoned, _released: released, _in_flight: in_flight },

@@ -1,4 +1,4 @@
-//! Serves HTTP components and Spin applications.
+//! The HTTP trigger, which serves HTTP components and Spin applications.
 //!
 //! ```text
 //!   server ──► connection ──► (spin: routing) ──► handler: queueing, retries ──► worker: one instance ──► call
@@ -6,17 +6,13 @@
 //!
 //! An idle container holds no instance. By default each request gets a new one, which takes tens of microseconds.
 //!
-//! The unit of failure is the request. A trap, an `exit`, a timeout or running out of memory discards one instance and fails
-//! its request; otherwise any client could put the Pod into `CrashLoopBackOff`. The container exits only if a component has
-//! never been instantiated successfully.
+//! [`crate::invocation`] has the limits and the failure handling, which other triggers share.
 
 mod call;
 mod connection;
-mod context;
-mod failures;
+mod container;
 mod handler;
 mod hooks;
-mod latency;
 mod lease;
 mod probe;
 mod replay;
@@ -35,8 +31,8 @@ use wasmtime_wasi_http::{
     handler::{Request, Response},
 };
 
-pub use self::{failures::FailureReason, latency::LatencyBucket, server::HttpStats};
 pub(crate) use self::{hooks::HttpHooks, server::HttpServer, shims::add_to_linker, spin::Chain};
+use crate::invocation::FailureReason;
 
 fn full_body(bytes: impl Into<Bytes>) -> WasiBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
@@ -48,4 +44,17 @@ fn text_response(status: StatusCode, text: &'static str) -> Response {
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
+}
+
+/// Builds the response to a failed request. The cause is only in the log, since it may reveal the guest's internals.
+fn failure_response(reason: FailureReason) -> Response {
+    match reason {
+        FailureReason::Timeout => text_response(StatusCode::GATEWAY_TIMEOUT, "the request timed out\n"),
+        FailureReason::Overloaded => {
+            let mut response = text_response(StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting\n");
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            response
+        }
+        _ => text_response(StatusCode::INTERNAL_SERVER_ERROR, "the guest failed to handle the request\n"),
+    }
 }

@@ -24,16 +24,13 @@ pub(super) fn is_probe(request: &Request) -> bool {
 }
 
 impl HttpServer {
-    /// Runs a probe on the guests' threads, as if it had arrived at `local` from the same IP. Dropping the future cancels it.
-    pub async fn probe(
-        self: Arc<Self>,
-        request: http::Request<()>,
-        local: SocketAddr,
-    ) -> io::Result<http::Response<()>> {
+    /// Runs a probe on the guests' threads, as if it had arrived from the Pod's own IP. Dropping the future cancels it.
+    pub(super) async fn probe(self: Arc<Self>, request: http::Request<()>) -> io::Result<http::Response<()>> {
         let mut request = request.map(|()| WasiBody::default());
         request.extensions_mut().insert(Probe);
 
-        let executor = self.context.container.runtime.http_executor.clone();
+        let local = self.address;
+        let executor = self.invoker.container.runtime.http_executor.clone();
         let exchange = executor.spawn(async move {
             let (head, mut body) =
                 connection::respond(&self, request, local, SocketAddr::new(local.ip(), 0)).await.into_parts();

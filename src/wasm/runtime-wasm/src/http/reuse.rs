@@ -12,7 +12,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{call::Job, context::ServerContext, lease::Leases, worker::Instance};
+use super::{call::Job, lease::Leases, worker::Instance};
+use crate::invocation::Invoker;
 
 /// How long an instance waits for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,9 +65,9 @@ impl ReusePool {
     }
 
     /// Records that reuse is to blame for a failure, which disables it unless it has ever worked.
-    pub fn record_failure(&self, context: &ServerContext) {
+    pub fn record_failure(&self, invoker: &Invoker) {
         if !self.has_worked() && !self.is_disabled.swap(true, Ordering::Relaxed) {
-            context.container.report("a reused instance failed; each request now gets a new instance");
+            invoker.container.report("a reused instance failed; each request now gets a new instance");
         }
     }
 
@@ -114,7 +115,7 @@ impl ReusePool {
     }
 
     /// Keeps an idle instance for the next request, unless it has become unusable.
-    pub fn release(self: &Arc<Self>, instance: Instance, context: &Arc<ServerContext>) {
+    pub fn release(self: &Arc<Self>, instance: Instance, invoker: &Arc<Invoker>) {
         if !self.may_reuse(&instance.leases) {
             return;
         }
@@ -122,18 +123,18 @@ impl ReusePool {
         let mut state = self.state.lock();
         state.idle.push_back((Instant::now() + IDLE_TIMEOUT, instance));
         if !std::mem::replace(&mut state.has_reaper, true) {
-            tokio::spawn(self.clone().reap(context.clone()));
+            tokio::spawn(self.clone().reap(invoker.clone()));
         }
     }
 
     /// Discards idle instances when they expire, and at once if their memory is needed or the server stops.
-    async fn reap(self: Arc<Self>, context: Arc<ServerContext>) {
+    async fn reap(self: Arc<Self>, invoker: Arc<Invoker>) {
         let mut horizon = Duration::ZERO;
         while let Some(expiry) = self.discard_expiring(horizon) {
             horizon = tokio::select! {
                 () = tokio::time::sleep_until(expiry) => Duration::ZERO,
-                () = context.container.memory.contended() => IDLE_TIMEOUT,
-                () = context.drain.cancelled() => IDLE_TIMEOUT,
+                () = invoker.container.memory.contended() => IDLE_TIMEOUT,
+                () = invoker.drain.cancelled() => IDLE_TIMEOUT,
             };
         }
     }
@@ -147,7 +148,8 @@ impl ReusePool {
 
         let next = state.idle.front().map(|(expiry, _)| *expiry);
         if next.is_none() {
-            (state.idle, state.has_reaper) = (VecDeque::new(), false);
+            state.idle = VecDeque::new();
+            state.has_reaper = false;
             state.offers.shrink_to_fit();
         }
 

@@ -1,24 +1,29 @@
 //! The HTTP server of a container: its connections and its shutdown.
 
-use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
-use futures::future::select;
-use images::SpinImage;
+use cri::start_events::StartEvent;
+use futures::{
+    FutureExt,
+    future::{BoxFuture, select},
+};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::Instant};
-use tokio_util::sync::CancellationToken;
 
-use super::{
-    FailureReason, LatencyBucket, Request, Response, connection, context::ServerContext, handler::Handler,
-    spin::SpinApp,
-};
+use super::{Request, Response, connection, handler::Handler, spin::SpinApp};
 use crate::{
-    environment::Environment,
+    container::Container,
     error::RuntimeError,
-    exit::{self, ExitStatus},
+    exit::ExitStatus,
+    guest::Guests,
+    invocation::{Callee, Invoker},
     listener::Listeners,
-    loader::{HttpCode, LinkedProgram},
-    spec::{ContainerSpec, HttpOptions},
+    trigger::{Task, Trigger, TriggerContext},
 };
 
 /// The pause in requests after which a stopping server is drained.
@@ -26,22 +31,15 @@ const QUIET_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a stopping server keeps accepting requests.
 const DRAIN_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// Request statistics of a container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HttpStats {
-    /// The number of requests received since the container started, without probes.
-    pub requests: u64,
-    /// The number of them that a guest on this node sent through memory.
-    pub local_requests: u64,
-    /// Requests that are queued or running, including any work that the guest does after its response.
-    pub in_flight: u64,
-    /// The number of failed requests since the container started.
-    pub failures: [(FailureReason, u64); FailureReason::ALL.len()],
-}
-
 /// The HTTP server of one container.
 pub(crate) struct HttpServer {
-    pub(super) context: Arc<ServerContext>,
+    pub(super) invoker: Arc<Invoker>,
+    /// The Pod IP and the port.
+    pub(super) address: SocketAddr,
+    /// Requests that arrived through memory instead of TCP, without probes.
+    pub(super) local_requests: AtomicU64,
+    /// When the latest request arrived that was not a probe.
+    last_request: Mutex<Option<Instant>>,
     app: App,
 }
 
@@ -50,70 +48,70 @@ enum App {
     Spin(Arc<SpinApp>),
 }
 
-impl HttpServer {
-    pub fn for_component(
-        environment: &Arc<Environment>,
-        pre: Arc<HttpCode>,
-        program: &LinkedProgram,
-        options: HttpOptions,
-        kill: &CancellationToken,
-    ) -> Arc<Self> {
-        let context = ServerContext::new(environment.container.clone(), options, kill);
-        let handler = Handler::new(context.clone(), environment.clone(), pre, program.initial_memory_bytes);
-        Arc::new(Self { context, app: App::Component(handler) })
+impl Trigger for HttpServer {
+    fn configure(context: &TriggerContext<'_>) -> Result<Option<Self>, RuntimeError> {
+        let options = &context.spec.http;
+        let app = match context.guests {
+            Guests::Program(guest) => {
+                let Some(code) = guest.program.http_handler() else { return Ok(None) };
+                App::Component(Handler::new(Callee::new(context.invoker(), guest), code.clone(), options))
+            }
+            Guests::Spin { app, components, .. } => {
+                App::Spin(SpinApp::new(context.invoker(), app.clone(), components, options)?)
+            }
+        };
+
+        Ok(Some(Self {
+            invoker: context.invoker(),
+            address: SocketAddr::new(context.spec.pod.ip, options.port),
+            local_requests: AtomicU64::new(0),
+            last_request: Mutex::new(None),
+            app,
+        }))
     }
 
-    /// Links all components of a Spin application, and returns their programs too.
-    pub fn for_spin(
-        environment: &Environment,
-        image: &SpinImage,
-        spec: &ContainerSpec,
-        kill: &CancellationToken,
-    ) -> Result<(Arc<Self>, Vec<Arc<LinkedProgram>>), RuntimeError> {
-        let context = ServerContext::new(environment.container.clone(), spec.http, kill);
-        let (app, programs) = SpinApp::new(&context, environment, image, spec)?;
-        Ok((Arc::new(Self { context, app: App::Spin(app) }), programs))
+    fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
+        let resources = container.resources();
+        let executor = &resources.runtime.http_executor;
+        let _executor = executor.enter();
+        let listeners =
+            Listeners::open(&resources.network, self.address.port(), &self).map_err(RuntimeError::Listen)?;
+
+        Ok(Task { executor: executor.clone(), run: self.serve(listeners).boxed() })
     }
 
-    pub fn stats(&self) -> HttpStats {
-        self.context.stats()
+    fn start_event(&self) -> Option<StartEvent> {
+        let message = format!("Serving HTTP on port {}", self.address.port());
+        Some(StartEvent { is_warning: false, reason: "Listening".to_owned(), message })
     }
 
-    pub fn latency(&self) -> Vec<LatencyBucket> {
-        self.context.latency.buckets()
-    }
-
-    /// Stops accepting connections. [`Self::serve`] returns once the requests in flight have finished.
-    ///
     /// Proxies learn of a Pod's termination later than its node, and a request that meets a closing connection is lost. The
     /// server therefore first waits for a pause in the requests, for at most half of `grace`.
-    pub async fn drain(&self, grace: Duration) {
-        let _ = tokio::time::timeout(DRAIN_DELAY_MAX.min(grace / 2), quiet_period(&self.context.last_request)).await;
-        self.context.drain.cancel();
+    fn before_drain(&self, grace: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = tokio::time::timeout(DRAIN_DELAY_MAX.min(grace / 2), quiet_period(&self.last_request)).await;
+        })
     }
+}
 
+impl HttpServer {
     pub fn is_accepting(&self) -> bool {
-        !self.context.drain.is_cancelled()
+        !self.invoker.drain.is_cancelled()
     }
 
     /// Serves until the server is drained or killed, or a component turns out not to be instantiable.
-    pub async fn serve(self: Arc<Self>, listeners: Listeners) -> ExitStatus {
-        let context = &self.context;
-        select(pin!(context.drain.cancelled()), pin!(listeners.accept(&self))).await;
+    async fn serve(self: Arc<Self>, listeners: Listeners) -> ExitStatus {
+        select(pin!(self.invoker.drain.cancelled()), pin!(listeners.accept(&self))).await;
         // This precedes the exit, so that the next container can bind the same addresses.
         drop(listeners);
-        if let Some(status) = context.fatal.get() {
-            return status.clone();
-        }
+        self.invoker.finish().await
+    }
 
-        context.in_flight.close();
-        Box::pin(context.kill.run_until_cancelled(context.in_flight.wait())).await;
-        // A kill ends the requests too, possibly before this task sees it.
-        if context.kill.is_cancelled() {
-            ExitStatus::new(exit::KILLED, "killed at the end of its grace period")
-        } else {
-            ExitStatus::new(0, "")
-        }
+    /// Records the arrival of a request that is not a probe, and returns its time.
+    pub(super) fn count_request(&self) -> Instant {
+        let now = self.invoker.count_request();
+        *self.last_request.lock() = Some(now);
+        now
     }
 
     pub fn spawn_connection(self: &Arc<Self>, stream: TcpStream) {

@@ -2,7 +2,6 @@
 
 use std::{
     collections::HashMap,
-    error::Error,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
         Arc,
@@ -12,15 +11,14 @@ use std::{
 
 use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
-use images::SpinImage;
-use spin_app::{COMPONENTS_TO_RETAIN, Executor, RouteMatch, RouteTarget};
+use spin_app::{Executor, RouteMatch, RouteTarget};
 
-use super::{Request, Response, context::ServerContext, full_body, handler::Handler, text_response, wagi::WagiHandler};
+use super::{Request, Response, full_body, handler::Handler, text_response, wagi::WagiHandler};
 use crate::{
-    environment::Environment,
-    error::RuntimeError,
-    loader::{LinkedProgram, ProgramKind},
-    spec::ContainerSpec,
+    error::{RuntimeError, SpinComponentError},
+    guest::Guest,
+    invocation::{Callee, Invoker},
+    spec::HttpOptions,
 };
 
 /// Spin responds to this itself, and SpinKube's probes rely on it.
@@ -34,7 +32,7 @@ const CHAIN_DEPTH_MAX: u32 = 16;
 
 /// A running Spin application.
 pub(super) struct SpinApp {
-    context: Arc<ServerContext>,
+    invoker: Arc<Invoker>,
     app: Arc<spin_app::App>,
     components: HashMap<String, Component>,
     has_reported_denial: AtomicBool,
@@ -46,41 +44,20 @@ enum Component {
 }
 
 impl SpinApp {
-    /// Links and configures the components that the container runs, and returns their programs too.
+    /// `guests` are in the order of `app.components`.
     pub fn new(
-        context: &Arc<ServerContext>,
-        environment: &Environment,
-        image: &SpinImage,
-        spec: &ContainerSpec,
-    ) -> Result<(Arc<Self>, Vec<Arc<LinkedProgram>>), RuntimeError> {
-        let app = match spec.env.iter().rfind(|(name, _)| name == COMPONENTS_TO_RETAIN) {
-            Some((_, list)) => Arc::new(image.app.retain_components(list).map_err(RuntimeError::SpinSelection)?),
-            None => image.app.clone(),
-        };
-
+        invoker: Arc<Invoker>,
+        app: Arc<spin_app::App>,
+        guests: &[Guest],
+        options: &HttpOptions,
+    ) -> Result<Arc<Self>, RuntimeError> {
         let mut components = HashMap::new();
-        let mut programs = Vec::new();
-        for (index, manifest) in app.components.iter().enumerate() {
-            let load = || {
-                let content = image.components.get(&manifest.id).ok_or("the image has no code for it")?;
-                let program = context.container.runtime.loader.load(&content.program)?;
-                let files = content.files.as_deref();
-                let dir = spec.dir.join(format!("component-{index}"));
-                let environment = environment.for_spin_component(spec, &app, manifest, &program, files, &dir)?;
-                Component::new(context.clone(), environment, &program, &manifest.executor).map(|it| (it, program))
-            };
-
-            let failed = |error: Box<dyn Error>| RuntimeError::SpinComponent {
-                id: manifest.id.clone(),
-                message: error.to_string(),
-            };
-            let (component, program) = load().map_err(failed)?;
+        for (manifest, guest) in app.components.iter().zip(guests) {
+            let component = Component::new(invoker.clone(), guest, &manifest.executor, options)
+                .map_err(|source| RuntimeError::SpinComponent { id: manifest.id.clone(), source })?;
             components.insert(manifest.id.clone(), component);
-            programs.push(program);
         }
-
-        let app = Self { context: context.clone(), app, components, has_reported_denial: AtomicBool::new(false) };
-        Ok((Arc::new(app), programs))
+        Ok(Arc::new(Self { invoker, app, components, has_reported_denial: AtomicBool::new(false) }))
     }
 
     pub async fn handle(self: &Arc<Self>, request: Request, client: SocketAddr) -> Response {
@@ -121,24 +98,22 @@ impl SpinApp {
 
 impl Component {
     fn new(
-        context: Arc<ServerContext>,
-        environment: Environment,
-        program: &LinkedProgram,
+        invoker: Arc<Invoker>,
+        guest: &Guest,
         executor: &Executor,
-    ) -> Result<Self, Box<dyn Error>> {
-        let memory = program.initial_memory_bytes;
-        match (executor, &program.kind) {
-            (Executor::Http, ProgramKind::Http(pre)) => {
-                Ok(Self::Http(Handler::new(context, Arc::new(environment), pre.clone(), memory)))
+        options: &HttpOptions,
+    ) -> Result<Self, SpinComponentError> {
+        let callee = Callee::new(invoker, guest);
+        match executor {
+            Executor::Http => {
+                let code = guest.program.http_handler().ok_or(SpinComponentError::NoHttpHandler)?;
+                Ok(Self::Http(Handler::new(callee, code.clone(), options)))
             }
-            (Executor::Http, ProgramKind::Command(_)) => {
-                Err(r#"it exports no HTTP handler; a CGI program needs executor = { type = "wagi" }"#.into())
+            Executor::Wagi { entrypoint, .. } if entrypoint != "_start" => {
+                Err(SpinComponentError::WagiEntrypoint(entrypoint.clone()))
             }
-            (Executor::Wagi { entrypoint, .. }, _) if entrypoint != "_start" => {
-                Err(format!("the Wagi entrypoint {entrypoint:?} is not supported; use _start").into())
-            }
-            (Executor::Wagi { argv, .. }, _) => {
-                Ok(Self::Wagi(WagiHandler::new(context, environment, program.command()?, memory, argv.clone())))
+            Executor::Wagi { argv, .. } => {
+                Ok(Self::Wagi(WagiHandler::new(callee, guest.program.command()?, argv.clone())))
             }
         }
     }
@@ -216,7 +191,7 @@ impl Chain {
     pub(super) fn report_denied(&self, origin: &str) {
         if !self.app.has_reported_denial.swap(true, Ordering::Relaxed) {
             self.app
-                .context
+                .invoker
                 .container
                 .report(format_args!("denied a request to {origin}; add it to allowed_outbound_hosts"));
         }

@@ -4,21 +4,16 @@ use std::sync::Arc;
 
 use http::{HeaderName, HeaderValue, StatusCode, header, request::Parts};
 use http_body_util::BodyExt;
-use tokio::time::Instant;
 use wasmtime_wasi::p2::pipe::{MemoryInputPipe, MemoryOutputPipe};
 use wasmtime_wasi_http::WasiBody;
 
-use super::{
-    Chain, FailureReason, Request, Response,
-    context::{ConcurrencyLimit, ServerContext},
-    full_body, text_response,
-};
+use super::{Chain, Request, Response, failure_response, full_body, text_response};
 use crate::{
     command,
-    environment::Environment,
     instance::InstanceOptions,
+    invocation::{Callee, FailureReason},
     loader::CommandPre,
-    memory::{Evictable, Policy, Reservation},
+    memory::Reservation,
 };
 
 /// The limit on the request and on the response, which are both buffered.
@@ -26,48 +21,43 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// The handler of one Wagi component.
 pub(super) struct WagiHandler {
-    context: Arc<ServerContext>,
-    environment: Environment,
+    callee: Callee,
     command: Arc<CommandPre>,
-    initial_memory_bytes: u64,
     /// The manifest's template for the arguments.
     argv: String,
-    concurrency: ConcurrencyLimit,
 }
 
 impl WagiHandler {
-    pub fn new(
-        context: Arc<ServerContext>,
-        environment: Environment,
-        command: Arc<CommandPre>,
-        initial_memory_bytes: u64,
-        argv: String,
-    ) -> Self {
-        Self { context, environment, command, initial_memory_bytes, argv, concurrency: ConcurrencyLimit::new() }
+    pub fn new(callee: Callee, command: Arc<CommandPre>, argv: String) -> Self {
+        // A command is instantiated and run in one step, so any failure may be the request's. None makes the container exit.
+        callee.mark_instantiated();
+        Self { callee, command, argv }
     }
 
     /// `route_variables` are the variables that depend on the matched route.
     pub async fn handle(&self, request: Request, route_variables: Vec<(String, String)>, chain: Chain) -> Response {
+        let invoker = &self.callee.invoker;
         let (head, body) = request.into_parts();
         let respond = async {
-            let _in_flight = self.context.begin_request()?;
-            let Some((body, _reservation)) = self.context.wait_for_guest(self.read_body(body)).await?? else {
+            let _in_flight = invoker.begin_request()?;
+            let Some((body, _reservation)) = invoker.wait_for_guest(self.read_body(body)).await?? else {
                 return Ok(text_response(StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large\n"));
             };
 
             let variables = [cgi_variables(&head, body.len()), route_variables].concat();
             let output = self.run(self.arguments(&head), variables, body, chain).await?;
-            parse_response(&output).map_err(|cause| self.context.failures.record(FailureReason::NoResponse, cause))
+            parse_response(&output).map_err(|cause| invoker.failures.record(FailureReason::NoResponse, cause))
         };
 
-        let result = self.context.kill.run_until_cancelled(respond).await;
-        result.unwrap_or(Err(FailureReason::Cancelled)).unwrap_or_else(FailureReason::response)
+        let result = invoker.kill.run_until_cancelled(respond).await;
+        result.unwrap_or(Err(FailureReason::Cancelled)).unwrap_or_else(failure_response)
     }
 
     /// Returns `None` if the body is too large.
     async fn read_body(&self, mut body: WasiBody) -> Result<Option<(Vec<u8>, Reservation)>, FailureReason> {
-        let overloaded = |error| self.context.failures.record(FailureReason::Overloaded, error);
-        let mut reservation = self.context.container.memory.reserve(0).map_err(overloaded)?;
+        let invoker = &self.callee.invoker;
+        let overloaded = |error| invoker.failures.record(FailureReason::Overloaded, error);
+        let mut reservation = invoker.container.memory.reserve(0).map_err(overloaded)?;
 
         let mut bytes = Vec::new();
         while let Some(frame) = body.frame().await {
@@ -95,15 +85,9 @@ impl WagiHandler {
         stdin: Vec<u8>,
         chain: Chain,
     ) -> Result<bytes::Bytes, FailureReason> {
-        let context = &self.context;
-        let failures = &self.context.failures;
-        let queue = async {
-            let permit = self.concurrency.acquire(chain.is_nested()).await?;
-            let policy = if chain.is_nested() { Policy::NestedRequest } else { Policy::Request(Evictable::default()) };
-            let admission = context.admit_instance(policy, self.initial_memory_bytes).await;
-            admission.map(|admission| (permit, admission)).map_err(|error| failures.record_error(&error))
-        };
-        let (_permit, (limiter, _slot)) = context.wait_in_queue(Instant::now(), queue).await?;
+        let invoker = &self.callee.invoker;
+        let failures = &invoker.failures;
+        let (limiter, _permits) = self.callee.admit(chain.is_nested()).await?;
 
         let stdout = MemoryOutputPipe::new(BODY_BYTES_MAX);
         let pipe = stdout.clone();
@@ -116,7 +100,7 @@ impl WagiHandler {
             chain: Some(chain),
         };
 
-        match context.wait_for_guest(command::run(&self.command, &self.environment, options)).await? {
+        match invoker.wait_for_guest(command::run(&self.command, &self.callee.environment, options)).await? {
             Ok(0) => Ok(stdout.contents()),
             Ok(code) => Err(failures.record(FailureReason::Exit, format_args!("the guest exited with code {code}"))),
             Err(error) => Err(failures.record_error(&error)),

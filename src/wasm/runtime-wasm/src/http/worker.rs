@@ -16,13 +16,15 @@ use wasmtime::{Store, component::Accessor};
 use wasmtime_wasi_http::handler::Proxy;
 
 use super::{
-    FailureReason,
     call::{Job, abort_outgoing_bodies, call},
-    context::InFlight,
     handler::Handler,
     lease::{Leases, Outcome, Termination},
 };
-use crate::{instance::InstanceState, memory::GrowError};
+use crate::{
+    instance::InstanceState,
+    invocation::{FailureReason, InFlight},
+    memory::GrowError,
+};
 
 /// An instance of an HTTP component. Between requests it has no task.
 pub(super) struct Instance {
@@ -54,13 +56,13 @@ pub(super) fn start(handler: Arc<Handler>, instance: Instance, job: Job, is_nest
 }
 
 async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
-    let context = &handler.context;
+    let invoker = &handler.callee.invoker;
     let leases = instance.leases.clone();
     let result = {
         let serving = pin!(serve(&handler, &mut instance, job));
         tokio::select! {
             biased;
-            result = context.container.cpu.run(serving) => result.map_err(|error| classify(&handler, &error)),
+            result = invoker.container.cpu.run(serving) => result.map_err(|error| classify(&handler, &error)),
             reason = interrupted(&handler, &leases) => Err(Termination::Failed(reason)),
         }
     };
@@ -69,7 +71,7 @@ async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
         Ok(_in_flight) => {
             // A request that never crosses an epoch tick must not be able to leak handles for free.
             if instance.remaining > 0 && instance.store.data_mut().charge_host_resources().is_ok() {
-                handler.reuse.release(instance, context);
+                handler.reuse.release(instance, invoker);
             } else {
                 leases.terminate(Termination::Retired);
                 drop(instance);
@@ -85,12 +87,12 @@ async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
 
 /// Resolves when a running instance must be discarded, because its container was killed or no client waits for it.
 async fn interrupted(handler: &Handler, leases: &Leases) -> FailureReason {
-    let context = &handler.context;
-    match context.kill.run_until_cancelled(leases.expired(context.options.request_timeout)).await {
+    let invoker = &handler.callee.invoker;
+    match invoker.kill.run_until_cancelled(leases.expired(invoker.request_timeout)).await {
         Some(Outcome::Completed) => {
-            context.failures.record(FailureReason::Timeout, "the guest kept running after its response")
+            invoker.failures.record(FailureReason::Timeout, "the guest kept running after its response")
         }
-        Some(Outcome::Abandoned) => context.failures.record(FailureReason::Cancelled, "the client disconnected"),
+        Some(Outcome::Abandoned) => invoker.failures.record(FailureReason::Cancelled, "the client disconnected"),
         Some(Outcome::Failed) | None => FailureReason::Cancelled,
     }
 }
@@ -99,7 +101,7 @@ fn classify(handler: &Handler, error: &wasmtime::Error) -> Termination {
     if error.downcast_ref() == Some(&GrowError::Evicted) {
         return Termination::Evicted;
     }
-    Termination::Failed(handler.record_error(error))
+    Termination::Failed(handler.callee.record_error(error))
 }
 
 /// Serves requests until the instance is idle, and returns the in-flight marker of the last one.
@@ -112,9 +114,10 @@ async fn serve(handler: &Handler, instance: &mut Instance, first: Job) -> wasmti
     let proxy = &*match proxy {
         Some(proxy) => proxy,
         None => {
-            let pre = handler.context.container.runtime.loader.http_pre(&handler.pre)?;
-            let instantiated = pre.instantiate_async(&mut *store).await?;
-            handler.mark_instantiated();
+            let pre = handler.callee.invoker.container.runtime.loader.handler_pre(&handler.code)?;
+            let http = pre.http.as_ref().expect("a `Handler` is created only for an HTTP component");
+            let instantiated = http.instantiate_async(&mut *store).await?;
+            handler.callee.mark_instantiated();
             proxy.insert(instantiated)
         }
     };
@@ -140,7 +143,7 @@ async fn serve_concurrently(
     remaining: &mut u32,
     first: Job,
 ) -> wasmtime::Result<InFlight> {
-    let concurrency = handler.context.options.concurrent_requests_per_instance.get() as usize;
+    let concurrency = handler.concurrent_requests_per_instance.get() as usize;
     // Keeps the last request in flight while tasks that the guest spawned are running.
     let mut in_flight = first.in_flight.clone();
     let mut calls = FuturesUnordered::from_iter([call(accessor, proxy, first)]);
@@ -165,9 +168,15 @@ async fn serve_concurrently(
             },
         };
 
-        // An offer that has become unusable is dropped without a job.
-        (offer, *remaining) = (None, if job.is_some() { *remaining - 1 } else { 0 });
-        calls.extend(job.map(|job| call(accessor, proxy, job)));
+        offer = None;
+        match job {
+            Some(job) => {
+                *remaining -= 1;
+                calls.push(call(accessor, proxy, job));
+            }
+            // The pool drops an offer without a job once the instance has become unusable.
+            None => *remaining = 0,
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The state that all handlers of a container share, and the queue in front of each.
+//! The state that all event-driven triggers of a container share.
 
 use std::{
     future::pending,
@@ -9,81 +9,85 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, sleep, sleep_until},
-};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 
 use super::{
-    HttpStats,
     failures::{FailureReason, Failures},
     latency::LatencyHistogram,
 };
 use crate::{
     environment::ContainerResources,
-    exit::ExitStatus,
-    memory::{GrowError, Limiter, Policy},
-    spec::HttpOptions,
+    exit::{self, ExitStatus},
 };
 
-/// Maximum running requests per component. Further requests queue.
-const CONCURRENCY_MAX: usize = 256;
-/// Maximum queued and running requests per container. Further requests get 503.
+/// Maximum queued and running requests per container. Further requests fail as [`FailureReason::Overloaded`].
 const IN_FLIGHT_MAX: usize = 8192;
-/// A request that has not started by then gets 503.
+/// A request that has not started by then fails as [`FailureReason::Overloaded`].
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Counts a request as in flight until its last clone is dropped.
-pub(super) type InFlight = Arc<TaskTrackerToken>;
+/// Request statistics of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HttpStats {
+    /// The number of requests received since the container started, without probes.
+    pub requests: u64,
+    /// The number of them that a guest on this node sent through memory.
+    pub local_requests: u64,
+    /// Requests that are queued or running, including any work that the guest does after its response.
+    pub in_flight: u64,
+    /// The number of failed requests since the container started.
+    pub failures: [(FailureReason, u64); FailureReason::ALL.len()],
+}
 
-/// The state of a container's HTTP server.
-pub(super) struct ServerContext {
+/// Counts a request as in flight until its last clone is dropped.
+pub(crate) type InFlight = Arc<TaskTrackerToken>;
+
+/// The request limits, metrics and shutdown state of one container.
+pub(crate) struct Invoker {
     pub container: Arc<ContainerResources>,
-    pub options: HttpOptions,
+    /// The limit on the time until the guest responds.
+    pub request_timeout: Option<Duration>,
     pub failures: Failures,
-    pub in_flight: TaskTracker,
-    /// Requests received, without probes.
-    pub requests: AtomicU64,
-    /// Those of them that arrived through memory instead of TCP.
-    pub local_requests: AtomicU64,
-    /// The time until the head of the response, without probes.
+    /// The time until the guest responds, without probes.
     pub latency: LatencyHistogram,
-    /// When the latest request arrived that was not a probe.
-    pub last_request: Mutex<Option<Instant>>,
-    /// Stops accepting connections. It is a child of `kill`.
+    /// Makes the triggers stop taking events. It is a child of `kill`.
     pub drain: CancellationToken,
     /// Terminates all instances.
     pub kill: CancellationToken,
+    in_flight: TaskTracker,
+    /// Requests received, without probes.
+    requests: AtomicU64,
     /// The container's exit status, if a component cannot be instantiated.
-    pub fatal: OnceLock<ExitStatus>,
+    fatal: OnceLock<ExitStatus>,
 }
 
-impl ServerContext {
-    pub fn new(container: Arc<ContainerResources>, options: HttpOptions, kill: &CancellationToken) -> Arc<Self> {
+impl Invoker {
+    pub fn new(
+        container: Arc<ContainerResources>,
+        request_timeout: Option<Duration>,
+        kill: &CancellationToken,
+    ) -> Arc<Self> {
         Arc::new(Self {
             failures: Failures::new(container.clone()),
             container,
-            options,
-            in_flight: TaskTracker::new(),
-            requests: AtomicU64::new(0),
-            local_requests: AtomicU64::new(0),
+            request_timeout,
             latency: LatencyHistogram::default(),
-            last_request: Mutex::new(None),
             drain: kill.child_token(),
             kill: kill.clone(),
+            in_flight: TaskTracker::new(),
+            requests: AtomicU64::new(0),
             fatal: OnceLock::new(),
         })
     }
 
+    /// Returns the statistics without `local_requests`, which the HTTP server counts.
     pub fn stats(&self) -> HttpStats {
         HttpStats {
             requests: self.requests.load(Ordering::Relaxed),
-            local_requests: self.local_requests.load(Ordering::Relaxed),
+            local_requests: 0,
             in_flight: self.in_flight.len() as u64,
             failures: self.failures.counts(),
         }
@@ -91,10 +95,8 @@ impl ServerContext {
 
     /// Records the arrival of a request that is not a probe, and returns its time.
     pub fn count_request(&self) -> Instant {
-        let now = Instant::now();
         self.requests.fetch_add(1, Ordering::Relaxed);
-        *self.last_request.lock() = Some(now);
-        now
+        Instant::now()
     }
 
     /// Registers a new request, unless the queue is full.
@@ -129,23 +131,35 @@ impl ServerContext {
     /// Bounds the time until the guest starts its response.
     pub async fn wait_for_guest<T>(&self, response: impl Future<Output = T>) -> Result<T, FailureReason> {
         let expired = async {
-            let Some(timeout) = self.options.request_timeout else { return pending().await };
+            let Some(timeout) = self.request_timeout else { return pending().await };
             sleep(timeout).await;
             self.failures.record(FailureReason::Timeout, format_args!("no response within {timeout:?}"))
         };
         race(response, expired).await
     }
 
-    /// Waits for the memory of a new instance, and then for a slot of the node.
-    pub async fn admit_instance(
-        &self,
-        policy: Policy,
-        initial_bytes: u64,
-    ) -> wasmtime::Result<(Limiter, OwnedSemaphorePermit)> {
-        let account = self.container.memory.open_account(policy);
-        let slot_bytes = self.container.runtime.pool.slot_bytes;
-        let limiter = Limiter::admit(account, initial_bytes, slot_bytes).await.map_err(GrowError::into_trap)?;
-        Ok((limiter, self.container.runtime.slots.clone().acquire_owned().await?))
+    /// Drains all triggers, and makes `status` the container's exit status unless it has failed before.
+    pub(super) fn fail_container(&self, status: ExitStatus) {
+        self.fatal.get_or_init(|| status);
+        self.drain.cancel();
+    }
+
+    /// Waits for the requests in flight, and returns the container's exit status. A trigger calls this once [`Self::drain`] is
+    /// cancelled and it has stopped taking events.
+    pub async fn finish(&self) -> ExitStatus {
+        if let Some(status) = self.fatal.get() {
+            return status.clone();
+        }
+
+        self.in_flight.close();
+        // Boxed, because this future is a part of every idle container's task.
+        Box::pin(self.kill.run_until_cancelled(self.in_flight.wait())).await;
+        // A kill ends the requests too, possibly before this task sees it.
+        if self.kill.is_cancelled() {
+            ExitStatus::new(exit::KILLED, "killed at the end of its grace period")
+        } else {
+            ExitStatus::new(0, "")
+        }
     }
 }
 
@@ -155,23 +169,5 @@ async fn race<T, E>(work: impl Future<Output = T>, failure: impl Future<Output =
         biased;
         output = work => Ok(output),
         error = failure => Err(error),
-    }
-}
-
-/// Limits the running requests of one component.
-pub(super) struct ConcurrencyLimit {
-    external: Arc<Semaphore>,
-    /// Calls from other components have their own permits, since their callers hold one each.
-    nested: Arc<Semaphore>,
-}
-
-impl ConcurrencyLimit {
-    pub fn new() -> Self {
-        Self { external: Arc::new(Semaphore::new(CONCURRENCY_MAX)), nested: Arc::new(Semaphore::new(CONCURRENCY_MAX)) }
-    }
-
-    pub async fn acquire(&self, is_nested: bool) -> Result<OwnedSemaphorePermit, FailureReason> {
-        let permits = if is_nested { &self.nested } else { &self.external };
-        permits.clone().acquire_owned().await.map_err(|_closed| FailureReason::Overloaded)
     }
 }

@@ -8,14 +8,12 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use wasm_capabilities::OutOfMemory;
 use wasmtime::PoolConcurrencyLimitError;
 use wasmtime_wasi::I32Exit;
 
-use super::{Response, text_response};
 use crate::{environment::ContainerResources, memory::GrowError};
 
 /// Any client can cause a failure, so at most this many of each reason are logged per [`LOG_WINDOW`].
@@ -61,7 +59,7 @@ impl FailureReason {
     }
 
     /// Classifies an error that terminated an instance.
-    pub(super) fn of(error: &wasmtime::Error) -> Self {
+    fn of(error: &wasmtime::Error) -> Self {
         if error.is::<I32Exit>() {
             Self::Exit
         } else if error.is::<OutOfMemory>() {
@@ -72,26 +70,14 @@ impl FailureReason {
             Self::Trap
         }
     }
-
-    /// Returns the client's response. The cause is only in the log, since it may reveal the guest's internals.
-    pub(super) fn response(self) -> Response {
-        match self {
-            Self::Timeout => text_response(StatusCode::GATEWAY_TIMEOUT, "the request timed out\n"),
-            Self::Overloaded => {
-                let mut response = text_response(StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting\n");
-                response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-                response
-            }
-            _ => text_response(StatusCode::INTERNAL_SERVER_ERROR, "the guest failed to handle the request\n"),
-        }
-    }
 }
 
 /// The failed requests of one container.
-pub(super) struct Failures {
+pub(crate) struct Failures {
     container: Arc<ContainerResources>,
     counts: [AtomicU64; REASONS],
-    limiters: Mutex<[LogLimiter; REASONS]>,
+    /// Allocated at the first failure, which most containers never have.
+    limiters: Mutex<Option<Box<[LogLimiter; REASONS]>>>,
 }
 
 impl Failures {
@@ -103,7 +89,7 @@ impl Failures {
     pub fn record(&self, reason: FailureReason, cause: impl std::fmt::Display) -> FailureReason {
         self.counts[reason as usize].fetch_add(1, Ordering::Relaxed);
 
-        let admitted = self.limiters.lock()[reason as usize].admit(Instant::now());
+        let admitted = self.limiters.lock().get_or_insert_default()[reason as usize].admit(Instant::now());
         if let Some(suppressed @ 1..) = admitted {
             self.container.report(format_args!("{suppressed} failed requests were not logged"));
         }
@@ -135,7 +121,8 @@ impl LogLimiter {
     /// If a message may be logged at `now`, returns how many were suppressed since the last one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.window_end.is_none_or(|end| now >= end) {
-            (self.window_end, self.admitted) = (Some(now + LOG_WINDOW), 0);
+            self.window_end = Some(now + LOG_WINDOW);
+            self.admitted = 0;
         }
         if self.admitted == LOG_BURST {
             self.suppressed += 1;

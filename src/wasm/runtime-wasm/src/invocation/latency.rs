@@ -24,7 +24,7 @@ pub struct LatencyBucket {
 }
 
 #[derive(Default)]
-pub(super) struct LatencyHistogram(OnceLock<Box<[AtomicU64; BOUNDS_US.len() + 1]>>);
+pub(crate) struct LatencyHistogram(OnceLock<Box<[AtomicU64; BOUNDS_US.len() + 1]>>);
 
 impl LatencyHistogram {
     pub fn observe(&self, latency: Duration) {

@@ -1,0 +1,88 @@
+//! Loads a container's entrypoint as the guests that its triggers call.
+
+use std::{slice, sync::Arc};
+
+use images::SpinImage;
+use spin_app::{App, COMPONENTS_TO_RETAIN};
+
+use crate::{
+    environment::Environment,
+    error::{RuntimeError, SpinComponentError},
+    loader::LinkedProgram,
+    runtime::RuntimeState,
+    spec::{ContainerSpec, Entrypoint},
+};
+
+/// A linked program and the environment of its instances.
+pub(crate) struct Guest {
+    pub program: Arc<LinkedProgram>,
+    pub environment: Arc<Environment>,
+}
+
+/// The guests of one container.
+pub(crate) enum Guests {
+    /// A command or a component, which runs in the container's own environment.
+    Program(Guest),
+    Spin {
+        app: Arc<App>,
+        /// The container's own environment, which only exec uses.
+        environment: Arc<Environment>,
+        /// In the order of `app.components`.
+        components: Vec<Guest>,
+    },
+}
+
+impl Guests {
+    pub fn load(runtime: Arc<RuntimeState>, spec: &ContainerSpec) -> Result<Self, RuntimeError> {
+        match &spec.entrypoint {
+            Entrypoint::Program(program) => {
+                let program = runtime.loader.load(program)?;
+                let environment = Arc::new(Environment::new(runtime, spec, Some(&program))?);
+                Ok(Self::Program(Guest { program, environment }))
+            }
+            Entrypoint::Spin(image) => Self::load_spin(runtime, spec, image),
+        }
+    }
+
+    fn load_spin(runtime: Arc<RuntimeState>, spec: &ContainerSpec, image: &SpinImage) -> Result<Self, RuntimeError> {
+        let environment = Arc::new(Environment::new(runtime, spec, None)?);
+        let app = match spec.env.iter().rfind(|(name, _)| name == COMPONENTS_TO_RETAIN) {
+            Some((_, list)) => Arc::new(image.app.retain_components(list).map_err(RuntimeError::SpinSelection)?),
+            None => image.app.clone(),
+        };
+
+        let mut components = Vec::new();
+        for (index, manifest) in app.components.iter().enumerate() {
+            let load = || -> Result<Guest, SpinComponentError> {
+                let content = image.components.get(&manifest.id).ok_or(SpinComponentError::NoCode)?;
+                let program = environment.container.runtime.loader.load(&content.program)?;
+                let files = content.files.as_deref();
+                let dir = spec.dir.join(format!("component-{index}"));
+                let environment = environment.for_spin_component(spec, &app, manifest, &program, files, &dir)?;
+                Ok(Guest { program, environment: Arc::new(environment) })
+            };
+            components.push(load().map_err(|source| RuntimeError::SpinComponent { id: manifest.id.clone(), source })?);
+        }
+        Ok(Self::Spin { app, environment, components })
+    }
+
+    /// Returns the container's own environment.
+    pub fn environment(&self) -> &Arc<Environment> {
+        match self {
+            Self::Program(Guest { environment, .. }) | Self::Spin { environment, .. } => environment,
+        }
+    }
+
+    pub fn programs(&self) -> impl Iterator<Item = &Arc<LinkedProgram>> {
+        let guests = match self {
+            Self::Program(guest) => slice::from_ref(guest),
+            Self::Spin { components, .. } => components,
+        };
+        guests.iter().map(|guest| &guest.program)
+    }
+
+    /// Returns whether the entrypoint is a command.
+    pub fn is_command(&self) -> bool {
+        matches!(self, Self::Program(guest) if guest.program.handler().is_none())
+    }
+}
