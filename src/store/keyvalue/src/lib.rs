@@ -105,8 +105,8 @@ impl Service {
 
     /// Runs a batch whose `namespace_uid` the caller has authorized. The caller also bounds the concurrent calls.
     pub async fn execute(self: &Arc<Self>, request: Request) -> Reply {
-        if let Err(message) = request.validate() {
-            return Reply::Invalid(message);
+        if let Err(error) = request.validate() {
+            return Reply::Invalid(error.to_string());
         }
         if !request.is_write() {
             return read::execute(self, request).await.unwrap_or_else(|error| Reply::Unavailable(error.to_string()));

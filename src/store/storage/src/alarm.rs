@@ -7,6 +7,10 @@ use crate::{
     codec::{Reader, Writer},
 };
 
+// The values of etcd's `AlarmType`, which are also the stored ones.
+const NO_SPACE: u8 = 1;
+const CORRUPT: u8 = 2;
+
 /// The type of an alarm, matching etcd's `AlarmType`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AlarmKind {
@@ -50,8 +54,8 @@ impl AlarmKind {
     /// Returns the encoded value, which equals etcd's `AlarmType` number.
     pub fn number(self) -> u8 {
         match self {
-            Self::NoSpace => 1,
-            Self::Corrupt => 2,
+            Self::NoSpace => NO_SPACE,
+            Self::Corrupt => CORRUPT,
         }
     }
 
@@ -61,8 +65,8 @@ impl AlarmKind {
     /// Fails if the number is unknown.
     pub fn from_number(number: u8) -> Result<Self, CodecError> {
         match number {
-            1 => Ok(Self::NoSpace),
-            2 => Ok(Self::Corrupt),
+            NO_SPACE => Ok(Self::NoSpace),
+            CORRUPT => Ok(Self::Corrupt),
             found => Err(CodecError::Unknown { what: "alarm", found }),
         }
     }

@@ -32,6 +32,8 @@ use crate::StoreError;
 
 const BLOCK: usize = 32 << 10;
 const HEADER: usize = 7;
+/// The offset of the record type in the header.
+const TYPE_OFFSET: usize = 6;
 /// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
@@ -178,7 +180,7 @@ impl Contents {
                 let end = at + HEADER + length(header);
                 let record = block.get(at + HEADER..end);
                 if let Some(record) = record.filter(|record| checksum_matches(header, record)) {
-                    if !contents.add(header[6], record, start + end as u64) {
+                    if !contents.add(header[TYPE_OFFSET], record, start + end as u64) {
                         contents.tail = Tail::Corrupt;
                         return Ok(contents);
                     }
@@ -219,7 +221,8 @@ impl Contents {
                 self.first.get_or_insert(first);
                 self.next = Some(next);
             }
-            (self.batch_header, self.end) = (None, end);
+            self.batch_header = None;
+            self.end = end;
         }
         true
     }
@@ -253,17 +256,17 @@ impl AfterGap {
     fn add(&mut self, block: &[u8], mut at: usize) {
         while let Some(header) = block.get(at..at + HEADER) {
             let end = at + HEADER + length(header);
-            let record = block.get(at + HEADER..end).filter(|_| (FULL..=LAST).contains(&header[6]));
+            let record = block.get(at + HEADER..end).filter(|_| (FULL..=LAST).contains(&header[TYPE_OFFSET]));
             let Some(record) = record.filter(|record| checksum_matches(header, record)) else {
                 at += 1;
                 continue;
             };
 
             at = end;
-            if self.first.is_none() && matches!(header[6], FULL | FIRST) {
+            if self.first.is_none() && matches!(header[TYPE_OFFSET], FULL | FIRST) {
                 self.first = sequence_range(record).map(|(first, _)| first);
             }
-            if matches!(header[6], FULL | LAST) {
+            if matches!(header[TYPE_OFFSET], FULL | LAST) {
                 self.synced = self.synced.max(sync_marker(record));
             }
         }
@@ -316,7 +319,7 @@ fn io_error(path: &Path) -> impl Fn(io::Error) -> StoreError {
 /// and the block ends or another record starts. A false match for a torn record needs a 32-bit collision in one of at
 /// most 32,768 prefixes.
 fn find_true_length(header: &[u8], rest: &[u8]) -> Option<usize> {
-    let mut sum = crc32c::crc32c(&header[6..]);
+    let mut sum = crc32c::crc32c(&header[TYPE_OFFSET..]);
     for true_length in 0..=rest.len() {
         if masked(sum) == checksum(header) && starts_with_record(&rest[true_length..]) {
             return Some(true_length);
@@ -334,7 +337,7 @@ fn starts_with_record(bytes: &[u8]) -> bool {
 
 /// Whether a record's checksum matches.
 fn checksum_matches(header: &[u8], record: &[u8]) -> bool {
-    masked(crc32c::crc32c_append(crc32c::crc32c(&header[6..]), record)) == checksum(header)
+    masked(crc32c::crc32c_append(crc32c::crc32c(&header[TYPE_OFFSET..]), record)) == checksum(header)
 }
 
 fn checksum(header: &[u8]) -> u32 {
@@ -429,7 +432,8 @@ mod tests {
 
                 // The first write to a database is always synced.
                 if sync || at == 0 {
-                    (synced, durable) = (number, logs.iter().map(Vec::len).collect());
+                    synced = number;
+                    durable = logs.iter().map(Vec::len).collect();
                 }
             }
 

@@ -243,7 +243,9 @@ fn step() -> impl Strategy<Value = Step> {
 /// Clears the header fields that differ between any two clusters.
 fn strip(header: &mut Option<ResponseHeader>) {
     if let Some(header) = header {
-        (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
+        header.cluster_id = 0;
+        header.member_id = 0;
+        header.raft_term = 0;
     }
 }
 

@@ -39,7 +39,9 @@ impl WatchClientStream {
     async fn next(&mut self) -> WatchResponse {
         let mut response = timeout(Duration::from_secs(20), self.responses.message()).await.unwrap().unwrap().unwrap();
         if let Some(header) = &mut response.header {
-            (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
+            header.cluster_id = 0;
+            header.member_id = 0;
+            header.raft_term = 0;
         }
         response
     }

@@ -32,7 +32,9 @@ impl Store for FaultyStore {
         let fault = self.random.lock().random_range(0..12);
         match fault {
             0 => {}
-            1 => drop(self.store.txn(txn).await?),
+            1 => {
+                self.store.txn(txn).await?;
+            }
             2 => *self.delayed.lock() = Some(txn),
             _ => return self.store.txn(txn).await,
         }

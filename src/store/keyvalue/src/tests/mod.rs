@@ -15,7 +15,10 @@ use futures::StreamExt;
 use keyvalue_proto::{Action, Operation, Output, Reason, Session};
 use prost::Message;
 use raft::RaftStore;
-use runtime_ipc::keyvalue::{Client, Error, SOCKET, serve};
+use runtime_ipc::{
+    keyvalue::{Client, Error, serve},
+    rpc::{AGENT_SOCKET, Peer, Server},
+};
 use storage::{KeyRange, KeyValue, Op, RangeRequest, Store, Txn, WatchRequest};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -84,12 +87,14 @@ impl Fixture {
         let service = self.service.clone();
         let relay = move |request| authorize_and_execute(service.clone(), request);
         self.tasks.push(tokio::spawn(self.service.clone().run_writer(store)));
-        self.tasks.push(tokio::spawn(serve(&self.socket(), relay).unwrap()));
+        let (server, serving) = Server::bind(Peer::Agent, &self.socket()).unwrap();
+        serve(&server, relay);
+        self.tasks.push(tokio::spawn(serving));
         tokio::task::yield_now().await;
     }
 
     fn socket(&self) -> PathBuf {
-        self.dir.path().join(SOCKET)
+        self.dir.path().join(AGENT_SOCKET)
     }
 
     /// Returns a client with a session of its own, like that of another node.

@@ -12,8 +12,9 @@ use crate::layout::Usage;
 const VALUES: &[&str] = &["", "0", "1", "-1", "+1", "01", "text", "9223372036854775807"];
 
 fn random_write(random: &mut StdRng) -> Operation {
-    let mut value = || Bytes::from_static(VALUES.choose(random).unwrap().as_bytes());
-    let (value, expected) = (value(), value());
+    let mut random_value = || Bytes::from_static(VALUES.choose(random).unwrap().as_bytes());
+    let value = random_value();
+    let expected = random_value();
     let action = match random.random_range(0..4) {
         0 => Action::Set(value),
         1 => Action::Delete(()),

@@ -1,10 +1,7 @@
 //! Binary encoding of [`Command`].
 
-use super::{CodecError, Reader, Writer, begin_in, open};
+use super::{CodecError, Reader, Writer, begin_in, open, tag};
 use crate::{Alarm, AlarmKind, Command, Compare, CompareOp, KeyRange, Op, RangeRequest, Txn, command::MAX_DEPTH};
-
-/// Tag that precedes a comparison over a key range.
-const RANGE_COMPARE_TAG: u8 = 6;
 
 impl Command {
     /// Encodes the command as it is stored in the Raft log.
@@ -19,34 +16,34 @@ impl Command {
         let mut writer = begin_in(std::mem::take(bytes));
         match self {
             Self::Txn(inner) => {
-                writer.u8(1);
+                writer.u8(tag::command::TXN);
                 write_txn(&mut writer, inner);
             }
             Self::Compact { revision } => {
-                writer.u8(2);
+                writer.u8(tag::command::COMPACT);
                 writer.u64(*revision);
             }
             Self::LeaseGrant { id: 0, ttl_seconds } => {
-                writer.u8(3);
+                writer.u8(tag::command::LEASE_GRANT);
                 writer.u64(*ttl_seconds);
             }
             Self::LeaseGrant { id, ttl_seconds } => {
-                writer.u8(5);
+                writer.u8(tag::command::LEASE_GRANT_WITH_ID);
                 writer.i64(*id);
                 writer.u64(*ttl_seconds);
             }
             Self::LeaseRevoke { id } => {
-                writer.u8(4);
+                writer.u8(tag::command::LEASE_REVOKE);
                 writer.i64(*id);
             }
             Self::Alarm { alarm: Alarm { member, kind }, raised } => {
-                writer.u8(6);
+                writer.u8(tag::command::ALARM);
                 writer.u64(*member);
                 writer.u8(kind.number());
                 writer.bool(*raised);
             }
             Self::SkipRevisions { count } => {
-                writer.u8(7);
+                writer.u8(tag::command::SKIP_REVISIONS);
                 writer.raw(&count.to_be_bytes());
             }
         }
@@ -61,16 +58,16 @@ impl Command {
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut reader = open(bytes)?;
         let command = match reader.u8()? {
-            1 => Self::Txn(read_txn(&mut reader, 0)?),
-            2 => Self::Compact { revision: reader.u64()? },
-            3 => Self::LeaseGrant { id: 0, ttl_seconds: reader.u64()? },
-            4 => Self::LeaseRevoke { id: reader.i64()? },
-            5 => Self::LeaseGrant { id: reader.i64()?, ttl_seconds: reader.u64()? },
-            6 => Self::Alarm {
+            tag::command::TXN => Self::Txn(read_txn(&mut reader, 0)?),
+            tag::command::COMPACT => Self::Compact { revision: reader.u64()? },
+            tag::command::LEASE_GRANT => Self::LeaseGrant { id: 0, ttl_seconds: reader.u64()? },
+            tag::command::LEASE_REVOKE => Self::LeaseRevoke { id: reader.i64()? },
+            tag::command::LEASE_GRANT_WITH_ID => Self::LeaseGrant { id: reader.i64()?, ttl_seconds: reader.u64()? },
+            tag::command::ALARM => Self::Alarm {
                 alarm: Alarm { member: reader.u64()?, kind: AlarmKind::from_number(reader.u8()?)? },
                 raised: reader.bool()?,
             },
-            7 => Self::SkipRevisions { count: reader.u32()? },
+            tag::command::SKIP_REVISIONS => Self::SkipRevisions { count: reader.u32()? },
             found => return Err(CodecError::Unknown { what: "command", found }),
         };
 
@@ -99,13 +96,13 @@ fn read_txn(reader: &mut Reader, depth: usize) -> Result<Txn, CodecError> {
 
 fn write_compare(writer: &mut Writer, compare: &Compare) {
     let (target, relation) = match compare {
-        Compare::ModRevision { op, .. } => (1, op),
-        Compare::CreateRevision { op, .. } => (2, op),
-        Compare::Version { op, .. } => (3, op),
-        Compare::Value { op, .. } => (4, op),
-        Compare::Lease { op, .. } => (5, op),
+        Compare::ModRevision { op, .. } => (tag::compare::MOD_REVISION, op),
+        Compare::CreateRevision { op, .. } => (tag::compare::CREATE_REVISION, op),
+        Compare::Version { op, .. } => (tag::compare::VERSION, op),
+        Compare::Value { op, .. } => (tag::compare::VALUE, op),
+        Compare::Lease { op, .. } => (tag::compare::LEASE, op),
         Compare::Range { end, each } => {
-            writer.u8(RANGE_COMPARE_TAG);
+            writer.u8(tag::compare::RANGE);
             writer.bytes(end);
             return write_compare(writer, each);
         }
@@ -113,10 +110,10 @@ fn write_compare(writer: &mut Writer, compare: &Compare) {
     writer.u8(target);
 
     writer.u8(match relation {
-        CompareOp::Equal => 1,
-        CompareOp::NotEqual => 2,
-        CompareOp::Greater => 3,
-        CompareOp::Less => 4,
+        CompareOp::Equal => tag::compare_op::EQUAL,
+        CompareOp::NotEqual => tag::compare_op::NOT_EQUAL,
+        CompareOp::Greater => tag::compare_op::GREATER,
+        CompareOp::Less => tag::compare_op::LESS,
     });
 
     writer.bytes(compare.key());
@@ -132,7 +129,7 @@ fn write_compare(writer: &mut Writer, compare: &Compare) {
 
 fn read_compare(reader: &mut Reader) -> Result<Compare, CodecError> {
     match reader.u8()? {
-        RANGE_COMPARE_TAG => {
+        tag::compare::RANGE => {
             let end = reader.bytes()?;
             let target = reader.u8()?;
             Ok(Compare::Range { end, each: Box::new(read_single(reader, target)?) })
@@ -143,20 +140,20 @@ fn read_compare(reader: &mut Reader) -> Result<Compare, CodecError> {
 
 fn read_single(reader: &mut Reader, target: u8) -> Result<Compare, CodecError> {
     let op = match reader.u8()? {
-        1 => CompareOp::Equal,
-        2 => CompareOp::NotEqual,
-        3 => CompareOp::Greater,
-        4 => CompareOp::Less,
+        tag::compare_op::EQUAL => CompareOp::Equal,
+        tag::compare_op::NOT_EQUAL => CompareOp::NotEqual,
+        tag::compare_op::GREATER => CompareOp::Greater,
+        tag::compare_op::LESS => CompareOp::Less,
         found => return Err(CodecError::Unknown { what: "comparison operator", found }),
     };
 
     let key = reader.bytes()?;
     Ok(match target {
-        1 => Compare::ModRevision { key, op, value: reader.u64()? },
-        2 => Compare::CreateRevision { key, op, value: reader.u64()? },
-        3 => Compare::Version { key, op, value: reader.u64()? },
-        4 => Compare::Value { key, op, value: reader.bytes()? },
-        5 => Compare::Lease { key, op, value: reader.i64()? },
+        tag::compare::MOD_REVISION => Compare::ModRevision { key, op, value: reader.u64()? },
+        tag::compare::CREATE_REVISION => Compare::CreateRevision { key, op, value: reader.u64()? },
+        tag::compare::VERSION => Compare::Version { key, op, value: reader.u64()? },
+        tag::compare::VALUE => Compare::Value { key, op, value: reader.bytes()? },
+        tag::compare::LEASE => Compare::Lease { key, op, value: reader.i64()? },
         found => return Err(CodecError::Unknown { what: "comparison target", found }),
     })
 }
@@ -173,17 +170,17 @@ fn read_range(reader: &mut Reader) -> Result<KeyRange, CodecError> {
 fn write_op(writer: &mut Writer, op: &Op) {
     match op {
         Op::Put { key, value, lease } => {
-            writer.u8(1);
+            writer.u8(tag::op::PUT);
             writer.bytes(key);
             writer.bytes(value);
             writer.i64(*lease);
         }
         Op::DeleteRange { range: keys } => {
-            writer.u8(2);
+            writer.u8(tag::op::DELETE_RANGE);
             write_range(writer, keys);
         }
         Op::Range(request) => {
-            writer.u8(3);
+            writer.u8(tag::op::RANGE);
             write_range(writer, &request.range);
             writer.option(request.revision, Writer::u64);
             writer.u64(request.limit as u64);
@@ -191,13 +188,13 @@ fn write_op(writer: &mut Writer, op: &Op) {
             writer.bool(request.count_only);
         }
         Op::Update { key, value, lease } => {
-            writer.u8(4);
+            writer.u8(tag::op::UPDATE);
             writer.bytes(key);
             writer.option(value.as_ref(), |writer, value| writer.bytes(value));
             writer.option(*lease, Writer::i64);
         }
         Op::Txn(inner) => {
-            writer.u8(5);
+            writer.u8(tag::op::TXN);
             write_txn(writer, inner);
         }
     }
@@ -205,21 +202,21 @@ fn write_op(writer: &mut Writer, op: &Op) {
 
 fn read_op(reader: &mut Reader, depth: usize) -> Result<Op, CodecError> {
     Ok(match reader.u8()? {
-        1 => Op::Put { key: reader.bytes()?, value: reader.bytes()?, lease: reader.i64()? },
-        2 => Op::DeleteRange { range: read_range(reader)? },
-        3 => Op::Range(RangeRequest {
+        tag::op::PUT => Op::Put { key: reader.bytes()?, value: reader.bytes()?, lease: reader.i64()? },
+        tag::op::DELETE_RANGE => Op::DeleteRange { range: read_range(reader)? },
+        tag::op::RANGE => Op::Range(RangeRequest {
             range: read_range(reader)?,
             revision: reader.option(Reader::u64)?,
             limit: usize::try_from(reader.u64()?).unwrap_or(usize::MAX),
             keys_only: reader.bool()?,
             count_only: reader.bool()?,
         }),
-        4 => Op::Update {
+        tag::op::UPDATE => Op::Update {
             key: reader.bytes()?,
             value: reader.option(Reader::bytes)?,
             lease: reader.option(Reader::i64)?,
         },
-        5 => Op::Txn(read_txn(reader, depth + 1)?),
+        tag::op::TXN => Op::Txn(read_txn(reader, depth + 1)?),
         found => return Err(CodecError::Unknown { what: "operation", found }),
     })
 }

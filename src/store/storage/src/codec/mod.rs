@@ -5,6 +5,7 @@
 
 mod command;
 mod outcome;
+mod tag;
 mod wire;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};

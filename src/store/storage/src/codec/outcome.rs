@@ -1,6 +1,6 @@
 //! Binary encoding of [`Outcome`].
 
-use super::{CodecError, Reader, Writer, begin, open};
+use super::{CodecError, Reader, Writer, begin, open, tag};
 use crate::{KeyValue, Lease, OpResponse, Outcome, RangeResponse, Rejection, TxnResponse, command::MAX_DEPTH};
 
 impl Outcome {
@@ -9,19 +9,19 @@ impl Outcome {
         let mut writer = begin();
         match self {
             Self::Done { revision } => {
-                writer.u8(1);
+                writer.u8(tag::outcome::DONE);
                 writer.u64(*revision);
             }
             Self::Txn(response) => {
-                writer.u8(2);
+                writer.u8(tag::outcome::TXN);
                 write_txn(&mut writer, response);
             }
             Self::Rejected(rejection) => {
-                writer.u8(3);
+                writer.u8(tag::outcome::REJECTED);
                 write_rejection(&mut writer, rejection);
             }
             Self::Granted(lease) => {
-                writer.u8(4);
+                writer.u8(tag::outcome::GRANTED);
                 writer.i64(lease.id);
                 writer.u64(lease.ttl_seconds);
             }
@@ -37,10 +37,10 @@ impl Outcome {
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut reader = open(bytes)?;
         let outcome = match reader.u8()? {
-            1 => Self::Done { revision: reader.u64()? },
-            2 => Self::Txn(read_txn(&mut reader, 0)?),
-            3 => Self::Rejected(read_rejection(&mut reader)?),
-            4 => Self::Granted(Lease { id: reader.i64()?, ttl_seconds: reader.u64()? }),
+            tag::outcome::DONE => Self::Done { revision: reader.u64()? },
+            tag::outcome::TXN => Self::Txn(read_txn(&mut reader, 0)?),
+            tag::outcome::REJECTED => Self::Rejected(read_rejection(&mut reader)?),
+            tag::outcome::GRANTED => Self::Granted(Lease { id: reader.i64()?, ttl_seconds: reader.u64()? }),
             found => return Err(CodecError::Unknown { what: "outcome", found }),
         };
         reader.finish()?;
@@ -69,42 +69,42 @@ fn read_txn(reader: &mut Reader, depth: usize) -> Result<TxnResponse, CodecError
 fn write_rejection(writer: &mut Writer, rejection: &Rejection) {
     match rejection {
         Rejection::Compacted { requested, compacted } => {
-            writer.u8(1);
+            writer.u8(tag::rejection::COMPACTED);
             writer.u64(*requested);
             writer.u64(*compacted);
         }
         Rejection::FutureRevision { requested, current } => {
-            writer.u8(2);
+            writer.u8(tag::rejection::FUTURE_REVISION);
             writer.u64(*requested);
             writer.u64(*current);
         }
         Rejection::TooLarge { size, limit } => {
-            writer.u8(3);
+            writer.u8(tag::rejection::TOO_LARGE);
             writer.u64(*size as u64);
             writer.u64(*limit as u64);
         }
         Rejection::Invalid(message) => {
-            writer.u8(4);
+            writer.u8(tag::rejection::INVALID);
             writer.bytes(message.as_bytes());
         }
         Rejection::LeaseNotFound(id) => {
-            writer.u8(5);
+            writer.u8(tag::rejection::LEASE_NOT_FOUND);
             writer.i64(*id);
         }
         Rejection::LeaseExists(id) => {
-            writer.u8(6);
+            writer.u8(tag::rejection::LEASE_EXISTS);
             writer.i64(*id);
         }
         Rejection::KeyNotFound(key) => {
-            writer.u8(7);
+            writer.u8(tag::rejection::KEY_NOT_FOUND);
             writer.bytes(key.as_bytes());
         }
         Rejection::DuplicateKey(key) => {
-            writer.u8(8);
+            writer.u8(tag::rejection::DUPLICATE_KEY);
             writer.bytes(key.as_bytes());
         }
-        Rejection::NoSpace => writer.u8(9),
-        Rejection::ClusterCorrupt => writer.u8(10),
+        Rejection::NoSpace => writer.u8(tag::rejection::NO_SPACE),
+        Rejection::ClusterCorrupt => writer.u8(tag::rejection::CLUSTER_CORRUPT),
     }
 }
 
@@ -112,16 +112,18 @@ fn read_rejection(reader: &mut Reader) -> Result<Rejection, CodecError> {
     let size = |number| usize::try_from(number).unwrap_or(usize::MAX);
     let text = |reader: &mut Reader| reader.bytes().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     Ok(match reader.u8()? {
-        1 => Rejection::Compacted { requested: reader.u64()?, compacted: reader.u64()? },
-        2 => Rejection::FutureRevision { requested: reader.u64()?, current: reader.u64()? },
-        3 => Rejection::TooLarge { size: size(reader.u64()?), limit: size(reader.u64()?) },
-        4 => Rejection::Invalid(text(reader)?),
-        5 => Rejection::LeaseNotFound(reader.i64()?),
-        6 => Rejection::LeaseExists(reader.i64()?),
-        7 => Rejection::KeyNotFound(text(reader)?),
-        8 => Rejection::DuplicateKey(text(reader)?),
-        9 => Rejection::NoSpace,
-        10 => Rejection::ClusterCorrupt,
+        tag::rejection::COMPACTED => Rejection::Compacted { requested: reader.u64()?, compacted: reader.u64()? },
+        tag::rejection::FUTURE_REVISION => {
+            Rejection::FutureRevision { requested: reader.u64()?, current: reader.u64()? }
+        }
+        tag::rejection::TOO_LARGE => Rejection::TooLarge { size: size(reader.u64()?), limit: size(reader.u64()?) },
+        tag::rejection::INVALID => Rejection::Invalid(text(reader)?),
+        tag::rejection::LEASE_NOT_FOUND => Rejection::LeaseNotFound(reader.i64()?),
+        tag::rejection::LEASE_EXISTS => Rejection::LeaseExists(reader.i64()?),
+        tag::rejection::KEY_NOT_FOUND => Rejection::KeyNotFound(text(reader)?),
+        tag::rejection::DUPLICATE_KEY => Rejection::DuplicateKey(text(reader)?),
+        tag::rejection::NO_SPACE => Rejection::NoSpace,
+        tag::rejection::CLUSTER_CORRUPT => Rejection::ClusterCorrupt,
         found => return Err(CodecError::Unknown { what: "rejection", found }),
     })
 }
@@ -149,22 +151,22 @@ fn read_key_value(reader: &mut Reader) -> Result<KeyValue, CodecError> {
 fn write_op_response(writer: &mut Writer, response: &OpResponse) {
     match response {
         OpResponse::Put { prev_kv } => {
-            writer.u8(1);
+            writer.u8(tag::op_response::PUT);
             writer.option(prev_kv.as_ref(), write_key_value);
         }
         OpResponse::DeleteRange { prev_kvs } => {
-            writer.u8(2);
+            writer.u8(tag::op_response::DELETE_RANGE);
             writer.list(prev_kvs, write_key_value);
         }
         OpResponse::Range(response) => {
-            writer.u8(3);
+            writer.u8(tag::op_response::RANGE);
             writer.u64(response.revision);
             writer.list(&response.kvs, write_key_value);
             writer.bool(response.more);
             writer.u64(response.count);
         }
         OpResponse::Txn(response) => {
-            writer.u8(4);
+            writer.u8(tag::op_response::TXN);
             write_txn(writer, response);
         }
     }
@@ -172,15 +174,15 @@ fn write_op_response(writer: &mut Writer, response: &OpResponse) {
 
 fn read_op_response(reader: &mut Reader, depth: usize) -> Result<OpResponse, CodecError> {
     Ok(match reader.u8()? {
-        1 => OpResponse::Put { prev_kv: reader.option(read_key_value)? },
-        2 => OpResponse::DeleteRange { prev_kvs: reader.list(read_key_value)? },
-        3 => OpResponse::Range(RangeResponse {
+        tag::op_response::PUT => OpResponse::Put { prev_kv: reader.option(read_key_value)? },
+        tag::op_response::DELETE_RANGE => OpResponse::DeleteRange { prev_kvs: reader.list(read_key_value)? },
+        tag::op_response::RANGE => OpResponse::Range(RangeResponse {
             revision: reader.u64()?,
             kvs: reader.list(read_key_value)?,
             more: reader.bool()?,
             count: reader.u64()?,
         }),
-        4 => OpResponse::Txn(read_txn(reader, depth + 1)?),
+        tag::op_response::TXN => OpResponse::Txn(read_txn(reader, depth + 1)?),
         found => return Err(CodecError::Unknown { what: "operation response", found }),
     })
 }

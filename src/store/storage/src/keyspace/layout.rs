@@ -9,6 +9,13 @@ use crate::{
     codec::{Reader, Writer},
 };
 
+/// Starts a two-byte sequence in an index key.
+const ESCAPE: u8 = 0x00;
+/// After [`ESCAPE`], ends the user key.
+const TERMINATOR: u8 = 0x01;
+/// After [`ESCAPE`], stands for a zero byte of the user key.
+const ESCAPED_ZERO: u8 = 0xff;
+
 /// The column families of one generation of the keyspace.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Families {
@@ -81,8 +88,8 @@ pub(super) fn escaped(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 10);
     for byte in key {
         out.push(*byte);
-        if *byte == 0 {
-            out.push(0xff);
+        if *byte == ESCAPE {
+            out.push(ESCAPED_ZERO);
         }
     }
     out
@@ -91,14 +98,14 @@ pub(super) fn escaped(key: &[u8]) -> Vec<u8> {
 /// Returns the lower bound of a key's versions in the index.
 pub(super) fn versions_begin(key: &[u8]) -> Vec<u8> {
     let mut out = escaped(key);
-    out.extend_from_slice(&[0, 1]);
+    out.extend_from_slice(&[ESCAPE, TERMINATOR]);
     out
 }
 
 /// Returns the exclusive upper bound of a key's versions in the index.
 pub(super) fn versions_end(key: &[u8]) -> Vec<u8> {
     let mut out = escaped(key);
-    out.extend_from_slice(&[0, 2]);
+    out.extend_from_slice(&[ESCAPE, TERMINATOR + 1]);
     out
 }
 
@@ -121,7 +128,7 @@ pub(super) fn unescape(escaped_key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(escaped_key.len());
     let mut bytes = escaped_key.iter();
     while let Some(byte) = bytes.next() {
-        if *byte == 0 && bytes.next() == Some(&1) {
+        if *byte == ESCAPE && bytes.next() == Some(&TERMINATOR) {
             break;
         }
         out.push(*byte);
@@ -222,6 +229,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn index_key_has_a_stable_encoding() {
+        assert_eq!(version_key(b"a\0", !7), b"a\0\xff\0\x01\0\0\0\0\0\0\0\x07");
+    }
 
     proptest! {
         #[test]
