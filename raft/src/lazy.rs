@@ -112,7 +112,8 @@ impl LazyWrites {
         };
 
         if durability != Durability::Deferred {
-            (state.entries, state.bytes) = (0, 0);
+            state.entries = 0;
+            state.bytes = 0;
         }
         if matches!(durability, Durability::BeginDeferring | Durability::EndDeferring) {
             state.is_deferring = durability == Durability::BeginDeferring;

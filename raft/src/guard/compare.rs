@@ -83,7 +83,10 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
                 _ = alarms.changed() => {}
                 changed = members.changed() => if changed.is_err() { return },
                 _ = service.changed() => {}
-                () = local.compare_now.notified() => (fast_retries, verified_index) = (FAST_RETRIES, None),
+                () = local.compare_now.notified() => {
+                    fast_retries = FAST_RETRIES;
+                    verified_index = None;
+                }
                 () = local.closing.cancelled() => return,
             }
             continue;
@@ -99,7 +102,8 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
 
         let index = *applied.borrow();
         if compare_until_conclusive(&store).await {
-            (fast_retries, verified_index) = (0, Some(index));
+            fast_retries = 0;
+            verified_index = Some(index);
         } else if fast_retries > 0 {
             fast_retries -= 1;
             tokio::select! {

@@ -125,7 +125,7 @@ impl RaftStore {
         if cluster.is_satisfied(change) {
             return Ok(());
         }
-        cluster.check(change).map_err(Response::Invalid)?;
+        cluster.check(change).map_err(|error| Response::Invalid(error.to_string()))?;
 
         let changes = match change {
             Change::Add { id, server } => ChangeMembers::AddNodes([(*id, server.clone())].into()),

@@ -77,7 +77,9 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
         Ok(((), Err(error))) => return result.and(Err(error.into())),
         // The peer closes once it has read `GOODBYE`. Closing first, with unread input, would reset the connection,
         // possibly before the peer has read its responses.
-        Ok(_) if shutting_down => drop(timeout(DRAIN_TIMEOUT, copy(&mut reader, &mut sink())).await),
+        Ok(_) if shutting_down => {
+            let _ = timeout(DRAIN_TIMEOUT, copy(&mut reader, &mut sink())).await;
+        }
         _ => {}
     }
     result
@@ -139,7 +141,9 @@ impl InboundConnection<'_> {
         match kind {
             kind::PING => self.send_frame(Frame::new(kind::PONG, request_id, Bytes::new())).await,
             kind::APPEND => self.append(request_id, message::decode_append(&body)?).await,
-            kind::APPEND_END => drop(self.appends.remove(&request_id)),
+            kind::APPEND_END => {
+                self.appends.remove(&request_id);
+            }
             kind::VOTE => {
                 let raft = self.store.raft.clone();
                 let request = parse(&body)?;

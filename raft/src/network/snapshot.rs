@@ -68,7 +68,7 @@ pub(crate) enum SendError {
     #[error("rejected by peer: {0}")]
     Rejected(String),
     #[error("failed to read the local snapshot: {0}")]
-    Read(String),
+    Read(#[source] io::Error),
 }
 
 impl SendError {
@@ -129,7 +129,8 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
                 let Some(pinned) = skipping.take() else { break };
                 // This snapshot is shorter than the receiver's prefix, so it is a different one. Start over.
                 chunks = read_chunks(peer, SnapshotData::Pinned(pinned));
-                (checksum, length) = (Sha256::new(), 0);
+                checksum = Sha256::new();
+                length = 0;
                 continue;
             };
             let chunk = chunk.map_err(SendError::Read)?;
@@ -146,7 +147,8 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
                     requests
                         .send(kind::SNAPSHOT, message::json(&SnapshotBegin { vote, meta: meta.clone(), from: length }))
                         .await?;
-                    (started, skipping) = (true, None);
+                    started = true;
+                    skipping = None;
                     continue;
                 }
             }
@@ -154,7 +156,8 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
             if let Some(pinned) = skipping.take() {
                 // The receiver's data is not a prefix of this snapshot. Start over.
                 chunks = read_chunks(peer, SnapshotData::Pinned(pinned));
-                (checksum, length) = (Sha256::new(), 0);
+                checksum = Sha256::new();
+                length = 0;
                 continue;
             }
 
@@ -201,7 +204,7 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
 }
 
 /// Serializes the snapshot on a blocking thread. Dropping the receiver stops it.
-fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<Result<Bytes, String>> {
+fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<io::Result<Bytes>> {
     let (to, chunks) = mpsc::channel(2);
     #[cfg(test)]
     if let crate::disk::Disk::Simulated(_) = peer.local.disk {
@@ -215,7 +218,7 @@ fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<Result<Bytes, 
         let written = data.write_to(&mut writer).and_then(|()| writer.send_chunk());
         if let Err(error) = written {
             // This fails too if the error was caused by a dropped receiver.
-            let _ = to.blocking_send(Err(error.to_string()));
+            let _ = to.blocking_send(Err(error));
         }
     });
     chunks
@@ -223,7 +226,7 @@ fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<Result<Bytes, 
 
 /// A writer that splits its input into chunks and sends them to a channel.
 struct ChunkWriter {
-    to: mpsc::Sender<Result<Bytes, String>>,
+    to: mpsc::Sender<io::Result<Bytes>>,
     chunk: Vec<u8>,
 }
 

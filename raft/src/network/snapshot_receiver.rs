@@ -184,7 +184,7 @@ impl Transfer {
             Ok(Ok(verified)) => verified,
             Ok(Err(reason)) => {
                 tracing::warn!(%reason, "rejected a snapshot from the leader");
-                return Response::Unavailable(reason);
+                return Response::Unavailable(reason.to_string());
             }
             Err(error) => return Response::Unavailable(error.to_string()),
         };
@@ -195,26 +195,44 @@ impl Transfer {
     }
 }
 
+/// The reason that a received snapshot was rejected.
+#[derive(Debug, thiserror::Error)]
+enum VerifyError {
+    #[error("received {received} of {expected} bytes")]
+    Length { received: u64, expected: u64 },
+    #[error("checksum mismatch")]
+    Checksum,
+    #[error("snapshot was taken at {found}, expected {expected}")]
+    Position { found: Box<SnapshotMeta>, expected: Box<SnapshotMeta> },
+    #[error(transparent)]
+    EndFrame(#[from] message::MessageError),
+    #[error(transparent)]
+    Header(#[from] serde_json::Error),
+    #[error(transparent)]
+    Keyspace(#[from] storage::keyspace::SnapshotError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 impl PartialSnapshot {
-    fn verify(mut self, body: &[u8]) -> Result<(SnapshotMeta, File), String> {
-        let describe = |error: &dyn std::fmt::Display| error.to_string();
-        let SnapshotEnd { length, checksum } = message::from_json(body).map_err(|error| describe(&error))?;
+    fn verify(mut self, body: &[u8]) -> Result<(SnapshotMeta, File), VerifyError> {
+        let SnapshotEnd { length, checksum } = message::from_json(body)?;
         if length != self.length {
-            return Err(format!("received {} of {length} bytes", self.length));
+            return Err(VerifyError::Length { received: self.length, expected: length });
         }
         if *self.checksum.clone().finalize() != checksum {
-            return Err("checksum mismatch".to_owned());
+            return Err(VerifyError::Checksum);
         }
 
-        let mut file = self.file.try_clone().map_err(|error| describe(&error))?;
-        file.rewind().map_err(|error| describe(&error))?;
-        let meta = verify_snapshot(BufReader::new(&file)).map_err(|error| describe(&error))?;
-        let meta: SnapshotHeader = serde_json::from_slice(&meta).map_err(|error| describe(&error))?;
+        let mut file = self.file.try_clone()?;
+        file.rewind()?;
+        let meta = verify_snapshot(BufReader::new(&file))?;
+        let meta: SnapshotHeader = serde_json::from_slice(&meta)?;
         if meta.raft != self.meta {
-            return Err(format!("snapshot was taken at {}, expected {}", meta.raft, self.meta));
+            return Err(VerifyError::Position { found: meta.raft.into(), expected: self.meta.clone().into() });
         }
 
-        self.file.rewind().map_err(|error| describe(&error))?;
+        self.file.rewind()?;
         Ok((meta.raft, file))
     }
 }

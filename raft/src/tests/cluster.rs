@@ -314,6 +314,15 @@ pub(super) async fn eventually<T, E: std::fmt::Display, F: Future<Output = Resul
     }
 }
 
+/// Polls a condition that has no notification, until it holds or the deadline passes.
+pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < DEADLINE, "timed out waiting for {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 pub(super) async fn put_with_retry(store: &RaftStore, key: &str, value: &str) -> TxnResponse {
     eventually(|| put(store, key, value)).await
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     SMALL_LIMITS, all,
-    cluster::{DEADLINE, TestCluster, eventually, put_with_retry},
+    cluster::{DEADLINE, TestCluster, eventually, put_with_retry, wait_until},
     open, put, single_server,
 };
 use crate::{
@@ -271,11 +271,7 @@ async fn corrupt_single_server_blocks_writes_until_disarmed() {
     // The data is accepted as is, and later scrubs pass.
     wait_scrub_clean(&store).await;
     let scrubs = store.local.stats.scrubs();
-    eventually(async || {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-        if store.local.stats.scrubs() > scrubs + 1 { Ok(()) } else { Err("no scrub has finished") }
-    })
-    .await;
+    wait_until("a whole scrub", || store.local.stats.scrubs() > scrubs + 1).await;
     assert!(store.keyspace().alarms().is_empty());
     store.close().await;
 }
@@ -342,11 +338,7 @@ async fn requested_scrub_runs_ahead_of_schedule() {
             .unwrap();
     put(&store, "a", "1").await.unwrap();
 
-    eventually(async || {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-        if store.local.stats.scrubs() > 0 { Ok(()) } else { Err("no scrub has finished") }
-    })
-    .await;
+    wait_until("the first scrub", || store.local.stats.scrubs() > 0).await;
     flip(&store, "a");
     store.local.stats.request_scrub();
     alarms(&store, &[Alarm::CLUSTER_CORRUPT]).await;
@@ -394,7 +386,13 @@ async fn no_false_corruption_under_load_compaction_snapshots_and_membership_chan
         let ids: Vec<u64> = cluster.stores.keys().copied().collect();
         let away = *ids.iter().find(|id| **id != leader && **id != first).unwrap();
         cluster.kill(away).await;
-        tokio::time::sleep(Duration::from_millis(400)).await;
+
+        let running = &cluster.stores[&first];
+        let revision = running.revision();
+        let index = running.progress().applied + 3 * limits.entries_per_snapshot;
+        wait_until("enough writes to purge the log", || running.progress().applied >= index).await;
+        wait_until("a compaction", || running.compacted_revision() > revision).await;
+
         cluster.start(away).await;
         cluster.add_server(10 + round).await;
 
