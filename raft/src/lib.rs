@@ -48,6 +48,7 @@ mod error;
 mod fence;
 mod forward;
 mod guard;
+pub mod json_lines;
 mod lazy;
 mod leader;
 mod leader_tasks;

@@ -21,6 +21,7 @@ use axum::{
     extract::{Path, Query, State, rejection::JsonRejection},
     routing::{delete, get, post},
 };
+use cluster_pki::key_files;
 use component_base::SharedClock;
 use futures::future::join_all;
 use http::{Response, StatusCode};
@@ -96,7 +97,7 @@ async fn join_member(
     request: Result<Json<JoinRequest>, JsonRejection>,
 ) -> ApiResult {
     let Json(request) = request.map_err(|error| status_error(400, "BadRequest", &error.body_text()))?;
-    check_network(cluster, &request).map_err(|message| status_error(409, "Conflict", &message))?;
+    check_network(cluster, &request).map_err(|error| status_error(409, "Conflict", &error.to_string()))?;
     let JoinRequest { name, address, level, network_options, node_name, .. } = request;
 
     if address.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
@@ -105,7 +106,7 @@ async fn join_member(
     }
 
     let keys =
-        join::read_keys(&cluster.keys).map_err(|error| status_error(500, "InternalError", &error.to_string()))?;
+        key_files::read(&cluster.keys).map_err(|error| status_error(500, "InternalError", &error.to_string()))?;
     let server = Server { name, peer_address: address.clone(), api_address: address, level };
 
     let api = cluster.api.borrow().clone();
@@ -152,22 +153,34 @@ async fn check_node_name(client: Client, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The reason that a joining server does not fit the cluster's network.
+#[derive(Debug, thiserror::Error)]
+enum NetworkConflict {
+    #[error("all servers must use the same network configuration: {flags}")]
+    Configuration { flags: String },
+    /// `reason` is the one in the request.
+    #[error("the cluster uses the kernel datapath, which the joining host cannot use: {reason}")]
+    KernelDatapath { reason: String },
+    #[error(
+        "it advertises the loopback address {address}, which other servers cannot reach; restart it with --listen IP:PORT"
+    )]
+    Loopback { address: String },
+}
+
 /// Rejects a server that would disagree with the cluster's network configuration, or that could not reach this one.
-fn check_network(cluster: &Cluster, request: &JoinRequest) -> Result<(), String> {
+fn check_network(cluster: &Cluster, request: &JoinRequest) -> Result<(), NetworkConflict> {
     let network = &cluster.network;
     let options = request.network_options.as_ref();
     let differs = request.network.as_ref().is_some_and(|theirs| theirs != network);
     if differs || options.is_some_and(|options| !options.matches(network)) {
-        return Err(format!("all servers must use the same network configuration: {}", network.flags()));
+        return Err(NetworkConflict::Configuration { flags: network.flags() });
     }
-    if let Some(error) = options.and_then(|options| options.datapath_error(network)) {
-        return Err(format!("the cluster uses the kernel datapath, which the joining host cannot use: {error}"));
+    if let Some(reason) = options.and_then(|options| options.datapath_error(network)) {
+        return Err(NetworkConflict::KernelDatapath { reason: reason.to_owned() });
     }
 
     match &cluster.loopback_address {
-        Some(own) if !is_loopback(&request.address) => Err(format!(
-            "it advertises the loopback address {own}, which other servers cannot reach; restart it with --listen IP:PORT"
-        )),
+        Some(own) if !is_loopback(&request.address) => Err(NetworkConflict::Loopback { address: own.clone() }),
         _ => Ok(()),
     }
 }

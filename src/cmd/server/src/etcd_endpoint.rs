@@ -6,6 +6,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use auth::keyring::KeyName;
+use cluster_pki::{ClockTime, Pki};
 use component_base::Tasks;
 use etcd::{EtcdServer, MemberError, MemberStatus, Members};
 use futures::FutureExt;
@@ -15,14 +16,9 @@ use storage::StoreError;
 
 use crate::{
     Config, Network, ServerError,
-    certificates::ClockTime,
     kubeconfig::{EtcdClient, or_keep_existing},
-    pki::Pki,
     subject_alt_names,
 };
-
-/// The directory of the etcd CA, relative to the PKI directory.
-pub const CA_DIR: &str = "etcd";
 
 /// Serves the etcd API on `address` until `tasks` stop, and writes client credentials to `etcd/` in the data directory.
 ///
@@ -55,7 +51,7 @@ pub async fn serve(
         store.keyspace().clone(),
         members,
         config.entropy.clone(),
-        &[apiserver::keys::ROOT, keyvalue::PREFIX, registry::PREFIX, crate::secret_encryption::PREFIX],
+        &[apiserver::keys::ROOT, keyvalue::PREFIX, registry::PREFIX, secret_encryption::PREFIX],
         tasks.clone(),
     );
     tasks.spawn_graceful("etcd", etcd::serve(listener, Arc::new(tls), etcd_server, tasks.clone()));

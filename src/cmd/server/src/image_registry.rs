@@ -1,13 +1,19 @@
-//! Connects the cluster registry to the API server: its port, its access control and its workloads.
+//! Connects the cluster registry to the API server's port, access control and workloads, and to the Raft membership.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use apimachinery::status::Status;
 use apiserver::{ApiServer, keys};
 use async_trait::async_trait;
 use auth::{Attributes, UserInfo};
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use http::request::Parts;
-use registry::{AccessControl, AccessError, Registry};
+use raft::Connect;
+use registry::{AccessControl, AccessError, Member, PeerStream, Peers, Registry};
+use tokio::sync::watch;
 
 /// The resources that contain a Pod spec, including the revisions that a rollback restores.
 const WORKLOADS: [(&str, &str); 10] = [
@@ -31,6 +37,35 @@ pub fn workload_prefixes() -> Vec<String> {
 /// Returns a handle to `api` whose connections also serve the registry.
 pub fn mount(api: &ApiServer, registry: &Arc<Registry>) -> ApiServer {
     api.with_mount(registry::PATH, registry.router(Arc::new(ApiAccess(api.clone()))))
+}
+
+/// The members of the Raft cluster, as the registry's peers.
+pub struct RaftPeers {
+    pub membership: watch::Receiver<Vec<raft::Member>>,
+    /// Must offer the registry's ALPN protocol.
+    pub connector: Arc<dyn Connect>,
+}
+
+#[async_trait]
+impl Peers for RaftPeers {
+    fn members(&self) -> Vec<Member> {
+        let members = self.membership.borrow();
+        members.iter().map(|member| Member { id: member.id, voter: member.voter, silent: member.silent }).collect()
+    }
+
+    fn changes(&self) -> BoxStream<'static, ()> {
+        let next = |mut membership: watch::Receiver<_>| async move {
+            membership.changed().await.ok()?;
+            Some(((), membership))
+        };
+        stream::unfold(self.membership.clone(), next).boxed()
+    }
+
+    async fn connect(&self, id: u64) -> io::Result<Box<dyn PeerStream>> {
+        let member = self.membership.borrow().iter().find(|member| member.id == id).cloned();
+        let member = member.ok_or_else(|| io::Error::other(format!("server {id} is not a member")))?;
+        Ok(Box::new(self.connector.connect(id, &member.server).await?))
+    }
 }
 
 struct ApiAccess(ApiServer);

@@ -8,50 +8,44 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use auth::{
-    keyring::{KEYRING_FILE, Keyring},
-    pki,
-};
+use auth::keyring::Keyring;
 use bootstrap_token::{JoinToken, ParseTokenError};
 use bytes::Bytes;
 use cluster_network::Datapath;
-use component_base::{Clock, Entropy};
+use cluster_pki::key_files;
+use component_base::{Backoff, Clock};
 use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
-use net_utils::tls::{self, CaMismatch};
+use http_body_util::Full;
+use net_utils::{
+    http1,
+    tls::{self, CaMismatch},
+};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    Network, NetworkOptions, ServerError, etcd_endpoint, identity::Identity, network::record::Record,
-    parse_cluster_cidr, parse_service_cidr, reachability,
+    Network, NetworkOptions, ServerError, identity::Identity, network::record::Record, parse_cluster_cidr,
+    parse_service_cidr, reachability,
 };
 
 /// The route of the join request.
 pub const PATH: &str = "/coracle/v1/join";
-/// The PEM files that all servers share, relative to the PKI directory. A keyring, if there is one, is sent with them.
-const SHARED_KEYS: [&str; 7] =
-    ["ca.crt", "ca.key", "service-account.key", "peers/ca.crt", "peers/ca.key", "etcd/ca.crt", "etcd/ca.key"];
-/// The directory of the peer CA, relative to the PKI directory.
-const PEER_CA_DIR: &str = "peers";
 /// Time limit for connecting and the TLS handshake. It is short because a host that is down sends nothing, and another
 /// server may be up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the whole request, which includes a Raft membership change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// The initial and maximum backoff between rounds of attempts.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The backoff between rounds of attempts.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// The cluster that a new server joins.
 #[derive(Debug, Clone)]
@@ -67,7 +61,7 @@ pub struct Join {
 impl Join {
     /// Whether the token file is still readable and pins a CA that the cluster in `pki_dir` has never had.
     pub fn targets_other_cluster(&self, pki_dir: &Path, clock: &dyn Clock) -> bool {
-        let Some(token) = self.token().ok().filter(|_| pki_dir.join(SHARED_KEYS[0]).exists()) else { return false };
+        let Some(token) = self.token().ok().filter(|_| key_files::exist(pki_dir)) else { return false };
         Keyring::open_or_create(pki_dir, clock).is_ok_and(|keyring| {
             let cas = keyring.all_cluster_cas();
             !CertificateDer::pem_slice_iter(cas.as_bytes()).flatten().any(|ca| token.matches_ca(&ca))
@@ -214,17 +208,11 @@ pub enum JoinError {
 /// # Errors
 /// Fails if the token or an address is invalid, or the cluster rejects the request. Unreachable servers are retried
 /// indefinitely.
-pub async fn join(
-    join: &Join,
-    request: &JoinRequest,
-    dir: &Path,
-    pki_dir: &Path,
-    entropy: &dyn Entropy,
-) -> Result<Identity, ServerError> {
+pub async fn join(join: &Join, request: &JoinRequest, dir: &Path, pki_dir: &Path) -> Result<Identity, ServerError> {
     let token = join.token()?;
     reachability::check(&request.address, join.servers.iter().filter_map(|server| authority(server)))?;
-    let response = retry_servers(&join.servers, entropy, |server| request_join(server, &token, request)).await?;
-    write_keys(&response.keys, pki_dir)?;
+    let response = retry_servers(&join.servers, |server| request_join(server, &token, request)).await?;
+    key_files::write(&response.keys, pki_dir)?;
     if let Some(network) = response.network {
         Record::from(network).write(dir)?;
     }
@@ -235,11 +223,7 @@ pub async fn join(
 }
 
 /// Tries each server in turn, with exponential backoff between rounds, until one accepts or rejects the request.
-async fn retry_servers<'a, T, F>(
-    servers: &'a [String],
-    entropy: &dyn Entropy,
-    attempt: impl Fn(&'a str) -> F,
-) -> Result<T, JoinError>
+async fn retry_servers<'a, T, F>(servers: &'a [String], attempt: impl Fn(&'a str) -> F) -> Result<T, JoinError>
 where
     F: Future<Output = Result<T, JoinError>>,
 {
@@ -247,7 +231,7 @@ where
         return Err(JoinError::NoServers);
     }
 
-    let mut backoff = BACKOFF_INITIAL;
+    let mut backoff = BACKOFF;
     loop {
         let mut reasons = Vec::new();
         for server in servers {
@@ -258,18 +242,14 @@ where
             }
         }
 
-        if backoff == BACKOFF_INITIAL {
+        if backoff.failures() == 0 {
             tracing::warn!(
                 reasons = reasons.join("; "),
                 "no server of the cluster is reachable; retrying until one is"
             );
         }
 
-        // Jitter keeps hosts that booted together from retrying together.
-        let mut jitter = [0];
-        entropy.fill(&mut jitter);
-        tokio::time::sleep(backoff / 2 + backoff / 2 * u32::from(jitter[0]) / 255).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        backoff.wait().await;
     }
 }
 
@@ -340,59 +320,9 @@ async fn send(
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect)
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    let exchange = async {
-        let response = sender.send_request(http_request).await.map_err(io::Error::other)?;
-        let code = response.status();
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
-        Ok((code, body.to_bytes()))
-    };
 
-    tokio::pin!(connection);
-    tokio::select! {
-        result = exchange => result,
-        ended = &mut connection => Err(ended.err().map_or_else(|| io::ErrorKind::UnexpectedEof.into(), io::Error::other)),
-    }
-}
-
-/// Reads the shared keys that a joining server receives.
-///
-/// # Errors
-/// Fails if a key file cannot be read.
-pub fn read_keys(pki_dir: &Path) -> Result<BTreeMap<String, String>, ServerError> {
-    let text = |name: &&str| {
-        let path = pki_dir.join(name);
-        let text = fs::read_to_string(&path).map_err(|source| ServerError::File { path, source })?;
-        Ok(((*name).to_owned(), text))
-    };
-    let keyring = pki_dir.join(KEYRING_FILE).exists().then_some(KEYRING_FILE);
-    SHARED_KEYS.iter().chain(&keyring).map(text).collect()
-}
-
-/// Writes the output of [`read_keys`] to a PKI directory.
-pub fn write_keys(keys: &BTreeMap<String, String>, pki_dir: &Path) -> Result<(), ServerError> {
-    pki::create_private_dir(pki_dir)?;
-    for ca_dir in [PEER_CA_DIR, etcd_endpoint::CA_DIR] {
-        pki::create_private_dir(&pki_dir.join(ca_dir))?;
-    }
-
-    for name in SHARED_KEYS {
-        let path = pki_dir.join(name);
-        let Some(text) = keys.get(name) else {
-            let source = io::Error::new(io::ErrorKind::NotFound, "key is missing from the join response");
-            return Err(ServerError::File { path, source });
-        };
-        pki::write_private(&path, text.as_bytes())?;
-    }
-
-    let path = pki_dir.join(KEYRING_FILE);
-    match keys.get(KEYRING_FILE) {
-        Some(keyring) => Ok(pki::write_private(&path, keyring.as_bytes())?),
-        // An interrupted join of another cluster has left it.
-        None if path.exists() => fs::remove_file(&path).map_err(|source| ServerError::File { path, source }),
-        None => Ok(()),
-    }
+    let response = http1::fetch(stream, http_request, RESPONSE_BYTES_MAX).await.map_err(io::Error::other)?;
+    Ok((response.status(), response.into_body()))
 }
 
 #[cfg(test)]
@@ -435,13 +365,13 @@ mod tests {
                 }
             }
         };
-        let result = retry_servers(&servers, &SeededEntropy::new(1), attempt).await;
+        let result = retry_servers(&servers, attempt).await;
         assert!(matches!(result, Err(JoinError::Rejected { server, .. }) if server == servers[1]));
         assert_eq!(attempts.borrow()[..3], [&servers[0], &servers[1], &servers[0]].map(String::clone));
 
         let elapsed = started.elapsed().as_secs();
-        assert!((14..=33).contains(&elapsed), "{elapsed} s for 19 backoffs");
-        let no_servers = retry_servers(&[], &SeededEntropy::new(1), |_| async { Ok(()) }).await;
+        assert!((23..=31).contains(&elapsed), "{elapsed} s for 19 backoffs");
+        let no_servers = retry_servers(&[], |_| async { Ok(()) }).await;
         assert!(matches!(no_servers, Err(JoinError::NoServers)));
     }
 }

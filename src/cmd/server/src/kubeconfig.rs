@@ -11,10 +11,11 @@ use std::{
 };
 
 use auth::{keyring::KeyName, pki};
+use cluster_pki::{Pki, RotatingCert};
 use component_base::SharedClock;
 use raft::{Member, RaftStore};
 
-use crate::{ServerError, certificates::RotatingCert, pki::Pki};
+use crate::ServerError;
 
 /// The longest sleep between expiry checks, in case a clock jump is not reported.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3600);

@@ -12,6 +12,7 @@ use std::{
 use apiserver::ApiServer;
 use auth::{UserInfo, keyring::KeyName};
 use cluster_network::Datapath;
+use cluster_pki::Pki;
 use component_base::Tasks;
 use controller_manager::{
     CertificateSigner, PodRange, SignError,
@@ -24,7 +25,6 @@ use tokio::{net::lookup_host, sync::watch};
 use crate::{
     Config, Network, is_loopback,
     network::{cluster_info, dns_service},
-    pki::Pki,
 };
 
 /// Delay before retrying a failed lookup or write.

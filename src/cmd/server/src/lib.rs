@@ -1,5 +1,8 @@
 //! The control plane in one process: PKI, Raft store, API server, controllers and scheduler.
 //!
+//! This crate starts the components and connects them. Besides [`apiserver`], [`controller_manager`], [`scheduler`] and
+//! [`raft`], they are [`cluster_pki`], [`secret_encryption`], [`backup`], [`manifests`], [`registry`] and [`keyvalue_api`].
+//!
 //! ```text
 //!  startup           the start-up sequence
 //!  listener          the port shared by API clients and Raft peers
@@ -8,51 +11,40 @@
 //!  join              the joining server's side of a join
 //!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
 //!  alarms            the routes that list and disarm store alarms
-//!  keyvalue_api      the route of the key-value service for Wasm guests
 //!  image_registry    connects the cluster registry to the API server's access control
 //!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
 //!  peer_discovery    finds servers whose address has changed
-//!  pki               the shared CAs and keys, and their rotation
-//!  certificates      renewal of leaf certificates; `kubeconfig` keeps the admin credentials on disk current
-//!  secret_encryption encryption of Secrets at rest, and key rotation
+//!  kubeconfig        keeps the admin credentials on disk current
 //!  etcd_endpoint     the optional etcd API
 //!  leader            controllers and scheduler, which run on the Raft leader
 //!  local_node        the interface to the node of `coracle up`
 //!  reset             recovery from a permanent loss of quorum
-//!  snapshot          backups, their schedule, and restores
-//!  manifests         applies and prunes a directory of manifests
+//!  snapshot          the server's part of a restore
 //! ```
 //!
 //! The controllers and the scheduler call the API server's router in-process, each as its own user. There is no socket
 //! or TLS in between, but RBAC still applies.
 
 mod alarms;
-mod certificates;
 mod cluster_api;
 mod credentials;
 mod etcd_endpoint;
 mod identity;
 mod image_registry;
 mod join;
-mod json_lines;
-mod keyvalue_api;
 mod kubeconfig;
 mod leader;
 mod listener;
 mod local_node;
-mod manifests;
 mod network;
 mod node_role;
 mod peer_discovery;
 mod peers;
-mod pki;
 mod reachability;
 mod reset;
-mod secret_encryption;
 mod single_use_token;
 pub mod snapshot;
 mod startup;
-mod tls;
 
 use std::{
     net::SocketAddr,
@@ -62,6 +54,7 @@ use std::{
 
 use apiserver::ApiServer;
 use auth::UserInfo;
+use cluster_pki::{OpenError, Pki, key_files::KeyFilesError};
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use futures::{FutureExt, future::BoxFuture};
 use net_utils::ListenError;
@@ -72,6 +65,7 @@ pub use alarms::Alarms;
 pub use apiserver::audit::{Config as AuditConfig, Rotation as AuditRotation};
 pub use auth::pki::SERVERS_EXTENSION;
 pub use cluster_api::Members;
+pub use cluster_pki::{CertificateList, KeyInfo, LeafInfo, RotateRequest};
 pub use credentials::{NodeCredentials, issue_node_credentials};
 pub use identity::{has_state, is_running};
 pub use join::{Join, JoinError};
@@ -82,7 +76,6 @@ pub use network::{
     HostNetwork, Network, NetworkError, NetworkOptions, migration::migrate_network, parse_cluster_cidr,
     parse_service_cidr,
 };
-pub use pki::{CertificateList, KeyInfo, LeafInfo, RotateRequest};
 pub use raft::Member;
 pub use reachability::is_loopback;
 pub use reset::{ResetError, reset_members};
@@ -157,20 +150,20 @@ pub enum ServerError {
     #[error("failed to complete the restore of a snapshot: {0}")]
     Restore(#[from] snapshot::SnapshotError),
     /// No inotify instance is available for the manifests directory.
-    #[error("failed to watch --manifests-dir: {0}; raise the sysctl fs.inotify.max_user_instances")]
-    WatchManifests(#[source] std::io::Error),
+    #[error(transparent)]
+    WatchManifests(#[from] manifests::WatchError),
     /// The audit policy or log could not be opened.
     #[error(transparent)]
     Audit(#[from] apiserver::audit::AuditError),
     /// The API server failed to start.
     #[error("failed to start the API server: {0}")]
     Api(#[from] apiserver::StartError),
-    /// A TLS configuration could not be built.
+    /// A CA bundle is invalid.
     #[error(transparent)]
-    Tls(#[from] tls::TlsError),
+    Trust(net_utils::tls::TrustError),
     /// A serving or client certificate could not be issued.
     #[error(transparent)]
-    Certificate(#[from] certificates::RenewalError),
+    Certificate(#[from] cluster_pki::RenewalError),
     /// A CIDR is invalid, or the network configuration has changed.
     #[error(transparent)]
     Network(#[from] NetworkError),
@@ -245,12 +238,31 @@ impl ServerError {
     }
 }
 
+// Callers decide by the variant whether to start the server again, so these are sorted by cause rather than by origin.
+impl From<OpenError> for ServerError {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Pki(error) => Self::Pki(error),
+            OpenError::Trust(error) => Self::Trust(error),
+        }
+    }
+}
+
+impl From<KeyFilesError> for ServerError {
+    fn from(error: KeyFilesError) -> Self {
+        match error {
+            KeyFilesError::Io { path, source } => Self::File { path, source },
+            KeyFilesError::Write(error) => Self::Pki(error),
+        }
+    }
+}
+
 /// A running server.
 pub struct Server {
     tasks: Tasks,
     store: RaftStore,
     api: ApiServer,
-    pki: Arc<pki::Pki>,
+    pki: Arc<Pki>,
     config: Config,
     advertised: String,
     kubeconfig: PathBuf,

@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use apiserver::ApiServer;
+use cluster_pki::Rotation;
 use component_base::Tasks;
 use net_utils::{
     accept,
@@ -11,6 +12,7 @@ use net_utils::{
 use raft::RaftStore;
 use registry::Registry;
 use rustls::{ServerConfig, server::Acceptor};
+use secret_encryption::Encryption;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     sync::watch,
@@ -20,8 +22,6 @@ use tokio_rustls::LazyConfigAcceptor;
 use crate::{
     peer_discovery::PeerDiscovery,
     peers::{self, ADDRESSES_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN, REGISTRY_ALPN},
-    pki::Rotation,
-    secret_encryption::Encryption,
 };
 
 /// Time limit for a TLS handshake.

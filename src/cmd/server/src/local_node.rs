@@ -5,10 +5,11 @@ use std::sync::Arc;
 use apiserver::ApiServer;
 use auth::UserInfo;
 use cluster_network::DualStack;
+use cluster_pki::Pki;
 use component_base::{SharedClock, Tasks};
 use raft::RaftStore;
 
-use crate::{Network, NodeCredentials, ServerError, credentials, loopback_client, node_role, pki::Pki};
+use crate::{Network, NodeCredentials, ServerError, credentials, loopback_client, node_role};
 
 /// The inputs that the node needs in order to start. They come from the server's disk, so they need no quorum.
 #[derive(Clone)]

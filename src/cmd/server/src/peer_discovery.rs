@@ -13,21 +13,22 @@ use std::{
     time::Duration,
 };
 
+use component_base::Backoff;
 use futures::future::join_all;
-use raft::{Member, PeerStream, RaftStore};
+use raft::{
+    Member, PeerStream, RaftStore,
+    json_lines::{receive, send},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::{
-    HostNetwork, is_loopback,
-    json_lines::{receive, send},
-    peers::Peers,
-};
+use crate::{HostNetwork, is_loopback, peers::Peers};
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The delay between searches, which grows while a peer stays unreachable.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The minimum time between searches.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between searches while a peer stays unreachable.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
 #[derive(Serialize, Deserialize)]
 struct Request {
@@ -53,13 +54,15 @@ pub struct PeerDiscovery {
 impl PeerDiscovery {
     /// Searches for unreachable peers whenever a connection fails. Never returns.
     pub async fn run(self: Arc<Self>) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         loop {
             self.peers.dial_failed.notified().await;
-            let found_all = self.search().await;
-
-            backoff = if found_all { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-            tokio::time::sleep(backoff).await;
+            if self.search().await {
+                backoff.reset();
+                tokio::time::sleep(SEARCH_INTERVAL).await;
+            } else {
+                backoff.wait().await;
+            }
         }
     }
 
@@ -138,7 +141,9 @@ impl PeerDiscovery {
         let results = join_all(addresses.iter().map(|address| self.exchange(member.id, address.clone()))).await;
 
         let verified = addresses.into_iter().zip(results).find(|(_, result)| result.is_ok());
-        verified.map(|(address, _)| self.peers.relocate(member, address)).is_some()
+        let Some((address, _)) = verified else { return false };
+        self.peers.relocate(member, address);
+        true
     }
 
     async fn exchange(&self, id: u64, address: String) -> io::Result<Response> {

@@ -19,10 +19,11 @@ use std::{
 
 use async_trait::async_trait;
 use auth::keyring::KeyName;
+use cluster_pki::{ClockTime, Pki, tls};
 use net_utils::tls::{ClientAuth, server_config_with_resolver};
 use parking_lot::Mutex;
 use raft::{Connect, Member, PeerStream, Server};
-use rustls::{CertificateError, ServerConfig, pki_types::ServerName};
+use rustls::{CertificateError, ClientConfig, ServerConfig, pki_types::ServerName};
 use tokio::{
     net::TcpStream,
     sync::{Notify, watch},
@@ -30,7 +31,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::{ServerError, certificates::ClockTime, pki::Pki, tls};
+use crate::ServerError;
 
 /// The ALPN protocol of peer connections.
 pub const ALPN: &[u8] = b"coracle-peer/1";
@@ -52,9 +53,6 @@ const SUFFIX: &str = ".server.coracle";
 /// The TLS configuration and dialer for peer connections.
 pub struct Peers {
     client: TlsConnector,
-    registry_client: TlsConnector,
-    encryption_client: TlsConnector,
-    keyring_client: TlsConnector,
     addresses_client: TlsConnector,
     /// The configuration for incoming connections.
     pub server: Arc<ServerConfig>,
@@ -78,16 +76,13 @@ impl Peers {
         // The same certificate is used as client and as server.
         let cert = pki.leaf("peer", KeyName::Peer, move |ca, _, now| ca.peer(&name, now))?;
         let trust = pki.trust(KeyName::Peer);
-        let client = |protocol| TlsConnector::from(tls::client(cert.clone(), trust.clone(), &[protocol], &pki.clock));
+        let client = tls::client(cert.clone(), trust.clone(), &[], &pki.clock);
         let mut server = server_config_with_resolver(cert.clone(), trust.clone(), ClientAuth::Required, &PROTOCOLS);
         server.time_provider = Arc::new(ClockTime(pki.clock.clone()));
 
         Ok(Self {
-            client: client(ALPN),
-            registry_client: client(REGISTRY_ALPN),
-            encryption_client: client(ENCRYPTION_ALPN),
-            keyring_client: client(KEYRING_ALPN),
-            addresses_client: client(ADDRESSES_ALPN),
+            client: with_protocol(&client, ALPN),
+            addresses_client: with_protocol(&client, ADDRESSES_ALPN),
             server: Arc::new(server),
             members: OnceLock::new(),
             relocated: Mutex::default(),
@@ -155,30 +150,24 @@ impl Connect for Peers {
     }
 }
 
-/// Connects to peers with [`REGISTRY_ALPN`].
-pub struct RegistryPeers(pub Arc<Peers>);
-
-#[async_trait]
-impl Connect for RegistryPeers {
-    async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
-        self.0.dial(&self.0.registry_client, id, server).await
-    }
+/// Connects to peers with the ALPN protocol of one component.
+struct ProtocolConnector {
+    peers: Arc<Peers>,
+    client: TlsConnector,
 }
 
-/// Connects to peers with [`ENCRYPTION_ALPN`].
-pub struct EncryptionPeers(pub Arc<Peers>);
-
 #[async_trait]
-impl Connect for EncryptionPeers {
+impl Connect for ProtocolConnector {
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
-        self.0.dial(&self.0.encryption_client, id, server).await
+        self.peers.dial(&self.client, id, server).await
     }
 }
 
 impl Peers {
-    /// Connects to `member` with [`KEYRING_ALPN`].
-    pub async fn connect_for_keyring(&self, member: &Member) -> io::Result<Box<dyn PeerStream>> {
-        self.dial(&self.keyring_client, member.id, &member.server).await
+    /// Returns a connector that offers `protocol`, which must be one of [`PROTOCOLS`].
+    pub fn connector(self: &Arc<Self>, protocol: &[u8]) -> Arc<dyn Connect> {
+        let client = with_protocol(self.client.config(), protocol);
+        Arc::new(ProtocolConnector { peers: self.clone(), client })
     }
 
     /// Connects to member `id` at an unverified `address` with [`ADDRESSES_ALPN`].
@@ -216,6 +205,12 @@ impl Peers {
         self.relocated.lock().retain(|other, relocated| *other != id || relocated != address);
         Err(error)
     }
+}
+
+fn with_protocol(config: &ClientConfig, protocol: &[u8]) -> TlsConnector {
+    let mut config = config.clone();
+    config.alpn_protocols = vec![protocol.to_vec()];
+    Arc::new(config).into()
 }
 
 struct NotifyOnDrop<'a>(&'a Notify);
@@ -309,6 +304,18 @@ mod tests {
         assert!(tokio::join!(one.connect(2, &old), accept(&listener, &two)).0.is_ok());
         assert!(tokio::join!(one.connect(2, &old), accept(&listener, &three)).0.is_err());
         assert_eq!(one.address(2, &old), old.peer_address);
+    }
+
+    #[tokio::test]
+    async fn connector_offers_its_protocol() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock: SharedClock = Arc::new(SystemClock);
+        let [one, two] = [1, 2].map(|id| Arc::new(peers(dir.path(), id, &clock)));
+        let (listener, server) = listening().await;
+
+        let connector = one.connector(KEYRING_ALPN);
+        let (_near, far) = tokio::join!(connector.connect(2, &server), accept(&listener, &two));
+        assert_eq!(far.unwrap().get_ref().1.alpn_protocol(), Some(KEYRING_ALPN));
     }
 
     #[tokio::test]

@@ -1,16 +1,11 @@
 //! Recovery from a permanent loss of quorum, by making one surviving server the only member.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
-use futures::future::join_all;
 use raft::{Member, Survivor};
 use storage::{DataDir, DataDirError, StoreError};
-use tokio::{net::TcpStream, time::timeout};
 
 use crate::identity;
-
-/// Time limit for checking whether another server is still up.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason a membership reset was not performed. Nothing has been changed.
 #[derive(Debug, thiserror::Error)]
@@ -51,26 +46,10 @@ pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, 
     if others.is_empty() {
         return Err(ResetError::AlreadyAlone);
     }
-    if !force && let Some(reachable) = find_reachable(&others).await {
+    if !force && let Some(reachable) = backup::find_reachable(&others).await {
         return Err(ResetError::PeerReachable(reachable));
     }
 
     survivor.force_new_cluster()?;
     Ok(others)
-}
-
-/// Describes the first of `members` whose peer address accepts connections.
-pub async fn find_reachable(members: &[Member]) -> Option<String> {
-    join_all(members.iter().map(probe)).await.into_iter().flatten().next()
-}
-
-/// Returns a description of `member` if its peer address accepts connections.
-async fn probe(member: &Member) -> Option<String> {
-    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(&member.server.peer_address)).await;
-    connected.is_ok_and(|connected| connected.is_ok()).then(|| describe(member))
-}
-
-/// Describes a member for error messages.
-fn describe(member: &Member) -> String {
-    format!("server {} ({} at {})", member.id, member.server.name, member.server.peer_address)
 }

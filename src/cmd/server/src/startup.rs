@@ -10,6 +10,7 @@ use std::{
 use apiserver::{ApiServer, Parts, audit::Auditor};
 use auth::keyring::KeyName;
 use cluster_network::{Backend, Datapath};
+use cluster_pki::{ClockTime, ISSUER, Pki, RotatingCert, Rotation, tls};
 use component_base::{Tasks, metrics::Metrics};
 use event_recorder::{Broadcaster, Recorder};
 use fs_utils::files;
@@ -17,29 +18,25 @@ use net_utils::listen;
 use raft::RaftStore;
 use registry::Registry;
 use rustls::ServerConfig;
+use secret_encryption::Encryption;
 use storage::{DataDir, StoreError};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     Config, Network, NodeSetup, Server, ServerError, alarms,
-    certificates::{ClockTime, RotatingCert},
     cluster_api::{self, Cluster},
     etcd_endpoint,
     identity::{self, Identity},
     image_registry,
     join::{self, JoinNetworkOptions},
-    keyvalue_api,
     kubeconfig::{self, AdminKubeconfig},
     leader,
     listener::{Dispatcher, listen_freely},
-    loopback_client, manifests,
+    loopback_client,
     network::{cluster_info, migration, record::Record},
     peer_discovery::PeerDiscovery,
-    peers::{EncryptionPeers, Peers, RegistryPeers},
-    pki::{self, ISSUER, Pki, Rotation},
-    reachability,
-    secret_encryption::{self, Encryption},
-    snapshot, subject_alt_names, tls,
+    peers::{ENCRYPTION_ALPN, KEYRING_ALPN, Peers, REGISTRY_ALPN},
+    reachability, subject_alt_names,
 };
 
 /// Disk space reserved for when the disk fills up. A small disk gets a smaller reserve.
@@ -82,7 +79,7 @@ pub async fn run(
     let auditor = config.audit.as_ref().map(|audit| Auditor::open(audit, config.clock.clone(), config.entropy.clone()));
     let auditor = auditor.transpose()?;
 
-    snapshot::finish_interrupted_restore(&config.data_dir.join(identity::SERVER_DIR))?;
+    backup::finish_interrupted_restore(&config.data_dir.join(identity::SERVER_DIR))?;
     let is_new_cluster = config.join.is_none() && !identity::has_state(&config.data_dir);
     let new_network = is_new_cluster.then(|| config.network.choose(&*config.host)).transpose()?;
 
@@ -101,9 +98,9 @@ pub async fn run(
     check_reachable(&store, &addresses, &identity)?;
     peers.follow(store.membership());
     identity.mark_store_opened(&dirs.server)?;
-    let key_peers = Arc::new(EncryptionPeers(peers.clone()));
+    let key_peers = peers.connector(ENCRYPTION_ALPN);
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
-    let rotation = Arc::new(Rotation { pki: pki.clone(), store: store.clone(), peers: peers.clone() });
+    let rotation = Rotation::new(pki.clone(), store.clone(), peers.connector(KEYRING_ALPN));
 
     // Raft peers share the port with API clients, so it is served before the API server exists.
     let startup = Startup {
@@ -194,7 +191,7 @@ impl Directories {
             .and_then(|()| std::fs::read_dir(&server))
             .map_err(|source| ServerError::DataDirAccess { path: config.data_dir.clone(), source })?;
         let store = Arc::new(DataDir::open(server.join("store"))?);
-        snapshot::remove_incomplete_restore(&server);
+        backup::remove_incomplete_restore(&server);
         Ok(Self { pki: server.join("pki"), server, store })
     }
 }
@@ -224,10 +221,10 @@ async fn load_or_create_identity(
                 node_name: join.node_name.clone(),
                 network_options: Some(JoinNetworkOptions::new(
                     &config.network,
-                    config.host.check_kernel_datapath().err(),
+                    config.host.check_kernel_datapath().err().map(|error| error.to_string()),
                 )),
             };
-            join::join(join, &request, &dirs.server, &dirs.pki, &*config.entropy).await
+            join::join(join, &request, &dirs.server, &dirs.pki).await
         }
         None => {
             // Written first, because an identity without a record is taken for that of an earlier release.
@@ -313,8 +310,10 @@ impl Startup {
             store: Arc::new(self.store.clone()),
             workload_prefixes: image_registry::workload_prefixes(),
             member_id: self.identity.id,
-            members: self.store.membership(),
-            connect: Arc::new(RegistryPeers(self.peers.clone())),
+            peers: Arc::new(image_registry::RaftPeers {
+                membership: self.store.membership(),
+                connector: self.peers.connector(REGISTRY_ALPN),
+            }),
             clock: self.config.clock.clone(),
             entropy: self.config.entropy.clone(),
             tasks: self.tasks.clone(),
@@ -445,7 +444,7 @@ impl Startup {
         network: &Network,
         node_address: Option<SocketAddr>,
         api: watch::Receiver<Option<ApiServer>>,
-        snapshots: Arc<snapshot::Source>,
+        snapshots: Arc<backup::Source>,
     ) -> Result<ApiServer, ServerError> {
         let Self { config, pki, store, .. } = self;
         let kubelet_client =
@@ -457,10 +456,21 @@ impl Startup {
         store.register(&metrics);
 
         let forwarder = self.client_certificate("keyvalue-forwarder", "system:apiserver", &["system:masters"])?;
-        let forwarder_tls = tls::client(forwarder, pki.trust(KeyName::Cluster), &[b"h2"], &config.clock);
-        let keyvalue = keyvalue_api::start(config, store, api.clone(), forwarder_tls, &metrics, &self.tasks);
+        let keyvalue = keyvalue_api::start(keyvalue_api::Config {
+            store: store.clone(),
+            store_quota: config.store_quota,
+            limits: config.keyvalue,
+            api: api.clone(),
+            tls: tls::client(forwarder, pki.trust(KeyName::Cluster), &[b"h2"], &config.clock),
+            entropy: config.entropy.clone(),
+            metrics: metrics.clone(),
+            tasks: self.tasks.clone(),
+        });
 
-        let certificates = pki::routes(self.rotation.clone(), api.clone());
+        let pending_api = api.clone();
+        let client = move || pending_api.borrow().as_ref().map(loopback_client);
+        let certificates = cluster_pki::routes(self.rotation.clone(), client);
+
         let cluster = Cluster {
             store: store.clone(),
             cluster: self.identity.cluster.clone(),
@@ -497,7 +507,7 @@ impl Startup {
             extra_routes: cluster_api::routes(cluster)
                 .merge(alarms::routes(store.clone()))
                 .merge(secret_encryption::routes(self.encryption.clone()))
-                .merge(snapshot::routes(snapshots))
+                .merge(backup::routes(snapshots))
                 .merge(certificates)
                 .merge(keyvalue),
         };
@@ -549,19 +559,19 @@ impl Startup {
         self.tasks.spawn_graceful("leader", task);
     }
 
-    fn snapshot_source(&self, network: &Network, registry: Arc<Registry>) -> Arc<snapshot::Source> {
-        Arc::new(snapshot::Source {
+    fn snapshot_source(&self, network: &Network, registry: Arc<Registry>) -> Arc<backup::Source> {
+        Arc::new(backup::Source {
             store: self.store.clone(),
             encryption: self.encryption.clone(),
             registry,
             pki_dir: self.dirs.pki.clone(),
-            network: network.clone(),
+            network: serde_json::json!(network),
             clock: self.config.clock.clone(),
             entropy: self.config.entropy.clone(),
         })
     }
 
-    fn schedule_snapshots(&self, api: &ApiServer, source: Arc<snapshot::Source>) {
+    fn schedule_snapshots(&self, api: &ApiServer, source: Arc<backup::Source>) {
         let Some(schedule) = self.config.snapshots.clone() else { return };
         let server = format!("{}-{}", self.identity.short_cluster_id(), self.identity.id);
         let task = schedule.run(
@@ -579,7 +589,7 @@ impl Startup {
         let cluster = self.identity.short_cluster_id();
         let events = self.event_recorder(api, "manifests");
         let controller = manifests::Controller::new(dir, loopback_client(api), self.store.clone(), cluster, events);
-        self.tasks.spawn("manifests", controller.map_err(ServerError::WatchManifests)?.run());
+        self.tasks.spawn("manifests", controller?.run());
         Ok(())
     }
 
@@ -597,7 +607,7 @@ impl Startup {
         user: &'static str,
         groups: &'static [&'static str],
     ) -> Result<Arc<RotatingCert>, ServerError> {
-        self.pki.leaf(name, KeyName::Cluster, move |ca, _, now| ca.client(user, groups, now))
+        Ok(self.pki.leaf(name, KeyName::Cluster, move |ca, _, now| ca.client(user, groups, now))?)
     }
 
     fn into_server(self, api: ApiServer, kubeconfig: PathBuf, network: Network, is_new_cluster: bool) -> Server {

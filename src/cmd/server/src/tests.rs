@@ -1,6 +1,7 @@
 //! Tests of a whole in-process server, most with a manual clock.
 
 use auth::{keyring::KeyName, pki};
+use cluster_pki::ClockTime;
 use component_base::{Clock, OsEntropy, SystemClock, clock::ManualClock};
 use http::{Method, Request};
 use jiff::SignedDuration;
@@ -19,7 +20,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::*;
-use crate::{certificates::ClockTime, identity::Identity, peers::Peers};
+use crate::{identity::Identity, peers::Peers};
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 

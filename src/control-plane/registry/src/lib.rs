@@ -4,7 +4,7 @@
 //!  api ─┬─ access         authentication and RBAC attributes
 //!       ├─ metadata       tags and manifest records in the store; `repository` holds the rules
 //!       ├─ uploads        upload sessions, local to one server
-//!       └─ replication    copies blobs between servers
+//!       └─ replication    copies blobs between servers, which it reaches through `peers`
 //!            └─ blobs     content-addressed files, within a quota
 //!  maintenance            fetches missing blobs and collects garbage
 //!  backup                 exports and imports the files for `coracle snapshot`
@@ -26,6 +26,7 @@ mod maintenance;
 mod manifest;
 mod metadata;
 mod names;
+mod peers;
 mod replication;
 mod repository;
 #[cfg(test)]
@@ -37,14 +38,13 @@ use std::{path::PathBuf, sync::Arc};
 use axum::Router;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use futures::{FutureExt, future::BoxFuture};
-use raft::{Connect, Member, PeerStream};
 use storage::SharedStore;
-use tokio::sync::watch;
 
 pub use self::{
     access::{AccessControl, AccessError},
     backup::{Export, import},
     metadata::PREFIX,
+    peers::{Member, PeerStream, Peers},
     repository::Blob,
 };
 use self::{blobs::BlobStore, metadata::Metadata, replication::Replicator, uploads::Uploads};
@@ -66,10 +66,8 @@ pub struct Config {
     pub workload_prefixes: Vec<String>,
     /// This server's member ID.
     pub member_id: u64,
-    /// The cluster's servers, including this one.
-    pub members: watch::Receiver<Vec<Member>>,
-    /// Opens connections that the other server passes to [`Registry::serve_peer`].
-    pub connect: Arc<dyn Connect>,
+    /// The cluster's servers.
+    pub peers: Arc<dyn Peers>,
     /// The wall clock, for the age of records.
     pub clock: SharedClock,
     /// The source of upload IDs.
@@ -91,21 +89,10 @@ pub struct Registry {
 impl Registry {
     /// Opens the blob directory. An unusable directory fails pushes, but never the server's start-up.
     pub fn open(config: Config) -> Arc<Self> {
-        let Config {
-            dir,
-            quota_bytes,
-            disk_budget,
-            store,
-            workload_prefixes,
-            member_id,
-            members,
-            connect,
-            clock,
-            entropy,
-            tasks,
-        } = config;
+        let Config { dir, quota_bytes, disk_budget, store, workload_prefixes, member_id, peers, clock, entropy, tasks } =
+            config;
         let blobs = Arc::new(BlobStore::open(&dir, quota_bytes, disk_budget));
-        let replicator = Arc::new(Replicator::new(blobs.clone(), member_id, members, connect, tasks));
+        let replicator = Arc::new(Replicator::new(blobs.clone(), member_id, peers, tasks));
         let metadata = Metadata::new(store);
         let uploads = Uploads::new(entropy);
         Arc::new(Self { blobs, metadata, uploads, replicator, workload_prefixes, clock })

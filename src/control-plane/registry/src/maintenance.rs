@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use component_base::Backoff;
 use futures::{FutureExt, StreamExt};
 use jiff::SignedDuration;
 use storage::{KeyRange, RangeRequest, WatchStream};
@@ -24,7 +25,7 @@ use crate::{
 const COLLECTION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Coalesces the changes of one push. No client waits for this.
 const SETTLE_DELAY: Duration = Duration::from_millis(500);
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), COLLECTION_INTERVAL);
 /// How long an uploaded blob waits for its manifest.
 pub const UPLOAD_RETENTION: SignedDuration = SignedDuration::from_hours(6);
 /// How long an untagged manifest is kept after its push if no workload uses it.
@@ -34,8 +35,8 @@ pub const RETENTION_UNDER_PRESSURE: SignedDuration = SignedDuration::from_hours(
 const WORKLOADS_PER_READ: usize = 250;
 
 pub async fn run(registry: &Registry) {
-    let mut members = registry.replicator.members.clone();
-    let mut backoff = INITIAL_BACKOFF;
+    let mut member_changes = registry.replicator.peers.changes().fuse();
+    let mut backoff = BACKOFF;
     let mut next_collection = Instant::now() + COLLECTION_INTERVAL;
     loop {
         registry.uploads.expire(Instant::now());
@@ -50,19 +51,18 @@ pub async fn run(registry: &Registry) {
         let changes = registry.metadata.watch();
         let delay = match sync_files(registry, Instant::now()).await {
             Ok(any_held) => {
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
                 if any_held { REPLICA_GRACE } else { COLLECTION_INTERVAL }
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to synchronize the registry's blobs; retrying");
-                backoff = (backoff * 2).min(COLLECTION_INTERVAL);
-                backoff
+                backoff.next_delay()
             }
         };
 
         tokio::select! {
             () = next_change(changes) => {}
-            Ok(()) = members.changed() => {}
+            Some(()) = member_changes.next() => {}
             () = tokio::time::sleep_until(next_collection.min(Instant::now() + delay)) => {}
         }
         sleep(SETTLE_DELAY).await;

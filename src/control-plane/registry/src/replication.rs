@@ -15,14 +15,15 @@ use axum::{
 };
 use component_base::Tasks;
 use http::{Request, StatusCode, header};
-use hyper::{body::Incoming, client, server, service::service_fn};
+use hyper::{body::Incoming, server, service::service_fn};
 use hyper_util::rt::TokioIo;
+use net_utils::http1;
 use parking_lot::Mutex;
-use raft::{Connect, Member, PeerStream};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 use crate::{
+    Member, PeerStream, Peers,
     blobs::{BlobStore, REPLICA_GRACE},
     error::Error,
     names::Digest,
@@ -42,27 +43,20 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 pub struct Replicator {
     blobs: Arc<BlobStore>,
     id: u64,
-    pub members: watch::Receiver<Vec<Member>>,
-    connect: Arc<dyn Connect>,
+    pub peers: Arc<dyn Peers>,
     tasks: Tasks,
     /// One lock per file that is being fetched, so that it is fetched once.
     fetching: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl Replicator {
-    pub fn new(
-        blobs: Arc<BlobStore>,
-        id: u64,
-        members: watch::Receiver<Vec<Member>>,
-        connect: Arc<dyn Connect>,
-        tasks: Tasks,
-    ) -> Self {
-        Self { blobs, id, members, connect, tasks, fetching: Mutex::default() }
+    pub fn new(blobs: Arc<BlobStore>, id: u64, peers: Arc<dyn Peers>, tasks: Tasks) -> Self {
+        Self { blobs, id, peers, tasks, fetching: Mutex::default() }
     }
 
     /// Has all other servers copy local files, and returns once a majority of the voters have them.
     pub async fn replicate(self: &Arc<Self>, blobs: Vec<Blob>) -> Result<(), Error> {
-        let members = self.members.borrow().clone();
+        let members = self.peers.members();
         let voters = members.iter().filter(|member| member.voter);
         let mut needed = voters.clone().count() / 2 + 1 - voters.filter(|member| member.id == self.id).count();
 
@@ -115,7 +109,8 @@ impl Replicator {
         }
 
         let _hold = self.blobs.hold(blob.digest, Duration::ZERO);
-        let mut peers: Vec<Member> = self.members.borrow().iter().filter(|peer| peer.id != self.id).cloned().collect();
+        let mut peers = self.peers.members();
+        peers.retain(|peer| peer.id != self.id);
         peers.sort_by_key(|peer| (Some(peer.id) != first, peer.silent));
 
         let mut reasons = Vec::new();
@@ -159,13 +154,9 @@ impl Replicator {
     ) -> io::Result<Response> {
         let request = Request::post(path).header(header::HOST, "peer");
         let request = request.body(Body::from(serde_json::to_vec(message)?)).map_err(io::Error::other)?;
-        let stream = self.connect.connect(peer.id, &peer.server).await?;
-        let (mut sender, connection) =
-            client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
 
-        // The connection ends with the response. Its errors surface there.
-        self.tasks.spawn("registry-peer", async move { drop(connection.await) });
-        let response = tokio::time::timeout(timeout, sender.send_request(request)).await?;
+        let stream = self.peers.connect(peer.id).await?;
+        let response = tokio::time::timeout(timeout, http1::send(stream, request)).await?;
         Ok(response.map_err(io::Error::other)?.map(Body::new))
     }
 

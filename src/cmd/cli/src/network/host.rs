@@ -20,6 +20,23 @@ use super::{
 };
 use crate::CliError;
 
+/// The reason that this process cannot run a node of the kernel datapath. Each message continues a sentence.
+#[derive(Debug, thiserror::Error)]
+pub enum KernelDatapathError {
+    /// The process is unprivileged, or a container has dropped capabilities.
+    #[error("this process is not root with CAP_NET_ADMIN and CAP_SYS_ADMIN")]
+    MissingCapabilities,
+    /// The capabilities do not apply to the network namespace.
+    #[error("this process is root only in a user namespace that does not own the network namespace")]
+    ForeignNetworkNamespace,
+    /// IP forwarding cannot be enabled.
+    #[error("/proc/sys/net is not writable: {0}")]
+    ReadOnlySysctls(#[source] rustix::io::Errno),
+    /// The kernel lacks nftables, or listing its tables failed.
+    #[error(transparent)]
+    Nftables(#[from] nftables::Error),
+}
+
 /// The host, as seen by a server.
 #[derive(Debug, Default)]
 pub struct Host {
@@ -51,8 +68,8 @@ impl ::server::HostNetwork for Host {
         }
     }
 
-    fn check_kernel_datapath(&self) -> Result<(), String> {
-        if self.runs_node { check_kernel_datapath() } else { Ok(()) }
+    fn check_kernel_datapath(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        if self.runs_node { Ok(check_kernel_datapath()?) } else { Ok(()) }
     }
 
     fn routes(&self) -> io::Result<Vec<IpNet>> {
@@ -76,23 +93,24 @@ impl ::server::HostNetwork for Host {
 }
 
 /// Checks that this process can run a node of the kernel datapath. Nothing on the host is changed.
-pub fn check_kernel_datapath() -> Result<(), String> {
+pub fn check_kernel_datapath() -> Result<(), KernelDatapathError> {
     check_privileges()?;
-    nftables::table_names().map(drop).map_err(|error| error.to_string())
+    nftables::table_names()?;
+    Ok(())
 }
 
 /// UID 0 is not enough: a container drops capabilities and mounts `/proc/sys` read-only, and the capabilities of a user
 /// namespace do not apply to a network namespace that it does not own.
-fn check_privileges() -> Result<(), String> {
+fn check_privileges() -> Result<(), KernelDatapathError> {
     let effective = rustix::thread::capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     if !effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::SYS_ADMIN) {
-        return Err("this process is not root with CAP_NET_ADMIN and CAP_SYS_ADMIN".to_owned());
+        return Err(KernelDatapathError::MissingCapabilities);
     }
     if matches!(nftables::table_names(), Err(nftables::Error::PermissionDenied)) {
-        return Err("this process is root only in a user namespace that does not own the network namespace".to_owned());
+        return Err(KernelDatapathError::ForeignNetworkNamespace);
     }
     rustix::fs::accessat(CWD, "/proc/sys/net/ipv4/ip_forward", Access::WRITE_OK, AtFlags::EACCESS)
-        .map_err(|error| format!("/proc/sys/net is not writable: {error}"))
+        .map_err(KernelDatapathError::ReadOnlySysctls)
 }
 
 /// Splits `--node-ip` into the primary IP and the second IP of a dual-stack node.

@@ -73,7 +73,7 @@ pub enum NetworkError {
     Routes(#[source] io::Error),
     /// The host lacks privileges or kernel support.
     #[error("failed to use the kernel datapath: {0}; fix that, or use --datapath userspace with loopback CIDRs")]
-    KernelDatapath(String),
+    KernelDatapath(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The options differ from the cluster's configuration.
     #[error(
         "the cluster has a different network configuration: {}. Omit the network flags, or change the configuration \

@@ -1,6 +1,6 @@
 //! The network flags, and how they combine with the defaults or with a stored configuration.
 
-use std::{io, net::IpAddr, path::Path};
+use std::{error::Error, io, net::IpAddr, path::Path};
 
 use apimachinery::addresses::is_cluster_address;
 use cluster_network::{Backend, ClusterNetwork, Datapath, DualStack};
@@ -46,7 +46,7 @@ pub trait HostNetwork: Send + Sync {
     ///
     /// # Errors
     /// Returns what the host lacks.
-    fn check_kernel_datapath(&self) -> Result<(), String>;
+    fn check_kernel_datapath(&self) -> Result<(), Box<dyn Error + Send + Sync>>;
 
     /// The CIDRs that the host already uses.
     ///

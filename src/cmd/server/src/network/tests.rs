@@ -16,10 +16,10 @@ impl HostNetwork for TestHost {
         if self.is_root { Datapath::Kernel } else { Datapath::Userspace }
     }
 
-    fn check_kernel_datapath(&self) -> Result<(), String> {
+    fn check_kernel_datapath(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         match (self.is_root, self.lacks_nftables) {
-            (false, _) => Err("not root".to_owned()),
-            (true, true) => Err("no nftables".to_owned()),
+            (false, _) => Err("not root".into()),
+            (true, true) => Err("no nftables".into()),
             (true, false) => Ok(()),
         }
     }

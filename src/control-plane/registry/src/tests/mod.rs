@@ -18,16 +18,20 @@ use auth::{Attributes, UserInfo};
 use axum::{Router, body::Body};
 use bytes::Bytes;
 use component_base::{Clock, OsEntropy, Tasks, clock::ManualClock};
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use http::{HeaderMap, Request, StatusCode, header, request::Parts};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use raft::{Connect, Member, PeerStream, RaftStore};
+use raft::RaftStore;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tower::ServiceExt;
 
-use crate::{AccessControl, AccessError, Config, Registry, names::Digest};
+use crate::{AccessControl, AccessError, Config, Member, PeerStream, Peers, Registry, names::Digest};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -62,12 +66,22 @@ struct Network {
 
 struct Dialer {
     network: Arc<Network>,
+    members: watch::Receiver<Vec<Member>>,
     from: u64,
 }
 
 #[async_trait]
-impl Connect for Dialer {
-    async fn connect(&self, id: u64, _: &raft::Server) -> io::Result<Box<dyn PeerStream>> {
+impl Peers for Dialer {
+    fn members(&self) -> Vec<Member> {
+        self.members.borrow().clone()
+    }
+
+    fn changes(&self) -> BoxStream<'static, ()> {
+        stream::unfold(self.members.clone(), async |mut members| members.changed().await.ok().map(|()| ((), members)))
+            .boxed()
+    }
+
+    async fn connect(&self, id: u64) -> io::Result<Box<dyn PeerStream>> {
         let peer = self.network.servers.lock()[id as usize].upgrade();
         let peer = peer.filter(|_| !self.network.down.lock().contains(&id)).ok_or(io::ErrorKind::ConnectionRefused)?;
         let (near, far) = tokio::io::duplex(64 << 10);
@@ -108,15 +122,7 @@ impl Cluster {
 
     fn add_server(&mut self, voter: bool, quota_bytes: u64) -> Server {
         let id = self.servers.len() as u64;
-        let member = Member {
-            id,
-            server: raft::Server::default(),
-            voter,
-            leader: false,
-            corrupt: false,
-            disk_full: false,
-            silent: false,
-        };
+        let member = Member { id, voter, silent: false };
         self.members.send_modify(|members| members.push(member));
 
         let dir = self.dir.path().join(id.to_string());
@@ -127,8 +133,7 @@ impl Cluster {
             store: Arc::new(self.store.clone()),
             workload_prefixes: vec![WORKLOADS.to_owned()],
             member_id: id,
-            members: self.members.subscribe(),
-            connect: Arc::new(Dialer { network: self.network.clone(), from: id }),
+            peers: Arc::new(Dialer { network: self.network.clone(), members: self.members.subscribe(), from: id }),
             clock: self.clock.clone(),
             entropy: Arc::new(OsEntropy),
             tasks: Tasks::new(),

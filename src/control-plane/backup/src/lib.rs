@@ -1,0 +1,138 @@
+//! Snapshots: backups of a whole cluster in one encrypted file.
+//!
+//! ```text
+//!  format      the file: a readable header, encrypted chunks and a checksum
+//!  save        takes a snapshot of the running server; `api` streams one to a client
+//!  schedule    saves snapshots into a directory at an interval, and deletes old ones
+//!  directory   names, lists and atomically creates snapshot files
+//!  restore     unpacks a snapshot for a stopped server; `staging` replaces the server's state with the result
+//!  probe       checks that the servers of the previous cluster are stopped
+//! ```
+//!
+//! Saving streams a pinned keyspace, the PKI and the registry's blobs through gzip, and blocks neither reads nor writes. A
+//! restore stages a new single-member store next to the server's state, and commits it with one rename.
+//!
+//! A snapshot contains the CA keys, which give full access to the cluster. The whole file is therefore encrypted, with
+//! the active key of encryption at rest.
+
+mod api;
+mod directory;
+mod format;
+mod probe;
+mod restore;
+mod save;
+mod schedule;
+mod staging;
+
+use std::{
+    error::Error,
+    io,
+    path::{Path, PathBuf},
+};
+
+use cluster_pki::key_files::KeyFilesError;
+use encryption::{KeyFileError, KeyId};
+use secret_encryption::EncryptionError;
+use storage::{DataDirError, StoreError, keyspace};
+
+pub use self::{
+    api::{PATH, routes},
+    directory::{DEFAULT_DIR, Entry, PartialFile, list, manual_name, verify},
+    format::Header,
+    probe::find_reachable,
+    restore::{Restore, Restored},
+    save::Source,
+    schedule::Schedule,
+    staging::{finish_interrupted_restore, remove_incomplete_restore},
+};
+
+/// The reason that a snapshot could not be saved, read or restored.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    /// The file is no snapshot.
+    #[error("the file is not a Coracle snapshot")]
+    NotASnapshot,
+    /// A newer version wrote the file.
+    #[error("the snapshot was saved by a newer version of Coracle; restore it with that version")]
+    TooNew,
+    /// The file is damaged.
+    #[error("the snapshot is truncated or corrupt: {0}")]
+    Corrupt(String),
+    /// No key file has the snapshot's key.
+    #[error(
+        "failed to find the snapshot's encryption key {id} in {}; pass --key-file with a copy of a server's \
+        server/encryption/keys from the time of the snapshot",
+        path.display()
+    )]
+    MissingKey {
+        /// The key's ID.
+        id: KeyId,
+        /// The key file that was searched.
+        path: PathBuf,
+    },
+    /// A key file is unreadable or corrupt.
+    #[error(transparent)]
+    KeyFile(#[from] KeyFileError),
+    /// The cluster cannot be backed up in its current state.
+    #[error("{0}")]
+    Unavailable(&'static str),
+    /// A member of the snapshot's cluster accepts connections.
+    #[error(
+        "{0} of the snapshot's cluster is reachable. Stop all its servers first, or pass --force if you are testing a \
+        restore or something else listens at that address"
+    )]
+    PeerReachable(String),
+    /// A part of the server's state cannot be renamed.
+    #[error(
+        "failed to replace {}: it is a mount point or a symlink; restore into another --data-dir, and move the files",
+        .0.display()
+    )]
+    NotReplaceable(PathBuf),
+    /// The server could not read files that this user creates.
+    #[error("{} belongs to another user; run the restore as that user", .0.display())]
+    ForeignOwner(PathBuf),
+    /// The server is running, or its store cannot be locked.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// This server lacks a key of the stored Secrets.
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
+    /// The CAs could not be read or written.
+    #[error(transparent)]
+    Pki(#[from] KeyFilesError),
+    /// The caller of [`Restore::run`] failed to write its files.
+    #[error(transparent)]
+    Server(Box<dyn Error + Send + Sync>),
+    /// A file system operation failed.
+    #[error("failed to {action} {}: {source}", path.display())]
+    File {
+        /// The operation, as a verb.
+        action: &'static str,
+        /// The file or directory operated on.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// Reading or writing the snapshot's content failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl SnapshotError {
+    fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::File { action, path: path.to_owned(), source }
+    }
+}
+
+impl From<keyspace::SnapshotError> for SnapshotError {
+    fn from(error: keyspace::SnapshotError) -> Self {
+        match error {
+            keyspace::SnapshotError::Corrupt(reason) => Self::Corrupt(reason.to_owned()),
+            keyspace::SnapshotError::Transfer(error) => Self::Io(error),
+            keyspace::SnapshotError::Store(error) => Self::Store(error),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Takes a snapshot of the running server. It blocks neither reads nor writes.
+
+use std::{io::Write, path::PathBuf, sync::Arc};
+
+use cluster_pki::key_files;
+use component_base::{SharedClock, SharedEntropy};
+use encryption::Key;
+use futures::TryStreamExt;
+use raft::RaftStore;
+use registry::{Export, Registry};
+use secret_encryption::Encryption;
+use storage::{Alarm, DataDir, Store, keyspace::PinnedSnapshot};
+use tokio::runtime::Handle;
+
+use crate::{
+    SnapshotError,
+    format::{self, Header, Metadata},
+};
+
+/// The components whose state a snapshot contains.
+pub struct Source {
+    /// This server's replica.
+    pub store: RaftStore,
+    /// The keys of the stored Secrets. The active one also encrypts the snapshot.
+    pub encryption: Arc<Encryption>,
+    /// The cluster registry, for its blobs.
+    pub registry: Arc<Registry>,
+    /// The directory of the CAs.
+    pub pki_dir: PathBuf,
+    /// The network configuration, which [`Restore::run`](crate::Restore::run) passes back to the server.
+    pub network: serde_json::Value,
+    /// The wall clock, for the time of a snapshot.
+    pub clock: SharedClock,
+    /// The source of nonces.
+    pub entropy: SharedEntropy,
+}
+
+/// The cluster's state at one revision, ready to be serialized.
+pub(crate) struct Snapshot {
+    pub header: Header,
+    metadata: Metadata,
+    key: Key,
+    keyspace: PinnedSnapshot,
+    blobs: Export,
+    entropy: SharedEntropy,
+}
+
+impl Source {
+    /// Pins the current state. It includes every write that was acknowledged before the call.
+    pub(crate) async fn take(&self) -> Result<Snapshot, SnapshotError> {
+        // A linearizable read, which also fails if this replica is out of service.
+        self.store.current_revision().await?;
+        if self.store.keyspace().is_alarmed(Alarm::CLUSTER_CORRUPT) {
+            return Err(SnapshotError::Unavailable("the store is corrupt; see `coracle alarm list`"));
+        }
+
+        let keyspace = self.store.keyspace().pin(Vec::new());
+        let created = self.clock.now();
+        let revision = keyspace.revision();
+        let keys = self.encryption.keys_at(revision)?;
+        let key = keys.keys().first().cloned().ok_or(SnapshotError::Unavailable(
+            "the cluster has no encryption key until all servers are upgraded; see `coracle encryption status`",
+        ))?;
+        let blobs = self.registry.export(revision).await?;
+
+        let store_format = DataDir::FORMAT;
+        let missing_blobs = blobs.missing;
+        let header = Header { created, revision, store_format, key: key.id(), missing_blobs };
+        let metadata = Metadata {
+            pki: key_files::read(&self.pki_dir)?,
+            encryption_keys: keys.encode(),
+            network: self.network.clone(),
+            members: self.store.members(),
+            blobs: blobs.blobs.clone(),
+        };
+        Ok(Snapshot { header, metadata, key, keyspace, blobs, entropy: self.entropy.clone() })
+    }
+}
+
+impl Snapshot {
+    /// Serializes the snapshot. This must run on one of tokio's blocking threads.
+    pub fn write_to(&self, out: &mut dyn Write) -> Result<(), SnapshotError> {
+        format::write(out, &self.header, &self.metadata, &self.key, &*self.entropy, |out| {
+            self.keyspace.write_to(&mut *out)?;
+
+            let runtime = Handle::current();
+            for blob in &self.metadata.blobs {
+                let mut chunks = runtime.block_on(self.blobs.read(*blob))?.into_data_stream();
+                while let Some(chunk) = runtime.block_on(chunks.try_next()).map_err(std::io::Error::other)? {
+                    out.write_all(&chunk)?;
+                }
+            }
+            Ok(())
+        })
+    }
+}
