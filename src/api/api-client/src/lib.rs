@@ -7,6 +7,7 @@
 //! share one decoded copy of each object. A component that keeps a store of objects uses a [`Reflector`].
 
 mod decode;
+mod indexer;
 mod instances;
 pub mod node_liveness;
 mod raw_object;
@@ -15,6 +16,7 @@ mod shared;
 mod watcher;
 
 pub use decode::{decode, request, request_object};
+pub use indexer::Indexer;
 pub use instances::INSTANCES;
 pub use raw_object::RawObject;
 pub use reflector::{Delta, ObjectKey, Reflector};

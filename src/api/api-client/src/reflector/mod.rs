@@ -59,6 +59,32 @@ pub enum Delta<V> {
     Delete(ObjectKey, Option<V>),
 }
 
+impl<V> Delta<V> {
+    /// Sets the value of one object, or deletes the object if it has none.
+    pub fn set(key: ObjectKey, value: Option<V>) -> Self {
+        match value {
+            Some(value) => Self::Apply(key, value),
+            None => Self::Delete(key, None),
+        }
+    }
+
+    /// Returns the new value of each affected object, or `None` if it was deleted, for a store that is updated one object at a
+    /// time. `known` returns the store's keys, and is called only for a list.
+    pub fn into_changes(self, known: impl FnOnce() -> Vec<ObjectKey>) -> Vec<(ObjectKey, Option<V>)> {
+        match self {
+            Self::Apply(key, value) => vec![(key, Some(value))],
+            Self::Delete(key, _) => vec![(key, None)],
+            Self::Replace(listed) => {
+                let mut deleted = known();
+                deleted.retain(|key| !listed.contains_key(key));
+
+                let listed = listed.into_iter().map(|(key, value)| (key, Some(value)));
+                listed.chain(deleted.into_iter().map(|key| (key, None))).collect()
+            }
+        }
+    }
+}
+
 impl<V: PartialEq> Delta<V> {
     /// Updates `store`, and returns whether its readers need a signal: after every list, and whenever a value has changed.
     pub fn apply_to(self, store: &mut BTreeMap<ObjectKey, V>) -> bool {
@@ -77,12 +103,15 @@ impl<V: PartialEq> Delta<V> {
     }
 }
 
+/// An object's key, and its value if it has one.
+type Projected<V> = (ObjectKey, Option<V>);
+
 /// Lists and watches one resource, and yields the changes to a projection of its objects.
 ///
 /// A list is yielded whole, so a store is never seen half filled. Only the projected values are held until then. Failures are
 /// retried with backoff. It spawns no task, and its methods are cancel-safe.
 pub struct Reflector<V> {
-    events: BoxStream<'static, watcher::Result<Event<(ObjectKey, Option<V>)>>>,
+    events: BoxStream<'static, watcher::Result<Event<Projected<V>>>>,
     kind: String,
     listed: BTreeMap<ObjectKey, V>,
     backoff: Backoff,
@@ -162,8 +191,7 @@ impl<V: Send + 'static> Reflector<V> {
                 Ok(Event::Init) => self.listed.clear(),
                 Ok(Event::InitApply((key, value))) => self.listed.extend(value.map(|value| (key, value))),
                 Ok(Event::InitDone) => break Delta::Replace(mem::take(&mut self.listed)),
-                Ok(Event::Apply((key, Some(value)))) => break Delta::Apply(key, value),
-                Ok(Event::Apply((key, None))) => break Delta::Delete(key, None),
+                Ok(Event::Apply((key, value))) => break Delta::set(key, value),
                 Ok(Event::Delete((key, value))) => break Delta::Delete(key, value),
                 Err(error) => {
                     if self.retry_at.is_some_and(|retry_at| retry_at.elapsed() > BACKOFF_RESET) {

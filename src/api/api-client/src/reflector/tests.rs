@@ -105,3 +105,12 @@ fn only_lists_and_changed_values_are_signalled() {
     assert_eq!(deltas.map(|delta| delta.apply_to(&mut store)), [true, true, false, true, true, false]);
     assert_eq!(store, [(key("b"), 2)].into());
 }
+
+#[test]
+fn list_deletes_the_known_objects_that_it_omits() {
+    let list = Delta::Replace([(key("added"), 1), (key("listed"), 2)].into());
+
+    let changes = list.into_changes(|| vec![key("listed"), key("omitted")]);
+
+    assert_eq!(changes, [(key("added"), Some(1)), (key("listed"), Some(2)), (key("omitted"), None)]);
+}
