@@ -1,32 +1,23 @@
 //! The parts of Services and EndpointSlices that DNS records are built from.
 
-use std::{collections::BTreeMap, mem, net::IpAddr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use futures::{Stream, StreamExt};
+use api_client::{Delta, ObjectKey, Reflector};
 use k8s_openapi::api::{core::v1, discovery::v1 as discovery};
-use kube::{
-    Api, Client, ResourceExt,
-    runtime::{
-        WatchStreamExt,
-        watcher::{self, Event},
-    },
-};
+use kube::{Api, Client, ResourceExt, runtime::watcher::Config};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// A namespace and a name.
-pub type ObjectKey = (String, String);
-
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub enum Service {
     ClusterIp { ips: Vec<IpAddr>, ports: Vec<Port> },
     Headless,
     ExternalName(String),
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct Port {
     pub name: String,
     /// In lower case, as in the names of SRV records.
@@ -35,14 +26,14 @@ pub struct Port {
 }
 
 /// The ready endpoints of an EndpointSlice. With `publishNotReadyAddresses`, the controller marks all endpoints as ready.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct Slice {
     service: String,
     pub ports: Vec<Port>,
     pub endpoints: Vec<Endpoint>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct Endpoint {
     pub ip: IpAddr,
     hostname: Option<String>,
@@ -63,7 +54,7 @@ pub struct Index {
 
 impl Index {
     pub fn service(&self, namespace: &str, name: &str) -> Option<&Service> {
-        self.services.get(&(namespace.to_owned(), name.to_owned()))
+        self.services.get(&ObjectKey::new(namespace, name))
     }
 
     pub fn has_services_in(&self, namespace: &str) -> bool {
@@ -76,16 +67,16 @@ impl Index {
 
     /// The endpoints with this IP, each with the namespace and name of its Service.
     pub fn endpoints_with(&self, ip: IpAddr) -> impl Iterator<Item = (&str, &str, &Endpoint)> {
-        self.slices.iter().filter_map(move |((namespace, _), slice)| {
+        self.slices.iter().filter_map(move |(key, slice)| {
             let endpoint = slice.endpoints.iter().find(|endpoint| endpoint.ip == ip)?;
-            Some((namespace.as_str(), slice.service.as_str(), endpoint))
+            Some((key.namespace.as_str(), slice.service.as_str(), endpoint))
         })
     }
 }
 
 fn in_namespace<'a, T>(objects: &'a BTreeMap<ObjectKey, T>, namespace: &'a str) -> impl Iterator<Item = &'a T> {
-    let from_namespace = objects.range((namespace.to_owned(), String::new())..);
-    from_namespace.take_while(move |((other, _), _)| other == namespace).map(|(_, object)| object)
+    let from_namespace = objects.range(ObjectKey::new(namespace, "")..);
+    from_namespace.take_while(move |(key, _)| key.namespace == namespace).map(|(_, object)| object)
 }
 
 /// An [`Index`] that watches keep current.
@@ -110,52 +101,37 @@ impl SharedIndex {
     }
 
     pub async fn watch(self: Arc<Self>, client: Client) {
-        let services = api_client::watcher(Api::all(client.clone()), watcher::Config::default()).default_backoff();
-        let slices = api_client::watcher(Api::all(client), watcher::Config::default()).default_backoff();
+        let services = Api::<v1::Service>::all(client.clone());
+        let services = Reflector::new(services, Config::default(), |service| Some(convert_service(&service)));
+        let slices = Api::<discovery::EndpointSlice>::all(client);
+        let slices = Reflector::new(slices, Config::default(), |slice| Some(convert_slice(&slice)));
         self.consume(services, slices).await;
     }
 
-    pub async fn consume(
-        &self,
-        services: impl Stream<Item = watcher::Result<Event<Arc<v1::Service>>>>,
-        slices: impl Stream<Item = watcher::Result<Event<Arc<discovery::EndpointSlice>>>>,
-    ) {
+    pub async fn consume(&self, services: Reflector<Service>, slices: Reflector<Slice>) {
         tokio::join!(
-            self.reflect(services, convert_service, |index| &mut index.services, &self.services_listed),
-            self.reflect(slices, convert_slice, |index| &mut index.slices, &self.slices_listed),
+            self.reflect(services, |index| &mut index.services, &self.services_listed),
+            self.reflect(slices, |index| &mut index.slices, &self.slices_listed),
         );
     }
 
-    async fn reflect<K: ResourceExt, T>(
+    async fn reflect<T: PartialEq + Send + 'static>(
         &self,
-        events: impl Stream<Item = watcher::Result<Event<Arc<K>>>>,
-        convert: fn(&K) -> T,
+        mut reflector: Reflector<T>,
         store: fn(&mut Index) -> &mut BTreeMap<ObjectKey, T>,
         listed: &watch::Sender<bool>,
     ) {
-        let key = |object: &K| (object.namespace().unwrap_or_default(), object.name_any());
-        let mut list = BTreeMap::new();
-
-        let mut events = std::pin::pin!(events);
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Apply(object)) => drop(store(&mut self.index.write()).insert(key(&object), convert(&object))),
-                Ok(Event::Delete(object)) => drop(store(&mut self.index.write()).remove(&key(&object))),
-                Ok(Event::Init) => list.clear(),
-                Ok(Event::InitApply(object)) => drop(list.insert(key(&object), convert(&object))),
-                Ok(Event::InitDone) => {
-                    *store(&mut self.index.write()) = mem::take(&mut list);
-                    listed.send_replace(true);
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to watch; DNS records may be stale until the watch resumes")
-                }
+        while let Some(delta) = reflector.next().await {
+            let is_list = matches!(delta, Delta::Replace(_));
+            delta.apply_to(store(&mut self.index.write()));
+            if is_list {
+                listed.send_replace(true);
             }
         }
     }
 }
 
-fn convert_service(service: &v1::Service) -> Service {
+pub fn convert_service(service: &v1::Service) -> Service {
     let Some(spec) = &service.spec else { return Service::Headless };
     if spec.type_.as_deref() == Some("ExternalName") {
         return Service::ExternalName(spec.external_name.clone().unwrap_or_default());
@@ -168,7 +144,7 @@ fn convert_service(service: &v1::Service) -> Service {
     if ips.is_empty() { Service::Headless } else { Service::ClusterIp { ips, ports: ports.collect() } }
 }
 
-fn convert_slice(slice: &discovery::EndpointSlice) -> Slice {
+pub fn convert_slice(slice: &discovery::EndpointSlice) -> Slice {
     let service = slice.labels().get(SERVICE_NAME_LABEL).cloned().unwrap_or_default();
     let ports = slice.ports.iter().flatten();
     let ports = ports.filter_map(|port| convert_port(port.name.as_deref(), port.protocol.as_deref(), port.port?));

@@ -8,8 +8,9 @@ use std::{
     },
 };
 
+use api_client::{Object, Reflector};
 use component_base::entropy::SeededEntropy;
-use futures::stream;
+use futures::{StreamExt, stream};
 use hickory_proto::{
     op::{Edns, Message, OpCode, Query, ResponseCode},
     rr::{Name, Record, RecordType},
@@ -64,12 +65,16 @@ async fn cluster() -> Arc<SharedIndex> {
         slice("many", "many", (1..=100).map(|host| json!({"addresses": [format!("10.9.0.{host}")]})).collect()),
     ];
 
-    let services = services.map(|object| Ok(Event::InitApply(from_value(object).expect("a Service"))));
-    let slices = slices.map(|object| Ok(Event::InitApply(from_value(object).expect("an EndpointSlice"))));
     let index = Arc::new(SharedIndex::default());
-    let services = stream::iter(services.into_iter().chain([Ok(Event::InitDone)]));
-    index.consume(services, stream::iter(slices.into_iter().chain([Ok(Event::InitDone)]))).await;
+    index.consume(list(services, index::convert_service), list(slices, index::convert_slice)).await;
     index
+}
+
+/// Returns a reflector that ends after it has listed `objects`.
+fn list<K: Object, V: Send + 'static>(objects: impl Into<Vec<Value>>, convert: fn(&K) -> V) -> Reflector<V> {
+    let objects: Vec<K> = from_value(Value::Array(objects.into())).expect("valid objects");
+    let events = objects.into_iter().map(Event::InitApply).chain([Event::InitDone]);
+    Reflector::from_events::<K, K>(stream::iter(events).map(Ok).boxed(), move |object| Some(convert(&object)))
 }
 
 fn resolver(index: Arc<SharedIndex>, upstreams: Arc<Mutex<Vec<SocketAddr>>>) -> Resolver {

@@ -139,8 +139,8 @@ impl Zone {
     }
 
     fn reverse(&self, index: &Index, ip: IpAddr) -> Vec<RData> {
-        let services = index.services.iter().filter_map(|((namespace, name), service)| match service {
-            Service::ClusterIp { ips, .. } if ips.contains(&ip) => self.name(&[name, namespace, "svc"]),
+        let services = index.services.iter().filter_map(|(key, service)| match service {
+            Service::ClusterIp { ips, .. } if ips.contains(&ip) => self.name(&[&key.name, &key.namespace, "svc"]),
             _ => None,
         });
         let endpoints = index.endpoints_with(ip).filter_map(|(namespace, service, endpoint)| {

@@ -26,8 +26,12 @@ pub struct Backend {
 impl Backend {
     /// Creates a backend without header modifiers.
     pub fn new(weight: u32, service: Option<ServiceBackend>) -> Self {
-        let (request_headers, response_headers) = Default::default();
-        Self { weight, service, request_headers, response_headers }
+        Self {
+            weight,
+            service,
+            request_headers: HeaderModifier::default(),
+            response_headers: HeaderModifier::default(),
+        }
     }
 }
 

@@ -101,7 +101,9 @@ fn ensure(valid: bool, field: &'static str, value: &str) -> Result<(), InvalidRo
 fn validate_match(matches: &Match) -> Result<(), InvalidRoute> {
     match &matches.path {
         PathMatch::Exact(path) | PathMatch::Prefix(path) => ensure(normalize_path(path).is_some(), "path", path)?,
-        PathMatch::Regex(pattern) => drop(compile_regex(pattern)?),
+        PathMatch::Regex(pattern) => {
+            compile_regex(pattern)?;
+        }
     }
     if let Some(method) = &matches.method {
         ensure(method.parse::<Method>().is_ok(), "method", method)?;

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use api_client::ObjectKey;
 use ingress_config::{Host, Protocol, secret::NAMESPACE};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::{
-    snapshot::{Key, Store, trimmed},
+    snapshot::{Store, trimmed},
     writes::Write,
 };
 
@@ -107,7 +108,7 @@ impl ClaimOrder {
         for (index, records) in ranges {
             let name = format!("{NAME_PREFIX}{index}");
             let json = serde_json::to_string(&records).expect("a record has no map or fallible field");
-            match obsolete.remove(&Key::new(NAMESPACE, &name)) {
+            match obsolete.remove(&ObjectKey::new(NAMESPACE, &name)) {
                 Some(current) if content(&current) == json => {}
                 Some(current) => {
                     let data = Some([(KEY_V1.to_owned(), json)].into());
@@ -147,7 +148,7 @@ mod tests {
     #[test]
     fn version_1_sample_round_trips() {
         let config_map = ConfigMap { data: Some([(KEY_V1.into(), SAMPLE_V1.into())].into()), ..ConfigMap::default() };
-        let stored = Arc::new([(Key::new(NAMESPACE, "ingress-claims-0"), Arc::new(config_map))].into());
+        let stored = Arc::new([(ObjectKey::new(NAMESPACE, "ingress-claims-0"), Arc::new(config_map))].into());
 
         let writes = ClaimOrder::load(&stored).diff(&Store::default());
 

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use event_recorder::{Recorder, Severity};
 use futures::{StreamExt, stream};
 use tokio::task::{JoinError, spawn_blocking};
@@ -15,9 +16,7 @@ use crate::{
     writes::{self, Write},
 };
 
-/// Bounds of the exponential backoff after a failed write.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const WRITE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(30));
 const MAX_CONCURRENT_WRITES: usize = 16;
 
 struct Controller {
@@ -41,18 +40,18 @@ enum Outcome {
 pub async fn run(config: Config, recorder: Recorder) {
     let watches = Watches::start(config.client.clone());
     let mut controller = Controller { config, recorder, watches, claim_order: None, warnings: BTreeSet::new() };
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = WRITE_BACKOFF;
+
     loop {
         match controller.reconcile().await {
             Outcome::Converged if !controller.config.enabled => return,
             Outcome::Converged | Outcome::Pending => {
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
                 controller.watches.changed().await;
             }
             Outcome::Failed => {
                 // A change ends the wait, so an object that cannot be written does not delay the others.
-                let _ = tokio::time::timeout(backoff, controller.watches.changed()).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                let _ = tokio::time::timeout(backoff.next_delay(), controller.watches.changed()).await;
             }
         }
     }

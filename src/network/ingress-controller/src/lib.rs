@@ -6,12 +6,16 @@
 //!
 //! All objects compete for the same ports and hosts, so any change translates all of them together. The translation is
 //! a pure function, and only its difference from the cluster is written. There is no periodic resync.
+//!
+//! The controller runs on the Raft leader. It resolves precedence, conflicts and references, and publishes one Secret per virtual
+//! host in `coracle-system` ([`ingress_config`]). A route whose restriction cannot be enforced keeps its match and loses its
+//! backends, so that its requests never reach a broader route.
 
 mod annotations;
 mod api;
+mod cache;
 mod claim_order;
 mod controller;
-mod reflector;
 mod snapshot;
 mod translate;
 mod watches;

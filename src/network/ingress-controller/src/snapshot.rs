@@ -1,8 +1,9 @@
 //! The input of a translation. Objects of busy kinds are reduced to the fields that matter, so that other changes to
 //! them cause no work.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
+use api_client::ObjectKey;
 use ingress_config::{Certificate, InvalidCertificate, ProxyStatus};
 use k8s_openapi::api::{
     core::v1::{Node, Secret, Service},
@@ -24,33 +25,7 @@ const MAX_CERTIFICATE_BYTES: usize = 64 * 1024;
 const EXCLUDED_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The objects of one kind.
-pub type Store<T> = Arc<BTreeMap<Key, Arc<T>>>;
-
-/// The name of an object. The namespace of a cluster-scoped object is empty.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
-    pub namespace: String,
-    pub name: String,
-}
-
-impl Key {
-    pub fn new(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.to_owned(), name: name.to_owned() }
-    }
-
-    pub fn of(metadata: &ObjectMeta) -> Self {
-        Self::new(metadata.namespace.as_deref().unwrap_or_default(), metadata.name.as_deref().unwrap_or_default())
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.namespace.as_str() {
-            "" => formatter.write_str(&self.name),
-            namespace => write!(formatter, "{namespace}/{}", self.name),
-        }
-    }
-}
+pub type Store<T> = Arc<BTreeMap<ObjectKey, Arc<T>>>;
 
 /// The cached state of the cluster.
 #[derive(Debug, Clone, Default)]

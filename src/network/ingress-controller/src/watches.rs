@@ -7,6 +7,7 @@ use std::{
     sync::Arc,
 };
 
+use api_client::ObjectKey;
 use ingress_config::{Certificate, secret};
 use k8s_openapi::api::{
     core::v1::{ConfigMap, Namespace, Secret},
@@ -27,27 +28,27 @@ use crate::{
         policy::{ACCESS_POLICY_KINDS, Policy, PolicyKind},
         route::{GrpcMatch, HttpMatch, RouteSpec},
     },
+    cache::{Cache, OnFailure},
     claim_order,
-    reflector::{OnFailure, Reflector},
-    snapshot::{Key, ProxyNode, SecretError, ServicePorts, Snapshot, Store, certificate_of, trimmed},
+    snapshot::{ProxyNode, SecretError, ServicePorts, Snapshot, Store, certificate_of, trimmed},
 };
 
 pub struct Watches {
     factory: Factory,
-    ingress_classes: Reflector<IngressClass>,
-    ingresses: Reflector<Ingress>,
+    ingress_classes: Cache<IngressClass>,
+    ingresses: Cache<Ingress>,
     gateway_classes: CustomResources<GatewayClassSpec>,
     gateways: CustomResources<GatewaySpec>,
     http_routes: CustomResources<RouteSpec<HttpMatch>>,
     grpc_routes: CustomResources<RouteSpec<GrpcMatch>>,
     reference_grants: CustomResources<ReferenceGrantSpec>,
     access_policies: Vec<AccessPolicies>,
-    namespace_labels: Reflector<BTreeMap<String, String>>,
-    services: Reflector<ServicePorts>,
-    nodes: Reflector<ProxyNode>,
-    certificates: BTreeMap<Key, Reflector<Result<Certificate, SecretError>>>,
-    published: Reflector<Secret>,
-    stored_claims: Reflector<ConfigMap>,
+    namespace_labels: Cache<BTreeMap<String, String>>,
+    services: Cache<ServicePorts>,
+    nodes: Cache<ProxyNode>,
+    certificates: BTreeMap<ObjectKey, Cache<Result<Certificate, SecretError>>>,
+    published: Cache<Secret>,
+    stored_claims: Cache<ConfigMap>,
 }
 
 impl Watches {
@@ -69,8 +70,8 @@ impl Watches {
             services: factory.all(OnFailure::Block, ServicePorts::of),
             nodes: factory.all(OnFailure::Block, ProxyNode::of),
             certificates: BTreeMap::new(),
-            published: Reflector::start(published, Config::default(), OnFailure::Block, &factory.changed, trimmed),
-            stored_claims: Reflector::start(
+            published: Cache::start(published, Config::default(), OnFailure::Block, &factory.changed, trimmed),
+            stored_claims: Cache::start(
                 claims,
                 Config::default(),
                 OnFailure::Block,
@@ -124,8 +125,8 @@ impl Watches {
 
     fn certificates(&self) -> Option<Store<Result<Certificate, SecretError>>> {
         let mut certificates = BTreeMap::new();
-        for reflector in self.certificates.values() {
-            certificates.extend(reflector.store()?.iter().map(|(key, value)| (key.clone(), value.clone())));
+        for cache in self.certificates.values() {
+            certificates.extend(cache.store()?.iter().map(|(key, value)| (key.clone(), value.clone())));
         }
         Some(Arc::new(certificates))
     }
@@ -153,7 +154,7 @@ impl Watches {
     }
 
     /// Watches exactly these Secrets. Returns whether any is new, and was therefore absent from the last snapshot.
-    pub fn set_secrets(&mut self, keys: &BTreeSet<Key>) -> bool {
+    pub fn set_secrets(&mut self, keys: &BTreeSet<ObjectKey>) -> bool {
         self.certificates.retain(|key, _| keys.contains(key));
         let has_new = self.certificates.len() < keys.len();
 
@@ -161,26 +162,26 @@ impl Watches {
             self.certificates.entry(key.clone()).or_insert_with(|| {
                 let api = Api::<Secret>::namespaced(self.factory.client.clone(), &key.namespace);
                 let project = |secret: Secret| Some(certificate_of(&secret));
-                Reflector::start(api, by_name(&key.name), OnFailure::AssumeEmpty, &self.factory.changed, project)
+                Cache::start(api, by_name(&key.name), OnFailure::AssumeEmpty, &self.factory.changed, project)
             });
         }
         has_new
     }
 }
 
-/// Starts reflectors that share one change notification.
+/// Starts caches that share one change notification.
 struct Factory {
     client: Client,
     changed: Arc<Notify>,
 }
 
 impl Factory {
-    fn all<K, T>(&self, on_failure: OnFailure, project: fn(K) -> Option<T>) -> Reflector<T>
+    fn all<K, T>(&self, on_failure: OnFailure, project: fn(K) -> Option<T>) -> Cache<T>
     where
         K: api_client::Object,
         T: PartialEq + Send + Sync + 'static,
     {
-        Reflector::start(Api::all(self.client.clone()), Config::default(), on_failure, &self.changed, project)
+        Cache::start(Api::all(self.client.clone()), Config::default(), on_failure, &self.changed, project)
     }
 }
 
@@ -191,8 +192,8 @@ fn by_name(name: &str) -> Config {
 /// The objects of a kind whose CRD can come and go.
 struct CustomResources<S> {
     /// The UID of the CRD while it is served. The UID reveals a CRD that was re-created between two snapshots.
-    crd: Reflector<String>,
-    objects: Option<(Arc<String>, Reflector<Object<S>>)>,
+    crd: Cache<String>,
+    objects: Option<(Arc<String>, Cache<Object<S>>)>,
 }
 
 impl<S> CustomResources<S>
@@ -204,7 +205,7 @@ where
         let config = by_name(&format!("{}.{}", S::PLURAL, S::GROUP));
         let served_uid =
             |crd: Crd| crd.metadata.uid.clone().filter(|_| crd.served_versions().any(|it| it == S::VERSION));
-        Self { crd: Reflector::start(api, config, OnFailure::Block, &factory.changed, served_uid), objects: None }
+        Self { crd: Cache::start(api, config, OnFailure::Block, &factory.changed, served_uid), objects: None }
     }
 
     /// Starts or stops the watch of the objects, and returns them once they are synced.
@@ -214,7 +215,7 @@ where
             tracing::info!(kind = S::KIND, installed = uid.is_some(), "Gateway API CRD changed");
             self.objects = uid.map(|uid| (uid, factory.all(OnFailure::AssumeEmpty, trimmed)));
         }
-        self.objects.as_ref().map_or_else(|| Some(Store::default()), |(_, reflector)| reflector.store())
+        self.objects.as_ref().map_or_else(|| Some(Store::default()), |(_, cache)| cache.store())
     }
 }
 
@@ -222,8 +223,8 @@ where
 struct AccessPolicies {
     kind: &'static PolicyKind,
     /// The first served version.
-    crd: Reflector<String>,
-    objects: Option<(Arc<String>, Reflector<Policy>)>,
+    crd: Cache<String>,
+    objects: Option<(Arc<String>, Cache<Policy>)>,
 }
 
 impl AccessPolicies {
@@ -231,7 +232,7 @@ impl AccessPolicies {
         let api = Api::all(factory.client.clone());
         let config = by_name(&format!("{}.{}", kind.plural, kind.group));
         let version = |crd: Crd| crd.served_versions().next().map(str::to_owned);
-        Self { kind, crd: Reflector::start(api, config, OnFailure::Block, &factory.changed, version), objects: None }
+        Self { kind, crd: Cache::start(api, config, OnFailure::Block, &factory.changed, version), objects: None }
     }
 
     /// Policies that cannot be listed never count as absent, because that would open their targets.
@@ -242,9 +243,9 @@ impl AccessPolicies {
                 let kind = GroupVersionKind::gvk(self.kind.group, &version, self.kind.kind);
                 let resource = ApiResource::from_gvk_with_plural(&kind, self.kind.plural);
                 let events = api_client::dynamic_watcher::<Policy>(factory.client.clone(), &resource);
-                (version, Reflector::from_events(events, OnFailure::Block, &factory.changed, trimmed))
+                (version, Cache::from_events(events, OnFailure::Block, &factory.changed, trimmed))
             });
         }
-        self.objects.as_ref().map_or_else(|| Some(Store::default()), |(_, reflector)| reflector.store())
+        self.objects.as_ref().map_or_else(|| Some(Store::default()), |(_, cache)| cache.store())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api_client::ObjectKey;
 use ingress_config::{VirtualHost, secret};
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::{
@@ -12,16 +13,13 @@ use kube::{
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{
-    COMPONENT,
-    snapshot::{Key, Store},
-};
+use crate::{COMPONENT, snapshot::Store};
 
 /// One request. It has no `Debug`, because the body can contain a private key.
 #[derive(Clone, PartialEq)]
 pub struct Write {
     pub kind: String,
-    pub key: Key,
+    pub key: ObjectKey,
     pub action: Action,
     collection_path: String,
     resource_version: Option<String>,
@@ -40,7 +38,7 @@ pub enum Action {
 #[error("failed to write {kind} {key}: {source}")]
 pub struct WriteError {
     kind: String,
-    key: Key,
+    key: ObjectKey,
     source: Box<kube::Error>,
 }
 
@@ -69,7 +67,7 @@ impl Write {
     fn new<K: Resource<DynamicType = ()>>(metadata: &ObjectMeta, action: Action) -> Self {
         Self {
             kind: K::kind(&()).into_owned(),
-            key: Key::of(metadata),
+            key: ObjectKey::of(metadata),
             action,
             collection_path: K::url_path(&(), metadata.namespace.as_deref()),
             resource_version: metadata.resource_version.clone(),
@@ -136,7 +134,7 @@ pub fn diff(virtual_hosts: &[VirtualHost], published: &Store<Secret>) -> (Vec<Wr
     let mut desired_keys = BTreeSet::new();
     // The translation has already enforced the size limit.
     for desired in virtual_hosts.iter().filter_map(|virtual_host| secret::encode(virtual_host).ok()) {
-        let key = Key::of(&desired.metadata);
+        let key = ObjectKey::of(&desired.metadata);
         upserts.extend(match published.get(&key) {
             Some(current) => update(current, desired),
             None => Some(Write::create::<Secret>(json!(desired))),
@@ -180,7 +178,7 @@ mod tests {
     }
 
     fn verbs(desired: &[VirtualHost], published: impl IntoIterator<Item = Secret>) -> Vec<&'static str> {
-        let published = published.into_iter().map(|secret| (Key::of(&secret.metadata), Arc::new(secret)));
+        let published = published.into_iter().map(|secret| (ObjectKey::of(&secret.metadata), Arc::new(secret)));
         let (upserts, deletions) = diff(desired, &Arc::new(published.collect()));
         let verb = |write: &Write| match write.action {
             Action::Create(_) => "create",

@@ -11,6 +11,9 @@
 //! `control` runs on the agent's runtime. Connections are served by the proxy's own threads, so that their load cannot delay the
 //! kubelet or Raft. Each thread has its own event loop and its own share of every connection pool. An HTTP/1 request is handled
 //! from start to end by the task of its client connection.
+//!
+//! The proxy reads only the virtual hosts that the controller publishes, Services and EndpointSlices. Nodes therefore need no access
+//! to the Gateway API or to other namespaces' Secrets.
 
 mod config;
 mod control;

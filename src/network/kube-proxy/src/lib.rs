@@ -9,6 +9,9 @@
 //! A *frontend* is one address of a Service port: a cluster IP, a node port, a load balancer IP or an external IP. The model
 //! follows kube-proxy's nftables mode, with one addition: while a Service has no usable endpoint but one is starting, TCP
 //! connections are held instead of rejected. So are those of a Service that is [scaled to zero](service_traffic).
+//!
+//! For LoadBalancer Services, each node advertises the ports that it can serve in an annotation ([`apimachinery::load_balancer`]),
+//! and the `servicelb` controller adds the node to the Service's status.
 
 mod activations;
 mod connections;
@@ -24,26 +27,18 @@ mod proxy;
 mod relay;
 #[cfg(test)]
 mod tests;
+mod watches;
 
-use std::{future::ready, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use apimachinery::load_balancer::Offer;
-use cluster_network::{ClusterNetwork, Datapath, Problems};
+use cluster_network::{ClusterNetwork, Problems};
 use component_base::{Tasks, metrics::Metrics};
-use futures::{
-    StreamExt,
-    stream::{self, BoxStream},
-};
-use kube::{
-    Api, Client,
-    runtime::{
-        WatchStreamExt,
-        watcher::{self, Event},
-    },
-};
+use futures::StreamExt;
+use kube::Client;
 use tokio::sync::watch;
 
-use crate::proxy::{Proxy, WatchEvent};
+use crate::proxy::Proxy;
 pub use crate::{
     mesh::{DatagramSink, Forwarded, Mesh, UdpFlow},
     model::{NodeLocalEndpoint, Protocol},
@@ -80,35 +75,10 @@ pub struct Config {
 
 /// Runs the proxy until `tasks` stops. Its nftables table, `coracle-proxy`, stays in place afterwards.
 pub fn spawn(config: &Config, client: &Client, tasks: &Tasks) {
-    let all = watcher::Config::default;
-    // Only agents of the userspace datapath can share a host, so only they need the other Nodes.
-    let nodes = match config.network.datapath() {
-        Datapath::Kernel => all().fields(&format!("metadata.name={}", config.node_name)),
-        Datapath::Userspace => all(),
-    };
+    let proxy = Proxy::new(config);
+    let events = watches::start(config, client, proxy.metrics());
 
-    let events = stream::select_all([
-        watch_all(client, all(), WatchEvent::Service),
-        watch_all(client, all(), WatchEvent::Slice),
-        watch_all(client, nodes, WatchEvent::Node),
-    ]);
     // Ending the stream lets a commit finish, so that it cannot race with a teardown.
     let events = events.take_until(tasks.stopping().cancelled_owned()).boxed();
-    tasks.spawn_graceful("kube-proxy", Proxy::new(config).run(events));
-}
-
-fn watch_all<K>(
-    client: &Client,
-    selector: watcher::Config,
-    wrap: fn(Event<Arc<K>>) -> WatchEvent,
-) -> BoxStream<'static, WatchEvent>
-where
-    K: api_client::Object,
-{
-    let events = api_client::watcher(Api::<K>::all(client.clone()), selector).default_backoff();
-    let events = events.filter_map(move |event| {
-        let event = event.inspect_err(|error| tracing::warn!(%error, kind = %K::kind(&()), "watch failed; retrying"));
-        ready(event.ok().map(wrap))
-    });
-    events.boxed()
+    tasks.spawn_graceful("kube-proxy", proxy.run(events));
 }

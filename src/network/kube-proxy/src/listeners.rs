@@ -177,7 +177,9 @@ impl Listeners {
 
         let socket = self.bind_after_release(key).await;
         match socket.and_then(|socket| self.server.clone().spawn(key.protocol, socket, balancer.clone())) {
-            Ok(task) => drop(self.tasks.insert(key, task)),
+            Ok(task) => {
+                self.tasks.insert(key, task);
+            }
             Err(error) => {
                 if previous_failure.is_none() {
                     let service = &balancer.frontend().service;

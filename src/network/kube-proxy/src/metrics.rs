@@ -3,13 +3,11 @@
 use component_base::metrics::{Metrics, request_histogram};
 use prometheus_client::metrics::{counter::Counter, histogram::Histogram};
 
-use crate::proxy::WatchEvent;
-
 #[derive(Clone)]
 pub struct ProxyMetrics {
     pub syncs: Histogram,
-    service_changes: Counter,
-    endpoint_changes: Counter,
+    pub service_changes: Counter,
+    pub endpoint_changes: Counter,
 }
 
 impl ProxyMetrics {
@@ -26,13 +24,5 @@ impl ProxyMetrics {
             registry.register("endpoint_changes", "Watch events of EndpointSlices", endpoint_changes);
         });
         metrics
-    }
-
-    pub fn count(&self, event: &WatchEvent) {
-        match event {
-            WatchEvent::Service(_) => _ = self.service_changes.inc(),
-            WatchEvent::Slice(_) => _ = self.endpoint_changes.inc(),
-            WatchEvent::Node(_) => {}
-        }
     }
 }

@@ -2,13 +2,9 @@
 
 use std::{future::pending, io::ErrorKind, mem, sync::Arc, time::Duration};
 
+use api_client::Delta;
 use cluster_network::Datapath;
 use futures::{Stream, StreamExt};
-use k8s_openapi::api::{
-    core::v1::{Node, Service},
-    discovery::v1::EndpointSlice,
-};
-use kube::runtime::watcher::Event;
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior},
@@ -22,8 +18,8 @@ use crate::{
     kernel::KernelBackend,
     listeners::Listeners,
     metrics::ProxyMetrics,
-    model::{LocalNode, Model},
-    nodes::Nodes,
+    model::{LocalNode, Model, ServiceEntry, SliceEntry},
+    nodes::{HostNode, Nodes},
     relay::Relay,
 };
 
@@ -34,9 +30,9 @@ const BATCH_EVENTS_MAX: usize = 256;
 const QUERY_QUEUE_CAPACITY: usize = 16;
 
 pub enum WatchEvent {
-    Service(Event<Arc<Service>>),
-    Slice(Event<Arc<EndpointSlice>>),
-    Node(Event<Arc<Node>>),
+    Service(Delta<ServiceEntry>),
+    Slice(Delta<SliceEntry>),
+    Node(Delta<HostNode>),
 }
 
 pub struct Proxy {
@@ -61,7 +57,7 @@ impl Proxy {
 
         Self {
             model: Model::new(node, &config.node_local),
-            nodes: Nodes::new(config.node_name.clone()),
+            nodes: Nodes::default(),
             listeners: Listeners::new(datapath, config.node_ip, relay.clone()),
             host_ports: HostPorts::new(config),
             activations: Activations::new(config.traffic.clone()),
@@ -69,6 +65,10 @@ impl Proxy {
             kernel: (datapath == Datapath::Kernel).then(|| KernelBackend::new(config, relay)),
             metrics: ProxyMetrics::new(&config.metrics),
         }
+    }
+
+    pub fn metrics(&self) -> &ProxyMetrics {
+        &self.metrics
     }
 
     /// Runs until `events` ends. The sockets close then, but the nftables table stays.
@@ -97,12 +97,11 @@ impl Proxy {
     }
 
     pub fn apply(&mut self, event: WatchEvent) {
-        self.metrics.count(&event);
         match event {
-            WatchEvent::Service(event) => self.model.apply_service(event),
-            WatchEvent::Slice(event) => self.model.apply_slice(event),
-            WatchEvent::Node(event) => {
-                self.nodes.apply(event);
+            WatchEvent::Service(delta) => self.model.apply_service(delta),
+            WatchEvent::Slice(delta) => self.model.apply_slice(delta),
+            WatchEvent::Node(delta) => {
+                self.nodes.apply(delta);
                 self.model.set_zone(self.nodes.zone());
             }
         }

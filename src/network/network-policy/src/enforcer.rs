@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
+use api_client::{Delta, ObjectKey};
 use cluster_network::{Problem, ProblemKind};
+use component_base::Backoff;
 use futures::{
     StreamExt,
     channel::mpsc,
@@ -31,23 +33,21 @@ use crate::{
     pod_index::Source,
     policy_index::VersionedPolicy,
     ruleset::Ruleset,
-    watch::{Update, watch},
+    watch::watch,
 };
 
 /// Maximum number of inputs per commit.
 const BATCH_SIZE: usize = 256;
-/// The bounds of the exponential backoff after a failed commit.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const COMMIT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 const COMMIT_PROBLEM: &str = "network-policy/commit";
 const EXTERNAL_NETWORK_PROBLEM: &str = "network-policy/external-network";
 
 #[derive(Debug)]
 pub(crate) enum Input {
-    Policies(Update<VersionedPolicy>),
-    Namespaces(Update<Labels>),
-    Pods(Source, Update<PodInfo>),
+    Policies(Delta<VersionedPolicy>),
+    Namespaces(Delta<Labels>),
+    Pods(Source, Delta<PodInfo>),
     Wait(Waiter),
 }
 
@@ -64,7 +64,6 @@ pub(crate) struct Waiter {
 /// A failed commit that has not been retried successfully.
 struct Failure {
     error: Arc<nftables::Error>,
-    delay: Duration,
     retry_at: Instant,
 }
 
@@ -77,6 +76,7 @@ pub(crate) struct Enforcer {
     ruleset: Option<Ruleset>,
     is_table_deleted: bool,
     failure: Option<Failure>,
+    backoff: Backoff,
     waiters: Vec<Waiter>,
 }
 
@@ -90,6 +90,7 @@ impl Enforcer {
             ruleset: None,
             is_table_deleted: false,
             failure: None,
+            backoff: COMMIT_BACKOFF,
             waiters: Vec::new(),
         }
     }
@@ -126,8 +127,8 @@ impl Enforcer {
 
         let watches = [
             namespaces.map(Input::Namespaces).boxed(),
-            pods.map(|update| Input::Pods(Source::Pods, update)).boxed(),
-            nodes.map(|update| Input::Pods(Source::Nodes, update)).boxed(),
+            pods.map(|delta| Input::Pods(Source::Pods, delta)).boxed(),
+            nodes.map(|delta| Input::Pods(Source::Nodes, delta)).boxed(),
         ];
         stream::select_all(watches).ready_chunks(BATCH_SIZE).boxed()
     }
@@ -144,24 +145,25 @@ impl Enforcer {
     /// Applies an input to the cached objects and the desired table.
     pub fn handle(&mut self, input: Input) {
         match input {
-            Input::Policies(update) => {
-                let changed = self.cluster.policies.update(update);
+            Input::Policies(delta) => {
+                let changed = self.cluster.policies.update(delta);
                 if let Some(ruleset) = &mut self.ruleset {
                     changed.iter().for_each(|policy| ruleset.on_policy_changed(&self.cluster, policy));
                 }
             }
-            Input::Namespaces(update) => {
-                self.has_listed_namespaces |= matches!(update, Update::Listed(_));
-                for (name, labels) in update.into_changes(|| self.cluster.namespaces.keys().cloned().collect()) {
-                    self.set_namespace(name, labels);
+            Input::Namespaces(delta) => {
+                self.has_listed_namespaces |= matches!(delta, Delta::Replace(_));
+                let known = || self.cluster.namespaces.keys().map(|name| ObjectKey::new("", name)).collect();
+                for (key, labels) in delta.into_changes(known) {
+                    self.set_namespace(key.name, labels);
                 }
             }
-            Input::Pods(source, update) => {
-                if matches!(update, Update::Listed(_)) {
+            Input::Pods(source, delta) => {
+                if matches!(delta, Delta::Replace(_)) {
                     self.listed_sources.insert(source);
                 }
-                for (name, pod) in update.into_changes(|| self.cluster.pods.names(source)) {
-                    self.set_pod(source, name, pod);
+                for (key, pod) in delta.into_changes(|| self.cluster.pods.keys(source)) {
+                    self.set_pod(source, key, pod);
                 }
             }
             Input::Wait(waiter) => self.waiters.push(waiter),
@@ -182,8 +184,8 @@ impl Enforcer {
         }
     }
 
-    fn set_pod(&mut self, source: Source, name: String, pod: Option<PodInfo>) {
-        let changes = self.cluster.pods.set(source, name, pod);
+    fn set_pod(&mut self, source: Source, key: ObjectKey, pod: Option<PodInfo>) {
+        let changes = self.cluster.pods.set(source, key, pod);
         let Some(ruleset) = &mut self.ruleset else { return };
         for change in changes {
             ruleset.on_owner_changed(&self.cluster, change.ip, change.old.as_deref(), change.new.as_deref());
@@ -235,7 +237,7 @@ impl Enforcer {
         self.cluster.namespaces = HashMap::new();
         self.has_listed_namespaces = false;
         for source in mem::take(&mut self.listed_sources) {
-            self.cluster.pods.names(source).into_iter().for_each(|name| self.set_pod(source, name, None));
+            self.cluster.pods.keys(source).into_iter().for_each(|key| self.set_pod(source, key, None));
         }
     }
 
@@ -250,14 +252,18 @@ impl Enforcer {
     }
 
     fn record_outcome(&mut self, outcome: Result<(), nftables::Error>) {
-        let previous = self.failure.take();
-        let Err(error) = outcome else { return self.config.problems.clear(COMMIT_PROBLEM) };
+        let Err(error) = outcome else {
+            self.failure = None;
+            self.backoff.reset();
+            self.config.problems.clear(COMMIT_PROBLEM);
+            return;
+        };
 
-        let delay = previous.map_or(RETRY_DELAY_MIN, |failure| RETRY_DELAY_MAX.min(failure.delay * 2));
+        let delay = self.backoff.next_delay();
         tracing::error!(%error, ?delay, "failed to apply network policies; retrying");
         let message = format!("failed to apply network policies: {error}");
         self.config.problems.set(COMMIT_PROBLEM, problem("NetworkPolicyNotApplied", message));
-        self.failure = Some(Failure { error: Arc::new(error), delay, retry_at: Instant::now() + delay });
+        self.failure = Some(Failure { error: Arc::new(error), retry_at: Instant::now() + delay });
     }
 
     async fn release_waiters(&mut self) {
@@ -274,8 +280,10 @@ impl Enforcer {
                 delete_flows(ips.filter(|ip| ruleset.is_isolated(*ip)).collect()).await
             }
         };
-        // The Pod may have been deleted in the meantime.
-        waiters.into_iter().for_each(|waiter| _ = waiter.reply.send(outcome.clone()));
+        for waiter in waiters {
+            // The Pod may have been deleted in the meantime.
+            let _ = waiter.reply.send(outcome.clone());
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use api_client::{Delta, ObjectKey};
 use futures::channel::mpsc;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
@@ -20,7 +21,6 @@ use crate::{
     enforcer::{Input, Waiter},
     pod::PodInfo,
     pod_index::Source,
-    watch::Update,
 };
 
 /// How long a new Pod waits for a server before the cached policies are used.
@@ -54,7 +54,8 @@ impl Handle {
     }
 
     fn set_pod(&self, pod: &Pod, info: Option<PodInfo>) {
-        self.send(Input::Pods(Source::Kubelet, Update::Changed(pod.uid().unwrap_or_default(), info)));
+        let key = ObjectKey::new("", pod.uid().unwrap_or_default());
+        self.send(Input::Pods(Source::Kubelet, Delta::set(key, info)));
     }
 
     /// Waits until the kernel applies the policies of `namespace`, as they are at the time of the call, to a new sandbox that

@@ -6,16 +6,18 @@ use std::{
     sync::Arc,
 };
 
+use api_client::ObjectKey;
+
 use crate::pod::PodInfo;
 
 /// The origin of a Pod's record. A local Pod usually has two records, of which its sandbox's takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Source {
-    /// The Pod watch. Records are named `NAMESPACE/NAME`.
+    /// The Pod watch.
     Pods,
-    /// The Node watch, for ingress proxies. Records are named after the node.
+    /// The Node watch, for ingress proxies.
     Nodes,
-    /// The kubelet. Records are named by the Pod's UID.
+    /// The kubelet. The name in a record's key is the Pod's UID.
     Kubelet,
 }
 
@@ -29,7 +31,7 @@ pub(crate) struct OwnerChange {
 
 #[derive(Debug, Default)]
 pub(crate) struct PodIndex {
-    records: HashMap<(Source, String), Arc<PodInfo>>,
+    records: HashMap<(Source, ObjectKey), Arc<PodInfo>>,
     /// The records that list each IP.
     claims: HashMap<IpAddr, Vec<Arc<PodInfo>>>,
     /// The owners of all IPs, by namespace.
@@ -37,13 +39,13 @@ pub(crate) struct PodIndex {
 }
 
 impl PodIndex {
-    pub fn names(&self, source: Source) -> Vec<String> {
-        self.records.keys().filter(|(other, _)| *other == source).map(|(_, name)| name.clone()).collect()
+    pub fn keys(&self, source: Source) -> Vec<ObjectKey> {
+        self.records.keys().filter(|(other, _)| *other == source).map(|(_, key)| key.clone()).collect()
     }
 
     /// Stores or removes a record.
-    pub fn set(&mut self, source: Source, name: String, pod: Option<PodInfo>) -> Vec<OwnerChange> {
-        let key = (source, name);
+    pub fn set(&mut self, source: Source, key: ObjectKey, pod: Option<PodInfo>) -> Vec<OwnerChange> {
+        let key = (source, key);
         if self.records.get(&key).map(Arc::as_ref) == pod.as_ref() {
             return Vec::new();
         }
@@ -112,6 +114,10 @@ mod tests {
         Some(PodInfo { namespace: namespace.to_owned(), precedence, ..PodInfo::cluster_dns(IP) })
     }
 
+    fn key(name: &str) -> ObjectKey {
+        ObjectKey::new("", name)
+    }
+
     fn owners(index: &PodIndex) -> Vec<&str> {
         index.all().map(|(_, pod)| pod.namespace.as_str()).collect()
     }
@@ -128,12 +134,12 @@ mod tests {
         ];
         let mut index = PodIndex::default();
         for (source, name, precedence) in records {
-            index.set(source, name.to_owned(), pod(name, precedence));
+            index.set(source, key(name), pod(name, precedence));
         }
 
         for (source, name, _) in records {
             assert_eq!(owners(&index), [name]);
-            assert_eq!(index.set(source, name.to_owned(), None).len(), 1);
+            assert_eq!(index.set(source, key(name), None).len(), 1);
         }
         assert!(index.records.is_empty() && index.claims.is_empty() && index.owners.is_empty());
     }
@@ -141,10 +147,10 @@ mod tests {
     #[test]
     fn removing_the_previous_pod_of_a_reused_ip_changes_nothing() {
         let mut index = PodIndex::default();
-        index.set(Source::Pods, "old".to_owned(), pod("old", Precedence::Status { is_active: true, created: 1 }));
-        index.set(Source::Kubelet, "new".to_owned(), pod("new", Precedence::Sandbox(1)));
+        index.set(Source::Pods, key("old"), pod("old", Precedence::Status { is_active: true, created: 1 }));
+        index.set(Source::Kubelet, key("new"), pod("new", Precedence::Sandbox(1)));
 
-        assert!(index.set(Source::Pods, "old".to_owned(), None).is_empty());
+        assert!(index.set(Source::Pods, key("old"), None).is_empty());
         assert_eq!(owners(&index), ["new"]);
     }
 }

@@ -5,12 +5,12 @@ use std::{
     sync::Arc,
 };
 
+use api_client::{Delta, ObjectKey};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use crate::{
     consistent_read::{PolicyVersions, parse_version},
     policy::Policy,
-    watch::Update,
 };
 
 /// A policy and its resource version.
@@ -51,27 +51,26 @@ impl PolicyIndex {
     }
 
     /// Returns the specs that were added or removed.
-    pub fn update(&mut self, update: Update<VersionedPolicy>) -> Vec<Arc<Policy>> {
-        if matches!(update, Update::Listed(_)) {
+    pub fn update(&mut self, delta: Delta<VersionedPolicy>) -> Vec<Arc<Policy>> {
+        if matches!(delta, Delta::Replace(_)) {
             // Versions decrease when the store is restored from a backup.
             self.watched_version = Some(0);
         }
 
-        let changes = update.into_changes(|| {
+        let changes = delta.into_changes(|| {
             let known = self.policies.values().flat_map(BTreeMap::values);
-            known.map(|(_, entry)| format!("{}/{}", entry.policy.namespace, entry.policy.name)).collect()
+            known.map(|(_, entry)| ObjectKey::new(&entry.policy.namespace, &entry.policy.name)).collect()
         });
-        changes.into_iter().flat_map(|(name, policy)| self.set(&name, policy)).collect()
+        changes.into_iter().flat_map(|(key, policy)| self.set(key, policy)).collect()
     }
 
-    fn set(&mut self, qualified_name: &str, new: Option<VersionedPolicy>) -> Vec<Arc<Policy>> {
-        let (namespace, name) = qualified_name.split_once('/').unwrap_or(("", qualified_name));
-        let policies = self.policies.entry(namespace.to_owned()).or_default();
-        let old = policies.remove(name);
+    fn set(&mut self, key: ObjectKey, new: Option<VersionedPolicy>) -> Vec<Arc<Policy>> {
+        let policies = self.policies.entry(key.namespace.clone()).or_default();
+        let old = policies.remove(&key.name);
 
         let Some(new) = new else {
             if policies.is_empty() {
-                self.policies.remove(namespace);
+                self.policies.remove(&key.namespace);
             }
             return old.into_iter().map(|(_, old)| old.policy).collect();
         };
@@ -84,7 +83,7 @@ impl PolicyIndex {
                 (self.last_id, old.map(|(_, old)| old.policy).into_iter().chain([new.policy.clone()]).collect())
             }
         };
-        policies.insert(name.to_owned(), (id, new));
+        policies.insert(key.name, (id, new));
         changed
     }
 
@@ -103,15 +102,19 @@ mod tests {
 
     use super::*;
 
-    fn write(name: &str, version: u64) -> Update<VersionedPolicy> {
+    fn write(name: &str, version: u64) -> Delta<VersionedPolicy> {
         let object = json!({"metadata": {"namespace": "shop", "name": name, "resourceVersion": version.to_string()}});
         let policy = VersionedPolicy::new(&serde_json::from_value(object).expect("a NetworkPolicy"));
-        Update::Changed(format!("shop/{name}"), Some(policy))
+        Delta::Apply(ObjectKey::new("shop", name), policy)
+    }
+
+    fn delete(name: &str) -> Delta<VersionedPolicy> {
+        Delta::Delete(ObjectKey::new("shop", name), None)
     }
 
     fn listed() -> PolicyIndex {
         let mut index = PolicyIndex::default();
-        index.update(Update::Listed(HashMap::new()));
+        index.update(Delta::Replace(BTreeMap::new()));
         index
     }
 
@@ -119,8 +122,7 @@ mod tests {
     fn index_catches_up_once_all_writes_and_deletions_have_arrived() {
         let read = PolicyVersions { revision: 9, by_name: [("kept".to_owned(), 7)].into() };
         let mut index = listed();
-        let events =
-            [write("kept", 5), write("deleted", 6), write("kept", 7), Update::Changed("shop/deleted".into(), None)];
+        let events = [write("kept", 5), write("deleted", 6), write("kept", 7), delete("deleted")];
 
         for event in events {
             assert!(!index.has_caught_up("shop", &read), "before {event:?}");
@@ -128,7 +130,7 @@ mod tests {
         }
         assert!(index.has_caught_up("shop", &read));
 
-        index.update(Update::Changed("shop/kept".into(), None));
+        index.update(delete("kept"));
         index.update(write("later", 11));
         assert!(index.has_caught_up("shop", &read), "events after the read do not matter");
     }

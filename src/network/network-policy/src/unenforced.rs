@@ -11,11 +11,11 @@ use crate::watch::watch;
 
 /// Records a problem for each NetworkPolicy while it exists. The API server's warning reaches only the client that writes one.
 pub async fn report_unenforced(client: Client, problems: Problems) {
-    let mut updates = watch(&client, |policy: &NetworkPolicy| Some(policy.object_ref(&())));
+    let mut deltas = watch(&client, |policy: &NetworkPolicy| Some(policy.object_ref(&())));
     let mut reported = BTreeSet::new();
 
-    while let Some(update) = updates.next().await {
-        for (name, policy) in update.into_changes(|| reported.iter().cloned().collect()) {
+    while let Some(delta) = deltas.next().await {
+        for (name, policy) in delta.into_changes(|| reported.iter().cloned().collect()) {
             let key = format!("network-policy/unenforced/{name}");
             let Some(mut policy) = policy else {
                 problems.clear(&key);

@@ -2,22 +2,15 @@
 
 use std::{
     collections::BTreeMap,
-    mem,
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
 };
 
-use cluster_network::{Backend, Problem, blocks};
-use futures::StreamExt;
+use api_client::{ObjectKey, Reflector};
+use cluster_network::{Backend, DualStack, Problem, blocks};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::{
-    Api, Client, ResourceExt,
-    runtime::{
-        WatchStreamExt,
-        watcher::{self, Event},
-    },
-};
+use kube::{Api, Client, ResourceExt, runtime::watcher};
 use tokio::sync::watch;
 
 use crate::{Config, report::degraded};
@@ -50,26 +43,12 @@ struct Summary {
 
 /// Publishes the topology after each complete list and each relevant change.
 pub async fn watch(client: Client, config: Config, topology: watch::Sender<Option<Arc<Topology>>>) {
-    let mut events =
-        api_client::watcher(Api::<Node>::all(client), watcher::Config::default()).default_backoff().boxed();
+    let api = Api::<Node>::all(client);
+    let mut reflector = Reflector::new(api, watcher::Config::default(), |node| Some(Summary::new(&node)));
     let mut nodes = BTreeMap::new();
-    let mut listed = BTreeMap::new();
 
-    while let Some(event) = events.next().await {
-        let mut has_changed = false;
-        match event {
-            Ok(Event::Init) => listed.clear(),
-            Ok(Event::InitApply(node)) => drop(listed.insert(node.name_any(), Summary::new(&node))),
-            Ok(Event::InitDone) => (nodes, has_changed) = (mem::take(&mut listed), true),
-            Ok(Event::Apply(node)) => {
-                let summary = Summary::new(&node);
-                has_changed = nodes.insert(node.name_any(), summary.clone()) != Some(summary);
-            }
-            Ok(Event::Delete(node)) => has_changed = nodes.remove(&node.name_any()).is_some(),
-            Err(error) => tracing::debug!(%error, "failed to watch Nodes; retrying"),
-        }
-
-        if has_changed {
+    while let Some(delta) = reflector.next().await {
+        if delta.apply_to(&mut nodes) {
             topology.send_replace(Some(Arc::new(Topology::new(&config, &nodes))));
         }
     }
@@ -89,9 +68,9 @@ impl Summary {
 }
 
 impl Topology {
-    fn new(config: &Config, nodes: &BTreeMap<String, Summary>) -> Self {
+    fn new(config: &Config, nodes: &BTreeMap<ObjectKey, Summary>) -> Self {
         // A block belongs to the node that had it first, so a new Node cannot divert another's traffic.
-        let mut nodes: Vec<_> = nodes.iter().collect();
+        let mut nodes: Vec<_> = nodes.iter().map(|(key, node)| (&key.name, node)).collect();
         nodes.sort_by_key(|(name, node)| (**name != config.node_name, node.created_second));
 
         let mut topology = Self::default();
@@ -140,20 +119,29 @@ impl Topology {
     }
 }
 
+/// The reason that a node's block is not routed.
+#[derive(Debug, thiserror::Error)]
+enum BlockError {
+    #[error("the block is outside the cluster's Pod CIDR {0}")]
+    OutsidePodCidr(DualStack),
+    #[error("the block overlaps {other} of node {owner}")]
+    Overlap { other: IpNet, owner: String },
+}
+
 /// Disjoint blocks and the names of their nodes, by first address.
 #[derive(Default)]
 struct BlockOwners<'a>(BTreeMap<IpAddr, (IpNet, &'a str)>);
 
 impl<'a> BlockOwners<'a> {
-    fn claim(&mut self, config: &Config, block: IpNet, node: &'a str) -> Result<(), String> {
+    fn claim(&mut self, config: &Config, block: IpNet, node: &'a str) -> Result<(), BlockError> {
         let pods = config.network.pods;
         if !pods.iter().any(|cidr| cidr.contains(&block)) {
-            return Err(format!("the block is outside the cluster's Pod CIDR {pods}"));
+            return Err(BlockError::OutsidePodCidr(pods));
         }
 
         match self.0.range(..=block.broadcast()).next_back() {
             Some((_, (other, owner))) if other.broadcast() >= block.network() => {
-                Err(format!("the block overlaps {other} of node {owner}"))
+                Err(BlockError::Overlap { other: *other, owner: (*owner).to_owned() })
             }
             _ => {
                 self.0.insert(block.network(), (block, node));
@@ -178,7 +166,7 @@ mod tests {
                 "spec": {"podCIDR": block},
                 "status": {"addresses": [{"type": "InternalIP", "address": ip}]},
             });
-            ((*name).to_owned(), Summary::new(&serde_json::from_value(node).expect("a Node")))
+            (ObjectKey::new("", *name), Summary::new(&serde_json::from_value(node).expect("a Node")))
         };
         Topology::new(config, &nodes.iter().enumerate().map(summary).collect())
     }

@@ -67,10 +67,18 @@ impl<S: Spec> Resource for Object<S> {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct Unsupported(BTreeMap<String, Value>);
 
+/// An object sets a field that the controller does not implement.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}.{field} is not supported")]
+pub struct UnsupportedField {
+    path: &'static str,
+    field: String,
+}
+
 impl Unsupported {
-    /// Fails with a message that names the first such field of the struct at `path`.
-    pub fn check(&self, path: &str) -> Result<(), String> {
-        self.0.keys().next().map_or(Ok(()), |field| Err(format!("{path}.{field} is not supported")))
+    /// Fails with the first such field of the struct at `path`.
+    pub fn check(&self, path: &'static str) -> Result<(), UnsupportedField> {
+        self.0.keys().next().map_or(Ok(()), |field| Err(UnsupportedField { path, field: field.clone() }))
     }
 }
 

@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use api_client::ObjectKey;
 use ingress_config::Host;
 
 use super::{
@@ -18,13 +19,10 @@ use super::{
     source::Source,
     table::{Origin, Table},
 };
-use crate::{
-    api::{GROUP, route::ParentRef},
-    snapshot::Key,
-};
+use crate::api::{GROUP, route::ParentRef};
 
 /// The accepted routes, by Gateway and listener name.
-pub type AttachedRoutes<'a> = BTreeMap<(&'a Key, &'a str), BTreeSet<&'a Source>>;
+pub type AttachedRoutes<'a> = BTreeMap<(&'a ObjectKey, &'a str), BTreeSet<&'a Source>>;
 
 /// A route's reference to one of this controller's Gateways.
 pub struct Parent<'a> {
@@ -57,7 +55,7 @@ pub fn parents<'a>(
     for reference in parent_refs {
         let is_gateway = reference.group.as_deref().is_none_or(|group| group == GROUP)
             && reference.kind.as_deref().is_none_or(|kind| kind == "Gateway");
-        let key = Key::new(reference.namespace.as_deref().unwrap_or(route.namespace()), &reference.name);
+        let key = ObjectKey::new(reference.namespace.as_deref().unwrap_or(route.namespace()), &reference.name);
         if let Some(gateway) = gateways.get(&key).filter(|_| is_gateway)
             && parents.iter().all(|parent| parent.reference != reference)
         {
@@ -155,7 +153,7 @@ pub fn add_all<'a>(
     output: &mut Translation,
 ) -> AttachedRoutes<'a> {
     let mut attached = AttachedRoutes::new();
-    let mut by_listener = BTreeMap::<(&Key, &str), BTreeMap<&Host, BTreeSet<usize>>>::new();
+    let mut by_listener = BTreeMap::<(&ObjectKey, &str), BTreeMap<&Host, BTreeSet<usize>>>::new();
     for (index, route) in routes.iter().enumerate() {
         for parent in route.active_parents().filter(|parent| parent.rejection(claims).is_none()) {
             let gateway = &parent.gateway.owner.source.key;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_client::ObjectKey;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube::ResourceExt;
@@ -12,12 +13,7 @@ use super::{
     conditions::{self, Condition},
     source::Source,
 };
-use crate::{
-    CLASS_NAME, CONTROLLER_NAME,
-    api::gateway::GatewayClass,
-    snapshot::{Key, Snapshot},
-    writes::Write,
-};
+use crate::{CLASS_NAME, CONTROLLER_NAME, api::gateway::GatewayClass, snapshot::Snapshot, writes::Write};
 
 const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 const LEGACY_ANNOTATION: &str = "kubernetes.io/ingress.class";
@@ -45,7 +41,7 @@ pub fn ingress_classes<'a>(snapshot: &'a Snapshot, enabled: bool, output: &mut T
         class.spec.as_ref().is_some_and(|spec| spec.controller.as_deref() == Some(CONTROLLER_NAME))
     };
 
-    let built_in = classes.get(&Key::new("", CLASS_NAME));
+    let built_in = classes.get(&ObjectKey::new("", CLASS_NAME));
     if !enabled {
         output.writes.extend(built_in.filter(|class| is_own(class)).map(|class| Write::delete(&**class)));
         return IngressClasses::default();
@@ -90,7 +86,7 @@ pub(super) fn gateway_classes<'a>(
 ) -> GatewayClasses<'a> {
     let mut own = GatewayClasses::new();
     let Some(classes) = &snapshot.gateway_classes else { return own };
-    if enabled && !classes.contains_key(&Key::new("", CLASS_NAME)) {
+    if enabled && !classes.contains_key(&ObjectKey::new("", CLASS_NAME)) {
         let class = json!({"metadata": {"name": CLASS_NAME}, "spec": {"controllerName": CONTROLLER_NAME}});
         output.writes.push(Write::create::<GatewayClass>(class));
         own.insert(CLASS_NAME, None);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api_client::ObjectKey;
 use ingress_config::{Host, Protocol};
 use jiff::Timestamp;
 
@@ -15,10 +16,10 @@ use super::{
 };
 use crate::{
     api::gateway::{self as api, GatewaySpec},
-    snapshot::{Key, Snapshot, manages_field},
+    snapshot::{Snapshot, manages_field},
 };
 
-pub type Gateways<'a> = BTreeMap<&'a Key, Gateway<'a>>;
+pub type Gateways<'a> = BTreeMap<&'a ObjectKey, Gateway<'a>>;
 
 /// A Gateway that belongs to this controller.
 pub struct Gateway<'a> {
@@ -77,7 +78,7 @@ fn validate(spec: &GatewaySpec) -> Result<(), Problem> {
     if spec.infrastructure.contains_key("parametersRef") {
         return Err(Problem::new("InvalidParameters", "spec.infrastructure.parametersRef is not supported"));
     }
-    spec.unsupported.check("spec").map_err(|message| Problem::new("Invalid", message))
+    spec.unsupported.check("spec").map_err(|error| Problem::new("Invalid", error.to_string()))
 }
 
 /// Describes the fields that have no effect, and without which the Gateway still works as specified.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, rc::Rc};
 
+use api_client::ObjectKey;
 use ingress_config::{
     Backend, BackendProtocol, Certificate, Host, Match, PathMatch, Protocol, Route, ServiceBackend, ServicePort,
 };
@@ -21,7 +22,7 @@ use super::{
 use crate::{
     annotations::Annotations,
     api::items,
-    snapshot::{Key, Snapshot, manages_field},
+    snapshot::{Snapshot, manages_field},
     writes::Write,
 };
 
@@ -194,9 +195,9 @@ impl<'a> Ingress<'a> {
                 self.hosts_without_secret.extend(hosts);
                 continue;
             };
-            match references.certificate(&Key::new(self.owner.source.namespace(), name)) {
+            match references.certificate(&ObjectKey::new(self.owner.source.namespace(), name)) {
                 Ok(certificate) => self.certificates.extend(hosts.into_iter().map(|host| (host, certificate))),
-                Err(message) => output.warn(&self.owner.source, Problem::new("InvalidCertificate", message)),
+                Err(error) => output.warn(&self.owner.source, Problem::new("InvalidCertificate", error.to_string())),
             }
         }
     }
@@ -221,7 +222,7 @@ impl<'a> Ingress<'a> {
             return Backend::new(1, None);
         };
 
-        let key = Key::new(source.namespace(), &service.name);
+        let key = ObjectKey::new(source.namespace(), &service.name);
         let port = service.port.clone().unwrap_or_default();
         let port = match port.name.filter(|name| !name.is_empty()) {
             Some(name) => ServicePort::Name(name),

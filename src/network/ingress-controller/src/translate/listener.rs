@@ -65,7 +65,7 @@ impl<'a> Listener<'a> {
             } else {
                 Err(invalid(format!("certificateRef {} does not refer to a Secret", reference.name)))
             };
-            match key.and_then(|key| references.certificate(&key).map_err(invalid)) {
+            match key.and_then(|key| references.certificate(&key).map_err(|error| invalid(error.to_string()))) {
                 Ok(certificate) => self.certificates.push(certificate),
                 Err(problem) => self.unresolved = self.unresolved.take().or(Some(problem)),
             }

@@ -28,15 +28,12 @@ mod tests;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use api_client::ObjectKey;
 use ingress_config::VirtualHost;
 use jiff::Timestamp;
 
 use self::{claims::Claims, references::References, source::Source, table::Table};
-use crate::{
-    claim_order::ClaimOrder,
-    snapshot::{Key, Snapshot},
-    writes::Write,
-};
+use crate::{claim_order::ClaimOrder, snapshot::Snapshot, writes::Write};
 
 /// The reason of the Event for requests that are rejected because a restriction cannot be enforced.
 const UNSUPPORTED_RESTRICTION: &str = "UnsupportedRestriction";
@@ -52,7 +49,7 @@ pub struct Translation {
     pub writes: Vec<Write>,
     pub warnings: BTreeSet<Warning>,
     /// The TLS Secrets that were looked up. The translation is valid only if the snapshot covered them all.
-    pub secrets: BTreeSet<Key>,
+    pub secrets: BTreeSet<ObjectKey>,
 }
 
 /// A Warning Event.

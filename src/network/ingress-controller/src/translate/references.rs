@@ -2,6 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet};
 
+use api_client::ObjectKey;
 use apimachinery::{names, selectors::matches_selector};
 use ingress_config::{BackendProtocol, Certificate, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -11,25 +12,33 @@ use super::{Problem, source::Source};
 use crate::{
     annotations,
     api::{GROUP, gateway::Reference},
-    snapshot::{Key, SecretError, Snapshot},
+    snapshot::{SecretError, Snapshot},
 };
 
 pub struct References<'a> {
     snapshot: &'a Snapshot,
-    secrets: RefCell<BTreeSet<Key>>,
+    secrets: RefCell<BTreeSet<ObjectKey>>,
 }
 
 /// The reason that a Service port cannot be a backend.
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
     #[error("Service {0} does not exist")]
-    NoService(Key),
+    NoService(ObjectKey),
     #[error("Service {0} has no TCP port {1}")]
-    NoPort(Key, String),
+    NoPort(ObjectKey, String),
     #[error("Service {0} has type ExternalName, which is not supported as a backend")]
-    ExternalName(Key),
+    ExternalName(ObjectKey),
     #[error("Service {0} has the unsupported appProtocol {1:?}")]
-    AppProtocol(Key, String),
+    AppProtocol(ObjectKey, String),
+}
+
+/// The reason that a Secret has no usable certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to load the certificate in Secret {key}: {cause}")]
+pub struct CertificateError<'a> {
+    key: ObjectKey,
+    cause: &'a SecretError,
 }
 
 impl<'a> References<'a> {
@@ -38,12 +47,12 @@ impl<'a> References<'a> {
     }
 
     /// Returns the Secrets that [`Self::certificate`] has looked up.
-    pub fn into_secrets(self) -> BTreeSet<Key> {
+    pub fn into_secrets(self) -> BTreeSet<ObjectKey> {
         self.secrets.into_inner()
     }
 
-    /// Returns a Secret's certificate, or a message that explains why there is none.
-    pub fn certificate(&self, key: &Key) -> Result<&'a Certificate, String> {
+    /// Returns a Secret's certificate, and records the Secret as one to watch.
+    pub fn certificate(&self, key: &ObjectKey) -> Result<&'a Certificate, CertificateError<'a>> {
         // The key ends up in a URL and a field selector.
         if names::is_dns1123_label(&key.namespace).is_empty() && names::is_dns1123_subdomain(&key.name).is_empty() {
             self.secrets.borrow_mut().insert(key.clone());
@@ -51,11 +60,11 @@ impl<'a> References<'a> {
 
         let result =
             self.snapshot.certificates.get(key).map_or(Err(&SecretError::NotFound), |result| (**result).as_ref());
-        result.map_err(|error| format!("failed to load the certificate in Secret {key}: {error}"))
+        result.map_err(|cause| CertificateError { key: key.clone(), cause })
     }
 
     /// Checks a Service's port and returns its protocol.
-    pub fn backend_protocol(&self, key: &Key, port: &ServicePort) -> Result<BackendProtocol, BackendError> {
+    pub fn backend_protocol(&self, key: &ObjectKey, port: &ServicePort) -> Result<BackendProtocol, BackendError> {
         let service = self.snapshot.services.get(key).ok_or_else(|| BackendError::NoService(key.clone()))?;
         if service.is_external_name {
             return Err(BackendError::ExternalName(key.clone()));
@@ -72,7 +81,7 @@ impl<'a> References<'a> {
     }
 
     /// Reports an access restriction on a backend Service, which must then get no requests.
-    pub fn service_restriction(&self, key: &Key) -> Option<Problem> {
+    pub fn service_restriction(&self, key: &ObjectKey) -> Option<Problem> {
         let cause = self.snapshot.services.get(key)?.restriction.as_ref()?;
         Some(Problem::restriction(&format!("on Service {key}, {cause}")))
     }
@@ -82,7 +91,7 @@ impl<'a> References<'a> {
         let namespace = object.meta().namespace.as_deref().unwrap_or_default();
         let policy = self.snapshot.access_policies.iter().find_map(|(kind, policies)| {
             let mut policies =
-                policies.range(Key::new(namespace, "")..).take_while(|(key, _)| key.namespace == namespace);
+                policies.range(ObjectKey::new(namespace, "")..).take_while(|(key, _)| key.namespace == namespace);
             let (key, _) = policies.find(|(_, policy)| policy.targets(&K::kind(&()), object.meta()))?;
             Some(format!("{kind} {key} can restrict access and is not supported"))
         });
@@ -92,9 +101,9 @@ impl<'a> References<'a> {
 
     /// Returns the target of a Gateway API reference to a core `kind`. One in another namespace needs a ReferenceGrant.
     /// The target is not looked up, so the error does not reveal whether it exists.
-    pub fn permitted(&self, from: &Source, kind: &str, reference: &Reference) -> Result<Key, Problem> {
-        let target = Key::new(reference.namespace.as_deref().unwrap_or(from.namespace()), &reference.name);
-        let grants = self.snapshot.reference_grants.range(Key::new(&target.namespace, "")..);
+    pub fn permitted(&self, from: &Source, kind: &str, reference: &Reference) -> Result<ObjectKey, Problem> {
+        let target = ObjectKey::new(reference.namespace.as_deref().unwrap_or(from.namespace()), &reference.name);
+        let grants = self.snapshot.reference_grants.range(ObjectKey::new(&target.namespace, "")..);
         let mut grants = grants.take_while(|(key, _)| key.namespace == target.namespace).map(|(_, grant)| &grant.spec);
 
         let is_from =
@@ -118,7 +127,7 @@ impl<'a> References<'a> {
 
     /// Whether a selector matches a namespace. An absent or invalid selector matches none.
     pub fn selects_namespace(&self, selector: Option<&LabelSelector>, namespace: &str) -> bool {
-        let labels = self.snapshot.namespace_labels.get(&Key::new("", namespace));
+        let labels = self.snapshot.namespace_labels.get(&ObjectKey::new("", namespace));
         labels.is_some_and(|labels| matches_selector(selector, labels))
     }
 }

@@ -103,8 +103,8 @@ impl<'a> Route<'a> {
             output.warn(&self.source, problem.clone());
         }
 
-        let unsupported = spec.unsupported.check("spec").err().or(restriction.map(|problem| problem.message));
-        self.rejection = unsupported.map(Problem::unsupported);
+        let unsupported = spec.unsupported.check("spec").err().map(Problem::unsupported);
+        self.rejection = unsupported.or(restriction.map(|problem| Problem::unsupported(problem.message)));
         if self.rejection.is_none() && self.invalid_rules.len() == spec.rules.len() {
             self.rejection = summarize(&self.invalid_rules);
         }

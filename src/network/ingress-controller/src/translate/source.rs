@@ -2,11 +2,10 @@
 
 use std::{fmt, sync::Arc};
 
+use api_client::ObjectKey;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::{Resource, ResourceExt};
-
-use crate::snapshot::Key;
 
 /// An object that contributes to the configuration. The order is that of precedence: by creation time, then
 /// alphabetically by `namespace/name`.
@@ -15,7 +14,7 @@ pub struct Source {
     pub created: Option<Timestamp>,
     qualified_name: String,
     pub kind: String,
-    pub key: Key,
+    pub key: ObjectKey,
     api_version: String,
     uid: Option<String>,
     /// Makes a warning distinct from that of the previous spec, so that it is recorded again.
@@ -24,7 +23,7 @@ pub struct Source {
 
 impl Source {
     pub fn of<K: Resource<DynamicType = ()>>(object: &K) -> Arc<Self> {
-        let key = Key::of(object.meta());
+        let key = ObjectKey::of(object.meta());
         Arc::new(Self {
             created: object.creation_timestamp().map(|time| time.0),
             qualified_name: key.to_string(),

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use ingress_config::ServicePort;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::ResourceExt;
+use service_traffic::ServiceName;
 
-use super::service_index::Summary;
 use crate::upstream::{Addresses, Availability};
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -28,24 +28,24 @@ pub struct SliceSummary {
     has_starting: bool,
 }
 
-impl Summary for ServiceSummary {
-    type Object = Service;
-
-    fn summarize(service: &Service) -> Option<(String, Self)> {
+impl ServiceSummary {
+    /// Returns the Service's name and its summary.
+    pub fn of(service: &Service) -> Option<(ServiceName, Self)> {
         let spec = service.spec.as_ref()?;
         let ports = spec.ports.iter().flatten();
         let ports =
             ports.filter_map(|port| tcp_port(port.name.as_deref(), port.protocol.as_deref(), port.port)).collect();
         let primary_family = spec.ip_families.iter().flatten().next().cloned();
-        Some((service.name_any(), Self { ports, primary_family }))
+        let name = ServiceName { namespace: service.namespace()?, name: service.name_any() };
+        Some((name, Self { ports, primary_family }))
     }
 }
 
-impl Summary for SliceSummary {
-    type Object = EndpointSlice;
-
-    fn summarize(slice: &EndpointSlice) -> Option<(String, Self)> {
-        let service = slice.labels().get(SERVICE_NAME_LABEL)?.clone();
+impl SliceSummary {
+    /// Returns the name of the slice's Service and its summary, or `None` if no request may be sent to its endpoints.
+    pub fn of(slice: &EndpointSlice) -> Option<(ServiceName, Self)> {
+        let service =
+            ServiceName { namespace: slice.namespace()?, name: slice.labels().get(SERVICE_NAME_LABEL)?.clone() };
         // The API does not validate FQDN addresses as IPs, so one could name the node's loopback.
         let family = Some(slice.address_type.clone()).filter(|family| family != "FQDN")?;
         let ports = slice.ports.iter().flatten();

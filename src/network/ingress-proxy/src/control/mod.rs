@@ -2,12 +2,12 @@
 
 mod endpoints;
 mod listeners;
-mod service_index;
 mod upstreams;
 mod virtual_hosts;
 
 use std::{sync::Arc, time::Duration};
 
+use api_client::{Delta, Reflector};
 use arc_swap::ArcSwap;
 use component_base::Tasks;
 use futures::{StreamExt, stream, stream::BoxStream};
@@ -16,14 +16,13 @@ use k8s_openapi::api::{
     core::v1::{Secret, Service},
     discovery::v1::EndpointSlice,
 };
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, watcher, watcher::Event},
-};
+use kube::{Api, Client, runtime::watcher};
+use service_traffic::ServiceName;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::{Config, Shared, metrics::ProxyMetrics, upstream::Dialer};
+pub use endpoints::{ServiceSummary, SliceSummary};
 use listeners::Listeners;
 use upstreams::Upstreams;
 use virtual_hosts::VirtualHosts;
@@ -33,11 +32,11 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The routing table and the endpoints are rebuilt once for up to this many changes that are already queued.
 const MAX_BATCH: usize = 256;
 
-/// A watch event.
+/// A change to the watched objects.
 pub enum Change {
-    Secret(Event<Arc<Secret>>),
-    Service(Event<Arc<Service>>),
-    Slice(Event<Arc<EndpointSlice>>),
+    Secret(Delta<Arc<Secret>>),
+    Service(Delta<(ServiceName, ServiceSummary)>),
+    Slice(Delta<(ServiceName, SliceSummary)>),
 }
 
 /// Starts watches. Tests replace the API server here.
@@ -91,9 +90,9 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
 
         for change in changes {
             match change {
-                Change::Secret(event) => virtual_hosts.apply(event, &mut upstreams),
-                Change::Service(event) => upstreams.apply_service(event),
-                Change::Slice(event) => upstreams.apply_slice(event),
+                Change::Secret(delta) => virtual_hosts.apply(delta, &mut upstreams),
+                Change::Service(delta) => upstreams.apply_service(delta),
+                Change::Slice(delta) => upstreams.apply_slice(delta),
             }
         }
         upstreams.refresh_changed();
@@ -118,20 +117,16 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
 impl Source for Clients {
     fn secrets(&self) -> BoxStream<'static, Change> {
         let api = Api::namespaced(self.secrets.clone(), secret::NAMESPACE);
-        changes(api_client::watcher(api, watcher::Config::default().labels(secret::LABEL)), Change::Secret)
+        let selector = watcher::Config::default().labels(secret::LABEL);
+        Reflector::objects(api, selector).into_stream().map(Change::Secret).boxed()
     }
 
     fn services(&self) -> BoxStream<'static, Change> {
-        let services = api_client::watcher(Api::all(self.services.clone()), watcher::Config::default());
-        let slices = api_client::watcher(Api::all(self.services.clone()), watcher::Config::default());
-        stream::select(changes(services, Change::Service), changes(slices, Change::Slice)).boxed()
+        let all = watcher::Config::default;
+        let services =
+            Reflector::new(Api::<Service>::all(self.services.clone()), all(), |service| ServiceSummary::of(&service));
+        let slices =
+            Reflector::new(Api::<EndpointSlice>::all(self.services.clone()), all(), |slice| SliceSummary::of(&slice));
+        stream::select(services.into_stream().map(Change::Service), slices.into_stream().map(Change::Slice)).boxed()
     }
-}
-
-fn changes<K: k8s_openapi::Resource + Send + Sync + 'static>(
-    events: impl futures::Stream<Item = watcher::Result<Event<Arc<K>>>> + Send + 'static,
-    change: fn(Event<Arc<K>>) -> Change,
-) -> BoxStream<'static, Change> {
-    let log = |error: &watcher::Error| tracing::warn!(kind = K::KIND, %error, "watch failed; retrying");
-    events.default_backoff().filter_map(move |event| async move { event.inspect_err(log).ok().map(change) }).boxed()
 }

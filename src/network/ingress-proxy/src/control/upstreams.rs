@@ -6,24 +6,20 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use api_client::{Delta, Indexer};
 use ingress_config::ServiceBackend;
-use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
-use kube::runtime::watcher::Event;
 use service_traffic::{Registry, ServiceName};
 
-use super::{
-    endpoints::{ServiceSummary, SliceSummary, resolve},
-    service_index::{Affected, ObjectKey, ServiceIndex},
-};
+use super::endpoints::{ServiceSummary, SliceSummary, resolve};
 use crate::upstream::Upstream;
 
 pub struct Upstreams {
     /// Routes own the upstreams.
-    by_service: HashMap<ObjectKey, Vec<Weak<Upstream>>>,
-    services: ServiceIndex<ServiceSummary>,
-    slices: ServiceIndex<SliceSummary>,
+    by_service: HashMap<ServiceName, Vec<Weak<Upstream>>>,
+    services: Indexer<ServiceName, ServiceSummary>,
+    slices: Indexer<ServiceName, SliceSummary>,
     /// The Services whose upstreams are outdated.
-    changed: BTreeSet<ObjectKey>,
+    changed: BTreeSet<ServiceName>,
     traffic: Registry,
     threads: usize,
     /// The connection limit of each upstream.
@@ -32,33 +28,40 @@ pub struct Upstreams {
 
 impl Upstreams {
     pub fn new(traffic: Registry, threads: usize, capacity: usize) -> Self {
-        let (by_service, services, slices, changed) = Default::default();
-        Self { by_service, services, slices, changed, traffic, threads, capacity }
+        Self {
+            by_service: HashMap::new(),
+            services: Indexer::default(),
+            slices: Indexer::default(),
+            changed: BTreeSet::new(),
+            traffic,
+            threads,
+            capacity,
+        }
     }
 
     /// Returns the upstream of a Service port, and creates it on first use.
     pub fn get(&mut self, service: &ServiceBackend) -> Arc<Upstream> {
-        let key = (service.namespace.clone(), service.name.clone());
+        let key = ServiceName { namespace: service.namespace.clone(), name: service.name.clone() };
         let known = self.by_service.entry(key.clone()).or_default();
         if let Some(upstream) = known.iter().filter_map(Weak::upgrade).find(|upstream| upstream.service == *service) {
             return upstream;
         }
 
-        let traffic = self.traffic.service(&ServiceName { namespace: key.0.clone(), name: key.1.clone() });
+        let traffic = self.traffic.service(&key);
         let upstream = Arc::new(Upstream::new(service.clone(), traffic, self.threads, self.capacity));
         known.push(Arc::downgrade(&upstream));
         self.refresh(&key);
         upstream
     }
 
-    pub fn apply_service(&mut self, event: Event<Arc<Service>>) {
-        let affected = self.services.apply(event);
-        self.mark_changed(affected);
+    pub fn apply_service(&mut self, delta: Delta<(ServiceName, ServiceSummary)>) {
+        self.mark_all_changed_by_list(&delta);
+        self.changed.extend(self.services.apply(delta));
     }
 
-    pub fn apply_slice(&mut self, event: Event<Arc<EndpointSlice>>) {
-        let affected = self.slices.apply(event);
-        self.mark_changed(affected);
+    pub fn apply_slice(&mut self, delta: Delta<(ServiceName, SliceSummary)>) {
+        self.mark_all_changed_by_list(&delta);
+        self.changed.extend(self.slices.apply(delta));
     }
 
     /// Puts the events so far into effect, once for each Service.
@@ -75,22 +78,25 @@ impl Upstreams {
 
     /// Drops the cached Services and EndpointSlices when their watches stop.
     pub fn clear_objects(&mut self) {
-        (self.services, self.slices) = Default::default();
+        self.services = Indexer::default();
+        self.slices = Indexer::default();
     }
 
-    fn mark_changed(&mut self, affected: Affected) {
-        match affected {
-            Affected::All => self.changed.extend(self.by_service.keys().cloned()),
-            Affected::Only(keys) => self.changed.extend(keys),
+    /// A list also affects the Services that it has no object for: their held requests can then fail.
+    fn mark_all_changed_by_list<V>(&mut self, delta: &Delta<V>) {
+        if matches!(delta, Delta::Replace(_)) {
+            self.changed.extend(self.by_service.keys().cloned());
         }
     }
 
     /// Does nothing until both kinds have been listed. Requests are held until then.
-    fn refresh(&self, key: &ObjectKey) {
+    fn refresh(&self, key: &ServiceName) {
+        if !self.services.is_synced() || !self.slices.is_synced() {
+            return;
+        }
+
         for upstream in self.by_service.get(key).into_iter().flatten().filter_map(Weak::upgrade) {
-            if let (Some(mut service), Some(slices)) = (self.services.get(key), self.slices.get(key)) {
-                upstream.update(&resolve(&upstream.service.port, service.next(), slices));
-            }
+            upstream.update(&resolve(&upstream.service.port, self.services.get(key).next(), self.slices.get(key)));
         }
     }
 }

@@ -101,8 +101,9 @@ impl Server {
 impl Connections {
     fn evict(&mut self) -> bool {
         let waiting = self.open.iter().filter_map(|(id, (client, _))| Some((client.activity.waiting_since()?, *id)));
-        let evicted = waiting.min().and_then(|(_, id)| self.open.remove(&id));
-        evicted.inspect(|(_, abort)| abort.abort()).is_some()
+        let Some((_, abort)) = waiting.min().and_then(|(_, id)| self.open.remove(&id)) else { return false };
+        abort.abort();
+        true
     }
 }
 

@@ -25,7 +25,9 @@ impl Thread {
                     let _ = started.send(Ok(runtime.handle().clone()));
                     let _ = runtime.block_on(stopped);
                 }
-                Err(error) => drop(started.send(Err(error))),
+                Err(error) => {
+                    let _ = started.send(Err(error));
+                }
             }
         })?;
         Ok(Self { runtime: runtime.await.map_err(io::Error::other)??, _stop: stop })

@@ -5,6 +5,7 @@
 
 use std::{future, net::SocketAddr, time::Duration};
 
+use component_base::Backoff;
 use http::{Response, header, request::Parts};
 use ingress_config::BackendProtocol;
 use service_traffic::{Activation, RequestGuard};
@@ -22,8 +23,8 @@ use crate::{
 const MAX_RESENDS: u32 = 2;
 /// The limit on retries of requests that a backend did not process.
 const MAX_UNPROCESSED: u32 = 10;
-const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
+/// The delay after a round in which every endpoint has failed.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
 /// A response, and the deadline for its body.
 type Forwarded = Result<Response<(Payload, Option<Instant>)>, ProxyError>;
@@ -142,7 +143,7 @@ struct Retries {
     unprocessed: u32,
     /// When the request first ran out of endpoints.
     waiting_since: Option<Instant>,
-    backoff: Duration,
+    failed_rounds: u32,
 }
 
 impl Retries {
@@ -192,8 +193,8 @@ impl Retries {
         let has_endpoints = !self.failed.is_empty();
         if has_endpoints {
             self.failed.clear();
-            self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
-            until = until.min(now + self.backoff);
+            self.failed_rounds += 1;
+            until = until.min(now + BACKOFF.delay_after(self.failed_rounds));
         }
         let _permit = upstream.reserve()?;
         let changed = async {

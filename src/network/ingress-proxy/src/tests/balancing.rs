@@ -180,11 +180,7 @@ async fn request_is_held_while_the_first_endpoint_starts() {
     let mut response = Box::pin(proxy.get("/"));
 
     assert!(timeout(Duration::from_millis(100), &mut response).await.is_err());
-    send(
-        &proxy.watches.services,
-        [Change::Slice(Event::Apply(slice(backend.address, &json!({"ready": true})).into()))],
-    )
-    .await;
+    proxy.apply_slice(&slice(backend.address, &json!({"ready": true}))).await;
 
     assert_eq!(name(&response.await), "a");
 }

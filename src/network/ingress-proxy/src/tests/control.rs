@@ -76,7 +76,7 @@ async fn slice_that_moves_to_another_service_is_removed() {
     let mut moved = slice(backend.address, &json!({}));
     moved.metadata.labels = Some([("kubernetes.io/service-name".to_owned(), "other".to_owned())].into());
 
-    send(&proxy.watches.services, [Change::Slice(Event::Apply(moved.into()))]).await;
+    proxy.apply_slice(&moved).await;
 
     assert_eq!(proxy.get("/").await.status(), 503);
 }

@@ -2,6 +2,7 @@
 
 use http::Request;
 use http_body_util::BodyExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
     backends::{Backend, read_head},
@@ -169,9 +170,40 @@ async fn early_response_is_delivered_while_the_body_is_unsent() {
     assert_eq!(proxy.client().await.start(Request::post("/").body(body).expect("valid")).await.status(), 413);
 }
 
+const TRUNCATED_RESPONSE: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n";
+
 #[tokio::test]
-async fn truncated_response_is_not_completed() {
-    let backend = Backend::replying("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n").await;
+async fn truncated_response_is_forwarded_but_not_completed() {
+    let truncate = CancellationToken::new();
+    let truncated = truncate.clone();
+    let backend = Backend::raw(move |mut socket| {
+        let truncated = truncated.clone();
+        async move {
+            read_head(&mut socket).await;
+            socket.write_all(TRUNCATED_RESPONSE.as_bytes()).await.expect("write");
+            truncated.cancelled().await;
+        }
+    });
+    let proxy = Proxy::to(&[backend.await.address]).await;
+    let mut client = proxy.connect().await;
+    client.write_all(b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n").await.expect("write");
+
+    let head = within(read_head(&mut client)).await;
+    assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
+    let mut chunk = [0; 7];
+    within(client.read_exact(&mut chunk)).await.expect("read");
+    assert_eq!(&chunk, b"2\r\nab\r\n");
+
+    truncate.cancel();
+    let mut rest = String::new();
+    within(client.read_to_string(&mut rest)).await.expect("read");
+    assert_eq!(rest, "");
+}
+
+/// The proxy may read the end of the stream before it has flushed the head, so the client may receive nothing.
+#[tokio::test]
+async fn response_that_is_truncated_at_once_is_not_completed() {
+    let backend = Backend::replying(TRUNCATED_RESPONSE).await;
     let proxy = Proxy::to(&[backend.address]).await;
 
     let response = proxy.exchange("GET / HTTP/1.1\r\nHost: app.test\r\n\r\n").await;

@@ -19,6 +19,7 @@ use std::{
     time::Duration,
 };
 
+use api_client::{Delta, ObjectKey, Reflector};
 use cluster_network::Problems;
 use component_base::metrics::Metrics;
 use futures::{
@@ -28,7 +29,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use ingress_config::{ProxyStatus, VirtualHost, secret};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::{
+    core::v1::{Secret, Service},
+    discovery::v1::EndpointSlice,
+};
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -38,12 +42,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Config, Connector, Limits, Stream,
-    control::{Change, Source, reconcile},
+    control::{Change, ServiceSummary, SliceSummary, Source, reconcile},
 };
 
 /// Only a hang reaches this.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const HOST: &str = "app.test";
+
+type SecretEvent = Event<Arc<Secret>>;
 
 struct Loopback;
 
@@ -61,21 +67,23 @@ impl Connector for Loopback {
 /// The open watches. Each starts with an empty list.
 #[derive(Clone, Default)]
 struct Watches {
-    secrets: Arc<Mutex<Option<UnboundedSender<Change>>>>,
+    secrets: Arc<Mutex<Option<UnboundedSender<SecretEvent>>>>,
     services: Arc<Mutex<Option<UnboundedSender<Change>>>>,
 }
 
 impl Source for Watches {
     fn secrets(&self) -> BoxStream<'static, Change> {
-        let (sender, changes) = mpsc::unbounded();
+        let (sender, events) = mpsc::unbounded();
         *self.secrets.lock() = Some(sender);
-        changes.boxed()
+        let reflector = Reflector::from_events::<Secret, Arc<Secret>>(events.map(Ok).boxed(), Some);
+        reflector.into_stream().map(Change::Secret).boxed()
     }
 
     fn services(&self) -> BoxStream<'static, Change> {
         let (sender, changes) = mpsc::unbounded();
         *self.services.lock() = Some(sender);
-        stream::iter([Change::Service(Event::InitDone), Change::Slice(Event::InitDone)]).chain(changes).boxed()
+        let lists = [Change::Service(Delta::Replace([].into())), Change::Slice(Delta::Replace([].into()))];
+        stream::iter(lists).chain(changes).boxed()
     }
 }
 
@@ -93,7 +101,10 @@ struct Proxy {
 
 impl Proxy {
     async fn start(limits: Limits, http_port: u16) -> Self {
-        let (watches, problems, metrics, stop) = <(Watches, Problems, Metrics, CancellationToken)>::default();
+        let watches = Watches::default();
+        let problems = Problems::default();
+        let metrics = Metrics::default();
+        let stop = CancellationToken::new();
         let (sender, status) = watch::channel(ProxyStatus::default());
         let (traffic, demand) = service_traffic::Registry::new();
         let config = Config {
@@ -130,17 +141,27 @@ impl Proxy {
         self.send_secret(Event::Apply(secret.into())).await;
     }
 
-    async fn send_secret(&self, event: Event<Arc<Secret>>) {
-        send(&self.watches.secrets, [Change::Secret(event)]).await;
+    async fn send_secret(&self, event: SecretEvent) {
+        send(&self.watches.secrets, [event]).await;
     }
 
     /// Relists the Service `web`, with one EndpointSlice for each address and its conditions.
     async fn set_endpoints(&self, endpoints: &[(SocketAddr, Value)]) {
-        let slices = endpoints.iter().map(|(address, conditions)| Event::InitApply(slice(*address, conditions).into()));
-        let slices = [Event::Init].into_iter().chain(slices).chain([Event::InitDone]).map(Change::Slice);
+        let slices = endpoints.iter().map(|(address, conditions)| slice(*address, conditions));
+        let slices =
+            slices.map(|slice| (ObjectKey::of(&slice.metadata), SliceSummary::of(&slice).expect("a valid slice")));
+        let slices = Delta::Replace(slices.collect());
+
         let ports = json!([{"name": "other", "port": 81}, {"name": "http", "port": 80}]);
-        let service = from_json(json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": {"ports": ports}}));
-        send(&self.watches.services, slices.chain([Change::Service(Event::Apply(service))])).await;
+        let service: Service =
+            from_json(json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": {"ports": ports}}));
+        let service = Delta::set(ObjectKey::of(&service.metadata), ServiceSummary::of(&service));
+        send(&self.watches.services, [Change::Slice(slices), Change::Service(service)]).await;
+    }
+
+    async fn apply_slice(&self, slice: &EndpointSlice) {
+        let delta = Delta::set(ObjectKey::of(&slice.metadata), SliceSummary::of(slice));
+        send(&self.watches.services, [Change::Slice(delta)]).await;
     }
 
     /// Waits until a listener port is served.
@@ -161,7 +182,7 @@ impl Proxy {
     }
 }
 
-async fn send(watch: &Mutex<Option<UnboundedSender<Change>>>, changes: impl IntoIterator<Item = Change>) {
+async fn send<T>(watch: &Mutex<Option<UnboundedSender<T>>>, changes: impl IntoIterator<Item = T>) {
     let sender = watch.lock().clone().expect("the watch has started");
     changes.into_iter().for_each(|change| sender.unbounded_send(change).expect("the watch is open"));
     until(|| sender.is_empty()).await;
@@ -200,7 +221,7 @@ fn route_with_protocol(protocol: &str) -> Value {
     json!({"backends": [{"weight": 1, "service": {"namespace": "ns", "name": "web", "port": 80, "protocol": protocol}}]})
 }
 
-fn slice(address: SocketAddr, conditions: &Value) -> k8s_openapi::api::discovery::v1::EndpointSlice {
+fn slice(address: SocketAddr, conditions: &Value) -> EndpointSlice {
     from_json(json!({
         "metadata": {"namespace": "ns", "name": format!("web-{}", address.port()), "labels": {"kubernetes.io/service-name": "web"}},
         "addressType": "IPv4",

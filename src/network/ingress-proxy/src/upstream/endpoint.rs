@@ -84,7 +84,9 @@ impl Endpoint {
         let endpoint = Arc::downgrade(self);
         tokio::spawn(async move {
             sleep(EJECTION_TIME).await;
-            endpoint.upgrade().inspect(|endpoint| endpoint.restore());
+            if let Some(endpoint) = endpoint.upgrade() {
+                endpoint.restore();
+            }
         });
         true
     }

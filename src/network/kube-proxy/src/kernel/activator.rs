@@ -79,7 +79,9 @@ impl Activator {
         let mut balancers = self.shared.balancers.write();
         match (frontend.filter(|frontend| can_hold(frontend)), balancers.get(&key)) {
             (Some(frontend), Some(balancer)) => balancer.update(frontend.clone()),
-            (Some(frontend), None) => drop(balancers.insert(key, Balancer::new(frontend.clone()))),
+            (Some(frontend), None) => {
+                balancers.insert(key, Balancer::new(frontend.clone()));
+            }
             (None, _) => balancers.remove(&key).iter().for_each(|balancer| balancer.close()),
         }
     }

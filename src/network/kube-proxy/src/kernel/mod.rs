@@ -1,4 +1,7 @@
 //! The nftables backend.
+//!
+//! Most changes touch only set elements, which the kernel applies without revalidating the table. If another program changes the
+//! table, it is replaced.
 
 mod activator;
 mod demand;

@@ -23,7 +23,10 @@ impl Difference {
         let mut difference = Self::default();
         while let ([first_old, old_rest @ ..], [first_new, new_rest @ ..]) = (old, new) {
             match first_old.cmp(first_new) {
-                Ordering::Equal => (old, new) = (old_rest, new_rest),
+                Ordering::Equal => {
+                    old = old_rest;
+                    new = new_rest;
+                }
                 Ordering::Less => {
                     difference.removed.push(*first_old);
                     old = old_rest;

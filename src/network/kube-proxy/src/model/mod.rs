@@ -3,7 +3,6 @@
 //! [`Model`] consumes watch events and yields the [`Frontend`]s that changed. An event parses only its own object, and then
 //! makes one pass over the endpoints of its Service.
 
-mod cache;
 mod endpoints;
 mod frontend;
 mod service;
@@ -19,19 +18,38 @@ use std::{
     sync::Arc,
 };
 
+use api_client::{Delta, Indexer};
 use cluster_network::Datapath;
 use k8s_openapi::{
     api::{core::v1::Service, discovery::v1::EndpointSlice},
     apimachinery::pkg::apis::meta::v1::Time,
 };
-use kube::runtime::watcher::Event;
+use kube::ResourceExt;
 use service_traffic::Activation;
 pub use service_traffic::ServiceName;
 
-use cache::Cache;
 pub use frontend::{Action, ClientKind, Endpoint, Frontend, FrontendKey, FrontendKind, Locality, Protocol};
 use slice::Slice;
 pub use source_ranges::SourceRanges;
+
+const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+
+/// A Service, with its name as the index key.
+pub type ServiceEntry = (ServiceName, Arc<Service>);
+/// An EndpointSlice, with the name of its Service as the index key.
+pub type SliceEntry = (ServiceName, Slice);
+
+pub fn service_entry(service: Arc<Service>) -> Option<ServiceEntry> {
+    let name = ServiceName { namespace: service.namespace().unwrap_or_default(), name: service.metadata.name.clone()? };
+    Some((name, service))
+}
+
+/// Returns `None` for a slice that belongs to no Service. Endpoints on `node_name` are local.
+pub fn slice_entry(slice: &EndpointSlice, node_name: &str) -> Option<SliceEntry> {
+    let name = slice.labels().get(SERVICE_NAME_LABEL)?.clone();
+    let service = ServiceName { namespace: slice.namespace().unwrap_or_default(), name };
+    Some((service, Slice::new(slice, node_name)))
+}
 
 /// Sends a cluster IP and port to a listener on this node. It needs no Service object, and overrides one that exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,8 +100,8 @@ struct Claims {
 /// The frontends of all Services.
 pub struct Model {
     node: LocalNode,
-    services: Cache<Arc<Service>>,
-    slices: Cache<Slice>,
+    services: Indexer<ServiceName, Arc<Service>>,
+    slices: Indexer<ServiceName, Slice>,
     /// The Services whose status still has a drain that has timed out.
     expired_drains: BTreeSet<ServiceName>,
     dirty: BTreeSet<ServiceName>,
@@ -96,8 +114,8 @@ impl Model {
     pub fn new(node: LocalNode, node_local: &[NodeLocalEndpoint]) -> Self {
         let mut model = Self {
             node,
-            services: Cache::default(),
-            slices: Cache::default(),
+            services: Indexer::default(),
+            slices: Indexer::default(),
             expired_drains: BTreeSet::new(),
             dirty: BTreeSet::new(),
             claims: HashMap::new(),
@@ -112,12 +130,12 @@ impl Model {
         model
     }
 
-    pub fn apply_service(&mut self, event: Event<Arc<Service>>) {
-        self.dirty.extend(self.services.apply(event, |service| service));
+    pub fn apply_service(&mut self, delta: Delta<ServiceEntry>) {
+        self.dirty.extend(self.services.apply(delta));
     }
 
-    pub fn apply_slice(&mut self, event: Event<Arc<EndpointSlice>>) {
-        self.dirty.extend(self.slices.apply(event, |slice| Slice::new(&slice, &self.node.name)));
+    pub fn apply_slice(&mut self, delta: Delta<SliceEntry>) {
+        self.dirty.extend(self.slices.apply(delta));
     }
 
     /// Treats the Service's current drain as ended.
@@ -129,7 +147,7 @@ impl Model {
     pub fn set_zone(&mut self, zone: Option<String>) {
         if self.node.zone != zone {
             self.node.zone = zone;
-            self.dirty.extend(self.services.services().cloned());
+            self.dirty.extend(self.services.index_keys().cloned());
         }
     }
 
@@ -159,7 +177,7 @@ impl Model {
 
     /// A LoadBalancer Service with this port, whether or not it has been assigned to this node. Scans all Services.
     pub fn load_balancer_with_port(&self, protocol: Protocol, port: u16) -> Option<&Service> {
-        let services = self.services.services().flat_map(|name| self.services.of_service(name));
+        let services = self.services.index_keys().flat_map(|name| self.services.get(name));
         let matching = services.filter(|one| service::load_balancer_ports(one).any(|own| own == (protocol, port)));
         matching.min_by_key(|service| &service.metadata.creation_timestamp).map(Arc::as_ref)
     }
@@ -178,7 +196,7 @@ impl Model {
 
     /// `None` if the Service does not exist.
     fn activation(&mut self, name: &ServiceName) -> Option<Activation> {
-        let activation = self.services.of_service(name).next().map(|service| Activation::of(service));
+        let activation = self.services.get(name).next().map(|service| Activation::of(service));
         if activation != Some(Activation::Draining) {
             self.expired_drains.remove(name);
         }
@@ -194,8 +212,8 @@ impl Model {
     }
 
     fn make_claims(&mut self, name: ServiceName, activation: Activation) {
-        let Some(service) = self.services.of_service(&name).next() else { return };
-        let mut slices: Vec<_> = self.slices.of_service(&name).collect();
+        let Some(service) = self.services.get(&name).next() else { return };
+        let mut slices: Vec<_> = self.slices.get(&name).collect();
         // Pod IPs are mostly assigned in order, so this nearly sorts the endpoints.
         slices.sort_by_key(|slice| slice.endpoints.first().map(|endpoint| endpoint.ip));
         let mut claims = Claims { frontends: Vec::new(), cluster_ips: service::cluster_ips(service), activation };

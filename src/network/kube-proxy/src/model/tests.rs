@@ -3,7 +3,9 @@ use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::proxy::WatchEvent;
 use crate::tests::{
+    deltas,
     generators::{self, Change, NODE_IP, ZONE},
     objects::{NODE, draining, local, remote, service, slice, starting, with_built_in_ingress, with_ingress},
 };
@@ -52,8 +54,8 @@ fn cluster_action(endpoints: &[Value]) -> Action {
 
 fn synced_model(node_local: &[NodeLocalEndpoint]) -> Model {
     let mut model = Model::new(node(Datapath::Kernel), node_local);
-    model.apply_service(Event::InitDone);
-    model.apply_slice(Event::InitDone);
+    model.apply_service(deltas::empty_list());
+    model.apply_slice(deltas::empty_list());
     model
 }
 
@@ -184,23 +186,22 @@ fn health_check_counts_ready_local_pods() {
 #[test]
 fn nothing_changes_before_both_lists_are_complete() {
     let mut model = Model::new(node(Datapath::Kernel), &[]);
-    model.apply_service(Event::InitApply(web(json!({})).into()));
-    model.apply_service(Event::InitDone);
+    model.apply_service(deltas::service_listed(web(json!({}))));
     assert_eq!(model.take_changes(), None);
 
-    model.apply_slice(Event::InitDone);
+    model.apply_slice(deltas::empty_list());
     assert_eq!(changed_frontends(&mut model).len(), 2);
 }
 
 #[test]
-fn relist_removes_services_that_it_does_not_return() {
+fn relist_changes_only_the_services_that_it_does_not_return() {
     let mut model = synced_model(&[]);
-    model.apply_service(Event::Apply(web(json!({})).into()));
+    model.apply_service(deltas::service_applied(web(json!({}))));
     model.take_changes();
 
-    model.apply_service(Event::Init);
+    model.apply_service(deltas::service_listed(web(json!({}))));
     assert_eq!(model.take_changes(), Some(Changes::default()));
-    model.apply_service(Event::InitDone);
+    model.apply_service(deltas::empty_list());
     assert_eq!(changed_frontends(&mut model).into_values().collect::<Vec<_>>(), [None, None]);
 }
 
@@ -208,12 +209,12 @@ fn relist_removes_services_that_it_does_not_return() {
 fn external_ip_cannot_take_a_cluster_ip() {
     let mut model = synced_model(&[]);
     let spec = json!({"clusterIP": "10.96.0.8", "externalIPs": ["10.96.0.9"], "ports": [{"port": 80}]});
-    model.apply_service(Event::Apply(service("other", spec).into()));
-    model.apply_service(Event::Apply(web(json!({})).into()));
+    model.apply_service(deltas::service_applied(service("other", spec)));
+    model.apply_service(deltas::service_applied(web(json!({}))));
     let owner = |model: &mut Model| Some(changed_frontends(model)[CLUSTER_IP].as_ref()?.service.name.clone());
     assert_eq!(owner(&mut model).as_deref(), Some("web"));
 
-    model.apply_service(Event::Delete(web(json!({})).into()));
+    model.apply_service(deltas::service_deleted(web(json!({}))));
     assert_eq!(owner(&mut model).as_deref(), Some("other"));
 }
 
@@ -223,16 +224,17 @@ fn node_local_endpoint_overrides_a_service() {
     let mut model = synced_model(&[NodeLocalEndpoint { protocol: Protocol::Tcp, service, target }]);
     assert_eq!(ips(&changed_frontends(&mut model)[CLUSTER_IP].as_ref().expect("a frontend").internal), ["169.254.1.1"]);
 
-    for event in [Event::Apply, Event::Delete] {
-        model.apply_service(event(web(json!({})).into()));
+    for delta in [deltas::service_applied, deltas::service_deleted] {
+        model.apply_service(delta(web(json!({}))));
         assert!(!changed_frontends(&mut model).contains_key(CLUSTER_IP));
     }
 }
 
 fn apply(model: &mut Model, change: Change) {
-    match change {
-        Change::Service(event) => model.apply_service(event),
-        Change::Slice(event) => model.apply_slice(event),
+    match change.into_event() {
+        WatchEvent::Service(delta) => model.apply_service(delta),
+        WatchEvent::Slice(delta) => model.apply_slice(delta),
+        WatchEvent::Node(_) => unreachable!("no change is to a Node"),
     }
 }
 
@@ -256,9 +258,8 @@ proptest! {
         for batch in batches {
             for change in batch {
                 match &change {
-                    Change::Service(Event::Apply(one) | Event::Delete(one)) => services.insert(one.metadata.name.clone(), change.clone()),
-                    Change::Slice(Event::Apply(one) | Event::Delete(one)) => slices.insert(one.metadata.name.clone(), change.clone()),
-                    _ => None,
+                    Change::ApplyService(one) | Change::DeleteService(one) => services.insert(one.metadata.name.clone(), change.clone()),
+                    Change::ApplySlice(one) | Change::DeleteSlice(one) => slices.insert(one.metadata.name.clone(), change.clone()),
                 };
                 apply(&mut model, change);
             }

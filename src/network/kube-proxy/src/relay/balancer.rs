@@ -53,10 +53,11 @@ impl Balancer {
         let first = first.or_else(|| self.next.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len()));
 
         let (before, after) = endpoints.split_at(first.unwrap_or_default());
-        after.iter().chain(before).copied().inspect(move |endpoint| {
+        after.iter().chain(before).map(move |endpoint| {
             if let Some(timeout) = timeout {
                 self.affinity.insert(client, endpoint.address, timeout);
             }
+            *endpoint
         })
     }
 }

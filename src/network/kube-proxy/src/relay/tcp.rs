@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, os::fd::AsFd, sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use service_traffic::Activation;
 use tokio::{
     io::copy_bidirectional,
@@ -15,8 +16,7 @@ use crate::{
     model::{Action, ClientKind, Endpoint, Frontend, Locality},
 };
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
+const CONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(250));
 
 /// Closes the connection with an RST, which is the closest that a listener comes to rejecting it.
 pub fn reset(client: TcpStream) {
@@ -47,7 +47,7 @@ impl Relay {
     ) {
         let _ = client.set_nodelay(true);
         let deadline = Instant::now() + self.hold_timeout;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = CONNECT_BACKOFF;
 
         while let Some(frontend) = self.hold(balancer, kind, deadline).await.filter(|frontend| is_allowed(frontend)) {
             let endpoints = frontend.action(kind).endpoints();
@@ -58,10 +58,10 @@ impl Relay {
 
             // A Pod that was started on demand and has no readiness probe is ready before it listens. No event reports when it does.
             let is_on_demand = self.traffic.service(&frontend.service).activation() != Activation::Disabled;
-            let may_retry = is_on_demand && !endpoints.is_empty() && Instant::now() + backoff < deadline;
+            let delay = backoff.next_delay();
+            let may_retry = is_on_demand && !endpoints.is_empty() && Instant::now() + delay < deadline;
             let Some(_permit) = self.held.try_acquire().ok().filter(|_| may_retry) else { break };
-            sleep(backoff).await;
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            sleep(delay).await;
         }
         reset(client);
     }

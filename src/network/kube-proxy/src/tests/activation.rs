@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use cluster_network::DualStack;
 use k8s_openapi::{api::core::v1::Service, apimachinery::pkg::apis::meta::v1::Time};
-use kube::runtime::watcher::Event;
 use serde_json::{Value, from_value, json};
 use service_traffic::{Activation, DRAIN_TIMEOUT, Registry, ServiceName, stats::Load};
 use test_support::require_root;
@@ -16,7 +15,7 @@ use tokio::{
 };
 
 use super::{
-    TIMEOUT, eventually,
+    TIMEOUT, deltas, eventually,
     generators::NODE_IP,
     lab::{Lab, Reply, SILENCE, TARGET_PORT},
     listed_proxy,
@@ -66,7 +65,7 @@ impl Fixture {
         let conditions = Vec::from_iter(activation.to_condition(Time(Default::default())));
         let status = from_value(json!({"conditions": conditions})).expect("a status");
         let service = Service { status, ..service("web", self.spec.clone()) };
-        self.events.unbounded_send(WatchEvent::Service(Event::Apply(service.into()))).expect("the proxy runs");
+        self.events.unbounded_send(WatchEvent::Service(deltas::service_applied(service))).expect("the proxy runs");
         self.wait_for(activation).await;
     }
 
@@ -76,7 +75,7 @@ impl Fixture {
     }
 
     fn set_endpoints(&self, endpoints: &[Value]) {
-        let event = Event::Apply(slice("web", TARGET_PORT, endpoints).into());
+        let event = deltas::slice_applied(slice("web", TARGET_PORT, endpoints));
         self.events.unbounded_send(WatchEvent::Slice(event)).expect("the proxy runs");
     }
 
@@ -143,7 +142,7 @@ async fn drain_holds_new_connections_and_counts_translated_ones() {
     require_root!();
     let fixture = Fixture::start(Lab::new(), &["10.96.0.9"]).await;
     let _server = fixture.lab.b.enter(|| std::net::TcpListener::bind((B, 9090))).expect("listen");
-    let event = Event::Apply(slice("web", 9090, &[local(B)]).into());
+    let event = deltas::slice_applied(slice("web", 9090, &[local(B)]));
     fixture.events.unbounded_send(WatchEvent::Slice(event)).expect("the proxy runs");
     fixture.set_activation(Activation::Disabled).await;
     let open = [fixture.lab.a.connect(CLUSTER_IP).await, fixture.lab.outside.connect(NODE_PORT).await];

@@ -1,10 +1,7 @@
 //! Strategies for watch events. Their values come from small pools, so that Services often compete for addresses, and include
 //! values that the API server would reject.
 
-use std::sync::Arc;
-
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
-use kube::runtime::watcher::Event;
 use proptest::{
     collection::vec,
     prelude::*,
@@ -12,7 +9,11 @@ use proptest::{
 };
 use serde_json::{Value, json};
 
-use super::objects::{self, NODE};
+use super::{
+    deltas,
+    objects::{self, NODE},
+};
+use crate::proxy::WatchEvent;
 
 pub const NODE_IP: &str = "192.168.10.1";
 pub const ZONE: &str = "east";
@@ -39,16 +40,29 @@ const ENDPOINT_IPS: &[&str] = &[
 
 #[derive(Debug, Clone)]
 pub enum Change {
-    Service(Event<Arc<Service>>),
-    Slice(Event<Arc<EndpointSlice>>),
+    ApplyService(Box<Service>),
+    DeleteService(Box<Service>),
+    ApplySlice(Box<EndpointSlice>),
+    DeleteSlice(Box<EndpointSlice>),
+}
+
+impl Change {
+    pub fn into_event(self) -> WatchEvent {
+        match self {
+            Self::ApplyService(service) => WatchEvent::Service(deltas::service_applied(*service)),
+            Self::DeleteService(service) => WatchEvent::Service(deltas::service_deleted(*service)),
+            Self::ApplySlice(slice) => WatchEvent::Slice(deltas::slice_applied(*slice)),
+            Self::DeleteSlice(slice) => WatchEvent::Slice(deltas::slice_deleted(*slice)),
+        }
+    }
 }
 
 pub fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        4 => service().prop_map(|service| Change::Service(Event::Apply(service.into()))),
-        1 => service().prop_map(|service| Change::Service(Event::Delete(service.into()))),
-        4 => slice().prop_map(|slice| Change::Slice(Event::Apply(slice.into()))),
-        1 => slice().prop_map(|slice| Change::Slice(Event::Delete(slice.into()))),
+        4 => service().prop_map(|service| Change::ApplyService(service.into())),
+        1 => service().prop_map(|service| Change::DeleteService(service.into())),
+        4 => slice().prop_map(|slice| Change::ApplySlice(slice.into())),
+        1 => slice().prop_map(|slice| Change::DeleteSlice(slice.into())),
     ]
 }
 

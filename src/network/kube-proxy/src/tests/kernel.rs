@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, io::ErrorKind, net::UdpSocket, num::NonZeroU32}
 
 use cluster_network::ProblemKind;
 use k8s_openapi::api::core::v1::Service;
-use kube::runtime::watcher::Event;
 use proptest::{collection::vec, prelude::*, strategy::ValueTree, test_runner::TestRunner};
 use rustix::net::{AddressFamily, SocketType};
 use serde_json::{Value, json};
@@ -12,7 +11,7 @@ use test_support::{require_root, skip_unless};
 use tokio::{io::AsyncReadExt, sync::watch, time::timeout};
 
 use super::{
-    TIMEOUT, address, eventually,
+    TIMEOUT, address, deltas, eventually,
     generators::{self, Change, NODE_IP},
     http_get,
     lab::{Lab, Reply, SILENCE, TARGET_PORT, query, shell},
@@ -46,7 +45,7 @@ fn web(fields: Value) -> Service {
 
 async fn start(lab: &Lab, service: Service, endpoints: &[Value]) -> Proxy {
     let mut proxy = listed_proxy(&lab.config);
-    proxy.apply(WatchEvent::Service(Event::Apply(service.into())));
+    proxy.apply(WatchEvent::Service(deltas::service_applied(service)));
     set_endpoints(&mut proxy, endpoints).await;
     proxy
 }
@@ -418,11 +417,11 @@ async fn rules_outlast_the_proxy_until_its_successor_has_listed() {
     drop(start(&lab, web(json!({})), &[local(B)]).await);
 
     let mut successor = Proxy::new(&lab.config);
-    successor.apply(WatchEvent::Slice(Event::InitDone));
+    successor.apply(WatchEvent::Slice(deltas::empty_list()));
     successor.sync().await;
     assert_eq!(lab.a.tcp(CLUSTER_IP).await.server, "b");
 
-    successor.apply(WatchEvent::Service(Event::InitDone));
+    successor.apply(WatchEvent::Service(deltas::empty_list()));
     successor.sync().await;
     assert!(lab.a.is_dropped(CLUSTER_IP).await);
 }
@@ -500,10 +499,7 @@ async fn any_sequence_of_changes_commits_incrementally_to_the_same_table() {
     require_root!();
     let lab = Lab::new();
     let changes = vec(generators::change(), 150).new_tree(&mut TestRunner::deterministic()).expect("changes").current();
-    let event = |change: &Change| match change.clone() {
-        Change::Service(event) => WatchEvent::Service(event),
-        Change::Slice(event) => WatchEvent::Slice(event),
-    };
+    let event = |change: &Change| change.clone().into_event();
     // The order of objects depends on their history, and the activator's port is ephemeral.
     let contents = || {
         let listing = shell("nft list table inet coracle-proxy");

@@ -145,8 +145,12 @@ impl Host {
             let mut buffer = [0; 16];
             loop {
                 tokio::select! {
-                    Ok((mut stream, client)) = listener.accept() => drop(stream.write_all(reply(client).as_bytes()).await),
-                    Ok((_, client)) = socket.recv_from(&mut buffer) => drop(socket.send_to(reply(client).as_bytes(), client).await),
+                    Ok((mut stream, client)) = listener.accept() => {
+                        let _ = stream.write_all(reply(client).as_bytes()).await;
+                    }
+                    Ok((_, client)) = socket.recv_from(&mut buffer) => {
+                        let _ = socket.send_to(reply(client).as_bytes(), client).await;
+                    }
                 }
             }
         });

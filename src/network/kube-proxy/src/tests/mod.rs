@@ -1,6 +1,7 @@
 //! Tests of the whole proxy with real sockets, and fixtures that the model's tests share.
 
 mod activation;
+pub mod deltas;
 pub mod generators;
 mod kernel;
 mod lab;
@@ -12,7 +13,6 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use apimachinery::load_balancer::Offer;
 use cluster_network::{Backend, ClusterNetwork, DualStack, Problem, Problems};
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
-use kube::runtime::watcher::Event;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -55,25 +55,25 @@ fn address(text: &str) -> SocketAddr {
 /// Returns a proxy whose first lists are complete, and which has not synced yet.
 fn listed_proxy(config: &Config) -> Proxy {
     let mut proxy = Proxy::new(config);
-    proxy.apply(WatchEvent::Service(Event::InitDone));
-    proxy.apply(WatchEvent::Slice(Event::InitDone));
-    proxy.apply(WatchEvent::Node(Event::InitDone));
+    proxy.apply(WatchEvent::Service(deltas::empty_list()));
+    proxy.apply(WatchEvent::Slice(deltas::empty_list()));
+    proxy.apply(WatchEvent::Node(deltas::empty_list()));
     proxy
 }
 
 impl Proxy {
     async fn set_service(&mut self, service: Service) {
-        self.apply(WatchEvent::Service(Event::Apply(service.into())));
+        self.apply(WatchEvent::Service(deltas::service_applied(service)));
         self.sync().await;
     }
 
     async fn delete_service(&mut self, service: Service) {
-        self.apply(WatchEvent::Service(Event::Delete(service.into())));
+        self.apply(WatchEvent::Service(deltas::service_deleted(service)));
         self.sync().await;
     }
 
     async fn set_slice(&mut self, slice: EndpointSlice) {
-        self.apply(WatchEvent::Slice(Event::Apply(slice.into())));
+        self.apply(WatchEvent::Slice(deltas::slice_applied(slice)));
         self.sync().await;
     }
 

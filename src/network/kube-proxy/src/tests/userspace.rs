@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use api_client::{Delta, ObjectKey};
 use cluster_network::ProblemKind;
 use futures::{
     FutureExt, StreamExt,
@@ -14,7 +15,6 @@ use futures::{
 };
 use ipnet::Ipv4Net;
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
-use kube::runtime::watcher::Event;
 use serde_json::{Value, from_value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    TIMEOUT, eventually, http_get,
+    TIMEOUT, deltas, eventually, http_get,
     lab::enter_new_namespace,
     listed_proxy,
     objects::{local, ports, remote, service, slice, starting, with_built_in_ingress},
@@ -31,6 +31,7 @@ use super::{
 };
 use crate::{
     Config, DatagramSink, Forwarded, Mesh, NodeLocalEndpoint, Protocol, UdpFlow,
+    nodes::HostNode,
     proxy::{Proxy, RETRY_INTERVAL, WatchEvent},
 };
 
@@ -71,7 +72,8 @@ impl Fixture {
         }
 
         let mut spec = spec;
-        (spec["clusterIP"], spec["ports"]) = (json!(web), ports(port, 0));
+        spec["clusterIP"] = json!(web);
+        spec["ports"] = ports(port, 0);
         let mut proxy = listed_proxy(&config);
         proxy.set_service(service("web", spec)).await;
         let web = SocketAddr::new(web.parse().expect("an IP"), port);
@@ -94,8 +96,12 @@ async fn serve(ip: String, port: u16) {
         let mut buffer = [0; 16];
         loop {
             tokio::select! {
-                Ok((mut client, _)) = listener.accept() => drop(client.write_all(ip.as_bytes()).await),
-                Ok((_, client)) = socket.recv_from(&mut buffer) => drop(socket.send_to(ip.as_bytes(), client).await),
+                Ok((mut client, _)) = listener.accept() => {
+                    let _ = client.write_all(ip.as_bytes()).await;
+                }
+                Ok((_, client)) = socket.recv_from(&mut buffer) => {
+                    let _ = socket.send_to(ip.as_bytes(), client).await;
+                }
             }
         }
     });
@@ -254,7 +260,10 @@ async fn collisions_are_reported_unless_another_agent_has_the_address() {
 
     let status = json!({"addresses": [{"type": "InternalIP", "address": NODE_IP}]});
     let neighbour = from_value(json!({"metadata": {"name": "neighbour"}, "status": status})).expect("a Node");
-    proxy.apply(WatchEvent::Node(Event::Apply(neighbour)));
+    proxy.apply(WatchEvent::Node(Delta::set(
+        ObjectKey::new("", "neighbour"),
+        HostNode::of(&neighbour, &config.node_name),
+    )));
     proxy.sync().await;
     assert_eq!(reported(), ["web"]);
 }
@@ -318,7 +327,7 @@ async fn bind_is_retried_during_constant_changes() {
 
     let changes = stream::repeat(()).then(|()| async {
         tokio::time::sleep(RETRY_INTERVAL / 10).await;
-        WatchEvent::Slice(Event::Apply(EndpointSlice::default().into()))
+        WatchEvent::Slice(deltas::slice_applied(EndpointSlice::default()))
     });
     tokio::spawn(proxy.run(changes.boxed()));
     eventually(async || TcpStream::connect(address).await.is_ok()).await;
@@ -331,11 +340,11 @@ async fn address_passes_to_the_next_service_and_is_then_released() {
     let second = load_balancer("second", port, &[NODE_IP]);
     proxy.set_service(load_balancer("first", port, &[NODE_IP])).await;
 
-    for event in [Event::Init, Event::InitApply(second.clone().into()), Event::InitDone] {
-        proxy.apply(WatchEvent::Service(event));
-        proxy.sync().await;
-        assert!(TcpListener::bind((NODE_IP, port)).await.is_err());
-    }
+    assert!(TcpListener::bind((NODE_IP, port)).await.is_err());
+
+    proxy.apply(WatchEvent::Service(deltas::service_listed(second.clone())));
+    proxy.sync().await;
+    assert!(TcpListener::bind((NODE_IP, port)).await.is_err());
 
     proxy.delete_service(second).await;
     assert!(TcpListener::bind((NODE_IP, port)).await.is_ok());

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use api_client::{Delta, ObjectKey};
 use serde_json::{Value, json};
 use test_support::{
     network_policy::{Endpoint, Generator, Model, ModelPod},
@@ -20,7 +21,6 @@ use crate::{
     pod::PodInfo,
     pod_index::Source,
     policy_index::VersionedPolicy,
-    watch::Update,
 };
 
 const SEEDS: u64 = 6;
@@ -50,11 +50,15 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an IP")
 }
 
+fn slot_key(slot: usize) -> ObjectKey {
+    ObjectKey::new("", slot.to_string())
+}
+
 struct Simulation {
     random: Generator,
     enforcer: Enforcer,
     model: Model,
-    policies: BTreeMap<String, Value>,
+    policies: BTreeMap<ObjectKey, Value>,
     pods: [Option<ModelPod>; POD_IPS.len()],
     sandbox_sequence: u64,
 }
@@ -90,24 +94,24 @@ impl Simulation {
             0..5 => {
                 let ips = POD_IPS.into_iter().chain([INGRESS_IPS, NODE_IPS, OUTSIDE_IPS]).flatten().map(ip);
                 let policy = self.random.policy(namespace, name, &ips.chain([DNS_IP]).collect::<Vec<_>>());
-                self.set_policy(format!("{namespace}/{name}"), Some(policy));
+                self.set_policy(ObjectKey::new(namespace, name), Some(policy));
             }
-            5..7 => self.set_policy(format!("{namespace}/{name}"), None),
+            5..7 => self.set_policy(ObjectKey::new(namespace, name), None),
             7..12 => {
                 self.pods[slot] = (self.random.below(5) > 0).then(|| self.random_pod());
                 self.report_sandbox(slot);
                 let status = self.status(slot);
-                self.enforcer.handle(Input::Pods(Source::Pods, Update::Changed(slot.to_string(), status)));
+                self.enforcer.handle(Input::Pods(Source::Pods, Delta::set(slot_key(slot), status)));
             }
             12..14 => {
                 let name = self.random.pick(&NAMESPACES).to_owned();
                 let labels = self.random.labels();
                 self.model.namespaces.insert(name.clone(), labels.clone());
-                self.enforcer.handle(Input::Namespaces(Update::Changed(name, Some(labels))));
+                self.enforcer.handle(Input::Namespaces(Delta::Apply(ObjectKey::new("", name), labels)));
             }
             14 => {
                 // The watches miss these deletions, and list again.
-                self.policies.remove(&format!("{namespace}/{name}"));
+                self.policies.remove(&ObjectKey::new(namespace, name));
                 self.pods[slot] = None;
                 self.report_sandbox(slot);
                 self.list_policies();
@@ -117,14 +121,14 @@ impl Simulation {
         }
     }
 
-    fn set_policy(&mut self, name: String, policy: Option<Value>) {
+    fn set_policy(&mut self, key: ObjectKey, policy: Option<Value>) {
         let was_empty = self.policies.is_empty();
-        let update = Update::Changed(name.clone(), policy.as_ref().map(|policy| VersionedPolicy::new(&typed(policy))));
+        let update = Delta::set(key.clone(), policy.as_ref().map(|policy| VersionedPolicy::new(&typed(policy))));
         self.enforcer.handle(Input::Policies(update));
 
         match policy {
-            Some(policy) => self.policies.insert(name, policy),
-            None => self.policies.remove(&name),
+            Some(policy) => self.policies.insert(key, policy),
+            None => self.policies.remove(&key),
         };
         if was_empty {
             self.list_peers();
@@ -139,20 +143,21 @@ impl Simulation {
     }
 
     fn list_policies(&mut self) {
-        let policies = self.policies.iter().map(|(name, policy)| (name.clone(), VersionedPolicy::new(&typed(policy))));
-        self.enforcer.handle(Input::Policies(Update::Listed(policies.collect())));
+        let policies = self.policies.iter().map(|(key, policy)| (key.clone(), VersionedPolicy::new(&typed(policy))));
+        self.enforcer.handle(Input::Policies(Delta::Replace(policies.collect())));
     }
 
     fn list_peers(&mut self) {
-        let pods = (0..POD_IPS.len()).filter_map(|slot| Some((slot.to_string(), self.status(slot)?))).collect();
+        let pods = (0..POD_IPS.len()).filter_map(|slot| Some((slot_key(slot), self.status(slot)?))).collect();
         let nodes = [(NODE_NAME, BLOCKS), ("remote", REMOTE_BLOCKS)].map(|(name, blocks)| {
             let node = typed(&json!({"metadata": {"name": name}, "spec": {"podCIDRs": blocks}}));
-            (name.to_owned(), PodInfo::ingress_proxy(&node, NODE_NAME).expect("the node has blocks"))
+            (ObjectKey::new("", name), PodInfo::ingress_proxy(&node, NODE_NAME).expect("the node has blocks"))
         });
 
-        self.enforcer.handle(Input::Namespaces(Update::Listed(self.model.namespaces.clone().into_iter().collect())));
-        self.enforcer.handle(Input::Pods(Source::Pods, Update::Listed(pods)));
-        self.enforcer.handle(Input::Pods(Source::Nodes, Update::Listed(nodes.into())));
+        let namespaces = self.model.namespaces.iter().map(|(name, labels)| (ObjectKey::new("", name), labels.clone()));
+        self.enforcer.handle(Input::Namespaces(Delta::Replace(namespaces.collect())));
+        self.enforcer.handle(Input::Pods(Source::Pods, Delta::Replace(pods)));
+        self.enforcer.handle(Input::Pods(Source::Nodes, Delta::Replace(nodes.into())));
     }
 
     /// The API's view of a slot. For a sandbox, it is another Pod that had the IPs before.
@@ -168,7 +173,7 @@ impl Simulation {
             let info = |pod| {
                 PodInfo::from_sandbox(&typed(&pod_object(slot, pod)), &POD_IPS[slot].map(ip), self.sandbox_sequence)
             };
-            let update = Update::Changed(slot.to_string(), self.pods[slot].as_ref().map(info));
+            let update = Delta::set(slot_key(slot), self.pods[slot].as_ref().map(info));
             self.enforcer.handle(Input::Pods(Source::Kubelet, update));
         }
     }
@@ -282,7 +287,7 @@ async fn chains_and_sets_are_removed_with_their_last_pod() {
     let _node = TestNode::enter();
     let mut simulation = Simulation::new(SEEDS);
     let unused = json!({"metadata": {"namespace": "empty", "name": "unused"}, "spec": {"policyTypes": ["Ingress"]}});
-    simulation.set_policy("empty/unused".to_owned(), Some(unused));
+    simulation.set_policy(ObjectKey::new("empty", "unused"), Some(unused));
     let listing = || run("nft", &format!("list table inet {TABLE}"));
     simulation.enforcer.sync().await;
 

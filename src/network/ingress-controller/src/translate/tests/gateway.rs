@@ -121,8 +121,9 @@ fn listener_follows_the_state_of_its_port() {
 #[test]
 fn addresses_fit_the_limit_of_the_crd() {
     let mut cluster = Cluster::new();
-    (2..30)
-        .for_each(|index| _ = cluster.node(&format!("n{index}"), &format!("10.0.0.{index}"), "{80: {hostPort: 80}}"));
+    for index in 2..30 {
+        cluster.node(&format!("n{index}"), &format!("10.0.0.{index}"), "{80: {hostPort: 80}}");
+    }
     cluster.gateway("a/gw", HTTP);
 
     cluster.reconcile();

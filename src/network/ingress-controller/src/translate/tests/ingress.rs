@@ -183,7 +183,9 @@ fn annotations_of_other_controllers_are_reported() {
 #[test]
 fn tls_entries_apply_to_their_hosts_or_to_all() {
     let mut cluster = Cluster::new();
-    (0..3).for_each(|index| _ = cluster.secret(&format!("a/tls{index}"), index));
+    for index in 0..3 {
+        cluster.secret(&format!("a/tls{index}"), index);
+    }
     let rules = [("w.x.test", "/", "one"), ("v.x.test", "/", "one"), ("y.test", "/", "one")];
     cluster.ingress("a/listed", &rules)["spec"]["tls"] =
         yaml("[{hosts: ['*.x.test'], secretName: tls0}, {hosts: [w.x.test], secretName: tls1}]");

@@ -37,13 +37,13 @@ fn yaml(text: &str) -> Value {
 }
 
 /// Splits `namespace/name`. Cluster-scoped objects have only a name.
-fn key(name: &str) -> Key {
-    name.split_once('/').map_or_else(|| Key::new("", name), |(namespace, name)| Key::new(namespace, name))
+fn key(name: &str) -> ObjectKey {
+    name.split_once('/').map_or_else(|| ObjectKey::new("", name), |(namespace, name)| ObjectKey::new(namespace, name))
 }
 
 #[derive(Clone)]
 struct Cluster {
-    objects: BTreeMap<(String, Key), Value>,
+    objects: BTreeMap<(String, ObjectKey), Value>,
     /// Advances by a second for each new object and each reconcile.
     clock: i64,
     enabled: bool,
@@ -73,7 +73,7 @@ impl Cluster {
         self.insert(kind, key(name), json!({"spec": yaml(spec)}))
     }
 
-    fn insert(&mut self, kind: &str, key: Key, mut object: Value) -> &mut Value {
+    fn insert(&mut self, kind: &str, key: ObjectKey, mut object: Value) -> &mut Value {
         let namespace = Some(&key.namespace).filter(|namespace| !namespace.is_empty());
         let metadata =
             json!({"name": key.name, "namespace": namespace, "generation": 1, "creationTimestamp": self.tick()});
@@ -168,8 +168,12 @@ impl Cluster {
 
     fn apply(&mut self, Write { kind, key, action, .. }: Write) {
         match action {
-            Action::Create(object) | Action::Replace(object) => _ = self.insert(&kind, key, object),
-            Action::Delete => _ = self.objects.remove(&(kind, key)),
+            Action::Create(object) | Action::Replace(object) => {
+                self.insert(&kind, key, object);
+            }
+            Action::Delete => {
+                self.objects.remove(&(kind, key));
+            }
             Action::PatchStatus(status) => {
                 let object = self.objects.get_mut(&(kind, key)).unwrap();
                 let patch = json!({"status": status});

@@ -205,20 +205,20 @@ fn trailers(section: &Bytes) -> Result<Frame<Bytes>, ProxyError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
     use super::*;
 
     #[derive(Debug, Default, PartialEq)]
-    struct Decoded {
+    pub struct Decoded {
         body: Vec<u8>,
         trailers: usize,
         keep_alive: bool,
     }
 
     /// Decodes a response to GET that arrives in pieces of `step` bytes, followed by the end of the stream.
-    fn decode(wire: &[u8], step: usize) -> Result<Decoded, ProxyError> {
+    pub fn decode(wire: &[u8], step: usize) -> Result<Decoded, ProxyError> {
         let mut pieces = wire.chunks(step);
         let mut input = BytesMut::new();
         let mut scanner = HeadScanner::default();

@@ -61,8 +61,10 @@ impl Upload {
         let length = body.size_hint().exact();
         match length {
             Some(0) if !declares_length => {}
-            // Writing to a Vec cannot fail.
-            Some(length) => drop(write!(output, "content-length: {length}\r\n")),
+            Some(length) => {
+                // Writing to a Vec cannot fail.
+                let _ = write!(output, "content-length: {length}\r\n");
+            }
             None => append(output, [b"transfer-encoding: chunked\r\n"]),
         }
         append(output, [b"\r\n"]);

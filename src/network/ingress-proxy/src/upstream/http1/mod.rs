@@ -8,6 +8,8 @@
 
 mod decode;
 mod encode;
+#[cfg(test)]
+mod fuzz;
 
 use std::{
     future::poll_fn,

@@ -1,0 +1,28 @@
+//! The fuzz target for the decoder of backends' responses.
+
+use fuzzer::Fuzzer;
+
+use super::decode::tests::decode;
+
+/// A longer input can exceed a limit on buffered bytes in one segmentation and not in another.
+const MAX_SEGMENTED_BYTES: usize = 4 * 1024;
+
+#[test]
+fn http1_response() {
+    let seeds = [
+        "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nok",
+        "HTTP/1.0 200 OK\nConnection: a, close\nEmpty:\n\nuntil close",
+        "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Hints\r\nLink: a\r\n\r\nHTTP/1.1 204 None\r\n\r\n",
+        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nok\r\nA\r\n0123456789\r\n0\r\nName: value\r\n\r\n",
+    ];
+    Fuzzer::new("http1_response", seeds).run(|wire| {
+        let whole = decode(wire, usize::MAX);
+        if wire.len() <= MAX_SEGMENTED_BYTES {
+            for step in [1, 7] {
+                assert_eq!(decode(wire, step), whole, "in pieces of {step} bytes");
+            }
+        }
+        whole.map(drop).map_err(|error| error.to_string())
+    });
+}
