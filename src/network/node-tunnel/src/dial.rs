@@ -5,9 +5,10 @@ use std::{io, net::SocketAddr, sync::Arc};
 use bytes::Bytes;
 use cluster_network::relays::UPGRADE_PROTOCOL;
 use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{body::Incoming, client::conn::http1, upgrade::Upgraded};
+use http_body_util::Empty;
+use hyper::{body::Incoming, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
+use net_utils::http1;
 use rustls::{
     ClientConfig,
     pki_types::{CertificateDer, ServerName},
@@ -49,8 +50,8 @@ pub enum DialError {
 impl DialError {
     pub async fn from_response(response: http::Response<Incoming>) -> Self {
         let status = response.status();
-        let body = Limited::new(response.into_body(), MESSAGE_BYTES_MAX).collect().await.unwrap_or_default();
-        Self::Rejected { status, message: String::from_utf8_lossy(&body.to_bytes()).into_owned() }
+        let body = http1::read_body(response.into_body(), MESSAGE_BYTES_MAX).await.unwrap_or_default();
+        Self::Rejected { status, message: String::from_utf8_lossy(&body).into_owned() }
     }
 }
 
@@ -89,22 +90,17 @@ impl Dialer {
         path: &str,
     ) -> Result<Stream, DialError> {
         let stream = handshake(&self.http1, node, transport).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         let request = Request::get(path)
             .header(header::HOST, &node.name)
             .header(header::CONNECTION, "upgrade")
             .header(header::UPGRADE, UPGRADE_PROTOCOL)
             .body(Empty::<Bytes>::new())?;
 
-        let exchange = async move {
-            let response = sender.send_request(request).await?;
-            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                return Err(DialError::from_response(response).await);
-            }
-            Ok(TokioIo::new(hyper::upgrade::on(response).await?))
-        };
-        // The connection finishes once it is upgraded or `sender` is dropped, and its errors also fail the exchange.
-        tokio::join!(exchange, connection.with_upgrades()).0
+        let response = http1::send(stream, request).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(DialError::from_response(response).await);
+        }
+        Ok(TokioIo::new(hyper::upgrade::on(response).await?))
     }
 }
 

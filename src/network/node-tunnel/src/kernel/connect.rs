@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster_network::{Problem, ProblemKind, relays};
-use component_base::SharedEntropy;
+use component_base::Backoff;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -27,10 +27,19 @@ const RELAYED_DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 /// A peer is reported after failing for this long, which is longer than an agent takes to restart.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// The jitter keeps the nodes from reconnecting to a restarted relay all at once.
+pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+/// A connection to a relay that has lasted this long resets the backoff.
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(10);
 
-type Attempt<'a, T> = BoxFuture<'a, Result<T, String>>;
+/// A failure to reach a peer on one path.
+#[derive(Debug, thiserror::Error)]
+enum PathError {
+    #[error("direct: {0}")]
+    Direct(#[source] DialError),
+    #[error("through {relay}: {source}")]
+    Relayed { relay: String, source: DialError },
+}
 
 impl PacketTunnel {
     /// Dials a peer that has pending packets, until either node has connected or the packets stop.
@@ -53,13 +62,13 @@ impl PacketTunnel {
     async fn dial_with_retries(&self, peer: &Peer, problem_key: &str) -> Option<(Stream, Path)> {
         let started = Instant::now();
         let mut last_packet = Instant::now();
-        let mut backoff = Backoff::new(&self.entropy);
+        let mut backoff = BACKOFF;
         let mut is_reported = false;
 
         while last_packet.elapsed() < IDLE_TIMEOUT {
             let errors = match self.dial_any_path(&peer.name).await {
                 Ok(dialed) => return Some(dialed),
-                Err(errors) => errors.join("; "),
+                Err(errors) => errors.iter().map(PathError::to_string).collect::<Vec<_>>().join("; "),
             };
             tracing::debug!(node = peer.name, errors, "failed to open a tunnel connection");
 
@@ -76,24 +85,23 @@ impl PacketTunnel {
         None
     }
 
-    async fn dial_any_path(&self, name: &str) -> Result<(Stream, Path), Vec<String>> {
+    async fn dial_any_path(&self, name: &str) -> Result<(Stream, Path), Vec<PathError>> {
         let nodes = self.context.nodes();
         let node = nodes.get(name).ok_or_else(Vec::new)?;
 
         let direct = self.dial_direct(node).map(|dialed| match dialed {
             Ok(stream) => Ok((stream, Path::Direct)),
-            Err(error) => Err(format!("direct: {error}")),
+            Err(error) => Err(PathError::Direct(error)),
         });
         let relays = nodes.relays().iter().filter(|relay| relay.name != name && relay.name != self.context.node_name);
         let relayed = relays.map(|relay| {
             self.dial_relayed(relay, node).map(|dialed| match dialed {
                 Ok(stream) => Ok((stream, Path::Relayed)),
-                Err(error) => Err(format!("through {}: {error}", relay.name)),
+                Err(source) => Err(PathError::Relayed { relay: relay.name.clone(), source }),
             })
         });
 
-        let attempts: Vec<Attempt<'_, _>> =
-            std::iter::once(direct.boxed()).chain(relayed.map(FutureExt::boxed)).collect();
+        let attempts = std::iter::once(direct.boxed()).chain(relayed.map(FutureExt::boxed)).collect();
         first_success(attempts).await
     }
 
@@ -122,7 +130,7 @@ impl PacketTunnel {
     /// Keeps a direct connection to a relay until it is `demoted`. Failures are not reported, because in a small cluster nodes behind
     /// NAT are among the relays.
     pub(super) async fn stay_connected(self: Arc<Self>, peer: Arc<Peer>, demoted: CancellationToken) {
-        let mut backoff = Backoff::new(&self.entropy);
+        let mut backoff = BACKOFF;
         while !demoted.is_cancelled() {
             let Some(node) = self.context.nodes().get(&peer.name).cloned() else { return };
             match self.dial_direct(&node).await {
@@ -130,8 +138,8 @@ impl PacketTunnel {
                     let started = Instant::now();
                     let when_idle = WhenIdle::CloseAfter(demoted.clone());
                     self.clone().add_connection(peer.clone(), stream, Path::Direct, when_idle).await;
-                    if started.elapsed() > MAX_BACKOFF {
-                        backoff = Backoff::new(&self.entropy);
+                    if started.elapsed() > STABLE_CONNECTION_AGE {
+                        backoff.reset();
                     }
                 }
                 Err(error) => tracing::debug!(node = peer.name, %error, "failed to connect to a relay"),
@@ -142,7 +150,7 @@ impl PacketTunnel {
 }
 
 /// Starts the attempts in order, each after a failure or after [`FALLBACK_DELAY`]. Returns the first success, or all errors.
-async fn first_success<T>(attempts: Vec<Attempt<'_, T>>) -> Result<T, Vec<String>> {
+async fn first_success<T, E>(attempts: Vec<BoxFuture<'_, Result<T, E>>>) -> Result<T, Vec<E>> {
     let mut waiting = attempts.into_iter();
     let mut running = FuturesUnordered::new();
     let mut errors = Vec::new();
@@ -166,26 +174,6 @@ fn unreachable(node: &str, errors: &str) -> Problem {
         relays::LABEL
     );
     Problem { kind: ProblemKind::NetworkDegraded, reason: "TunnelPeerUnreachable", message, object: None }
-}
-
-/// Exponential backoff. Jitter keeps the nodes from reconnecting to a restarted relay all at once.
-pub struct Backoff<'a> {
-    delay: Duration,
-    entropy: &'a SharedEntropy,
-}
-
-impl<'a> Backoff<'a> {
-    pub fn new(entropy: &'a SharedEntropy) -> Self {
-        Self { delay: INITIAL_BACKOFF, entropy }
-    }
-
-    pub async fn wait(&mut self) {
-        let mut random = [0];
-        self.entropy.fill(&mut random);
-
-        sleep(self.delay.mul_f32(0.5 + f32::from(random[0]) / 512.0)).await;
-        self.delay = (self.delay * 2).min(MAX_BACKOFF);
-    }
 }
 
 #[cfg(test)]

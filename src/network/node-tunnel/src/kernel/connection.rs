@@ -98,7 +98,9 @@ impl Connection {
                 self.has_traffic.fetch_or(capsule != Capsule::Keepalive, Ordering::Relaxed);
                 receive(capsule);
             };
-            capsule::read_all(reader, receive).await.inspect(|()| self.close())
+            capsule::read_all(reader, receive).await?;
+            self.close();
+            Ok(())
         };
         let mut transfer = pin!(async { tokio::try_join!(read, self.queue.write_all(writer)).map(drop) });
 

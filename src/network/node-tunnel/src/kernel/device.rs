@@ -28,7 +28,7 @@ use netlink_packet_route::{
 use nix::{errno::Errno, libc, net::if_::if_nametoindex};
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::{PacketTunnel, connect::Backoff};
+use super::{PacketTunnel, connect::BACKOFF};
 use crate::capsule::DATAGRAM_BYTES_MAX;
 
 const PROBLEM_KEY: &str = "node-tunnel/device";
@@ -203,7 +203,7 @@ fn family(ip: IpAddr) -> AddressFamily {
 impl PacketTunnel {
     /// Serves the device, and sets it up again after any failure.
     pub(super) async fn run_device(self: Arc<Self>) {
-        let mut backoff = Backoff::new(&self.entropy);
+        let mut backoff = BACKOFF;
         loop {
             let Err(error) = self.serve_device().await;
             *self.device.write() = None;

@@ -17,7 +17,6 @@ mod relay;
 use std::{collections::HashMap, sync::Arc};
 
 use cluster_network::ClusterNetwork;
-use component_base::SharedEntropy;
 use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -40,7 +39,6 @@ use crate::{
 pub struct PacketTunnel {
     context: Context,
     network: ClusterNetwork,
-    entropy: SharedEntropy,
     /// `None` while the device is being set up.
     device: RwLock<Option<Arc<Device>>>,
     /// Created on first use.
@@ -49,9 +47,14 @@ pub struct PacketTunnel {
 }
 
 impl PacketTunnel {
-    pub fn start(context: Context, network: ClusterNetwork, entropy: SharedEntropy) -> Arc<Self> {
-        let (device, peers, relay) = Default::default();
-        let tunnel = Arc::new(Self { context, network, entropy, device, peers, relay });
+    pub fn start(context: Context, network: ClusterNetwork) -> Arc<Self> {
+        let tunnel = Arc::new(Self {
+            context,
+            network,
+            device: RwLock::default(),
+            peers: Mutex::default(),
+            relay: RelayState::default(),
+        });
 
         tunnel.context.tasks.spawn("tunnel-device", tunnel.clone().run_device());
         tunnel.context.tasks.spawn("tunnel-peers", tunnel.clone().reconcile_peers());

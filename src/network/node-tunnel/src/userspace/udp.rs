@@ -114,8 +114,10 @@ impl StreamTunnel {
         let run = async move {
             let _permit = permit;
             match tunnel.open_stream(Protocol::Udp, pod, client).await {
-                // After an error, the client's next datagram starts a new flow.
-                Ok(stream) => drop(flow.run(stream, &tunnel.outgoing_flows, receive).await),
+                Ok(stream) => {
+                    // After an error, the client's next datagram starts a new flow.
+                    let _ = flow.run(stream, &tunnel.outgoing_flows, receive).await;
+                }
                 Err(error) => {
                     tracing::debug!(%pod, %error, "failed to open a UDP flow to another node");
                     sleep(RETRY_DELAY).await;
