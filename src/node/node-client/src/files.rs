@@ -1,6 +1,7 @@
 //! The agent's state files, written atomically and readable only by their owner.
 
 use std::{
+    error::Error,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -20,12 +21,12 @@ pub enum FileError {
         source: io::Error,
     },
     /// The content is invalid.
-    #[error("failed to parse {}: {reason}; remove it and the agent creates a new one", path.display())]
+    #[error("failed to parse {}: {source}; remove it and the agent creates a new one", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
         /// The parse error.
-        reason: String,
+        source: Box<dyn Error + Send + Sync>,
     },
 }
 
@@ -78,8 +79,7 @@ pub fn remove(path: &Path) -> Result<(), FileError> {
 /// If I/O or parsing fails.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
     let parse = |text: String| {
-        serde_json::from_str(&text)
-            .map_err(|error| FileError::Corrupt { path: path.to_owned(), reason: error.to_string() })
+        serde_json::from_str(&text).map_err(|error| FileError::Corrupt { path: path.to_owned(), source: error.into() })
     };
     read(path)?.map(parse).transpose()
 }
@@ -90,7 +90,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileErro
 /// If I/O fails.
 pub fn write_json(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     let bytes = serde_json::to_vec(value);
-    write(path, &bytes.map_err(|error| FileError::Corrupt { path: path.to_owned(), reason: error.to_string() })?)
+    write(path, &bytes.map_err(|error| FileError::Corrupt { path: path.to_owned(), source: error.into() })?)
 }
 
 /// Logs the failure of a write that the node can run without. It must start on a full disk, because the kubelet frees space.

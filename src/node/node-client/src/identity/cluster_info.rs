@@ -1,18 +1,16 @@
 //! Cluster-wide settings, which the servers publish in the ConfigMap `kube-public/coracle-cluster`.
 
-use std::{net::IpAddr, path::Path};
+use std::{net::IpAddr, path::Path, sync::Arc};
 
 use apimachinery::cidr::{self, IpNet};
 use cluster_network::{ClusterNetwork, DualStack};
-use futures::StreamExt;
+use futures::{StreamExt, future::ready, stream::BoxStream};
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::object_watch::watch_object;
 use crate::{
     files::{self, FileError},
     pool::{self, Address, Servers},
@@ -82,8 +80,8 @@ impl ClusterInfo {
         })
     }
 
-    fn from_config_map(map: &ConfigMap) -> Result<Self, String> {
-        serde_json::to_value(&map.data).and_then(serde_json::from_value).map_err(|error| error.to_string())
+    fn from_config_map(map: &ConfigMap) -> serde_json::Result<Self> {
+        serde_json::to_value(&map.data).and_then(serde_json::from_value)
     }
 
     /// Loads the copy that an earlier run persisted.
@@ -95,7 +93,7 @@ impl ClusterInfo {
     }
 
     /// Waits for the ConfigMap, and persists it for the next start.
-    pub async fn fetch(client: Client, path: &Path) -> Self {
+    pub(super) async fn fetch(client: Client, path: &Path) -> Self {
         let mut updates = Self::watch(client);
         let (cluster_info, _) = updates.next().await.expect("a watch never ends");
         files::warn_if_failed(files::write_json(path, &cluster_info));
@@ -104,7 +102,7 @@ impl ClusterInfo {
 
     /// Persists later changes, which take effect at the next start. Changed server addresses take effect immediately,
     /// and a new version of the cluster's keys is sent to `keyring_version`.
-    pub async fn follow(
+    pub(super) async fn follow(
         self,
         client: Client,
         path: &Path,
@@ -130,25 +128,15 @@ impl ClusterInfo {
     }
 
     /// Streams the cluster info with its ConfigMap.
-    fn watch(client: Client) -> futures::stream::BoxStream<'static, (Self, ConfigMap)> {
-        let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
-        let selector = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
-        let events = api_client::watcher(maps, selector).default_backoff();
-        let cluster_info = events.filter_map(|event| async {
-            match event {
-                Ok(watcher::Event::Apply(map) | watcher::Event::InitApply(map)) => Self::from_config_map(&map)
-                    .inspect_err(|error| tracing::warn!(error, "failed to parse ConfigMap {NAMESPACE}/{NAME}"))
-                    .ok()
-                    .map(|cluster_info| (cluster_info, ConfigMap::clone(&map))),
-                Ok(watcher::Event::Delete(_)) => None,
-                Ok(_) => None,
-                Err(error) => {
-                    tracing::debug!(%error, "failed to watch ConfigMap {NAMESPACE}/{NAME}; retrying");
-                    None
-                }
+    fn watch(client: Client) -> BoxStream<'static, (Self, Arc<ConfigMap>)> {
+        let parse = |map: Arc<ConfigMap>| match Self::from_config_map(&map) {
+            Ok(cluster_info) => Some((cluster_info, map)),
+            Err(error) => {
+                tracing::warn!(%error, "failed to parse ConfigMap {NAMESPACE}/{NAME}");
+                None
             }
-        });
-        cluster_info.boxed()
+        };
+        watch_object(Api::namespaced(client, NAMESPACE), NAME).filter_map(move |map| ready(parse(map))).boxed()
     }
 }
 
@@ -166,7 +154,8 @@ mod tests {
     #[test]
     fn network_is_parsed_with_the_defaults_of_older_servers() {
         let network = |mut data: serde_json::Value| {
-            (data["clusterDNS"], data["clusterDomain"]) = (json!("10.96.0.10"), json!("c.local"));
+            data["clusterDNS"] = json!("10.96.0.10");
+            data["clusterDomain"] = json!("c.local");
             let network = serde_json::from_value::<ClusterInfo>(data).expect("complete data").network();
             network.map(|network| format!("{} {} {}", network.pods, network.services, network.backend)).ok()
         };
@@ -195,6 +184,6 @@ mod tests {
         assert_eq!(servers_in(&map(json!({}))), []);
 
         let error = ClusterInfo::from_config_map(&map(json!({"clusterDomain": "c.local"}))).expect_err("a missing key");
-        assert!(error.contains("clusterDNS"), "{error}");
+        assert!(error.to_string().contains("clusterDNS"), "{error}");
     }
 }

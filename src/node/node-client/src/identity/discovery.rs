@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use futures::future::join_all;
 use node_network::HostAddresses;
 use tokio::time::timeout;
@@ -10,18 +11,19 @@ use super::{HANDSHAKE_TIMEOUT, Identity};
 use crate::pool::{self, Address};
 
 /// The delay between searches, which grows during an outage.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// An outage counts as a new one if no search was needed for this long.
+const BACKOFF_RESET: Duration = Duration::from_secs(30);
 
 impl Identity {
     /// Searches for servers whenever all of them are unreachable. Never returns.
     pub async fn discover_servers(self: Arc<Self>) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = SEARCH_BACKOFF;
         loop {
             let idle_since = tokio::time::Instant::now();
             self.servers.unreachable.notified().await;
-            if idle_since.elapsed() > BACKOFF_MAX {
-                backoff = BACKOFF_MIN;
+            if idle_since.elapsed() > BACKOFF_RESET {
+                backoff.reset();
             }
 
             let found = self.search().await;
@@ -30,8 +32,7 @@ impl Identity {
             }
             self.servers.set_discovered(found);
 
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            backoff.wait().await;
         }
     }
 

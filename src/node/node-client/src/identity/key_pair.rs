@@ -11,6 +11,23 @@ use crate::files::{self, FileError};
 /// Starts the optional first line, which PEM parsers skip.
 const GENERATION_PREFIX: &str = "# generation ";
 
+/// The reason that a certificate cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    /// The input is not text.
+    #[error(transparent)]
+    Utf8(#[from] std::string::FromUtf8Error),
+    /// The input has no PEM certificate.
+    #[error(transparent)]
+    Pem(#[from] rustls::pki_types::pem::Error),
+    /// The DER is malformed.
+    #[error(transparent)]
+    Der(#[from] x509_parser::nom::Err<X509Error>),
+    /// The validity period is out of range.
+    #[error(transparent)]
+    Validity(#[from] jiff::Error),
+}
+
 /// A certificate and its private key, concatenated as PEM.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CertifiedKeyPair {
@@ -26,14 +43,14 @@ impl CertifiedKeyPair {
     ///
     /// # Errors
     /// If the certificate cannot be parsed.
-    pub fn new(certificate: &str, key: &str) -> Result<Self, String> {
+    pub fn new(certificate: &str, key: &str) -> Result<Self, CertificateError> {
         Self::parse(format!("{}\n{}", certificate.trim_end(), key.trim_start()))
     }
 
-    fn parse(pem: String) -> Result<Self, String> {
-        let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string())?;
-        let (_, certificate) = X509Certificate::from_der(&der).map_err(|error| error.to_string())?;
-        let timestamp = |time: ASN1Time| Timestamp::from_second(time.timestamp()).map_err(|error| error.to_string());
+    fn parse(pem: String) -> Result<Self, CertificateError> {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes())?;
+        let (_, certificate) = X509Certificate::from_der(&der)?;
+        let timestamp = |time: ASN1Time| Timestamp::from_second(time.timestamp());
         let not_before = timestamp(certificate.validity().not_before)?;
         let expiry = timestamp(certificate.validity().not_after)?;
         let names = certificate.subject_alternative_name().ok().flatten();
@@ -46,7 +63,7 @@ impl CertifiedKeyPair {
     /// # Errors
     /// If I/O or parsing fails.
     pub fn read(path: &Path) -> Result<Option<Self>, FileError> {
-        let corrupt = |reason| FileError::Corrupt { path: path.to_owned(), reason };
+        let corrupt = |error: CertificateError| FileError::Corrupt { path: path.to_owned(), source: error.into() };
         files::read(path)?.map(|text| Self::parse(text).map_err(corrupt)).transpose()
     }
 

@@ -14,6 +14,7 @@ mod cluster_info;
 mod credentials;
 mod discovery;
 mod key_pair;
+mod object_watch;
 mod renewal;
 mod request;
 mod rotation_status;
@@ -26,7 +27,7 @@ use std::{
 };
 
 use bootstrap_token::JoinToken;
-use component_base::{SharedClock, SharedEntropy, Tasks};
+use component_base::{Backoff, SharedClock, SharedEntropy, Tasks};
 use kubelet::ServingCertificate;
 use net_utils::tls::{CaMismatch, TrustBundle, pinned_client_config};
 use rustls::pki_types::CertificateDer;
@@ -34,6 +35,7 @@ use tokio::sync::{Notify, watch};
 
 pub use cluster_info::{ClusterInfo, InvalidNetwork};
 pub use credentials::Credentials;
+pub use key_pair::CertificateError;
 pub use request::RequestError;
 
 use crate::{
@@ -48,8 +50,7 @@ use trust::Trust;
 /// The timeout of the TLS handshake that fetches the CA.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after every server has been tried.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Errors from joining the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +123,7 @@ pub enum JoinError {
     },
     /// The pre-signed credentials are invalid.
     #[error("failed to parse the node's credentials: {0}")]
-    Credentials(String),
+    Credentials(#[source] CertificateError),
     /// The pre-signed credentials have expired.
     #[error("the node's credentials expired at {at}: create new ones with `coracle node credentials`")]
     CredentialsExpired {
@@ -452,7 +453,7 @@ async fn join(files: &IdentityFiles, config: &JoinConfig, servers: &Arc<Servers>
 
 /// Fetches the CA certificate from any server, and verifies it against the token's hash.
 async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer<'static>, JoinError> {
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = JOIN_BACKOFF;
     let mut list = servers.watch();
     loop {
         let all = list.borrow_and_update().clone();
@@ -479,12 +480,11 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
         if let Some(mismatch) = mismatch {
             return Err(mismatch);
         }
-        if backoff == INITIAL_BACKOFF {
+        if backoff.failures() == 0 {
             tracing::warn!(reasons = reasons.join("; "), "failed to reach any server; retrying");
         }
 
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        backoff.wait().await;
     }
 }
 
@@ -512,7 +512,7 @@ async fn bootstrap_certificate(
         entropy: entropy.clone(),
     });
 
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = JOIN_BACKOFF;
     loop {
         let id = || token.id().to_owned();
         match request::certificate(pool.client(), node, &CertificateKind::Client).await {
@@ -522,8 +522,7 @@ async fn bootstrap_certificate(
             Err(error) if error.is_final() => return Err(JoinError::Request(error)),
             Err(error) => tracing::warn!(%error, "failed to get a client certificate; retrying"),
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        backoff.wait().await;
     }
 }
 

@@ -3,18 +3,16 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use component_base::SharedClock;
+use component_base::{Backoff, SharedClock};
 use futures::{StreamExt, TryFutureExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
-use kube::{
-    Api,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::Api;
 
 use super::{
     Identity, JoinError, bootstrap_certificate,
     key_pair::CertifiedKeyPair,
+    object_watch::watch_object,
     request::{self, CertificateKind, RequestError},
     trust::Published,
 };
@@ -22,9 +20,7 @@ use super::{
 /// The longest sleep. A clock step that expires the certificates is noticed within it, before the node is marked
 /// unreachable. The kubelet renews its Lease as often, so this adds no wake-ups.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The backoff after a failure.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+const RENEWAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 /// First DNS labels of the API server's names. A CSR that contains such a name is not approved automatically.
 const API_SERVER_LABELS: [&str; 2] = ["kubernetes", "localhost"];
 
@@ -32,7 +28,7 @@ const API_SERVER_LABELS: [&str; 2] = ["kubernetes", "localhost"];
 pub(super) async fn client(identity: Arc<Identity>) {
     let path = identity.files.client();
     let mut key_pair = read(&path);
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = RENEWAL_BACKOFF;
     let mut published = identity.trust.published.subscribe();
     loop {
         let current = key_pair.as_ref().filter(|key_pair| published.borrow_and_update().is_current_client(key_pair));
@@ -51,14 +47,15 @@ pub(super) async fn client(identity: Arc<Identity>) {
                 }
                 tracing::info!(expiry = %new.expiry(), "renewed the node's client certificate");
                 key_pair = Some(new);
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to renew the node's client certificate; retrying");
-                tokio::time::sleep(backoff).await;
+
                 // The node can do nothing without a valid certificate, so it retries sooner.
                 let is_valid = key_pair.as_ref().is_some_and(|key_pair| key_pair.expiry() > identity.clock.now());
-                backoff = (backoff * 2).min(if is_valid { MAX_BACKOFF } else { RECHECK_INTERVAL });
+                let delay = backoff.next_delay();
+                tokio::time::sleep(if is_valid { delay } else { delay.min(RECHECK_INTERVAL) }).await;
             }
         }
     }
@@ -72,10 +69,9 @@ pub(super) async fn serving(identity: Arc<Identity>, client: kube::Client) {
         install_serving(&identity, stored);
     }
 
-    let selector = watcher::Config::default().fields(&format!("metadata.name={}", identity.node_name));
-    let mut events = api_client::watcher(Api::<Node>::all(client.clone()), selector).default_backoff().boxed();
+    let mut nodes = watch_object(Api::<Node>::all(client.clone()), &identity.node_name);
     let mut hosts = BTreeSet::new();
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = RENEWAL_BACKOFF;
     let mut not_before = Timestamp::MIN;
     let mut published = identity.trust.published.subscribe();
     loop {
@@ -89,11 +85,7 @@ pub(super) async fn serving(identity: Arc<Identity>, client: kube::Client) {
         };
 
         tokio::select! {
-            Some(event) = events.next() => match event {
-                Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => hosts = node_hosts(&node),
-                Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "failed to watch the Node; retrying"),
-            },
+            Some(node) = nodes.next() => hosts = node_hosts(&node),
             _ = published.changed() => {}
             () = sleep_until_wall_time(&identity.clock, due.max(not_before)), if !hosts.is_empty() => {
                 let wanted = CertificateKind::Serving(hosts.iter().cloned().collect());
@@ -104,13 +96,12 @@ pub(super) async fn serving(identity: Arc<Identity>, client: kube::Client) {
                         install_serving(&identity, &new);
                         tracing::info!(expiry = %new.expiry(), ?hosts, "received a kubelet serving certificate");
                         key_pair = Some(new);
-                        backoff = INITIAL_BACKOFF;
+                        backoff.reset();
                         not_before = Timestamp::MIN;
                     }
                     Err(error) => {
                         tracing::warn!(%error, "failed to get a kubelet serving certificate; retrying");
-                        not_before = identity.clock.now().checked_add(backoff).unwrap_or(Timestamp::MAX);
-                        backoff = (backoff * 2).min(MAX_BACKOFF);
+                        not_before = identity.clock.now().checked_add(backoff.next_delay()).unwrap_or(Timestamp::MAX);
                     }
                 }
             }
@@ -199,7 +190,10 @@ mod tests {
         sync::atomic::{AtomicUsize, Ordering},
     };
 
-    use component_base::{SystemClock, clock::ManualClock, entropy::SeededEntropy};
+    use component_base::{
+        clock::{Clock, Jump, ManualClock},
+        entropy::SeededEntropy,
+    };
     use http::{Method, Request, Response, StatusCode};
     use http_body_util::{BodyExt, Full};
     use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -216,8 +210,23 @@ mod tests {
         pool::{self, Pool, PoolConfig, Servers},
     };
 
+    const START: Timestamp = Timestamp::constant(1_800_000_000, 0);
     /// The lifetime of the fake server's certificates.
     const LIFETIME: Duration = Duration::from_secs(4);
+
+    /// A wall clock that follows tokio's, so that it can be paused. It holds the instant at which it read `START`.
+    #[derive(Debug)]
+    struct TokioClock(Instant);
+
+    impl Clock for TokioClock {
+        fn now(&self) -> Timestamp {
+            START + self.0.elapsed()
+        }
+
+        fn jump(&self) -> Jump {
+            Box::pin(std::future::pending())
+        }
+    }
 
     /// A fake API server that signs every CSR, after responding to the first `failures` with `failure_status`.
     struct Api {
@@ -278,7 +287,7 @@ mod tests {
     }
 
     fn identity(failures: usize, failure_status: StatusCode) -> (Arc<Identity>, Arc<Api>, TempDir) {
-        let clock: SharedClock = Arc::new(SystemClock);
+        let clock: SharedClock = Arc::new(TokioClock(Instant::now()));
         let key = KeyPair::generate().expect("a key");
         let ca = CertificateParams::default().self_signed(&key).expect("signing succeeds");
         let issuer = Issuer::new(CertificateParams::default(), key);
@@ -377,7 +386,7 @@ mod tests {
         task.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn certificates_are_rotated_repeatedly_at_two_thirds_of_their_lifetime() {
         tokio::join!(
             assert_rotates("kubelet-client.pem", false, &[]),
@@ -385,7 +394,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn failed_renewal_is_retried() {
         let (identity, api, dir) = identity(1, StatusCode::INTERNAL_SERVER_ERROR);
         let task = tokio::spawn(client(identity.clone()));

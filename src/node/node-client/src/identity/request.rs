@@ -1,6 +1,5 @@
 //! Requests a certificate through a CertificateSigningRequest (CSR).
 
-use futures::StreamExt;
 use k8s_openapi::{
     ByteString,
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
@@ -8,11 +7,14 @@ use k8s_openapi::{
 use kube::{
     Api, Client, ResourceExt,
     api::{ObjectMeta, PostParams},
-    runtime::{WatchStreamExt, watcher},
+    runtime::watcher,
 };
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 
-use super::key_pair::CertifiedKeyPair;
+use super::{
+    key_pair::{CertificateError, CertifiedKeyPair},
+    object_watch::{current_object, reflect_object},
+};
 
 /// How long a CSR may be pending before the log explains how to approve it.
 const PENDING_WARNING_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
@@ -56,7 +58,7 @@ pub enum RequestError {
     Deleted(String),
     /// The issued certificate is invalid.
     #[error("failed to parse the issued certificate: {0}")]
-    InvalidCertificate(String),
+    InvalidCertificate(#[source] CertificateError),
 }
 
 impl RequestError {
@@ -123,21 +125,15 @@ fn request(node: &str, wanted: &CertificateKind, key: &KeyPair) -> Result<Certif
 
 /// Watches the CSR until it is signed or rejected.
 async fn wait_for_certificate(api: &Api<CertificateSigningRequest>, name: &str) -> Result<String, RequestError> {
-    let selector = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = api_client::watcher(api.clone(), selector).default_backoff().boxed();
-    let mut seen = false;
-    while let Some(event) = events.next().await {
-        match event {
-            Ok(watcher::Event::Apply(csr) | watcher::Event::InitApply(csr)) => {
-                seen = true;
+    let mut reflector = reflect_object(api.clone(), name);
+    while let Some(delta) = reflector.next_or_error().await {
+        match delta {
+            Ok(delta) => {
+                let Some(csr) = current_object(delta) else { break };
                 if let Some(outcome) = outcome(name, &csr) {
                     return outcome;
                 }
             }
-            Ok(watcher::Event::Delete(_)) => return Err(RequestError::Deleted(name.to_owned())),
-            Ok(watcher::Event::InitDone) if seen => {}
-            Ok(watcher::Event::InitDone) => return Err(RequestError::Deleted(name.to_owned())),
-            Ok(watcher::Event::Init) => seen = false,
             Err(watcher::Error::InitialListFailed(error) | watcher::Error::WatchStartFailed(error)) => {
                 match RequestError::from(error) {
                     RequestError::Cluster(error) => tracing::debug!(%error, name, "failed to watch the CSR; retrying"),
@@ -165,8 +161,7 @@ fn outcome(name: &str, csr: &CertificateSigningRequest) -> Option<Result<String,
     }
 
     let certificate = status.certificate.as_ref().filter(|certificate| !certificate.0.is_empty())?;
-    let text =
-        String::from_utf8(certificate.0.clone()).map_err(|error| RequestError::InvalidCertificate(error.to_string()));
+    let text = String::from_utf8(certificate.0.clone()).map_err(|error| RequestError::InvalidCertificate(error.into()));
     Some(text)
 }
 

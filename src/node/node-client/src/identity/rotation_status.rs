@@ -9,11 +9,10 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{
     Api, ResourceExt,
     api::{Patch, PatchParams},
-    runtime::{WatchStreamExt, watcher},
 };
 use serde_json::json;
 
-use super::{Identity, key_pair::CertifiedKeyPair};
+use super::{Identity, key_pair::CertifiedKeyPair, object_watch::watch_object};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -26,14 +25,13 @@ pub(super) async fn report(identity: Arc<Identity>, client: kube::Client) {
 
     let nodes = Api::<Node>::all(client);
     let name = &identity.node_name;
-    let selector = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = api_client::watcher(nodes.clone(), selector).default_backoff().applied_objects().boxed();
+    let mut updates = watch_object(nodes.clone(), name);
     let mut reported = None;
     let mut failed = false;
     loop {
         tokio::select! {
-            Some(event) = events.next() => {
-                reported = event.ok().map(|node| node.annotations().get(CERTIFICATE_GENERATION).cloned().unwrap_or_default());
+            Some(node) = updates.next() => {
+                reported = node.annotations().get(CERTIFICATE_GENERATION).cloned();
             }
             _ = published.changed() => {}
             () = identity.renewed.notified() => {}

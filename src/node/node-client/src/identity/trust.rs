@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use kube::Client;
 use net_utils::tls::{TrustBundle, TrustError};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -15,8 +16,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::{IdentityFiles, JoinError, certificate_pem, key_pair::CertifiedKeyPair};
 use crate::files::{self, FileError};
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const REFRESH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
 
 /// The bundles that a server publishes. Each starts with the CA that signs.
 #[derive(Debug, Default, Deserialize)]
@@ -86,13 +86,12 @@ impl Trust {
     /// Fetches the bundles whenever a version is announced. Servers of earlier releases announce none.
     pub(super) async fn follow(&self, client: Client, files: &IdentityFiles, mut announced: watch::Receiver<u64>) {
         while announced.changed().await.is_ok() {
-            let mut backoff = INITIAL_BACKOFF;
+            let mut backoff = REFRESH_BACKOFF;
             loop {
                 let version = *announced.borrow_and_update();
                 let Err(error) = self.refresh(&client, files, version).await else { break };
                 tracing::warn!(%error, version, "failed to update the trusted CAs; retrying");
-                tokio::time::sleep(backoff).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                backoff.wait().await;
             }
         }
     }

@@ -215,7 +215,10 @@ impl Journal {
         for ((key, name), line) in std::mem::take(&mut self.changes).into_keys().zip(lines) {
             let length = line.len() as u64;
             match self.entries.get_mut(&key).and_then(|objects| objects.get_mut(&name)) {
-                Some(entry) => (entry.offset, entry.length) = (Some(self.length), length),
+                Some(entry) => {
+                    entry.offset = Some(self.length);
+                    entry.length = length;
+                }
                 None => self.obsolete_bytes += length,
             }
             self.length += length;
@@ -251,7 +254,8 @@ impl Journal {
         files::write_private(&self.path, &content)?;
         self.entries = entries;
         self.changes.clear();
-        (self.length, self.obsolete_bytes) = (content.len() as u64, 0);
+        self.length = content.len() as u64;
+        self.obsolete_bytes = 0;
         self.codec.finish_rotation()
     }
 }

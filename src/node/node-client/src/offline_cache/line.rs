@@ -41,7 +41,7 @@ impl LineCodec {
 
     /// Returns the line for the text of an object that is cached under `key`. Creates the first encryption key if
     /// necessary.
-    pub fn encode(&mut self, key: &str, text: &[u8]) -> io::Result<Vec<u8>> {
+    pub(super) fn encode(&mut self, key: &str, text: &[u8]) -> io::Result<Vec<u8>> {
         if !retention::is_confidential(key) {
             return Ok([PLAIN_PREFIX, format!("{:016x} ", checksum(text)).as_bytes(), text, b"\n"].concat());
         }
@@ -55,7 +55,7 @@ impl LineCodec {
     }
 
     /// Returns the text of a line, or `None` if the line is corrupt, its format is unknown or its key is missing.
-    pub fn decode(&self, line: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn decode(&self, line: &[u8]) -> Option<Vec<u8>> {
         let line = line.strip_suffix(b"\n")?;
         if let Some(encoded) = line.strip_prefix(ENCRYPTED_PREFIX) {
             return self.keyring.decrypt(CONTEXT, &STANDARD.decode(encoded).ok()?).ok();
@@ -67,7 +67,7 @@ impl LineCodec {
     }
 
     /// Adds a key for the lines encoded from now on, unless there is none to replace or a rotation is unfinished.
-    pub fn begin_rotation(&mut self) -> io::Result<()> {
+    pub(super) fn begin_rotation(&mut self) -> io::Result<()> {
         if self.keyring.keys().len() == 1 {
             self.add_key()?;
         }
@@ -75,7 +75,7 @@ impl LineCodec {
     }
 
     /// Deletes the older keys. No line on disk may need them.
-    pub fn finish_rotation(&mut self) -> io::Result<()> {
+    pub(super) fn finish_rotation(&mut self) -> io::Result<()> {
         match self.keyring.keys() {
             [_, .., newest] => self.replace_keyring(Keyring::from_iter([newest.clone()])),
             _ => Ok(()),

@@ -178,7 +178,9 @@ impl Contents {
         // Endpoints are not ready until the kubelet reports on their Pods.
         let pods = entries.extract_if(.., |key, _| key.starts_with("pods/")).collect::<Entries>();
         let mut contents = Self { slices_by_pod: index_slices(&entries), entries };
-        with_prefix(&pods, "pods/").for_each(|(.., pod)| _ = contents.follow(&pod.object, 0));
+        for (.., pod) in with_prefix(&pods, "pods/") {
+            contents.follow(&pod.object, 0);
+        }
         contents.entries.extend(pods);
         contents
     }

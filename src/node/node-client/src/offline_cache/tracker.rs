@@ -136,7 +136,8 @@ impl Tracker {
         let Ok(since) = since.parse() else { return };
         // A watch from an older version replays events and converges. Until it has, only its version counts as applied.
         if !self.is_watched() && self.version.is_some_and(|version| since <= version) {
-            (self.watch, self.version) = (Some(watch), Some(since));
+            self.watch = Some(watch);
+            self.version = Some(since);
         }
     }
 
@@ -187,8 +188,12 @@ mod tests {
     fn apply(known: &mut Objects, changes: Vec<Change>) {
         for change in changes {
             match change {
-                Change::Upsert(name, object) => _ = known.insert(name, serde_json::from_str(object.get()).unwrap()),
-                Change::Delete(name) => _ = known.remove(&name),
+                Change::Upsert(name, object) => {
+                    known.insert(name, serde_json::from_str(object.get()).unwrap());
+                }
+                Change::Delete(name) => {
+                    known.remove(&name);
+                }
                 Change::Retain(names) => known.retain(|name, _| names.contains(name)),
             }
         }

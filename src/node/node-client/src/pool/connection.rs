@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use component_base::SharedEntropy;
+use component_base::{Backoff, SharedEntropy};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::{body::Incoming, client::conn::http2};
@@ -33,8 +33,7 @@ const STREAMS_MAX: usize = 900;
 /// Spreads out the failover of a dead server's clients.
 const JITTER: Duration = Duration::from_millis(150);
 /// The backoff after every server has been tried.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// How long in-flight requests on a failed server may continue. A watch there would otherwise hang forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -72,8 +71,8 @@ impl Dialer {
     }
 
     /// Waits until a server, connected at `since`, has failed and another should be tried: immediately if one is
-    /// healthy, otherwise after a backoff.
-    async fn wait_for_failover(&self, address: &Address, since: Instant, backoff: Duration) {
+    /// healthy, otherwise after `delay`.
+    async fn wait_for_failover(&self, address: &Address, since: Instant, delay: Duration) {
         let mut list = self.servers.watch();
         self.health.wait_for_failure(address, since).await;
         // The only server is never abandoned.
@@ -81,7 +80,7 @@ impl Dialer {
             return std::future::pending().await;
         };
         if !self.health.any_healthy(&all) {
-            tokio::time::sleep(backoff / 2 + self.jitter(backoff / 2)).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -89,7 +88,7 @@ impl Dialer {
     /// servers.
     async fn connect(&self, lost: Option<&Address>, state: &watch::Sender<State>) -> (ServerConnection, bool) {
         let mut list = self.servers.watch();
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = BACKOFF;
         let mut was_unreachable = false;
         if lost.is_some() && list.borrow().len() > 1 {
             tokio::time::sleep(self.jitter(JITTER)).await;
@@ -129,10 +128,9 @@ impl Dialer {
             });
 
             tokio::select! {
-                () = tokio::time::sleep(backoff / 2 + self.jitter(backoff / 2)) => {}
+                () = tokio::time::sleep(backoff.next_delay()) => {}
                 Ok(()) = list.changed() => {}
             }
-            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -236,7 +234,10 @@ impl Connection {
                     return Ok(response.map(|body| ResponseBody { body, _guard: guard }));
                 }
                 Err(mut failed) => match failed.take_message() {
-                    Some(unsent) => (used, request) = (generation, unsent),
+                    Some(unsent) => {
+                        used = generation;
+                        request = unsent;
+                    }
                     None => return Err(failed.into_error().into()),
                 },
             }
@@ -269,7 +270,9 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
     let mut list = dialer.servers.watch();
     let mut lost = None;
     let mut retired: Option<CancellationToken> = None;
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = BACKOFF;
+    let mut failover_delay = backoff.next_delay();
+
     for generation in 1.. {
         let (mut connected, can_fail_over) = tokio::select! {
             connected = dialer.connect(lost.as_ref(), &state) => connected,
@@ -283,6 +286,7 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
         lost = None;
 
         tokio::select! {
+            // The connection broke, so its server is tried last.
             ended = &mut connected.ended => {
                 let reason = match ended {
                     Ok(Some(error)) => error.to_string(),
@@ -292,13 +296,17 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
                 state.send_replace(State::Dialing(reason.into()));
                 lost = Some(connected.address);
             }
-            () = dialer.wait_for_failover(&connected.address, since, backoff) => {
+            // The server is connected but fails requests, for example because it has lost its quorum.
+            () = dialer.wait_for_failover(&connected.address, since, failover_delay) => {
                 if dialer.health.start_outage() {
                     tracing::warn!(address = %connected.address, "the server is unavailable; failing over");
                 }
 
                 // Limits the rate of failovers when all servers fail.
-                backoff = if since.elapsed() > DRAIN_TIMEOUT { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
+                if since.elapsed() > DRAIN_TIMEOUT {
+                    backoff.reset();
+                }
+                failover_delay = backoff.next_delay();
 
                 // New requests wait for the next connection.
                 state.send_replace(State::Dialing(format!("{} is unavailable", connected.address).into()));
@@ -309,7 +317,7 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
                     abort.cancel();
                 });
             }
-            // In-flight requests finish on the old connection.
+            // A renewed certificate needs a new handshake. In-flight requests finish on the old connection.
             Ok(()) = renewals.changed() => {}
             // A connection made with the single-server timeouts would be slow to detect that it is half open.
             Ok(_) = list.wait_for(|all| !can_fail_over && all.len() > 1) => retired = Some(connected.abort),

@@ -9,12 +9,9 @@ use std::{
     sync::Arc,
 };
 
-use futures::StreamExt;
+use api_client::Reflector;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, Client, runtime::watcher};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
@@ -172,17 +169,17 @@ impl Servers {
 
     /// Replaces the addresses from the endpoints, and drops the discovered ones that are not among them. An empty list is
     /// ignored, because a cluster always has a server.
-    pub fn set_endpoints(&self, addresses: Vec<Address>) {
+    pub(super) fn set_endpoints(&self, addresses: Vec<Address>) {
         self.update(addresses, |known| &mut known.endpoints);
     }
 
     /// Replaces the addresses from the cluster info. An empty list is ignored.
-    pub fn set_advertised(&self, addresses: Vec<Address>) {
+    pub(crate) fn set_advertised(&self, addresses: Vec<Address>) {
         self.update(addresses, |known| &mut known.advertised);
     }
 
     /// Replaces the addresses that were discovered and verified. An empty list is ignored.
-    pub fn set_discovered(&self, addresses: Vec<Address>) {
+    pub(crate) fn set_discovered(&self, addresses: Vec<Address>) {
         self.update(addresses, |known| &mut known.discovered);
     }
 
@@ -210,30 +207,15 @@ impl Servers {
     }
 
     /// Tracks the endpoints of the `kubernetes` Service. Never returns.
-    pub async fn follow(self: Arc<Self>, client: Client) {
+    pub(crate) async fn follow(self: Arc<Self>, client: Client) {
         let slices = Api::<EndpointSlice>::namespaced(client, "default");
-        let mut events =
-            api_client::watcher(slices, watcher::Config::default().labels(SERVICE_SELECTOR)).default_backoff().boxed();
-        let mut present = BTreeMap::new();
-        let mut complete = false;
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(watcher::Event::Init) => {
-                    present.clear();
-                    complete = false;
-                }
-                Ok(watcher::Event::InitDone) => complete = true,
-                Ok(watcher::Event::Apply(slice) | watcher::Event::InitApply(slice)) => {
-                    present.insert(slice.metadata.name.clone(), addresses(&slice));
-                }
-                Ok(watcher::Event::Delete(slice)) => {
-                    present.remove(&slice.metadata.name);
-                }
-                Err(error) => tracing::debug!(%error, "failed to watch the server addresses; retrying"),
-            }
+        let selector = watcher::Config::default().labels(SERVICE_SELECTOR);
+        let mut reflector = Reflector::new(slices, selector, |slice| Some(addresses(&slice)));
+        let mut by_slice = BTreeMap::new();
 
-            if complete {
-                self.set_endpoints(present.values().flatten().cloned().collect());
+        while let Some(delta) = reflector.next().await {
+            if delta.apply_to(&mut by_slice) {
+                self.set_endpoints(by_slice.values().flatten().cloned().collect());
             }
         }
     }

@@ -144,6 +144,20 @@ async fn serve(
     }
 }
 
+/// Advances the paused clock in small steps while the runtime is idle. Without it, the clock would skip to the next timeout
+/// whenever a task waits for a socket. The clock stands still while the host stalls the test, so limits on it are reliable.
+fn step_clock() {
+    const STEP: Duration = Duration::from_millis(1);
+
+    tokio::spawn(async {
+        loop {
+            // Gives the kernel real time to deliver packets.
+            std::thread::sleep(STEP);
+            tokio::time::sleep(STEP).await;
+        }
+    });
+}
+
 async fn post(pool: &Pool, path: &str) -> Result<(StatusCode, u16), BoxError> {
     let request = Request::post(format!("https://kubernetes{path}"));
     reply(pool, request.body(Body::from(b"body".to_vec())).expect("a request")).await
@@ -160,8 +174,9 @@ async fn reply(pool: &Pool, request: Request<Body>) -> Result<(StatusCode, u16),
     Ok((status, String::from_utf8_lossy(&text).parse()?))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fails_over_and_reconnects_after_a_full_outage() {
+    step_clock();
     let cluster = Cluster::new();
     let one = cluster.server().await;
     let two = cluster.server().await;
@@ -198,8 +213,9 @@ async fn fails_over_and_reconnects_after_a_full_outage() {
     assert_eq!(reply.expect("it waited").1, back.address.port);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fails_over_from_an_unresponsive_server_within_about_two_seconds() {
+    step_clock();
     let cluster = Cluster::new();
     let one = cluster.server().await;
     let two = cluster.server().await;
@@ -314,8 +330,9 @@ async fn wait_for_other_server(pool: &Pool, port: u16, limit: Duration) -> (Stat
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fails_over_from_a_server_without_quorum_and_does_not_retry() {
+    step_clock();
     for code in [503, 504] {
         let cluster = Cluster::new();
         let one = cluster.server().await;
@@ -352,8 +369,9 @@ async fn fails_over_from_a_server_without_quorum_and_does_not_retry() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn recently_failed_server_is_tried_last() {
+    step_clock();
     let cluster = Cluster::new();
     let mut all = vec![cluster.server().await, cluster.server().await, cluster.server().await];
     let servers = Arc::new(Servers::fixed(all.iter().map(|server| server.address.clone()).collect()));
@@ -380,8 +398,9 @@ async fn recently_failed_server_is_tried_last() {
     assert_eq!(wait_for_other_server(&pool, stopped, Duration::from_secs(5)).await.1, failed.address.port);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failover_backs_off_while_all_servers_fail() {
+    step_clock();
     let cluster = Cluster::new();
     let one = cluster.server().await;
     let two = cluster.server().await;
@@ -408,8 +427,9 @@ async fn failover_backs_off_while_all_servers_fail() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_errors_cause_a_failover_and_write_errors_do_not() {
+    step_clock();
     let cluster = Cluster::new();
     let one = cluster.server().await;
     let two = cluster.server().await;
