@@ -11,6 +11,10 @@
 //!
 //! Functions act on the calling thread's network namespace, which must be the node's. Those that are not `async` block, for tens
 //! of milliseconds if they delete a link.
+//!
+//! A Pod's images determine whether it has its own namespace. Its shim holds that namespace, so the kernel removes it with the last
+//! process, and the Pod's Wasm containers open their sockets in it. Wasm-only Pods are separated by the address policy of
+//! `runtime-wasm` instead.
 
 mod error;
 pub mod host_ports;

@@ -2,6 +2,9 @@
 //!
 //! Packets are not changed, so an accepted socket has the address that the client connected to. Any other address is
 //! unaffected: it can be bound as usual, and refuses connections if it is not. A wildcard listener would offer neither.
+//!
+//! The runtime redirects the addresses of HTTP containers in the shared Wasm namespace to one listener per IP family, which
+//! dispatches on the connection's local address.
 
 use std::{
     io,
