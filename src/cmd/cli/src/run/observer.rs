@@ -1,11 +1,14 @@
 //! Watches an app's Pods, EndpointSlices and Events.
 
-use std::{collections::VecDeque, sync::Arc};
-
-use futures::{
-    StreamExt, TryStreamExt,
-    stream::{self, BoxStream},
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
 };
+
+use api_client::{Delta, Object, ObjectKey, Reflector};
+use component_base::Backoff;
+use futures::stream::BoxStream;
 use k8s_openapi::{
     NamespaceResourceScope,
     api::{
@@ -15,11 +18,7 @@ use k8s_openapi::{
 };
 use kube::{
     Api, Client, Resource, ResourceExt,
-    runtime::{
-        WatchStreamExt,
-        reflector::store::Writer,
-        watcher::{self, Config},
-    },
+    runtime::watcher::{self, Config},
 };
 
 use super::manifests::APP_LABEL;
@@ -27,20 +26,23 @@ use crate::CliError;
 
 /// Maximum number of Events that wait for their Pod to appear in the cache.
 const UNMATCHED_EVENTS_MAX: usize = 256;
+/// Slower than the default, because each failure prints a warning.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+type Watch<K> = BoxStream<'static, watcher::Result<watcher::Event<K>>>;
 
 /// A cache of the app's objects, which [`Self::changed`] keeps up to date.
 pub struct Observer {
     name: String,
-    updates: BoxStream<'static, watcher::Result<Update>>,
-    pods: Writer<Pod>,
-    slices: Writer<EndpointSlice>,
+    pods: Cache<Pod>,
+    slices: Cache<EndpointSlice>,
+    event_reflector: Reflector<Event>,
     events: VecDeque<Event>,
 }
 
-enum Update {
-    Pod(Box<watcher::Event<Pod>>),
-    Slice(Box<watcher::Event<EndpointSlice>>),
-    Event(Box<watcher::Event<Event>>),
+struct Cache<K> {
+    reflector: Reflector<Arc<K>>,
+    objects: BTreeMap<ObjectKey, Arc<K>>,
 }
 
 impl Observer {
@@ -50,23 +52,31 @@ impl Observer {
     /// Fails if a list fails.
     pub async fn start(client: &Client, namespace: &str, name: &str) -> Result<Self, CliError> {
         let labelled = |label: &str| Config::default().labels(&format!("{label}={name}"));
-        let watches = [
-            watch(client, namespace, labelled(APP_LABEL), Update::Pod),
-            watch(client, namespace, labelled("kubernetes.io/service-name"), Update::Slice),
-            watch(client, namespace, Config::default(), Update::Event),
-        ];
-        let mut unsynced = watches.len();
+        let pods = watch(client, namespace, labelled(APP_LABEL));
+        let slices = watch(client, namespace, labelled("kubernetes.io/service-name"));
+        let events = watch(client, namespace, Config::default());
+        Self::from_watches(name, pods, slices, events).await
+    }
+
+    async fn from_watches(
+        name: &str,
+        pods: Watch<Pod>,
+        slices: Watch<EndpointSlice>,
+        events: Watch<Event>,
+    ) -> Result<Self, CliError> {
+        // The names of the app's objects, ReplicaSets and Pods all start with the app's name.
+        let prefix = name.to_owned();
+        let select = move |event: Event| event.involved_object.name.as_ref()?.starts_with(&prefix).then_some(event);
         let mut observer = Self {
             name: name.to_owned(),
-            updates: stream::select_all(watches).boxed(),
-            pods: Writer::default(),
-            slices: Writer::default(),
+            pods: Cache::new(pods),
+            slices: Cache::new(slices),
+            event_reflector: Reflector::from_events::<Event, _>(events, select).with_backoff(BACKOFF),
             events: VecDeque::new(),
         };
 
-        while unsynced > 0 {
-            unsynced -= usize::from(observer.next_update().await?);
-        }
+        // A reflector's first delta is its list.
+        tokio::try_join!(observer.pods.update(), observer.slices.update(), next(&mut observer.event_reflector))?;
         Ok(observer)
     }
 
@@ -75,19 +85,30 @@ impl Observer {
     /// # Errors
     /// Fails if a watch breaks. The next call retries it with backoff.
     pub async fn changed(&mut self) -> Result<(), CliError> {
-        self.next_update().await.map(drop)
+        let delta = tokio::select! {
+            updated = self.pods.update() => return updated,
+            updated = self.slices.update() => return updated,
+            delta = next(&mut self.event_reflector) => delta?,
+        };
+
+        // A relist is ignored, because it includes the Events of earlier runs.
+        if let Delta::Apply(_, event) = delta {
+            if self.events.len() == UNMATCHED_EVENTS_MAX {
+                self.events.pop_front();
+            }
+            self.events.push_back(event);
+        }
+        Ok(())
     }
 
     /// The app's Pods of all revisions, sorted by name.
     pub fn pods(&self) -> Vec<Arc<Pod>> {
-        let mut pods = self.pods.as_reader().state();
-        pods.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
-        pods
+        self.pods.objects.values().cloned().collect()
     }
 
     /// The EndpointSlices of the app's Service.
     pub fn slices(&self) -> Vec<Arc<EndpointSlice>> {
-        self.slices.as_reader().state()
+        self.slices.objects.values().cloned().collect()
     }
 
     /// Removes and returns the new Events of `pods` and of the objects that control the app's Pods.
@@ -106,54 +127,95 @@ impl Observer {
         self.events = unmatched;
         matched
     }
+}
 
-    /// Applies one update to the cache. Returns whether it completed a list.
-    async fn next_update(&mut self) -> Result<bool, CliError> {
-        use watcher::Event::{Apply, InitDone};
-
-        let update = self.updates.next().await.expect("a watcher never ends").map_err(|error| match error {
-            watcher::Error::InitialListFailed(error)
-            | watcher::Error::WatchStartFailed(error)
-            | watcher::Error::WatchFailed(error) => CliError::from(error),
-            other => CliError::Rejected(other.to_string()),
-        })?;
-
-        Ok(match update {
-            Update::Pod(event) => {
-                self.pods.apply_watcher_event(&event);
-                matches!(*event, InitDone)
-            }
-            Update::Slice(event) => {
-                self.slices.apply_watcher_event(&event);
-                matches!(*event, InitDone)
-            }
-            Update::Event(event) => match *event {
-                Apply(event) if event.involved_object.name.as_ref().is_some_and(|name| self.may_own(name)) => {
-                    if self.events.len() == UNMATCHED_EVENTS_MAX {
-                        self.events.pop_front();
-                    }
-                    self.events.push_back(event);
-                    false
-                }
-                other => matches!(other, InitDone),
-            },
-        })
+impl<K: Object + PartialEq> Cache<K> {
+    fn new(watch: Watch<K>) -> Self {
+        let reflector = Reflector::from_events::<K, _>(watch, |object| Some(Arc::new(object)));
+        Self { reflector: reflector.with_backoff(BACKOFF), objects: BTreeMap::new() }
     }
 
-    fn may_own(&self, object_name: &str) -> bool {
-        object_name.starts_with(&self.name)
+    /// Waits for the next delta and applies it. Cancel-safe.
+    async fn update(&mut self) -> Result<(), CliError> {
+        next(&mut self.reflector).await?.apply_to(&mut self.objects);
+        Ok(())
     }
 }
 
-fn watch<K>(
-    client: &Client,
-    namespace: &str,
-    config: Config,
-    wrap: fn(Box<watcher::Event<K>>) -> Update,
-) -> BoxStream<'static, watcher::Result<Update>>
+fn watch<K>(client: &Client, namespace: &str, config: Config) -> Watch<K>
 where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + api_client::Object,
+    K: Resource<Scope = NamespaceResourceScope> + Object,
 {
-    let events = api_client::full_watcher(Api::namespaced(client.clone(), namespace), config);
-    events.default_backoff().map_ok(move |event| wrap(Box::new(event))).boxed()
+    api_client::full_watcher(Api::namespaced(client.clone(), namespace), config)
+}
+
+async fn next<V: Send + 'static>(reflector: &mut Reflector<V>) -> Result<Delta<V>, CliError> {
+    reflector.next_or_error().await.expect("a watcher never ends").map_err(|error| match error {
+        watcher::Error::InitialListFailed(error)
+        | watcher::Error::WatchStartFailed(error)
+        | watcher::Error::WatchFailed(error) => CliError::from(error),
+        other => CliError::Rejected(other.to_string()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt, StreamExt, stream};
+    use serde_json::{from_value, json};
+    use watcher::Event::{Apply, Init, InitApply, InitDone};
+
+    use super::*;
+
+    /// A watch that yields `events` and then stays open.
+    fn replay<K: Object>(events: Vec<watcher::Event<K>>) -> Watch<K> {
+        stream::iter(events).map(Ok).chain(stream::pending()).boxed()
+    }
+
+    fn empty<K: Object>() -> Watch<K> {
+        replay(vec![Init, InitDone])
+    }
+
+    fn pod(name: &str) -> Pod {
+        from_value(json!({"metadata": {"name": name}})).unwrap()
+    }
+
+    fn event(name: &str, deployment: &str) -> Event {
+        let object = json!({"kind": "Deployment", "name": deployment});
+        from_value(json!({"metadata": {"name": name}, "involvedObject": object})).unwrap()
+    }
+
+    fn pod_names(observer: &Observer) -> Vec<String> {
+        observer.pods().iter().map(|pod| pod.name_any()).collect()
+    }
+
+    #[tokio::test]
+    async fn start_waits_for_every_list() {
+        let relisted = replay(vec![Init, InitDone, Init, InitDone]);
+        let starting = Observer::from_watches("app", relisted, empty(), replay(vec![Init]));
+
+        assert!(starting.now_or_never().is_none());
+    }
+
+    #[tokio::test]
+    async fn relist_drops_deleted_pods() {
+        let lists = vec![Init, InitApply(pod("b")), InitApply(pod("a")), InitDone, Init, InitApply(pod("b")), InitDone];
+        let mut observer = Observer::from_watches("app", replay(lists), empty(), empty()).await.unwrap();
+        assert_eq!(pod_names(&observer), ["a", "b"]);
+
+        observer.changed().await.unwrap();
+        assert_eq!(pod_names(&observer), ["b"]);
+    }
+
+    #[tokio::test]
+    async fn only_new_events_of_the_app_are_reported() {
+        let list = || vec![Init, InitApply(event("old", "app")), InitDone];
+        let events = [list(), vec![Apply(event("foreign", "other")), Apply(event("new", "app"))], list()].concat();
+        let mut observer = Observer::from_watches("app", empty(), empty(), replay(events)).await.unwrap();
+        while let Some(changed) = observer.changed().now_or_never() {
+            changed.unwrap();
+        }
+
+        let names: Vec<_> = observer.take_events(&[]).iter().map(ResourceExt::name_any).collect();
+        assert_eq!(names, ["new"]);
+    }
 }
