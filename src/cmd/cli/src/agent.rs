@@ -17,6 +17,7 @@ use clap::{ArgAction, Args};
 use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{OsEntropy, SystemClock};
 use futures::FutureExt;
+use runtime_ipc::{NetworkPlugins, RuntimeConfig};
 
 use crate::{
     CliError,
@@ -25,6 +26,7 @@ use crate::{
     config::ConfigFile,
     context::{current_executable, print_line},
     eviction::EvictionOptions,
+    help::heading,
     image_options::ImageOptions,
     network::{
         address_tracker::AddressTracker,
@@ -38,28 +40,28 @@ use crate::{
 #[derive(Debug, Args)]
 pub struct Agent {
     /// Server URLs to join. One is enough: the others are discovered and remembered across restarts
-    #[arg(long, env = "CORACLE_JOIN", value_name = "https://HOST:PORT", value_delimiter = ',')]
+    #[arg(long, env = "CORACLE_JOIN", value_name = "https://HOST:PORT", value_delimiter = ',', help_heading = heading::MEMBERSHIP)]
     join: Vec<Address>,
     /// File with a token from `coracle token create --role agent`. Not needed once the node has joined
-    #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE")]
+    #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE", help_heading = heading::MEMBERSHIP)]
     token_file: Option<PathBuf>,
     /// Directory written by `coracle node credentials`, as an alternative to --join and --token-file
-    #[arg(long, env = "CORACLE_CREDENTIALS", value_name = "DIR", conflicts_with_all = ["join", "token_file"])]
+    #[arg(long, env = "CORACLE_CREDENTIALS", value_name = "DIR", conflicts_with_all = ["join", "token_file"], help_heading = heading::MEMBERSHIP)]
     credentials: Option<PathBuf>,
     /// Directory for the agent's state
     #[arg(long, env = "CORACLE_DATA_DIR", default_value = "coracle-agent", value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
     /// Find servers whose addresses have changed by UDP broadcast on the local subnets, on the API's port number
-    #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::MEMBERSHIP)]
     lan_discovery: bool,
     /// CIDR for this node's Pod IPs. Defaults to the one that the cluster allocates
-    #[arg(long, env = "CORACLE_POD_CIDR", value_name = "CIDR")]
+    #[arg(long, env = "CORACLE_POD_CIDR", value_name = "CIDR", help_heading = heading::NETWORKING)]
     pod_cidr: Option<String>,
     /// IP of the cluster DNS server. Defaults to the cluster's setting
-    #[arg(long, env = "CORACLE_CLUSTER_DNS", value_name = "IP")]
+    #[arg(long, env = "CORACLE_CLUSTER_DNS", value_name = "IP", help_heading = heading::NETWORKING)]
     cluster_dns: Option<IpAddr>,
     /// DNS domain of the cluster. Defaults to the cluster's setting
-    #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", value_name = "DOMAIN", value_parser = values::name)]
+    #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", value_name = "DOMAIN", value_parser = values::name, help_heading = heading::NETWORKING)]
     cluster_domain: Option<String>,
     #[command(flatten)]
     pub(crate) options: AgentOptions,
@@ -71,65 +73,85 @@ pub struct Agent {
 #[derive(Debug, Args, Clone)]
 pub struct AgentOptions {
     /// Name of the node. Defaults to the name stored in --data-dir, and on the first start to the hostname
-    #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", value_parser = node_name::parse)]
+    #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", value_parser = node_name::parse, help_heading = heading::NODE)]
     pub node_name: Option<String>,
     /// IP at which servers and other nodes reach this node; for dual-stack, IPV4,IPV6. Defaults to the local IP of the route
     /// to the servers or, if that is a loopback IP in the kernel datapath, of the default route
-    #[arg(long, env = "CORACLE_NODE_IP", value_name = "IP", value_delimiter = ',')]
+    #[arg(long, env = "CORACLE_NODE_IP", value_name = "IP", value_delimiter = ',', help_heading = heading::NODE)]
     pub node_ip: Vec<IpAddr>,
     /// Address of the kubelet API (logs, exec, metrics). Defaults to port 10250 on the node IP, and in the kernel datapath
     /// also on 127.0.0.1; port 0 picks a free port
-    #[arg(long, env = "CORACLE_KUBELET_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
+    #[arg(long, env = "CORACLE_KUBELET_LISTEN", value_name = "IP:PORT", value_parser = values::address, help_heading = heading::NODE)]
     pub kubelet_listen: Option<SocketAddr>,
     /// Resolver configuration with the upstream DNS servers and the search domains for Pods
-    #[arg(long, env = "CORACLE_RESOLV_CONF", value_name = "FILE", default_value = "/etc/resolv.conf")]
+    #[arg(long, env = "CORACLE_RESOLV_CONF", value_name = "FILE", default_value = "/etc/resolv.conf", help_heading = heading::NETWORKING)]
     pub resolv_conf: PathBuf,
     #[command(flatten)]
     pub capacity: CapacityOptions,
     /// Maximum number of processes per Pod. Defaults to the node's limit
-    #[arg(long, env = "CORACLE_POD_MAX_PIDS", value_name = "COUNT")]
+    #[arg(long, env = "CORACLE_POD_MAX_PIDS", value_name = "COUNT", help_heading = heading::CAPACITY)]
     pub pod_max_pids: Option<u32>,
     /// Unsafe sysctls that Pods may set, as names or as prefixes ending in `*`
-    #[arg(long, env = "CORACLE_ALLOWED_UNSAFE_SYSCTLS", value_name = "SYSCTL", value_delimiter = ',')]
+    #[arg(long, env = "CORACLE_ALLOWED_UNSAFE_SYSCTLS", value_name = "SYSCTL", value_delimiter = ',', help_heading = heading::NODE)]
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Directory or file of static Pod manifests. Static Pods run even when no server is reachable
-    #[arg(long, env = "CORACLE_POD_MANIFEST_PATH", value_name = "PATH")]
+    #[arg(long, env = "CORACLE_POD_MANIFEST_PATH", value_name = "PATH", help_heading = heading::NODE)]
     pub pod_manifest_path: Option<PathBuf>,
     /// Serve Services of type LoadBalancer on the node IP, at the Service's ports
-    #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
     pub load_balancer: bool,
     /// Serve Ingresses and Gateways on this node. Their ports are bound only while they are needed
-    #[arg(long, env = "CORACLE_INGRESS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_INGRESS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
     pub ingress: bool,
     /// Host port for Ingresses and Gateway listeners on port 80; 0 picks a free port
-    #[arg(long, env = "CORACLE_INGRESS_HTTP_PORT", default_value_t = 80, value_name = "PORT")]
+    #[arg(long, env = "CORACLE_INGRESS_HTTP_PORT", default_value_t = 80, value_name = "PORT", help_heading = heading::INGRESS)]
     pub ingress_http_port: u16,
     /// Host port for Ingresses and Gateway listeners on port 443; 0 picks a free port
-    #[arg(long, env = "CORACLE_INGRESS_HTTPS_PORT", default_value_t = 443, value_name = "PORT")]
+    #[arg(long, env = "CORACLE_INGRESS_HTTPS_PORT", default_value_t = 443, value_name = "PORT", help_heading = heading::INGRESS)]
     pub ingress_https_port: u16,
     /// Provision PersistentVolumes for unbound PVCs as directories under --data-dir
-    #[arg(long, env = "CORACLE_LOCAL_VOLUMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_LOCAL_VOLUMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::STORAGE)]
     pub local_volumes: bool,
     /// Keep this node's Pods bound to it while it is offline or not ready, instead of evicting them after five minutes
-    #[arg(long, env = "CORACLE_AUTONOMOUS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_AUTONOMOUS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
     pub autonomous: bool,
     /// Cache the API objects that this node's Pods need on disk, including Secrets, so that the node can restart its
     /// Pods when no server is reachable
-    #[arg(long, env = "CORACLE_REMEMBER_CLUSTER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_REMEMBER_CLUSTER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
     pub remember_cluster: bool,
     #[command(flatten)]
     pub eviction: EvictionOptions,
     /// CRI socket of an external container runtime to use instead of the built-in one
-    #[arg(long, env = "CORACLE_CONTAINER_RUNTIME_ENDPOINT", value_name = "SOCKET")]
+    #[arg(long, env = "CORACLE_CONTAINER_RUNTIME_ENDPOINT", value_name = "SOCKET", help_heading = heading::NODE)]
     pub container_runtime_endpoint: Option<PathBuf>,
     /// Directory of CNI plugin binaries. Enables CNI Pod networking, which needs a Service CIDR outside 127.0.0.0/8
-    #[arg(long, env = "CORACLE_NETWORK_PLUGIN_DIR", value_name = "DIR")]
+    #[arg(long, env = "CORACLE_NETWORK_PLUGIN_DIR", value_name = "DIR", help_heading = heading::NETWORKING)]
     pub network_plugin_dir: Option<PathBuf>,
     /// Directory of CNI configuration files
-    #[arg(long, env = "CORACLE_NETWORK_PLUGIN_CONF_DIR", value_name = "DIR", default_value = "/etc/cni/net.d")]
+    #[arg(long, env = "CORACLE_NETWORK_PLUGIN_CONF_DIR", value_name = "DIR", default_value = "/etc/cni/net.d", help_heading = heading::NETWORKING)]
     pub network_plugin_conf_dir: PathBuf,
     #[command(flatten)]
     pub images: ImageOptions,
+}
+
+/// The reason that a node cannot be configured from valid options.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeConfigError {
+    /// The content of `--token-file` is not a token.
+    #[error("--token-file {path}: {source}")]
+    InvalidToken { path: PathBuf, source: bootstrap_token::ParseTokenError },
+    /// The kubeconfig in `--credentials` lacks embedded certificates or a direct connection.
+    #[error("the node's kubeconfig was not written by a Coracle server")]
+    ForeignKubeconfig,
+    /// The configuration of the image credential providers is unreadable or invalid.
+    #[error("--image-credential-provider-config: {0}")]
+    CredentialProviders(#[source] kubelet::ConfigError),
+    /// This version does not support the cluster's network configuration.
+    #[error(transparent)]
+    ClusterNetwork(::agent::identity::InvalidNetwork),
+    /// This host cannot run the cluster's datapath.
+    #[error("failed to start the node: the cluster uses the kernel datapath, but {0}")]
+    KernelDatapath(#[source] host::KernelDatapathError),
 }
 
 impl AgentOptions {
@@ -238,9 +260,8 @@ pub fn default_join_config() -> JoinConfig {
 
 /// Converts credentials issued by a server into the agent's form.
 fn credentials(issued: &::server::NodeCredentials) -> Result<Credentials, CliError> {
-    let kubeconfig = ConnectionSettings::from_kubeconfig(&issued.kubeconfig);
-    let kubeconfig = kubeconfig
-        .ok_or_else(|| CliError::Usage("the node's kubeconfig was not written by a Coracle server".to_owned()))?;
+    let kubeconfig =
+        ConnectionSettings::from_kubeconfig(&issued.kubeconfig).ok_or(NodeConfigError::ForeignKubeconfig)?;
     Ok(Credentials {
         node_name: issued.node_name.clone(),
         ca: issued.cluster_ca.clone(),
@@ -254,9 +275,9 @@ fn credentials(issued: &::server::NodeCredentials) -> Result<Credentials, CliErr
 }
 
 fn read_token(path: &Path) -> Result<JoinToken, CliError> {
-    let failed = |cause: String| CliError::Usage(format!("--token-file {}: {cause}", path.display()));
-    let text = fs_utils::text::read(path).map_err(|error| failed(error.to_string()))?;
-    text.parse().map_err(|error: bootstrap_token::ParseTokenError| failed(error.to_string()))
+    let unreadable = |source| CliError::OptionFile { flag: "--token-file", path: path.to_owned(), source };
+    let text = fs_utils::text::read(path).map_err(unreadable)?;
+    Ok(text.parse().map_err(|source| NodeConfigError::InvalidToken { path: path.to_owned(), source })?)
 }
 
 /// Returns the socket path of a CRI endpoint, which may be a `unix://` URL as for the upstream kubelet.
@@ -297,10 +318,7 @@ async fn config(
     addresses: &AddressTracker,
 ) -> Result<::agent::Config, CliError> {
     let (eviction, image_gc) = options.eviction.read()?;
-    let mut runtime_arguments = options.images.runtime_arguments()?;
-    let disk_budget = eviction.disk_budget();
-    runtime_arguments.push(format!("--eviction-bytes={}", disk_budget.eviction_bytes));
-    runtime_arguments.push(format!("--eviction-millipercent={}", disk_budget.eviction_millipercent));
+    let mut runtime = RuntimeConfig { disk_budget: eviction.disk_budget(), ..options.images.runtime_config()? };
     let credential_providers = options.images.credential_providers()?;
     let host_limits = capacity::host_limits();
     let pool = options.wasm_pool(&host_limits)?;
@@ -309,13 +327,10 @@ async fn config(
     let identity = Arc::new(Identity::open(&data_dir, join).await.map_err(AgentError::from)?);
     let cluster_info = identity.cluster_info().clone();
 
-    let network =
-        network.map_or_else(|| cluster_info.network(), Ok).map_err(|error| CliError::Usage(error.to_string()))?;
+    let network = network.map_or_else(|| cluster_info.network(), Ok).map_err(NodeConfigError::ClusterNetwork)?;
     let is_kernel_datapath = network.datapath() == Datapath::Kernel;
     if is_kernel_datapath {
-        host::check_kernel_datapath().map_err(|reason| {
-            CliError::Usage(format!("failed to start the node: the cluster uses the kernel datapath, but {reason}"))
-        })?;
+        host::check_kernel_datapath().map_err(NodeConfigError::KernelDatapath)?;
     }
 
     // The known servers of `coracle up` include its node IP of the previous run.
@@ -326,8 +341,8 @@ async fn config(
 
     let mut extended_resources = BTreeMap::new();
     if let Some(pool) = pool {
-        runtime_arguments
-            .extend([format!("--max-guests={}", pool.slots), format!("--max-guest-memory={}", pool.slot_bytes)]);
+        runtime.max_guests = Some(pool.slots);
+        runtime.max_guest_memory = Some(pool.slot_bytes);
         extended_resources.insert(capacity::WASM_COMMANDS.to_owned(), pool.commands_max());
     }
 
@@ -338,9 +353,8 @@ async fn config(
     }
 
     if let Some(dir) = &options.network_plugin_dir {
-        let dirs = [("--network-plugin-dir", dir), ("--network-plugin-conf-dir", &options.network_plugin_conf_dir)];
-        runtime_arguments
-            .extend(dirs.into_iter().flat_map(|(name, path)| [name.to_owned(), path.to_string_lossy().into_owned()]));
+        runtime.network_plugins =
+            Some(NetworkPlugins { bin_dir: dir.clone(), conf_dir: options.network_plugin_conf_dir.clone() });
     }
 
     Ok(::agent::Config {
@@ -356,7 +370,7 @@ async fn config(
         dns_address: cluster_info.dns,
         cluster_domain: cluster_info.domain,
         runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),
-        runtime_arguments,
+        runtime,
         max_pods: options.capacity.max_pods(&host_limits),
         extended_resources,
         pod_pids_max: options.pod_max_pids,
@@ -366,7 +380,7 @@ async fn config(
             .as_ref()
             .map(std::path::absolute)
             .transpose()
-            .map_err(|error| CliError::Usage(format!("--pod-manifest-path: {error}")))?,
+            .map_err(|source| CliError::OptionPath { flag: "--pod-manifest-path", source })?,
         remember_cluster: options.remember_cluster,
         lan_discovery: false,
         load_balancer: options.load_balancer,

@@ -36,8 +36,7 @@ impl Alarm {
             Self::List { output, cluster } => (Method::GET, output, cluster),
             Self::Disarm { output, cluster } => (Method::DELETE, output, cluster),
         };
-        let request = Request::builder().method(method).uri("/coracle/v1/alarms").body(Vec::new());
-        let request = request.map_err(|error| CliError::Usage(error.to_string()))?;
+        let request = Request::builder().method(method).uri("/coracle/v1/alarms").body(Vec::new())?;
         let text = cluster.client()?.request_text(request).await?;
         match output {
             Output::Json => print_line(text.trim_end()),

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use ::server::{AuditConfig, AuditRotation};
 use clap::Args;
 
-use crate::CliError;
+use crate::{CliError, help::heading};
 
 /// Options for audit logging.
 #[derive(Debug, Args, Clone)]
+#[command(next_help_heading = heading::AUDIT)]
 pub struct AuditOptions {
     /// File with the audit Policy (audit.k8s.io/v1) that selects the requests to log. Requires --audit-log-path
     #[arg(long, env = "CORACLE_AUDIT_POLICY_FILE", value_name = "FILE")]

@@ -5,8 +5,11 @@ use std::{path::PathBuf, time::Duration};
 use auth_plugins::{Mode, Options, ReviewVersion, parse_duration};
 use clap::Args;
 
+use crate::help::heading;
+
 /// Authentication and authorization options of a server.
 #[derive(Debug, Args, Clone)]
+#[command(next_help_heading = heading::AUTH)]
 pub struct AuthOptions {
     /// AuthenticationConfiguration with OIDC and other JWT issuers, and the policy for anonymous requests
     #[arg(long, env = "CORACLE_AUTHENTICATION_CONFIG", value_name = "FILE")]

@@ -5,7 +5,7 @@ use apimachinery::quantity::Quantity;
 use clap::Args;
 use images::MEMORY_RESERVATION_MAX;
 
-use crate::CliError;
+use crate::{CliError, help::heading};
 
 /// The extended resource by which a node reports how many Wasm commands it runs at once.
 pub const WASM_COMMANDS: &str = "coracle.dev/wasm-commands";
@@ -16,6 +16,7 @@ const MEBIBYTE: u64 = 1 << 20;
 
 /// The limits on Pods and Wasm instances.
 #[derive(Debug, Args, Clone)]
+#[command(next_help_heading = heading::CAPACITY)]
 pub struct CapacityOptions {
     /// Maximum number of Pods on this node. Defaults to one per 128 KiB of RAM, and at most 11000
     #[arg(long, env = "CORACLE_MAX_PODS", value_name = "COUNT")]

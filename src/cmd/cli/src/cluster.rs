@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use agent::pool::{Address, ClientCertificate, Pool, PoolConfig, Servers};
+use agent::pool::{Address, ClientCertificate, IdentityError, Pool, PoolConfig, Servers};
 use clap::Args;
 use component_base::OsEntropy;
 use k8s_openapi::ByteString;
@@ -15,12 +15,13 @@ use kube::{
     Client, Config,
     config::{Cluster, KubeConfigOptions, Kubeconfig},
 };
-use net_utils::tls::TrustBundle;
+use net_utils::tls::{TrustBundle, TrustError};
 use serde_yaml_ng::Value;
 
 use crate::{
     CliError,
     config::{self, Role},
+    help::heading,
     local_cluster::LocalCluster,
 };
 
@@ -29,14 +30,43 @@ const USER_AGENT: &str = "coracle";
 /// How long a client of several servers waits for one of them to be reachable.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The reason that the target of an admin subcommand was not found.
+#[derive(Debug, thiserror::Error)]
+pub enum LocateError {
+    /// The data directory has no admin kubeconfig.
+    #[error("no cluster found in {0}; pass a server's data directory with --data-dir")]
+    NoCluster(PathBuf),
+    /// Neither the configured nor the default data directory has an admin kubeconfig.
+    #[error("no cluster found on this host; pass a server's data directory with --data-dir")]
+    NoClusterOnHost,
+    /// The data directory has no server state.
+    #[error("no server found in {0}; pass a path, or --data-dir")]
+    NoServer(PathBuf),
+    /// The data directory has neither server state nor a node identity.
+    #[error("no server or node found in {0}; pass its directory with --data-dir")]
+    NoServerOrNode(PathBuf),
+    /// The path of the user's kubeconfig is unknown.
+    #[error("neither KUBECONFIG nor HOME is set; set KUBECONFIG to the path of a kubeconfig")]
+    HomeUnset,
+}
+
+/// The reason that the certificates in a kubeconfig are unusable.
+#[derive(Debug, thiserror::Error)]
+enum CertificateError {
+    #[error(transparent)]
+    Client(#[from] IdentityError),
+    #[error("certificate-authority-data: {0}")]
+    Ca(#[from] TrustError),
+}
+
 /// Options that select the cluster for an admin subcommand.
 #[derive(Debug, Args, Clone)]
 pub struct ClusterOptions {
     /// Kubeconfig file to use
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = heading::CLUSTER_SELECTION)]
     kubeconfig: Option<PathBuf>,
     /// Data directory of a server on this host, whose admin kubeconfig is used
-    #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
+    #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR", help_heading = heading::CLUSTER_SELECTION)]
     data_dir: Option<PathBuf>,
 }
 
@@ -167,10 +197,7 @@ pub fn admin_kubeconfig(data_dir: &Path) -> Result<PathBuf, CliError> {
     let path = data_dir.join("admin.kubeconfig");
     match path.try_exists() {
         Ok(true) => Ok(path),
-        Ok(false) => Err(CliError::Usage(format!(
-            "no cluster found in {}; pass a server's data directory with --data-dir",
-            data_dir.display()
-        ))),
+        Ok(false) => Err(LocateError::NoCluster(data_dir.to_owned()).into()),
         Err(error) => Err(CliError::file(&path)(error)),
     }
 }
@@ -190,9 +217,7 @@ pub fn user_kubeconfig() -> Result<PathBuf, CliError> {
     {
         return Ok(first);
     }
-    let home = std::env::var_os("HOME").ok_or_else(|| {
-        CliError::Usage("neither KUBECONFIG nor HOME is set; set KUBECONFIG to the path of a kubeconfig".to_owned())
-    })?;
+    let home = std::env::var_os("HOME").ok_or(LocateError::HomeUnset)?;
     Ok(PathBuf::from(home).join(".kube/config"))
 }
 
@@ -236,15 +261,15 @@ impl ConnectionSettings {
         })
     }
 
-    fn client(self) -> Result<Client, String> {
-        let cas = TrustBundle::from_pem(&self.ca_pem);
+    fn client(self) -> Result<Client, CertificateError> {
         let certificate = Arc::new(ClientCertificate::default());
-        certificate.set(&self.certificate, &self.key).map_err(|error| error.to_string())?;
+        certificate.set(&self.certificate, &self.key)?;
+        let cas = TrustBundle::from_pem(&self.ca_pem)?;
 
         let pool = Pool::new(PoolConfig {
             first: self.servers.first().cloned(),
             servers: Arc::new(Servers::fixed(self.servers)),
-            cas: cas.map_err(|error| format!("certificate-authority-data: {error}"))?,
+            cas,
             certificate,
             token: None,
             user_agent: USER_AGENT,

@@ -4,6 +4,7 @@ use std::{
     future::Future,
     io::{self, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use component_base::errors::error_chain;
@@ -44,12 +45,36 @@ pub enum CliError {
     /// An image operation failed.
     #[error(transparent)]
     Images(#[from] ::images::ImageError),
+    /// A command on this host's image store failed.
+    #[error(transparent)]
+    NodeImage(#[from] crate::image::NodeImageError),
     /// The dashboard failed to start.
     #[error(transparent)]
     Dashboard(#[from] ::dashboard::Error),
     /// A project failed to build.
     #[error(transparent)]
     Build(#[from] crate::run::BuildError),
+    /// `coracle run` failed.
+    #[error(transparent)]
+    Run(#[from] crate::run::RunError),
+    /// The local cluster of `coracle run` is unusable.
+    #[error(transparent)]
+    LocalCluster(#[from] crate::local_cluster::LocalClusterError),
+    /// The cluster, server or node to act on was not found.
+    #[error(transparent)]
+    Locate(#[from] crate::cluster::LocateError),
+    /// The node's options are valid, but what they refer to is not.
+    #[error(transparent)]
+    NodeConfig(#[from] crate::agent::NodeConfigError),
+    /// The network options conflict with the cluster or the host.
+    #[error(transparent)]
+    Network(#[from] ::server::NetworkError),
+    /// `coracle token` failed.
+    #[error(transparent)]
+    Token(#[from] crate::token::TokenError),
+    /// An API request could not be built.
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
     /// The process exits with this code. The cause has been printed, or needs no message.
     #[error("exit code {0}")]
     Exit(u8),
@@ -61,6 +86,36 @@ pub enum CliError {
         /// The underlying error.
         source: io::Error,
     },
+    /// The file that an option names could not be read.
+    #[error("{flag} {path}: {source}")]
+    OptionFile { flag: &'static str, path: PathBuf, source: io::Error },
+    /// The path that an option names could not be made absolute.
+    #[error("{flag}: {source}")]
+    OptionPath { flag: &'static str, source: io::Error },
+    /// `coracle config show` could not print an option.
+    #[error("failed to serialize {key}: {source}")]
+    SerializeOption { key: String, source: serde_yaml_ng::Error },
+    /// `coracle new` would overwrite files.
+    #[error("failed to create a project in {0}: the directory is not empty")]
+    ProjectDirNotEmpty(PathBuf),
+    /// `coracle snapshot save` would overwrite a file.
+    #[error("{0} already exists; choose another name, or a directory")]
+    SnapshotExists(PathBuf),
+    /// `coracle snapshot list --verify` found damaged snapshots.
+    #[error("{failed} of {total} failed verification")]
+    SnapshotVerification { failed: usize, total: usize },
+    /// `coracle member add` was given the name of a member.
+    #[error(
+        "server {name:?} already exists, with ID {id} at {address}; choose another name, or run \
+         `coracle member remove {id}` first if that server is permanently lost"
+    )]
+    MemberExists { name: String, id: u64, address: String },
+    /// `coracle encryption rotate` stopped waiting, with the last status that it received.
+    #[error("timed out waiting for the rotation, which the servers continue:\n{}", crate::encryption::describe(.0))]
+    RotationTimeout(Box<::server::EncryptionStatus>),
+    /// The cluster registry returned an error response.
+    #[error("failed to {action}: {message}")]
+    Registry { action: String, message: String },
     /// A kubeconfig is missing or invalid.
     #[error("kubeconfig {path}: {reason}")]
     Kubeconfig {
@@ -75,6 +130,9 @@ pub enum CliError {
     /// No server is reachable.
     #[error("failed to reach any server (is the cluster running?)")]
     Unreachable(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The API server did not respond in time.
+    #[error("no response within {} s", .0.as_secs())]
+    Timeout(Duration),
     /// Any other API client error.
     #[error("API request failed: {0}")]
     Cluster(#[source] kube::Error),
@@ -86,7 +144,7 @@ pub enum CliError {
         /// The underlying error.
         source: io::Error,
     },
-    /// An error that the user can fix, with its complete message.
+    /// The arguments are invalid or contradict each other in a way that clap cannot check.
     #[error("{0}")]
     Usage(String),
 }

@@ -64,10 +64,7 @@ impl Encryption {
 async fn rotate(client: &Client, limit: Duration) -> Result<(), CliError> {
     let mut status = request(client, Method::POST, "/rotate").await?;
     if !limit.is_zero() && timeout(limit, follow(client, &mut status)).await.is_err() {
-        let status = describe(&status);
-        return Err(CliError::Usage(format!(
-            "timed out waiting for the rotation, which the servers continue:\n{status}"
-        )));
+        return Err(CliError::RotationTimeout(Box::new(status)));
     }
 
     print_line(&describe(&status));
@@ -100,11 +97,12 @@ async fn follow(client: &Client, status: &mut EncryptionStatus) {
 }
 
 async fn request(client: &Client, method: Method, suffix: &str) -> Result<EncryptionStatus, CliError> {
-    let request = Request::builder().method(method).uri(format!("/coracle/v1/encryption{suffix}")).body(Vec::new());
-    Ok(client.request(request.map_err(|error| CliError::Usage(error.to_string()))?).await?)
+    let request = Request::builder().method(method).uri(format!("/coracle/v1/encryption{suffix}")).body(Vec::new())?;
+    Ok(client.request(request).await?)
 }
 
-fn describe(status: &EncryptionStatus) -> String {
+/// Formats the active key and the progress of a rotation, on one line each.
+pub fn describe(status: &EncryptionStatus) -> String {
     let key = status.active_key.map_or_else(|| "none; Secrets are not encrypted yet".to_owned(), String::from);
     format!("Active key: {key}\nRotation: {}", progress(status))
 }

@@ -9,13 +9,15 @@ use std::{
 use clap::{ArgAction, Args};
 use images::Registries;
 use kubelet::CredentialProviders;
+use runtime_ipc::RuntimeConfig;
 
-use crate::{CliError, values};
+use crate::{CliError, agent::NodeConfigError, help::heading, values};
 
 const DEFAULT_REGISTRIES_FILE: &str = "/etc/coracle/registries.yaml";
 
 /// Registries, credentials and image archives.
 #[derive(Debug, Args, Clone)]
+#[command(next_help_heading = heading::IMAGES)]
 pub struct ImageOptions {
     /// Image registries to access over plain HTTP, as HOST or HOST:PORT
     #[arg(long, env = "CORACLE_INSECURE_REGISTRY", value_name = "REGISTRY", value_delimiter = ',', value_parser = values::registry)]
@@ -41,26 +43,23 @@ pub struct ImageOptions {
 }
 
 impl ImageOptions {
-    /// Returns the arguments for the runtime process, after checking the files that it reads only when it pulls.
-    pub fn runtime_arguments(&self) -> Result<Vec<String>, CliError> {
-        let mut arguments = Vec::new();
-        for registry in &self.insecure_registry {
-            arguments.extend(["--insecure-registry".to_owned(), registry.clone()]);
-        }
-        for ca_file in &self.registry_ca {
-            let path = readable("--registry-ca", ca_file)?;
-            arguments.extend(["--registry-ca".to_owned(), path.to_string_lossy().into_owned()]);
+    /// Returns the runtime's registry settings, after checking the files that it reads only when it pulls.
+    pub fn runtime_config(&self) -> Result<RuntimeConfig, CliError> {
+        let registry_ca_files = self.registry_ca.iter().map(|file| readable("--registry-ca", file));
+        let registry_ca_files = registry_ca_files.collect::<Result<_, _>>()?;
+
+        let private_registry_file = self.registries_file()?;
+        if private_registry_file.is_some() {
+            Registries { file: private_registry_file.clone(), ..Registries::default() }.validate()?;
         }
 
-        if let Some(file) = self.registries_file()? {
-            // One word, because the runtime rereads the file and need not be replaced when it changes.
-            arguments.push(format!("--private-registry={}", file.display()));
-            Registries { file: Some(file), ..Registries::default() }.validate()?;
-        }
-        if self.disable_default_registry_endpoint {
-            arguments.push("--disable-default-registry-endpoint".to_owned());
-        }
-        Ok(arguments)
+        Ok(RuntimeConfig {
+            insecure_registries: self.insecure_registry.clone(),
+            registry_ca_files,
+            private_registry_file,
+            disable_default_registry_endpoint: self.disable_default_registry_endpoint,
+            ..RuntimeConfig::default()
+        })
     }
 
     /// The default file need not exist yet. It is skipped if it belongs to another user's node.
@@ -80,15 +79,16 @@ impl ImageOptions {
     /// Returns the absolute path of `--image-archive-dir`.
     pub fn archive_dir(&self) -> Result<Option<PathBuf>, CliError> {
         let dir = self.image_archive_dir.as_ref().map(std::path::absolute).transpose();
-        dir.map_err(|error| CliError::Usage(format!("--image-archive-dir: {error}")))
+        dir.map_err(|source| CliError::OptionPath { flag: "--image-archive-dir", source })
     }
 
     /// Reads and validates the configuration of the credential providers.
     pub fn credential_providers(&self) -> Result<CredentialProviders, CliError> {
         match (&self.image_credential_provider_config, &self.image_credential_provider_bin_dir) {
             (None, None) => Ok(CredentialProviders::default()),
-            (Some(config), Some(bin_dir)) => CredentialProviders::load(config, bin_dir)
-                .map_err(|error| CliError::Usage(format!("--image-credential-provider-config: {error}"))),
+            (Some(config), Some(bin_dir)) => {
+                Ok(CredentialProviders::load(config, bin_dir).map_err(NodeConfigError::CredentialProviders)?)
+            }
             _ => Err(CliError::Usage(
                 "--image-credential-provider-config and --image-credential-provider-bin-dir must be set together"
                     .to_owned(),
@@ -98,7 +98,7 @@ impl ImageOptions {
 }
 
 /// Returns the absolute path of a file that can be opened.
-fn readable(flag: &str, file: &Path) -> Result<PathBuf, CliError> {
+fn readable(flag: &'static str, file: &Path) -> Result<PathBuf, CliError> {
     let path = File::open(file).and_then(|_| std::path::absolute(file));
-    path.map_err(|error| CliError::Usage(format!("{flag} {}: {error}", file.display())))
+    path.map_err(|source| CliError::OptionFile { flag, path: file.to_owned(), source })
 }

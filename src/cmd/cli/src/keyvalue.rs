@@ -3,8 +3,11 @@
 use ::server::KeyValueLimits;
 use clap::Args;
 
+use crate::help::heading;
+
 /// Quotas and rate limits of the key-value service. The leader's values apply to writes.
 #[derive(Debug, Args, Clone)]
+#[command(next_help_heading = heading::KEY_VALUE)]
 pub struct KeyValueOptions {
     /// Bytes that the Wasm guests of one namespace may keep in the cluster's key-value store; 0 is unlimited
     #[arg(long, env = "CORACLE_KEYVALUE_QUOTA", default_value_t = 64 << 20, value_name = "BYTES")]

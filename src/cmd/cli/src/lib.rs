@@ -14,6 +14,9 @@ mod dashboard;
 mod doctor;
 mod encryption;
 mod eviction;
+#[cfg(test)]
+mod generated_docs;
+mod help;
 mod image;
 mod image_options;
 mod keyvalue;
@@ -48,17 +51,19 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use component_base::logs;
 
 pub(crate) use context::CliError;
+use help::heading;
 
 /// A lightweight Kubernetes in one binary that runs WebAssembly natively.
 #[derive(Debug, Parser)]
-#[command(name = "coracle", version = version::VERSION, disable_help_subcommand = true)]
+#[command(name = "coracle", version = version::VERSION, max_term_width = help::WIDTH_MAX)]
+#[command(after_help = help::root_examples(), mut_subcommands = help::add_examples)]
 struct Arguments {
     /// Log level, or per-component filter such as `info,kubelet=debug`. `openraft` only logs errors unless the filter
     /// names it
-    #[arg(long, global = true, env = "CORACLE_LOG", default_value = "warn", value_name = "FILTER")]
+    #[arg(long, global = true, env = "CORACLE_LOG", default_value = "warn", value_name = "FILTER", help_heading = heading::LOGGING)]
     log: String,
     /// Log output format
-    #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, help_heading = heading::LOGGING)]
     log_format: LogFormat,
     #[command(subcommand)]
     command: Command,

@@ -35,6 +35,24 @@ const PID_FILE: &str = "agent/agent.lock";
 const RUNTIME_PID_FILE: &str = "agent/runtime/runtime.pid";
 const NODE_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The reason that the local cluster is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum LocalClusterError {
+    /// Neither `XDG_DATA_HOME` nor `HOME` is an absolute path.
+    #[error("failed to locate the local cluster: set HOME")]
+    NoHome,
+    /// `coracle up` exited during start-up. `cause` is the last line of its log.
+    #[error(
+        "failed to start a local cluster: {cause}\n\
+         Its log is {log}. It takes the options of `coracle up` from the environment, such as CORACLE_LISTEN. To use \
+         another cluster, set KUBECONFIG."
+    )]
+    Exited { cause: String, log: PathBuf },
+    /// The node did not become schedulable in time.
+    #[error("the local cluster's node is not ready; see `kubectl describe nodes`")]
+    NodeNotReady,
+}
+
 /// A `coracle up` whose data directory is `$XDG_DATA_HOME/coracle`.
 pub struct LocalCluster {
     dir: PathBuf,
@@ -48,7 +66,7 @@ impl LocalCluster {
     pub fn locate() -> Result<Self, CliError> {
         let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let base = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
-        let base = base.ok_or_else(|| CliError::Usage("failed to locate the local cluster: set HOME".to_owned()))?;
+        let base = base.ok_or(LocalClusterError::NoHome)?;
         Ok(Self { dir: base.join("coracle") })
     }
 
@@ -142,7 +160,7 @@ pub async fn wait_for_node(client: &Client) -> Result<(), CliError> {
         nodes.default_backoff().applied_objects().any(|node| ready(node.is_ok_and(|node| is_schedulable(&node))));
     match tokio::time::timeout(NODE_READY_TIMEOUT, schedulable).await {
         Ok(true) => Ok(()),
-        _ => Err(CliError::Usage("the local cluster's node is not ready; see `kubectl describe nodes`".to_owned())),
+        _ => Err(LocalClusterError::NodeNotReady.into()),
     }
 }
 
@@ -157,10 +175,5 @@ fn is_schedulable(node: &Node) -> bool {
 fn start_failure(log: &Path) -> CliError {
     let text = fs::read_to_string(log).unwrap_or_default();
     let cause = text.lines().last().unwrap_or("it exited without a message").trim_start_matches("error: ");
-    CliError::Usage(format!(
-        "failed to start a local cluster: {cause}\n\
-         Its log is {}. It takes the options of `coracle up` from the environment, such as CORACLE_LISTEN. To use \
-         another cluster, set KUBECONFIG.",
-        log.display()
-    ))
+    LocalClusterError::Exited { cause: cause.to_owned(), log: log.to_owned() }.into()
 }

@@ -152,8 +152,7 @@ impl Member {
 }
 
 async fn send(cluster: &ClusterOptions, method: Method, path: &str) -> Result<String, CliError> {
-    let request = Request::builder().method(method).uri(format!("/coracle/v1/members{path}")).body(Vec::new());
-    let request = request.map_err(|error| CliError::Usage(error.to_string()))?;
+    let request = Request::builder().method(method).uri(format!("/coracle/v1/members{path}")).body(Vec::new())?;
     Ok(cluster.client()?.request_text(request).await?)
 }
 
@@ -179,11 +178,7 @@ async fn add(
 
     let members = list(cluster).await?.members;
     if let Some(existing) = members.iter().find(|member| member.server.name == name) {
-        return Err(CliError::Usage(format!(
-            "server {name:?} already exists, with ID {} at {}; choose another name, or run `coracle member remove {}` \
-            first if that server is permanently lost",
-            existing.id, existing.server.api_address, existing.id
-        )));
+        return Err(CliError::MemberExists { name, id: existing.id, address: existing.server.api_address.clone() });
     }
 
     let token = token::create(cluster.client()?, JoinRole::Server, ttl, String::new(), Some(name.clone())).await?;

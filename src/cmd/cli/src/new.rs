@@ -116,7 +116,7 @@ fn ensure_empty(dir: &Path) -> Result<(), CliError> {
     if entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == ".git")) {
         return Ok(());
     }
-    Err(CliError::Usage(format!("failed to create a project in {}: the directory is not empty", dir.display())))
+    Err(CliError::ProjectDirNotEmpty(dir.to_owned()))
 }
 
 #[cfg(test)]

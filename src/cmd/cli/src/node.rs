@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use crate::{
     CliError,
-    cluster::{admin_kubeconfig, local_kubeconfig},
+    cluster::{LocateError, admin_kubeconfig, local_kubeconfig},
     context::print_line,
     node_name,
 };
@@ -33,11 +33,7 @@ impl Node {
         let Self::Credentials { name, data_dir, output } = self;
         let kubeconfig = match &data_dir {
             Some(dir) => admin_kubeconfig(dir)?,
-            None => local_kubeconfig()?.ok_or_else(|| {
-                CliError::Usage(
-                    "no cluster found on this host; pass a server's data directory with --data-dir".to_owned(),
-                )
-            })?,
+            None => local_kubeconfig()?.ok_or(LocateError::NoClusterOnHost)?,
         };
         let data_dir = kubeconfig.parent().unwrap_or(Path::new("."));
         let clock = component_base::SystemClock;

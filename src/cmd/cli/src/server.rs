@@ -18,6 +18,7 @@ use crate::{
     auth::AuthOptions,
     config::ConfigFile,
     context::print_line,
+    help::heading,
     keyvalue::KeyValueOptions,
     network::{
         NetworkOptions,
@@ -52,44 +53,44 @@ pub struct ServerOptions {
     pub data_dir: PathBuf,
     /// Address for the API and for Raft peers. Defaults to 127.0.0.1:6443, and in the kernel datapath the API is then also
     /// served on the node IP. With --join, defaults to port 6443 on the local IP of the route to those servers
-    #[arg(long, env = "CORACLE_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
+    #[arg(long, env = "CORACLE_LISTEN", value_name = "IP:PORT", value_parser = values::address, help_heading = heading::API_SERVER)]
     pub listen: Option<SocketAddr>,
     /// Host name or IP at which clients and other servers reach this server, if it differs from --listen
-    #[arg(long, env = "CORACLE_ADVERTISE_HOST", value_name = "HOST", value_parser = values::host)]
+    #[arg(long, env = "CORACLE_ADVERTISE_HOST", value_name = "HOST", value_parser = values::host, help_heading = heading::API_SERVER)]
     pub advertise_host: Option<String>,
     /// Find servers whose addresses have changed by UDP broadcast on the local subnets, on the API's port number
-    #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::MEMBERSHIP)]
     pub lan_discovery: bool,
     /// Name of this server. Defaults to the hostname
-    #[arg(long, env = "CORACLE_SERVER_NAME", value_name = "NAME")]
+    #[arg(long, env = "CORACLE_SERVER_NAME", value_name = "NAME", help_heading = heading::MEMBERSHIP)]
     pub server_name: Option<String>,
     /// Server URLs of the cluster to join. Only used while this server has no state
-    #[arg(long, env = "CORACLE_JOIN", value_name = "https://HOST:PORT", value_delimiter = ',')]
+    #[arg(long, env = "CORACLE_JOIN", value_name = "https://HOST:PORT", value_delimiter = ',', help_heading = heading::MEMBERSHIP)]
     pub join: Vec<Address>,
     /// File with a token from `coracle member add`. Not needed once the server has joined
-    #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE")]
+    #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE", help_heading = heading::MEMBERSHIP)]
     pub token_file: Option<PathBuf>,
     /// Also serve the etcd API on this address. Client credentials are written to etcd/ under --data-dir
-    #[arg(long, env = "CORACLE_ETCD_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
+    #[arg(long, env = "CORACLE_ETCD_LISTEN", value_name = "IP:PORT", value_parser = values::address, help_heading = heading::STORAGE)]
     pub etcd_listen: Option<SocketAddr>,
     /// Size limit of the store in bytes, including recent history; 0 is unlimited. Above it, writes are rejected until
     /// objects are deleted
-    #[arg(long, env = "CORACLE_STORE_QUOTA", default_value_t = 2 << 30, value_name = "BYTES")]
+    #[arg(long, env = "CORACLE_STORE_QUOTA", default_value_t = 2 << 30, value_name = "BYTES", help_heading = heading::STORAGE)]
     pub store_quota: u64,
     /// Concurrency limit of the API server, in seats. It is added to --max-mutating-requests-inflight, and the priority levels
     /// divide the sum
-    #[arg(long, env = "CORACLE_MAX_REQUESTS_INFLIGHT", default_value_t = 400, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(long, env = "CORACLE_MAX_REQUESTS_INFLIGHT", default_value_t = 400, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000), help_heading = heading::API_SERVER)]
     pub max_requests_inflight: u32,
     /// Seats that are added to --max-requests-inflight
-    #[arg(long, env = "CORACLE_MAX_MUTATING_REQUESTS_INFLIGHT", default_value_t = 200, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(0..=100_000))]
+    #[arg(long, env = "CORACLE_MAX_MUTATING_REQUESTS_INFLIGHT", default_value_t = 200, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(0..=100_000), help_heading = heading::API_SERVER)]
     pub max_mutating_requests_inflight: u32,
     #[command(flatten)]
     pub keyvalue: KeyValueOptions,
     /// Size limit of the cluster registry in bytes; 0 is unlimited. Above it, pushes are rejected until images are deleted
-    #[arg(long, env = "CORACLE_REGISTRY_QUOTA", default_value_t = 8 << 30, value_name = "BYTES")]
+    #[arg(long, env = "CORACLE_REGISTRY_QUOTA", default_value_t = 8 << 30, value_name = "BYTES", help_heading = heading::STORAGE)]
     pub registry_quota: u64,
     /// Additional host names and IPs (subject alternative names) for the API server's certificate
-    #[arg(long, env = "CORACLE_TLS_SAN", value_name = "NAME", value_delimiter = ',', value_parser = values::host)]
+    #[arg(long, env = "CORACLE_TLS_SAN", value_name = "NAME", value_delimiter = ',', value_parser = values::host, help_heading = heading::API_SERVER)]
     pub tls_san: Vec<String>,
     #[command(flatten)]
     pub auth: Box<AuthOptions>,
@@ -97,17 +98,17 @@ pub struct ServerOptions {
     pub network: NetworkOptions,
     /// Implement Ingress and the Gateway API. With false, the built-in classes and all their routes are removed. Use
     /// the same value on all servers
-    #[arg(long, env = "CORACLE_INGRESS_CONTROLLER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_INGRESS_CONTROLLER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
     pub ingress_controller: bool,
     #[command(flatten)]
     pub audit: AuditOptions,
     #[command(flatten)]
     pub snapshots: SnapshotOptions,
     /// Directory of manifests to apply at start and on change. Objects that are removed from it are deleted
-    #[arg(long, env = "CORACLE_MANIFESTS_DIR", value_name = "DIR")]
+    #[arg(long, env = "CORACLE_MANIFESTS_DIR", value_name = "DIR", help_heading = None)]
     pub manifests_dir: Option<PathBuf>,
     /// Merge the admin kubeconfig into the user's kubeconfig and make it the current context
-    #[arg(long, env = "CORACLE_MERGE_KUBECONFIG", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, env = "CORACLE_MERGE_KUBECONFIG", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = None)]
     pub merge_kubeconfig: bool,
 }
 
@@ -149,7 +150,7 @@ impl ServerOptions {
             ingress_controller: self.ingress_controller,
             audit: self.audit.config()?,
             snapshots: self.snapshots.schedule(&self.data_dir),
-            manifests_dir: manifests_dir.map_err(|error| CliError::Usage(format!("--manifests-dir: {error}")))?,
+            manifests_dir: manifests_dir.map_err(|source| CliError::OptionPath { flag: "--manifests-dir", source })?,
             auth: AuthOptions::clone(&self.auth).into(),
             tls_sans: self.tls_san.clone(),
             network: (&self.network).into(),

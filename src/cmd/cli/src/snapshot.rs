@@ -21,15 +21,17 @@ use serde_json::{Value, json};
 
 use crate::{
     CliError,
-    cluster::{ClusterOptions, local_server_dir},
+    cluster::{ClusterOptions, LocateError, local_server_dir},
     config::{self, Role},
     context::{print_hint, print_line},
+    help::heading,
     member::Output,
     shutdown, token,
 };
 
 /// Options for scheduled snapshots.
 #[derive(Debug, Args, Clone)]
+#[command(next_help_heading = heading::SNAPSHOTS)]
 pub struct SnapshotOptions {
     /// Time between scheduled snapshots, such as 12h or 7d. Without it, none are taken
     #[arg(long, env = "CORACLE_SNAPSHOT_INTERVAL", value_name = "DURATION", value_parser = interval)]
@@ -127,8 +129,7 @@ impl LocalServer {
 
         let data_dir = self.data_dir()?;
         if !::server::has_state(&data_dir) {
-            let data_dir = data_dir.display();
-            return Err(CliError::Usage(format!("no server found in {data_dir}; pass a path, or --data-dir")));
+            return Err(LocateError::NoServer(data_dir).into());
         }
         Ok(data_dir.join(snapshot::DEFAULT_DIR))
     }
@@ -174,7 +175,7 @@ fn split_target(path: &Path) -> Result<(PathBuf, Option<PathBuf>), CliError> {
         return Ok((path.to_owned(), None));
     }
     if fs::symlink_metadata(path).is_ok() {
-        return Err(CliError::Usage(format!("{} already exists; choose another name, or a directory", path.display())));
+        return Err(CliError::SnapshotExists(path.to_owned()));
     }
 
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -182,7 +183,7 @@ fn split_target(path: &Path) -> Result<(PathBuf, Option<PathBuf>), CliError> {
 }
 
 async fn save(cluster: &ClusterOptions, dir: &Path, file: Option<PathBuf>) -> Result<(), CliError> {
-    let request = Request::post(snapshot::PATH).body(Vec::new()).map_err(|error| CliError::Usage(error.to_string()))?;
+    let request = Request::post(snapshot::PATH).body(Vec::new())?;
     let mut body = pin!(cluster.client()?.request_stream(request).await?);
 
     let mut partial = PartialFile::create(dir, &format!("manual-{}", std::process::id()), DiskBudget::default())?;
@@ -219,7 +220,7 @@ fn list(mut entries: Vec<Entry>, verify: bool, output: Output) -> Result<(), Cli
     }
 
     match entries.iter().filter(|entry| entry.header.is_err()).count() {
-        failed @ 1.. if verify => Err(CliError::Usage(format!("{failed} of {} failed verification", entries.len()))),
+        failed @ 1.. if verify => Err(CliError::SnapshotVerification { failed, total: entries.len() }),
         _ => Ok(()),
     }
 }

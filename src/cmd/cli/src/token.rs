@@ -15,6 +15,23 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use crate::{CliError, cluster::ClusterOptions, context::print_line};
 
+/// The ConfigMap in `kube-system` that contains the cluster CA.
+const CA_CONFIG_MAP: &str = "extension-apiserver-authentication";
+
+/// The reason that a token was not created or deleted.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenError {
+    /// The cluster does not publish its CA, whose hash is part of a token.
+    #[error("the ConfigMap kube-system/{CA_CONFIG_MAP} has no client-ca-file")]
+    MissingCa,
+    /// The published CA is not PEM.
+    #[error("failed to parse client-ca-file in ConfigMap kube-system/{CA_CONFIG_MAP}: {0}")]
+    InvalidCa(#[source] rustls::pki_types::pem::Error),
+    /// No token has this ID.
+    #[error("token {0:?} not found; run `coracle token list` to see the existing tokens")]
+    NotFound(String),
+}
+
 /// Subcommands of `coracle token`.
 #[derive(Debug, Subcommand)]
 pub enum Token {
@@ -117,13 +134,10 @@ pub async fn create(
 
 /// Fetches the cluster CA certificate (DER).
 async fn cluster_ca(client: kube::Client) -> Result<Vec<u8>, CliError> {
-    let name = "extension-apiserver-authentication";
-    let map = Api::<ConfigMap>::namespaced(client, "kube-system").get(name).await?;
+    let map = Api::<ConfigMap>::namespaced(client, "kube-system").get(CA_CONFIG_MAP).await?;
     let pem = map.data.as_ref().and_then(|data| data.get("client-ca-file"));
-    let pem = pem.ok_or_else(|| CliError::Usage(format!("the ConfigMap kube-system/{name} has no client-ca-file")))?;
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
-        CliError::Usage(format!("failed to parse client-ca-file in ConfigMap kube-system/{name}: {error}"))
-    })?;
+    let pem = pem.ok_or(TokenError::MissingCa)?;
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(TokenError::InvalidCa)?;
     Ok(der.to_vec())
 }
 
@@ -148,9 +162,7 @@ async fn delete(id: &str, cluster: &ClusterOptions) -> Result<(), CliError> {
             print_line(&format!("deleted {id}"));
             Ok(())
         }
-        Err(kube::Error::Api(status)) if status.code == 404 => {
-            Err(CliError::Usage(format!("token {id:?} not found; run `coracle token list` to see the existing tokens")))
-        }
+        Err(kube::Error::Api(status)) if status.code == 404 => Err(TokenError::NotFound(id).into()),
         Err(error) => Err(error.into()),
     }
 }

@@ -15,10 +15,13 @@ use std::{
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand, parser::ValueSource};
 
-pub use self::{file::ConfigError, options::Role};
+pub use self::{
+    file::ConfigError,
+    options::{OptionCatalog, Role},
+};
 use self::{
     file::{Location, Setting},
-    options::{OptionCatalog, ValueKind},
+    options::ValueKind,
     show::Show,
 };
 use crate::{Arguments, CliError};
@@ -34,7 +37,7 @@ const SHOW: [&str; 2] = ["config", "show"];
 #[derive(Debug, Args, Clone)]
 pub struct ConfigFile {
     /// YAML configuration file whose keys are the long flag names. Defaults to /etc/coracle/config.yaml if it exists
-    #[arg(long, env = "CORACLE_CONFIG", value_name = "FILE")]
+    #[arg(long, env = "CORACLE_CONFIG", value_name = "FILE", help_heading = None)]
     config: Option<PathBuf>,
 }
 

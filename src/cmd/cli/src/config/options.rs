@@ -97,14 +97,14 @@ pub struct OptionCatalog {
 impl OptionCatalog {
     /// Builds the catalog from the clap definitions.
     pub fn new() -> Self {
-        let mut root = Arguments::command();
+        let mut root = Arguments::command().disable_help_subcommand(true);
         // Propagate global arguments to the subcommands.
         root.build();
         let command_of = |role: Role| root.find_subcommand(role.name()).expect("every role is a subcommand").clone();
         Self { roles: Role::ALL.into_iter().map(|role| (role, command_of(role))).collect() }
     }
 
-    /// The options of a role, in `--help` order.
+    /// The options of a role, in declaration order.
     pub fn options(&self, role: Role) -> impl Iterator<Item = &Arg> {
         let command = self.roles.iter().find(|(candidate, _)| *candidate == role).map(|(_, command)| command);
         command.into_iter().flat_map(Command::get_arguments).filter(|argument| is_option(argument))

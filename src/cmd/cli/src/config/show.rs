@@ -59,7 +59,7 @@ pub(super) fn yaml(effective: &EffectiveOptions) -> Result<String, CliError> {
             continue;
         }
         let entry = serde_yaml_ng::to_string(&json!({option.key.as_str(): value}))
-            .map_err(|error| CliError::Usage(format!("failed to serialize {}: {error}", option.key)))?;
+            .map_err(|source| CliError::SerializeOption { key: option.key.clone(), source })?;
         let (first, rest) = entry.split_once('\n').unwrap_or((&entry, ""));
         text += &format!("{first}  # {}\n{rest}", option.source);
     }

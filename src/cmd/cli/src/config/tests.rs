@@ -7,6 +7,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::*;
+use crate::generated_docs;
 
 /// Writes a configuration file to a temporary directory.
 fn config_file(text: &str) -> (TempDir, PathBuf) {
@@ -171,25 +172,10 @@ fn default(option: &Arg) -> String {
 }
 
 fn help(option: &Arg) -> String {
-    option.get_help().map(|help| help.to_string().replace('|', "\\|").replace('<', "\\<")).unwrap_or_default()
+    option.get_help().map(|help| generated_docs::escape(&help.to_string())).unwrap_or_default()
 }
 
-/// Compares `docs/reference/configuration.md` with the options. With `CORACLE_WRITE_DOCS` set, rewrites its table instead.
 #[test]
 fn documentation_matches_options() {
-    let path = PathBuf::from("../../../docs/reference/configuration.md");
-    let text = fs::read_to_string(&path).expect("the documentation");
-    let begin = "<!-- options -->\n";
-    let end = "<!-- end of options -->";
-    let (before, rest) = text.split_once(begin).expect("start marker");
-    let (written, after) = rest.split_once(end).expect("end marker");
-    let expected = format!("\n{}\n", table());
-    if std::env::var_os("CORACLE_WRITE_DOCS").is_some() {
-        fs::write(&path, format!("{before}{begin}{expected}{end}{after}")).expect("write succeeds");
-    } else {
-        assert_eq!(
-            written, expected,
-            "CORACLE_WRITE_DOCS=1 cargo test -p cli --lib documentation regenerates the table"
-        );
-    }
+    generated_docs::check("reference/configuration.md", "options", &table());
 }

@@ -105,7 +105,7 @@ async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Resu
         // The usual conversion drops the status code.
         Ok(Err(error @ kube::Error::Api(_))) => Err(CliError::Cluster(error)),
         Ok(response) => Ok(response?),
-        Err(_) => Err(CliError::Usage(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))),
+        Err(_) => Err(CliError::Timeout(REQUEST_TIMEOUT)),
     }
 }
 

@@ -39,8 +39,8 @@ fn cluster_network(installation: &Installation) -> Result<Option<ClusterNetwork>
     }
 
     let host = installation.node.as_ref().map_or_else(|| Ok(Host::default()), |node| node.host())?;
-    let network = server::NetworkOptions::from(&server.network).preview(&server.data_dir, &host);
-    Ok(Some(network.map_err(|error| CliError::Usage(error.to_string()))?.cluster))
+    let network = server::NetworkOptions::from(&server.network).preview(&server.data_dir, &host)?;
+    Ok(Some(network.cluster))
 }
 
 fn check_datapath(installation: &Installation, network: ClusterNetwork, report: &mut Report) {

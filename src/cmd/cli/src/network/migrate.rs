@@ -6,7 +6,7 @@ use ::agent::{AgentError, DataDir, Identity};
 use clap::Args;
 
 use super::{NetworkOptions, host::Host};
-use crate::{CliError, context::print_line, process::terminate};
+use crate::{CliError, cluster::LocateError, context::print_line, process::terminate};
 
 /// Arguments of `coracle network migrate`.
 #[derive(Debug, Args)]
@@ -25,10 +25,7 @@ impl Migrate {
         let node =
             Identity::exists(&node_dir).then(|| DataDir::open(&node_dir)).transpose().map_err(AgentError::from)?;
         if !is_server && node.is_none() {
-            let dir = self.data_dir.display();
-            return Err(CliError::Usage(format!(
-                "no server or node found in {dir}; pass its directory with --data-dir"
-            )));
+            return Err(LocateError::NoServerOrNode(self.data_dir).into());
         }
 
         if is_server {

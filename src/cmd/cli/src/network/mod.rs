@@ -11,7 +11,7 @@ use clap::{
 };
 use cluster_network::{Backend, Datapath, DualStack};
 
-use crate::{CliError, values};
+use crate::{CliError, help::heading, values};
 
 /// The subcommands of `coracle network`.
 #[derive(Debug, Subcommand)]
@@ -33,6 +33,7 @@ impl Network {
 
 /// The options that are chosen when a cluster is created, and stored.
 #[derive(Debug, Args, Clone)]
+#[command(next_help_heading = heading::NETWORKING)]
 pub struct NetworkOptions {
     /// Implementation of Pod IPs and Services. A new cluster defaults to kernel when started as root, and to userspace
     /// otherwise

@@ -96,7 +96,8 @@ impl RegistryClient {
         let mut offset = 0;
         if blob.size > CHUNK_BYTES {
             let session = self.call(Request::post(&url), Bytes::new(), &action).await?;
-            (method, url) = (Method::PUT, header_value(&session, "location").unwrap_or_default());
+            method = Method::PUT;
+            url = header_value(&session, "location").unwrap_or_default();
         }
         while blob.size - offset > CHUNK_BYTES {
             let end = offset + CHUNK_BYTES;
@@ -157,7 +158,7 @@ impl RegistryClient {
         let unknown = || format!("the server responded with {status}; it may not have a cluster registry");
         let message = error["message"].as_str().map_or_else(unknown, str::to_owned);
         Err(Failure {
-            error: CliError::Usage(format!("failed to {action}: {message}")),
+            error: CliError::Registry { action: action.to_owned(), message },
             is_transient: matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
                 || error["code"] == "BLOB_UPLOAD_UNKNOWN",
         })

@@ -10,7 +10,7 @@ use kube::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::Target;
+use super::{RunError, Target};
 use crate::{CliError, context::print_hint};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String,
                 }
             }
             () = sleep_until(deadline) => {
-                return Err(CliError::Usage(format!("Ingress {namespace}/{name} has no address: {cause}")));
+                return Err(RunError::IngressNotServed { namespace: namespace.clone(), name: name.clone(), cause }.into());
             }
         }
     }

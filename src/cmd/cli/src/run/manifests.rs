@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::{CliError, values};
+use crate::{CliError, help::heading, values};
 
 /// The label whose value is the app's name. All of the app's objects and Pods have it.
 pub const APP_LABEL: &str = "coracle.dev/app";
@@ -18,25 +18,25 @@ const DEFAULT_PORT: u16 = 8080;
 #[derive(Debug, Args)]
 pub struct WorkloadOptions {
     /// Number of Pods [default: 1]
-    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::WORKLOAD)]
     replicas: Option<u16>,
     /// Environment variable. May be repeated
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::assignment)]
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
     env: Vec<(String, String)>,
     /// Spin variable. May be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
     variable: Vec<(String, String)>,
     /// Container port. A command that is given one runs as a server instead of a Job [default: 8080]
-    #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::NETWORKING)]
     port: Option<u16>,
     /// Node port of the Service. Defaults to a free one, which then stays the same
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, value_name = "PORT", help_heading = heading::NETWORKING)]
     node_port: Option<u16>,
     /// Forward this port of 127.0.0.1, or a free one, to the app instead of exposing it on the nodes
-    #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with_all = ["node_port", "detach"])]
+    #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with_all = ["node_port", "detach"], help_heading = heading::NETWORKING)]
     pub port_forward: Option<u16>,
     /// Serve the app at this host name through an Ingress, instead of on a node port
-    #[arg(long, value_name = "NAME", value_parser = values::ingress_host, conflicts_with_all = ["node_port", "port_forward"])]
+    #[arg(long, value_name = "NAME", value_parser = values::ingress_host, conflicts_with_all = ["node_port", "port_forward"], help_heading = heading::NETWORKING)]
     pub host: Option<String>,
     /// Arguments for a command
     #[arg(last = true)]

@@ -9,6 +9,7 @@
 //! `session` drives the steps from `push` on. Stdout carries only the URL and the app's logs.
 
 mod build;
+mod error;
 mod ingress;
 mod logs;
 mod manifests;
@@ -30,7 +31,7 @@ use kube::Client;
 use serde_json::json;
 use tokio::time::Instant;
 
-pub use self::build::BuildError;
+pub use self::{build::BuildError, error::RunError};
 use self::{
     manifests::{Kind, WorkloadOptions},
     objects::Objects,
@@ -186,8 +187,7 @@ impl Run {
         let artifact = Artifact::from_path(&output)?;
         let exports = artifact.interfaces.values().next().and_then(images::Interface::kind);
         if artifact.app.is_none() && exports.is_none() {
-            let reason = "it exports neither an HTTP handler nor a command; see `coracle image inspect`";
-            return Err(CliError::Usage(format!("failed to run {}: {reason}", output.display())));
+            return Err(RunError::NoEntryPoint(output).into());
         }
 
         let serves_http = artifact.app.is_some() || exports == Some(images::Kind::Http);

@@ -8,7 +8,7 @@ use kube::{
 };
 use serde_json::Value;
 
-use super::manifests::Workload;
+use super::{RunError, manifests::Workload};
 use crate::CliError;
 
 /// The field manager, which also marks an object as created by `coracle run`.
@@ -54,10 +54,10 @@ impl Objects {
         let slots = self.read().await?;
         let manifest = |slot: &Slot| workload.objects.iter().find(|object| object["kind"] == *slot.kind);
         if let Some(slot) = slots.iter().find(|slot| slot.is_foreign() && manifest(slot).is_some()) {
-            return Err(CliError::Usage(format!(
-                "{} {}/{} exists and was not created by `coracle run`; choose another --name or --namespace",
-                slot.kind, self.namespace, self.name
-            )));
+            let kind = slot.kind.clone();
+            return Err(
+                RunError::ForeignObject { kind, namespace: self.namespace.clone(), name: self.name.clone() }.into()
+            );
         }
 
         let mut applied = Applied::default();

@@ -7,7 +7,7 @@ use std::{
 
 use spin_app::{App, FileMount};
 
-use super::sources::Source;
+use super::{RunError, sources::Source};
 use crate::{CliError, values};
 
 const SPIN_MANIFEST: &str = "spin.toml";
@@ -62,11 +62,7 @@ impl Project {
 
         match MARKERS.iter().find(|(marker, _)| path.join(marker).exists()) {
             Some((_, language)) => Ok(Self::Directory(path, *language)),
-            None => Err(CliError::Usage(format!(
-                "{} contains none of {SPIN_MANIFEST}, {}; name a .wasm file, or create a project with `coracle new`",
-                path.display(),
-                MARKERS.map(|(marker, _)| marker).join(", ")
-            ))),
+            None => Err(RunError::UnknownProject(path).into()),
         }
     }
 
@@ -108,13 +104,19 @@ impl Project {
     }
 }
 
+/// The names of the files that identify a project, in order of precedence.
+pub fn marker_files() -> Vec<&'static str> {
+    [SPIN_MANIFEST].into_iter().chain(MARKERS.map(|(marker, _)| marker)).collect()
+}
+
 /// Reads and validates a Spin manifest.
 ///
 /// # Errors
 /// Fails if the file is unreadable or invalid.
 pub fn read_spin_manifest(path: &Path) -> Result<App, CliError> {
     let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
-    App::from_manifest(&text).map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))
+    App::from_manifest(&text)
+        .map_err(|error| RunError::SpinManifest { path: path.to_owned(), source: Box::new(error) }.into())
 }
 
 /// The directory of a file with an absolute path.

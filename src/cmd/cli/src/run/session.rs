@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    Build, Run, Target, ingress,
+    Build, Run, RunError, Target, ingress,
     logs::{FOLLOWED_PODS_MAX, Logs},
     manifests::Kind,
     node_port,
@@ -163,8 +163,9 @@ impl<'a> Session<'a> {
         let names: Vec<_> = self.observer.pods().iter().map(|pod| pod.name_any()).collect();
         for name in names.iter().filter(|name| self.stale_pods.contains(*name)) {
             match api.delete(name, &DeleteParams::default()).await {
+                Ok(_) => {}
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
-                result => drop(result?),
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(())
@@ -221,7 +222,7 @@ impl<'a> Session<'a> {
             }
             Status::Failed(description) => {
                 let _ = timeout(FAILURE_LOGS_TIMEOUT, self.finish_logs(&pods)).await;
-                Err(CliError::Usage(format!("{} {description}", self.target.name)))
+                Err(RunError::RolloutFailed { name: self.target.name.clone(), description }.into())
             }
         }
     }
@@ -295,10 +296,7 @@ impl<'a> Session<'a> {
         }
 
         let Target { namespace, name } = self.target;
-        CliError::Usage(format!(
-            "{name} is not ready after {} s; see `kubectl describe pods -n {namespace} -l {}={name}`, or raise --timeout",
-            self.options.timeout,
-            super::manifests::APP_LABEL
-        ))
+        RunError::RolloutTimeout { namespace: namespace.clone(), name: name.clone(), seconds: self.options.timeout }
+            .into()
     }
 }

@@ -1,0 +1,171 @@
+//! The examples of every command. The tests parse each one.
+
+/// A purpose and a shell command line. Each must fit 80 columns, so that wrapping never breaks a line that is copied.
+pub type Example = (&'static str, &'static str);
+
+/// The examples by command path. The first one of a subcommand also appears in its group's help.
+#[rustfmt::skip]
+pub const EXAMPLES: &[(&str, &[Example])] = &[
+    ("", &[
+        ("Create a project, then deploy it on a local cluster", "coracle new hello && coracle run hello"),
+        ("Run a single-node cluster in the foreground", "coracle up"),
+        ("Show the options and examples of a command", "coracle help token create"),
+    ]),
+    ("new", &[
+        ("Create an HTTP component in Rust", "coracle new hello"),
+        ("Create one in JavaScript", "coracle new hello --template javascript"),
+    ]),
+    ("run", &[
+        ("Deploy the project in this directory, and redeploy it on every edit", "coracle run --watch"),
+        ("Deploy three replicas of a component, and exit once they are ready",
+         "coracle run app.wasm --name shop --replicas 3 --detach"),
+        ("Run a command as a Job, with arguments", "coracle run fortune.wasm -- 3"),
+        ("Write the manifests instead of deploying them", "coracle run hello --dry-run > hello.yaml"),
+    ]),
+    ("down", &[
+        ("Stop the local cluster and keep its state", "coracle down"),
+    ]),
+    ("dashboard", &[
+        ("Open the dashboard in a browser", "coracle dashboard"),
+        ("Serve it on a fixed port, for use through an SSH tunnel", "coracle dashboard --port 8001 --no-browser"),
+    ]),
+    ("up", &[
+        ("Start a cluster with its state in ./coracle-data", "coracle up"),
+        ("Also make it the current context of kubectl", "coracle up --merge-kubeconfig"),
+        ("Join as a server and node, with a token from `coracle member add HOSTNAME`",
+         "coracle up --join https://10.0.0.1:6443 --token-file token"),
+    ]),
+    ("server", &[
+        ("Create a cluster that other hosts can join", "coracle server --listen 10.0.0.1:6443"),
+        ("Join it as another server, with a token from `coracle member add HOSTNAME`",
+         "coracle server --join https://10.0.0.1:6443 --token-file token"),
+    ]),
+    ("agent", &[
+        ("Join with a token from `coracle token create --role agent`",
+         "coracle agent --join https://10.0.0.1:6443 --token-file token"),
+        ("Join with the output of `coracle node credentials`", "coracle agent --credentials edge-1"),
+    ]),
+    ("doctor", &[
+        ("Check this host and its cluster", "coracle doctor"),
+        ("Check a host that is to run an agent, and fail on warnings too", "coracle doctor --role agent --strict"),
+    ]),
+    ("config show", &[
+        ("Print the options that `coracle up` would use", "coracle config show"),
+        ("Print them as JSON", "coracle config show -o json"),
+    ]),
+    ("config show server", &[
+        ("Show how a flag combines with the configuration file", "coracle config show server --listen 10.0.0.2:6443"),
+    ]),
+    ("config show agent", &[
+        ("Check a configuration file before installing it", "coracle config show agent --config agent.yaml"),
+    ]),
+    ("config show up", &[
+        ("Turn flags into a configuration file", "coracle config show up --max-pods 500 > config.yaml"),
+    ]),
+    ("node credentials", &[
+        ("On a server, write the credentials of node edge-1 to a directory",
+         "coracle node credentials edge-1 --output edge-1"),
+    ]),
+    ("network migrate", &[
+        ("Move a stopped cluster to the kernel datapath",
+         "coracle network migrate --data-dir /var/lib/coracle/data"),
+    ]),
+    ("network reset", &[
+        ("Clean up the host's network after stopping the agent", "coracle network reset"),
+    ]),
+    ("member add", &[
+        ("Save a join token for a new server named s2", "coracle member add s2 > s2.token"),
+    ]),
+    ("member list", &[
+        ("Show the leader, the voters and the learners", "coracle member list"),
+    ]),
+    ("member remove", &[
+        ("Remove the server with ID 3", "coracle member remove 3"),
+    ]),
+    ("member promote", &[
+        ("Promote learner 4 although that makes the number of voters even", "coracle member promote 4 --force"),
+    ]),
+    ("member reset", &[
+        ("On the stopped survivor, remove all other members", "coracle member reset --data-dir /var/lib/coracle/data"),
+    ]),
+    ("member transfer-leader", &[
+        ("Make server 2 the leader", "coracle member transfer-leader 2"),
+    ]),
+    ("snapshot save", &[
+        ("Save to the snapshot directory of the server on this host", "coracle snapshot save"),
+        ("Save to a file", "coracle snapshot save /mnt/backup/cluster.snapshot"),
+    ]),
+    ("snapshot list", &[
+        ("List the snapshots in a directory, and verify their checksums", "coracle snapshot list --verify /mnt/backup"),
+    ]),
+    ("snapshot restore", &[
+        ("Restore on a stopped server", "coracle snapshot restore /mnt/backup/cluster.snapshot"),
+        ("Restore on a new host, with a copy of the encryption keys",
+         "coracle snapshot restore cluster.snapshot --key-file cluster.keys"),
+    ]),
+    ("certificate list", &[
+        ("Show when the keys and certificates expire", "coracle certificate list"),
+    ]),
+    ("certificate rotate", &[
+        ("Renew the certificates of all servers and nodes", "coracle certificate rotate"),
+        ("Replace the CAs", "coracle certificate rotate --ca"),
+        ("Stop trusting the old CAs, once all kubeconfigs have been replaced", "coracle certificate rotate --finish"),
+    ]),
+    ("alarm list", &[
+        ("Find out why writes are rejected", "coracle alarm list"),
+    ]),
+    ("alarm disarm", &[
+        ("Disarm the alarms after fixing their cause", "coracle alarm disarm"),
+    ]),
+    ("encryption status", &[
+        ("Show the active key", "coracle encryption status"),
+    ]),
+    ("encryption rotate", &[
+        ("Rotate the key, and wait until the old one is erased", "coracle encryption rotate"),
+        ("Only start the rotation", "coracle encryption rotate --timeout 0"),
+    ]),
+    ("kubeconfig", &[
+        ("Make the cluster the current context of kubectl", "coracle kubeconfig --merge"),
+        ("Write a kubeconfig to copy to another host", "coracle kubeconfig --output admin.kubeconfig"),
+    ]),
+    ("token create", &[
+        ("Save a token with which nodes can join for 24 hours", "coracle token create --role agent > token"),
+        ("Create one that never expires", "coracle token create --role agent --ttl 0 --description factory"),
+    ]),
+    ("token list", &[
+        ("Show the tokens' IDs and when they expire", "coracle token list"),
+    ]),
+    ("token delete", &[
+        ("Delete a token by the ID that `coracle token list` shows", "coracle token delete k3x9qa"),
+    ]),
+    ("runtime serve", &[
+        ("Serve CRI without an agent", "coracle runtime serve --root rt --socket cri.sock --pod-cidr 127.64.0.0/18"),
+    ]),
+    ("image push", &[
+        ("Push a component for the Pods of namespace default", "coracle image push app.wasm default/app:v1"),
+    ]),
+    ("image import", &[
+        ("Import a component as app:v1", "coracle image import app.wasm --name app:v1"),
+        ("Import an image from Docker", "docker save shop:v1 | coracle image import -"),
+    ]),
+    ("image inspect", &[
+        ("Check that this host provides a component's imports", "coracle image inspect app.wasm"),
+    ]),
+    ("image list", &[
+        ("List the images on this host's node", "coracle image list"),
+        ("List those in the cluster registry", "coracle image list --cluster"),
+    ]),
+    ("image rm", &[
+        ("Remove an image from this host's node", "coracle image rm app:v1"),
+    ]),
+    ("uninstall", &[
+        ("Print what would be removed", "coracle uninstall --dry-run"),
+        ("Remove everything, including volumes, without confirmation", "coracle uninstall --delete-volumes --yes"),
+    ]),
+    ("version", &[
+        ("Print the version as JSON", "coracle version -o json"),
+    ]),
+    ("completion", &[
+        ("Install completions for Bash", "coracle completion bash > /etc/bash_completion.d/coracle"),
+    ]),
+];
