@@ -17,17 +17,26 @@ use tokio::{
 };
 
 use crate::{
-    message::{ExitStatus, Request, RequestEnvelope, ShimMessage, decode, encode},
+    message::{ExitStatus, Request, RequestEnvelope, ShimFailure, ShimMessage, decode, encode},
     seqpacket::{self, PACKET_BYTES_MAX},
 };
 
 /// Receives a container's exit status. It is dropped without a value if the shim exits first.
 pub type ExitSender = watch::Sender<Option<ExitStatus>>;
 
-/// The shim exited before it responded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the Pod's shim exited")]
-pub struct ShimClosed;
+/// A failed request to a shim.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    /// The shim exited before it responded.
+    #[error("the Pod's shim exited")]
+    Closed,
+    /// The request has this many bytes, which do not fit in a packet. It was not sent.
+    #[error("request of {0} bytes exceeds the limit of {PACKET_BYTES_MAX}")]
+    TooLarge(usize),
+    /// The shim responded with an error.
+    #[error(transparent)]
+    Failed(#[from] ShimFailure),
+}
 
 /// A connection to a shim. It stays open until the shim exits.
 #[derive(Debug)]
@@ -40,7 +49,7 @@ pub struct Connection {
 
 #[derive(Debug, Default)]
 struct Waiters {
-    responses: HashMap<u64, oneshot::Sender<Result<(), String>>>,
+    responses: HashMap<u64, oneshot::Sender<Result<(), ShimFailure>>>,
     commands: HashMap<u64, oneshot::Sender<i32>>,
     containers: HashMap<String, ExitSender>,
     /// Exits that arrived before the container was watched, as when an adopted container exits right away.
@@ -80,10 +89,14 @@ impl Connection {
     pub fn watch(&self, container: &str, exit_status: ExitSender) {
         let mut waiters = self.waiters.lock();
         match waiters.unclaimed_exits.remove(container) {
-            Some(already) => drop(exit_status.send_replace(Some(already))),
+            Some(already) => {
+                exit_status.send_replace(Some(already));
+            }
             // `closed` is set before the waiters are cleared, so a waiter added now would never be dropped.
             None if self.is_closed() => {}
-            None => drop(waiters.containers.insert(container.to_owned(), exit_status)),
+            None => {
+                waiters.containers.insert(container.to_owned(), exit_status);
+            }
         }
     }
 
@@ -95,8 +108,8 @@ impl Connection {
     /// Sends a request and waits for the response.
     ///
     /// # Errors
-    /// The outer error means that the shim exited. The inner error is the shim's response.
-    pub async fn call(&self, request: Request) -> Result<Result<(), String>, ShimClosed> {
+    /// Fails if the request is too large, or the shim responds with an error or exits.
+    pub async fn call(&self, request: Request) -> Result<(), CallError> {
         let id = self.next_id();
         self.call_with_fds(id, request, &[]).await
     }
@@ -122,32 +135,27 @@ impl Connection {
     ///
     /// # Errors
     /// See [`Connection::call`].
-    pub async fn call_with_fds(
-        &self,
-        id: u64,
-        request: Request,
-        fds: &[BorrowedFd<'_>],
-    ) -> Result<Result<(), String>, ShimClosed> {
+    pub async fn call_with_fds(&self, id: u64, request: Request, fds: &[BorrowedFd<'_>]) -> Result<(), CallError> {
         let packet = encode(&RequestEnvelope { id, request });
         if packet.len() > PACKET_BYTES_MAX {
-            return Ok(Err(format!("request of {} bytes exceeds the limit of {PACKET_BYTES_MAX}", packet.len())));
+            return Err(CallError::TooLarge(packet.len()));
         }
 
         let (sender, response) = oneshot::channel();
         self.waiters.lock().responses.insert(id, sender);
         // Check after registering, because closing the connection drops only the waiters registered before.
         if self.is_closed() {
-            return Err(ShimClosed);
+            return Err(CallError::Closed);
         }
 
         loop {
-            let mut ready = self.socket.writable().await.map_err(|_| ShimClosed)?;
+            let mut ready = self.socket.writable().await.map_err(|_| CallError::Closed)?;
             match ready.try_io(|socket| seqpacket::send(socket.get_ref().as_fd(), &packet, fds)) {
-                Ok(sent) => break sent.map_err(|_| ShimClosed)?,
+                Ok(sent) => break sent.map_err(|_| CallError::Closed)?,
                 Err(_would_block) => {}
             }
         }
-        response.await.map_err(|_| ShimClosed)
+        Ok(response.await.map_err(|_| CallError::Closed)??)
     }
 
     async fn read_messages(self: Arc<Self>) {
@@ -183,8 +191,12 @@ impl Connection {
                 let _ = waiters.commands.remove(&exec).map(|exit_status| exit_status.send(code));
             }
             ShimMessage::Exited { container, exit_status } => match waiters.containers.remove(&container) {
-                Some(sender) => drop(sender.send_replace(Some(exit_status))),
-                None => drop(waiters.unclaimed_exits.insert(container, exit_status)),
+                Some(sender) => {
+                    sender.send_replace(Some(exit_status));
+                }
+                None => {
+                    waiters.unclaimed_exits.insert(container, exit_status);
+                }
             },
         }
     }

@@ -8,10 +8,10 @@ use tokio::sync::watch;
 
 use crate::{
     cgroup::{Cgroup, Counters, Usage},
-    connection::{Connection, ShimClosed},
+    connection::{CallError, Connection},
+    error::{InvalidRequest, LinuxError, StartError, syscall_error},
     message::{ExitStatus, Request, StdioConfig},
     pod::Pod,
-    service::{LinuxError, syscall_error},
 };
 
 /// The exit code of a process killed by SIGKILL.
@@ -114,30 +114,27 @@ impl Container {
             stop_signal: self.stop_signal,
         };
 
-        let response = match tokio::time::timeout(START_TIMEOUT, shim.call(request)).await {
-            Ok(response) => response,
+        let error = match tokio::time::timeout(START_TIMEOUT, shim.call(request)).await {
+            Ok(Ok(())) => {
+                self.watch_exit(exit_status, shim);
+                return Ok(());
+            }
+            Ok(Err(CallError::Closed)) => LinuxError::ShimExited,
+            Ok(Err(error)) => StartError::Shim(error).into(),
             Err(_late) => {
+                // The shim is still setting the container up, and would otherwise start it unobserved.
                 self.send_stop(true).await;
-                Ok(Err(format!("the container did not start within {} s", START_TIMEOUT.as_secs())))
+                StartError::Timeout(START_TIMEOUT).into()
             }
         };
 
-        match response {
-            Ok(Ok(())) => {
-                self.watch_exit(exit_status, shim);
-                Ok(())
-            }
-            failed => {
-                shim.unwatch(&self.id);
-                if failed.is_err() {
-                    // Kill the dead shim's children, which may still be creating the container.
-                    self.pod.clean_up_dead_shim(&shim).await;
-                }
-                self.clean_up().await;
-                Err(failed
-                    .map_or(LinuxError::ShimExited, |response| LinuxError::Start(response.err().unwrap_or_default())))
-            }
+        shim.unwatch(&self.id);
+        if matches!(error, LinuxError::ShimExited) {
+            // Kill the dead shim's children, which may still be creating the container.
+            self.pod.clean_up_dead_shim(&shim).await;
         }
+        self.clean_up().await;
+        Err(error)
     }
 
     /// Attaches this handle to a container that is already running under `shim`.
@@ -204,7 +201,7 @@ impl Container {
         self.send_stop(true).await;
         match tokio::time::timeout(KILL_TIMEOUT, exit.wait_for(Option::is_some)).await {
             Ok(_exited) => Ok(()),
-            Err(_late) => Err(LinuxError::Start(format!("container {} did not exit after SIGKILL", self.id))),
+            Err(_late) => Err(StartError::Unkillable(self.id.clone()).into()),
         }
     }
 
@@ -213,10 +210,10 @@ impl Container {
         // Errors are ignored: a container without a shim is killed anyway, one that is not running has exited, and an
         // unresponsive shim is killed with its Pod.
         if let Some(shim) = self.shim().await
-            && let Ok(Ok(Err(why))) =
+            && let Ok(Err(CallError::Failed(error))) =
                 tokio::time::timeout(KILL_TIMEOUT, shim.call(Request::Stop { container, kill })).await
         {
-            tracing::debug!(why, container = self.id, "failed to signal container");
+            tracing::debug!(%error, container = self.id, "failed to signal container");
         }
     }
 
@@ -229,8 +226,8 @@ impl Container {
     }
 
     async fn call(&self, request: Request) -> Result<(), LinuxError> {
-        let response = self.shim().await.ok_or(LinuxError::NotRunning)?.call(request).await;
-        response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Invalid)
+        let shim = self.shim().await.ok_or(LinuxError::NotRunning)?;
+        shim.call(request).await.map_err(LinuxError::from_call)
     }
 
     /// Reads the container's resource usage from its cgroup.
@@ -248,7 +245,7 @@ impl Container {
     /// # Errors
     /// Fails if the kernel rejects a limit.
     pub fn update(&self, resources: &v1::LinuxContainerResources) -> Result<(), LinuxError> {
-        self.cgroup.limit(resources).map_err(|error| LinuxError::Invalid(error.to_string()))
+        self.cgroup.limit(resources).map_err(|error| InvalidRequest::Limit(error).into())
     }
 
     /// Returns the connection to the container's shim, if the shim is alive.

@@ -5,10 +5,10 @@ use std::{fs::File, os::fd::AsFd, pin::pin, sync::Arc, time::Duration};
 use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver};
 
 use crate::{
-    connection::{Connection, ShimClosed},
+    connection::Connection,
     container::{Container, pipe},
+    error::{InvalidRequest, LinuxError, syscall_error},
     message::Request,
-    service::{LinuxError, syscall_error},
 };
 
 /// Maximum captured bytes per stream. The rest is read and discarded so that the command does not block.
@@ -34,7 +34,7 @@ impl Container {
     /// Fails if the container is not running, or the command cannot be executed or times out.
     pub async fn exec(&self, command: Vec<String>, limit: Option<Duration>) -> Result<Output, LinuxError> {
         if command.is_empty() {
-            return Err(LinuxError::Invalid("the command is empty".to_owned()));
+            return Err(InvalidRequest::EmptyCommand.into());
         }
         if self.exited().borrow().is_some() {
             return Err(LinuxError::NotRunning);
@@ -49,8 +49,7 @@ impl Container {
         let request = Request::Exec { container: self.id().to_owned(), command };
         let run = async {
             let fds = [dev_null.as_fd(), their_stdout.as_fd(), their_stderr.as_fd()];
-            let response = running.shim.call_with_fds(running.id, request, &fds).await;
-            response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Start)?;
+            running.shim.call_with_fds(running.id, request, &fds).await.map_err(LinuxError::from_exec)?;
             // Close our copies of the write ends, so that the streams reach EOF when the command exits.
             drop((their_stdout, their_stderr));
             collect(stdout, stderr, exit_status).await

@@ -16,6 +16,10 @@
 //! binary, and has no descriptor, environment variable or privilege that is not in its OCI spec. Unsupported settings
 //! are rejected with the name of the Pod field.
 //!
+//! **User namespaces.** For `hostUsers: false`, the kubelet allocates an ID range ([`user_range`]). The Pod's user namespace
+//! owns its network namespace and is found through it, also after a restart. The `images` crate idmaps image layers before it
+//! stacks them, and `staged_mounts` idmaps volumes before libcontainer mounts them. Ownership on disk does not change.
+//!
 //! **Assumption.** The Pod's directory is below a directory that only its owner can access.
 //!
 //! The `images` crate provides root file systems, `runtime` tracks sandboxes, and the kubelet prepares volumes.
@@ -23,6 +27,7 @@
 mod cgroup;
 mod connection;
 mod container;
+mod error;
 mod exec;
 mod executable;
 mod message;
@@ -43,11 +48,13 @@ mod tests;
 mod validation;
 
 pub use cgroup::{CgroupError, Counters, DiskIo, Usage, check_cgroups};
+pub use connection::CallError;
 pub use container::{Container, Exit};
+pub use error::{HostError, InvalidRequest, LinuxError, StartError};
 pub use exec::Output;
 use mount_utils::mounts;
 pub use pod::{ContainerSpec, Pod, SHARED_DIR};
-pub use service::{Config, LinuxError, LinuxRuntime, cgroup_in_use, remove_cgroup};
+pub use service::{Config, LinuxRuntime, cgroup_in_use, remove_cgroup};
 pub use shim::{ShimError, run as run_zygote};
-pub use spec::Image;
+pub use spec::{Image, SpecError};
 pub use validation::{UnsupportedField, user_range};

@@ -7,7 +7,7 @@
 //! A new runtime adopts the shims of an old one, so the serialized names must not change.
 
 use std::{
-    fs, io,
+    fmt, fs, io,
     ops::Range,
     path::{Path, PathBuf},
 };
@@ -169,8 +169,8 @@ pub enum ShimMessage {
     Response {
         /// The request ID.
         id: u64,
-        /// The result, with a human-readable error.
-        outcome: Result<(), String>,
+        /// The result.
+        outcome: Result<(), ShimFailure>,
     },
     /// A container has exited.
     Exited {
@@ -188,6 +188,21 @@ pub enum ShimMessage {
         /// The exit code, or 128 plus the signal number.
         code: i32,
     },
+}
+
+/// The error in a shim's response. It is serialized as a bare string, the only form that older shims send.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{message}")]
+pub struct ShimFailure {
+    message: String,
+}
+
+impl ShimFailure {
+    /// Captures the message of `error`.
+    pub fn new(error: impl fmt::Display) -> Self {
+        Self { message: error.to_string() }
+    }
 }
 
 /// The exit status of a container.
@@ -256,6 +271,7 @@ mod tests {
             r#"{"Hello":{"pid":1,"containers":["c"]}}"#,
             r#"{"Hello":{"pid":1,"containers":["c"],"limits_logs":true}}"#,
             r#"{"Answer":{"id":1,"outcome":{"Ok":null}}}"#,
+            r#"{"Answer":{"id":1,"outcome":{"Err":"container c is not running"}}}"#,
             r#"{"Exited":{"container":"c","ended":{"code":1,"out_of_memory":false,"at":2}}}"#,
             r#"{"ExecEnded":{"exec":1,"code":2}}"#,
         ] {
@@ -277,9 +293,9 @@ mod tests {
         let packet = encode(&RequestEnvelope { id: 7, request: Request::Exec { container: "c".to_owned(), command } });
         let envelope: RequestEnvelope = decode(&packet).expect("a message");
         assert!(matches!(envelope.request, Request::Exec { command, .. } if command[2] == "echo \"ä\"\n"));
-        let packet = encode(&ShimMessage::Response { id: 7, outcome: Err("no".to_owned()) });
+        let packet = encode(&ShimMessage::Response { id: 7, outcome: Err(ShimFailure::new("no")) });
         assert!(
-            matches!(decode(&packet), Some(ShimMessage::Response { id: 7, outcome: Err(message) }) if message == "no")
+            matches!(decode(&packet), Some(ShimMessage::Response { id: 7, outcome: Err(failure) }) if failure.message == "no")
         );
         assert!(decode::<RequestEnvelope>(b"{}").is_none());
     }

@@ -29,6 +29,17 @@ use crate::spec::mounts::{late, root_propagation};
 /// The file in the container's directory. It is absent if no fixups are needed.
 pub const FILE: &str = "after.json";
 
+/// A failure to apply [`MountFixups`].
+#[derive(Debug, thiserror::Error)]
+pub enum FixupError {
+    #[error("failed to {action} {path}: {source}")]
+    Io { action: &'static str, path: PathBuf, source: io::Error },
+    #[error("failed to enter the container's mount namespace: {0}")]
+    EnterNamespace(#[source] nix::Error),
+    #[error("failed to read a mount table: {0}")]
+    MountTable(#[source] io::Error),
+}
+
 /// The mount fixups of one container. The JSON form is read by shims of other versions.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountFixups {
@@ -91,15 +102,14 @@ impl MountFixups {
     ///
     /// # Errors
     /// Fails if a syscall fails.
-    pub fn apply(&self, init: i32, shim: i32) -> Result<(), String> {
+    pub fn apply(&self, init: i32, shim: i32) -> Result<(), FixupError> {
         // The host's paths, including its `/proc`, are unreachable from the container's namespace.
         let trees = self.late.iter().map(|late| late.clone_tree().map_err(failed("mount", &late.host)));
         let trees: Vec<DetachedMount> = trees.collect::<Result<_, _>>()?;
         let mut host = MountNamespace::of_process(shim)?;
         let mut container = MountNamespace::of_process(init)?;
         let namespace = open(format!("/proc/{init}/ns/mnt"))?;
-        setns(&namespace, CloneFlags::CLONE_NEWNS)
-            .map_err(|errno| format!("failed to enter the container's mount namespace: {errno}"))?;
+        setns(&namespace, CloneFlags::CLONE_NEWNS).map_err(FixupError::EnterNamespace)?;
 
         for (late, tree) in self.late.iter().zip(trees) {
             let destination = Path::new(&late.destination);
@@ -108,7 +118,7 @@ impl MountFixups {
         self.set_propagation(&mut container, &mut host)
     }
 
-    fn set_propagation(&self, container: &mut MountNamespace, host: &mut MountNamespace) -> Result<(), String> {
+    fn set_propagation(&self, container: &mut MountNamespace, host: &mut MountNamespace) -> Result<(), FixupError> {
         // The mount table has no symlinks, such as `/var/run`.
         let resolve = |path: &String| fs::canonicalize(path).unwrap_or_else(|_| path.into());
         let volumes: Vec<_> = self.propagation.iter().map(|(path, mode)| (resolve(path), *mode)).collect();
@@ -149,7 +159,7 @@ struct MountNamespace {
 }
 
 impl MountNamespace {
-    fn of_process(process: i32) -> Result<Self, String> {
+    fn of_process(process: i32) -> Result<Self, FixupError> {
         Ok(Self {
             root: open(format!("/proc/{process}/root"))?,
             mountinfo: open(format!("/proc/{process}/mountinfo"))?,
@@ -157,9 +167,9 @@ impl MountNamespace {
     }
 
     /// Reads the current mount table. This works once.
-    fn read_table(&mut self) -> Result<Vec<MountInfo>, String> {
+    fn read_table(&mut self) -> Result<Vec<MountInfo>, FixupError> {
         let mut text = Vec::new();
-        self.mountinfo.read_to_end(&mut text).map_err(|error| format!("failed to read a mount table: {error}"))?;
+        self.mountinfo.read_to_end(&mut text).map_err(FixupError::MountTable)?;
         Ok(parse_table(&text))
     }
 
@@ -168,12 +178,12 @@ impl MountNamespace {
     }
 }
 
-fn open(path: String) -> Result<File, String> {
+fn open(path: String) -> Result<File, FixupError> {
     File::open(&path).map_err(failed("open", Path::new(&path)))
 }
 
-fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
-    move |error| format!("failed to {action} {}: {error}", path.display())
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FixupError {
+    move |source| FixupError::Io { action, path: path.to_owned(), source }
 }
 
 impl LateMount {

@@ -8,7 +8,7 @@ use rustix::{
     io::Errno,
 };
 
-use crate::service::{LinuxError, syscall_error};
+use crate::error::{InvalidRequest, LinuxError, syscall_error};
 
 /// Creates `working_dir` and the mount points `files` in `root`. With a user namespace, they are chowned to the host
 /// UID `owner`.
@@ -52,7 +52,7 @@ fn chown_created(root: &ConfinedDir, path: &Path, owner: Option<u32>) -> io::Res
 fn reject_symlinked_system_dirs(root: &Path) -> Result<(), LinuxError> {
     let is_link = |path: &&str| root.join(path).is_symlink();
     match ["dev", "proc", "sys"].into_iter().find(is_link) {
-        Some(path) => Err(LinuxError::Invalid(format!("/{path} in the image must not be a symlink"))),
+        Some(path) => Err(InvalidRequest::SymlinkedSystemDir(path).into()),
         None => Ok(()),
     }
 }

@@ -27,10 +27,11 @@ use crate::{
     cgroup::{Cgroup, CgroupError},
     connection::Connection,
     container::Container,
+    error::{InvalidRequest, LinuxError, syscall_error},
     message::{ExitStatus, Hello, PID_NAMESPACE_LINK, SOCKET, Settings, ShimMessage, StdioConfig, decode},
     mount_fixups::{self, MountFixups},
     mount_points, mounts, pod_files, seqpacket,
-    service::{LinuxError, RuntimeInner, SHIM_CGROUP, syscall_error},
+    service::{RuntimeInner, SHIM_CGROUP},
     spec::{self, Image, process::stop_signal},
     staged_mounts::StagedMounts,
     validation,
@@ -127,7 +128,7 @@ impl Pod {
         if let Ok(cgroup) = self.cgroup()
             && cgroup.child(SHIM_CGROUP).exists()
         {
-            apply_pod_limits(&cgroup, update).map_err(|error| LinuxError::Invalid(error.to_string()))?;
+            apply_pod_limits(&cgroup, update).map_err(InvalidRequest::Limit)?;
         }
 
         let all = resources.get_or_insert_default();
@@ -198,7 +199,7 @@ impl Pod {
             bounds: host.bounds,
             users: users.as_ref(),
         })
-        .map_err(LinuxError::Invalid)?;
+        .map_err(InvalidRequest::Spec)?;
         let working_dir = oci_spec["process"]["cwd"].as_str().unwrap_or("/");
         mount_points::create(container.root, Path::new(working_dir), &files, users.as_ref().map(|users| users.start))?;
 
@@ -282,7 +283,7 @@ impl Pod {
         // If the Pod had a shim before, its limits are already set and may have been updated since.
         if let Some(resources) = self.resources.lock().as_ref().filter(|_| !cgroup.child(SHIM_CGROUP).exists()) {
             let limited = cgroup.create_with_controllers().and_then(|()| apply_pod_limits(&cgroup, resources));
-            limited.map_err(|error| LinuxError::Unavailable(error.to_string()))?;
+            limited.map_err(LinuxError::cgroups_unavailable)?;
         }
 
         let settings = Settings {
@@ -445,10 +446,7 @@ fn check_mount_propagation(requested: &[v1::Mount]) -> Result<(), LinuxError> {
 
     let table = mounts::mount_table().map_err(syscall_error("read the mount table"))?;
     match bidirectional.find(|mount| !mounts::is_shared(Path::new(&mount.host_path), &table)) {
-        Some(mount) => Err(LinuxError::Invalid(format!(
-            "path {} is not on a shared mount, which mountPropagation: Bidirectional requires; run mount --make-rshared on it",
-            mount.host_path
-        ))),
+        Some(mount) => Err(InvalidRequest::NotShared(mount.host_path.clone()).into()),
         None => Ok(()),
     }
 }

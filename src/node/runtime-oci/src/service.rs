@@ -13,12 +13,12 @@ use cri::v1;
 
 use crate::{
     cgroup::Cgroup,
+    error::{HostError, LinuxError, syscall_error},
     executable::Executable,
     pod::Pod,
     pod_files,
     shim_spawner::ShimSpawner,
     spec::{capabilities, process::Bounds},
-    validation::UnsupportedField,
 };
 
 /// The parent cgroup of all runtimes on this host.
@@ -39,49 +39,6 @@ pub struct Config {
     pub clock: SharedClock,
 }
 
-/// A failed operation on a Linux container or Pod.
-#[derive(Debug, thiserror::Error)]
-pub enum LinuxError {
-    /// The host or the runtime's user cannot run Linux containers.
-    #[error("this node cannot run Linux containers: {0}")]
-    Unavailable(String),
-    /// The Pod or container uses an unsupported field.
-    #[error(transparent)]
-    UnsupportedField(#[from] UnsupportedField),
-    /// The request is invalid.
-    #[error("{0}")]
-    Invalid(String),
-    /// A container or command failed to start, or a container failed to stop.
-    #[error("{0}")]
-    Start(String),
-    /// The shim exited during the request.
-    #[error("the Pod's shim exited")]
-    ShimExited,
-    /// The container is not running.
-    #[error("the container is not running")]
-    NotRunning,
-    /// An exec timed out.
-    #[error("the command timed out after {seconds} s and was killed")]
-    Timeout {
-        /// The timeout.
-        seconds: u64,
-    },
-    /// A syscall failed.
-    #[error("failed to {action}: {source}")]
-    System {
-        /// The operation, as a verb phrase.
-        action: String,
-        /// The underlying error.
-        source: io::Error,
-    },
-}
-
-/// Returns a `map_err` closure for a syscall that failed during `action`.
-pub(crate) fn syscall_error<E: Into<io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> LinuxError {
-    let action = action.into();
-    move |source| LinuxError::System { action, source: source.into() }
-}
-
 /// The Linux container runtime. It allocates no host resources until the first container is created.
 #[derive(Debug, Clone)]
 pub struct LinuxRuntime(Arc<RuntimeInner>);
@@ -90,7 +47,7 @@ pub struct LinuxRuntime(Arc<RuntimeInner>);
 pub(crate) struct RuntimeInner {
     pub config: Config,
     pub shims: ShimSpawner,
-    host: OnceLock<Result<Host, String>>,
+    host: OnceLock<Result<Host, Arc<HostError>>>,
 }
 
 /// Host properties, detected once.
@@ -154,7 +111,7 @@ pub fn remove_cgroup(root: &Path) -> Result<(), LinuxError> {
 impl RuntimeInner {
     /// Returns the host properties, detecting them on first use.
     pub fn host(&self) -> Result<&Host, LinuxError> {
-        let host = self.host.get_or_init(|| Host::detect(&self.config));
+        let host = self.host.get_or_init(|| Host::detect(&self.config).map_err(Arc::new));
         host.as_ref().map_err(|reason| LinuxError::Unavailable(reason.clone()))
     }
 
@@ -162,7 +119,7 @@ impl RuntimeInner {
     pub fn cgroup(&self, parent: &str, id: &str) -> Result<Cgroup, LinuxError> {
         let own = || runtime_cgroup(&self.config.root).map(|cgroup| cgroup.child(id));
         let cgroup = if parent.is_empty() { own() } else { Cgroup::root().map(|root| root.child(parent).child(id)) };
-        cgroup.map_err(|error| LinuxError::Unavailable(error.to_string()))
+        cgroup.map_err(LinuxError::cgroups_unavailable)
     }
 }
 
@@ -174,19 +131,20 @@ impl Drop for Host {
 }
 
 impl Host {
-    fn detect(config: &Config) -> Result<Self, String> {
+    fn detect(config: &Config) -> Result<Self, HostError> {
         let user = rustix::process::geteuid();
         if !user.is_root() {
-            return Err(format!("the runtime runs as user {}, but root is required", user.as_raw()));
+            return Err(HostError::NotRoot(user.as_raw()));
         }
 
-        let cgroup = runtime_cgroup(&config.root).map_err(|error| error.to_string())?;
-        cgroup.create().map_err(|error| error.to_string())?;
-        let empty = config.root.join("empty");
-        let context = |error: io::Error| format!("failed to prepare {}: {error}", config.shim.display());
-        fs::create_dir_all(&empty).map_err(context)?;
+        let cgroup = runtime_cgroup(&config.root)?;
+        cgroup.create()?;
 
+        let empty = config.root.join("empty");
+        let context = |source| HostError::Executable { path: config.shim.clone(), source };
+        fs::create_dir_all(&empty).map_err(context)?;
         let executable = Executable::new(&config.shim, &empty).map_err(context)?;
+
         let capabilities = capabilities::available();
         Ok(Self {
             executable,

@@ -21,11 +21,11 @@ use tokio::{
 };
 
 use crate::{
-    connection::{Connection, ShimClosed},
+    connection::Connection,
     container::{Container, pipe},
+    error::{LinuxError, StartError, syscall_error},
     exec::{DRAIN_TIMEOUT, ExecGuard},
     message::Request,
-    service::{LinuxError, syscall_error},
     terminal,
 };
 
@@ -45,17 +45,14 @@ impl Container {
         let exit_status = running.shim.watch_exec(running.id);
         let request = Request::Exec { container: self.id().to_owned(), command };
         let send_request = async |fds: &[BorrowedFd<'_>]| {
-            let response = running.shim.call_with_fds(running.id, request, fds).await;
-            response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Start)
+            running.shim.call_with_fds(running.id, request, fds).await.map_err(LinuxError::from_exec)
         };
 
         let stdio = if tty {
             let (ours, theirs) = terminal::socket_pair().map_err(syscall_error("create a console socket"))?;
             send_request(&[theirs.as_fd()]).await?;
             let terminal = terminal::receive_fd(ours.as_fd());
-            ProcessStdio::from_terminal(
-                terminal.ok_or_else(|| LinuxError::Start("the command has no terminal".to_owned()))?,
-            )?
+            ProcessStdio::from_terminal(terminal.ok_or(StartError::NoTerminal)?)?
         } else {
             let (stdin, their_stdin) = match streams.stdin {
                 Some(_) => {
@@ -85,8 +82,7 @@ impl Container {
         let container = self.id().to_owned();
         let fds = [their_stdout.as_fd(), their_stderr.as_fd(), theirs.as_fd()];
         let request = Request::Attach { container: container.clone() };
-        let response = shim.call_with_fds(shim.next_id(), request, &fds).await;
-        response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Invalid)?;
+        shim.call_with_fds(shim.next_id(), request, &fds).await.map_err(LinuxError::from_call)?;
         drop((their_stdout, their_stderr, theirs));
 
         let input = match terminal::receive_fd(ours.as_fd()) {

@@ -1,6 +1,9 @@
 //! PTYs. A process creates its own PTY in its container's `/dev/pts` and sends the master over a console socket.
 
-use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
+use std::{
+    io,
+    os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd},
+};
 
 use cri_streaming::TerminalSize;
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
@@ -17,11 +20,20 @@ use crate::seqpacket;
 /// The `TERM` variable for processes with a TTY.
 pub const TERM: &str = "TERM=xterm";
 
+/// A failure to give a process its PTY.
+#[derive(Debug, thiserror::Error)]
+pub enum PtyError {
+    #[error("failed to {action}: {source}")]
+    Io { action: &'static str, source: io::Error },
+    #[error("failed to redirect stdio to the PTY: {}", .0.desc())]
+    Redirect(nix::Error),
+}
+
 /// Creates a socket pair for passing a descriptor: the receiving end, then the sending end.
 ///
 /// # Errors
 /// Fails if the sockets cannot be created.
-pub fn socket_pair() -> std::io::Result<(OwnedFd, OwnedFd)> {
+pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)
 }
@@ -46,21 +58,21 @@ impl Console {
     ///
     /// # Errors
     /// Fails if a syscall fails.
-    pub fn attach_pty(self) -> Result<(), String> {
-        let context = |what: &'static str| move |errno: Errno| format!("failed to {what}: {errno}");
+    pub fn attach_pty(self) -> Result<(), PtyError> {
+        let context = |action| move |errno: Errno| PtyError::Io { action, source: errno.into() };
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let master = openpt(flags).map_err(context("open /dev/ptmx"))?;
         unlockpt(&master).map_err(context("unlock the PTY"))?;
         let slave = ioctl_tiocgptpeer(&master, flags).map_err(context("open the PTY slave"))?;
         ioctl_tiocsctty(&slave).map_err(context("set the controlling terminal"))?;
         for replaced in [dup2_stdin(&slave), dup2_stdout(&slave), dup2_stderr(&slave)] {
-            replaced.map_err(|errno| format!("failed to redirect stdio to the PTY: {}", errno.desc()))?;
+            replaced.map_err(PtyError::Redirect)?;
         }
 
         // SAFETY: the descriptor stays open in the forked child until it execs or exits. Nothing there closes it.
         let socket = unsafe { BorrowedFd::borrow_raw(self.0) };
         seqpacket::send(socket, b"tty", &[master.as_fd()])
-            .map_err(|error| format!("failed to send the PTY master: {error}"))
+            .map_err(|source| PtyError::Io { action: "send the PTY master", source })
     }
 }
 

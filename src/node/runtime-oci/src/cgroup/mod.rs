@@ -20,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use component_base::Backoff;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +35,8 @@ const CONTROLLERS: &str = "cgroup.controllers";
 /// Maximum passes over a cgroup whose processes fork faster than they are killed.
 const KILL_ROUNDS_MAX: usize = 64;
 /// A cgroup stays busy briefly after its last process exits. These retries add up to half a second.
-const REMOVE_ATTEMPTS_MAX: u32 = 9;
+const REMOVE_RETRIES_MAX: u32 = 9;
+const REMOVE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(256)).without_jitter();
 
 /// A failed cgroup operation.
 #[derive(Debug, thiserror::Error)]
@@ -282,8 +284,8 @@ impl Cgroup {
     /// # Errors
     /// Fails if a cgroup is still busy after all retries.
     pub fn remove(&self) -> Result<(), CgroupError> {
-        let mut backoff = Duration::from_millis(1);
-        for attempt in 0.. {
+        let mut backoff = REMOVE_BACKOFF;
+        loop {
             self.kill();
             let mut last_error = None;
             for dir in self.dirs() {
@@ -297,14 +299,11 @@ impl Cgroup {
             }
 
             match last_error {
-                Some(last_error) if attempt == REMOVE_ATTEMPTS_MAX => return Err(last_error),
-                Some(_busy) => thread::sleep(backoff),
-                None => break,
+                Some(last_error) if backoff.failures() == REMOVE_RETRIES_MAX => return Err(last_error),
+                Some(_busy) => thread::sleep(backoff.next_delay()),
+                None => return Ok(()),
             }
-            backoff *= 2;
         }
-
-        Ok(())
     }
 
     /// Removes the cgroup unless it has processes or children.

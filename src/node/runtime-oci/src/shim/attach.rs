@@ -46,7 +46,9 @@ impl AttachedClient {
 
         while !pending.is_empty() {
             match rustix::io::write(&self.pipe, pending) {
-                Ok(written) => drop(pending.drain(..written)),
+                Ok(written) => {
+                    pending.drain(..written);
+                }
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return,
                 Err(_closed) => {

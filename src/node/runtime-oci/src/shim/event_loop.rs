@@ -1,8 +1,9 @@
 //! The shim's event loop.
 
+mod requests;
+
 use std::{
     collections::VecDeque,
-    fs::File,
     io,
     ops::Range,
     os::fd::{AsFd, OwnedFd},
@@ -11,30 +12,21 @@ use std::{
 };
 
 use component_base::SharedClock;
-use cri::log::{CriLog, Stream, WRITE_BYTES_MAX};
+use cri::log::{Stream, WRITE_BYTES_MAX};
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::signalfd::SignalFd,
-    unistd::{ForkResult, fork},
 };
-use rustix::process::{Pid, Signal, WaitOptions, wait};
+use rustix::process::{WaitOptions, wait};
 
-use super::{
-    container::Container,
-    create::create,
-    exec::exec_in_container,
-    report::{Report, Reporter},
-    stdio::Stdio,
-};
+use super::{container::Container, report::Report};
 use crate::{
     cgroup::Cgroup,
-    message::{ExitStatus, Hello, Request, RequestEnvelope, Settings, ShimMessage, StdioConfig, decode, encode},
+    message::{ExitStatus, Hello, RequestEnvelope, Settings, ShimFailure, ShimMessage, decode, encode},
     seqpacket::{self, PACKET_BYTES_MAX},
 };
 
-/// A killed container exits within milliseconds, unless it is blocked on disk I/O.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The exit code that other runtimes report for a container that failed to start.
 const EXIT_NOT_STARTED: i32 = 128;
 
@@ -221,7 +213,7 @@ impl EventLoop {
         }
     }
 
-    fn respond(&mut self, id: u64, outcome: Result<(), String>) {
+    fn respond(&mut self, id: u64, outcome: Result<(), ShimFailure>) {
         self.send(&ShimMessage::Response { id, outcome });
     }
 
@@ -229,7 +221,9 @@ impl EventLoop {
         let Some(runtime) = &mut self.runtime else { return };
         while let Some(packet) = runtime.outbox.front() {
             match seqpacket::send(runtime.socket.as_fd(), packet, &[]) {
-                Ok(()) => drop(runtime.outbox.pop_front()),
+                Ok(()) => {
+                    runtime.outbox.pop_front();
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(_closed) => return self.disconnect_runtime(),
             }
@@ -246,169 +240,6 @@ impl EventLoop {
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             _exited => self.disconnect_runtime(),
-        }
-    }
-
-    fn handle_request(&mut self, RequestEnvelope { id, request }: RequestEnvelope, fds: Vec<OwnedFd>) {
-        let outcome = match request {
-            Request::Start { container, pid_target, stdio_config, log, log_limits, stop_signal } => {
-                let pid_namespace = pid_target.map(|pid_target| self.pid_namespace_of(&pid_target)).transpose();
-                pid_namespace.and_then(|pid_namespace| {
-                    let opened = CriLog::open(log.as_deref(), log_limits.map(Into::into), self.clock.clone());
-                    let log = opened.map_err(|error| {
-                        format!("failed to open log {}: {error}", log.unwrap_or_default().display())
-                    })?;
-                    self.start(id, container, pid_namespace, stdio_config, log, stop_signal)
-                })
-            }
-            Request::Exec { container, command } => self.exec(id, &container, command, fds),
-            Request::Attach { container } => self.find_mut(&container).and_then(|container| {
-                let fds = fds.try_into().map_err(|_| "expected three file descriptors".to_owned())?;
-                container.attach(fds);
-                Ok(true)
-            }),
-            Request::StdinClosed { container } => self.find_mut(&container).map(|container| {
-                container.close_stdin();
-                true
-            }),
-            Request::Stop { container, kill } => self.stop(&container, kill).map(|()| true),
-            Request::KillExec { exec } => {
-                self.kill_exec(exec);
-                Ok(true)
-            }
-            Request::ReopenLog { container } => self
-                .find(&container)
-                .and_then(|container| container.reopen_log().map_err(|error| error.to_string()))
-                .map(|()| true),
-            Request::Shutdown => {
-                self.shutdown_deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
-                self.pending_starts.iter().filter_map(|start| start.child).for_each(kill);
-                self.containers.iter().for_each(|container| container.cgroup.kill());
-                Ok(true)
-            }
-        };
-
-        match outcome {
-            // Starts and execs get their response once the command has been executed.
-            Ok(false) => {}
-            Ok(true) => self.respond(id, Ok(())),
-            Err(message) => self.respond(id, Err(message)),
-        }
-    }
-
-    fn find(&self, name: &str) -> Result<&Container, String> {
-        let found = self.containers.iter().find(|container| container.name == name);
-        found.ok_or_else(|| format!("container {name} is not running"))
-    }
-
-    fn find_mut(&mut self, name: &str) -> Result<&mut Container, String> {
-        let found = self.containers.iter_mut().find(|container| container.name == name && container.started);
-        found.ok_or_else(|| format!("container {name} is not running"))
-    }
-
-    /// Opens a container's PID namespace.
-    fn pid_namespace_of(&self, name: &str) -> Result<File, String> {
-        let init_pid = self.find(name)?.process.ok_or_else(|| format!("container {name} is not running"))?;
-        // The process is an unreaped child, so its PID cannot have been reused.
-        File::open(format!("/proc/{init_pid}/ns/pid"))
-            .map_err(|error| format!("failed to open the PID namespace of {name}: {error}"))
-    }
-
-    fn start(
-        &mut self,
-        id: u64,
-        name: String,
-        pid_namespace: Option<File>,
-        stdio_config: StdioConfig,
-        log: CriLog,
-        stop_signal: i32,
-    ) -> Result<bool, String> {
-        if self.shutdown_deadline.is_some() || self.find(&name).is_ok() {
-            return Err(format!("container {name} is already running, or the Pod is shutting down"));
-        }
-
-        let cgroup = self.cgroup.child(&name);
-        let created = Container::new(name.clone(), &self.dir, cgroup, stdio_config, log);
-        let (mut container, stdio) =
-            created.map_err(|error| format!("failed to create the container's stdio: {error}"))?;
-        container.stop_signal = stop_signal;
-
-        let dir = container.dir.clone();
-        let cgroup = container.cgroup.clone();
-        let users = self.users.clone();
-        self.spawn_child(id, Some(name.clone()), |reporter| {
-            create(&dir, &name, (users, pid_namespace), &cgroup, stdio, reporter)
-        })?;
-        self.containers.push(container);
-        Ok(false)
-    }
-
-    fn exec(&mut self, id: u64, name: &str, command: Vec<String>, fds: Vec<OwnedFd>) -> Result<bool, String> {
-        let container = self.find(name)?;
-        let Some(init_pid) = container.process.filter(|_| container.started) else {
-            return Err(format!("container {name} is not running"));
-        };
-        let stdio = Stdio::from_fds(fds)?;
-        let dir = container.dir.clone();
-        let cgroup = container.cgroup.clone();
-        let root = self.users.as_ref().map_or(0, |users| users.start);
-        self.spawn_child(id, None, |reporter| {
-            exec_in_container(&dir, (init_pid, root), &cgroup, command, stdio, reporter)
-        })?;
-        Ok(false)
-    }
-
-    /// Forks a child that runs `work`, and tracks it until its report is complete.
-    fn spawn_child(
-        &mut self,
-        id: u64,
-        container: Option<String>,
-        work: impl FnOnce(Reporter) -> Result<(), String>,
-    ) -> Result<(), String> {
-        let (report, end) = Report::new().map_err(|error| error.to_string())?;
-        // SAFETY: this process is single-threaded.
-        match unsafe { fork() }.map_err(|errno| format!("failed to fork: {}", errno.desc()))? {
-            ForkResult::Child => {
-                // Close inherited descriptors: the child must not hold other containers' pipes, and the runtime must
-                // see EOF when the shim dies.
-                self.containers.clear();
-                self.pending_starts.clear();
-                self.runtime = None;
-                super::child(Reporter::new(end), work)
-            }
-            ForkResult::Parent { child } => {
-                let child = Some(child.as_raw());
-                self.pending_starts.push(PendingStart { id: Some(id), child, report, container, early_exit: None });
-                Ok(())
-            }
-        }
-    }
-
-    fn stop(&self, name: &str, force: bool) -> Result<(), String> {
-        let container = self.find(name)?;
-        if force {
-            let preparing = self.pending_starts.iter().filter(|start| start.container.as_deref() == Some(name));
-            preparing.filter_map(|start| start.child).for_each(kill);
-            container.cgroup.kill();
-        } else if let Some(init_pid) = container.process {
-            // SAFETY: `kill` takes no pointers. The process is an unreaped child, so its PID cannot have been reused.
-            let sent = unsafe { nix::libc::kill(init_pid, container.stop_signal) };
-            Errno::result(sent)
-                .map_err(|errno| format!("failed to send signal {}: {}", container.stop_signal, errno.desc()))?;
-        }
-        Ok(())
-    }
-
-    fn kill_exec(&self, id: u64) {
-        let matches_id = |start: &&PendingStart| start.id == Some(id) && start.container.is_none();
-        for start in self.pending_starts.iter().filter(matches_id) {
-            let process = start.report.process.filter(|_| start.early_exit.is_none());
-            start.child.into_iter().chain(process).for_each(kill);
-        }
-        for command in self.execs.iter().filter(|command| command.id == id) {
-            // The command leads a process group, which contains its children unless they left it.
-            let group = Pid::from_raw(command.process);
-            let _ = group.map(|group| rustix::process::kill_process_group(group, Signal::KILL));
         }
     }
 
@@ -461,12 +292,13 @@ impl EventLoop {
             let outcome = start.report.outcome();
             let started = outcome.is_ok();
             if let Some(id) = start.id {
-                self.respond(id, outcome);
+                self.respond(id, outcome.map_err(ShimFailure::new));
             }
 
             let index = |name: &String| self.containers.iter().position(|container| container.name == *name);
             match (start.container.as_ref().map(index), start.report.process) {
                 (Some(Some(index)), _) if started => self.containers[index].mark_started(),
+                // A failed start may leave an init process that waits forever.
                 (Some(Some(index)), _) => {
                     let container = self.containers.swap_remove(index);
                     container.cgroup.kill();
@@ -477,8 +309,10 @@ impl EventLoop {
                     }
                 }
                 (None, Some(process)) if started => match (start.id, start.early_exit) {
+                    // A short command can be reaped before its report pipe reaches EOF. Its exit must follow the response.
                     (Some(exec), Some(code)) => self.send(&ShimMessage::ExecExited { exec, code }),
                     (Some(id), None) => self.execs.push(RunningExec { id, process }),
+                    // The runtime disconnected, so nobody awaits the exit.
                     (None, _) => {}
                 },
                 _nothing_started => {}
@@ -516,9 +350,4 @@ impl EventLoop {
     fn now(&self) -> i64 {
         i64::try_from(self.clock.now().as_nanosecond()).unwrap_or(i64::MAX)
     }
-}
-
-fn kill(process: i32) {
-    // The process may have exited, but it is not reaped while it is tracked, so the PID is still valid.
-    let _ = Pid::from_raw(process).map(|process| rustix::process::kill_process(process, Signal::KILL));
 }

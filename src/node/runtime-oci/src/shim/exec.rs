@@ -4,12 +4,18 @@
 //! confines the command exactly like the container's init process. It reuses only libcontainer's final
 //! privilege-dropping steps.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use libcontainer::{
     apparmor::apply_profile,
     capabilities::{drop_privileges, reset_effective},
-    oci_spec::runtime::{LinuxNamespaceType, Process, Spec},
+    oci_spec::{
+        OciSpecError,
+        runtime::{LinuxNamespaceType, Process, Spec},
+    },
     seccomp::initialize_seccomp,
     syscall::{Syscall, syscall::create_syscall},
 };
@@ -20,8 +26,47 @@ use nix::{
 };
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use super::{executor, report::Reporter, stdio::Stdio};
-use crate::{cgroup::Cgroup, terminal::TERM};
+use super::{
+    BoxError,
+    executor::{self, CommandError},
+    report::Reporter,
+    stdio::{Stdio, StdioError},
+};
+use crate::{
+    cgroup::{Cgroup, CgroupError},
+    terminal::TERM,
+};
+
+/// A failure to execute a command in a container.
+#[derive(Debug, thiserror::Error)]
+pub enum ExecError {
+    #[error(transparent)]
+    Spec(#[from] OciSpecError),
+    #[error("the container has no process")]
+    NoProcess,
+    #[error(transparent)]
+    Stdio(#[from] StdioError),
+    #[error(transparent)]
+    Cgroup(#[from] CgroupError),
+    #[error("failed to {action}: {}", errno.desc())]
+    Syscall { action: &'static str, errno: nix::Error },
+    #[error("failed to {action}: {source}")]
+    Confine { action: &'static str, source: BoxError },
+    #[error("failed to chdir to {path}: {}", errno.desc())]
+    Chdir { path: PathBuf, errno: nix::Error },
+    #[error("failed to chdir to {0}: it is outside the container")]
+    WorkingDirOutside(PathBuf),
+    #[error(transparent)]
+    Command(CommandError),
+}
+
+fn syscall_failed(action: &'static str) -> impl FnOnce(nix::Error) -> ExecError {
+    move |errno| ExecError::Syscall { action, errno }
+}
+
+fn failed<E: Into<BoxError>>(action: &'static str) -> impl FnOnce(E) -> ExecError {
+    move |source| ExecError::Confine { action, source: source.into() }
+}
 
 /// Runs `command` with the process settings of the container in `dir`. `init_pid` is the container's init process, and
 /// `root` is the host UID of its root user. The calling process enters the container, so it must be a throwaway child.
@@ -35,9 +80,9 @@ pub fn exec_in_container(
     command: Vec<String>,
     stdio: Stdio,
     reporter: Reporter,
-) -> Result<(), String> {
-    let spec = Spec::load(dir.join("config.json")).map_err(|error| error.to_string())?;
-    let mut process = spec.process().clone().ok_or("the container has no process")?;
+) -> Result<(), ExecError> {
+    let spec = Spec::load(dir.join("config.json"))?;
+    let mut process = spec.process().clone().ok_or(ExecError::NoProcess)?;
     process.set_args(Some(command));
     let ([stdin, stdout, stderr], console) = stdio.split(root + process.user().uid())?;
     let environment = process.env().clone().unwrap_or_default();
@@ -45,38 +90,35 @@ pub fn exec_in_container(
         process.set_env(Some([environment, vec![TERM.to_owned()]].concat()));
     }
 
-    let context = |action: &'static str| move |errno: nix::Error| format!("failed to {action}: {}", errno.desc());
     // Keep the container from inspecting this process while it still holds host descriptors.
-    prctl::set_dumpable(false).map_err(context("clear the dumpable flag"))?;
+    prctl::set_dumpable(false).map_err(syscall_failed("clear the dumpable flag"))?;
     if let Some(score) = process.oom_score_adj() {
-        fs::write("/proc/self/oom_score_adj", score.to_string())
-            .map_err(|error| format!("failed to set oom_score_adj: {error}"))?;
+        fs::write("/proc/self/oom_score_adj", score.to_string()).map_err(failed("set oom_score_adj"))?;
     }
 
     // The shim has not reaped the init process, so its PID cannot have been reused.
-    let init_pid = Pid::from_raw(init_pid).ok_or("the container has no process")?;
-    let container = pidfd_open(init_pid, PidfdFlags::empty())
-        .map_err(|errno| format!("failed to open the container's pidfd: {errno}"))?;
-    cgroup.enter(getpid().as_raw()).map_err(|error| error.to_string())?;
+    let init_pid = Pid::from_raw(init_pid).ok_or(ExecError::NoProcess)?;
+    let container = pidfd_open(init_pid, PidfdFlags::empty()).map_err(failed("open the container's pidfd"))?;
+    cgroup.enter(getpid().as_raw())?;
 
     // A process in the user namespace cannot raise its own rlimits.
     set_rlimits(&process)?;
-    setns(&container, namespaces(&spec)).map_err(context("enter the container's namespaces"))?;
+    setns(&container, namespaces(&spec)).map_err(syscall_failed("enter the container's namespaces"))?;
 
     // SAFETY: this process is single-threaded.
-    match unsafe { fork() }.map_err(context("fork"))? {
+    match unsafe { fork() }.map_err(syscall_failed("fork"))? {
         ForkResult::Parent { child } => {
             reporter.process(child.as_raw());
             Ok(())
         }
         ForkResult::Child => super::child(reporter, |_| {
-            setsid().map_err(context("create a session"))?;
-            dup2_stdin(&stdin).map_err(context("set standard input"))?;
-            dup2_stdout(&stdout).map_err(context("set standard output"))?;
-            dup2_stderr(&stderr).map_err(context("set standard error"))?;
+            setsid().map_err(syscall_failed("create a session"))?;
+            dup2_stdin(&stdin).map_err(syscall_failed("set standard input"))?;
+            dup2_stdout(&stdout).map_err(syscall_failed("set standard output"))?;
+            dup2_stderr(&stderr).map_err(syscall_failed("set standard error"))?;
             drop((stdin, stdout, stderr, container));
             confine(&spec, &process)?;
-            Err(executor::run(&process, console))
+            Err(ExecError::Command(executor::run(&process, console)))
         }),
     }
 }
@@ -99,44 +141,38 @@ fn namespaces(spec: &Spec) -> CloneFlags {
 }
 
 /// Applies the container's rlimits to this process and its future children.
-pub fn set_rlimits(process: &Process) -> Result<(), String> {
+pub fn set_rlimits(process: &Process) -> Result<(), ExecError> {
     let syscalls = create_syscall();
     let mut limits = process.rlimits().iter().flatten();
-    limits
-        .try_for_each(|set_rlimits| syscalls.set_rlimit(set_rlimits))
-        .map_err(|error| format!("failed to set rlimits: {error}"))
+    limits.try_for_each(|limit| syscalls.set_rlimit(limit)).map_err(failed("set rlimits"))
 }
 
 /// Applies the container's user, capabilities, AppArmor profile and seccomp filter, in libcontainer's order.
-fn confine(spec: &Spec, process: &Process) -> Result<(), String> {
+fn confine(spec: &Spec, process: &Process) -> Result<(), ExecError> {
     let syscalls = create_syscall();
     let syscalls: &dyn Syscall = syscalls.as_ref();
-    let context = |action: &'static str| move |error: &dyn std::fmt::Display| format!("failed to {action}: {error}");
     nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
-    chdir(process.cwd())
-        .map_err(|errno| format!("failed to chdir to {}: {}", process.cwd().display(), errno.desc()))?;
+    chdir(process.cwd()).map_err(|errno| ExecError::Chdir { path: process.cwd().clone(), errno })?;
 
     // The container may have replaced the directory with a symlink through /proc to a host directory (CVE-2024-21626).
     // Such a directory has no absolute path here.
     if !std::env::current_dir().is_ok_and(|dir| dir.is_absolute()) {
-        return Err(format!("failed to chdir to {}: it is outside the container", process.cwd().display()));
+        return Err(ExecError::WorkingDirOutside(process.cwd().clone()));
     }
     if let Some(profile) = process.apparmor_profile() {
-        apply_profile(profile).map_err(|error| context("apply the AppArmor profile")(&error))?;
+        apply_profile(profile).map_err(failed("apply the AppArmor profile"))?;
     }
 
     let user = process.user();
     let groups: Vec<Gid> = user.additional_gids().iter().flatten().map(|group| Gid::from_raw(*group)).collect();
-    setgroups(&groups).map_err(|errno| context("set supplementary groups")(&errno))?;
-    syscalls.set_id(user.uid().into(), user.gid().into()).map_err(|error| context("set the user")(&error))?;
+    setgroups(&groups).map_err(failed("set supplementary groups"))?;
+    syscalls.set_id(user.uid().into(), user.gid().into()).map_err(failed("set the user"))?;
     close_on_exec();
     let filter = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
     let no_new_privileges = process.no_new_privileges() == Some(true);
 
     let load = || match filter {
-        Some(filter) => {
-            initialize_seccomp(filter).map(|_| ()).map_err(|error| context("load the seccomp filter")(&error))
-        }
+        Some(filter) => initialize_seccomp(filter).map(|_| ()).map_err(failed("load the seccomp filter")),
         None => Ok(()),
     };
 
@@ -145,13 +181,13 @@ fn confine(spec: &Spec, process: &Process) -> Result<(), String> {
         load()?;
     }
 
-    reset_effective(syscalls).map_err(|error| context("reset capabilities")(&error))?;
+    reset_effective(syscalls).map_err(failed("reset capabilities"))?;
     if let Some(capabilities) = process.capabilities() {
-        drop_privileges(capabilities, syscalls).map_err(|error| context("drop capabilities")(&error))?;
+        drop_privileges(capabilities, syscalls).map_err(failed("drop capabilities"))?;
     }
 
     if no_new_privileges {
-        prctl::set_no_new_privs().map_err(|errno| context("set no_new_privs")(&errno))?;
+        prctl::set_no_new_privs().map_err(failed("set no_new_privs"))?;
         load()?;
     }
     Ok(())

@@ -2,7 +2,8 @@
 //!
 //! The shim is forked from the [`zygote`] and outlives the runtime. It reaps containers, writes their logs, and keeps
 //! their exit statuses until a runtime connects. It is single-threaded and uses almost no private memory. Heavier work
-//! runs in short-lived children ([`create`], [`exec`]).
+//! runs in short-lived children ([`create`], [`exec`]). The log writer, with its rotation and disk budget, is
+//! [`cri::log`], which the Wasm runtime uses too.
 //!
 //! ```text
 //!   runtime ───────────────► zygote
@@ -29,6 +30,7 @@ mod stdio;
 mod zygote;
 
 use std::{
+    fmt::Display,
     fs, io,
     os::fd::OwnedFd,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -52,6 +54,8 @@ use event_loop::EventLoop;
 use pause::PauseProcess;
 use report::Reporter;
 pub use zygote::run;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The OOM killer should pick the shim last, because its containers die with it.
 const OOM_SCORE: &str = "-999";
@@ -107,12 +111,12 @@ fn run_shim(
 }
 
 /// Runs `work` in a forked child, reports its failure, and exits without returning to the parent's code.
-fn child(reporter: Reporter, work: impl FnOnce(Reporter) -> Result<(), String>) -> ! {
+fn child<E: Display>(reporter: Reporter, work: impl FnOnce(Reporter) -> Result<(), E>) -> ! {
     let outcome = catch_unwind(AssertUnwindSafe(|| work(reporter)));
     let code = match outcome {
         Ok(Ok(())) => 0,
-        Ok(Err(message)) => {
-            reporter.failed(&message);
+        Ok(Err(error)) => {
+            reporter.failed(&error.to_string());
             1
         }
         Err(_panic) => {

@@ -21,6 +21,16 @@ enum Status {
     Failed(String),
 }
 
+/// The reason that a process did not execute its command.
+#[derive(Debug, thiserror::Error)]
+pub enum ReportError {
+    /// The message that a child sent over the pipe.
+    #[error("{0}")]
+    Reported(String),
+    #[error("the process was killed during setup; its memory limit may be too small")]
+    Killed,
+}
+
 /// The write end of the pipe. It is a raw descriptor because libcontainer clones it across forks.
 #[derive(Debug, Clone, Copy)]
 pub struct Reporter(RawFd);
@@ -120,11 +130,11 @@ impl Report {
     }
 
     /// Returns the result. Valid only once the report is complete.
-    pub fn outcome(&self) -> Result<(), String> {
+    pub fn outcome(&self) -> Result<(), ReportError> {
         match (&self.failed, self.process) {
-            (Some(message), _) => Err(message.clone()),
+            (Some(message), _) => Err(ReportError::Reported(message.clone())),
             (None, Some(_)) => Ok(()),
-            (None, None) => Err("the process was killed during setup; its memory limit may be too small".to_owned()),
+            (None, None) => Err(ReportError::Killed),
         }
     }
 }
@@ -148,7 +158,7 @@ mod tests {
             crate::tests::wait_for_hangup(report.as_fd());
             report.read();
             assert!(report.complete);
-            (report.process, report.outcome())
+            (report.process, report.outcome().map_err(|error| error.to_string()))
         };
         assert_eq!(report_of(&|reporter| reporter.process(7)), (Some(7), Ok(())));
 

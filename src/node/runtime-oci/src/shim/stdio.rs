@@ -1,10 +1,21 @@
 //! The standard streams of a container process.
 
-use std::{fs::File, os::fd::OwnedFd};
+use std::{fs::File, io, os::fd::OwnedFd};
 
 use rustix::fs::{FileType, Uid, fchown, fstat};
 
 use crate::terminal::Console;
+
+/// A failure to set up a process's standard streams.
+#[derive(Debug, thiserror::Error)]
+pub enum StdioError {
+    #[error("expected one or three file descriptors")]
+    DescriptorCount,
+    #[error("failed to chown stdio to user {user}: {source}")]
+    Chown { user: u32, source: io::Error },
+    #[error("failed to open /dev/null: {0}")]
+    DevNull(#[source] io::Error),
+}
 
 /// Standard input, output and error.
 #[derive(Debug)]
@@ -20,10 +31,10 @@ impl Stdio {
     ///
     /// # Errors
     /// Fails unless there are one or three.
-    pub fn from_fds(mut fds: Vec<OwnedFd>) -> Result<Self, String> {
+    pub fn from_fds(mut fds: Vec<OwnedFd>) -> Result<Self, StdioError> {
         match fds.len() {
             1 => Ok(Self::Terminal(fds.remove(0))),
-            _ => fds.try_into().map(Self::Pipes).map_err(|_| "expected one or three file descriptors".to_owned()),
+            _ => fds.try_into().map(Self::Pipes).map_err(|_| StdioError::DescriptorCount),
         }
     }
 
@@ -32,7 +43,7 @@ impl Stdio {
     ///
     /// # Errors
     /// Fails if a syscall fails.
-    pub fn split(self, user: u32) -> Result<([OwnedFd; 3], Option<Console>), String> {
+    pub fn split(self, user: u32) -> Result<([OwnedFd; 3], Option<Console>), StdioError> {
         match self {
             Self::Pipes(pipes) => {
                 let is_pipe = |pipe: &&OwnedFd| {
@@ -40,15 +51,11 @@ impl Stdio {
                 };
                 let chowned =
                     pipes.iter().filter(is_pipe).try_for_each(|pipe| fchown(pipe, Some(Uid::from_raw(user)), None));
-                chowned.map_err(|errno| format!("failed to chown stdio to user {user}: {errno}"))?;
+                chowned.map_err(|errno| StdioError::Chown { user, source: errno.into() })?;
                 Ok((pipes, None))
             }
             Self::Terminal(socket) => {
-                let dev_null = || {
-                    File::open("/dev/null")
-                        .map(OwnedFd::from)
-                        .map_err(|error| format!("failed to open /dev/null: {error}"))
-                };
+                let dev_null = || File::open("/dev/null").map(OwnedFd::from).map_err(StdioError::DevNull);
                 Ok(([dev_null()?, dev_null()?, dev_null()?], Some(Console::new(socket))))
             }
         }

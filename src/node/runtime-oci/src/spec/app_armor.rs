@@ -4,6 +4,8 @@ use std::fs;
 
 use cri::v1::{SecurityProfile, security_profile::ProfileType};
 
+use super::SpecError;
+
 /// Returns the loaded profiles, one per line. Empty if the kernel has no AppArmor.
 pub fn loaded() -> String {
     fs::read_to_string("/sys/kernel/security/apparmor/profiles").unwrap_or_default()
@@ -13,7 +15,7 @@ pub fn loaded() -> String {
 ///
 /// # Errors
 /// Fails if the profile is not among the `loaded` ones.
-pub fn profile(requested: Option<&SecurityProfile>, loaded: &str) -> Result<Option<String>, String> {
+pub fn profile(requested: Option<&SecurityProfile>, loaded: &str) -> Result<Option<String>, SpecError> {
     let Some(requested) = requested.filter(|requested| requested.profile_type() == ProfileType::Localhost) else {
         return Ok(None);
     };
@@ -22,7 +24,7 @@ pub fn profile(requested: Option<&SecurityProfile>, loaded: &str) -> Result<Opti
     if loaded.lines().filter_map(|line| line.rsplit_once(" (")).any(|(known, _)| known == name) {
         return Ok(Some(name.to_owned()));
     }
-    Err(format!("apparmor profile not found {name}"))
+    Err(SpecError::AppArmorProfileNotFound(name.to_owned()))
 }
 
 #[cfg(test)]
@@ -34,7 +36,7 @@ mod tests {
         let loaded = "docker-default (enforce)\nmy own profile (complain)\n";
         let requested = |kind: ProfileType, name: &str| {
             let requested = SecurityProfile { profile_type: kind as i32, localhost_ref: name.to_owned() };
-            profile(Some(&requested), loaded)
+            profile(Some(&requested), loaded).map_err(|error| error.to_string())
         };
         assert_eq!(
             requested(ProfileType::Localhost, "localhost/my own profile"),
@@ -43,6 +45,6 @@ mod tests {
 
         assert_eq!(requested(ProfileType::Localhost, "docker"), Err("apparmor profile not found docker".to_owned()));
         assert_eq!(requested(ProfileType::RuntimeDefault, ""), Ok(None));
-        assert_eq!(profile(None, loaded), Ok(None));
+        assert_eq!(profile(None, loaded).expect("no profile is valid"), None);
     }
 }

@@ -2,6 +2,8 @@
 
 use cri::v1::Capability;
 
+use super::SpecError;
+
 /// Capability names, indexed by kernel number.
 const NAMES: [&str; 41] = [
     "CHOWN",
@@ -78,7 +80,11 @@ pub struct Capabilities {
 ///
 /// # Errors
 /// Fails on an unknown capability name.
-pub fn capabilities(requested: Option<&Capability>, privileged: bool, available: u64) -> Result<Capabilities, String> {
+pub fn capabilities(
+    requested: Option<&Capability>,
+    privileged: bool,
+    available: u64,
+) -> Result<Capabilities, SpecError> {
     let all = (1 << NAMES.len()) - 1;
     let default = set(DEFAULT)?;
     let Some(requested) = requested.filter(|_| !privileged) else {
@@ -117,11 +123,11 @@ fn normalize(name: &str) -> String {
     name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
 }
 
-fn set(list: impl IntoIterator<Item = impl AsRef<str>>) -> Result<u64, String> {
+fn set(list: impl IntoIterator<Item = impl AsRef<str>>) -> Result<u64, SpecError> {
     list.into_iter().try_fold(0, |set, name| {
         let name = name.as_ref();
         let number = NAMES.iter().position(|known| *known == normalize(name));
-        number.map(|number| set | 1 << number).ok_or_else(|| format!("unknown capability {name:?}"))
+        number.map(|number| set | 1 << number).ok_or_else(|| SpecError::UnknownCapability(name.to_owned()))
     })
 }
 
@@ -148,12 +154,12 @@ mod tests {
         };
         assert_eq!(capabilities(None, false, u64::MAX).expect("known").granted.len(), DEFAULT.len());
         assert_eq!(capabilities(None, true, u64::MAX).expect("known").granted.len(), NAMES.len());
-        assert_eq!(given(&["NET_ADMIN"], &["all"]), Ok(vec!["CAP_NET_ADMIN".to_owned()]));
+        assert_eq!(given(&["NET_ADMIN"], &["all"]).expect("known"), ["CAP_NET_ADMIN"]);
 
         let most = given(&["ALL"], &["CAP_CHOWN"]).expect("known");
         assert!(most.len() == NAMES.len() - 1 && !most.contains(&"CAP_CHOWN".to_owned()));
         assert!(!given(&[], &["mknod"]).expect("known").contains(&"CAP_MKNOD".to_owned()));
-        assert!(given(&["FLY"], &[]).expect_err("unknown").contains("FLY"));
+        assert!(given(&["FLY"], &[]).expect_err("unknown").to_string().contains("FLY"));
         let few = capabilities(None, true, 0b11).expect("known").granted;
         assert_eq!(few, ["CAP_CHOWN", "CAP_DAC_OVERRIDE"], "the runtime's bounding set is the limit");
     }

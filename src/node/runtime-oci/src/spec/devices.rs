@@ -10,6 +10,8 @@ use cri::v1;
 use rustix::fs::{major, minor};
 use serde_json::{Value, json};
 
+use super::SpecError;
+
 /// Entries of `/dev` that are per-container and never taken from the host.
 const PER_CONTAINER: [&str; 7] = ["pts", "shm", "fd", "mqueue", "console", "ptmx", ".udev"];
 
@@ -34,7 +36,7 @@ pub struct Device {
 ///
 /// # Errors
 /// Fails if a path does not exist or contains no device.
-pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, String> {
+pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, SpecError> {
     let mut found = Vec::new();
     for device in devices {
         let access = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
@@ -43,9 +45,9 @@ pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, String> {
         let destination = if device.container_path.is_empty() { host } else { destination };
         let before = found.len();
         collect(host, destination, access, &mut found)
-            .map_err(|error| format!("device {}: {error}", host.display()))?;
+            .map_err(|source| SpecError::Device { path: host.to_owned(), source })?;
         if found.len() == before {
-            return Err(format!("device {}: not a device", host.display()));
+            return Err(SpecError::NotADevice(host.to_owned()));
         }
     }
 
@@ -56,9 +58,9 @@ pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, String> {
 ///
 /// # Errors
 /// Fails if `/dev` cannot be read.
-pub fn all() -> Result<Vec<Device>, String> {
+pub fn all() -> Result<Vec<Device>, SpecError> {
     let mut found = Vec::new();
-    collect(Path::new("/dev"), Path::new("/dev"), "rwm", &mut found).map_err(|error| format!("/dev: {error}"))?;
+    collect(Path::new("/dev"), Path::new("/dev"), "rwm", &mut found).map_err(SpecError::HostDevices)?;
     Ok(found)
 }
 
@@ -159,7 +161,7 @@ mod tests {
         let last = rules.as_array().and_then(|rules| rules.last()).expect("a rule");
         assert_eq!(last, &json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "r"}));
         assert!(requested(&[device("/dev/none", "", "")]).is_err());
-        assert!(requested(&[device("/etc/passwd", "", "")]).expect_err("a file").contains("not a device"));
+        assert!(requested(&[device("/etc/passwd", "", "")]).expect_err("a file").to_string().contains("not a device"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod app_armor;
 pub mod capabilities;
 pub mod devices;
+mod error;
 pub mod mounts;
 pub mod process;
 pub mod resources;
@@ -18,6 +19,7 @@ use cri::v1::{self, NamespaceMode};
 use serde_json::{Value, json};
 
 use crate::{cgroup::Cgroup, terminal::TERM};
+pub use error::SpecError;
 use process::{Bounds, Process};
 
 /// The container defaults from an image's config.
@@ -66,21 +68,17 @@ pub struct SpecInputs<'a> {
 ///
 /// # Errors
 /// Fails if the user, command, a capability, a device or a security profile cannot be resolved.
-pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, String> {
+pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, SpecError> {
     let SpecInputs { config, image, root, cgroup, pod_files, host_name, .. } = inputs;
     let linux = config.linux.clone().unwrap_or_default();
     let security = linux.security_context.unwrap_or_default();
-    let requested_resources =
-        cgroup.applicable(linux.resources.unwrap_or_default()).map_err(|error| error.to_string())?;
+    let requested_resources = cgroup.applicable(linux.resources.unwrap_or_default())?;
     let privileged = security.privileged;
-    let user = user::user(root, &security, &image.user).map_err(|error| error.to_string())?;
+    let user = user::user(root, &security, &image.user)?;
     if let Some(users) = inputs.users {
         let known = |id: &&u32| usize::try_from(**id).is_ok_and(|id| id < users.len());
         if let Some(id) = [user.uid].iter().chain(&user.groups).find(|id| !known(id)) {
-            return Err(format!(
-                "user or group {id} is outside the {} IDs of the Pod's user namespace (hostUsers: false)",
-                users.len()
-            ));
+            return Err(SpecError::UnmappedId { id: *id, count: users.len() });
         }
     }
 
@@ -167,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    fn build(config: &v1::ContainerConfig, image: &Image) -> Result<Value, String> {
+    fn build(config: &v1::ContainerConfig, image: &Image) -> Result<Value, SpecError> {
         let root = tempfile::tempdir().expect("a temporary directory");
         let cgroup = serde_json::from_value(json!({"name": "/p/c", "mounts": ["/sys/fs/cgroup"]})).expect("a group");
         let pod_files = [("/etc/hosts", PathBuf::from("/run/hosts"))];
@@ -246,8 +244,10 @@ mod tests {
     #[test]
     fn missing_command_or_user_is_an_error() {
         let nothing = v1::ContainerConfig { command: Vec::new(), ..with(Default::default()) };
-        assert!(build(&nothing, &Image::default()).expect_err("nothing to run").contains("no command"));
+        assert!(build(&nothing, &Image::default()).expect_err("nothing to run").to_string().contains("no command"));
         let image = Image { user: "no-such-user".to_owned(), ..Image::default() };
-        assert!(build(&with(Default::default()), &image).expect_err("no such user").contains("no-such-user"));
+        assert!(
+            build(&with(Default::default()), &image).expect_err("no such user").to_string().contains("no-such-user")
+        );
     }
 }

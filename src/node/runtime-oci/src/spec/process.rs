@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use cri::v1;
 use serde_json::{Value, json};
 
-use super::{Image, capabilities::Capabilities, user::User};
+use super::{Image, SpecError, capabilities::Capabilities, user::User};
 
 /// The default `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -17,12 +17,12 @@ const OPEN_FILES: [u64; 2] = [1024, 524_288];
 ///
 /// # Errors
 /// Fails if there is no command.
-pub fn arguments(command: &[String], args: &[String], image: &Image) -> Result<Vec<String>, String> {
+pub fn arguments(command: &[String], args: &[String], image: &Image) -> Result<Vec<String>, SpecError> {
     let own_args = if args.is_empty() && command.is_empty() { image.cmd.as_slice() } else { args };
     let all = [if command.is_empty() { image.entrypoint.as_slice() } else { command }, own_args].concat();
     match all.first() {
         Some(program) if !program.is_empty() => Ok(all),
-        _nothing => Err("no command specified: neither the container nor its image has one".to_owned()),
+        _nothing => Err(SpecError::NoCommand),
     }
 }
 

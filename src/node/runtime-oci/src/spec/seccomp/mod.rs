@@ -2,11 +2,12 @@
 
 mod syscalls;
 
-use std::{fs::File, io::Read, path::Path};
+use std::{error::Error, fs::File, io::Read, path::Path};
 
 use cri::v1::{SecurityProfile, security_profile::ProfileType};
 use serde_json::{Value, json};
 
+use super::SpecError;
 use syscalls::{BY_CAPABILITY, FOR_ALL};
 
 /// Maximum size of a `Localhost` profile.
@@ -20,7 +21,7 @@ const NEW_NAMESPACES: u64 = 0x7e02_0000;
 ///
 /// # Errors
 /// Fails if a `Localhost` profile is missing or invalid. The container must not run without it.
-pub fn filter(requested: Option<&SecurityProfile>, capabilities: &[String]) -> Result<Option<Value>, String> {
+pub fn filter(requested: Option<&SecurityProfile>, capabilities: &[String]) -> Result<Option<Value>, SpecError> {
     let mut filter = match requested.map(|profile| (profile.profile_type(), &profile.localhost_ref)) {
         Some((ProfileType::Unconfined, _)) => return Ok(None),
         Some((ProfileType::Localhost, path)) => read(path)?,
@@ -30,20 +31,20 @@ pub fn filter(requested: Option<&SecurityProfile>, capabilities: &[String]) -> R
     Ok(Some(filter))
 }
 
-fn read(path: &str) -> Result<Value, String> {
+fn read(path: &str) -> Result<Value, SpecError> {
     if !Path::new(path).is_absolute() {
-        return Err(format!("seccomp profile {path:?} is not an absolute path"));
+        return Err(SpecError::RelativeSeccompProfile(path.to_owned()));
     }
+    parse_file(path).map_err(|source| SpecError::SeccompProfile { path: path.to_owned(), source })
+}
 
-    let failed = |error: &dyn std::fmt::Display| format!("seccomp profile {path}: {error}");
-    let file = File::open(path).map_err(|error| failed(&error))?;
+fn parse_file(path: &str) -> Result<Value, Box<dyn Error + Send + Sync>> {
     let mut bytes = Vec::new();
-    file.take(PROFILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| failed(&error))?;
-    let text = fs_utils::text::decode(&bytes).map_err(|error| failed(&error))?;
-    let profile: Value = serde_json::from_str(&text).map_err(|error| failed(&error))?;
+    File::open(path)?.take(PROFILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    let profile: Value = serde_json::from_str(&fs_utils::text::decode(&bytes)?)?;
+
     // Validate here, so that the error names the profile instead of surfacing in the init process.
-    serde_json::from_value::<libcontainer::oci_spec::runtime::LinuxSeccomp>(profile.clone())
-        .map_err(|error| failed(&error))?;
+    serde_json::from_value::<libcontainer::oci_spec::runtime::LinuxSeccomp>(profile.clone())?;
     Ok(profile)
 }
 
@@ -121,7 +122,7 @@ mod tests {
         let more = filter(None, &["CAP_SYS_ADMIN".to_owned()]).expect("a filter").expect("one");
         assert!(allows(&more, "mount") && allows(&more, "clone3") && !allows(&more, "reboot"));
         let unconfined = SecurityProfile { profile_type: ProfileType::Unconfined as i32, ..Default::default() };
-        assert_eq!(filter(Some(&unconfined), &[]), Ok(None));
+        assert_eq!(filter(Some(&unconfined), &[]).expect("a valid profile"), None);
     }
 
     #[test]
@@ -145,7 +146,7 @@ mod tests {
             assert!(of(wrong).is_err(), "{wrong:?}");
         }
         std::fs::write(path, "{}").expect("write succeeds");
-        assert!(of(path).expect_err("no filter").contains("defaultAction"));
+        assert!(of(path).expect_err("no filter").to_string().contains("defaultAction"));
 
         let masked = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["clone"], "action": "SCMP_ACT_ERRNO",
             "args": [{"index": 0, "value": 7, "op": "SCMP_CMP_MASKED_EQ"}]}]}"#;
