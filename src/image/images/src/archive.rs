@@ -1,6 +1,7 @@
 //! Imports images from files: a bare Wasm binary, a Spin application, an OCI image layout, or a `docker save` archive.
 
 mod contents;
+mod error;
 mod extract;
 mod selection;
 
@@ -13,7 +14,10 @@ use std::{
 use image_reference::Reference;
 
 use self::contents::{Contents, descriptor};
-pub use self::extract::{ExtractedArchive, ExtractedImage};
+pub use self::{
+    error::ArchiveError,
+    extract::{ExtractedArchive, ExtractedImage},
+};
 use crate::{
     ImageError, ImageRecord, Store,
     blobs::Digest,
@@ -61,33 +65,30 @@ impl Store {
     /// Fails like [`Self::import`]. An invalid image does not prevent the import of the others, and the error lists both.
     pub async fn import_all(&self, file: &Path) -> Result<Vec<(String, Digest)>, ImageError> {
         if package::spin_manifest(file).is_some() || read_header(file)?.starts_with(WASM_MAGIC) {
-            return Err(ImageError::archive(file)("the file has no image name; import it with --name".to_owned()));
+            return Err(ImageError::archive(file)(ArchiveError::UnnamedFile));
         }
 
         let mut lease = self.lease();
         let entries = self.read_archive(file, &mut lease)?;
         let mut imported = Vec::new();
-        let mut problems = Vec::new();
+        let mut failures = Vec::new();
         for (name, entry) in selection::all(&entries).map_err(ImageError::archive(file))? {
             match entry {
                 Ok(entry) => match self.import_entry(&name, entry, &mut lease).await {
                     Ok(record) => imported.push((name, record.id)),
                     // A fault of this node, such as a full disk, would fail the remaining images too.
                     Err(error @ (ImageError::Io { .. } | ImageError::Compile { .. })) => return Err(error),
-                    Err(error) => problems.push(error.to_string()),
+                    Err(error) => failures.push(error.into()),
                 },
-                Err(problem) => problems.push(problem),
+                Err(error) => failures.push(error),
             }
         }
-        if problems.is_empty() {
+        if failures.is_empty() {
             return Ok(imported);
         }
 
-        if !imported.is_empty() {
-            let names: Vec<&str> = imported.iter().map(|(name, _)| name.as_str()).collect();
-            problems.push(format!("imported only {}", names.join(", ")));
-        }
-        Err(ImageError::archive(file)(problems.join("; ")))
+        let imported = imported.into_iter().map(|(name, _)| name).collect();
+        Err(ImageError::archive(file)(ArchiveError::Partial { failures, imported }))
     }
 
     async fn import_program(&self, file: &Path, format: Format, name: &str) -> Result<ImageRecord, ImageError> {

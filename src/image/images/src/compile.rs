@@ -11,7 +11,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
     io::{self, Write},
     path::{Path, PathBuf},
-    process::Stdio,
+    process::{ExitStatus, Stdio},
     time::Duration,
 };
 
@@ -49,12 +49,53 @@ pub enum Compiler {
 /// A compilation failure.
 #[derive(Debug, thiserror::Error)]
 pub enum CompileError {
-    /// The input is not valid WebAssembly.
+    /// The input is not valid WebAssembly. The diagnostic is text, because the child reports it on stderr.
     #[error("{0}")]
     Invalid(String),
-    /// The compiler could not run or did not finish.
-    #[error("{0}")]
-    Failed(String),
+    /// Wasmtime rejected the engine's configuration.
+    #[error("engine: {0:#}")]
+    Engine(wasmtime::Error),
+    /// The compiler cannot be started, or cannot access its input or output.
+    #[error("failed to {action} {path}: {source}")]
+    Io {
+        /// The operation, as a verb.
+        action: &'static str,
+        /// The path that was operated on.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The child's exit status or stderr cannot be read.
+    #[error("failed to wait for the compiler: {0}")]
+    Wait(#[source] io::Error),
+    /// The child did not finish in time.
+    #[error("the compiler timed out after {} s", COMPILE_TIMEOUT.as_secs())]
+    Timeout,
+    /// The child failed for another reason than invalid input.
+    #[error("the compiler exited with code {code}: {stderr}")]
+    Exited {
+        /// The exit code.
+        code: i32,
+        /// The start of its error output.
+        stderr: String,
+    },
+    /// The child was killed by a signal, for example by the OOM killer or after a crash.
+    #[error("the compiler was killed ({status}): {stderr}")]
+    Killed {
+        /// The status, which names the signal.
+        status: ExitStatus,
+        /// The start of its error output.
+        stderr: String,
+    },
+    /// The in-process compiler panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+impl CompileError {
+    fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { action, path: path.to_owned(), source }
+    }
 }
 
 impl Compiler {
@@ -76,9 +117,7 @@ impl Compiler {
             Self::InProcess => {
                 let input = input.to_owned();
                 let output = output.to_owned();
-                tokio::task::spawn_blocking(move || compile_file(&input, &output, memory_reservation))
-                    .await
-                    .map_err(|error| CompileError::Failed(error.to_string()))?
+                tokio::task::spawn_blocking(move || compile_file(&input, &output, memory_reservation)).await?
             }
         }
     }
@@ -91,7 +130,6 @@ async fn compile_in_child(
     output: &Path,
     memory_reservation: u64,
 ) -> Result<(), CompileError> {
-    let failed = |message: String| CompileError::Failed(message);
     let child = Command::new(program)
         .args(arguments)
         .args([input, output])
@@ -102,19 +140,20 @@ async fn compile_in_child(
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| failed(format!("failed to start {}: {error}", program.display())))?;
+        .map_err(CompileError::io("start", program))?;
+
     let result = tokio::time::timeout(COMPILE_TIMEOUT, child.wait_with_output())
         .await
-        .map_err(|_| failed(format!("the compiler timed out after {} s", COMPILE_TIMEOUT.as_secs())))?
-        .map_err(|error| failed(format!("failed to wait for the compiler: {error}")))?;
+        .map_err(|_| CompileError::Timeout)?
+        .map_err(CompileError::Wait)?;
+
     let stderr =
         String::from_utf8_lossy(&result.stderr[..result.stderr.len().min(MESSAGE_BYTES_MAX)]).trim().to_owned();
     match result.status.code() {
         Some(0) => Ok(()),
         Some(EXIT_INVALID) => Err(CompileError::Invalid(stderr)),
-        Some(code) => Err(failed(format!("the compiler exited with code {code}: {stderr}"))),
-        // Killed by a signal, for example by the OOM killer or after a crash.
-        None => Err(failed(format!("the compiler was killed ({}): {stderr}", result.status))),
+        Some(code) => Err(CompileError::Exited { code, stderr }),
+        None => Err(CompileError::Killed { status: result.status, stderr }),
     }
 }
 
@@ -133,16 +172,12 @@ pub fn compile_main(input: &Path, output: &Path, memory_reservation: u64) -> i32
 }
 
 fn compile_file(input: &Path, output: &Path, memory_reservation: u64) -> Result<(), CompileError> {
-    let failed = |action: &str, path: &Path, error: io::Error| {
-        CompileError::Failed(format!("failed to {action} {}: {error}", path.display()))
-    };
-    let program = fs::read(input).map_err(|error| failed("read", input, error))?;
-    let engine = Engine::new(&engine_config(memory_reservation))
-        .map_err(|error| CompileError::Failed(format!("engine: {error:#}")))?;
+    let program = fs::read(input).map_err(CompileError::io("read", input))?;
+    let engine = Engine::new(&engine_config(memory_reservation)).map_err(CompileError::Engine)?;
     let invalid = |error: wasmtime::Error| CompileError::Invalid(format!("{error:#}"));
     let code = match detect_format(&program) {
         Some(Format::Module) if read_sections(&program).is_ok_and(|interface| is_handler_module(&interface)) => {
-            engine.precompile_component(&componentize(&program).map_err(CompileError::Invalid)?).map_err(invalid)?
+            engine.precompile_component(&componentize(&program)?).map_err(invalid)?
         }
         Some(Format::Module) => engine.precompile_module(&program).map_err(invalid)?,
         Some(Format::Component) => engine.precompile_component(&program).map_err(invalid)?,
@@ -154,7 +189,7 @@ fn compile_file(input: &Path, output: &Path, memory_reservation: u64) -> Result<
             file.write_all(&code)?;
             file.sync_all()
         })
-        .map_err(|error| failed("write", output, error))
+        .map_err(CompileError::io("write", output))
 }
 
 /// Returns the wasmtime configuration shared by the compiler and the runtime, for linear memories of up to
@@ -180,8 +215,7 @@ pub fn engine_config(memory_reservation: u64) -> Config {
 
 /// Returns the cache key for compiled code. It covers the wasmtime version, its settings and the CPU features.
 pub(crate) fn engine_key(memory_reservation: u64) -> Result<String, CompileError> {
-    let engine = Engine::new(&engine_config(memory_reservation))
-        .map_err(|error| CompileError::Failed(format!("engine: {error:#}")))?;
+    let engine = Engine::new(&engine_config(memory_reservation)).map_err(CompileError::Engine)?;
     let mut hasher = DefaultHasher::new();
     engine.precompile_compatibility_hash().hash(&mut hasher);
     Ok(format!("{:016x}", hasher.finish()))

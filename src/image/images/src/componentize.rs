@@ -8,7 +8,7 @@ use wasi_preview1_component_adapter_provider::{
 };
 use wit_component::ComponentEncoder;
 
-use crate::{Format, Interface};
+use crate::{Format, Interface, compile::CompileError};
 
 /// Returns whether a binary is a core module that implements a WASI HTTP handler.
 pub fn is_handler_module(interface: &Interface) -> bool {
@@ -30,7 +30,7 @@ pub fn component_interface(module: &Interface) -> Interface {
 }
 
 /// Wraps a handler module as a component. The input is untrusted, so only the compiler child calls this.
-pub fn componentize(module: &[u8]) -> Result<Vec<u8>, String> {
+pub fn componentize(module: &[u8]) -> Result<Vec<u8>, CompileError> {
     let encode = || ComponentEncoder::default().module(module)?.adapter(ADAPTER_NAME, ADAPTER)?.encode();
-    encode().map_err(|error| format!("failed to convert the module to a component: {error:#}"))
+    encode().map_err(|error| CompileError::Invalid(format!("failed to convert the module to a component: {error:#}")))
 }

@@ -2,6 +2,8 @@
 
 use std::{io, path::PathBuf, time::Duration};
 
+use crate::{ArchiveError, SpinError, package::PackageError};
+
 /// A failure to pull, import, store or mount an image. Users see the message in Pod events.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
@@ -116,23 +118,23 @@ pub enum ImageError {
         /// The image reference.
         image: String,
         /// The fault in the application.
-        source: crate::SpinError,
+        source: SpinError,
     },
     /// A local binary or Spin application cannot be turned into an artifact.
-    #[error("failed to package {file}: {problem}")]
+    #[error("failed to package {file}: {source}")]
     Package {
         /// The path of the binary or manifest.
         file: PathBuf,
         /// The cause.
-        problem: String,
+        source: PackageError,
     },
     /// An image archive is invalid.
-    #[error("failed to import {file}: {problem}")]
+    #[error("failed to import {file}: {source}")]
     Archive {
         /// The path of the archive.
         file: PathBuf,
         /// Why the archive is invalid.
-        problem: String,
+        source: ArchiveError,
     },
     /// A file system operation failed.
     #[error("failed to {action} {path}: {source}")]
@@ -154,8 +156,8 @@ impl ImageError {
     }
 
     /// Returns a `map_err` closure for a problem with the archive `file`.
-    pub(crate) fn archive(file: impl Into<PathBuf>) -> impl FnOnce(String) -> Self {
+    pub(crate) fn archive(file: impl Into<PathBuf>) -> impl FnOnce(ArchiveError) -> Self {
         let file = file.into();
-        move |problem| Self::Archive { file, problem }
+        move |source| Self::Archive { file, source }
     }
 }

@@ -11,6 +11,10 @@
 //! image ([`linux`]): each layer is unpacked once, and overlayfs stacks the layers into a container's root file system
 //! ([`Store::mount_root`]). [`package`] goes the other way, from local files to an artifact.
 //!
+//! Pulls arrive as CRI `PullImage` calls. The kubelet collects credentials from pull secrets and credential providers, and
+//! tries each in a call of its own. An import names a file on the node. The CLI sends imports to the runtime, and so does the
+//! kubelet for its archive directory.
+//!
 //! [`blobs`] is the content-addressed store and never exposes a partial file. [`compile`] compiles Wasm binaries in a
 //! low-priority child process. Only that child's output is ever loaded as machine code.
 
@@ -40,7 +44,7 @@ mod store;
 mod testing;
 mod wasm;
 
-pub use archive::{ExtractedArchive, ExtractedImage};
+pub use archive::{ArchiveError, ExtractedArchive, ExtractedImage};
 pub use compile::{Compiler, MEMORY_RESERVATION_MAX, compile_main, engine_config};
 pub use error::ImageError;
 pub use inspect::{InspectError, Interface, Kind, inspect};
@@ -48,8 +52,8 @@ pub use layout::Format;
 pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
 pub use pull::Phase;
 pub use record::{ImageRecord, Layout};
-pub use registries::{Credentials, Registries, Registry};
+pub use registries::{Credentials, InvalidAuth, Registries, Registry};
 pub use root::IdMapping;
-pub use spin::SpinError;
+pub use spin::{ContentError, SpinError};
 pub use store::{Config, ResolvedImage, Store};
 pub use wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage};

@@ -1,4 +1,6 @@
 //! Overlayfs mounts.
+//!
+//! For a Pod with a user namespace, the layers are idmapped before they are stacked. Their ownership on disk does not change.
 
 use std::{
     io,

@@ -14,7 +14,7 @@ use flate2::{Compression, write::GzEncoder};
 use spin_app::{App, FileMount, Source};
 
 use crate::{
-    ImageError, Interface,
+    ImageError, InspectError, Interface,
     blobs::Digest,
     files::read_bounded,
     inspect,
@@ -23,6 +23,48 @@ use crate::{
     spin::{self, AppDir, SpinError},
     store::PROGRAM_BYTES_MAX,
 };
+
+/// The reason that a binary or Spin application cannot be packaged.
+#[derive(Debug, thiserror::Error)]
+pub enum PackageError {
+    /// The path is a directory without a Spin manifest.
+    #[error("the directory has no {}; name a .wasm file instead", spin::MANIFEST)]
+    NoManifest,
+    /// The file has no WebAssembly header.
+    #[error("not a WebAssembly binary or a {}", spin::MANIFEST)]
+    NotWasm,
+    /// A binary is malformed.
+    #[error(transparent)]
+    Malformed(#[from] InspectError),
+    /// A binary cannot be read, or a layer cannot be compressed.
+    #[error(transparent)]
+    Io(io::Error),
+    /// The Spin application is invalid or incomplete.
+    #[error(transparent)]
+    Spin(#[from] SpinError),
+    /// One component of a Spin application cannot be packaged.
+    #[error("component {component:?}: {source}")]
+    Component {
+        /// The component ID.
+        component: String,
+        /// The cause.
+        source: Box<PackageError>,
+    },
+    /// A component's file cannot be added to its layer.
+    #[error("failed to pack {path}: {source}")]
+    File {
+        /// The host path.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// This guest path cannot be represented in a locked application.
+    #[error("file name {0:?} is not UTF-8")]
+    FileName(PathBuf),
+    /// A component's files exceed the size limit of a layer.
+    #[error("its compressed files are larger than {PROGRAM_BYTES_MAX} bytes")]
+    TooLarge,
+}
 
 /// A complete OCI artifact.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,9 +112,10 @@ impl Artifact {
     /// Fails if a file cannot be read, a binary is malformed, or the manifest is invalid.
     pub fn from_path(path: &Path) -> Result<Self, ImageError> {
         match spin_manifest(path) {
-            Some(manifest) => Self::from_spin(&manifest)
-                .map_err(|error| ImageError::Package { file: manifest, problem: error.to_string() }),
-            None => Self::from_binary(path).map_err(|problem| ImageError::Package { file: path.to_owned(), problem }),
+            Some(manifest) => {
+                Self::from_spin(&manifest).map_err(|source| ImageError::Package { file: manifest, source })
+            }
+            None => Self::from_binary(path).map_err(|source| ImageError::Package { file: path.to_owned(), source }),
         }
     }
 
@@ -81,9 +124,9 @@ impl Artifact {
         std::iter::once(&self.config).chain(&self.layers)
     }
 
-    fn from_binary(path: &Path) -> Result<Self, String> {
+    fn from_binary(path: &Path) -> Result<Self, PackageError> {
         if path.is_dir() {
-            return Err(format!("the directory has no {}; name a .wasm file instead", spin::MANIFEST));
+            return Err(PackageError::NoManifest);
         }
         let (layer, interface) = read_binary(path, WASM_LAYER)?;
         let (config, manifest) =
@@ -92,7 +135,7 @@ impl Artifact {
         Ok(Self { manifest, config, layers: vec![layer], interfaces: BTreeMap::from([(name, interface)]), app: None })
     }
 
-    fn from_spin(manifest: &Path) -> Result<Self, SpinError> {
+    fn from_spin(manifest: &Path) -> Result<Self, PackageError> {
         let parent = manifest.parent().filter(|parent| !parent.as_os_str().is_empty());
         let mut dir = AppDir::local(parent.unwrap_or(Path::new(".")));
         let mut app = dir.load(Path::new(manifest.file_name().unwrap_or_default()))?;
@@ -100,10 +143,12 @@ impl Artifact {
         let mut layers = Vec::new();
         let mut interfaces = BTreeMap::new();
         for component in &mut app.components {
-            let (binary, interface) =
-                read_binary(&dir.source(component)?, WASM_CONTENT).map_err(SpinError::content(component))?;
-            let (files, bundle) = bundle(dir.files(component)?).map_err(SpinError::content(component))?;
-            (component.source, component.files) = (Source::Digest(binary.digest.to_string()), files);
+            let failed = |source| PackageError::Component { component: component.id.clone(), source: Box::new(source) };
+            let (binary, interface) = read_binary(&dir.source(component)?, WASM_CONTENT).map_err(failed)?;
+            let (files, bundle) = bundle(dir.files(component)?).map_err(failed)?;
+
+            component.source = Source::Digest(binary.digest.to_string());
+            component.files = files;
             interfaces.insert(component.id.clone(), interface);
             for layer in std::iter::once(binary).chain(bundle) {
                 if !layers.iter().any(|known: &Blob| known.digest == layer.digest) {
@@ -112,7 +157,7 @@ impl Artifact {
             }
         }
 
-        let locked = Blob::new(SPIN_APPLICATION, app.to_locked()?);
+        let locked = Blob::new(SPIN_APPLICATION, app.to_locked().map_err(SpinError::App)?);
         // Runtimes that identify an image by its config need the label to tell applications apart.
         let config = serde_json::json!({
             "architecture": "wasm",
@@ -158,17 +203,17 @@ fn manifest_blob(config: &Blob, layers: Vec<Descriptor>) -> Blob {
     Blob::new(OCI_MANIFEST, serde_json::to_vec(&manifest).expect("serialization is infallible"))
 }
 
-fn read_binary(path: &Path, media_type: &'static str) -> Result<(Blob, Interface), String> {
-    let content = read_bounded(path, PROGRAM_BYTES_MAX).map_err(|error| error.to_string())?;
+fn read_binary(path: &Path, media_type: &'static str) -> Result<(Blob, Interface), PackageError> {
+    let content = read_bounded(path, PROGRAM_BYTES_MAX).map_err(PackageError::Io)?;
     if detect_format(&content).is_none() {
-        return Err(format!("not a WebAssembly binary or a {}", spin::MANIFEST));
+        return Err(PackageError::NotWasm);
     }
-    let interface = inspect(&content).map_err(|error| error.to_string())?;
+    let interface = inspect(&content)?;
     Ok((Blob::new(media_type, content), interface))
 }
 
 /// Packs one component's files, given by guest and host path, into a layer. There is no layer without files.
-fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<Blob>), String> {
+fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<Blob>), PackageError> {
     if files.is_empty() {
         return Ok((Vec::new(), None));
     }
@@ -176,8 +221,8 @@ fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<B
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     let mut mounts = Vec::new();
     for (guest, host) in files {
-        let failed = |error: io::Error| format!("failed to pack {}: {error}", host.display());
-        let path = guest.to_str().ok_or_else(|| format!("file name {guest:?} is not UTF-8"))?.to_owned();
+        let failed = |source| PackageError::File { path: host.clone(), source };
+        let path = guest.to_str().ok_or_else(|| PackageError::FileName(guest.clone()))?.to_owned();
         let content = read_bounded(&host, PROGRAM_BYTES_MAX).map_err(failed)?;
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
@@ -188,10 +233,10 @@ fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<B
         mounts.push(FileMount::Blob { path, digest: Digest::of(&content).to_string() });
 
         if archive.get_ref().get_ref().len() as u64 > PROGRAM_BYTES_MAX {
-            return Err(format!("its compressed files are larger than {PROGRAM_BYTES_MAX} bytes"));
+            return Err(PackageError::TooLarge);
         }
     }
 
-    let content = archive.into_inner().and_then(GzEncoder::finish).map_err(|error| error.to_string())?;
+    let content = archive.into_inner().and_then(GzEncoder::finish).map_err(PackageError::Io)?;
     Ok((mounts, Some(Blob::new(SPIN_BUNDLE, content))))
 }

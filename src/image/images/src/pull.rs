@@ -16,6 +16,7 @@ mod token;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use http::StatusCode;
 use image_reference::Reference;
 
@@ -40,7 +41,8 @@ pub(crate) use progress::Progress;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The delays before the retries of a request, unless `Retry-After` is longer.
-const RETRY_DELAYS_MS: [u64; 4] = [250, 500, 1_000, 2_000];
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+const RETRIES_MAX: u32 = 4;
 /// A longer `Retry-After` fails the pull, so that the Pod's status shows the cause.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
@@ -198,7 +200,7 @@ impl Pull<'_> {
     where
         F: Future<Output = Result<T, RequestError>>,
     {
-        let mut backoff = RETRY_DELAYS_MS.map(Duration::from_millis).into_iter();
+        let mut backoff = BACKOFF;
         loop {
             let error = match tokio::time::timeout(self.store.config.idle_timeout + CONNECT_TIMEOUT, request()).await {
                 Ok(Ok(value)) => return Ok(value),
@@ -206,9 +208,13 @@ impl Pull<'_> {
                 Err(_) => return Err(RequestError::timeout()),
             };
 
-            let retry = error.transient_response().zip(backoff.next());
-            let delay = retry.map(|(response, delay)| response.retry_after.unwrap_or_default().max(delay));
-            let Some(delay) = delay.filter(|delay| *delay <= RETRY_AFTER_MAX) else { return Err(error) };
+            let Some(response) = error.transient_response() else { return Err(error) };
+            let retry_after = response.retry_after.unwrap_or_default();
+            if backoff.failures() == RETRIES_MAX || retry_after > RETRY_AFTER_MAX {
+                return Err(error);
+            }
+
+            let delay = backoff.next_delay().max(retry_after);
             tracing::debug!(image = %self.reference, %error, ?delay, "retrying registry request");
             tokio::time::sleep(delay).await;
         }

@@ -1,4 +1,6 @@
 //! Registry configuration and pull credentials.
+//!
+//! `registries.yaml` is read again for each pull, so a change needs no restart. A registry's mirrors are tried in order.
 
 mod endpoint;
 mod file;
@@ -64,6 +66,11 @@ pub enum Credentials {
     IdentityToken(String),
 }
 
+/// The `auth` field of Docker's `AuthConfig` is malformed. The error omits the value, which is a secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("auth is not the base64 form of user:password")]
+pub struct InvalidAuth;
+
 impl Credentials {
     /// Selects among the fields of Docker's `AuthConfig`, each of which may be empty. `None` means anonymous.
     ///
@@ -74,7 +81,7 @@ impl Credentials {
         password: String,
         auth: &str,
         identity_token: String,
-    ) -> Result<Option<Self>, &'static str> {
+    ) -> Result<Option<Self>, InvalidAuth> {
         // `docker login` stores a placeholder user name beside an identity token.
         if !identity_token.is_empty() && password.is_empty() {
             return Ok(Some(Self::IdentityToken(identity_token)));
@@ -88,7 +95,7 @@ impl Credentials {
 
         let decoded = STANDARD.decode(auth.trim()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let pair = decoded.as_deref().and_then(|text| text.trim_end_matches('\0').split_once(':'));
-        let (username, password) = pair.ok_or("auth is not the base64 form of user:password")?;
+        let (username, password) = pair.ok_or(InvalidAuth)?;
         Ok(Some(Self::Basic { username: username.to_owned(), password: password.to_owned() }))
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use serde::Deserialize;
 
-use super::selection::IMAGE_NAME;
+use super::{ArchiveError, selection::IMAGE_NAME};
 use crate::{
     ImageError,
     blobs::{Blobs, Digest},
@@ -65,22 +65,21 @@ impl Contents {
             contents.read_archive(path, blobs, retain)?;
         }
 
-        let invalid = |problem: String| ImageError::archive(path)(problem);
+        let invalid = |name, source| ImageError::archive(path)(ArchiveError::Index { name, source });
         let mut entries = Vec::new();
         if let Some(index) = &contents.index {
-            let index: Manifest =
-                serde_json::from_slice(index).map_err(|error| invalid(format!("index.json: {error}")))?;
+            let index: Manifest = serde_json::from_slice(index).map_err(|error| invalid("index.json", error))?;
             entries = index.manifests;
         } else if let Some(images) = &contents.docker {
             let images: Vec<DockerImage> =
-                serde_json::from_slice(images).map_err(|error| invalid(format!("manifest.json: {error}")))?;
+                serde_json::from_slice(images).map_err(|error| invalid("manifest.json", error))?;
             for image in images {
                 entries.extend(contents.convert_docker_image(path, image, blobs, retain)?);
             }
         }
 
         if entries.is_empty() {
-            return Err(invalid("no image found: neither index.json nor manifest.json lists one".to_owned()));
+            return Err(ImageError::archive(path)(ArchiveError::Empty));
         }
         Ok(entries)
     }
@@ -96,7 +95,7 @@ impl Contents {
     ) -> Result<Vec<Descriptor>, ImageError> {
         let describe = |media_type: &str, path: &str| match self.find(path) {
             Some(digest) => descriptor(blobs, media_type, digest),
-            None => Err(ImageError::archive(source)(format!("{path:?} is not in the archive"))),
+            None => Err(ImageError::archive(source)(ArchiveError::MissingFile(path.to_owned()))),
         };
         let manifest = Manifest {
             schema_version: 2,
@@ -145,10 +144,7 @@ impl Contents {
     }
 
     fn read_archive(&mut self, file: &Path, blobs: &Blobs, retain: &mut dyn FnMut(&Digest)) -> Result<(), ImageError> {
-        let invalid = |error: io::Error| ImageError::Archive {
-            file: file.to_owned(),
-            problem: format!("not a Wasm binary or an image archive: {error}"),
-        };
+        let invalid = |error| ImageError::archive(file)(ArchiveError::NotAnArchive(error));
 
         let source = open_maybe_compressed(file).map_err(ImageError::io("open", file))?;
         let mut entries = Entries::new(BufReader::with_capacity(128 << 10, source));

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Contents, selection};
+use super::{ArchiveError, Contents, selection};
 use crate::{
     ImageError,
     blobs::{Blobs, Digest},
@@ -61,17 +61,17 @@ impl ExtractedArchive {
 impl ExtractedImage {
     /// Adds a manifest and everything that it refers to. Returns whether the last manifest is `digest` itself, and not
     /// one platform of it.
-    fn add(&mut self, blobs: &Blobs, digest: &Digest, depth: usize) -> Result<bool, String> {
+    fn add(&mut self, blobs: &Blobs, digest: &Digest, depth: usize) -> Result<bool, ArchiveError> {
         if depth == 0 || self.manifests.len() >= MANIFESTS_MAX {
-            return Err("it has too many or too deeply nested manifests".to_owned());
+            return Err(ArchiveError::TooManyManifests);
         }
         let find = |digest: &str| {
             let found = Digest::parse(digest).ok().filter(|digest| blobs.has(digest));
-            found.ok_or_else(|| format!("{digest} is not in the archive"))
+            found.ok_or_else(|| ArchiveError::MissingBlob(digest.to_owned()))
         };
-        let bytes = blobs.read(&find(digest.as_str())?).map_err(|error| error.to_string())?;
-        let mut manifest: Manifest =
-            serde_json::from_slice(&bytes).map_err(|error| format!("manifest {digest}: {error}"))?;
+        let bytes = blobs.read(&find(digest.as_str())?)?;
+        let mut manifest: Manifest = serde_json::from_slice(&bytes)
+            .map_err(|source| ArchiveError::Manifest { digest: digest.clone(), source })?;
 
         for descriptor in manifest.config.iter().chain(&manifest.layers) {
             let digest = find(&descriptor.digest)?;
@@ -82,7 +82,7 @@ impl ExtractedImage {
         manifest.manifests.retain(|entry| find(&entry.digest).is_ok());
         if manifest.manifests.len() < listed {
             let entry = manifest.select().or(manifest.manifests.first());
-            let entry = entry.ok_or_else(|| format!("no entry of the index {digest} is in the archive"))?;
+            let entry = entry.ok_or_else(|| ArchiveError::MissingPlatforms(digest.clone()))?;
             return self.add(blobs, &find(&entry.digest)?, depth - 1).map(|_| false);
         }
         for entry in &manifest.manifests {

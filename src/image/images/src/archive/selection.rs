@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use image_reference::{Reference, normalize};
 
+use super::ArchiveError;
 use crate::manifest::{Descriptor, Manifest};
 
 /// The annotation in which containerd and Docker store an image's name.
@@ -17,7 +18,7 @@ const SUBJECT: [&str; 2] = ["io.containerd.manifest.subject", "vnd.docker.refere
 ///
 /// # Errors
 /// Fails if the archive has several images and none is the named one.
-pub fn named<'a>(entries: &'a [Descriptor], name: &Reference) -> Result<&'a Descriptor, String> {
+pub fn named<'a>(entries: &'a [Descriptor], name: &Reference) -> Result<&'a Descriptor, ArchiveError> {
     let images = images(entries);
     let matching = |matches: &dyn Fn(&Descriptor) -> bool| {
         Some(images.iter().copied().filter(|entry| matches(entry)).collect::<Vec<_>>()).filter(|all| !all.is_empty())
@@ -34,20 +35,19 @@ pub fn named<'a>(entries: &'a [Descriptor], name: &Reference) -> Result<&'a Desc
     let Some(found) = found else {
         let digests: BTreeSet<&str> = images.iter().map(|entry| entry.digest.as_str()).collect();
         let labels: Vec<String> = images.iter().map(|entry| label(entry)).collect();
-        let count = if digests.len() == 1 { "1 image".to_owned() } else { format!("{} images", digests.len()) };
-        return Err(format!("the archive has {count} and none is named {wanted}: {}", labels.join(", ")));
+        return Err(ArchiveError::NoSuchImage { name: wanted, count: digests.len(), labels });
     };
     for_this_node(&wanted, &found)
 }
 
 /// A name, and its entry or the reason why it has none for this node.
-pub type NamedEntry<'a> = (String, Result<&'a Descriptor, String>);
+pub type NamedEntry<'a> = (String, Result<&'a Descriptor, ArchiveError>);
 
 /// Returns every name in the archive with its entry. Images without a name are skipped.
 ///
 /// # Errors
 /// Fails if no image has a name.
-pub fn all(entries: &[Descriptor]) -> Result<Vec<NamedEntry<'_>>, String> {
+pub fn all(entries: &[Descriptor]) -> Result<Vec<NamedEntry<'_>>, ArchiveError> {
     let mut by_name = BTreeMap::<String, Vec<&Descriptor>>::new();
     for entry in images(entries) {
         match embedded_name(entry) {
@@ -56,7 +56,7 @@ pub fn all(entries: &[Descriptor]) -> Result<Vec<NamedEntry<'_>>, String> {
         }
     }
     if by_name.is_empty() {
-        return Err("no image has a name in the archive; import it with --name".to_owned());
+        return Err(ArchiveError::UnnamedImages);
     }
 
     let selected = by_name.into_iter().map(|(name, entries)| (name.clone(), for_this_node(&name, &entries)));
@@ -94,16 +94,16 @@ fn is_one_image(entries: &[&Descriptor]) -> bool {
 }
 
 /// Selects among the entries that share `name`.
-fn for_this_node<'a>(name: &str, entries: &[&'a Descriptor]) -> Result<&'a Descriptor, String> {
+fn for_this_node<'a>(name: &str, entries: &[&'a Descriptor]) -> Result<&'a Descriptor, ArchiveError> {
     if !is_one_image(entries) {
-        return Err(format!("several different images are named {name}"));
+        return Err(ArchiveError::AmbiguousName(name.to_owned()));
     }
     if let Some(first) = entries.first().filter(|first| entries.iter().all(|entry| entry.digest == first.digest)) {
         return Ok(first);
     }
 
     let index = Manifest { manifests: entries.iter().copied().cloned().collect(), ..Manifest::default() };
-    let digest = index.select_digest(name).map_err(|error| error.to_string())?;
+    let digest = index.select_digest(name)?;
     Ok(entries.iter().find(|entry| entry.digest == digest.as_str()).expect("it was selected from them"))
 }
 
@@ -124,7 +124,7 @@ mod tests {
 
     /// Returns the position of the selected entry.
     fn select(entries: &[Descriptor], name: &str) -> Result<usize, String> {
-        let selected = named(entries, &name.parse().unwrap())?;
+        let selected = named(entries, &name.parse().unwrap()).map_err(|error| error.to_string())?;
         Ok(entries.iter().position(|entry| std::ptr::eq(entry, selected)).unwrap())
     }
 

@@ -5,10 +5,10 @@ use std::{io, path::PathBuf};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use http::{HeaderMap, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Empty};
+use hyper::body::Incoming;
 use image_reference::Reference;
+use net_utils::http1;
 use tokio::net::UnixStream;
 
 use super::{
@@ -101,10 +101,8 @@ impl ClusterClient {
             request = request.header(header::RANGE, format!("bytes={offset}-"));
         }
 
-        let (mut sender, connection) = http1::handshake(TokioIo::new(UnixStream::connect(&self.socket).await?)).await?;
-        // The connection ends with the response. Its errors surface there.
-        tokio::spawn(connection);
-        Ok(sender.send_request(request.body(Empty::<Bytes>::new())?).await?)
+        let stream = UnixStream::connect(&self.socket).await?;
+        Ok(http1::send(stream, request.body(Empty::<Bytes>::new())?).await?)
     }
 }
 
@@ -134,6 +132,5 @@ async fn read_error(response: Response<Incoming>) -> (String, String) {
 }
 
 async fn read_body(response: Response<Incoming>) -> Result<Bytes, RequestError> {
-    let body = Limited::new(response.into_body(), MANIFEST_BYTES_MAX).collect().await;
-    Ok(body.map_err(RequestError::Transport)?.to_bytes())
+    http1::read_body(response.into_body(), MANIFEST_BYTES_MAX).await.map_err(RequestError::transport)
 }

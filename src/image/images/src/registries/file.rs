@@ -12,11 +12,50 @@ use serde::Deserialize;
 use serde_yaml_ng::Mapping;
 use url::Url;
 
-use super::{Credentials, Tls};
+use super::{Credentials, InvalidAuth, Tls};
 use crate::ImageError;
 
 /// The key of the entry for all hosts that have none.
 const WILDCARD: &str = "*";
+
+/// An invalid `registries.yaml`. No variant holds a credential, because the message ends up in Pod events.
+#[derive(Debug, thiserror::Error)]
+enum FileError {
+    /// The parser's message, [without the offending value](without_value). Its own error would reveal that.
+    #[error("{0}")]
+    Syntax(String),
+    #[error("{section}: {source}")]
+    Key { section: &'static str, source: EntryError },
+    #[error("{section}.{key}: the key must be a host, without a repository")]
+    KeyWithRepository { section: &'static str, key: String },
+    #[error("{section}.{host}: {source}")]
+    Entry { section: &'static str, host: String, source: EntryError },
+    #[error("{section}: {host} has more than one entry")]
+    Duplicate { section: &'static str, host: String },
+}
+
+/// An invalid entry of `mirrors` or `configs`.
+#[derive(Debug, thiserror::Error)]
+enum EntryError {
+    #[error("{0:?} is not [http[s]://]HOST[:PORT][/PATH]")]
+    Url(String),
+    #[error("a URL must not contain credentials; put them under configs")]
+    UrlWithCredentials,
+    #[error("rewrite must map strings to strings")]
+    RewriteType,
+    #[error("invalid rewrite: {0}")]
+    RewritePattern(#[from] regex::Error),
+    #[error("rewrite applies only to endpoints, and there are none")]
+    RewriteWithoutEndpoints,
+    #[error("password needs a username")]
+    PasswordWithoutUsername,
+    #[error(transparent)]
+    Auth(#[from] InvalidAuth),
+    #[error("auth needs a host, because any Pod could otherwise send it to its own registry")]
+    WildcardAuth,
+    #[error("cert_file and key_file must be set together")]
+    IncompleteClientCertificate,
+}
 
 /// A validated `registries.yaml`. The keys are [canonical hosts](canonical_host).
 #[derive(Debug, Default)]
@@ -102,8 +141,9 @@ impl RegistriesFile {
     }
 
     /// `dir` is the base of relative paths.
-    fn parse(text: &str, dir: &Path) -> Result<Self, String> {
-        let raw: Option<RawFile> = serde_yaml_ng::from_str(text).map_err(|error| without_value(&error))?;
+    fn parse(text: &str, dir: &Path) -> Result<Self, FileError> {
+        let raw: Option<RawFile> =
+            serde_yaml_ng::from_str(text).map_err(|error| FileError::Syntax(without_value(&error)))?;
         let RawFile { mirrors, configs } = raw.unwrap_or_default();
         Ok(Self {
             mirrors: by_host("mirrors", mirrors, |_, mirror| Mirror::new(mirror))?,
@@ -125,20 +165,19 @@ impl RegistriesFile {
 }
 
 impl Mirror {
-    fn new(raw: RawMirror) -> Result<Self, String> {
+    fn new(raw: RawMirror) -> Result<Self, EntryError> {
         let endpoints = raw.endpoint.iter().flatten().map(|endpoint| MirrorUrl::parse(endpoint));
         let endpoints: Vec<MirrorUrl> = endpoints.collect::<Result<_, _>>()?;
 
         let mut rewrites = Vec::new();
         for (pattern, replacement) in raw.rewrite.iter().flatten() {
-            let (pattern, replacement) =
-                pattern.as_str().zip(replacement.as_str()).ok_or("rewrite must map strings to strings")?;
-            let pattern = Regex::new(pattern).map_err(|error| format!("invalid rewrite: {error}"))?;
+            let (pattern, replacement) = pattern.as_str().zip(replacement.as_str()).ok_or(EntryError::RewriteType)?;
+            let pattern = Regex::new(pattern)?;
             rewrites.push((pattern, replacement.to_owned()));
         }
 
         if endpoints.is_empty() && !rewrites.is_empty() {
-            return Err("rewrite applies only to endpoints, and there are none".to_owned());
+            return Err(EntryError::RewriteWithoutEndpoints);
         }
         Ok(Self { endpoints, rewrites })
     }
@@ -153,11 +192,11 @@ impl Mirror {
 }
 
 impl MirrorUrl {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, EntryError> {
         if text.contains('@') {
-            return Err("a URL must not contain credentials; put them under configs".to_owned());
+            return Err(EntryError::UrlWithCredentials);
         }
-        let invalid = || format!("{text:?} is not [http[s]://]HOST[:PORT][/PATH]");
+        let invalid = || EntryError::Url(text.to_owned());
         let (plain_http, rest) = match text.split_once("://") {
             Some(("http", rest)) => (Some(true), rest),
             Some(("https", rest)) => (Some(false), rest),
@@ -175,23 +214,23 @@ impl MirrorUrl {
 }
 
 impl HostConfig {
-    fn new(host: &str, raw: RawConfig, dir: &Path) -> Result<Self, String> {
+    fn new(host: &str, raw: RawConfig, dir: &Path) -> Result<Self, EntryError> {
         let RawAuth { username, password, auth, identity_token } = raw.auth.unwrap_or_default();
         let [username, password, auth, identity_token] =
             [username, password, auth, identity_token].map(Option::unwrap_or_default);
         if username.is_empty() && !password.is_empty() {
-            return Err("password needs a username".to_owned());
+            return Err(EntryError::PasswordWithoutUsername);
         }
         let credentials = Credentials::from_docker(username, password, &auth, identity_token)?;
         if credentials.is_some() && host == WILDCARD {
-            return Err("auth needs a host, because any Pod could otherwise send it to its own registry".to_owned());
+            return Err(EntryError::WildcardAuth);
         }
 
         let RawTls { ca_file, cert_file, key_file, insecure_skip_verify } = raw.tls.unwrap_or_default();
         let [ca_file, cert_file, key_file] = [ca_file, cert_file, key_file]
             .map(|path| path.filter(|path| !path.as_os_str().is_empty()).map(|path| dir.join(path)));
         if cert_file.is_some() != key_file.is_some() {
-            return Err("cert_file and key_file must be set together".to_owned());
+            return Err(EntryError::IncompleteClientCertificate);
         }
 
         let tls = Tls {
@@ -205,26 +244,29 @@ impl HostConfig {
 
 /// Validates the entries of a section and keys them by canonical host.
 fn by_host<Raw: Default, T>(
-    section: &str,
+    section: &'static str,
     entries: Option<BTreeMap<String, Option<Raw>>>,
-    validate: impl Fn(&str, Raw) -> Result<T, String>,
-) -> Result<BTreeMap<String, T>, String> {
+    validate: impl Fn(&str, Raw) -> Result<T, EntryError>,
+) -> Result<BTreeMap<String, T>, FileError> {
     let mut validated = BTreeMap::new();
     for (key, raw) in entries.into_iter().flatten() {
         let host = if key == WILDCARD {
             key
         } else {
-            let url = MirrorUrl::parse(&key).map_err(|problem| format!("{section}: {problem}"))?;
+            let url = MirrorUrl::parse(&key).map_err(|source| FileError::Key { section, source })?;
             if !["/v1", "/v2"].contains(&url.path.as_str()) {
-                return Err(format!("{section}.{key}: the key must be a host, without a repository"));
+                return Err(FileError::KeyWithRepository { section, key });
             }
             canonical_host(&url.host)
         };
 
-        let entry =
-            validate(&host, raw.unwrap_or_default()).map_err(|problem| format!("{section}.{host}: {problem}"))?;
+        let entry = validate(&host, raw.unwrap_or_default()).map_err(|source| FileError::Entry {
+            section,
+            host: host.clone(),
+            source,
+        })?;
         if validated.insert(host.clone(), entry).is_some() {
-            return Err(format!("{section}: {host} has more than one entry"));
+            return Err(FileError::Duplicate { section, host });
         }
     }
     Ok(validated)
@@ -252,9 +294,11 @@ fn without_value(error: &serde_yaml_ng::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use component_base::errors::error_chain;
+
     use super::*;
 
-    fn parse(text: &str) -> Result<RegistriesFile, String> {
+    fn parse(text: &str) -> Result<RegistriesFile, FileError> {
         RegistriesFile::parse(text, Path::new("/etc/coracle"))
     }
 
@@ -314,6 +358,9 @@ mod tests {
             ("configs: {a.test: {tls: {cert_file: a}}}", "must be set together"),
         ] {
             let error = parse(text).expect_err(text);
+            assert!(!format!("{error:?}").contains("secret"), "{text}: {error:?}");
+
+            let error = error_chain(&error);
             assert!(error.contains(expected) && !error.contains("secret"), "{text}: {error}");
         }
     }

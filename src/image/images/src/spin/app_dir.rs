@@ -9,7 +9,7 @@ use std::{
 use glob::{MatchOptions, Pattern};
 use spin_app::{App, Component, FileMount, Source};
 
-use super::SpinError;
+use super::{ContentError, SpinError};
 use crate::{
     files::{FILES_COUNT_MAX, read_bounded, strip_root},
     image_root,
@@ -17,7 +17,7 @@ use crate::{
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 /// Bounds symlink cycles.
-const DEPTH_MAX: usize = 32;
+pub const DEPTH_MAX: usize = 32;
 
 /// The directory of a Spin manifest.
 #[derive(Debug)]
@@ -52,9 +52,9 @@ impl<'a> AppDir<'a> {
     /// Returns the host path of a component's Wasm binary.
     pub fn source(&self, component: &Component) -> Result<PathBuf, SpinError> {
         let problem = SpinError::content(component);
-        let Source::Path(source) = &component.source else { return Err(problem("the source is not a path".into())) };
+        let Source::Path(source) = &component.source else { return Err(problem(ContentError::SourceNotAPath)) };
         let hint = if self.confined { "copy it into the image" } else { "build it first" };
-        let missing = || problem(format!("source {source:?} does not exist; {hint}"));
+        let missing = || problem(ContentError::SourceMissing { path: source.clone(), hint });
 
         let path = self.host_path(Path::new(source)).ok().filter(|path| path.is_file()).ok_or_else(missing)?;
         super::check_format(component, &path)?;
@@ -73,10 +73,12 @@ impl<'a> AppDir<'a> {
                 FileMount::Pattern(pattern) if self.is_glob(pattern) => self.glob(pattern, &excluded),
                 FileMount::Pattern(path) => self.place(path, path, &excluded),
                 FileMount::Placement { source, destination } => self.place(source, destination, &excluded),
-                FileMount::Blob { path, .. } | FileMount::Inline { path, .. } => Err(format!("{path:?} is not local")),
+                FileMount::Blob { path, .. } | FileMount::Inline { path, .. } => {
+                    Err(ContentError::NotLocal(path.clone()))
+                }
             };
             for (guest, host) in found.map_err(problem)? {
-                let invalid = || problem(format!("{guest:?} is not a file path below the guest's root"));
+                let invalid = || problem(ContentError::GuestPath(guest.clone()));
                 let below = strip_root(&guest).filter(|below| below.file_name().is_some()).ok_or_else(invalid)?;
                 files.insert(below, host);
             }
@@ -89,7 +91,7 @@ impl<'a> AppDir<'a> {
         Pattern::escape(pattern) != pattern && self.host_path(Path::new(pattern)).is_err()
     }
 
-    fn glob(&mut self, text: &str, excluded: &[Pattern]) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    fn glob(&mut self, text: &str, excluded: &[Pattern]) -> Result<Vec<(PathBuf, PathBuf)>, ContentError> {
         let pattern = parse_glob(text)?;
         let segments: Vec<&str> = pattern.as_str().split('/').collect();
         let literal = segments.iter().take_while(|segment| Pattern::escape(segment) == **segment).count();
@@ -110,9 +112,11 @@ impl<'a> AppDir<'a> {
         source: &str,
         destination: &str,
         excluded: &[Pattern],
-    ) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    ) -> Result<Vec<(PathBuf, PathBuf)>, ContentError> {
         let start = Path::new(without_dot(source));
-        let host = self.host_path(start).map_err(|error| format!("failed to find {source:?} of `files`: {error}"))?;
+        let host = self
+            .host_path(start)
+            .map_err(|error| ContentError::FileMissing { path: source.to_owned(), source: error })?;
         if !host.is_dir() {
             return Ok(vec![(destination.into(), host)]);
         }
@@ -129,18 +133,17 @@ impl<'a> AppDir<'a> {
         start: &Path,
         depth: Option<usize>,
         excluded: &[Pattern],
-    ) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    ) -> Result<Vec<(PathBuf, PathBuf)>, ContentError> {
         let mut files = Vec::new();
         let mut dirs = vec![(start.to_owned(), 1)];
         while let Some((dir, level)) = dirs.pop() {
-            let failed = |error: io::Error| format!("failed to read {dir:?}: {error}");
+            let failed = ContentError::io("read", &dir);
             if level > DEPTH_MAX {
-                return Err(format!("{start:?} has a symlink cycle or more than {DEPTH_MAX} levels"));
+                return Err(ContentError::TooDeep(start.to_owned()));
             }
 
             for entry in self.host_path(&dir).and_then(fs::read_dir).map_err(failed)? {
-                let too_many = || format!("`files` covers more than {FILES_COUNT_MAX} directory entries");
-                self.budget = self.budget.checked_sub(1).ok_or_else(too_many)?;
+                self.budget = self.budget.checked_sub(1).ok_or(ContentError::TooManyEntries)?;
 
                 let path = dir.join(entry.map_err(failed)?.file_name());
                 // Spin skips dangling symlinks too.
@@ -165,8 +168,8 @@ impl<'a> AppDir<'a> {
     }
 }
 
-fn parse_glob(text: &str) -> Result<Pattern, String> {
-    Pattern::new(without_dot(text)).map_err(|error| format!("invalid glob {text:?}: {}", error.msg))
+fn parse_glob(text: &str) -> Result<Pattern, ContentError> {
+    Pattern::new(without_dot(text)).map_err(|error| ContentError::Glob { pattern: text.to_owned(), reason: error.msg })
 }
 
 fn without_dot(path: &str) -> &str {

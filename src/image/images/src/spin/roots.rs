@@ -10,7 +10,7 @@ use std::{
 use sha2::{Digest as _, Sha256};
 use spin_app::{Component, FileMount, Source};
 
-use super::SpinError;
+use super::{ContentError, SpinError};
 use crate::{
     blobs::{Blobs, Digest, Scratch},
     files::{FILES_BYTES_MAX, FILES_COUNT_MAX, open_maybe_compressed, strip_root},
@@ -26,39 +26,38 @@ pub struct RootWriter {
 
 impl RootWriter {
     /// Hard-links the regular file `source` to `path` below `root`.
-    pub fn link(&mut self, root: &Path, path: &Path, source: &Path) -> Result<(), String> {
-        let failed = |error: io::Error| format!("failed to create file {path:?}: {error}");
+    pub fn link(&mut self, root: &Path, path: &Path, source: &Path) -> Result<(), ContentError> {
+        let failed = ContentError::io("create file", path);
         let destination = self.prepare(root, path, fs::metadata(source).map_err(failed)?.len())?;
         // A file can have only so many links.
         fs::hard_link(source, &destination).or_else(|_| fs::copy(source, &destination).map(drop)).map_err(failed)
     }
 
-    fn write(&mut self, root: &Path, path: &Path, content: &[u8]) -> Result<(), String> {
+    fn write(&mut self, root: &Path, path: &Path, content: &[u8]) -> Result<(), ContentError> {
         let destination = self.prepare(root, path, content.len() as u64)?;
-        fs::write(destination, content).map_err(|error| format!("failed to create file {path:?}: {error}"))
+        fs::write(destination, content).map_err(ContentError::io("create file", path))
     }
 
     /// Returns the host path for a new file.
-    fn prepare(&mut self, root: &Path, path: &Path, bytes: u64) -> Result<PathBuf, String> {
+    fn prepare(&mut self, root: &Path, path: &Path, bytes: u64) -> Result<PathBuf, ContentError> {
         self.count(bytes)?;
         let below = strip_root(path).filter(|below| below.file_name().is_some());
-        let destination =
-            root.join(below.ok_or_else(|| format!("{path:?} is not a file path below the guest's root"))?);
+        let destination = root.join(below.ok_or_else(|| ContentError::GuestPath(path.to_owned()))?);
 
         // An earlier file at this path is a link to shared content, so it must not be overwritten in place.
         let removed = fs::remove_file(&destination)
             .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) });
         removed
             .and_then(|()| fs::create_dir_all(destination.parent().unwrap_or(root)))
-            .map_err(|error| format!("failed to create file {path:?}: {error}"))?;
+            .map_err(ContentError::io("create file", path))?;
         Ok(destination)
     }
 
-    fn count(&mut self, bytes: u64) -> Result<(), String> {
+    fn count(&mut self, bytes: u64) -> Result<(), ContentError> {
         self.count += 1;
         self.bytes = self.bytes.saturating_add(bytes);
         if self.count > FILES_COUNT_MAX || self.bytes > FILES_BYTES_MAX {
-            return Err(format!("the application has more than {FILES_COUNT_MAX} files or {FILES_BYTES_MAX} bytes"));
+            return Err(ContentError::TooLarge);
         }
         Ok(())
     }
@@ -87,7 +86,7 @@ impl<'a> LayerContent<'a> {
     pub fn source(&self, component: &Component) -> Result<Digest, SpinError> {
         let (Source::Digest(source) | Source::Path(source)) = &component.source;
         let layer = self.layers.iter().find(|layer| layer.as_str() == source).cloned();
-        layer.ok_or_else(|| SpinError::content(component)(missing_layer("its source", source)))
+        layer.ok_or_else(|| SpinError::content(component)(ContentError::SourceLayerMissing(source.clone())))
     }
 
     /// Writes the component's files below `root`. Without files, `root` is not created.
@@ -96,18 +95,14 @@ impl<'a> LayerContent<'a> {
             FileMount::Inline { path, content } => writer.write(root, Path::new(path), content),
             FileMount::Blob { path, digest } => match self.paths.get(digest) {
                 Some(source) => writer.link(root, Path::new(path), source),
-                None => Err(missing_layer(&format!("file {path:?}"), digest)),
+                None => Err(ContentError::FileLayerMissing { path: path.clone(), digest: digest.clone() }),
             },
             FileMount::Pattern(path) | FileMount::Placement { source: path, .. } => {
-                Err(format!("file {path:?} has no digest"))
+                Err(ContentError::NoDigest(path.clone()))
             }
         };
         component.files.iter().try_for_each(write).map_err(SpinError::content(component))
     }
-}
-
-fn missing_layer(subject: &str, digest: &str) -> String {
-    format!("{subject} needs layer {digest}, which the image does not have; push the application again")
 }
 
 /// Extracts a bundle's regular files. Their paths in the archive are unused: the application names them by digest.

@@ -77,7 +77,7 @@ impl Store {
         let compiled = self.config.compiler.compile(input, temporary.path(), self.config.memory_reservation).await;
         compiled.map_err(|error| match error {
             CompileError::Invalid(problem) => ImageError::InvalidWasm { image: image.to_owned(), problem },
-            CompileError::Failed(problem) => ImageError::Compile { image: image.to_owned(), problem },
+            error => ImageError::Compile { image: image.to_owned(), problem: error.to_string() },
         })?;
         fs::rename(temporary.path(), code).map_err(ImageError::io("rename to", code))?;
         sync_dir(&self.compiled)

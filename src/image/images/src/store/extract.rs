@@ -122,7 +122,8 @@ impl Extractor<'_, '_> {
             for (guest, host) in dir.files(component).map_err(invalid)? {
                 writer.link(&component_root, &guest, &host).map_err(SpinError::content(component)).map_err(invalid)?;
             }
-            (component.source, component.files) = (Source::Digest(binary.to_string()), Vec::new());
+            component.source = Source::Digest(binary.to_string());
+            component.files = Vec::new();
         }
 
         let locked = app.to_locked().map_err(|error| invalid(error.into()))?;

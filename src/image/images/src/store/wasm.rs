@@ -158,7 +158,9 @@ impl Store {
         let mut programs = BTreeMap::new();
         for (path, binary) in record.modules.iter().flatten() {
             match code.get(binary) {
-                Some(Ok(program)) => drop(programs.insert(path.clone(), program.clone())),
+                Some(Ok(program)) => {
+                    programs.insert(path.clone(), program.clone());
+                }
                 Some(Err(error)) => tracing::warn!(%error, %path, "skipping a Wasm binary that does not compile"),
                 None => {}
             }
@@ -204,7 +206,8 @@ impl Store {
         record.modules = Some(modules);
         self.change(|index| {
             if let Some(stored) = index.images.get_mut(&record.id) {
-                (stored.blobs, stored.modules) = (record.blobs.clone(), record.modules.clone());
+                stored.blobs = record.blobs.clone();
+                stored.modules = record.modules.clone();
             }
         })?;
         Ok(record)

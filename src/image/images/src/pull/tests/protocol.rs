@@ -83,7 +83,8 @@ async fn transient_errors_are_retried_after_the_requested_delay() {
     registry.respond_next("/manifests/", 1, "429 Too Many Requests", "retry-after: 1\r\n", "");
     registry.respond_next("/blobs/", 1, "503 Service Unavailable", "", "");
     node.pull_app(&registry).await.expect("pull succeeds");
-    assert!(start.elapsed() >= Duration::from_millis(1_250));
+    // `Retry-After`, plus the initial backoff of 250 ms less the most that jitter takes off.
+    assert!(start.elapsed() >= Duration::from_millis(1_000 + 187));
 }
 
 #[tokio::test]
