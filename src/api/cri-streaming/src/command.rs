@@ -240,7 +240,7 @@ pub(crate) struct RemoteStreams {
 }
 
 /// Encodes the result of a command for the error stream of `protocol`.
-pub(crate) fn encode_status(result: &Result<i32, String>, protocol: &str) -> String {
+pub(crate) fn encode_status(result: &Result<i32, tonic::Status>, protocol: &str) -> String {
     let status = status(result);
     if [V5, V4, V4_BASE64].contains(&protocol) {
         return status.to_string();
@@ -251,7 +251,7 @@ pub(crate) fn encode_status(result: &Result<i32, String>, protocol: &str) -> Str
 /// Builds the `Status` that Kubernetes clients expect for an exit code.
 ///
 /// `Err` holds the reason the command did not run or its exit code is unknown.
-fn status(result: &Result<i32, String>) -> Value {
+fn status(result: &Result<i32, tonic::Status>) -> Value {
     match result {
         Ok(0) => json!({"metadata": {}, "status": "Success"}),
         Ok(code) => json!({
@@ -259,10 +259,10 @@ fn status(result: &Result<i32, String>) -> Value {
             "message": format!("command terminated with non-zero exit code: exit status {code}"),
             "details": {"causes": [{"reason": "ExitCode", "message": code.to_string()}]},
         }),
-        Err(message) => json!({
+        Err(error) => json!({
             "metadata": {}, "status": "Failure", "reason": "InternalError", "code": 500,
-            "message": format!("Internal error occurred: {message}"),
-            "details": {"causes": [{"message": message}]},
+            "message": format!("Internal error occurred: {}", error.message()),
+            "details": {"causes": [{"message": error.message()}]},
         }),
     }
 }
@@ -293,7 +293,10 @@ mod tests {
             (&failed["reason"], &failed["details"]["causes"][0]["message"]),
             (&json!("NonZeroExitCode"), &json!("3"))
         );
-        assert_eq!(status(&Err("no such program".to_owned()))["message"], "Internal error occurred: no such program");
+        assert_eq!(
+            status(&Err(tonic::Status::internal("no such program")))["message"],
+            "Internal error occurred: no such program"
+        );
         assert!(encode_status(&Ok(0), V4_BASE64).contains("Success"));
         assert_eq!(encode_status(&Ok(0), V1), "", "v1 only reports failures");
         assert_eq!(encode_status(&Ok(3), ""), "command terminated with non-zero exit code: exit status 3");

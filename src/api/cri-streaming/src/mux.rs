@@ -124,7 +124,10 @@ impl ConnectionTask {
             let mut reading = pin!(reading);
             tokio::select! {
                 () = &mut reading => {}
-                () = writing => drop(tokio::time::timeout(LINGER_TIMEOUT, reading).await),
+                () = writing => {
+                    // The connection closes whether or not the peer has closed its side by then.
+                    let _ = tokio::time::timeout(LINGER_TIMEOUT, reading).await;
+                }
             }
         });
 

@@ -104,7 +104,9 @@ async fn serve_spdy(mut session: Session, dial: Dial) {
                 tracing::debug!("closing port-forward session: too many unpaired streams");
                 return;
             }
-            None => drop(unpaired.insert(id, stream)),
+            None => {
+                unpaired.insert(id, stream);
+            }
             Some(other) if other.headers.get("streamtype") == kind => {
                 tracing::debug!(kind, "duplicate stream type for one request ID")
             }

@@ -43,14 +43,16 @@ pub trait StreamingRuntime: Send + Sync + 'static {
     /// Runs a command in a container and resolves with its exit code. The future is dropped if the client disconnects,
     /// which does not terminate the command.
     ///
-    /// `Err` holds the message for the client if the command could not be run.
-    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>>;
+    /// # Errors
+    /// Fails if the command could not be run. The client receives the message of the status, but not its code.
+    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, Status>>;
 
     /// Attaches the streams to a container's main process until it exits. The future is dropped if the client
     /// disconnects.
     ///
-    /// `Err` holds the message for the client if attaching failed.
-    fn attach(self: Arc<Self>, request: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), String>>;
+    /// # Errors
+    /// Fails if the container cannot be attached to. The client receives the message, as for [`Self::exec`].
+    fn attach(self: Arc<Self>, request: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), Status>>;
 
     /// Connects to a Pod's port, as its containers would through `localhost`.
     fn dial(self: Arc<Self>, sandbox_id: String, port: u16) -> BoxFuture<'static, io::Result<TcpStream>>;
@@ -195,7 +197,7 @@ fn serve_command(
     headers: &HeaderMap,
     upgrade: OnUpgrade,
     options: StreamOptions,
-    run: impl FnOnce(Streams) -> BoxFuture<'static, Result<i32, String>> + Send + 'static,
+    run: impl FnOnce(Streams) -> BoxFuture<'static, Result<i32, Status>> + Send + 'static,
 ) -> Response<String> {
     let (response, client) = command::accept(headers, upgrade, options);
     tokio::spawn(async move {

@@ -187,8 +187,13 @@ impl Reader {
                     self.routes.finish(stream);
                 }
             }
-            Frame::Reset { stream } => drop(self.routes.0.lock().remove(&stream)),
-            Frame::Ping(id) => drop(self.control.send(Frame::Ping(id)).await),
+            Frame::Reset { stream } => {
+                self.routes.0.lock().remove(&stream);
+            }
+            Frame::Ping(id) => {
+                // Failure means that the connection is closing.
+                let _ = self.control.send(Frame::Ping(id)).await;
+            }
             Frame::Reply { .. } | Frame::GoAway => {}
         }
     }

@@ -21,6 +21,7 @@ use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{Message, protocol::Role},
 };
+use tonic::Status;
 
 use crate::{
     StreamOptions, StreamingRuntime, StreamingServer, Streams,
@@ -49,7 +50,7 @@ impl Drop for RunningGuard<'_> {
 }
 
 impl StreamingRuntime for Echo {
-    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>> {
+    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, Status>> {
         let running = self.running.clone();
         async move {
             running.send_modify(|count| *count += 1);
@@ -59,35 +60,33 @@ impl StreamingRuntime for Echo {
                 // Start reading late.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 let mut bytes = Vec::new();
-                stdin.ok_or("no stdin")?.read_to_end(&mut bytes).await.map_err(|error| error.to_string())?;
+                stdin.ok_or_else(|| Status::internal("no stdin"))?.read_to_end(&mut bytes).await?;
                 self.bytes_read.send_replace(bytes.len());
                 return Ok(0);
             }
 
-            let code = request.cmd[0].parse().map_err(|_| format!("exec: {:?}: not found", request.cmd[0]))?;
+            let code = request.cmd[0]
+                .parse()
+                .map_err(|_| Status::internal(format!("exec: {:?}: not found", request.cmd[0])))?;
             if let Some(mut sizes) = sizes {
-                let size = sizes.next().await.ok_or("no size")?;
-                stdout
-                    .ok_or("no stdout")?
-                    .write_all(format!("{size:?}").as_bytes())
-                    .await
-                    .map_err(|error| error.to_string())?;
+                let size = sizes.next().await.ok_or_else(|| Status::internal("no size"))?;
+                stdout.ok_or_else(|| Status::internal("no stdout"))?.write_all(format!("{size:?}").as_bytes()).await?;
                 return Ok(code);
             }
 
             if let (Some(mut stdin), Some(mut stdout)) = (stdin, stdout) {
-                copy(&mut stdin, &mut stdout).await.map_err(|error| error.to_string())?;
+                copy(&mut stdin, &mut stdout).await?;
             }
             if let Some(mut stderr) = stderr {
-                stderr.write_all(b"done").await.map_err(|error| error.to_string())?;
+                stderr.write_all(b"done").await?;
             }
             Ok(code)
         }
         .boxed()
     }
 
-    fn attach(self: Arc<Self>, _: v1::AttachRequest, _: Streams) -> BoxFuture<'static, Result<(), String>> {
-        async { Err("the container has no stdin".to_owned()) }.boxed()
+    fn attach(self: Arc<Self>, _: v1::AttachRequest, _: Streams) -> BoxFuture<'static, Result<(), Status>> {
+        async { Err(Status::failed_precondition("the container has no stdin")) }.boxed()
     }
 
     fn dial(self: Arc<Self>, _: String, port: u16) -> BoxFuture<'static, io::Result<TcpStream>> {

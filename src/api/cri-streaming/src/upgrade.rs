@@ -7,9 +7,10 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri,
     header::{CONNECTION, CONTENT_TYPE, HOST, SEC_WEBSOCKET_PROTOCOL, UPGRADE},
 };
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{client::conn::http1, upgrade::Upgraded};
+use http_body_util::Empty;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use net_utils::http1;
 use tokio::net::TcpStream;
 
 /// The header in which SPDY clients offer stream protocols.
@@ -105,14 +106,6 @@ pub async fn request_upgrade(
     let connection = TcpStream::connect((host, port)).await.map_err(|error| unreachable(&error))?;
     connection.set_nodelay(true).map_err(|error| unreachable(&error))?;
 
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(connection)).await.map_err(|error| unreachable(&error))?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "connection to the runtime's streaming server failed");
-        }
-    });
-
     let mut request = Request::new(Empty::<Bytes>::new());
     *request.method_mut() = method;
     *request.uri_mut() = uri.path_and_query().map_or_else(Uri::default, |path| Uri::from(path.clone()));
@@ -121,11 +114,11 @@ pub async fn request_upgrade(
         request.headers_mut().insert(HOST, host);
     }
 
-    let mut response = sender.send_request(request).await.map_err(|error| unreachable(&error))?;
+    let mut response = http1::send(connection, request).await.map_err(|error| unreachable(&error))?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let status = response.status();
-        let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
-        let text = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
+        let body = http1::read_body(response.into_body(), ERROR_BODY_BYTES_MAX).await;
+        let text = body.map(|body| String::from_utf8_lossy(&body).into_owned());
         return Err(error_response(status, text.unwrap_or_else(|error| error.to_string())));
     }
 

@@ -56,24 +56,18 @@ impl Pods {
 }
 
 impl StreamingRuntime for Pods {
-    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>> {
+    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, Status>> {
         async move {
-            let workload = self
-                .container(&request.container_id)
-                .and_then(|container| running(&container))
-                .map_err(status_message)?;
-            workload.exec_streaming(request.cmd, request.tty, streams).await.map_err(status_message)
+            let workload = running(&*self.container(&request.container_id)?)?;
+            workload.exec_streaming(request.cmd, request.tty, streams).await
         }
         .boxed()
     }
 
-    fn attach(self: Arc<Self>, request: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), String>> {
+    fn attach(self: Arc<Self>, request: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), Status>> {
         async move {
-            let workload = self
-                .container(&request.container_id)
-                .and_then(|container| running(&container))
-                .map_err(status_message)?;
-            workload.attach(streams).await.map_err(status_message)
+            let workload = running(&*self.container(&request.container_id)?)?;
+            workload.attach(streams).await
         }
         .boxed()
     }
@@ -81,8 +75,4 @@ impl StreamingRuntime for Pods {
     fn dial(self: Arc<Self>, sandbox_id: String, port: u16) -> BoxFuture<'static, io::Result<TcpStream>> {
         async move { self.connect(&sandbox_id, port).await }.boxed()
     }
-}
-
-fn status_message(status: Status) -> String {
-    status.message().to_owned()
 }
