@@ -211,13 +211,13 @@ async fn send_lists(senders: &[Sender], rate: f64, duration: Duration) -> Result
     while started.elapsed() < duration {
         ticks.tick().await;
         while let Some(status) = requests.try_join_next() {
-            let status: Result<StatusCode, String> = status.map_err(failed)?;
-            if status.map_err(BenchError::Other)?.is_success() { served += 1 } else { rejected += 1 }
+            let status: Result<StatusCode, BenchError> = status.map_err(failed)?;
+            if status?.is_success() { served += 1 } else { rejected += 1 }
         }
 
         while f64::from(sent) < rate * started.elapsed().as_secs_f64() && requests.len() < OUTSTANDING_MAX {
             let sender = senders[sent as usize % senders.len()].clone();
-            requests.spawn(async move { sender.list().await.map_err(|error| error.to_string()) });
+            requests.spawn(async move { sender.list().await });
             sent += 1;
         }
     }

@@ -78,7 +78,7 @@ pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String>
 }
 
 async fn get(cluster: &Cluster, server: usize, path: &str) -> Result<Value, String> {
-    cluster.request(server, Method::GET, path, None).await
+    Ok(cluster.request(server, Method::GET, path, None).await?)
 }
 
 /// Checks that a `NodeList` has a healthy Node for each of `hosts`.

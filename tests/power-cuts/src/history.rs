@@ -281,7 +281,8 @@ impl History {
         }
 
         if has_skipped {
-            (self.compacted, self.changes) = (revision, revision - 1);
+            self.compacted = revision;
+            self.changes = revision - 1;
         }
         if compacted != self.compacted {
             return Err(format!("the compacted revision is {compacted}, expected {}", self.compacted));
