@@ -34,9 +34,7 @@ pub const CONFIG_SOURCE: &str = "kubernetes.io/config.source";
 /// Sandbox annotation: a JSON list of the images of all the Pod's containers, so that the runtime can prepare the
 /// sandbox for Wasm or Linux containers. Coracle extension.
 pub const POD_IMAGES: &str = "coracle.dev/images";
-/// `PullImage` annotation: import this file on the node (a `.wasm` file or an OCI archive) under the image's name
-/// instead of pulling. Without a name, all images keep the names that they have in the archive, and the response's
-/// `image_ref` has a line `NAME ID` for each. Coracle extension.
+/// `PullImage` annotation with which earlier releases imported a file. The runtime rejects it; see [`runtime_ipc::import`].
 pub const IMPORT_FILE: &str = "coracle.dev/import-file";
 /// Key in the verbose `ImageStatus` info during a pull or import: an encoded [`crate::PullProgress`]. Coracle extension.
 pub const PULL_PROGRESS: &str = "coracle.dev/pull-progress";

@@ -1,4 +1,4 @@
-//! The Container Runtime Interface (CRI) v1, the only interface between the kubelet and the runtimes.
+//! The Container Runtime Interface (CRI) v1, between the kubelet and the runtimes.
 //!
 //! ```text
 //!   kubelet ── client::connect ──► unix socket ──► server::serve ── runtime
@@ -8,6 +8,9 @@
 //! can use another runtime. [`labels`] lists the keys that let a restarted kubelet find its sandboxes and containers.
 //! [`log`] writes the CRI log format, and [`namespaces`] interprets Linux namespace options. Exec, attach and
 //! port-forward are in the `cri-streaming` crate.
+//!
+//! [`extensions`], [`reason`], [`start_events`] and [`capacity`] add gRPC metadata and conditions to upstream's calls. Coracle's own calls
+//! are in [`runtime_ipc`].
 
 pub mod capacity;
 pub mod client;
@@ -16,6 +19,7 @@ pub mod labels;
 pub mod log;
 pub mod namespaces;
 mod pull_progress;
+pub mod reason;
 pub mod server;
 pub mod start_events;
 mod transport;

@@ -2,41 +2,26 @@
 //!
 //! CRI has no field for them, so they travel in the gRPC metadata of the `StartContainer` response. Other clients ignore it.
 
+use prost::Message;
+pub use runtime_ipc::protocol::StartEvent;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 
-const KEY: &str = "coracle-event-bin";
+/// Each value is an encoded [`StartEvent`].
+const KEY: &str = "coracle-start-event-bin";
 /// The API's limit for an Event's message.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// An Event for the kubelet to record on the container's Pod.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StartEvent {
-    /// Whether the type is `Warning` rather than `Normal`.
-    pub is_warning: bool,
-    /// One word in upper camel case.
-    pub reason: String,
-    /// Truncated to 1 KiB in transit.
-    pub message: String,
-}
-
 /// Adds `events` to a response's metadata.
 pub fn encode(events: &[StartEvent], metadata: &mut MetadataMap) {
-    for StartEvent { is_warning, reason, message } in events {
-        let kind = if *is_warning { "Warning" } else { "Normal" };
-        let message = &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)];
-        metadata.append_bin(KEY, BinaryMetadataValue::from_bytes(format!("{kind} {reason} {message}").as_bytes()));
+    for mut event in events.iter().cloned() {
+        event.message.truncate(event.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        metadata.append_bin(KEY, BinaryMetadataValue::from_bytes(&event.encode_to_vec()));
     }
 }
 
 /// Returns the events in a response's metadata, skipping malformed ones.
 pub fn decode(metadata: &MetadataMap) -> Vec<StartEvent> {
-    let parse = |value: &BinaryMetadataValue| {
-        let bytes = value.to_bytes().ok()?;
-        let (kind, rest) = str::from_utf8(&bytes).ok()?.split_once(' ')?;
-        let (reason, message) = rest.split_once(' ')?;
-        Some(StartEvent { is_warning: kind == "Warning", reason: reason.to_owned(), message: message.to_owned() })
-    };
-    metadata.get_all_bin(KEY).iter().filter_map(parse).collect()
+    metadata.get_all_bin(KEY).iter().filter_map(|value| StartEvent::decode(value.to_bytes().ok()?).ok()).collect()
 }
 
 #[cfg(test)]

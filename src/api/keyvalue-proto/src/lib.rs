@@ -51,16 +51,13 @@ impl Request {
     }
 
     /// Checks the batch and its operations against the protocol's limits.
-    ///
-    /// # Errors
-    /// Returns a description of the first violation.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), ValidationError> {
         if !(1..=BATCH_OPERATIONS_MAX).contains(&self.operations.len()) {
-            return Err(format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations"));
+            return Err(ValidationError::OperationCount);
         }
         self.operations.iter().try_for_each(Operation::validate)?;
         if self.operations.iter().any(|operation| operation.is_write() != self.is_write()) {
-            return Err("a batch cannot mix reads and writes".to_owned());
+            return Err(ValidationError::MixedBatch);
         }
         check_length("batch", self.size(), BATCH_BYTES_MAX)
     }
@@ -117,11 +114,12 @@ impl Operation {
         self.bucket.len() + self.key.len() + value
     }
 
-    pub fn validate(&self) -> Result<(), String> {
+    /// Checks the operation against the protocol's limits.
+    pub fn validate(&self) -> Result<(), ValidationError> {
         check_length("bucket name", self.bucket.len(), BUCKET_BYTES_MAX)?;
         check_length("key", self.key.len(), KEY_BYTES_MAX)?;
         match &self.action {
-            None => Err("unknown operation; upgrade the servers".to_owned()),
+            None => Err(ValidationError::UnknownAction),
             Some(Action::Set(value)) => check_length("value", value.len(), VALUE_BYTES_MAX),
             Some(Action::Swap(Swap { expected, value })) => {
                 check_length("value", value.len().max(expected.as_ref().map_or(0, Bytes::len)), VALUE_BYTES_MAX)
@@ -132,8 +130,32 @@ impl Operation {
     }
 }
 
-fn check_length(what: &str, length: usize, limit: usize) -> Result<(), String> {
-    if length > limit { Err(format!("the {what} has {length} bytes, the limit is {limit}")) } else { Ok(()) }
+/// A request that violates the protocol's rules or limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ValidationError {
+    /// The batch is empty or has too many operations.
+    #[error("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations")]
+    OperationCount,
+    /// The batch has both reads and writes.
+    #[error("a batch cannot mix reads and writes")]
+    MixedBatch,
+    /// The sender is of a later release.
+    #[error("unknown operation; upgrade the servers")]
+    UnknownAction,
+    /// A part of the request exceeds its size limit.
+    #[error("the {what} has {length} bytes, the limit is {limit}")]
+    TooLong {
+        /// The part, such as `key`.
+        what: &'static str,
+        /// Its size in bytes.
+        length: usize,
+        /// Its maximum size in bytes.
+        limit: usize,
+    },
+}
+
+fn check_length(what: &'static str, length: usize, limit: usize) -> Result<(), ValidationError> {
+    if length > limit { Err(ValidationError::TooLong { what, length, limit }) } else { Ok(()) }
 }
 
 /// The type and arguments of an operation.

@@ -6,15 +6,12 @@
 //!   runtime or the Pod's shim then also rotates.
 //! - A *deferred volume* is written by the kubelet. If the container itself can read it, the runtime rejects the call with
 //!   [`VolumesRequired`], and the kubelet writes the volumes and calls again. Otherwise only exec can reach the volume, and the
-//!   runtime then requests it on the kubelet's socket. A guest therefore never depends on the kubelet.
-//!
-//! A request is one connection. The runtime writes the Pod's UID and shuts down its side, and the kubelet responds with `ok` or an error.
+//!   runtime then requests it with [`WriteVolumes`]. A guest therefore never depends on the kubelet.
 
 use std::{
     collections::HashMap,
     fs::{self, Permissions},
-    io::{self, Read, Write},
-    net::Shutdown,
+    io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     sync::{
@@ -24,13 +21,12 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
-use net_utils::unix::{self, SocketError};
 use parking_lot::Mutex;
-use rustix::net::SocketType;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{UnixListener, UnixStream},
+use tokio::{sync::Semaphore, time::timeout};
+
+use crate::{
+    protocol::{Fault, FaultCode, WriteVolumes},
+    rpc::{self, CallError, Peer, Server},
 };
 
 /// The annotation with the log's limits, as `BYTES,FILES`. It stays in the container's status if the runtime manages the log.
@@ -45,12 +41,10 @@ const VOLUME_PREFIX: &str = "coracle.dev/deferred-volume:";
 const SOCKET: &str = "coracle.dev/volume-socket";
 const CLUSTER_CA: &str = "coracle.dev/cluster-ca";
 
-const OK: &str = "ok";
-const MESSAGE_BYTES_MAX: u64 = 4096;
+/// Both sides abandon a request after this long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Further clients wait in the listen backlog.
+/// Further requests wait for their turn.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The runtime's rejection of a container that can read its deferred volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -147,7 +141,7 @@ fn intern(pem: String) -> Arc<str> {
 }
 
 impl DeferredVolumes {
-    /// Describes volumes that the kubelet at `socket` writes on request.
+    /// Describes volumes that the kubelet writes on a request to the agent's `socket`.
     pub fn new(socket: PathBuf, mounts: Vec<PathBuf>, cluster_ca: Option<Arc<str>>) -> Self {
         Self { mounts, cluster_ca, socket, ..Self::default() }
     }
@@ -157,61 +151,42 @@ impl DeferredVolumes {
     /// # Errors
     /// Fails if the kubelet is not running or cannot set up a volume.
     pub fn request(&self) -> io::Result<()> {
-        let exchange = || {
-            let mut stream = std::os::unix::net::UnixStream::connect(&self.socket)?;
-            stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-            stream.write_all(self.pod_uid.as_bytes())?;
-            stream.shutdown(Shutdown::Write)?;
-            io::read_to_string(stream.take(MESSAGE_BYTES_MAX))
-        };
-
-        let response = exchange().unwrap_or_else(|error| format!("the kubelet is unreachable: {error}"));
-        if response != OK {
-            return Err(io::Error::other(format!("failed to set up volumes: {response}")));
-        }
-        self.is_written.store(true, Ordering::Release);
-        Ok(())
-    }
-}
-
-/// The kubelet's socket for volume requests.
-#[derive(Debug)]
-pub struct Listener(UnixListener);
-
-impl Listener {
-    /// Binds the socket. Must be called on a Tokio runtime.
-    ///
-    /// # Errors
-    /// Fails if the path is in use or the socket cannot be created.
-    pub fn bind(path: &Path) -> Result<Self, SocketError> {
-        let listener = UnixListener::from_std(unix::listen(path, SocketType::STREAM)?.into());
-        listener.map(Self).map_err(|source| SocketError::Io { action: "register", path: path.to_owned(), source })
-    }
-
-    /// Calls `write` with the Pod UID of each request, until the future is dropped.
-    pub async fn serve<F: Future<Output = Result<(), String>>>(self, write: impl Fn(String) -> F) {
-        let mut requests = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                accepted = self.0.accept(), if requests.len() < CONCURRENT_REQUESTS_MAX => match accepted {
-                    Ok((stream, _)) => requests.push(tokio::time::timeout(REQUEST_TIMEOUT, respond(stream, &write))),
-                    Err(_out_of_descriptors) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
-                },
-                // The runtime reports failures to the exec client.
-                Some(_) = requests.next() => {}
+        let request = WriteVolumes { pod_uid: self.pod_uid.clone() };
+        let cause = match rpc::call_blocking(Peer::Agent, &self.socket, &request, REQUEST_TIMEOUT) {
+            Ok(()) => {
+                self.is_written.store(true, Ordering::Release);
+                return Ok(());
             }
-        }
+            Err(CallError::Connect(_, error) | CallError::Exchange(_, error)) => {
+                format!("the kubelet is unreachable: {error}")
+            }
+            // The agent opens its socket before it starts the kubelet.
+            Err(CallError::Fault(fault)) if fault.code() == FaultCode::Unimplemented => {
+                "the kubelet is unreachable: the agent is still starting".to_owned()
+            }
+            Err(error) => error.to_string(),
+        };
+        Err(io::Error::other(format!("failed to set up volumes: {cause}")))
     }
 }
 
-async fn respond<F: Future<Output = Result<(), String>>>(
-    mut stream: UnixStream,
-    write: &impl Fn(String) -> F,
-) -> io::Result<()> {
-    let mut pod_uid = String::new();
-    (&mut stream).take(MESSAGE_BYTES_MAX).read_to_string(&mut pod_uid).await?;
-    let response = write(pod_uid).await.err().unwrap_or_else(|| OK.to_owned());
-    stream.write_all(response.as_bytes()).await
+/// Serves volume requests on the agent's socket, by calling `write` with the Pod's UID. The runtime reports an error to the exec client.
+pub fn serve<F, E>(server: &Server, write: impl Fn(String) -> F + Send + Sync + 'static)
+where
+    F: Future<Output = Result<(), E>> + Send + 'static,
+    E: ToString,
+{
+    let slots = Arc::new(Semaphore::new(CONCURRENT_REQUESTS_MAX));
+    server.handle(move |request: WriteVolumes| {
+        let slots = slots.clone();
+        let writing = write(request.pod_uid);
+        async move {
+            let _slot = slots.acquire().await;
+            let written = timeout(REQUEST_TIMEOUT, writing).await;
+            let written = written.map_err(|elapsed| Fault::new(FaultCode::Failed, elapsed))?;
+            written.map_err(|error| Fault::new(FaultCode::Failed, error))
+        }
+    });
 }
 
 #[cfg(test)]
@@ -240,7 +215,7 @@ mod tests {
     #[tokio::test]
     async fn volumes_are_pending_until_a_request_succeeds() {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let socket = dir.path().join("volumes.sock");
+        let socket = dir.path().join(rpc::AGENT_SOCKET);
         let request = async |pod_uid| {
             let files = received(&socket, pod_uid);
             let blocking = move || {
@@ -252,8 +227,12 @@ mod tests {
         };
         assert!(request("known").await.expect_err("no kubelet").contains("the kubelet is unreachable"));
 
+        let (server, serving) = Server::bind(Peer::Agent, &socket).expect("a socket");
+        tokio::spawn(serving);
+        assert!(request("known").await.expect_err("no handler").contains("the kubelet is unreachable"));
+
         let write = |uid: String| async move { if uid == "known" { Ok(()) } else { Err(format!("no {uid}")) } };
-        tokio::spawn(Listener::bind(&socket).expect("a socket").serve(write));
+        serve(&server, write);
         assert_eq!(request("known").await, Ok(()));
         assert_eq!(request("other").await, Err("failed to set up volumes: no other".to_owned()));
     }

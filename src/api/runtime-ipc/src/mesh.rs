@@ -2,26 +2,30 @@
 //!
 //! A rootless agent cannot redirect traffic into the tunnel between nodes. Before a guest connects or sends to a Pod IP, the runtime
 //! therefore calls [`prepare`] or [`UdpRoutes::prepare`], and the agent ([`serve`]) starts listening on that address.
-//!
-//! A request is one connection. The runtime writes `IP:PORT` for TCP or `udp IP:PORT` for UDP and shuts down its side, and the agent
-//! closes the connection once it is listening. Agents ignore requests that they cannot parse.
 
 use std::{
-    collections::HashSet, io, net::SocketAddr, os::unix::net::UnixListener as StdListener, path::Path, time::Duration,
+    collections::HashSet,
+    fs, io,
+    net::{IpAddr, SocketAddr},
+    os::unix::fs::symlink,
+    path::Path,
+    time::Duration,
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
-use net_utils::unix::{self, SocketError};
+use net_utils::unix::SocketError;
 use parking_lot::Mutex;
-use rustix::net::SocketType;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{UnixListener, UnixStream},
-    time::{Instant, sleep, timeout},
+use tokio::time::{Instant, timeout};
+
+pub use crate::protocol::MeshProtocol as Protocol;
+use crate::{
+    protocol::{Fault, FaultCode, OpenMeshListener},
+    rpc::{self, CallError, Peer, Server},
 };
 
-/// The name of the agent's socket in the runtime's directory. It does not exist while all Pods are on this host or the kernel redirects
-/// their traffic.
+/// The name of a symlink to the agent's socket, in the same directory.
+///
+/// It does not exist while all Pods are on this host or the kernel redirects their traffic. A guest's connection then costs one failed
+/// syscall, and never waits for the agent.
 pub const SOCKET: &str = "mesh.sock";
 /// The agent keeps a listener open for at least this long after a request.
 pub const LISTENER_LIFETIME: Duration = Duration::from_secs(10);
@@ -29,27 +33,11 @@ pub const LISTENER_LIFETIME: Duration = Duration::from_secs(10);
 /// How long the runtime relies on a UDP request. This is also how long datagrams can be lost after the agent restarts.
 const UDP_CACHE_LIFETIME: Duration = Duration::from_secs(2);
 const UDP_CACHE_ENTRIES_MAX: usize = 256;
-const UDP_PREFIX: &str = "udp ";
-const REQUEST_BYTES_MAX: u64 = 64;
-/// Both sides abandon a request after this long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Further clients wait in the listen backlog.
-const CONCURRENT_REQUESTS_MAX: usize = 256;
-/// The delay after a failed `accept`, which usually means that there are too many open files.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// The transport protocol of a listener.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Protocol {
-    /// TCP.
-    Tcp,
-    /// UDP.
-    Udp,
-}
 
 /// Waits until the agent listens for connections to `pod`. Errors are ignored, because the connection attempt that follows then fails.
 pub async fn prepare(socket: &Path, pod: SocketAddr) {
-    send_request(socket, &pod.to_string()).await;
+    send_request(socket, Protocol::Tcp, pod).await;
 }
 
 /// The recent UDP destinations of a container, cached so that not every datagram needs a request.
@@ -63,7 +51,7 @@ impl UdpRoutes {
             return;
         }
 
-        send_request(socket, &format!("{UDP_PREFIX}{pod}")).await;
+        send_request(socket, Protocol::Udp, pod).await;
         self.with_cache(|cache| cache.insert(pod));
     }
 
@@ -74,66 +62,69 @@ impl UdpRoutes {
     }
 }
 
-async fn send_request(socket: &Path, request: &str) {
-    let Ok(mut agent) = UnixStream::connect(socket).await else { return };
-    let exchange = async {
-        agent.write_all(request.as_bytes()).await?;
-        agent.shutdown().await?;
-        agent.read(&mut [0]).await
-    };
-
-    if let Err(error) = timeout(REQUEST_TIMEOUT, exchange).await.map_err(io::Error::from).flatten() {
-        tracing::debug!(request, %error, "failed to request a listener from the agent");
+async fn send_request(socket: &Path, protocol: Protocol, pod: SocketAddr) {
+    let result = timeout(REQUEST_TIMEOUT, rpc::call(Peer::Agent, socket, &encode(protocol, pod))).await;
+    match result.unwrap_or_else(|elapsed| Err(CallError::Exchange(Peer::Agent, elapsed.into()))) {
+        Ok(()) | Err(CallError::Connect(..)) => {}
+        Err(error) => tracing::debug!(?protocol, %pod, %error, "failed to request a listener from the agent"),
     }
 }
 
-/// Serves requests at `path` until this future is dropped. The listener must be open when `open` returns.
+/// Serves requests on the agent's socket, and creates [`SOCKET`]. The listener must be open when `open` returns.
 ///
 /// # Errors
-/// Fails if `path` cannot be bound, for example because another process is listening on it.
-pub async fn serve(path: &Path, open: impl Fn(Protocol, SocketAddr)) -> Result<(), SocketError> {
-    let listener = StdListener::from(unix::listen(path, SocketType::STREAM)?);
-    let listener = UnixListener::from_std(listener).map_err(|source| SocketError::Io {
-        action: "listen on",
-        path: path.to_owned(),
-        source,
-    })?;
+/// Fails if the symlink cannot be created.
+pub fn serve(server: &Server, open: impl Fn(Protocol, SocketAddr) + Send + Sync + 'static) -> Result<(), SocketError> {
+    server.handle(move |request: OpenMeshListener| {
+        let opened = decode(&request).map(|(protocol, pod)| open(protocol, pod));
+        std::future::ready(opened.ok_or_else(|| Fault::new(FaultCode::Invalid, "invalid listener address")))
+    });
 
-    let mut requests = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept(), if requests.len() < CONCURRENT_REQUESTS_MAX => match accepted {
-                Ok((client, _)) => requests.push(timeout(REQUEST_TIMEOUT, handle(client, &open))),
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a listener request");
-                    sleep(ACCEPT_RETRY_DELAY).await;
-                }
-            },
-            Some(_) = requests.next() => {}
+    reset(server)?;
+    let path = server.path().with_file_name(SOCKET);
+    let target = server.path().file_name().unwrap_or_default();
+    symlink(target, &path).map_err(|source| SocketError::Io { action: "link", path, source })
+}
+
+/// Removes the [`SOCKET`] of an earlier agent, so that the runtime sends no requests until [`serve`] is called.
+///
+/// # Errors
+/// Fails if the file exists and cannot be removed.
+pub fn reset(server: &Server) -> Result<(), SocketError> {
+    let path = server.path().with_file_name(SOCKET);
+    match fs::remove_file(&path) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => {
+            Err(SocketError::Io { action: "remove", path, source })
         }
+        _ => Ok(()),
     }
 }
 
-async fn handle(mut client: UnixStream, open: &impl Fn(Protocol, SocketAddr)) {
-    let mut request = String::new();
-    if (&mut client).take(REQUEST_BYTES_MAX).read_to_string(&mut request).await.is_err() {
-        return;
-    }
-
-    let (protocol, address) = match request.strip_prefix(UDP_PREFIX) {
-        Some(address) => (Protocol::Udp, address),
-        None => (Protocol::Tcp, request.as_str()),
+fn encode(protocol: Protocol, pod: SocketAddr) -> OpenMeshListener {
+    let ip = match pod.ip() {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
     };
-    if let Ok(pod) = address.parse() {
-        open(protocol, pod);
-    }
+    OpenMeshListener { protocol: protocol.into(), ip, port: pod.port().into() }
+}
+
+fn decode(request: &OpenMeshListener) -> Option<(Protocol, SocketAddr)> {
+    let ip = match <[u8; 4]>::try_from(request.ip.as_slice()) {
+        Ok(octets) => IpAddr::from(octets),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(request.ip.as_slice()).ok()?),
+    };
+    Some((request.protocol.try_into().ok()?, SocketAddr::new(ip, request.port.try_into().ok()?)))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::{IpAddr, Ipv4Addr};
+    use std::{
+        net::{Ipv4Addr, Ipv6Addr},
+        sync::Arc,
+    };
 
     use super::*;
+    use crate::rpc::AGENT_SOCKET;
 
     const POD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 64, 64, 9)), 8080);
 
@@ -141,49 +132,59 @@ mod tests {
     async fn opened_by(client: impl AsyncFnOnce(&Path)) -> Vec<(Protocol, SocketAddr)> {
         let dir = tempfile::tempdir().expect("create temp dir");
         let path = dir.path().join(SOCKET);
-        let opened = Mutex::new(Vec::new());
+        // Earlier releases leave a socket at the symlink's path.
+        std::os::unix::net::UnixListener::bind(&path).expect("a stale socket");
 
-        tokio::select! {
-            biased;
-            served = serve(&path, |protocol, pod| opened.lock().push((protocol, pod))) => panic!("{served:?}"),
-            () = client(&path) => {}
-        }
-        opened.into_inner()
+        let (server, serving) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).expect("a socket");
+        let opened = Arc::new(Mutex::new(Vec::new()));
+        let log = opened.clone();
+        serve(&server, move |protocol, pod| log.lock().push((protocol, pod))).expect("a symlink");
+        tokio::spawn(serving);
+
+        client(&path).await;
+        opened.lock().clone()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn prepare_returns_at_once_without_agent() {
         let dir = tempfile::tempdir().expect("create temp dir");
 
         timeout(REQUEST_TIMEOUT / 2, prepare(&dir.path().join(SOCKET), POD)).await.expect("no waiting");
     }
 
-    #[tokio::test]
-    async fn bare_address_requests_tcp_and_malformed_requests_are_ignored() {
-        let opened = opened_by(async |path| {
-            for request in ["sctp 127.64.64.9:1", "", "127.64.64.9:8080"] {
-                send_request(path, request).await;
-            }
-        });
-
-        assert_eq!(opened.await, [(Protocol::Tcp, POD)]);
-    }
-
-    #[tokio::test]
-    async fn stalled_client_does_not_block_others() {
-        let opened = opened_by(async |path| {
-            let _stalled = UnixStream::connect(path).await.expect("connect");
-            timeout(REQUEST_TIMEOUT / 2, prepare(path, POD)).await.expect("a prompt response");
-        });
-
-        assert_eq!(opened.await, [(Protocol::Tcp, POD)]);
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn stalled_client_is_disconnected() {
+    async fn prepare_does_not_wait_for_a_stalled_agent_after_a_reset() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (server, _stalled) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).expect("a socket");
+        serve(&server, |_, _| {}).expect("a symlink");
+
+        reset(&server).expect("the symlink is removed");
+
+        timeout(REQUEST_TIMEOUT / 2, prepare(&dir.path().join(SOCKET), POD)).await.expect("no waiting");
+    }
+
+    #[tokio::test]
+    async fn prepare_opens_a_tcp_listener_in_either_family() {
+        let ipv6 = SocketAddr::from((Ipv6Addr::LOCALHOST, 80));
         let opened = opened_by(async |path| {
-            let mut stalled = UnixStream::connect(path).await.expect("connect");
-            assert_eq!(stalled.read(&mut [0]).await.expect("end of stream"), 0);
+            prepare(path, POD).await;
+            prepare(path, ipv6).await;
+        });
+
+        assert_eq!(opened.await, [(Protocol::Tcp, POD), (Protocol::Tcp, ipv6)]);
+    }
+
+    #[tokio::test]
+    async fn malformed_requests_are_rejected() {
+        let valid = encode(Protocol::Tcp, POD);
+        let opened = opened_by(async |path| {
+            for request in [
+                OpenMeshListener { protocol: 9, ..valid.clone() },
+                OpenMeshListener { ip: Vec::new(), ..valid.clone() },
+                OpenMeshListener { port: 1 << 16, ..valid.clone() },
+            ] {
+                assert!(matches!(rpc::call(Peer::Agent, path, &request).await, Err(CallError::Fault(_))));
+            }
         });
 
         assert_eq!(opened.await, []);

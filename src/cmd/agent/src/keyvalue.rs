@@ -1,36 +1,37 @@
 //! Relays the runtime's key-value requests to a server, with the node's identity.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use component_base::Tasks;
-use http::{Request, header};
+use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use keyvalue_proto::{MESSAGE_BYTES_MAX, PATH, Reply};
-use runtime_ipc::keyvalue;
+use runtime_ipc::{keyvalue, rpc::Server};
 use tokio::sync::Semaphore;
 use tower::BoxError;
 
 /// Maximum concurrent requests, so that guests leave HTTP/2 streams and bandwidth for the kubelet.
 const IN_FLIGHT_MAX: usize = 16;
 
-/// Serves the socket in `runtime_root`. `client` must bypass the offline cache. A failure is only logged, because the
-/// node can run all other Pods.
-pub fn spawn(client: kube::Client, runtime_root: &Path, tasks: &Tasks) {
+/// A response of the API server itself, instead of the key-value service.
+#[derive(Debug, thiserror::Error)]
+#[error("the server returned {status}: {message}")]
+struct StatusError {
+    status: StatusCode,
+    message: String,
+}
+
+/// Adds the relay to the agent's socket.
+pub fn serve(server: &Server, client: kube::Client) {
     let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let relay = move |request| {
+    keyvalue::serve(server, move |request| {
         let client = client.clone();
         let slots = slots.clone();
         async move {
             let _slot = slots.acquire().await;
             post(&client, request).await.unwrap_or_else(|error| Reply::Unavailable(error.to_string()).into_response())
         }
-    };
-
-    match keyvalue::serve(&runtime_root.join(keyvalue::SOCKET), relay) {
-        Ok(serving) => tasks.spawn("keyvalue", serving),
-        Err(error) => tracing::error!(%error, "failed to serve the key-value socket; guests cannot use the store"),
-    }
+    });
 }
 
 async fn post(client: &kube::Client, body: Bytes) -> Result<Bytes, BoxError> {
@@ -42,5 +43,6 @@ async fn post(client: &kube::Client, body: Bytes) -> Result<Bytes, BoxError> {
     }
 
     let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-    Err(format!("the server returned {}: {}", head.status, status["message"].as_str().unwrap_or("no details")).into())
+    let message = status["message"].as_str().unwrap_or("no details").to_owned();
+    Err(StatusError { status: head.status, message }.into())
 }

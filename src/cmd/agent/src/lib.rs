@@ -1,8 +1,9 @@
 //! The agent role. It starts, in order: the node's [`identity`] and its connection [`pool`] to the servers, its claim
-//! on the Node, the offline cache, the tunnel to other nodes, the key-value relay, the runtime process, DNS, the service proxy
-//! and the kubelet.
+//! on the Node, the offline cache, its socket for the runtime's calls, the tunnel to other nodes, the runtime process, DNS, the
+//! service proxy and the kubelet.
 
 mod claim;
+mod ipc;
 mod keyvalue;
 mod local_server;
 mod network;
@@ -22,6 +23,7 @@ use apimachinery::load_balancer::{Offer, port_name};
 use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use futures::{FutureExt, future::BoxFuture};
+use runtime_ipc::RuntimeConfig;
 use tokio::sync::watch;
 
 use claim::{Claimant, Gate};
@@ -74,9 +76,8 @@ pub struct Config {
     pub cluster_domain: String,
     /// The CRI socket of an external runtime, used instead of the built-in one.
     pub runtime_endpoint: Option<PathBuf>,
-    /// Additional arguments for the built-in runtime. A file must be an argument of its own, so that a change of its content
-    /// replaces the runtime.
-    pub runtime_arguments: Vec<String>,
+    /// The settings of the built-in runtime. The agent adds the Pod CIDR and the MTU.
+    pub runtime: RuntimeConfig,
     /// The node's Pod capacity.
     pub max_pods: u32,
     /// Extended resources that the node advertises, by name.
@@ -248,13 +249,12 @@ impl Agent {
         let network = network::Context::start(&config, client.clone(), tasks);
         network::host::start(&network, tasks).await?;
         let runtime_root = config.data_dir.path().join("runtime");
-        let tunnel = network::tunnel::start(&network, &config, tasks);
-        keyvalue::spawn(uncached_client, &runtime_root, tasks);
+        let agent_socket = ipc::start(&runtime_root, uncached_client, tasks);
+        let tunnel = network::tunnel::start(&network, &config, agent_socket.clone(), tasks);
 
         let handoff_socket = match config.runtime_endpoint {
             Some(_) => None,
             None => {
-                let end_containers = config.end_runtime.then(|| runtime_process::END_CONTAINERS_FLAG.to_owned());
                 let registry_socket = runtime_root.join(registry_relay::SOCKET);
                 if let Err(error) =
                     registry_relay::start(&registry_socket, config.identity.clone(), self.gate.clone(), tasks)
@@ -267,9 +267,12 @@ impl Agent {
                     handoff_socket: runtime_root.join("handoff.sock"),
                     registry_socket,
                     root: runtime_root,
-                    pod_cidr: config.pod_cidr.clone(),
-                    kernel_pod_mtu: network.kernel_pod_mtu(),
-                    arguments: config.runtime_arguments.iter().cloned().chain(end_containers).collect(),
+                    end_containers: config.end_runtime,
+                    config: RuntimeConfig {
+                        pod_cidr: config.pod_cidr.clone(),
+                        kernel_pod_mtu: network.kernel_pod_mtu(),
+                        ..config.runtime.clone()
+                    },
                 };
                 let handoff = command.handoff_socket.clone();
                 let process = RuntimeProcess::ensure(command).await?;
@@ -315,6 +318,7 @@ impl Agent {
             client,
             has_listed_pods,
             cri_socket: self.cri_socket.clone(),
+            agent_socket,
             listen: config.kubelet_address,
             listen_on_localhost: config.kubelet_on_localhost,
             tls: serving,

@@ -1,4 +1,4 @@
-//! `coracle image`: manages a node's images through the CRI image service.
+//! `coracle image`: manages a node's images through its runtime.
 
 mod import;
 mod inspect;
@@ -11,6 +11,7 @@ use cri::v1::{
     Image as RuntimeImage, ImageSpec, ImageStatusRequest, ListImagesRequest, RemoveImageRequest,
     image_service_client::ImageServiceClient,
 };
+use runtime_ipc::rpc::CallError;
 
 use crate::{
     CliError,
@@ -20,6 +21,39 @@ use crate::{
     local_cluster::LocalCluster,
     push,
 };
+
+/// A failure of a command that uses this host's node.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeImageError {
+    /// No runtime listens on any of these sockets.
+    #[error("no runtime is listening at {}; check that the node is running and that --data-dir is correct", either(.0))]
+    NoRuntime(Vec<PathBuf>),
+    /// A CRI call failed.
+    #[error("{}", .0.message())]
+    Runtime(tonic::Status),
+    /// The runtime's `ImageFsInfo` is empty.
+    #[error("the runtime reports no image store")]
+    NoImageStore,
+    /// The import failed. The message shows `label` for `path`, which may be a temporary copy of the user's input.
+    #[error("{}", error.to_string().replace(path, label))]
+    Import { error: CallError, path: String, label: String },
+    /// The input of an import is a pipe without data.
+    #[error("failed to import {0}: the input is empty")]
+    EmptyInput(PathBuf),
+    /// The argument of `inspect` names nothing.
+    #[error("{0} is neither a file nor a Wasm image on this node; see `coracle image list`")]
+    UnknownTarget(String),
+    /// The runtime's description of an image is malformed.
+    #[error("failed to decode the interfaces of {name}: {cause}")]
+    Interfaces { name: String, cause: serde_json::Error },
+    /// An imported image cannot be published.
+    #[error("found no kubeconfig for this node's cluster; pass one with --kubeconfig")]
+    NoKubeconfig,
+}
+
+fn either(paths: &[PathBuf]) -> String {
+    paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(" or ")
+}
 
 /// Subcommands of `coracle image`.
 #[derive(Debug, Subcommand)]
@@ -86,11 +120,7 @@ impl NodeSocket {
                 return Ok(socket.clone());
             }
         }
-        let candidates: Vec<String> = candidates.iter().map(|socket| socket.display().to_string()).collect();
-        Err(CliError::Usage(format!(
-            "no runtime is listening at {}; check that the node is running and that --data-dir is correct",
-            candidates.join(" or ")
-        )))
+        Err(NodeImageError::NoRuntime(candidates).into())
     }
 
     /// Lists the sockets to try: `--socket`, or those in the given, configured or default data directories.
@@ -140,7 +170,7 @@ impl Image {
 }
 
 fn runtime_error(status: tonic::Status) -> CliError {
-    CliError::Usage(status.message().to_owned())
+    NodeImageError::Runtime(status).into()
 }
 
 /// Returns the verbose info of an image, or of its running pull.

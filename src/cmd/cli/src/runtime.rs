@@ -14,12 +14,15 @@ use ::runtime::{NetworkConfig, Plugins, PoolSize};
 use clap::{Args, Subcommand, ValueEnum};
 use component_base::{OsEntropy, SystemClock};
 use fs_utils::disk_budget::DiskBudget;
-use images::{Compiler, Registries, Registry};
+use images::{Compiler, Registries};
+use runtime_ipc::{NetworkPlugins, RuntimeConfig};
 
 use crate::{
     CliError,
     capacity::{self, SlotSize},
-    context, shutdown,
+    context,
+    help::heading,
+    shutdown,
 };
 
 /// The running executable, even if its file has since been replaced. This ensures that the compiler child produces code
@@ -61,54 +64,90 @@ pub struct Serve {
     /// Path of the socket on which the agent relays pulls to the cluster registry
     #[arg(long, value_name = "SOCKET")]
     registry_socket: Option<PathBuf>,
-    /// CIDRs for Pod IPs, comma-separated, used until the kubelet sets them
-    #[arg(long, value_name = "CIDR")]
-    pod_cidr: Option<String>,
-    /// How Pods are connected without CNI plugins
-    #[arg(long, value_enum, default_value_t = Datapath::Userspace, conflicts_with = "network_plugin_dir")]
-    datapath: Datapath,
-    /// MTU of Pod links in the kernel datapath
-    #[arg(long, value_name = "BYTES", default_value_t = 1500, value_parser = clap::value_parser!(u32).range(68..=65535))]
-    pod_mtu: u32,
     /// File descriptor to write one byte to once the sockets are listening
     #[arg(long, hide = true, value_name = "NUMBER", value_parser = clap::value_parser!(RawFd).range(3..))]
     ready_fd: Option<RawFd>,
-    /// Image registries to access over plain HTTP, as HOST or HOST:PORT
-    #[arg(long, value_name = "REGISTRY", value_delimiter = ',')]
-    insecure_registry: Vec<String>,
-    /// Additional CA certificate (PEM) to trust for image registries
-    #[arg(long, value_name = "FILE")]
-    registry_ca: Vec<PathBuf>,
-    /// JSON file with per-registry settings (plainHttp, caFile, credentials)
-    #[arg(long, value_name = "FILE")]
-    registries: Option<PathBuf>,
-    /// Mirrors, credentials and TLS settings of registries, in the format of k3s. Read for each pull, if it exists
-    #[arg(long, value_name = "FILE")]
-    private_registry: Option<PathBuf>,
-    /// Never fall back to a registry for which --private-registry lists mirrors
-    #[arg(long)]
-    disable_default_registry_endpoint: bool,
-    /// Directory of CNI plugin binaries. Enables CNI Pod networking
-    #[arg(long, value_name = "DIR")]
-    network_plugin_dir: Option<PathBuf>,
-    /// Directory of CNI configuration files
-    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
-    network_plugin_conf_dir: PathBuf,
     /// Stop Linux containers on shutdown. By default they keep running and the next runtime adopts them
     #[arg(long)]
     end_containers: bool,
+    /// All other settings, as the agent passes them
+    #[arg(long, hide = true, value_name = "JSON", value_parser = parse_config, conflicts_with = "ConfigFlags")]
+    config_json: Option<Box<RuntimeConfig>>,
+    #[command(flatten)]
+    flags: ConfigFlags,
+}
+
+// The flags for the fields of `RuntimeConfig`, for a runtime that is started without an agent. A new field can do without one.
+#[derive(Debug, Args)]
+struct ConfigFlags {
+    /// CIDRs for Pod IPs, comma-separated, used until the kubelet sets them
+    #[arg(long, value_name = "CIDR", help_heading = heading::NETWORKING)]
+    pod_cidr: Option<String>,
+    /// How Pods are connected without CNI plugins
+    #[arg(long, value_enum, default_value_t = Datapath::Userspace, conflicts_with = "network_plugin_dir", help_heading = heading::NETWORKING)]
+    datapath: Datapath,
+    /// MTU of Pod links in the kernel datapath
+    #[arg(long, value_name = "BYTES", default_value_t = 1500, value_parser = clap::value_parser!(u32).range(68..=65535), help_heading = heading::NETWORKING)]
+    pod_mtu: u32,
+    /// Image registries to access over plain HTTP, as HOST or HOST:PORT
+    #[arg(long, value_name = "REGISTRY", value_delimiter = ',', help_heading = heading::IMAGES)]
+    insecure_registry: Vec<String>,
+    /// Additional CA certificate (PEM) to trust for image registries
+    #[arg(long, value_name = "FILE", help_heading = heading::IMAGES)]
+    registry_ca: Vec<PathBuf>,
+    /// JSON file with per-registry settings (plainHttp, caFile, credentials)
+    #[arg(long, value_name = "FILE", help_heading = heading::IMAGES)]
+    registries: Option<PathBuf>,
+    /// Mirrors, credentials and TLS settings of registries, in the format of k3s. Read for each pull, if it exists
+    #[arg(long, value_name = "FILE", help_heading = heading::IMAGES)]
+    private_registry: Option<PathBuf>,
+    /// Never fall back to a registry for which --private-registry lists mirrors
+    #[arg(long, help_heading = heading::IMAGES)]
+    disable_default_registry_endpoint: bool,
+    /// Directory of CNI plugin binaries. Enables CNI Pod networking
+    #[arg(long, value_name = "DIR", help_heading = heading::NETWORKING)]
+    network_plugin_dir: Option<PathBuf>,
+    /// Directory of CNI configuration files
+    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d", help_heading = heading::NETWORKING)]
+    network_plugin_conf_dir: PathBuf,
     /// Maximum number of concurrent Wasm instances. Defaults to what this host allows
-    #[arg(long, value_name = "COUNT", value_parser = capacity::instances())]
+    #[arg(long, value_name = "COUNT", value_parser = capacity::instances(), help_heading = heading::CAPACITY)]
     max_guests: Option<u32>,
     /// Maximum linear memory of a Wasm instance. Defaults to 4Gi, or less in a small address space
-    #[arg(long, value_name = "QUANTITY", value_parser = SlotSize::parse)]
+    #[arg(long, value_name = "QUANTITY", value_parser = SlotSize::parse, help_heading = heading::CAPACITY)]
     max_guest_memory: Option<SlotSize>,
     /// The kubelet's eviction threshold for disk space. Images and guests' files leave more than this free
-    #[arg(long, value_name = "BYTES", default_value_t = 0)]
+    #[arg(long, value_name = "BYTES", default_value_t = 0, help_heading = heading::EVICTION)]
     eviction_bytes: u64,
     /// The same as a share of the disk, in thousandths of a percent. The larger of the two applies
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, help_heading = heading::EVICTION)]
     eviction_millipercent: u64,
+}
+
+impl From<ConfigFlags> for RuntimeConfig {
+    fn from(flags: ConfigFlags) -> Self {
+        let conf_dir = flags.network_plugin_conf_dir;
+        Self {
+            pod_cidr: flags.pod_cidr,
+            kernel_pod_mtu: matches!(flags.datapath, Datapath::Kernel).then_some(flags.pod_mtu),
+            network_plugins: flags.network_plugin_dir.map(|bin_dir| NetworkPlugins { bin_dir, conf_dir }),
+            insecure_registries: flags.insecure_registry,
+            registry_ca_files: flags.registry_ca,
+            registries_file: flags.registries,
+            private_registry_file: flags.private_registry,
+            disable_default_registry_endpoint: flags.disable_default_registry_endpoint,
+            max_guests: flags.max_guests,
+            max_guest_memory: flags.max_guest_memory.map(SlotSize::bytes),
+            disk_budget: DiskBudget {
+                eviction_bytes: flags.eviction_bytes,
+                eviction_millipercent: flags.eviction_millipercent,
+            },
+        }
+    }
+}
+
+fn parse_config(json: &str) -> serde_json::Result<Box<RuntimeConfig>> {
+    serde_json::from_str(json)
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -150,20 +189,21 @@ impl Runtime {
 
 impl Serve {
     async fn run(self) -> Result<(), CliError> {
-        let registries = self.registries()?;
-        let pool =
-            PoolSize::choose(&capacity::host_limits(), self.max_guests, self.max_guest_memory.map(SlotSize::bytes))?;
-        let network = match (self.network_plugin_dir, self.datapath) {
-            (Some(bin_dir), _) => NetworkConfig::Plugins(Plugins::new(bin_dir, self.network_plugin_conf_dir)),
-            (None, Datapath::Userspace) => NetworkConfig::Userspace,
-            (None, Datapath::Kernel) => NetworkConfig::Kernel { mtu: self.pod_mtu },
+        let config = self.config_json.map_or_else(|| self.flags.into(), |config| *config);
+        let registries = Registries { cluster_socket: self.registry_socket, ..registries(&config)? };
+        let pool = PoolSize::choose(&capacity::host_limits(), config.max_guests, config.max_guest_memory)?;
+        let network = match (config.network_plugins, config.kernel_pod_mtu) {
+            (Some(NetworkPlugins { bin_dir, conf_dir }), _) => NetworkConfig::Plugins(Plugins::new(bin_dir, conf_dir)),
+            (None, Some(mtu)) => NetworkConfig::Kernel { mtu },
+            (None, None) => NetworkConfig::Userspace,
         };
+
         let runtime = ::runtime::Runtime::open(::runtime::Config {
             // Absolute, because it is passed to shims, which have a different working directory.
             root: std::path::absolute(&self.root).unwrap_or(self.root),
             socket: self.socket,
             handoff_socket: self.handoff_socket,
-            pod_cidr: self.pod_cidr,
+            pod_cidr: config.pod_cidr,
             registries,
             compiler: Compiler::child(SELF_EXE.into()),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
@@ -171,10 +211,7 @@ impl Serve {
             end_containers: self.end_containers,
             registry_idle_timeout: None,
             pool,
-            disk_budget: DiskBudget {
-                eviction_bytes: self.eviction_bytes,
-                eviction_millipercent: self.eviction_millipercent,
-            },
+            disk_budget: config.disk_budget,
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
         })?;
@@ -186,26 +223,24 @@ impl Serve {
 
         Ok(runtime.serve(shutdown).await?)
     }
+}
 
-    fn registries(&self) -> Result<Registries, CliError> {
-        let mut registries = match &self.registries {
-            Some(path) => {
-                let text = std::fs::read(path).map_err(CliError::file(path))?;
-                serde_json::from_slice(&text)
-                    .map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))?
-            }
-            None => Registries::default(),
-        };
-        for host in &self.insecure_registry {
-            registries.registries.entry(host.clone()).or_insert_with(Registry::default).plain_http = true;
+fn registries(config: &RuntimeConfig) -> Result<Registries, CliError> {
+    let mut registries: Registries = match &config.registries_file {
+        Some(path) => {
+            let text = std::fs::read(path).map_err(CliError::file(path))?;
+            serde_json::from_slice(&text).map_err(|error| CliError::file(path)(io::Error::other(error)))?
         }
-
-        registries.ca_files.extend(self.registry_ca.iter().cloned());
-        registries.cluster_socket.clone_from(&self.registry_socket);
-        registries.file.clone_from(&self.private_registry);
-        registries.disable_default_endpoint = self.disable_default_registry_endpoint;
-        Ok(registries)
+        None => Registries::default(),
+    };
+    for host in &config.insecure_registries {
+        registries.registries.entry(host.clone()).or_default().plain_http = true;
     }
+
+    registries.ca_files.extend(config.registry_ca_files.iter().cloned());
+    registries.file.clone_from(&config.private_registry_file);
+    registries.disable_default_endpoint = config.disable_default_registry_endpoint;
+    Ok(registries)
 }
 
 fn notify_ready(fd: RawFd) -> Result<(), CliError> {
@@ -216,5 +251,45 @@ fn notify_ready(fd: RawFd) -> Result<(), CliError> {
         // The agent that started this process has died. The next agent adopts the runtime.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         result => result.map_err(|source| CliError::System { action: "report readiness", source }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        serve: Serve,
+    }
+
+    fn parse(arguments: &[&str]) -> Result<Serve, clap::Error> {
+        let required = ["serve", "--root=root", "--socket=cri.sock"];
+        Ok(Command::try_parse_from(required.iter().chain(arguments))?.serve)
+    }
+
+    #[test]
+    fn default_flags_are_the_default_config() {
+        assert_eq!(RuntimeConfig::from(parse(&[]).unwrap().flags), RuntimeConfig::default());
+    }
+
+    #[test]
+    fn config_of_flags_round_trips_through_json() {
+        let flags = ["--datapath=kernel", "--pod-mtu=1400", "--registry-ca=ca.pem", "--max-guest-memory=1Gi"];
+        let config = RuntimeConfig::from(parse(&flags).unwrap().flags);
+        assert_eq!((config.kernel_pod_mtu, config.max_guest_memory), (Some(1400), Some(1 << 30)));
+
+        let serve = parse(&["--end-containers", "--config-json", &serde_json::to_string(&config).unwrap()]).unwrap();
+
+        assert_eq!(serve.config_json.as_deref(), Some(&config));
+    }
+
+    #[test]
+    fn json_excludes_flags_and_unknown_fields() {
+        assert!(parse(&["--config-json={}", "--max-guests=20"]).is_err());
+        assert!(parse(&[r#"--config-json={"maxGuest":20}"#]).is_err());
     }
 }

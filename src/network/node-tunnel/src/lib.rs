@@ -17,10 +17,11 @@ mod send_queue;
 mod server;
 mod userspace;
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 use cluster_network::{Backend, ClusterNetwork, Datapath, Problems};
-use component_base::{SharedEntropy, Tasks};
+use component_base::Tasks;
+use runtime_ipc::rpc;
 use rustls::ClientConfig;
 use tokio::sync::watch;
 
@@ -40,12 +41,10 @@ pub struct Config {
     pub network: ClusterNetwork,
     /// Trusts the cluster CA and presents the node's current client certificate.
     pub tls: Arc<ClientConfig>,
-    /// The path at which to serve [`runtime_ipc::mesh`].
-    pub guest_socket: PathBuf,
+    /// The agent's socket, on which to serve [`runtime_ipc::mesh`]. `None` if it could not be opened.
+    pub guest_socket: Option<rpc::Server>,
     /// Receives unreachable peers and set-up failures.
     pub problems: Problems,
-    /// The source of retry jitter.
-    pub entropy: SharedEntropy,
 }
 
 /// A node's end of the tunnel.
@@ -76,7 +75,7 @@ impl Context {
 impl Tunnel {
     /// Starts the tunnel, which runs until `tasks` stops. Failures are retried, and reported to [`Config::problems`].
     pub fn start(config: Config, tasks: &Tasks) -> Arc<Self> {
-        let Config { client, node_name, network, tls, guest_socket, problems, entropy } = config;
+        let Config { client, node_name, network, tls, guest_socket, problems } = config;
         let (publisher, nodes) = watch::channel(Arc::default());
         tasks.spawn("tunnel-nodes", node_watch::run(client, publisher));
         let context = Context { node_name, nodes, dialer: Dialer::new(&tls), problems, tasks: tasks.clone() };
@@ -86,7 +85,7 @@ impl Tunnel {
         let mut packets = None;
         match (datapath, network.backend) {
             (Datapath::Userspace, _) => streams.start(guest_socket),
-            (Datapath::Kernel, Backend::Tls) => packets = Some(PacketTunnel::start(context, network, entropy)),
+            (Datapath::Kernel, Backend::Tls) => packets = Some(PacketTunnel::start(context, network)),
             (Datapath::Kernel, Backend::Auto | Backend::Vxlan) => kernel::delete_unused_device(),
         }
 

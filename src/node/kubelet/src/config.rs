@@ -43,6 +43,8 @@ pub struct Config {
     pub has_listed_pods: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The path of the CRI socket.
     pub cri_socket: PathBuf,
+    /// The socket on which the runtime requests deferred volumes. Without one, all volumes are written in advance.
+    pub agent_socket: Option<runtime_ipc::rpc::Server>,
     /// The listen address of the kubelet API. Port 0 selects a free port.
     pub listen: SocketAddr,
     /// Whether the kubelet API also listens on 127.0.0.1, at the same port.

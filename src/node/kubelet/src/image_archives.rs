@@ -12,19 +12,19 @@ use std::{
     time::Duration,
 };
 
-use cri::{labels, v1};
+use component_base::Backoff;
+use cri::v1;
 use fs_utils::watch::FsWatch;
+use runtime_ipc::{import::import_images, protocol::FaultCode, rpc::CallError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tonic::Code;
 
 use crate::{context::Context, events::Severity, node::RuntimeLink, pods::Pods};
 
 const RECORDS_FILE: &str = "image-archives.json";
 const EXTENSIONS: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst"];
-/// The first delay after a failure that may be temporary. It doubles, since each attempt writes the archive to disk.
-const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// The delay after a failure that may be temporary. It grows long, since each attempt writes the archive to disk.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3_600));
 
 /// Identifies a version of a file without reading it. Inode numbers are not stable on all file systems.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub async fn follow(
     let records = fs::read(context.config.root_dir.join(RECORDS_FILE)).ok();
     let records = records.and_then(|saved| serde_json::from_slice(&saved).ok()).unwrap_or_default();
     let mut importer = Importer { dir, context, pods, records, rejected: HashMap::new() };
-    let mut retry_delay = RETRY_DELAY_MIN;
+    let mut backoff = BACKOFF;
 
     // Keep the old watch until the new one exists, so that no change is missed in between.
     let mut watch;
@@ -77,17 +77,17 @@ pub async fn follow(
 
         match &watch {
             Ok(watch) if is_complete => {
-                retry_delay = RETRY_DELAY_MIN;
+                backoff.reset();
                 watch.changed().await;
-                continue;
             }
-            Ok(watch) => _ = tokio::time::timeout(retry_delay, watch.changed()).await,
+            Ok(watch) => {
+                let _ = tokio::time::timeout(backoff.next_delay(), watch.changed()).await;
+            }
             Err(error) => {
                 tracing::error!(%error, dir = %importer.dir.display(), "failed to watch the image archive directory");
-                tokio::time::sleep(retry_delay).await;
+                backoff.wait().await;
             }
         }
-        retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
     }
 }
 
@@ -129,17 +129,13 @@ impl Importer {
         }
 
         self.context.images.set_importing(true);
-        let annotations = HashMap::from([(labels::IMPORT_FILE.to_owned(), path.to_string_lossy().into_owned())]);
-        let image = Some(v1::ImageSpec { annotations, ..Default::default() });
-        let request = v1::PullImageRequest { image, ..Default::default() };
-        let response = self.context.cri.images.clone().pull_image(request).await;
+        let response = import_images(&self.context.config.cri_socket, &path, None).await;
         // The archive may have been imported in part.
         self.pods.images_imported();
 
         match response {
-            Ok(response) => {
-                let lines = response.get_ref().image_ref.lines();
-                let names: Vec<String> = lines.filter_map(|line| Some(line.split_once(' ')?.0.to_owned())).collect();
+            Ok(images) => {
+                let names: Vec<String> = images.into_iter().map(|image| image.name).collect();
                 let message = format!("Imported {} from {}", names.join(", "), path.display());
                 self.records.insert(file, Record { version, names });
                 self.save().await;
@@ -148,20 +144,13 @@ impl Importer {
             }
             // The file is still being written, and closing it causes another attempt.
             Err(_) if Version::of(&path) != Some(version) => false,
-            Err(status) => {
-                let message = status.message();
+            Err(error) => {
+                let message = error.to_string();
                 let path = path.to_string_lossy();
                 let names_file = message.contains(&*path);
-                self.report(if names_file {
-                    message.to_owned()
-                } else {
-                    format!("failed to import {path}: {message}")
-                });
+                self.report(if names_file { message } else { format!("failed to import {path}: {message}") });
 
-                let is_invalid = matches!(
-                    status.code(),
-                    Code::InvalidArgument | Code::FailedPrecondition | Code::DataLoss | Code::ResourceExhausted
-                );
+                let is_invalid = matches!(error, CallError::Fault(fault) if fault.code() == FaultCode::Invalid);
                 if is_invalid {
                     self.rejected.insert(file, version);
                 }

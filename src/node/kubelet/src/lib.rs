@@ -64,6 +64,7 @@ pub use image_gc::ImageGcPolicy;
 pub use network_policy::NetworkPolicyHook;
 pub use node::{memory_capacity, stop_all_pods};
 pub use pod::{
+    admission::NotNamespacedError,
     dns::{HostDns, HostDnsSource},
     objects::required_objects,
 };
@@ -109,7 +110,7 @@ pub enum KubeletError {
     Files(std::io::Error),
     /// An allowed unsafe sysctl is not namespaced, so Pods could change it for the whole node.
     #[error("invalid allowed unsafe sysctls: {0}")]
-    Sysctls(String),
+    Sysctls(#[source] NotNamespacedError),
     /// The TLS configuration is invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -194,8 +195,8 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let shared = context.clone();
     tasks.spawn("services", async move { shared.services.follow(shared.config.client.clone()).await });
     let shared = context.clone();
-    tasks.spawn("probe-socket", async move { shared.prober.run().await });
-    volumes::serve_requests(&context, &pods, tasks);
+    tasks.spawn("probe-client", async move { shared.prober.run().await });
+    volumes::serve_requests(&context, &pods);
     for listener in listeners {
         tasks.spawn("kubelet-server", server::serve(listener, acceptor.clone(), api.clone()));
     }
@@ -297,6 +298,11 @@ fn shrink_if_sparse<K: Eq + std::hash::Hash, V>(map: &mut std::collections::Hash
         map.shrink_to(map.len() * 2);
     }
 }
+
+/// A failed gRPC call, displayed by [`rpc_error`].
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{}", rpc_error(.0))]
+struct RpcError(tonic::Status);
 
 /// Formats a gRPC error like grpc-go, which is the form that users search for.
 fn rpc_error(status: &tonic::Status) -> String {

@@ -12,11 +12,41 @@ use futures::{
     future::{BoxFuture, Shared},
 };
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, task::JoinError};
 
-use crate::{credentials::Credential, pull_records::PullRecords};
+use crate::{
+    RpcError,
+    credentials::Credential,
+    pull_records::{PullRecords, RecordsError},
+};
 
-type Pull = Shared<BoxFuture<'static, Result<String, String>>>;
+type Pull = Shared<BoxFuture<'static, Result<String, AttemptError>>>;
+
+/// A pull that failed with every credential.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", aggregate(.0))]
+pub struct PullError(Vec<AttemptError>);
+
+/// A pull that failed with one credential.
+#[derive(Debug, Clone, thiserror::Error)]
+enum AttemptError {
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error(transparent)]
+    Records(#[from] RecordsError),
+    #[error(transparent)]
+    Task(Arc<JoinError>),
+}
+
+/// Formats errors like upstream's `Aggregate`.
+fn aggregate(errors: &[AttemptError]) -> String {
+    let mut messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    messages.dedup();
+    match messages.as_slice() {
+        [one] => one.clone(),
+        many => format!("[{}]", many.join(", ")),
+    }
+}
 
 /// The node's in-flight image pulls.
 #[derive(Clone)]
@@ -46,7 +76,7 @@ impl Pulls {
         requested: &str,
         credentials: Vec<Credential>,
         sandbox: v1::PodSandboxConfig,
-    ) -> Result<(String, Duration), String> {
+    ) -> Result<(String, Duration), PullError> {
         let started_at = Instant::now();
         let attempts: Vec<Option<Credential>> =
             if credentials.is_empty() { vec![None] } else { credentials.into_iter().map(Some).collect() };
@@ -62,11 +92,7 @@ impl Pulls {
             }
         }
 
-        errors.dedup();
-        Err(match errors.as_slice() {
-            [one] => one.clone(),
-            many => format!("[{}]", many.join(", ")),
-        })
+        Err(PullError(errors))
     }
 
     fn start(
@@ -97,8 +123,8 @@ impl Pulls {
         // Use a separate task so that the pull continues if the Pod that started it is deleted.
         let task = tokio::spawn(async move {
             let pull = async {
-                let response = client.pull_image(request).await.map_err(|status| crate::rpc_error(&status))?;
-                Ok(response.into_inner().image_ref)
+                let response = client.pull_image(request).await.map_err(RpcError)?;
+                Ok::<_, AttemptError>(response.into_inner().image_ref)
             };
             let result = records.track(&image, id, pull).await;
 
@@ -108,7 +134,7 @@ impl Pulls {
             }
             result
         });
-        async move { task.await.unwrap_or_else(|error| Err(error.to_string())) }.boxed().shared()
+        async move { task.await.unwrap_or_else(|error| Err(AttemptError::Task(error.into()))) }.boxed().shared()
     }
 }
 
@@ -122,7 +148,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let pulls = Pulls::new(client.clone(), Arc::new(PullRecords::open(client, root.path())));
         let pull = pulls.pull("hello:latest", "hello", Vec::new(), v1::PodSandboxConfig::default());
-        assert_eq!(pull.now_or_never(), None, "the caller drops the pull while it is pending");
+        assert!(pull.now_or_never().is_none(), "the caller drops the pull while it is pending");
         let abandoned = pulls.in_flight.lock().values().next().cloned();
         abandoned.expect("the pull is still in flight").await.expect_err("there is no runtime");
         assert!(pulls.in_flight.lock().is_empty());

@@ -14,7 +14,9 @@ use crate::context::Context;
 use crate::pod::observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox};
 use crate::runtime_events::Events;
 
-/// The longest pause between two connection attempts.
+/// The range of the pause between two connection attempts. It grows by a quarter instead of doubling, because every file that a
+/// starting runtime creates causes an attempt, and the pause after the last of them delays all Pods.
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent status calls.
 const MAX_CONCURRENT_CALLS: usize = 32;
@@ -114,7 +116,7 @@ pub async fn follow(
 ) {
     let cri = &context.cri;
     let socket = &context.config.cri_socket;
-    let mut delay = Duration::from_millis(5);
+    let mut delay = RECONNECT_DELAY_MIN;
     loop {
         let attempt = async {
             // Subscribe before listing, so that no change in between is missed.
@@ -131,7 +133,7 @@ pub async fn follow(
 
         match attempt.await {
             Ok((mut events, runtime_name, extensions, list)) => {
-                delay = Duration::from_millis(5);
+                delay = RECONNECT_DELAY_MIN;
                 listed(runtime_name, extensions, list);
 
                 loop {

@@ -62,29 +62,13 @@ impl ImageService for CriImages {
 
     async fn pull_image(&self, request: Request<v1::PullImageRequest>) -> RpcResult<v1::PullImageResponse> {
         let v1::PullImageRequest { image: requested, auth, sandbox_config } = request.into_inner();
-        let file = requested.as_ref().and_then(|image| image.annotations.get(labels::IMPORT_FILE).cloned());
-        let name = image_name(requested);
-        let store = &self.pods.images;
-        let image_ref = match file {
-            // Pod annotations are forwarded with pulls, and must not be able to open files on the node.
-            Some(_) if sandbox_config.is_some() => {
-                let message =
-                    format!("annotation {} is not allowed on Pods: use coracle image import", labels::IMPORT_FILE);
-                return Err(Status::permission_denied(message));
-            }
-            Some(file) => match name {
-                Ok(name) => store.import(Path::new(&file), &name).await.map(|record| record.id.to_string()),
-                Err(_unnamed) => {
-                    let imported = store.import_all(Path::new(&file)).await;
-                    imported.map(|images| images.iter().map(|(name, id)| format!("{name} {id}\n")).collect())
-                }
-            },
-            None => {
-                let credentials = auth.map(credentials).transpose()?.flatten();
-                store.pull(&name?, credentials, &self.registries).await.map(|record| record.id.to_string())
-            }
-        };
-        Ok(Response::new(v1::PullImageResponse { image_ref: image_ref.map_err(image_status_error)? }))
+        if requested.as_ref().is_some_and(|image| image.annotations.contains_key(labels::IMPORT_FILE)) {
+            return Err(reject_import(sandbox_config.is_some()));
+        }
+
+        let credentials = auth.map(credentials).transpose()?.flatten();
+        let pulled = self.pods.images.pull(&image_name(requested)?, credentials, &self.registries).await;
+        Ok(Response::new(v1::PullImageResponse { image_ref: pulled.map_err(image_status_error)?.id.to_string() }))
     }
 
     async fn remove_image(&self, request: Request<v1::RemoveImageRequest>) -> RpcResult<v1::RemoveImageResponse> {
@@ -105,6 +89,18 @@ impl ImageService for CriImages {
         };
         let measured = tokio::task::spawn_blocking(measure).await;
         measured.map(Response::new).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+/// The error for a pull with [`labels::IMPORT_FILE`], which would otherwise fetch an unrelated image of the same name.
+fn reject_import(is_for_pod: bool) -> Status {
+    let key = labels::IMPORT_FILE;
+    if is_for_pod {
+        Status::permission_denied(format!("annotation {key} is not allowed on Pods: use coracle image import"))
+    } else {
+        Status::unimplemented(format!(
+            "annotation {key} is not supported: import with the runtime's release of coracle"
+        ))
     }
 }
 
@@ -156,7 +152,7 @@ fn credentials(auth: v1::AuthConfig) -> Result<Option<Credentials>, Status> {
         return Ok(Some(Credentials::Bearer(auth.registry_token)));
     }
     Credentials::from_docker(auth.username, auth.password, &auth.auth, auth.identity_token)
-        .map_err(Status::invalid_argument)
+        .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ pub struct CriRuntime {
     pub pods: Arc<Pods>,
     /// The streaming server for exec, attach and port-forward.
     pub streams: Arc<StreamingServer>,
-    /// Whether the probe socket is open.
+    /// Whether the socket for probes is open.
     pub serves_probes: bool,
 }
 

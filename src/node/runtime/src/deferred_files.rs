@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, path::Path};
 
-use cri::{log::rotation::Limits, v1};
+use cri::{log::rotation::Limits, reason::Reason, v1};
 use runtime_ipc::deferred_files::{DeferredFiles, MANAGED_LOG, VolumesRequired, create_file};
 use tonic::{Status, metadata::MetadataMap};
 
@@ -13,7 +13,7 @@ pub fn take(config: &mut v1::ContainerConfig, pod_uid: &str, is_linux: bool) -> 
         return Ok(deferred);
     }
     if deferred.volumes.is_some() {
-        return Err(Status::failed_precondition(VolumesRequired.to_string()));
+        return Err(Reason::VolumesRequired.attach(Status::failed_precondition(VolumesRequired.to_string())));
     }
 
     for mount in &config.mounts {
@@ -25,13 +25,18 @@ pub fn take(config: &mut v1::ContainerConfig, pod_uid: &str, is_linux: bool) -> 
     Ok(DeferredFiles::default())
 }
 
+/// A malformed value of [`MANAGED_LOG`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid annotation {MANAGED_LOG}: {0:?} is not BYTES,FILES")]
+pub struct InvalidLogLimits(String);
+
 /// Returns the limits of a log that the runtime or a shim rotates.
-pub fn log_limits(annotations: &HashMap<String, String>) -> Result<Option<Limits>, String> {
+pub fn log_limits(annotations: &HashMap<String, String>) -> Result<Option<Limits>, InvalidLogLimits> {
     let Some(value) = annotations.get(MANAGED_LOG) else { return Ok(None) };
     let limits = value
         .split_once(',')
         .and_then(|(bytes, files)| Some(Limits { bytes_max: bytes.parse().ok()?, files_max: files.parse().ok()? }));
-    limits.map(Some).ok_or_else(|| format!("invalid annotation {MANAGED_LOG}: {value:?} is not BYTES,FILES"))
+    limits.map(Some).ok_or_else(|| InvalidLogLimits(value.clone()))
 }
 
 /// Creates a managed log before its path is returned to a client such as crictl, which expects the file to exist.

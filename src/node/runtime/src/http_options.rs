@@ -16,6 +16,17 @@ const SPIN_PORT_DEFAULT: u16 = 80;
 const CONCURRENT_REQUESTS_DEFAULT: NonZeroU32 = NonZeroU32::new(16).expect("not zero");
 const REQUEST_TIMEOUT_SECONDS_DEFAULT: u32 = 60;
 
+/// An invalid annotation.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpOptionsError {
+    /// A Pod annotation has a value of the wrong type.
+    #[error("annotation {key}: {value:?} is not {expected}")]
+    Value { key: &'static str, value: String, expected: &'static str },
+    /// The kubelet's list of the container's ports is malformed.
+    #[error("annotation {key}: {0}", key = labels::CONTAINER_PORTS)]
+    Ports(#[source] serde_json::Error),
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Port {
@@ -34,7 +45,7 @@ pub fn http_options(
     config: &v1::ContainerConfig,
     annotations: &HashMap<String, String>,
     is_spin: bool,
-) -> Result<HttpOptions, String> {
+) -> Result<HttpOptions, HttpOptionsError> {
     let count = |key| parse::<NonZeroU32>(annotations, key, "a positive integer");
     let seconds = parse(annotations, labels::REQUEST_TIMEOUT_SECONDS, "a number of seconds")?;
     let seconds = seconds.unwrap_or(REQUEST_TIMEOUT_SECONDS_DEFAULT);
@@ -49,16 +60,20 @@ pub fn http_options(
     })
 }
 
-fn parse<T: FromStr>(annotations: &HashMap<String, String>, key: &str, expected: &str) -> Result<Option<T>, String> {
-    let parse = |text: &String| text.parse().map_err(|_| format!("annotation {key}: {text:?} is not {expected}"));
+fn parse<T: FromStr>(
+    annotations: &HashMap<String, String>,
+    key: &'static str,
+    expected: &'static str,
+) -> Result<Option<T>, HttpOptionsError> {
+    let parse =
+        |value: &String| value.parse().map_err(|_| HttpOptionsError::Value { key, value: value.clone(), expected });
     annotations.get(key).map(parse).transpose()
 }
 
 /// Returns the container's port named `http`, or else its first TCP port.
-fn declared_port(config: &v1::ContainerConfig) -> Result<Option<u16>, String> {
+fn declared_port(config: &v1::ContainerConfig) -> Result<Option<u16>, HttpOptionsError> {
     let Some(text) = config.annotations.get(labels::CONTAINER_PORTS) else { return Ok(None) };
-    let ports: Vec<Port> =
-        serde_json::from_str(text).map_err(|error| format!("annotation {}: {error}", labels::CONTAINER_PORTS))?;
+    let ports: Vec<Port> = serde_json::from_str(text).map_err(HttpOptionsError::Ports)?;
 
     let mut tcp = ports.iter().filter(|port| port.protocol.is_empty() || port.protocol == "TCP");
     let named = tcp.clone().find(|port| port.name == "http");
@@ -74,12 +89,12 @@ mod tests {
         let port = |ports: Option<&str>| {
             let annotations = ports.map(|ports| (labels::CONTAINER_PORTS.to_owned(), ports.to_owned()));
             let config = v1::ContainerConfig { annotations: annotations.into_iter().collect(), ..Default::default() };
-            http_options(&config, &HashMap::new(), false).map(|options| options.port)
+            http_options(&config, &HashMap::new(), false).map(|options| options.port).ok()
         };
-        assert_eq!(port(None), Ok(8080));
-        assert_eq!(port(Some(r#"[{"containerPort":53,"protocol":"UDP"},{"containerPort":80}]"#)), Ok(80));
+        assert_eq!(port(None), Some(8080));
+        assert_eq!(port(Some(r#"[{"containerPort":53,"protocol":"UDP"},{"containerPort":80}]"#)), Some(80));
         let named = r#"[{"containerPort":9000,"name":"metrics"},{"containerPort":80,"name":"http","protocol":"TCP"}]"#;
-        assert_eq!(port(Some(named)), Ok(80));
-        assert!(port(Some("nonsense")).is_err());
+        assert_eq!(port(Some(named)), Some(80));
+        assert_eq!(port(Some("nonsense")), None);
     }
 }

@@ -4,7 +4,8 @@
 //!   kubelet ──── CRI ────► cri_runtime ─► pods ─┬─► runtime_wasm (instances)
 //!                                               ├─► runtime_oci  (processes)
 //!                          cri_images ──────────┼─► images      (store, compiler)
-//!   kube-proxy ─ fd ─────► handoff ─────────────┘   cni         (Pod IPs, links)
+//!   kubelet, CLI ────────► ipc ─────────────────┤
+//!   kube-proxy ─ fd ─────► handoff ─────────────┤   cni         (Pod IPs, links)
 //!                                               └─► records     (on-disk state)
 //! ```
 //!
@@ -23,6 +24,7 @@ mod cri_runtime;
 mod deferred_files;
 mod events;
 mod http_options;
+mod ipc;
 mod pods;
 mod records;
 mod service;

@@ -16,9 +16,10 @@ use cri::server::ServeError;
 use cri_streaming::StreamingServer;
 use disk_quota::NodeDisks;
 use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
+use futures::future::BoxFuture;
 use images::{Compiler, ImageError, Registries, Store};
 use net_utils::unix::SocketError;
-use runtime_ipc::{handoff::HandoffListener, probe};
+use runtime_ipc::handoff::HandoffListener;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::{PoolSize, WasmRuntime};
 use tokio::net::{TcpListener, UnixListener};
@@ -27,8 +28,10 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     cri_images::CriImages,
     cri_runtime::CriRuntime,
+    ipc,
     pods::{NetworkConfig, Pods, PodsConfig, PodsError},
     state_dir::{StateDirError, lock_root},
+    workload::HandoffRejection,
 };
 
 /// How long in-flight requests may take to finish at shutdown.
@@ -99,7 +102,8 @@ pub struct Runtime {
     registries: Arc<Registries>,
     listener: UnixListener,
     handoff: Option<HandoffListener>,
-    probes: Option<probe::Listener>,
+    /// Serves probes and imports. `None` if their socket could not be opened.
+    ipc: Option<BoxFuture<'static, ()>>,
     streams: (Arc<StreamingServer>, TcpListener),
     _lock: PidFile,
 }
@@ -142,11 +146,15 @@ impl Runtime {
         })?;
 
         let handoff = config.handoff_socket.as_deref().map(HandoffListener::bind).transpose()?;
-        let probes = probe::Listener::bind(&probe::socket_path(&config.socket))
-            .inspect_err(|error| tracing::warn!(%error, "failed to open the probe socket; probes will use TCP"))
-            .ok();
+        let ipc = match ipc::bind(&config.socket, &pods) {
+            Ok(serving) => Some(serving),
+            Err(error) => {
+                tracing::warn!(%error, "failed to serve probes and imports; probes will use TCP");
+                None
+            }
+        };
         let listener = cri::server::bind(&config.socket)?;
-        Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, probes, streams, _lock: lock })
+        Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, ipc, streams, _lock: lock })
     }
 
     /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers.
@@ -154,17 +162,14 @@ impl Runtime {
     /// # Errors
     /// Fails if a socket fails.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { pods, registries, listener, handoff, probes, streams: (streams, streaming), _lock } = self;
+        let Self { pods, registries, listener, handoff, ipc, streams: (streams, streaming), _lock } = self;
         let shutdown = pods.shutdown.clone();
         let images = CriImages { pods: pods.clone(), registries };
-        let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone(), serves_probes: probes.is_some() };
+        let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone(), serves_probes: ipc.is_some() };
         let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
         let cri = tokio::spawn(cri);
         let _network = AbortOnDropHandle::new(tokio::spawn(pods.clone().maintain_network()));
-        let _probes = probes.map(|listener| {
-            let pods = pods.clone();
-            AbortOnDropHandle::new(tokio::spawn(listener.serve(move |request| pods.clone().probe(request))))
-        });
+        let _ipc = ipc.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
 
         let handoff_server = {
             let pods = pods.clone();
@@ -196,7 +201,7 @@ impl Runtime {
     }
 }
 
-async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), String> {
+async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), HandoffRejection> {
     pods.serve_connection(address, connection.into())
 }
 

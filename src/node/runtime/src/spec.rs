@@ -10,12 +10,32 @@ use std::{
 use cri::v1;
 use disk_quota::SizeLimit;
 use images::{Entry, ImageRecord, LinuxConfig, Modules, Program, WasmImage};
-use runtime_ipc::deferred_files::DeferredFiles;
-use runtime_ipc::service_env::ServiceEnv;
-use runtime_ipc::storage_limits::StorageLimits;
+use runtime_ipc::{
+    deferred_files::DeferredFiles,
+    service_env::ServiceEnv,
+    storage_limits::{InvalidLimit, StorageLimits},
+};
 use runtime_wasm::{ContainerSpec, DnsConfig, Entrypoint, Limits, Mount, NetworkNamespace, PodInfo};
 
-use crate::http_options::http_options;
+use crate::{
+    deferred_files::{InvalidLogLimits, log_limits},
+    http_options::{HttpOptionsError, http_options},
+};
+
+/// A container config from which no Wasm spec can be built.
+#[derive(Debug, thiserror::Error)]
+pub enum SpecError {
+    #[error(transparent)]
+    Http(#[from] HttpOptionsError),
+    #[error(transparent)]
+    LogLimits(#[from] InvalidLogLimits),
+    #[error(transparent)]
+    StorageLimit(#[from] InvalidLimit),
+    #[error("exec: {command:?}: executable file not found; the image has {}", binaries.join(", "))]
+    CommandNotFound { command: String, binaries: Vec<String> },
+    #[error("no command specified; set command to one of {}", binaries.join(", "))]
+    NoCommand { binaries: Vec<String> },
+}
 
 /// The sandbox state and paths that a container's spec depends on.
 #[derive(Debug)]
@@ -49,13 +69,13 @@ pub fn wasm_spec(
     config: v1::ContainerConfig,
     image: WasmImage,
     context: SandboxContext<'_>,
-) -> Result<ContainerSpec, String> {
+) -> Result<ContainerSpec, SpecError> {
     let WasmImage { record, entry, files, modules } = image;
     // SpinKube's shim also serves a bare component as an application.
     let is_spin = matches!(entry, Entry::Spin(_)) || context.runtime_handler.contains("spin");
     let http = http_options(&config, &context.sandbox.annotations, is_spin)?;
-    let log_limits = crate::deferred_files::log_limits(&config.annotations)?;
-    let storage = StorageLimits::parse(&config.annotations).map_err(|error| error.to_string())?;
+    let log_limits = log_limits(&config.annotations)?;
+    let storage = StorageLimits::parse(&config.annotations)?;
     let size_limits = size_limits(storage, &context.dir, context.log_path.as_deref());
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
@@ -131,18 +151,14 @@ fn entrypoint(
     selected: Option<Program>,
     command: Option<&String>,
     modules: &Modules,
-) -> Result<Entrypoint, String> {
+) -> Result<Entrypoint, SpecError> {
     let binaries = modules.paths();
     match (entry, selected, command) {
         (Entry::Spin(app), ..) => Ok(Entrypoint::Spin(app)),
         (_, Some(program), _) | (Entry::Program(program), None, None) => Ok(Entrypoint::Program(program)),
         (Entry::Program(program), None, Some(_)) if binaries.len() <= 1 => Ok(Entrypoint::Program(program)),
-        (_, None, Some(command)) => {
-            Err(format!("exec: {command:?}: executable file not found; the image has {}", binaries.join(", ")))
-        }
-        (Entry::Unspecified, None, None) => {
-            Err(format!("no command specified; set command to one of {}", binaries.join(", ")))
-        }
+        (_, None, Some(command)) => Err(SpecError::CommandNotFound { command: command.clone(), binaries }),
+        (Entry::Unspecified, None, None) => Err(SpecError::NoCommand { binaries }),
     }
 }
 
@@ -224,7 +240,8 @@ mod tests {
             "program_name": "app", "blobs": [], "since": 0,
         }))
         .expect("a record");
-        (image.entrypoint, image.cmd) = (words(entrypoint), words(cmd));
+        image.entrypoint = words(entrypoint);
+        image.cmd = words(cmd);
         image
     }
 

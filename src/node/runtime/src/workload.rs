@@ -1,8 +1,8 @@
 //! A common interface to Wasm and Linux containers.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use cri::{start_events::StartEvent, v1};
+use cri::{reason::Reason, start_events::StartEvent, v1};
 use cri_streaming::Streams;
 use futures::{FutureExt, future::BoxFuture};
 use runtime_oci::LinuxError;
@@ -34,6 +34,20 @@ pub struct Usage {
     pub rss_bytes: u64,
     /// Total and major page faults.
     pub page_faults: [u64; 2],
+}
+
+/// The reason why the service proxy has to keep a connection that it offered.
+#[derive(Debug, thiserror::Error)]
+pub enum HandoffRejection {
+    /// No running container has the address.
+    #[error("no HTTP component serves at {0}")]
+    NoComponent(SocketAddr),
+    /// Only Wasm containers share the runtime's process.
+    #[error("connections cannot be handed off to a Linux container")]
+    Linux,
+    /// The component does not accept connections.
+    #[error(transparent)]
+    Wasm(io::Error),
 }
 
 impl Workload {
@@ -157,10 +171,10 @@ impl Workload {
     ///
     /// # Errors
     /// Fails if the container is not a running HTTP component.
-    pub fn serve_connection(&self, connection: std::net::TcpStream) -> Result<(), String> {
+    pub fn serve_connection(&self, connection: std::net::TcpStream) -> Result<(), HandoffRejection> {
         match self {
-            Self::Wasm(container) => container.serve_connection(connection).map_err(|error| error.to_string()),
-            Self::Linux(_) => Err("connections cannot be handed off to a Linux container".to_owned()),
+            Self::Wasm(container) => container.serve_connection(connection).map_err(HandoffRejection::Wasm),
+            Self::Linux(_) => Err(HandoffRejection::Linux),
         }
     }
 
@@ -238,6 +252,7 @@ fn record(code: i32, reason: &str, message: String, at: jiff::Timestamp) -> Exit
 pub fn wasm_status(error: RuntimeError) -> Status {
     let message = error.to_string();
     match error {
+        _ if error.requires_volumes() => Reason::VolumesRequired.attach(Status::invalid_argument(message)),
         RuntimeError::Load(_) | RuntimeError::AlreadyStarted | RuntimeError::Listen(_) => {
             Status::failed_precondition(message)
         }

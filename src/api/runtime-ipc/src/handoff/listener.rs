@@ -43,10 +43,11 @@ impl HandoffListener {
     ///
     /// # Errors
     /// Fails if accepting on the socket fails.
-    pub async fn serve<H, F>(self, handler: H) -> io::Result<()>
+    pub async fn serve<H, F, E>(self, handler: H) -> io::Result<()>
     where
         H: Fn(SocketAddr, OwnedFd) -> F + Send + Sync + 'static,
-        F: Future<Output = Result<(), String>> + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: ToString + 'static,
     {
         let handler = Arc::new(handler);
         // Dropping this future drops the set, which closes every channel.
@@ -80,10 +81,11 @@ fn is_transient(error: &io::Error) -> bool {
     [Errno::INTR, Errno::CONNABORTED].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-async fn serve_channel<H, F>(channel: Arc<AsyncFd<OwnedFd>>, handler: Arc<H>)
+async fn serve_channel<H, F, E>(channel: Arc<AsyncFd<OwnedFd>>, handler: Arc<H>)
 where
     H: Fn(SocketAddr, OwnedFd) -> F + Send + Sync + 'static,
-    F: Future<Output = Result<(), String>> + Send + 'static,
+    F: Future<Output = Result<(), E>> + Send + 'static,
+    E: ToString + 'static,
 {
     let mut buffer = [0; message::MESSAGE_BYTES_MAX];
     // Dropping this future aborts the pending responses, which closes the channel.
@@ -106,7 +108,7 @@ where
         let response = descriptor.map(|descriptor| handler(pod, descriptor));
         responses.spawn(async move {
             let response = match response {
-                Some(response) => response.await,
+                Some(response) => response.await.map_err(|error| error.to_string()),
                 None => Err("offer has no file descriptor".to_owned()),
             };
             if let Err(error) = message::send(&channel, &message::encode_response(id, &response), None).await {
@@ -179,7 +181,7 @@ mod tests {
 
         let never = |_, descriptor| async move {
             let _held = descriptor;
-            std::future::pending().await
+            std::future::pending::<Result<(), String>>().await
         };
         let serving = tokio::spawn(HandoffListener::bind(&path).expect("a listener").serve(never));
         let call = {

@@ -1,17 +1,29 @@
 //! Access to the cluster's key-value service for Wasm guests.
 //!
 //! ```text
-//!  runtime: Client ──► Unix socket ──► agent: serve ──► POST /coracle/v1/keyvalue ──► server
+//!  runtime: Client ──► agent.sock ──► agent: serve ──► POST /coracle/v1/keyvalue ──► server
 //! ```
 //!
 //! The [`Client`] sends batches of operations, each on a connection of its own. The agent relays them unchanged, with
 //! the node's credentials. All protocol state is in the client and in the store, so a batch can be retried through a
-//! restarted agent or another server. Only the socket's owner can connect to it.
+//! restarted agent or another server.
 
 mod client;
-mod socket;
 
-pub use self::{
-    client::{Client, Error},
-    socket::{SOCKET, serve},
+use bytes::Bytes;
+use futures::FutureExt;
+
+pub use self::client::{Client, Error};
+use crate::{
+    protocol::{RelayKeyValue, RelayedKeyValue},
+    rpc::Server,
 };
+
+/// Serves the clients on the agent's socket. `relay` maps an encoded request to an encoded response, and is cancelled if the
+/// client disconnects.
+pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'static)
+where
+    F: Future<Output = Bytes> + Send + 'static,
+{
+    server.handle(move |call: RelayKeyValue| relay(call.request).map(|response| Ok(RelayedKeyValue { response })));
+}

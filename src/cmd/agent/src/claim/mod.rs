@@ -23,7 +23,7 @@ use std::{
 };
 
 use api_client::node_liveness::{NameInUse, wait_for_heartbeat};
-use component_base::Entropy;
+use component_base::{Backoff, Entropy};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
@@ -42,8 +42,8 @@ use plan::{ANNOTATION, Candidate, Claim, Step};
 use crate::{Identity, KUBELET_DIR, LocalServer, files};
 
 const INSTANCE_LENGTH: usize = 16;
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+const ACQUIRE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Acquires the claim on a Node, and defends it.
 pub struct Claimant {
@@ -134,7 +134,7 @@ impl Claimant {
                     Ok(_) => {}
                     Err(error) => {
                         tracing::debug!(%error, "failed to watch the Node; retrying");
-                        sleep(MAX_BACKOFF).await;
+                        sleep(WATCH_RETRY_DELAY).await;
                     }
                 }
             }
@@ -142,14 +142,13 @@ impl Claimant {
     }
 
     async fn acquire(&mut self) -> Result<(), NameInUse> {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = ACQUIRE_BACKOFF;
         loop {
             match self.try_acquire().await {
                 Ok(outcome) => return outcome,
                 Err(error) => tracing::debug!(%error, "failed to claim the Node; retrying"),
             }
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            backoff.wait().await;
         }
     }
 

@@ -56,8 +56,7 @@ impl Context {
             node_name: config.identity.node_name().to_owned(),
             node_ip: config.node_ip,
             network: config.network,
-            has_external_cni: config.runtime_endpoint.is_some()
-                || config.runtime_arguments.iter().any(|argument| argument == "--network-plugin-dir"),
+            has_external_cni: config.runtime_endpoint.is_some() || config.runtime.network_plugins.is_some(),
             problems: Problems::default(),
             primary_blocks: primary_blocks.subscribe(),
             has_policies: watch::Sender::new(true),

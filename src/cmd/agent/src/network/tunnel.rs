@@ -9,20 +9,20 @@ use component_base::Tasks;
 use futures::{FutureExt, future::BoxFuture};
 use kube_proxy::{DatagramSink, Forwarded, UdpFlow};
 use node_tunnel::{Caller, StreamTunnel, Tunnel};
+use runtime_ipc::rpc;
 use tokio::net::TcpStream;
 
 use super::Context;
 use crate::Config;
 
-pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Arc<Tunnel> {
+pub fn start(context: &Context, config: &Config, guest_socket: Option<rpc::Server>, tasks: &Tasks) -> Arc<Tunnel> {
     let config = node_tunnel::Config {
         client: context.client.clone(),
         node_name: context.node_name.clone(),
         network: context.network,
         tls: config.identity.kubelet_client_tls(),
-        guest_socket: config.data_dir.path().join("runtime").join(runtime_ipc::mesh::SOCKET),
+        guest_socket,
         problems: context.problems.clone(),
-        entropy: config.entropy.clone(),
     };
     Tunnel::start(config, tasks)
 }

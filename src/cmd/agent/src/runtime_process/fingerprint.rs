@@ -12,6 +12,7 @@ use std::{
 };
 
 use rustix::process::{Resource, getrlimit};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::RuntimeCommand;
@@ -23,14 +24,30 @@ pub const VARIABLE: &str = "CORACLE_RUNTIME_FINGERPRINT";
 const INHERITED: [&str; 6] = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 
 /// Hashes the arguments, the inherited environment, the files that either names, and the limit on open files.
-pub fn of(command: &RuntimeCommand) -> String {
+pub fn of(command: &RuntimeCommand) -> io::Result<String> {
+    let mut command = command.clone();
     // The Pod CIDR is only a default until the kubelet sends the Node's, and `coracle up` passes it only on its first start.
-    let mut settings = RuntimeCommand { pod_cidr: None, ..command.clone() }.command_line();
+    command.config.pod_cidr = None;
+    let mut settings = command.command_line()?;
+
+    // Any string of the config may name a file. Only this one is read again by a running runtime.
+    command.config.private_registry_file = None;
+    settings.extend(strings_in(serde_json::to_value(&command.config)?));
+
     for name in INHERITED.into_iter().flat_map(|name| [name.to_owned(), name.to_lowercase()]) {
         settings.push(std::env::var_os(name).unwrap_or_default());
     }
     settings.push(format!("{:?}", getrlimit(Resource::Nofile).maximum).into());
-    hash(&settings)
+    Ok(hash(&settings))
+}
+
+fn strings_in(value: Value) -> Vec<OsString> {
+    match value {
+        Value::String(string) => vec![string.into()],
+        Value::Array(items) => items.into_iter().flat_map(strings_in).collect(),
+        Value::Object(fields) => fields.into_values().flat_map(strings_in).collect(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => Vec::new(),
+    }
 }
 
 fn hash(settings: &[OsString]) -> String {
@@ -52,7 +69,7 @@ pub fn difference(pid: i32, command: &RuntimeCommand) -> io::Result<Option<&'sta
         return Ok(Some("binary"));
     }
 
-    let has_same_settings = has_entry(pid, "environ", format!("{VARIABLE}={}", of(command)).as_ref())?;
+    let has_same_settings = has_entry(pid, "environ", format!("{VARIABLE}={}", of(command)?).as_ref())?;
     Ok((!has_same_settings).then_some("settings"))
 }
 
@@ -92,7 +109,45 @@ fn has_same_content(first: &Path, second: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use runtime_ipc::RuntimeConfig;
+
     use super::*;
+
+    fn fingerprint(config: &RuntimeConfig) -> String {
+        let command = RuntimeCommand {
+            executable: "coracle".into(),
+            root: "runtime".into(),
+            socket: "runtime/cri.sock".into(),
+            handoff_socket: "runtime/handoff.sock".into(),
+            registry_socket: "runtime/images.sock".into(),
+            end_containers: false,
+            config: config.clone(),
+        };
+        of(&command).expect("all paths are UTF-8")
+    }
+
+    #[test]
+    fn fingerprint_covers_the_config_except_for_the_pod_cidr() {
+        let default = RuntimeConfig::default();
+
+        assert_ne!(fingerprint(&RuntimeConfig { max_guests: Some(20), ..default.clone() }), fingerprint(&default));
+        let with_cidr = RuntimeConfig { pod_cidr: Some("10.0.0.0/24".to_owned()), ..default.clone() };
+        assert_eq!(fingerprint(&with_cidr), fingerprint(&default));
+    }
+
+    #[test]
+    fn fingerprint_covers_the_content_of_files_that_are_read_only_at_the_start() {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let read_once = RuntimeConfig { registry_ca_files: vec![file.path().into()], ..RuntimeConfig::default() };
+        let read_again = RuntimeConfig { private_registry_file: Some(file.path().into()), ..RuntimeConfig::default() };
+        let before = [&read_once, &read_again].map(fingerprint);
+
+        fs::write(file.path(), "changed").expect("write succeeds");
+
+        assert_ne!(fingerprint(&read_once), before[0]);
+        assert_eq!(fingerprint(&read_again), before[1]);
+        assert_ne!(before[1], fingerprint(&RuntimeConfig::default()), "its path is covered");
+    }
 
     #[test]
     fn hash_covers_word_boundaries_and_named_files() {

@@ -16,8 +16,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use component_base::Backoff;
 use fs_utils::pid_file::PidFile;
 use nix::{fcntl::OFlag, unistd::pipe2};
+use runtime_ipc::RuntimeConfig;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::{Interest, unix::AsyncFd};
 use tokio_util::sync::CancellationToken;
@@ -28,14 +30,15 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A runtime that ran this long is restarted without backoff.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
-/// The maximum backoff for a runtime that keeps crashing.
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// The delay before restarting a runtime that keeps crashing.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// A larger log is rotated when the runtime starts.
 const LOG_BYTES_MAX: u64 = 10 << 20;
 /// How long an outdated runtime may take to exit. It drains Wasm containers and CRI calls for 5 s each.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Makes a runtime stop Linux containers too when it is terminated.
-pub(crate) const END_CONTAINERS_FLAG: &str = "--end-containers";
+/// Makes a runtime stop Linux containers too when it is terminated. It is not a field of [`RuntimeConfig`], because the agents of
+/// all releases look for it on the command line of a runtime that they replace.
+const END_CONTAINERS_FLAG: &str = "--end-containers";
 
 /// The runtime's command line.
 #[derive(Debug, Clone)]
@@ -50,17 +53,15 @@ pub struct RuntimeCommand {
     pub handoff_socket: PathBuf,
     /// The socket on which the agent relays requests to the cluster registry.
     pub registry_socket: PathBuf,
-    /// The Pod CIDR. If `None`, the kubelet sets it over CRI.
-    pub pod_cidr: Option<String>,
-    /// The MTU of Pod links, which selects the kernel datapath.
-    pub kernel_pod_mtu: Option<u32>,
-    /// Additional arguments, such as registry options.
-    pub arguments: Vec<String>,
+    /// Whether the runtime stops Linux containers when it is terminated.
+    pub end_containers: bool,
+    /// All other settings.
+    pub config: RuntimeConfig,
 }
 
 impl RuntimeCommand {
-    /// Returns the arguments, except for the readiness pipe.
-    fn command_line(&self) -> Vec<OsString> {
+    /// Returns the arguments, except for the readiness pipe. Fails if a path in the config is not UTF-8.
+    fn command_line(&self) -> io::Result<Vec<OsString>> {
         let paths = [
             ("--root", &self.root),
             ("--socket", &self.socket),
@@ -70,12 +71,9 @@ impl RuntimeCommand {
 
         let mut words: Vec<OsString> = vec!["runtime".into(), "serve".into()];
         words.extend(paths.into_iter().flat_map(|(flag, path)| [flag.into(), path.into()]));
-        words.extend(self.pod_cidr.iter().flat_map(|cidr| ["--pod-cidr".into(), cidr.into()]));
-        words.extend(self.arguments.iter().map(OsString::from));
-        if let Some(mtu) = self.kernel_pod_mtu {
-            words.extend(["--datapath", "kernel", "--pod-mtu", &mtu.to_string()].map(OsString::from));
-        }
-        words
+        words.extend(self.end_containers.then(|| END_CONTAINERS_FLAG.into()));
+        words.extend(["--config-json".into(), serde_json::to_string(&self.config)?.into()]);
+        Ok(words)
     }
 }
 
@@ -191,21 +189,22 @@ impl RuntimeProcess {
             }
 
             tracing::error!(pid = self.pid, "the runtime exited; restarting it");
-            let mut backoff =
-                if self.since.elapsed() < STABLE_UPTIME { Duration::from_millis(50) } else { Duration::ZERO };
+            let was_stable = self.since.elapsed() >= STABLE_UPTIME;
+            let mut backoff = RESTART_BACKOFF;
             self = loop {
-                // Only a crash loop backs off.
-                tokio::select! {
-                    () = stop.cancelled() => return,
-                    () = tokio::time::sleep(backoff), if !backoff.is_zero() => {}
-                    () = std::future::ready(()), if backoff.is_zero() => {}
+                // A single crash is repaired at once. Only a crash loop or a failed start backs off.
+                let is_first_attempt = backoff.failures() == 0;
+                let delay = backoff.next_delay();
+                if !(was_stable && is_first_attempt) {
+                    stop.run_until_cancelled(tokio::time::sleep(delay)).await;
                 }
+                if stop.is_cancelled() {
+                    return;
+                }
+
                 match Self::ensure(self.command.clone()).await {
                     Ok(runtime) => break runtime,
-                    Err(error) => {
-                        tracing::error!(%error, "failed to start the runtime; retrying");
-                        backoff = (backoff * 2).clamp(Duration::from_millis(100), MAX_BACKOFF);
-                    }
+                    Err(error) => tracing::error!(%error, "failed to start the runtime; retrying"),
                 }
             };
         }
@@ -280,9 +279,9 @@ fn open_log(path: &Path) -> io::Result<File> {
 fn spawn(command: &RuntimeCommand, log: File, ready_fd: &OwnedFd) -> io::Result<i32> {
     let mut process = Command::new(&command.executable);
     process
-        .args(command.command_line())
+        .args(command.command_line()?)
         .args(["--ready-fd", &ready_fd.as_raw_fd().to_string()])
-        .env(fingerprint::VARIABLE, fingerprint::of(command))
+        .env(fingerprint::VARIABLE, fingerprint::of(command)?)
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);

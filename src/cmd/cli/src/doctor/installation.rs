@@ -44,7 +44,7 @@ impl Installation {
         let Some(node) = &self.node else { return Ok(()) };
         node.eviction.read()?;
         node.host()?;
-        node.images.runtime_arguments()?;
+        node.images.runtime_config()?;
         node.images.credential_providers().map(drop)
     }
 

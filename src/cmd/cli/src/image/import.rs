@@ -1,7 +1,6 @@
 //! `coracle image import`.
 
 use std::{
-    collections::HashMap,
     fs::{self, File, Permissions},
     io::{self, IsTerminal, Read},
     os::unix::fs::PermissionsExt,
@@ -9,11 +8,12 @@ use std::{
 };
 
 use clap::Args;
-use cri::v1::{ImageFsInfoRequest, ImageSpec, PullImageRequest};
+use cri::v1::ImageFsInfoRequest;
 use images::blobs::Blobs;
+use runtime_ipc::{import::import_images, protocol::ImportedImage};
 use tempfile::NamedTempFile;
 
-use super::{ImageServiceClient, NodeSocket, inspect::Report, progress, runtime_error};
+use super::{ImageServiceClient, NodeImageError, NodeSocket, inspect::Report, progress, runtime_error};
 use crate::{
     CliError,
     context::{print_hint, print_line},
@@ -55,8 +55,8 @@ impl Import {
         let path = spooled.as_ref().map_or(self.file.as_path(), NamedTempFile::path);
         let path = fs::canonicalize(path).map_err(CliError::file(&self.file))?;
 
-        let imported = self.import(&mut images, &path).await?;
-        for (name, id) in &imported {
+        let imported = self.import(&socket, images.clone(), &path).await?;
+        for ImportedImage { name, id } in &imported {
             print_line(&format!("imported {name} as {id}"));
             // The import has succeeded, whether or not the runtime can describe the image.
             let reports = Report::of_image(&mut images, id).await.ok().flatten();
@@ -64,7 +64,7 @@ impl Import {
         }
 
         if !self.local {
-            let names: Vec<&str> = imported.iter().map(|(name, _)| name.as_str()).collect();
+            let names: Vec<&str> = imported.iter().map(|image| image.name.as_str()).collect();
             push::publish(&path, &names, &socket, self.kubeconfig.as_deref()).await;
         }
         Ok(())
@@ -86,28 +86,16 @@ impl Import {
         Ok(Some(Box::new(File::open(&self.file).map_err(CliError::file(&self.file))?)))
     }
 
-    /// Imports the file at the absolute `path`. Returns the names with their image IDs.
-    async fn import(&self, images: &mut Client, path: &Path) -> Result<Vec<(String, String)>, CliError> {
-        let path = path.to_string_lossy().into_owned();
+    /// Imports the file at the absolute `path` into the runtime at `socket`, and shows the progress.
+    async fn import(&self, socket: &Path, images: Client, path: &Path) -> Result<Vec<ImportedImage>, NodeImageError> {
         let label = if self.file == Path::new("-") { "standard input".into() } else { self.file.to_string_lossy() };
-        let annotations = HashMap::from([(cri::labels::IMPORT_FILE.to_owned(), path.clone())]);
-        let image = ImageSpec { image: self.name.clone().unwrap_or_default(), annotations, ..ImageSpec::default() };
-
-        let progress = progress::show(images.clone(), self.name.as_deref().unwrap_or(&label));
-        let response = tokio::select! {
-            response = images.pull_image(PullImageRequest { image: Some(image), ..Default::default() }) => response,
-            never = progress => match never {},
+        let imported = tokio::select! {
+            imported = import_images(socket, path, self.name.as_deref()) => imported,
+            never = progress::show(images, self.name.as_deref().unwrap_or(&label)) => match never {},
         };
-        let response = response.map_err(|status| CliError::Usage(status.message().replace(&path, &label)))?;
 
-        let image_ref = response.into_inner().image_ref;
-        Ok(match &self.name {
-            Some(name) => vec![(name.clone(), image_ref)],
-            None => {
-                let pairs = image_ref.lines().filter_map(|line| line.split_once(' '));
-                pairs.map(|(name, id)| (name.to_owned(), id.to_owned())).collect()
-            }
-        })
+        let path = path.to_string_lossy().into_owned();
+        imported.map_err(|error| NodeImageError::Import { error, path, label: label.into_owned() })
     }
 }
 
@@ -116,7 +104,7 @@ impl Import {
 async fn runtime_temporary_dir(images: &mut Client) -> Result<PathBuf, CliError> {
     let info = images.image_fs_info(ImageFsInfoRequest::default()).await.map_err(runtime_error)?.into_inner();
     let store = info.image_filesystems.into_iter().find_map(|usage| usage.fs_id);
-    let store = store.ok_or_else(|| CliError::Usage("the runtime reports no image store".to_owned()))?;
+    let store = store.ok_or(NodeImageError::NoImageStore)?;
     Ok(Blobs::temporary_dir(Path::new(&store.mountpoint)))
 }
 
@@ -127,7 +115,7 @@ fn spool(file: &Path, mut stream: Box<dyn Read + Send>, dir: &Path) -> Result<Na
     spooled.as_file().set_permissions(Permissions::from_mode(0o644)).map_err(CliError::file(dir))?;
 
     match io::copy(&mut stream, &mut spooled) {
-        Ok(0) => Err(CliError::Usage(format!("failed to import {}: the input is empty", file.display()))),
+        Ok(0) => Err(NodeImageError::EmptyInput(file.to_owned()).into()),
         Ok(_) => Ok(spooled),
         Err(source) => Err(CliError::System { action: "copy the input to the image store", source }),
     }

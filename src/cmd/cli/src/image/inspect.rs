@@ -6,7 +6,7 @@ use clap::Args;
 use images::{Format, Interface, Kind, package::Artifact};
 use serde::Serialize;
 
-use super::{ImageServiceClient, NodeSocket, runtime_error, verbose_status};
+use super::{ImageServiceClient, NodeImageError, NodeSocket, runtime_error, verbose_status};
 use crate::{CliError, context::print_line};
 
 /// Arguments of `coracle image inspect`.
@@ -53,11 +53,8 @@ impl Inspect {
             return Ok(Report::all(Artifact::from_path(path)?.interfaces));
         }
 
-        Report::of_image(&mut self.node.images().await?, target).await?.ok_or_else(|| {
-            CliError::Usage(format!(
-                "{target} is neither a file nor a Wasm image on this node; see `coracle image list`"
-            ))
-        })
+        let reports = Report::of_image(&mut self.node.images().await?, target).await?;
+        Ok(reports.ok_or_else(|| NodeImageError::UnknownTarget(target.clone()))?)
     }
 }
 
@@ -69,7 +66,7 @@ impl Report {
     ) -> Result<Option<Vec<Self>>, CliError> {
         let info = verbose_status(images, name).await.map_err(runtime_error)?;
         let Some(json) = info.get(cri::labels::IMAGE_INTERFACES) else { return Ok(None) };
-        let invalid = |error| CliError::Usage(format!("failed to decode the interfaces of {name}: {error}"));
+        let invalid = |cause| NodeImageError::Interfaces { name: name.to_owned(), cause };
         Ok(Some(Self::all(serde_json::from_str(json).map_err(invalid)?)))
     }
 

@@ -20,6 +20,7 @@ use crate::{
     CliError,
     cluster::{ClusterOptions, local_kubeconfig, user_kubeconfig},
     context::print_hint,
+    image::NodeImageError,
 };
 
 /// How long an import on a node without a reachable server is delayed.
@@ -52,9 +53,7 @@ async fn push(client: &RegistryClient, file: &ImageFile, name: &str) -> Result<(
 async fn connect(cri_socket: &Path, kubeconfig: Option<&Path>) -> Result<RegistryClient, CliError> {
     let kubeconfig = match kubeconfig {
         Some(path) => path.to_owned(),
-        None => find_kubeconfig(cri_socket).await.ok_or_else(|| {
-            CliError::Usage("found no kubeconfig for this node's cluster; pass one with --kubeconfig".to_owned())
-        })?,
+        None => find_kubeconfig(cri_socket).await.ok_or(NodeImageError::NoKubeconfig)?,
     };
     let client = RegistryClient(ClusterOptions::new(Some(kubeconfig), None).client()?);
     let ping = tokio::time::timeout(PING_TIMEOUT, client.ping()).await;

@@ -20,12 +20,11 @@ use std::{
     collections::HashMap,
     io,
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
     sync::Arc,
 };
 
 use parking_lot::Mutex;
-use runtime_ipc::mesh::Protocol;
+use runtime_ipc::{mesh::Protocol, rpc};
 use tokio::sync::Semaphore;
 
 pub use self::udp::UdpSender;
@@ -48,7 +47,7 @@ impl StreamTunnel {
     }
 
     /// Starts capturing traffic that is addressed directly to remote Pod IPs.
-    pub(crate) fn start(self: &Arc<Self>, guest_socket: PathBuf) {
+    pub(crate) fn start(self: &Arc<Self>, guest_socket: Option<rpc::Server>) {
         let tasks = &self.context.tasks;
         let listeners = Listeners::new(self.clone());
         tasks.spawn("tunnel-connections", self.clone().prune_connections());

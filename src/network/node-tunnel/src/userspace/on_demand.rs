@@ -7,14 +7,16 @@ use std::{
     collections::{HashMap, HashSet},
     io,
     net::{Ipv4Addr, SocketAddr},
-    path::PathBuf,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use cluster_network::{Problem, ProblemKind};
 use parking_lot::Mutex;
-use runtime_ipc::mesh::{self, Protocol};
+use runtime_ipc::{
+    mesh::{self, Protocol},
+    rpc,
+};
 use tokio::{net::TcpListener, time::sleep};
 
 use super::{StreamTunnel, udp_listener::UdpListener};
@@ -51,20 +53,24 @@ impl Listeners {
         &self.tunnel
     }
 
-    /// Serves the runtime's requests at `socket`.
-    pub async fn serve_guests(self: Arc<Self>, socket: PathBuf) {
-        let open = |protocol, pod| match self.open((protocol, pod)) {
+    /// Serves the runtime's requests on the agent's `socket`.
+    pub fn serve_guests(self: &Arc<Self>, socket: Option<&rpc::Server>) {
+        let listeners = self.clone();
+        let open = move |protocol, pod| match listeners.open((protocol, pod)) {
             Ok(_) => {}
             // Another agent on this host listens there, or the guest is replying to a tunnelled flow.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             Err(error) => tracing::warn!(%pod, %error, "failed to listen for a Pod on another node"),
         };
 
-        if let Err(error) = mesh::serve(&socket, open).await {
-            let message = format!("Wasm guests cannot reach Pod IPs on other nodes: {error}");
-            let problem = Problem { kind: ProblemKind::NetworkDegraded, reason: "TunnelFailed", message, object: None };
-            self.tunnel.context.problems.set("node-tunnel/guests", problem);
-        }
+        let cause = match socket.map(|socket| mesh::serve(socket, open)) {
+            Some(Ok(())) => return,
+            Some(Err(error)) => error.to_string(),
+            None => "the agent failed to open its socket for the runtime; see its log".to_owned(),
+        };
+        let message = format!("Wasm guests cannot reach Pod IPs on other nodes: {cause}");
+        let problem = Problem { kind: ProblemKind::NetworkDegraded, reason: "TunnelFailed", message, object: None };
+        self.tunnel.context.problems.set("node-tunnel/guests", problem);
     }
 
     /// Forwards a datagram that the kernel has redirected.

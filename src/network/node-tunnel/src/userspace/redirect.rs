@@ -16,7 +16,6 @@ use std::{
     io::{self, IoSliceMut},
     net::{Ipv4Addr, SocketAddr},
     os::fd::AsRawFd,
-    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -28,6 +27,7 @@ use nix::{
     libc::sockaddr_in,
     sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setsockopt, sockopt},
 };
+use runtime_ipc::rpc;
 use rustix::net::sockopt::ip_original_dst;
 use tokio::{
     io::Interest,
@@ -64,7 +64,7 @@ impl RedirectError {
 
 /// Maintains the rules until the agent stops, and then deletes them. If they cannot be installed, serves the Wasm guests' listener
 /// requests at `guest_socket` instead.
-pub async fn run(listeners: Arc<Listeners>, guest_socket: PathBuf) {
+pub async fn run(listeners: Arc<Listeners>, guest_socket: Option<rpc::Server>) {
     let context = listeners.tunnel().context.clone();
     // Several agents can share a host.
     let name = format!("coracle-tunnel-{:.NODE_NAME_CHARS_MAX$}", context.node_name);
@@ -84,15 +84,16 @@ struct Redirect {
 }
 
 impl Redirect {
-    async fn reconcile(&mut self, guest_socket: PathBuf) {
+    async fn reconcile(&mut self, guest_socket: Option<rpc::Server>) {
         let mut context = self.listeners.tunnel().context.clone();
-        let mut guest_socket = Some(guest_socket);
+        let mut serves_guests = false;
 
         loop {
             let blocks: Vec<_> = context.nodes.borrow_and_update().tunnelled_blocks().collect();
             let result = self.apply(&blocks).await;
-            if let Some(socket) = guest_socket.take_if(|_| result.is_err()) {
-                context.tasks.spawn("tunnel-guests", self.listeners.clone().serve_guests(socket));
+            if result.is_err() && !serves_guests {
+                self.listeners.serve_guests(guest_socket.as_ref());
+                serves_guests = true;
             }
 
             match &result {

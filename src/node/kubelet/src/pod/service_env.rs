@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use cri::v1;
-use runtime_ipc::service_env::{DATA, UnknownVersion, VERSION};
+use cri::{reason::Reason, v1};
+use runtime_ipc::service_env::{DATA, VERSION};
 
 use crate::{context::Context, services::ServiceVariables};
 
@@ -35,11 +35,13 @@ pub(super) async fn create_container(
     config.annotations.insert(VERSION.to_owned(), services.version.clone());
     if services.env.service_count() > ALWAYS_SENT_MAX && services.was_sent.load(Ordering::Relaxed) {
         match create(config.clone(), None).await {
-            Err(status) if status.message() == UnknownVersion.to_string() => {}
+            Err(status) if Reason::UnknownServiceEnv.matches(&status) => {}
             created => return created,
         }
     }
 
     config.annotations.insert(DATA.to_owned(), services.env.encode());
-    create(config, None).await.inspect(|_| services.was_sent.store(true, Ordering::Relaxed))
+    let id = create(config, None).await?;
+    services.was_sent.store(true, Ordering::Relaxed);
+    Ok(id)
 }

@@ -1,15 +1,17 @@
 //! Starts a container: resolves its environment and mounts, creates and starts it through CRI, and runs its postStart
 //! hook.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, io, sync::Arc, time::Duration};
 
-use cri::v1;
+use cri::{reason::Reason, v1};
 use k8s_openapi::api::core::v1::{Container, Pod};
-use runtime_ipc::{deferred_files::VolumesRequired, service_env::ServiceEnv};
+use runtime_ipc::service_env::ServiceEnv;
 
 use super::{
     config::{ContainerInputs, container_config, pod_directory, sandbox_config},
-    environment::{EnvSources, environment},
+    environment::{EnvSources, EnvironmentError, environment},
+    files::FilesError,
+    non_root::NonRootError,
     objects::PodObjects,
     observed_pod::{ObservedContainer, ObservedSandbox, Phase},
     restart_rounds, security_modules, service_env,
@@ -21,7 +23,7 @@ use crate::{
     context::Context,
     events::{Recorder, Severity},
     probes::Target,
-    volumes::{PodVolumes, bind_subpaths, image_mounts, mounts},
+    volumes::{ImageMountError, MountError, PodVolumes, SubPathError, bind_subpaths, image_mounts, mounts},
     wasm_image,
 };
 
@@ -32,7 +34,7 @@ pub struct StartRequest {
     /// The container name.
     pub container: String,
     /// For an ephemeral container with a target: the target's container ID, or the lookup error.
-    pub target_id: Option<Result<String, String>>,
+    pub target_id: Option<Result<String, TargetNotFound>>,
     /// The image reference that the runtime returned.
     pub image: String,
     /// The number of previous starts.
@@ -45,6 +47,32 @@ pub struct StartRequest {
     pub volumes: Arc<PodVolumes>,
     /// The Pod's ConfigMaps and Secrets.
     pub objects: Arc<PodObjects>,
+}
+
+/// An ephemeral container's `targetContainerName` names no current container.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("unable to find target container {0}")]
+pub struct TargetNotFound(pub String);
+
+/// The cause of a `CreateContainerConfigError`.
+#[derive(Debug, thiserror::Error)]
+enum ContainerConfigError {
+    #[error(transparent)]
+    NonRoot(#[from] NonRootError),
+    #[error(transparent)]
+    Environment(#[from] EnvironmentError),
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    #[error(transparent)]
+    SubPath(#[from] SubPathError),
+    #[error(transparent)]
+    ImageMount(#[from] ImageMountError),
+    #[error(transparent)]
+    Target(#[from] TargetNotFound),
+    #[error(transparent)]
+    Files(#[from] FilesError),
+    #[error(transparent)]
+    UserNamespace(io::Error),
 }
 
 /// A failed container start, reported as the container's waiting reason.
@@ -123,7 +151,7 @@ pub async fn start(
             let _ = super::stop::stop_container(context, pod, &container.name, &id, grace, "FailedPostStartHook").await;
             let status = status_of(context, &start.sandbox.id, &id).await.ok().flatten();
             let ended = status.filter(|status| status.phase == Phase::Exited).map(Box::new);
-            return Err(StartError { ended, ..StartError::new("PostStartHookError", cause) });
+            return Err(StartError { ended, ..StartError::new("PostStartHookError", cause.to_string()) });
         }
     }
 
@@ -141,7 +169,7 @@ pub async fn start(
 async fn create(context: &Context, start: &StartRequest, container: &Container) -> Result<String, StartError> {
     let pod = &start.pod;
     let root = &context.config.root_dir;
-    let config_error = |message| StartError::new("CreateContainerConfigError", message);
+    let config_error = |error: ContainerConfigError| StartError::new("CreateContainerConfigError", error.to_string());
 
     // A static Pod must start without an API server.
     if !pod.is_static() {
@@ -154,12 +182,11 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
         let mut config = configure(context, start, container, &services.env).await.map_err(config_error)?;
         let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, &context.dns);
         user_namespace::apply_to_container(root, pod, &mut config, &mut sandbox_config)
-            .map_err(|error| config_error(error.to_string()))?;
+            .map_err(|error| config_error(ContainerConfigError::UserNamespace(error)))?;
 
         let created =
             service_env::create_container(context, &start.sandbox.id, config, sandbox_config, &services).await;
-        let needs_volumes =
-            created.as_ref().is_err_and(|status| status.message().contains(&VolumesRequired.to_string()));
+        let needs_volumes = created.as_ref().is_err_and(|status| Reason::VolumesRequired.matches(status));
         match deferral.take().filter(|_| needs_volumes) {
             Some(deferral) => Box::pin(deferral.write_with_retries(context, pod)).await,
             None => break created,
@@ -241,7 +268,7 @@ async fn configure(
     start: &StartRequest,
     container: &Container,
     services: &ServiceEnv,
-) -> Result<v1::ContainerConfig, String> {
+) -> Result<v1::ContainerConfig, ContainerConfigError> {
     let pod = &start.pod;
     let root = &context.config.root_dir;
     super::non_root::check(context, pod, container, &start.image).await?;
@@ -249,10 +276,9 @@ async fn configure(
     let node = context.node.load_full();
     let ips = if pod.is_host_network() { node.ips.clone() } else { start.sandbox.ips.clone() };
     let sources = EnvSources { objects: &start.objects, services, node: &node, pod_ips: &ips };
-    let environment = environment(pod, container, &sources).map_err(|error| error.to_string())?;
+    let environment = environment(pod, container, &sources)?;
     let runtime_name = context.runtime_name.load();
-    let mounts = mounts(container, &start.volumes, &environment, &runtime_name);
-    let mut mounts = mounts.map_err(|error| error.to_string())?;
+    let mut mounts = mounts(container, &start.volumes, &environment, &runtime_name)?;
     bind_subpaths(&context.cri, &pod_directory(root, pod.uid()), &container.name, &mut mounts).await?;
     mounts.extend(image_mounts(&context.images, container, &start.volumes, &environment).await?);
 

@@ -7,13 +7,17 @@ use k8s_openapi::{
     api::core::v1::{Container, HTTPGetAction, Probe},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use runtime_ipc::probe::{self, Outcome};
+use runtime_ipc::{
+    protocol::{self, ProbeOutcome, ProbeResponse},
+    rpc::{self, BatchClient, Peer},
+};
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout},
 };
 
-use super::{grpc, http};
+use super::{ProbeError, ProbeFailure, error::DialError, grpc, http};
+use crate::RpcError;
 
 /// The granularity of probe periods.
 const TICK: Duration = Duration::from_millis(100);
@@ -25,7 +29,7 @@ pub struct Target {
     pub container_id: String,
     /// The Pod IP, which is the default destination of network probes.
     pub ip: String,
-    /// Whether to try the runtime's probe socket before TCP. It is cleared once the runtime has declined.
+    /// Whether to try the runtime's socket before TCP. It is cleared once the runtime has declined.
     pub in_runtime: bool,
 }
 
@@ -37,48 +41,48 @@ impl Target {
 }
 
 /// `Ok(Err(_))` is a failed probe. `Err(_)` means that the probe could not be run.
-pub(super) type ProbeResult = Result<Result<(), String>, String>;
+pub(super) type ProbeResult = Result<Result<(), ProbeFailure>, ProbeError>;
 
 /// Executes probe and lifecycle hook handlers.
 pub struct Prober {
     client: cri::Clients,
     http: http::Client,
-    socket: probe::Client,
+    socket: BatchClient,
     listen_port: fn(u16) -> u16,
     first_tick: Instant,
 }
 
-/// The runtime's probe socket, for one probe of one container.
+/// The runtime's socket, for one probe of one container.
 pub(super) struct InRuntime<'a> {
-    socket: &'a probe::Client,
+    socket: &'a BatchClient,
     target: &'a mut Target,
     limit: Duration,
 }
 
 impl InRuntime<'_> {
     /// Sends an HTTP probe, or a TCP probe if `get` is `None`. Returns `None` if it must go over the network instead.
-    pub(super) async fn send(&mut self, port: u16, get: Option<&http::Get<'_>>) -> Option<io::Result<probe::Response>> {
+    pub(super) async fn send(&mut self, port: u16, get: Option<&http::Get<'_>>) -> Option<io::Result<ProbeResponse>> {
         if !self.target.in_runtime {
             return None;
         }
 
         let headers = get.into_iter().flat_map(http::Get::all_headers);
-        let request = probe::Request {
+        let request = protocol::Probe {
             container_id: self.target.container_id.clone(),
             port: port.into(),
             timeout_ms: self.limit.as_secs() * 1_000,
             path: get.map(http::Get::target),
-            headers: headers.map(|(name, value)| probe::Header { name: name.to_owned(), value }).collect(),
+            headers: headers.map(|(name, value)| protocol::Header { name: name.to_owned(), value }).collect(),
         };
-        let response = self.socket.probe(request).await?;
+        let response = self.socket.call(request).await.ok()?;
 
         match response.outcome() {
-            Outcome::Completed => Some(Ok(response)),
-            Outcome::Refused => Some(Err(io::ErrorKind::ConnectionRefused.into())),
-            Outcome::Aborted => Some(Err(io::ErrorKind::UnexpectedEof.into())),
+            ProbeOutcome::Completed => Some(Ok(response)),
+            ProbeOutcome::Refused => Some(Err(io::ErrorKind::ConnectionRefused.into())),
+            ProbeOutcome::Aborted => Some(Err(io::ErrorKind::UnexpectedEof.into())),
             // The caller's own timeout started earlier, and reports it.
-            Outcome::TimedOut => std::future::pending().await,
-            Outcome::Unsupported => {
+            ProbeOutcome::TimedOut => std::future::pending().await,
+            ProbeOutcome::Unsupported => {
                 self.target.in_runtime = false;
                 None
             }
@@ -89,11 +93,11 @@ impl InRuntime<'_> {
 impl Prober {
     /// Creates a prober for the runtime at `cri_socket`. `listen_port` maps a container port to the bound port.
     pub fn new(client: cri::Clients, cri_socket: &Path, listen_port: fn(u16) -> u16) -> Self {
-        let socket = probe::Client::new(probe::socket_path(cri_socket));
+        let socket = BatchClient::new(Peer::Runtime, rpc::runtime_socket(cri_socket));
         Self { client, http: http::Client::new(), socket, listen_port, first_tick: Instant::now() }
     }
 
-    /// Drives the connection to the runtime's probe socket until the future is dropped.
+    /// Drives the connection to the runtime's socket until the future is dropped.
     pub async fn run(&self) {
         self.socket.run().await;
     }
@@ -113,15 +117,16 @@ impl Prober {
             self.http_get(action, container, target, limit).await
         } else if let Some(action) = &probe.tcp_socket {
             let port = resolve_port(&action.port, container)?;
-            Ok(self.connect(action.host.as_deref(), port, target, limit).await)
+            Ok(self.connect(action.host.as_deref(), port, target, limit).await.map_err(Into::into))
         } else if let Some(action) = &probe.exec {
             Box::pin(self.exec(&target.container_id, action.command.clone().unwrap_or_default(), limit)).await
         } else if let Some(action) = &probe.grpc {
             let port = resolve_port(&IntOrString::Int(action.port), container)?;
             let service = action.service.clone().unwrap_or_default();
-            Ok(Box::pin(grpc::check((target.ip.as_str(), port), (self.listen_port)(port), service, limit)).await)
+            let check = grpc::check((target.ip.as_str(), port), (self.listen_port)(port), service, limit);
+            Ok(Box::pin(check).await.map_err(Into::into))
         } else {
-            Err("missing probe handler".to_owned())
+            Err(ProbeError::NoHandler)
         }
     }
 
@@ -146,10 +151,16 @@ impl Prober {
 
         let in_runtime =
             (get.host == target.ip && !get.https).then_some(InRuntime { socket: &self.socket, target, limit });
-        Ok(self.http.get(get, in_runtime, limit).await)
+        Ok(self.http.get(get, in_runtime, limit).await.map_err(Into::into))
     }
 
-    async fn connect(&self, host: Option<&str>, port: u16, target: &mut Target, limit: Duration) -> Result<(), String> {
+    async fn connect(
+        &self,
+        host: Option<&str>,
+        port: u16,
+        target: &mut Target,
+        limit: Duration,
+    ) -> Result<(), DialError> {
         let (host, real_port) = self.destination(host, port, target);
         let in_runtime = (host == target.ip).then_some(InRuntime { socket: &self.socket, target, limit });
         let connecting = async {
@@ -161,12 +172,11 @@ impl Prober {
             TcpStream::connect((host.as_str(), real_port)).await.map(drop)
         };
 
-        let cause = match timeout(limit, connecting).await {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => http::connect_error(&error),
-            Err(_elapsed) => "i/o timeout".to_owned(),
-        };
-        Err(format!("dial tcp {}: {cause}", http::join(&host, port)))
+        let address = || http::join(&host, port);
+        match timeout(limit, connecting).await {
+            Ok(connected) => connected.map_err(|cause| DialError::Connect { address: address(), cause }),
+            Err(_elapsed) => Err(DialError::Timeout { address: address() }),
+        }
     }
 
     /// Returns the host of an action and the port to connect to.
@@ -178,7 +188,7 @@ impl Prober {
     /// Runs a command in a container.
     pub async fn exec(&self, container_id: &str, command: Vec<String>, limit: Duration) -> ProbeResult {
         let seconds = i64::try_from(limit.as_secs()).unwrap_or(1);
-        let timed_out = format!("command timed out: {:?} timed out after {seconds}s", command.join(" "));
+        let timed_out = ProbeFailure::ExecTimeout { command: command.join(" "), seconds };
         let request = v1::ExecSyncRequest { container_id: container_id.to_owned(), cmd: command, timeout: seconds };
         match timeout(limit, self.client.runtime.clone().exec_sync(request)).await {
             Ok(Ok(response)) => {
@@ -188,29 +198,27 @@ impl Prober {
                 }
                 let output = [response.stdout, response.stderr].concat();
                 let output = String::from_utf8_lossy(&output).trim().to_owned();
-                let cause =
-                    if output.is_empty() { format!("command exited with {}", response.exit_code) } else { output };
-                Ok(Err(cause))
+                Ok(Err(ProbeFailure::ExecExit { code: response.exit_code, output }))
             }
-            Ok(Err(status)) if status.code() != tonic::Code::DeadlineExceeded => Err(crate::rpc_error(&status)),
+            Ok(Err(status)) if status.code() != tonic::Code::DeadlineExceeded => Err(RpcError(status).into()),
             Ok(Err(_)) | Err(_) => Ok(Err(timed_out)),
         }
     }
 }
 
 /// Resolves a numeric or named container port.
-pub fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, String> {
+pub fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, ProbeError> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
             let named = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
             match named {
                 Some(port) => port.container_port,
-                None => name.parse().map_err(|_| format!("couldn't find port: {name}"))?,
+                None => name.parse().map_err(|_| ProbeError::UnknownPort(name.clone()))?,
             }
         }
     };
-    u16::try_from(number).ok().filter(|number| *number > 0).ok_or_else(|| format!("invalid port number: {number}"))
+    u16::try_from(number).ok().filter(|number| *number > 0).ok_or(ProbeError::InvalidPort(number))
 }
 
 #[cfg(test)]
@@ -224,19 +232,19 @@ mod tests {
     use super::*;
 
     /// Responds like a container that serves port 80, and declines all other ports.
-    async fn respond(request: probe::Request) -> probe::Response {
-        let completed = |status, location: Option<&str>| probe::Response {
+    async fn respond(request: protocol::Probe) -> ProbeResponse {
+        let completed = |status, location: Option<&str>| ProbeResponse {
             status,
             location: location.map(str::to_owned),
-            ..Outcome::Completed.into()
+            ..ProbeOutcome::Completed.into()
         };
         match (request.port, request.path.as_deref()) {
             (80, Some("/moved")) => completed(302, Some("/broken")),
             (80, Some("/broken")) => completed(500, None),
-            (80, Some("/aborted")) => Outcome::Aborted.into(),
+            (80, Some("/aborted")) => ProbeOutcome::Aborted.into(),
             (80, _) => completed(200, None),
-            (81, _) => Outcome::Refused.into(),
-            _ => Outcome::Unsupported.into(),
+            (81, _) => ProbeOutcome::Refused.into(),
+            _ => ProbeOutcome::Unsupported.into(),
         }
     }
 
@@ -245,12 +253,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cri_socket = dir.path().join("cri.sock");
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let listener = probe::Listener::bind(&probe::socket_path(&cri_socket)).unwrap();
+        let (server, serving) = rpc::Server::bind(Peer::Runtime, &rpc::runtime_socket(&cri_socket)).unwrap();
         let received = requests.clone();
-        tokio::spawn(listener.serve(move |request: probe::Request| {
+        runtime_ipc::probe::serve(&server, move |request: protocol::Probe| {
             received.lock().push(request.clone());
             respond(request)
-        }));
+        });
+        tokio::spawn(serving);
         let prober = Arc::new(Prober::new(cri::connect(&cri_socket), &cri_socket, |port| port));
         let driver = prober.clone();
         tokio::spawn(async move { driver.run().await });
@@ -258,7 +267,12 @@ mod tests {
         let mut target = Target { container_id: "id".to_owned(), ip: "127.0.0.1".to_owned(), in_runtime: true };
         let mut check = async |mut probe: Value| {
             probe["timeoutSeconds"] = json!(60);
-            prober.probe(&from_value(probe).unwrap(), &Container::default(), &mut target).await.unwrap().err()
+            prober
+                .probe(&from_value(probe).unwrap(), &Container::default(), &mut target)
+                .await
+                .unwrap()
+                .err()
+                .map(|failure| failure.to_string())
         };
 
         let headers = json!([{"name": "user-agent", "value": "own"}]);

@@ -12,25 +12,25 @@ use std::{
     },
 };
 
-use component_base::Tasks;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use parking_lot::Mutex;
-use runtime_ipc::deferred_files::{DeferredVolumes, Listener, SERVICE_ACCOUNT_DIR};
+use runtime_ipc::deferred_files::{self, DeferredVolumes, SERVICE_ACCOUNT_DIR};
 
-use super::{PodVolumes, Scope, Setup, VolumeError, mounts::container_path, plan, set_up, specified};
+use super::{
+    PodVolumes, Scope, SetupError, VolumeError, VolumeSource, mounts::container_path, set_up, source::Plan, specified,
+};
 use crate::{
     context::Context,
     events::Severity,
-    pod::{config::pod_directory, objects::PodObjects, operations::retry_delay, traits::PodExt},
+    pod::{config::pod_directory, objects::PodObjects, traits::PodExt},
     pods::Pods,
+    retry::OPERATION_BACKOFF,
 };
 
 /// The deferrals of all Pods that have a deferrable volume.
 #[derive(Debug, Default)]
 pub struct Deferrals {
     by_uid: Mutex<HashMap<String, Arc<Deferral>>>,
-    /// Whether the runtime can request volumes.
-    is_served: AtomicBool,
 }
 
 /// The state of one Pod's deferrable volumes.
@@ -53,7 +53,7 @@ impl Deferral {
             return Ok(());
         }
 
-        let no_objects = || VolumeError { volume: String::new(), cause: "the pod's volumes are not valid".to_owned() };
+        let no_objects = || VolumeError { volume: String::new(), source: SetupError::NotValidated };
         set_up(context, pod, objects.as_ref().ok_or_else(no_objects)?, Scope::Deferrable).await?;
         self.is_written.store(true, Ordering::Release);
         *objects = None;
@@ -62,31 +62,33 @@ impl Deferral {
 
     /// Writes the volumes for a container that is about to start, retrying until that succeeds.
     pub async fn write_with_retries(&self, context: &Context, pod: &Pod) {
-        let mut failures = 0;
+        let mut backoff = OPERATION_BACKOFF;
         while let Err(error) = self.write(context, pod).await {
             context.recorder.pod(pod, Severity::Warning, "FailedMount", error.to_string());
-            tokio::time::sleep(retry_delay(failures)).await;
-            failures += 1;
+            backoff.wait().await;
         }
     }
 
     /// Describes the volumes of `container` that do not exist yet.
     pub async fn of_container(&self, context: &Context, pod: &Pod, container: &Container) -> Option<DeferredVolumes> {
+        let socket = context.config.agent_socket.as_ref()?;
         let objects = self.objects.lock().await.clone()?;
         let mut mounts = Vec::new();
         let mut cluster_ca = None;
         for mount in container.volume_mounts.iter().flatten() {
             let volume = specified(pod).iter().find(|volume| volume.name == mount.name && is_deferrable(pod, volume));
-            let (Some(volume), path) = (volume, PathBuf::from(container_path(mount))) else { continue };
+            let Some(volume) = volume else { continue };
 
+            let path = PathBuf::from(container_path(mount));
             if path == Path::new(SERVICE_ACCOUNT_DIR)
-                && let Ok(Setup::Files(files)) = plan(context, pod, volume, &objects, None).await
+                && let Ok(Plan::Host(setup)) = VolumeSource::of(volume).plan(context, pod, &objects, None).await
+                && let Some(files) = setup.files()
             {
                 cluster_ca = files.get("ca.crt").map(|file| String::from_utf8_lossy(&file.data).into());
             }
             mounts.push(path);
         }
-        (!mounts.is_empty()).then(|| DeferredVolumes::new(socket_path(&context.config.root_dir), mounts, cluster_ca))
+        (!mounts.is_empty()).then(|| DeferredVolumes::new(socket.path().to_owned(), mounts, cluster_ca))
     }
 }
 
@@ -119,7 +121,7 @@ pub async fn prepare(context: &Context, pod: &Pod, objects: &Arc<PodObjects>) ->
 
     let deferral = context.deferrals.by_uid.lock().entry(pod.uid().to_owned()).or_default().clone();
     let mut deferred_objects = deferral.objects.lock().await;
-    let is_offered = context.extensions.lock().deferred_files && context.deferrals.is_served.load(Ordering::Relaxed);
+    let is_offered = context.extensions.lock().deferred_files && context.config.agent_socket.is_some();
     let mut is_deferred = is_offered && !deferral.is_written() && !has_exec_handlers(pod);
 
     if is_deferred {
@@ -142,33 +144,28 @@ pub async fn prepare(context: &Context, pod: &Pod, objects: &Arc<PodObjects>) ->
     Ok(volumes)
 }
 
-fn socket_path(root: &Path) -> PathBuf {
-    root.join("volumes.sock")
+/// A failed request of the runtime.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("the kubelet has no valid volumes for pod {0}")]
+    UnknownPod(String),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
 }
 
-/// Serves the runtime's requests for volumes. If the socket cannot be bound, no volume is deferred.
-pub fn serve_requests(context: &Arc<Context>, pods: &Pods, tasks: &Tasks) {
-    let listener = match Listener::bind(&socket_path(&context.config.root_dir)) {
-        Ok(listener) => listener,
-        Err(error) => return tracing::warn!(%error, "failed to serve volume requests; writing all volumes in advance"),
-    };
-    context.deferrals.is_served.store(true, Ordering::Relaxed);
-
+/// Serves the runtime's requests for volumes, if the agent has a socket.
+pub fn serve_requests(context: &Arc<Context>, pods: &Pods) {
+    let Some(socket) = &context.config.agent_socket else { return };
     let context = context.clone();
     let pods = pods.clone();
-    tasks.spawn("volume-requests", async move {
-        let context = &*context;
-        let pods = &pods;
-        listener.serve(|uid| async move { write_on_request(context, pods, &uid).await }).await;
-    });
+    deferred_files::serve(socket, move |uid| write_on_request(context.clone(), pods.clone(), uid));
 }
 
-async fn write_on_request(context: &Context, pods: &Pods, uid: &str) -> Result<(), String> {
-    let deferral = context.deferrals.by_uid.lock().get(uid).cloned();
-    let (deferral, (pod, mailbox)) =
-        deferral.zip(pods.by_uid(uid)).ok_or_else(|| format!("the kubelet has no valid volumes for pod {uid}"))?;
+async fn write_on_request(context: Arc<Context>, pods: Pods, uid: String) -> Result<(), RequestError> {
+    let deferral = context.deferrals.by_uid.lock().get(&uid).cloned();
+    let (deferral, (pod, mailbox)) = deferral.zip(pods.by_uid(&uid)).ok_or(RequestError::UnknownPod(uid))?;
 
-    deferral.write(context, &pod).await.map_err(|error| error.to_string())?;
+    deferral.write(&context, &pod).await?;
     // The worker now has to renew the tokens.
     mailbox.objects_changed();
     Ok(())
@@ -176,15 +173,9 @@ async fn write_on_request(context: &Context, pods: &Pods, uid: &str) -> Result<(
 
 /// Returns whether the kubelet alone provides the contents of `volume`, and no container needs it to resolve a `subPath`.
 pub(super) fn is_deferrable(pod: &Pod, volume: &Volume) -> bool {
-    let is_disk = volume.empty_dir.as_ref().is_some_and(|dir| dir.medium.as_deref().is_none_or(str::is_empty));
-    let is_files = volume.config_map.is_some()
-        || volume.secret.is_some()
-        || volume.downward_api.is_some()
-        || volume.projected.is_some();
-
     let is_set = |path: &Option<String>| path.as_ref().is_some_and(|path| !path.is_empty());
     let mut mounts = containers(pod).flat_map(|container| container.volume_mounts.iter().flatten());
-    (is_disk || is_files)
+    VolumeSource::of(volume).is_deferrable()
         && !mounts.any(|mount| mount.name == volume.name && (is_set(&mount.sub_path) || is_set(&mount.sub_path_expr)))
 }
 

@@ -9,11 +9,14 @@ use std::{
 use cni::Namespace;
 use cri::{
     namespaces::pid_target,
+    reason::Reason,
     v1::{self, ContainerEventType as Event},
 };
 use images::{Entry, IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
-use runtime_ipc::deferred_files::{DeferredFiles, MANAGED_LOG};
-use runtime_ipc::service_env::ServiceEnv;
+use runtime_ipc::{
+    deferred_files::{DeferredFiles, MANAGED_LOG},
+    service_env::ServiceEnv,
+};
 use runtime_oci::ContainerSpec;
 use tonic::Status;
 
@@ -62,7 +65,8 @@ impl Pods {
         }
 
         let service_env = self.service_envs.resolve(&mut config.annotations);
-        let service_env = service_env.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let service_env = service_env
+            .map_err(|error| Reason::UnknownServiceEnv.attach(Status::failed_precondition(error.to_string())))?;
 
         let id = self.generate_id();
         let image_guard = self.protect_images(&id, &config);
@@ -164,7 +168,8 @@ impl Pods {
             service_env,
             deferred,
         };
-        let spec = wasm_spec(id, config, image, context).map_err(Status::invalid_argument)?;
+        let spec =
+            wasm_spec(id, config, image, context).map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.wasm.create(spec).map(|container| Workload::Wasm(container.into())).map_err(wasm_status)
     }
 
@@ -185,7 +190,8 @@ impl Pods {
 
         // Validate before mounting anything.
         pod.check(config).map_err(linux_status)?;
-        let log_limits = deferred_files::log_limits(&config.annotations).map_err(Status::invalid_argument)?;
+        let log_limits = deferred_files::log_limits(&config.annotations)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let dir = self.records.container_dir(sandbox.id(), id);
         let user_namespace = open_user_namespace(&sandbox.record.config(), network.as_deref())?;
         let owners = user_namespace.as_ref().map(PodUserNamespace::id_mapping);

@@ -54,7 +54,7 @@ use crate::{
     events::Events,
     records::{ContainerRecord, ExitRecord, Records, SandboxRecord},
     state_dir::StateDirError,
-    workload::Workload,
+    workload::{HandoffRejection, Workload},
 };
 
 /// The exit code of a process killed by SIGKILL.
@@ -256,13 +256,17 @@ impl Pods {
     ///
     /// # Errors
     /// Fails if no HTTP component is serving `address`.
-    pub fn serve_connection(&self, address: SocketAddr, connection: std::net::TcpStream) -> Result<(), String> {
+    pub fn serve_connection(
+        &self,
+        address: SocketAddr,
+        connection: std::net::TcpStream,
+    ) -> Result<(), HandoffRejection> {
         let container = self.table.lock().serving.get(&address).cloned();
         let workload = container.and_then(|container| match &*container.state.lock() {
             Lifecycle::Running { workload, .. } => Some(workload.clone()),
             Lifecycle::Created(_) | Lifecycle::Exited { .. } => None,
         });
-        workload.ok_or_else(|| format!("no HTTP component serves at {address}"))?.serve_connection(connection)
+        workload.ok_or(HandoffRejection::NoComponent(address))?.serve_connection(connection)
     }
 
     pub(crate) fn now(&self) -> i64 {

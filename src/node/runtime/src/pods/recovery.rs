@@ -27,7 +27,9 @@ impl Pods {
             match cni_networks.find(sandbox.id()) {
                 Some(network) => self.adopt_network(&sandbox, network),
                 // The node was rebooted. The kubelet will create a new sandbox.
-                None => drop(self.close(&sandbox)),
+                None => {
+                    self.close(&sandbox);
+                }
             }
         }
         self.table.lock().insert_sandbox(sandbox.clone());
@@ -45,7 +47,7 @@ impl Pods {
         if sandbox.is_ready()
             && let Err(error) = self.open_host_ports(&sandbox)
         {
-            tracing::warn!(sandbox = sandbox.id(), error, "failed to reopen hostPort");
+            tracing::warn!(sandbox = sandbox.id(), %error, "failed to reopen hostPort");
         }
 
         for recovered in containers {

@@ -63,8 +63,8 @@ impl Pods {
         *sandbox.network.lock().await = network;
 
         let recorded = async {
-            self.open_host_ports(&sandbox).map_err(Status::failed_precondition)?;
-            self.flush_host_ports(&sandbox).await.map_err(Status::failed_precondition)?;
+            self.open_host_ports(&sandbox).map_err(|error| Status::failed_precondition(error.to_string()))?;
+            self.flush_host_ports(&sandbox).await.map_err(|error| Status::failed_precondition(error.to_string()))?;
             self.records.create_sandbox(&record).map_err(failed)
         };
         if let Err(status) = recorded.await {

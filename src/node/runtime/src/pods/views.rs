@@ -104,7 +104,10 @@ impl Pods {
         sandbox: &Arc<Sandbox>,
         event_type: ContainerEventType,
     ) -> impl Fn() -> v1::ContainerEventResponse + Send + Sync + use<> {
-        let (id, created_at, sandbox, state) = (id.to_owned(), self.now(), sandbox.clone(), state(sandbox));
+        let id = id.to_owned();
+        let created_at = self.now();
+        let state = state(sandbox);
+        let sandbox = sandbox.clone();
         let containers: Vec<_> = self.containers_in(&sandbox).into_iter().map(|it| (phase(&it), it)).collect();
 
         move || v1::ContainerEventResponse {

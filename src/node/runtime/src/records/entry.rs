@@ -135,7 +135,11 @@ pub(super) fn replay(bytes: &[u8]) -> Vec<LiveSandbox<'_>> {
                 let sandbox = LiveSandbox { created: entry, stopped: None, containers: Vec::new() };
                 sandboxes.insert(entry.id, (position, sandbox));
             }
-            (Kind::Stopped, _) => _ = sandboxes.entry(entry.id).and_modify(|(_, it)| it.stopped = Some(entry)),
+            (Kind::Stopped, _) => {
+                if let Some((_, sandbox)) = sandboxes.get_mut(entry.id) {
+                    sandbox.stopped = Some(entry);
+                }
+            }
             (Kind::Container, _) => {
                 containers.insert(entry.id, (position, LiveContainer { created: entry, started: None, exited: None }));
             }
@@ -143,8 +147,12 @@ pub(super) fn replay(bytes: &[u8]) -> Vec<LiveSandbox<'_>> {
             (Kind::StartFailed, Some(container)) => container.started = None,
             (Kind::Exited, Some(container)) => container.exited = Some(entry),
             (Kind::Started | Kind::StartFailed | Kind::Exited, None) => {}
-            (Kind::Removed, Some(_)) => _ = containers.remove(entry.id),
-            (Kind::Removed, None) => _ = sandboxes.remove(entry.id),
+            (Kind::Removed, Some(_)) => {
+                containers.remove(entry.id);
+            }
+            (Kind::Removed, None) => {
+                sandboxes.remove(entry.id);
+            }
         }
     }
 

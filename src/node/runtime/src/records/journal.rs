@@ -41,7 +41,8 @@ impl Journal {
 
     /// Initializes the compaction counters from the number of objects that are live and that were ever created.
     pub fn set_counts(&mut self, live: usize, created: usize) {
-        (self.created, self.removed) = (created, created.saturating_sub(live));
+        self.created = created;
+        self.removed = created.saturating_sub(live);
     }
 
     /// Appends an entry. After an error, the entry has no effect.
@@ -105,7 +106,9 @@ impl Journal {
 
         // The file may have been replaced despite an error, if only the directory's fsync failed.
         if replaced.is_ok() || fs::read(&self.path).is_ok_and(|current| current == compacted) {
-            (self.file, self.length, self.pending) = (None, compacted.len() as u64, Vec::new());
+            self.file = None;
+            self.length = compacted.len() as u64;
+            self.pending = Vec::new();
             self.created = live.iter().map(|sandbox| 1 + sandbox.containers.len()).sum();
         }
         replaced

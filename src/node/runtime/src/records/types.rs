@@ -136,7 +136,8 @@ impl SandboxRecord {
 
     pub(super) fn decode(id: &str, bytes: &[u8]) -> Option<Self> {
         let SandboxMessage { config, runtime_handler, created_at, ip, ipv6 } = Message::decode(bytes).ok()?;
-        let (ip, ipv6) = (ip.parse().ok()?, ipv6.map(|ip| ip.parse()).transpose().ok()?);
+        let ip = ip.parse().ok()?;
+        let ipv6 = ipv6.map(|ip| ip.parse()).transpose().ok()?;
         Some(Self { id: id.to_owned(), config, runtime_handler, created_at, ip, ipv6 })
     }
 }

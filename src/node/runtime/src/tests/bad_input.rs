@@ -1,5 +1,7 @@
 //! Invalid and unsupported requests.
 
+use runtime_ipc::protocol::FaultCode;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,8 +92,8 @@ async fn invalid_wasm_binaries_are_rejected_with_reason() {
     for (bytes, problem) in cases {
         std::fs::write(&file, bytes).expect("write succeeds");
         let error = node.import(&file, "test.local/broken:v1").await.expect_err("must be rejected");
-        assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
-        assert!(error.message().contains(problem), "{error}");
+        assert!(matches!(&error, CallError::Fault(fault) if fault.code() == FaultCode::Invalid), "{error:?}");
+        assert!(error.to_string().contains(problem), "{error}");
     }
 
     let images = node.cri.images.clone().list_images(v1::ListImagesRequest::default()).await.expect("a list");
@@ -105,6 +107,17 @@ async fn invalid_wasm_binaries_are_rejected_with_reason() {
     assert!(error.message().contains("_start"), "{error}");
 
     assert_eq!(node.sandbox_dirs(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_by_an_earlier_release_does_not_become_a_pull() {
+    let node = Node::start().await;
+    let annotations = HashMap::from([(labels::IMPORT_FILE.to_owned(), node.path("app.wasm").display().to_string())]);
+    let image = Some(v1::ImageSpec { image: "127.0.0.1:1/app:v1".to_owned(), annotations, ..Default::default() });
+
+    let pulled = node.cri.images.clone().pull_image(v1::PullImageRequest { image, ..Default::default() }).await;
+
+    assert_eq!(pulled.expect_err("must be rejected").code(), Code::Unimplemented);
 }
 
 #[tokio::test(flavor = "multi_thread")]

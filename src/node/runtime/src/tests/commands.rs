@@ -93,14 +93,12 @@ async fn c_guest_runs_and_stop_terminates_commands() {
     assert_eq!((status.exit_code, node.log(&status).len()), (0, 3));
 
     for (name, args, grace, code) in [
-        ("spins", ["spin", "60000"], 5, 143),
-        ("sleeps", ["sleep", "60000"], 5, 143),
-        ("killed", ["spin", "60000"], 0, 137),
+        ("spins", ["spin", "600000"], 600, 143),
+        ("sleeps", ["sleep", "600000"], 600, 143),
+        ("killed", ["spin", "600000"], 0, 137),
     ] {
         let id = node.run(&sandbox, container(name, &probe, &args)).await;
-        let start_time = Instant::now();
-        node.stop(&id, grace).await;
-        assert!(start_time.elapsed() < Duration::from_secs(4), "{name}: {:?}", start_time.elapsed());
+        tokio::time::timeout(DEADLINE, node.stop(&id, grace)).await.expect("a command gets no grace period");
         let status = node.status(&id).await.expect("a status");
         assert_eq!((status.exit_code, status.reason.as_str()), (code, "Error"), "{name}");
         // Stopping is idempotent, and succeeds for unknown containers too.

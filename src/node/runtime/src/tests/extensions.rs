@@ -1,8 +1,12 @@
 //! The extensions that Coracle's kubelet negotiates.
 
-use cri::extensions::{Extensions, request_initial_events};
+use cri::{
+    extensions::{Extensions, request_initial_events},
+    reason::Reason,
+};
 use runtime_ipc::{
-    probe::{self, Outcome},
+    protocol::{Probe, ProbeOutcome},
+    rpc::{self, BatchClient, Peer},
     service_env::{DATA, UnknownVersion, VERSION},
 };
 
@@ -34,11 +38,11 @@ async fn event_stream_starts_with_the_current_state_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn probe_socket_runs_the_guest_and_declines_other_ports() {
+async fn probe_runs_the_guest_and_declines_other_ports() {
     let node = Node::start().await;
     let (sandbox, _) = node.sandbox("web").await;
     let id = node.run(&sandbox, container("web", &node.image("probe-http").await, &[])).await;
-    let client = Arc::new(probe::Client::new(probe::socket_path(&node.path("runtime/cri.sock"))));
+    let client = Arc::new(BatchClient::new(Peer::Runtime, rpc::runtime_socket(&node.path("runtime/cri.sock"))));
     let driver = client.clone();
     tokio::spawn(async move { driver.run().await });
 
@@ -46,19 +50,19 @@ async fn probe_socket_runs_the_guest_and_declines_other_ports() {
         let container_id = id.clone();
         let path = path.map(str::to_owned);
         let timeout_ms = timeout.as_millis() as u64;
-        let request = probe::Request { container_id, port, timeout_ms, path, headers: Vec::new() };
-        let response = client.probe(request).await.expect("the socket is open");
+        let request = Probe { container_id, port, timeout_ms, path, headers: Vec::new() };
+        let response = client.call(request).await.expect("the socket is open");
         (response.outcome(), response.status)
     };
-    assert_eq!(check(8080, Some("/status/418"), DEADLINE).await, (Outcome::Completed, 418));
-    assert_eq!(check(8080, Some("/trap"), DEADLINE).await, (Outcome::Completed, 500));
-    assert_eq!(check(8080, Some("/sleep/600000"), Duration::from_millis(20)).await.0, Outcome::TimedOut);
-    assert_eq!(check(8080, Some("/not a path"), DEADLINE).await.0, Outcome::Unsupported);
-    assert_eq!(check(8080, None, DEADLINE).await.0, Outcome::Completed);
-    assert_eq!(check(8081, None, DEADLINE).await.0, Outcome::Unsupported);
+    assert_eq!(check(8080, Some("/status/418"), DEADLINE).await, (ProbeOutcome::Completed, 418));
+    assert_eq!(check(8080, Some("/trap"), DEADLINE).await, (ProbeOutcome::Completed, 500));
+    assert_eq!(check(8080, Some("/sleep/600000"), Duration::from_millis(20)).await.0, ProbeOutcome::TimedOut);
+    assert_eq!(check(8080, Some("/not a path"), DEADLINE).await.0, ProbeOutcome::Unsupported);
+    assert_eq!(check(8080, None, DEADLINE).await.0, ProbeOutcome::Completed);
+    assert_eq!(check(8081, None, DEADLINE).await.0, ProbeOutcome::Unsupported);
 
     node.stop(&id, 0).await;
-    assert_eq!(check(8080, None, DEADLINE).await.0, Outcome::Unsupported);
+    assert_eq!(check(8080, None, DEADLINE).await.0, ProbeOutcome::Unsupported);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,6 +78,7 @@ async fn guests_see_shared_service_variables_below_their_own() {
     let web = container("web", &node.image("probe-http").await, &[]);
     let error = node.create(&sandbox, with_env(web.clone(), None)).await.expect_err("the version is new");
     assert_eq!(error.message(), UnknownVersion.to_string());
+    assert!(Reason::UnknownServiceEnv.matches(&error));
 
     let id = node.run(&sandbox, with_env(web, Some("DB_SERVICE_HOST=10.96.0.7 DB_PORT=shared"))).await;
     assert_eq!(node.status(&id).await.expect("it exists").annotations, HashMap::new());

@@ -101,17 +101,12 @@ async fn requests_run_concurrently_and_drain_on_stop() {
     let (sandbox, ip) = node.sandbox("web").await;
     let id = node.run(&sandbox, container("web", &image, &[])).await;
     let address = SocketAddr::new(ip, 8080);
-    let start_time = Instant::now();
-    let requests: Vec<_> = (0..20).map(|_| tokio::spawn(get(address, "/sleep/300"))).collect();
+
+    // One or two at a time, the last of these would miss the deadline of `get`.
+    let requests: Vec<_> = (0..20).map(|_| tokio::spawn(get(address, "/sleep/3500"))).collect();
     for response in requests {
         assert_eq!(response.await.expect("no panic"), Some((200, "slept\n".to_owned())));
     }
-
-    assert!(
-        start_time.elapsed() < Duration::from_secs(3),
-        "the requests must run concurrently: {:?}",
-        start_time.elapsed()
-    );
 
     until("all instances are dropped", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
     let last = tokio::spawn(get(address, "/sleep/3000"));

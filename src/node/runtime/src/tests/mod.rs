@@ -46,6 +46,7 @@ use cri::{
     v1::{self, ContainerEventType, ContainerState},
 };
 use images::{Compiler, Registries, Registry};
+use runtime_ipc::{import::import_images, rpc::CallError};
 use runtime_wasm::PoolSize;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -129,7 +130,7 @@ impl Node {
 
         // A child forked by another test may briefly hold copies of the sockets, which a real exit would not leave
         // behind.
-        for socket in ["runtime/cri.sock", "runtime/handoff.sock"].map(|name| self.path(name)) {
+        for socket in ["runtime/cri.sock", "runtime/cri.ipc", "runtime/handoff.sock"].map(|name| self.path(name)) {
             until("the socket is closed", || async {
                 let error = tokio::net::UnixStream::connect(&socket).await.err()?;
                 matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound).then_some(())
@@ -151,11 +152,9 @@ impl Node {
         name
     }
 
-    async fn import(&self, file: &Path, name: &str) -> Result<String, Status> {
-        let annotations = HashMap::from([(labels::IMPORT_FILE.to_owned(), file.to_string_lossy().into_owned())]);
-        let image = v1::ImageSpec { image: name.to_owned(), annotations, ..Default::default() };
-        let request = v1::PullImageRequest { image: Some(image), ..Default::default() };
-        Ok(self.cri.images.clone().pull_image(request).await?.into_inner().image_ref)
+    async fn import(&self, file: &Path, name: &str) -> Result<String, CallError> {
+        let mut imported = import_images(&self.path("runtime/cri.sock"), file, Some(name)).await?;
+        Ok(imported.pop().expect("one image").id)
     }
 
     fn sandbox_config(&self, name: &str) -> v1::PodSandboxConfig {

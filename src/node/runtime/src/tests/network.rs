@@ -99,7 +99,8 @@ pub fn serve_dns(socket: &UdpSocket, address: IpAddr) {
         let is_a = query[length - 4..] == [0, 1, 0, 1];
         let mut response = query.to_vec();
         // An authoritative response, with NXDOMAIN for unknown names.
-        (response[2], response[3]) = (0x85, if known { 0 } else { 3 });
+        response[2] = 0x85;
+        response[3] = if known { 0 } else { 3 };
 
         if known && is_a {
             response[7] = 1;

@@ -47,7 +47,11 @@ impl Server {
                 let (stream, _) = listener.accept().await.expect("a connection");
                 match &tls {
                     None => serve(stream, number, requests.clone()),
-                    Some(tls) => _ = tls.accept(stream).await.map(|stream| serve(stream, number, requests.clone())),
+                    Some(tls) => {
+                        if let Ok(stream) = tls.accept(stream).await {
+                            serve(stream, number, requests.clone());
+                        }
+                    }
                 }
             }
         });

@@ -195,7 +195,10 @@ async fn faulty_requests_under_load_affect_no_others() {
                 (50, 0) => assert_eq!(web.status_of("/trap").await, Some(500)),
                 (50, 1) => assert_eq!(web.status_of("/sleep/60000").await, Some(504)),
                 (50, 2) => assert_eq!(web.status_of("/leak").await, Some(500)),
-                (50, _) => drop(web.send("GET /sleep/60000 HTTP/1.1\r\nhost: pod\r\n\r\n")),
+                (50, _) => {
+                    let abandoned = web.send("GET /sleep/60000 HTTP/1.1\r\nhost: pod\r\n\r\n");
+                    drop(abandoned);
+                }
                 _ => assert_eq!(web.status_of("/").await, Some(200), "{guest}: {}", web.log().await),
             }
         };

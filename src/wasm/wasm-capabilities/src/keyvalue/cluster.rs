@@ -11,7 +11,10 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, List, Operation, Output, Reason, Swap};
 use parking_lot::Mutex;
-use runtime_ipc::keyvalue::{Client, Error, SOCKET};
+use runtime_ipc::{
+    keyvalue::{Client, Error},
+    rpc::AGENT_SOCKET,
+};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage};
 use crate::ContainerContext;
@@ -27,7 +30,7 @@ pub(crate) struct ClusterBackend {
 impl ClusterBackend {
     /// Creates the backend for the Pod's namespace. No later call takes a namespace, so a guest cannot name another.
     pub(crate) fn new(context: &ContainerContext<'_>) -> Self {
-        let key = (context.socket_dir.join(SOCKET), context.namespace.to_owned());
+        let key = (context.socket_dir.join(AGENT_SOCKET), context.namespace.to_owned());
         let mut clients = CLIENTS.lock();
         let client = clients.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let client = Arc::new(Client::new(&key.0, &key.1));

@@ -11,17 +11,20 @@ use std::{
     time::Duration,
 };
 
+use component_base::Backoff;
+use keyvalue_proto::{
+    BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
+};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
-    net::UnixStream,
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, sleep_until, timeout_at},
 };
 
-use super::socket;
-use keyvalue_proto::{
-    BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
+use crate::{
+    protocol::RelayKeyValue,
+    rpc::{self, CallError, Peer},
 };
 
 /// Time limit for an operation to be sent, and again for its batch to succeed. It covers a leader election and an
@@ -29,9 +32,8 @@ use keyvalue_proto::{
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// No attempt starts this close to the timeout, which would turn a throttled write into one with an unknown outcome.
 const LAST_ATTEMPT_MARGIN: Duration = Duration::from_secs(1);
-/// The range of the exponential backoff between attempts.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The delay between attempts while no server is available.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 /// Capacity of a queue. Further operations wait in their callers, which frees them if the guest is cancelled.
 const QUEUE_BYTES: u32 = 4 << 20;
 /// Queue capacity that an operation takes in addition to its encoded size.
@@ -86,7 +88,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn execute(&self, operation: Operation) -> Result<Output, Error> {
-        operation.validate().map_err(Error::Rejected)?;
+        operation.validate().map_err(|error| Error::Rejected(error.to_string()))?;
         let queue = if operation.is_write() { &self.writes } else { &self.reads };
         let deadline = Instant::now() + TIMEOUT;
 
@@ -220,7 +222,7 @@ impl Queue {
     /// Sends `request` until it has a final result. Sets `in_doubt` once a failed attempt may have been applied.
     async fn retry(&self, request: &mut Request, in_doubt: &mut bool) -> Result<Vec<Outcome>, Error> {
         let deadline = Instant::now() + TIMEOUT;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         loop {
             let (reply, sent) = self.attempt(request, deadline).await;
             self.state.lock().outage = if let Reply::Unavailable(cause) = &reply { Some(cause.clone()) } else { None };
@@ -233,6 +235,7 @@ impl Queue {
                     return Ok(results.outcomes);
                 }
                 Reply::NewSession(session) => {
+                    // The store has no record of the session, so it could not recognize a repeated write.
                     request.session = Some(session);
                     if *in_doubt {
                         return Err(Error::Rejected("the session expired during a retry".to_owned()));
@@ -241,10 +244,9 @@ impl Queue {
                 }
                 Reply::Throttled(milliseconds) => Duration::from_millis(milliseconds).min(TIMEOUT),
                 Reply::Unavailable(_) => {
+                    // A write without a session is never applied.
                     *in_doubt |= sent && request.session.is_some();
-                    let delay = backoff;
-                    backoff = (backoff * 2).min(BACKOFF_MAX);
-                    delay
+                    backoff.next_delay()
                 }
                 Reply::Forbidden(message) | Reply::Invalid(message) => return Err(Error::Rejected(message)),
             };
@@ -258,18 +260,14 @@ impl Queue {
         }
     }
 
-    /// Sends `request` once. Also returns whether it may have left this process.
+    /// Sends `request` once. Also returns whether it may have reached a server.
     async fn attempt(&self, request: &Request, deadline: Instant) -> (Reply, bool) {
-        let stream = match UnixStream::connect(&self.socket).await {
-            Ok(stream) => stream,
-            Err(error) => return (Reply::Unavailable(format!("failed to connect to the agent: {error}")), false),
-        };
-        let reply = match timeout_at(deadline, socket::exchange(stream, &request.encode_to_vec())).await {
-            Ok(Ok(response)) => Reply::from_response(response),
-            Ok(Err(error)) => Reply::Unavailable(format!("failed to read the agent's response: {error}")),
-            Err(_) => Reply::Unavailable(format!("no server responded within {} s", TIMEOUT.as_secs())),
-        };
-        (reply, true)
+        let call = RelayKeyValue { request: request.encode_to_vec().into() };
+        match timeout_at(deadline, rpc::call(Peer::Agent, &self.socket, &call)).await {
+            Ok(Ok(relayed)) => (Reply::from_response(relayed.response), true),
+            Ok(Err(error)) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
+            Err(_) => (Reply::Unavailable(format!("no server responded within {} s", TIMEOUT.as_secs())), true),
+        }
     }
 }
 

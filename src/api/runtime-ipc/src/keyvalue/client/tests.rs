@@ -1,10 +1,13 @@
 //! The client against a scripted agent. The `keyvalue` crate tests it against the real service.
 
 use bytes::Bytes;
+use keyvalue_proto::{Action, Results, VALUE_BYTES_MAX};
 
 use super::*;
-use crate::keyvalue::{SOCKET, serve};
-use keyvalue_proto::{Action, Results, VALUE_BYTES_MAX};
+use crate::{
+    keyvalue::serve,
+    rpc::{AGENT_SOCKET, Server},
+};
 
 const SESSION: Session = Session { id: 7, sequence: 1, since: 3 };
 
@@ -18,7 +21,7 @@ impl Fixture {
     /// Starts an agent that sends `replies` in order, and then repeats the last.
     fn new(replies: &[Reply]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(SOCKET);
+        let path = dir.path().join(AGENT_SOCKET);
         let requests = Arc::new(Mutex::new(Vec::new()));
         let replies = replies.to_vec();
         let log = requests.clone();
@@ -28,7 +31,10 @@ impl Fixture {
             log.push(Request::decode(request).unwrap());
             std::future::ready(reply.into_response())
         };
-        tokio::spawn(serve(&path, relay).unwrap());
+
+        let (server, serving) = Server::bind(Peer::Agent, &path).unwrap();
+        serve(&server, relay);
+        tokio::spawn(serving);
         Self { client: Client::new(&path, "team"), requests, _dir: dir }
     }
 
@@ -77,6 +83,17 @@ async fn write_in_doubt_is_not_repeated_in_a_new_session() {
 }
 
 #[tokio::test]
+async fn largest_message_fits_into_a_frame_in_both_directions() {
+    let dir = tempfile::tempdir().unwrap();
+    let (server, serving) = Server::bind(Peer::Agent, &dir.path().join(AGENT_SOCKET)).unwrap();
+    serve(&server, std::future::ready);
+    tokio::spawn(serving);
+
+    let call = RelayKeyValue { request: vec![7; keyvalue_proto::MESSAGE_BYTES_MAX].into() };
+    assert!(rpc::call(Peer::Agent, server.path(), &call).await.unwrap().response == call.request);
+}
+
+#[tokio::test]
 async fn oversized_value_is_rejected_without_a_request() {
     let fixture = Fixture::new(&[unavailable()]);
     let set = Operation::new("default", "k", Action::Set(vec![0; VALUE_BYTES_MAX + 1].into()));
@@ -105,7 +122,7 @@ async fn throttled_write_waits_for_the_timeout_and_then_fails() {
 #[tokio::test(start_paused = true)]
 async fn missing_agent_is_reported_as_unavailable() {
     let dir = tempfile::tempdir().unwrap();
-    let client = Client::new(&dir.path().join(SOCKET), "team");
+    let client = Client::new(&dir.path().join(AGENT_SOCKET), "team");
     let error = client.execute(Operation::new("default", "n", Action::Increment(1))).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable(cause) if cause.contains("connect to the agent")), "{error}");
 }

@@ -12,10 +12,10 @@ use std::{
 };
 
 use cluster_network::node::LINK_PREFIX;
-use cni::host_ports::{PortMapping, Protocol};
+use cni::host_ports::{HostPortError, PortMapping, Protocol};
 use cri::v1;
 use net_utils::{accept, relay, relay_datagrams};
-use nix::ifaddrs::getifaddrs;
+use nix::{errno::Errno, ifaddrs::getifaddrs};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -25,6 +25,21 @@ const BACKLOG: u32 = 1024;
 
 /// The relay tasks of one sandbox. Dropping them closes the ports but not established connections.
 pub type HostPortListeners = Vec<AbortOnDropHandle<()>>;
+
+/// A failure to open a sandbox's hostPorts.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::pods) enum HostPortsError {
+    #[error("invalid port {0}")]
+    InvalidPort(i32),
+    #[error("hostPort {port}: invalid hostIP {ip:?}")]
+    InvalidHostIp { port: i32, ip: String },
+    #[error("failed to list the node's addresses: {0}")]
+    NodeIps(#[source] Errno),
+    #[error("failed to open hostPort {} at {address}: {source}", address.port())]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error(transparent)]
+    Dnat(#[from] HostPortError),
+}
 
 /// A validated entry of `port_mappings`.
 struct HostPort {
@@ -40,7 +55,7 @@ impl Pods {
     ///
     /// # Errors
     /// Fails if a port is invalid or in use. Nothing is opened then.
-    pub(in crate::pods) fn open_host_ports(&self, sandbox: &Sandbox) -> Result<(), String> {
+    pub(in crate::pods) fn open_host_ports(&self, sandbox: &Sandbox) -> Result<(), HostPortsError> {
         let ports = host_ports(&sandbox.record)?;
         let mut listeners = Vec::new();
         for port in &ports {
@@ -49,7 +64,7 @@ impl Pods {
 
         if let Some(kernel) = self.datapath.kernel().filter(|_| !ports.is_empty()) {
             let mappings = ports.iter().flat_map(|port| sandbox.record.ips().filter_map(|ip| port.mapping(ip)));
-            kernel.host_ports.insert(sandbox.id(), mappings.collect()).map_err(|error| error.to_string())?;
+            kernel.host_ports.insert(sandbox.id(), mappings.collect())?;
         }
         *sandbox.host_ports.lock() = listeners;
         Ok(())
@@ -70,31 +85,30 @@ impl Pods {
     ///
     /// # Errors
     /// Fails if the kernel rejects them.
-    pub(in crate::pods) async fn flush_host_ports(&self, sandbox: &Sandbox) -> Result<(), String> {
+    pub(in crate::pods) async fn flush_host_ports(&self, sandbox: &Sandbox) -> Result<(), HostPortsError> {
         match self.datapath.kernel() {
-            Some(kernel) if !host_ports(&sandbox.record)?.is_empty() => {
-                kernel.host_ports.flush().await.map_err(|error| error.to_string())
-            }
+            Some(kernel) if !host_ports(&sandbox.record)?.is_empty() => Ok(kernel.host_ports.flush().await?),
             _ => Ok(()),
         }
     }
 }
 
 /// Returns the hostPorts that need forwarding. On the host network, none does.
-fn host_ports(sandbox: &CompactSandbox) -> Result<Vec<HostPort>, String> {
+fn host_ports(sandbox: &CompactSandbox) -> Result<Vec<HostPort>, HostPortsError> {
     let config = sandbox.config();
     let requested = config.port_mappings.iter().filter(|port| port.host_port > 0);
     requested.filter(|_| !sandbox.uses_host_network()).map(HostPort::parse).collect()
 }
 
 impl HostPort {
-    fn parse(port: &v1::PortMapping) -> Result<Self, String> {
-        let number = |port: i32| u16::try_from(port).map_err(|_| format!("invalid port {port}"));
+    fn parse(port: &v1::PortMapping) -> Result<Self, HostPortsError> {
+        let number = |port: i32| u16::try_from(port).map_err(|_| HostPortsError::InvalidPort(port));
         let host_ip = (!port.host_ip.is_empty()).then(|| port.host_ip.parse()).transpose();
 
         Ok(Self {
             protocol: port.protocol(),
-            host_ip: host_ip.map_err(|_| format!("hostPort {}: invalid hostIP {:?}", port.host_port, port.host_ip))?,
+            host_ip: host_ip
+                .map_err(|_| HostPortsError::InvalidHostIp { port: port.host_port, ip: port.host_ip.clone() })?,
             host_port: number(port.host_port)?,
             container_port: number(port.container_port)?,
         })
@@ -114,7 +128,7 @@ impl HostPort {
         (host.is_ipv4() == pod.is_ipv4()).then_some(PortMapping { protocol, host, pod })
     }
 
-    fn listen(&self, pod_ip: IpAddr) -> Result<HostPortListeners, String> {
+    fn listen(&self, pod_ip: IpAddr) -> Result<HostPortListeners, HostPortsError> {
         let listen = match self.protocol {
             v1::Protocol::Tcp => listen_tcp,
             v1::Protocol::Udp => listen_udp,
@@ -128,17 +142,15 @@ impl HostPort {
 
         let port = self.host_port;
         let pod = cni::dial_address(SocketAddr::new(pod_ip, self.container_port));
-        let open = |address| {
-            listen(address, pod).map_err(|error| format!("failed to open hostPort {port} at {address}: {error}"))
-        };
+        let open = |address| listen(address, pod).map_err(|source| HostPortsError::Listen { address, source });
         ips.into_iter().map(|ip| open(SocketAddr::new(ip, port))).collect()
     }
 }
 
 /// Returns the node's current IPv4 addresses. Binding the wildcard address instead would take the port from Pods whose IPs are in
 /// the node's network namespace, and collide with servers on other loopback addresses.
-fn node_ips() -> Result<Vec<IpAddr>, String> {
-    let links = getifaddrs().map_err(|errno| format!("failed to list the node's addresses: {errno}"))?;
+fn node_ips() -> Result<Vec<IpAddr>, HostPortsError> {
+    let links = getifaddrs().map_err(HostPortsError::NodeIps)?;
     let links = links.filter(|link| !link.interface_name.starts_with(LINK_PREFIX));
     let node_ips = links.filter_map(|link| Some(IpAddr::from(link.address?.as_sockaddr_in()?.ip())));
     let mut node_ips: Vec<IpAddr> = node_ips.filter(|address| !cni::is_cluster_address(*address)).collect();
@@ -152,7 +164,9 @@ fn listen_tcp(bind_address: SocketAddr, pod: SocketAddr) -> io::Result<AbortOnDr
     socket.set_reuseaddr(true)?;
     socket.bind(bind_address)?;
     let listener = socket.listen(BACKLOG)?;
-    let accepting = accept(listener, move |client, _| drop(tokio::spawn(forward(client, pod))));
+    let accepting = accept(listener, move |client, _| {
+        tokio::spawn(forward(client, pod));
+    });
     Ok(AbortOnDropHandle::new(tokio::spawn(accepting)))
 }
 
@@ -164,7 +178,9 @@ async fn forward(client: TcpStream, pod: SocketAddr) {
             let _ = relay(client, server).await;
         }
         // Reset the client's connection, as a closed port would.
-        Err(_) => drop(client.set_zero_linger()),
+        Err(_) => {
+            let _ = client.set_zero_linger();
+        }
     }
 }
 

@@ -1,0 +1,183 @@
+//! Accepts connections and dispatches their calls.
+
+use std::{
+    collections::HashMap,
+    io, iter,
+    path::Path,
+    pin::pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{
+    FutureExt, StreamExt, TryFutureExt,
+    future::{self, BoxFuture},
+    stream::{self, FuturesUnordered},
+};
+use net_utils::unix::{self, SocketError};
+use parking_lot::RwLock;
+use prost::Message;
+use rustix::net::SocketType;
+use tokio::{
+    io::AsyncWriteExt,
+    net::{UnixListener, UnixStream},
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{
+    Peer,
+    frame::{self, Envelope, Frame},
+};
+use crate::protocol::{Call, Fault, FaultCode, Method, VERSION};
+
+/// Maximum connections that have not sent a request yet. Further clients wait in the listen backlog.
+///
+/// Connections with running calls do not count, so that slow calls of one method cannot lock out the others. Each handler limits its
+/// own concurrency.
+const NEW_CONNECTIONS_MAX: usize = 256;
+/// A connection is closed unless its first frame arrives within this time.
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a response waits for other running calls of its connection, so that they share a write.
+const LINGER: Duration = Duration::from_millis(2);
+/// The delay after a failed `accept`, which usually means too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maps an encoded request to an encoded response.
+type Handler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;
+type Handlers = RwLock<HashMap<Method, Handler>>;
+
+/// A handle with which components add their calls to a socket, also while it is being served.
+#[derive(Debug, Clone)]
+pub struct Server {
+    path: Arc<Path>,
+    /// Weak, because a handler may own a component that holds this handle.
+    handlers: Weak<Handlers>,
+}
+
+impl Server {
+    /// Creates the owner-only socket of `role` at `path`. The returned future serves it, and dropping it drops the handlers.
+    ///
+    /// # Errors
+    /// Fails if another process is listening on `path`, or the socket cannot be created.
+    pub fn bind(role: Peer, path: &Path) -> Result<(Self, BoxFuture<'static, ()>), SocketError> {
+        let listener = UnixListener::from_std(unix::listen(path, SocketType::STREAM)?.into())
+            .map_err(|source| SocketError::Io { action: "listen on", path: path.to_owned(), source })?;
+
+        let handlers = Arc::default();
+        let server = Self { path: path.into(), handlers: Arc::downgrade(&handlers) };
+        Ok((server, accept(listener, role, handlers).boxed()))
+    }
+
+    /// The path of the socket.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Sets the handler of the call `C`. Its future is dropped if the client disconnects.
+    pub fn handle<C, F>(&self, handler: impl Fn(C) -> F + Send + Sync + 'static)
+    where
+        C: Call,
+        F: Future<Output = Result<C::Response, Fault>> + Send + 'static,
+    {
+        let handler = move |body| match decode_request(body) {
+            Ok(request) => handler(request).map_ok(|response| Bytes::from(response.encode_to_vec())).boxed(),
+            Err(fault) => future::err(fault).boxed(),
+        };
+        if let Some(handlers) = self.handlers.upgrade() {
+            handlers.write().insert(C::METHOD, Box::new(handler));
+        }
+    }
+}
+
+fn decode_request<C: Call>(body: Bytes) -> Result<C, Fault> {
+    if body.len() > C::BYTES_MAX {
+        let message = format!("the request has {} bytes, the limit is {}", body.len(), C::BYTES_MAX);
+        return Err(Fault::new(FaultCode::Invalid, message));
+    }
+    C::decode(body).map_err(|error| Fault::new(FaultCode::Invalid, error))
+}
+
+async fn accept(listener: UnixListener, role: Peer, handlers: Arc<Handlers>) {
+    let new_connections = Arc::new(Semaphore::new(NEW_CONNECTIONS_MAX));
+    let next_connection = || async {
+        let permit = new_connections.clone().acquire_owned().await.expect("the semaphore is never closed");
+        listener.accept().await.map(|(stream, _)| (stream, permit))
+    };
+
+    // Dropping this future drops the set, which closes every connection.
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = next_connection() => match accepted {
+                Ok((stream, permit)) => {
+                    connections.spawn(serve_connection(stream, role, handlers.clone(), permit));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection to the {role}");
+                    sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            },
+            Some(served) = connections.join_next() => {
+                if let Ok(Err(error)) = served
+                    && error.kind() != io::ErrorKind::UnexpectedEof
+                {
+                    tracing::debug!(%error, "a connection to the {role} failed");
+                }
+            }
+        }
+    }
+}
+
+async fn serve_connection(
+    mut stream: UnixStream,
+    role: Peer,
+    handlers: Arc<Handlers>,
+    permit: OwnedSemaphorePermit,
+) -> io::Result<()> {
+    let (mut reader, mut writer) = stream.split();
+    let first = timeout(FIRST_FRAME_TIMEOUT, Frame::read(&mut reader, role)).await??;
+    drop(permit);
+
+    if first.version != VERSION {
+        // The header of an empty frame gives the client the version for its error message.
+        writer.write_all(&frame::encode(Vec::new())).await?;
+        return Err(io::Error::other(format!("the client has protocol version {}", first.version)));
+    }
+
+    // A stream keeps a partly read frame when `select!` takes the other branch.
+    let frames =
+        stream::unfold(reader, |mut reader| async move { Some((Frame::read(&mut reader, role).await, reader)) });
+    let mut frames = pin!(frames);
+    let start_calls = |frame: Frame| -> io::Result<_> {
+        Ok(frame.into_envelopes()?.into_iter().map(|request| dispatch(&handlers, request)))
+    };
+    let mut running: FuturesUnordered<_> = start_calls(first)?.collect();
+
+    loop {
+        tokio::select! {
+            Some(frame) = frames.next() => running.extend(start_calls(frame?)?),
+            Some(response) = running.next() => {
+                let mut responses = vec![response];
+                responses.extend(iter::from_fn(|| running.next().now_or_never()?));
+                if !running.is_empty() {
+                    sleep(LINGER).await;
+                    responses.extend(iter::from_fn(|| running.next().now_or_never()?));
+                }
+                writer.write_all(&frame::encode(responses)).await?;
+            }
+        }
+    }
+}
+
+fn dispatch(handlers: &Handlers, request: Envelope) -> impl Future<Output = Envelope> + use<> {
+    let id = request.id;
+    let method = request.method();
+    let result = match handlers.read().get(&method) {
+        Some(handler) => handler(request.body),
+        None => future::err(Fault::new(FaultCode::Unimplemented, format!("call {method:?} is not available"))).boxed(),
+    };
+    result.map(move |result| Envelope::response(id, result))
+}

@@ -1,0 +1,29 @@
+//! Opens the socket on which the agent's components serve the runtime's calls.
+
+use std::path::Path;
+
+use component_base::Tasks;
+use runtime_ipc::{
+    mesh,
+    rpc::{AGENT_SOCKET, Peer, Server},
+};
+
+/// Serves the socket in `runtime_root`, with the key-value relay as its first handler. `client` must bypass the offline cache.
+///
+/// A failure is only logged, because the node can run most Pods without the socket.
+pub fn start(runtime_root: &Path, client: kube::Client, tasks: &Tasks) -> Option<Server> {
+    let (server, serving) = match Server::bind(Peer::Agent, &runtime_root.join(AGENT_SOCKET)) {
+        Ok(bound) => bound,
+        Err(error) => {
+            tracing::error!(%error, "failed to serve the runtime; guests cannot use the key-value store");
+            return None;
+        }
+    };
+    if let Err(error) = mesh::reset(&server) {
+        tracing::warn!(%error, "failed to clean up after the previous agent");
+    }
+
+    crate::keyvalue::serve(&server, client);
+    tasks.spawn("runtime-calls", serving);
+    Some(server)
+}

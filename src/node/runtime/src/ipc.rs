@@ -1,0 +1,48 @@
+//! The runtime's handlers for the calls of [`runtime_ipc::protocol`].
+
+use std::{path::Path, sync::Arc};
+
+use futures::future::BoxFuture;
+use images::{ImageError, Store};
+use net_utils::unix::SocketError;
+use runtime_ipc::{
+    probe,
+    protocol::{Fault, FaultCode, ImportImages, ImportedImage, ImportedImages},
+    rpc::{self, Peer, Server},
+};
+use tonic::Code;
+
+use crate::pods::{Pods, image_status_error};
+
+/// Binds the socket that belongs to `cri_socket`, and returns the future that serves it.
+pub fn bind(cri_socket: &Path, pods: &Arc<Pods>) -> Result<BoxFuture<'static, ()>, SocketError> {
+    let (server, serving) = Server::bind(Peer::Runtime, &rpc::runtime_socket(cri_socket))?;
+
+    let store = pods.images.clone();
+    server.handle(move |request| import(store.clone(), request));
+    let pods = pods.clone();
+    probe::serve(&server, move |request| pods.clone().probe(request));
+    Ok(serving)
+}
+
+async fn import(store: Arc<Store>, request: ImportImages) -> Result<ImportedImages, Fault> {
+    let file = Path::new(&request.path);
+    let imported = match request.name {
+        Some(name) => store.import(file, &name).await.map(|record| vec![(name, record.id)]),
+        None => store.import_all(file).await,
+    };
+
+    let images = imported.map_err(fault)?.into_iter().map(|(name, id)| ImportedImage { name, id: id.to_string() });
+    Ok(ImportedImages { images: images.collect() })
+}
+
+fn fault(error: ImageError) -> Fault {
+    let status = image_status_error(error);
+    let code = match status.code() {
+        Code::InvalidArgument | Code::FailedPrecondition | Code::DataLoss | Code::ResourceExhausted => {
+            FaultCode::Invalid
+        }
+        _ => FaultCode::Failed,
+    };
+    Fault::new(code, status.message())
+}
