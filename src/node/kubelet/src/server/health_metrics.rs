@@ -1,6 +1,6 @@
 //! `/metrics/probes` and `/metrics/slis`: the results of the Pods' probes and of the kubelet's own health check.
 
-use std::fmt::Write;
+use component_base::metrics::text::{MetricType, TextWriter};
 
 use crate::{
     pod::{traits::PodExt, worker::Snapshot},
@@ -9,35 +9,35 @@ use crate::{
 
 /// Renders `/metrics/probes`.
 pub(super) fn probes(pods: &[Snapshot]) -> String {
-    let mut out = "# HELP prober_probe_total Probe attempts by result.\n# TYPE prober_probe_total counter\n".to_owned();
+    let mut text = TextWriter::default();
+    let mut family = text.family("prober_probe_total", MetricType::Counter, "Probe attempts by result.");
+
     for Snapshot { pod, probes, .. } in pods {
-        let namespace = pod.namespace();
-        let name = pod.name();
-        let uid = pod.uid();
         for ProbeCounts { container, kind, successful, failed, unknown } in probes.counts() {
             let results = [("failed", failed), ("successful", successful), ("unknown", unknown)];
             for (result, count) in results.into_iter().filter(|(_, count)| *count > 0) {
-                // Writing to a `String` cannot fail.
-                let _ = writeln!(
-                    out,
-                    "prober_probe_total{{container=\"{container}\",namespace=\"{namespace}\",pod=\"{name}\",pod_uid=\"{uid}\",\
-                     probe_type=\"{}\",result=\"{result}\"}} {count}",
-                    kind.as_str()
-                );
+                let labels = [
+                    ("container", &*container),
+                    ("namespace", pod.namespace()),
+                    ("pod", pod.name()),
+                    ("pod_uid", pod.uid()),
+                    ("probe_type", kind.as_str()),
+                    ("result", result),
+                ];
+                family.sample(&labels, count);
             }
         }
     }
-    out
+
+    text.finish()
 }
 
 /// Renders `/metrics/slis`. The only check is `ping`, which passes whenever the kubelet responds.
 pub(super) fn slis(health_checks: u64) -> String {
-    format!(
-        "# HELP kubernetes_healthcheck The result of a health check.\n\
-         # TYPE kubernetes_healthcheck gauge\n\
-         kubernetes_healthcheck{{name=\"ping\",type=\"healthz\"}} 1\n\
-         # HELP kubernetes_healthchecks_total Health checks by result.\n\
-         # TYPE kubernetes_healthchecks_total counter\n\
-         kubernetes_healthchecks_total{{name=\"ping\",status=\"success\",type=\"healthz\"}} {health_checks}\n"
-    )
+    let mut text = TextWriter::default();
+    text.family("kubernetes_healthcheck", MetricType::Gauge, "The result of a health check.")
+        .sample(&[("name", "ping"), ("type", "healthz")], 1);
+    text.family("kubernetes_healthchecks_total", MetricType::Counter, "Health checks by result.")
+        .sample(&[("name", "ping"), ("status", "success"), ("type", "healthz")], health_checks);
+    text.finish()
 }

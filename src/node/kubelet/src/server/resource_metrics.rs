@@ -1,8 +1,13 @@
 //! `/metrics/resource` and `/metrics/cadvisor`: resource usage for Prometheus and metrics-server, under the upstream
 //! metric names.
 
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 
+use component_base::metrics::text::{
+    FamilyWriter,
+    MetricType::{Counter, Gauge},
+    TextWriter,
+};
 use jiff::Timestamp;
 
 use super::summary::{ContainerStats, PodReference, ResourceUsage, Summary};
@@ -11,103 +16,90 @@ use crate::context::Context;
 /// The stability marker in upstream help texts.
 const STABLE: &str = "[STABLE]";
 
+type Labels<'a> = Vec<(&'static str, &'a str)>;
+
 /// Renders `/metrics/resource`.
 pub(super) fn render(summary: &Summary, now: Timestamp) -> String {
-    let mut text = Encoder { out: String::new(), now_ms: now.as_millisecond() };
-    let pod_labels = |pod: &PodReference| format!("namespace=\"{}\",pod=\"{}\"", pod.namespace, pod.name);
-    let containers = container_series(summary, |name, _, pod| format!("{{container=\"{name}\",{}}}", pod_labels(pod)));
+    let containers = container_series(summary, |name, _| vec![("container", name)]);
     let container_usage: Vec<_> = containers.iter().map(|(labels, stats)| (labels.clone(), &stats.usage)).collect();
-    let pods: Vec<_> =
-        summary.pods.iter().map(|pod| (format!("{{{}}}", pod_labels(&pod.pod_ref)), &pod.usage)).collect();
+    let pods: Vec<_> = summary.pods.iter().map(|pod| (pod_labels(&pod.pod_ref), &pod.usage)).collect();
+    let node = [(Labels::new(), &summary.node.usage)];
 
-    let node = [(String::new(), &summary.node.usage)];
+    let mut text = TextWriter::with_timestamp(now);
     for (scope, series) in [("container", &container_usage[..]), ("node", &node[..]), ("pod", &pods[..])] {
+        let name = format!("{scope}_cpu_usage_seconds_total");
         let help = format!("{STABLE} Cumulative cpu time consumed by the {scope} in core-seconds");
-        text.family(&format!("{scope}_cpu_usage_seconds_total"), "counter", &help, series, cpu_seconds);
-        let help = format!("{STABLE} Current working set of the {scope} in bytes");
+        samples(text.family(&name, Counter, &help), series, cpu_seconds);
+
         let name = format!("{scope}_memory_working_set_bytes");
-        text.family(&name, "gauge", &help, series, |usage| usage.memory.working_set_bytes);
+        let help = format!("{STABLE} Current working set of the {scope} in bytes");
+        samples(text.family(&name, Gauge, &help), series, |usage| usage.memory.working_set_bytes);
     }
 
     let help = format!("{STABLE} Start time of the container since unix epoch in seconds");
-    text.family("container_start_time_seconds", "gauge", &help, &containers, start_seconds);
+    samples(text.family("container_start_time_seconds", Gauge, &help), &containers, start_seconds);
+
     let help = format!("{STABLE} 1 if there was an error while getting container metrics, 0 otherwise");
-    text.family("resource_scrape_error", "gauge", &help, &node, |_| Some(0_u64));
-    text.out
+    text.family("resource_scrape_error", Gauge, &help).sample(&[], 0);
+    text.finish()
 }
 
 /// Renders container usage under cAdvisor's metric names, which dashboards expect.
 pub(super) fn cadvisor(summary: &Summary, now: Timestamp) -> String {
-    let mut text = Encoder { out: String::new(), now_ms: now.as_millisecond() };
-    let series = |cpu: &str| {
-        container_series(summary, |name, stats, pod| {
-            let image = escaped(&stats.image);
-            let PodReference { namespace, name: pod, .. } = pod;
-            format!("{{container=\"{name}\",{cpu}image=\"{image}\",namespace=\"{namespace}\",pod=\"{pod}\"}}")
-        })
-    };
+    let totals =
+        container_series(summary, |name, stats| vec![("container", name), ("cpu", "total"), ("image", &stats.image)]);
+    let all = container_series(summary, |name, stats| vec![("container", name), ("image", &stats.image)]);
 
-    let help = "Cumulative cpu time consumed in seconds.";
-    let totals = series("cpu=\"total\",");
-    text.family("container_cpu_usage_seconds_total", "counter", help, &totals, |stats| cpu_seconds(&stats.usage));
+    let mut text = TextWriter::with_timestamp(now);
+    let family = text.family("container_cpu_usage_seconds_total", Counter, "Cumulative cpu time consumed in seconds.");
+    samples(family, &totals, |stats| cpu_seconds(&stats.usage));
 
-    let all = series("");
-    text.family("container_memory_rss", "gauge", "Size of RSS in bytes.", &all, |stats| stats.usage.memory.rss_bytes);
+    let family = text.family("container_memory_rss", Gauge, "Size of RSS in bytes.");
+    samples(family, &all, |stats| stats.usage.memory.rss_bytes);
+
     let help = "Current memory usage in bytes, including all memory regardless of when it was accessed";
-    text.family("container_memory_usage_bytes", "gauge", help, &all, |stats| stats.usage.memory.usage_bytes);
-    let help = "Current working set in bytes.";
-    text.family("container_memory_working_set_bytes", "gauge", help, &all, |stats| {
-        stats.usage.memory.working_set_bytes
-    });
+    samples(text.family("container_memory_usage_bytes", Gauge, help), &all, |stats| stats.usage.memory.usage_bytes);
+
+    let family = text.family("container_memory_working_set_bytes", Gauge, "Current working set in bytes.");
+    samples(family, &all, |stats| stats.usage.memory.working_set_bytes);
+
     let help = "Start time of the container since unix epoch in seconds.";
-    text.family("container_start_time_seconds", "gauge", help, &all, start_seconds);
-    text.out
+    samples(text.family("container_start_time_seconds", Gauge, help), &all, start_seconds);
+    text.finish()
 }
 
 /// Renders the node's capacity under cAdvisor's metric names.
 pub(super) fn machine(context: &Context) -> String {
-    format!(
-        "# HELP machine_cpu_cores Number of logical CPU cores.\n# TYPE machine_cpu_cores gauge\nmachine_cpu_cores {}\n\
-         # HELP machine_memory_bytes Installed memory.\n# TYPE machine_memory_bytes gauge\nmachine_memory_bytes {}\n",
-        context.cpu_capacity, context.memory_capacity
-    )
+    let mut text = TextWriter::default();
+    text.family("machine_cpu_cores", Gauge, "Number of logical CPU cores.").sample(&[], context.cpu_capacity);
+    text.family("machine_memory_bytes", Gauge, "Installed memory.").sample(&[], context.memory_capacity);
+    text.finish()
 }
 
-/// Escapes a label value.
-pub(super) fn escaped(text: &str) -> String {
-    text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
+/// Pairs each container that has a name with its own labels, followed by those of its Pod.
+fn container_series<'a>(
+    summary: &'a Summary,
+    own_labels: impl Fn(&'a str, &'a ContainerStats) -> Labels<'a>,
+) -> Vec<(Labels<'a>, &'a ContainerStats)> {
+    let mut series = Vec::new();
+    for pod in &summary.pods {
+        for stats in &pod.containers {
+            let Some(name) = &stats.name else { continue };
+            series.push(([own_labels(name, stats), pod_labels(&pod.pod_ref)].concat(), stats));
+        }
+    }
+    series
 }
 
-/// Pairs each container that has a name with its label set.
-fn container_series(
-    summary: &Summary,
-    labels: impl Fn(&str, &ContainerStats, &PodReference) -> String,
-) -> Vec<(String, &ContainerStats)> {
-    let containers = summary.pods.iter().flat_map(|pod| pod.containers.iter().map(|stats| (stats, &pod.pod_ref)));
-    containers.filter_map(|(stats, pod)| Some((labels(stats.name.as_ref()?, stats, pod), stats))).collect()
+fn pod_labels(pod: &PodReference) -> Labels<'_> {
+    vec![("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
-struct Encoder {
-    out: String,
-    now_ms: i64,
-}
-
-impl Encoder {
-    /// Writes a metric family with one sample for each series that has a value.
-    fn family<T, V: Display>(
-        &mut self,
-        name: &str,
-        kind: &str,
-        help: &str,
-        series: &[(String, &T)],
-        value: fn(&T) -> Option<V>,
-    ) {
-        // Writing into a String cannot fail.
-        let _ = writeln!(self.out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        for (labels, stats) in series {
-            if let Some(value) = value(stats) {
-                let _ = writeln!(self.out, "{name}{labels} {value} {}", self.now_ms);
-            }
+/// Writes one sample for each series that has a value.
+fn samples<T, V: Display>(mut family: FamilyWriter<'_>, series: &[(Labels<'_>, &T)], value: fn(&T) -> Option<V>) {
+    for (labels, stats) in series {
+        if let Some(value) = value(stats) {
+            family.sample(labels, value);
         }
     }
 }

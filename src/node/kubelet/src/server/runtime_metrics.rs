@@ -1,10 +1,9 @@
 //! The metrics of Coracle's runtime, appended to `/metrics/cadvisor`.
 
-use std::fmt::Write;
-
+use component_base::metrics::text::{MetricType, TextWriter};
 use cri::v1;
 
-use super::{pod_filter::PodFilter, resource_metrics::escaped};
+use super::pod_filter::PodFilter;
 use crate::context::Context;
 
 /// Returns the metrics in Prometheus' text format. Those of other runtimes would repeat the ones from container stats.
@@ -34,20 +33,22 @@ fn render(descriptors: &[v1::MetricDescriptor], pods: &[v1::PodSandboxMetrics]) 
     let of_containers = pods.iter().flat_map(|pod| &pod.container_metrics).flat_map(|container| &container.metrics);
     let all = pods.iter().flat_map(|pod| &pod.metrics).chain(of_containers);
 
-    // Writing to a `String` cannot fail.
-    let mut out = String::new();
+    let mut text = TextWriter::default();
     for v1::MetricDescriptor { name, help, label_keys } in descriptors {
         let mut series = all.clone().filter(|metric| metric.name == *name).peekable();
         let Some(first) = series.peek() else { continue };
-        let metric_type = first.metric_type().as_str_name().to_ascii_lowercase();
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {metric_type}");
+        let metric_type = match first.metric_type() {
+            v1::MetricType::Counter => MetricType::Counter,
+            v1::MetricType::Gauge => MetricType::Gauge,
+        };
 
+        let mut family = text.family(name, metric_type, help);
         for metric in series {
             let labels = label_keys.iter().zip(&metric.label_values);
-            let labels: Vec<_> = labels.map(|(key, value)| format!("{key}=\"{}\"", escaped(value))).collect();
-            let _ = writeln!(out, "{name}{{{}}} {}", labels.join(","), metric.value.unwrap_or_default().value);
+            let labels: Vec<_> = labels.map(|(key, value)| (key.as_str(), value.as_str())).collect();
+            family.sample(&labels, metric.value.unwrap_or_default().value);
         }
     }
 
-    out
+    text.finish()
 }

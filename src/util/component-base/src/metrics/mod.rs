@@ -2,6 +2,7 @@
 
 mod process;
 mod rest_client;
+pub mod text;
 
 use std::sync::Arc;
 
