@@ -3,32 +3,41 @@
 
 use std::{collections::HashMap, hash::Hash, time::Duration};
 
+use component_base::Backoff;
 use jiff::{SignedDuration, Timestamp};
 
 /// The initial delay for container restarts and image pulls.
 pub const INITIAL_DELAY: Duration = Duration::from_secs(10);
 /// The maximum delay between two attempts.
 pub const MAX_DELAY: Duration = Duration::from_secs(300);
+/// The exact delays, which users see in `CrashLoopBackOff` messages.
+pub const RESTART_BACKOFF: Backoff = Backoff::new(INITIAL_DELAY, MAX_DELAY).without_jitter();
 
 /// Per-key backoff state. The caller supplies all timestamps.
 #[derive(Debug)]
-pub struct Backoff<K> {
+pub struct KeyedBackoff<K> {
     entries: HashMap<K, Entry>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    delay: Duration,
+    failures: u32,
     updated: Timestamp,
 }
 
-impl<K> Default for Backoff<K> {
+impl Entry {
+    fn delay(&self) -> Duration {
+        RESTART_BACKOFF.delay_after(self.failures)
+    }
+}
+
+impl<K> Default for KeyedBackoff<K> {
     fn default() -> Self {
         Self { entries: HashMap::new() }
     }
 }
 
-impl<K: Eq + Hash> Backoff<K> {
+impl<K: Eq + Hash> KeyedBackoff<K> {
     /// Returns the remaining delay at `now` for a failure at `failed`, or `None` if `key` may be retried.
     pub fn remaining<Q>(&self, key: &Q, failed: Timestamp, now: Timestamp) -> Option<Duration>
     where
@@ -41,7 +50,7 @@ impl<K: Eq + Hash> Backoff<K> {
         }
         // A failure in the future means that the clock was set back. Waiting could then take hours.
         let waited = Duration::try_from(now.duration_since(failed)).ok()?;
-        entry.delay.checked_sub(waited).filter(|rest| !rest.is_zero())
+        entry.delay().checked_sub(waited).filter(|rest| !rest.is_zero())
     }
 
     /// Returns the current delay for `key`.
@@ -50,16 +59,16 @@ impl<K: Eq + Hash> Backoff<K> {
         K: std::borrow::Borrow<Q>,
         Q: Eq + Hash + ?Sized,
     {
-        self.entries.get(key).map_or(INITIAL_DELAY, |entry| entry.delay)
+        self.entries.get(key).map_or(INITIAL_DELAY, Entry::delay)
     }
 
     /// Records a retry at `now` after a failure at `failed`, and increases the delay for the next failure.
     pub fn next(&mut self, key: K, failed: Timestamp, now: Timestamp) {
-        let delay = match self.entries.get(&key) {
-            Some(entry) if !self.is_stale(entry, failed) => (entry.delay * 2).min(MAX_DELAY),
-            _ => INITIAL_DELAY,
+        let failures = match self.entries.get(&key) {
+            Some(entry) if !self.is_stale(entry, failed) => entry.failures.saturating_add(1),
+            _ => 1,
         };
-        self.entries.insert(key, Entry { delay, updated: now });
+        self.entries.insert(key, Entry { failures, updated: now });
     }
 
     /// Resets the backoff for `key`.
@@ -88,7 +97,7 @@ mod tests {
 
     #[test]
     fn first_restart_is_immediate_then_delay_doubles() {
-        let mut backoff = Backoff::default();
+        let mut backoff = KeyedBackoff::default();
         assert_eq!(backoff.remaining("c", at(100), at(100)), None);
         backoff.next("c".to_owned(), at(100), at(100));
         assert_eq!(backoff.remaining("c", at(101), at(101)), Some(Duration::from_secs(10)));
@@ -103,7 +112,7 @@ mod tests {
 
     #[test]
     fn clock_set_back_cancels_delay() {
-        let mut backoff = Backoff::default();
+        let mut backoff = KeyedBackoff::default();
         backoff.next("c".to_owned(), at(7200), at(7200));
         assert!(backoff.remaining("c", at(7205), at(7206)).is_some());
         assert_eq!(backoff.remaining("c", at(7205), at(3600)), None);
@@ -111,7 +120,7 @@ mod tests {
 
     #[test]
     fn backoff_resets_after_ten_minutes() {
-        let mut backoff = Backoff::default();
+        let mut backoff = KeyedBackoff::default();
         for _ in 0..5 {
             backoff.next("c".to_owned(), at(0), at(0));
         }

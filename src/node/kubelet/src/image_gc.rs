@@ -6,6 +6,8 @@
 
 use std::{
     collections::{HashMap, HashSet},
+    io,
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -14,16 +16,38 @@ use cri::v1;
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    RpcError,
     config::ConfigError,
     context::Context,
     events::Severity,
     eviction::{FileSystem, SignalObserver},
     pod::{traits::PodExt, worker::Snapshot},
     pods::Pods,
+    volumes::image_sources,
 };
 
 /// The upstream image garbage collection period.
 const GC_PERIOD: Duration = Duration::from_secs(300);
+
+/// A failed or insufficient collection.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageGcError {
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error("{}: {source}", path.display())]
+    FileSystem { path: PathBuf, source: io::Error },
+    #[error("invalid capacity 0 on image filesystem")]
+    ZeroCapacity,
+    #[error("freed {freed} bytes, with errors in image deletion: [{}]", join(errors))]
+    Remove { freed: u64, errors: Vec<RpcError> },
+    #[error(
+        "Insufficient free disk space on the node's image filesystem ({used_percent}% of {} used). Failed to free \
+         sufficient space by deleting unused images (freed {freed} bytes). Investigate disk usage, as it could be used by \
+         active images, logs, volumes, or other data.",
+        format_size(*capacity)
+    )]
+    Insufficient { used_percent: i128, capacity: i64, freed: u64 },
+}
 
 /// The image garbage collection policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,10 +177,10 @@ impl ImageGc {
         loop {
             let outcome = self.collect(policy).await;
             if let Err(error) = &outcome {
-                tracing::warn!(error, "failed to garbage collect images");
+                tracing::warn!(%error, "failed to garbage collect images");
                 // Record an event only for repeated failures. The runtime may still have been starting.
                 if has_failed {
-                    self.context.recorder.node(None, Severity::Warning, "ImageGCFailed", error.as_str());
+                    self.context.recorder.node(None, Severity::Warning, "ImageGCFailed", error.to_string());
                 }
             }
             has_failed = outcome.is_err();
@@ -165,7 +189,7 @@ impl ImageGc {
         }
     }
 
-    async fn collect(&self, policy: &ImageGcPolicy) -> Result<(), String> {
+    async fn collect(&self, policy: &ImageGcPolicy) -> Result<(), ImageGcError> {
         let mut records = self.records.lock().await;
         let now = Instant::now();
         let may_remove = !policy.age_max.is_zero() || policy.excess(self.disk().await?).is_some();
@@ -190,23 +214,18 @@ impl ImageGc {
             return Ok(());
         }
 
-        let message = format!(
-            "Insufficient free disk space on the node's image filesystem ({used_percent}% of {} used). Failed to free \
-             sufficient space by deleting unused images (freed {freed} bytes). Investigate disk usage, as it could be used by \
-             active images, logs, volumes, or other data.",
-            format_size(disk.space.capacity)
-        );
-        self.context.recorder.node(None, Severity::Warning, "FreeDiskSpaceFailed", message.as_str());
-        Err(message)
+        let error = ImageGcError::Insufficient { used_percent, capacity: disk.space.capacity, freed };
+        self.context.recorder.node(None, Severity::Warning, "FreeDiskSpaceFailed", error.to_string());
+        Err(error)
     }
 
-    async fn disk(&self) -> Result<FileSystem, String> {
-        let dir = self.observer.image_dir().await.map_err(|status| crate::rpc_error(&status))?;
-        let disk = FileSystem::of(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    async fn disk(&self) -> Result<FileSystem, ImageGcError> {
+        let dir = self.observer.image_dir().await.map_err(RpcError)?;
+        let disk = FileSystem::of(dir).map_err(|source| ImageGcError::FileSystem { path: dir.into(), source })?;
         if disk.space.capacity == 0 {
-            let message = "invalid capacity 0 on image filesystem";
-            self.context.recorder.node(None, Severity::Warning, "InvalidDiskCapacity", message);
-            return Err(message.to_owned());
+            let error = ImageGcError::ZeroCapacity;
+            self.context.recorder.node(None, Severity::Warning, "InvalidDiskCapacity", error.to_string());
+            return Err(error);
         }
         Ok(disk)
     }
@@ -215,7 +234,7 @@ impl ImageGc {
     ///
     /// # Errors
     /// Fails if images cannot be listed or an eligible image cannot be removed.
-    pub async fn delete_unused(&self) -> Result<(), String> {
+    pub async fn delete_unused(&self) -> Result<(), ImageGcError> {
         let mut records = self.records.lock().await;
         let now = Instant::now();
         let mut unused = self.unused(&mut records, now, true).await?;
@@ -224,19 +243,23 @@ impl ImageGc {
     }
 
     /// Listing all containers is expensive, so unless the caller `may_remove` images, only the kubelet's own are considered.
-    async fn unused(&self, records: &mut Records, now: Instant, may_remove: bool) -> Result<Vec<UnusedImage>, String> {
-        let failed = |status: tonic::Status| crate::rpc_error(&status);
+    async fn unused(
+        &self,
+        records: &mut Records,
+        now: Instant,
+        may_remove: bool,
+    ) -> Result<Vec<UnusedImage>, ImageGcError> {
         let mut images = self.context.cri.images.clone();
         let mut runtime = self.context.cri.runtime.clone();
 
         // List images before containers, so that an image that comes into use in between is seen as used.
         let present =
-            images.list_images(v1::ListImagesRequest { filter: None }).await.map_err(failed)?.into_inner().images;
+            images.list_images(v1::ListImagesRequest { filter: None }).await.map_err(RpcError)?.into_inner().images;
         let pods = self.pods.all();
         let own = pods.iter().flat_map(|snapshot| &snapshot.observed.containers);
         let mut used: HashSet<String> = own.map(|container| container.image_id.clone()).collect();
         if may_remove {
-            let all = runtime.list_containers(v1::ListContainersRequest { filter: None }).await.map_err(failed)?;
+            let all = runtime.list_containers(v1::ListContainersRequest { filter: None }).await.map_err(RpcError)?;
             for container in all.into_inner().containers {
                 used.extend([container.image_id, container.image_ref, container.image.unwrap_or_default().image]);
             }
@@ -250,7 +273,7 @@ impl ImageGc {
     }
 
     /// Removes images in order until `bytes` are freed. Returns the number of bytes freed.
-    async fn free(&self, images: &[UnusedImage], bytes: u64) -> Result<u64, String> {
+    async fn free(&self, images: &[UnusedImage], bytes: u64) -> Result<u64, ImageGcError> {
         let mut freed = 0_u64;
         let mut errors = Vec::new();
         for image in images {
@@ -265,14 +288,11 @@ impl ImageGc {
                     tracing::info!(image = image.id, size = image.size, "removed unused image");
                     freed = freed.saturating_add(image.size);
                 }
-                Err(status) => errors.push(crate::rpc_error(&status)),
+                Err(status) => errors.push(RpcError(status)),
             }
         }
 
-        match errors.as_slice() {
-            [] => Ok(freed),
-            errors => Err(format!("freed {freed} bytes, with errors in image deletion: [{}]", errors.join(", "))),
-        }
+        if errors.is_empty() { Ok(freed) } else { Err(ImageGcError::Remove { freed, errors }) }
     }
 }
 
@@ -283,10 +303,13 @@ fn required_images(pods: &[Snapshot]) -> HashSet<String> {
         let regular = pod.init_containers().iter().chain(pod.containers()).map(|one| (&one.name, &one.image));
         let all = regular.chain(pod.ephemeral_containers().iter().map(|one| (&one.name, &one.image)));
         names.extend(all.filter(|(name, _)| observed.latest(name).is_none()).filter_map(|(_, image)| image.clone()));
-        let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-        names.extend(volumes.iter().filter_map(|volume| volume.image.as_ref()?.reference.clone()));
+        names.extend(image_sources(pod).filter_map(|source| source.reference.clone()));
     }
     names
+}
+
+fn join(errors: &[RpcError]) -> String {
+    errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a disk size like the upstream kubelet.
@@ -297,7 +320,8 @@ fn format_size(bytes: i64) -> String {
         if size < 1024.0 {
             break;
         }
-        (size, unit) = (size / 1024.0, larger);
+        size /= 1024.0;
+        unit = larger;
     }
     if unit == "B" { format!("{bytes} B") } else { format!("{size:.1} {unit}") }
 }
@@ -339,7 +363,8 @@ mod tests {
     fn high_threshold_triggers_collection_down_to_low_threshold() {
         let disk = |available| {
             let mut disk = FileSystem::of(Path::new("/")).expect("a file system");
-            (disk.space.available, disk.space.capacity) = (available, 1_000);
+            disk.space.available = available;
+            disk.space.capacity = 1_000;
             disk
         };
         assert_eq!(POLICY.excess(disk(160)), None);

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use component_base::SharedClock;
+use component_base::{Backoff, SharedClock};
 use cri::{labels, v1};
 use image_reference::Reference;
 use jiff::Timestamp;
@@ -16,20 +16,20 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
-    Config,
-    backoff::Backoff,
+    Config, RpcError,
+    backoff::KeyedBackoff,
     credentials::{Credential, CredentialProviders, PullSecrets},
     events::{Recorder, Severity},
     pod::{objects::PodObjects, traits::PodExt},
     pull_records::PullRecords,
     pulls::Pulls,
     single_flight::SingleFlight,
-    volumes::image_volumes,
+    volumes::{image_sources, image_volumes},
     wasm_image,
 };
 
-/// The delay before the first pull progress event. It doubles for each later one.
-const PROGRESS_AFTER: Duration = Duration::from_secs(5);
+/// The intervals between the progress events of a pull.
+const PROGRESS_INTERVALS: Backoff = Backoff::new(Duration::from_secs(5), Duration::MAX).without_jitter();
 /// How long a pull waits for the import of image archives, which may provide the image.
 const IMPORT_WAIT_MAX: Duration = Duration::from_secs(300);
 
@@ -42,6 +42,26 @@ pub struct ImageError {
     pub message: String,
     /// The delay before a retry, or `None` if retrying is pointless until something changes.
     pub retry_in: Option<Duration>,
+}
+
+/// A malformed image reference.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImageNameError {
+    #[error("couldn't parse image name \"{0}\": invalid reference format")]
+    Format(String),
+    #[error("couldn't parse image name \"{0}\": invalid reference format: repository name must be lowercase")]
+    Uppercase(String),
+}
+
+/// An error looking up the ID of an image.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageIdError {
+    #[error(transparent)]
+    Name(#[from] ImageNameError),
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error("image \"{0}\" is no longer present on the node")]
+    Absent(String),
 }
 
 type BackoffKey = (String, String);
@@ -67,7 +87,7 @@ pub struct Images {
 
 #[derive(Default)]
 struct Failures {
-    backoff: Backoff<BackoffKey>,
+    backoff: KeyedBackoff<BackoffKey>,
     last: HashMap<BackoffKey, (Timestamp, String)>,
 }
 
@@ -166,20 +186,21 @@ impl Images {
         sandbox: SandboxConfig<'_>,
     ) -> Result<(), ImageError> {
         for image in image_volumes(pod, container) {
-            let (image, image_pull_policy) = (image.reference.clone(), image.pull_policy.clone());
             // Events for a container without a name are recorded on the Pod.
-            let unnamed = Container { image, image_pull_policy, ..Default::default() };
+            let unnamed = Container {
+                image: image.reference.clone(),
+                image_pull_policy: image.pull_policy.clone(),
+                ..Default::default()
+            };
             Box::pin(self.ensure(pod, &unnamed, objects, sandbox)).await?;
         }
         Ok(())
     }
 
     /// Returns the runtime's ID for an image that is present.
-    pub async fn id_of(&self, requested: &str) -> Result<String, String> {
-        let found = self.present(&parse(requested)?.0).await.map_err(|status| crate::rpc_error(&status))?;
-        found
-            .map(|image| image.id.clone())
-            .ok_or_else(|| format!("image \"{requested}\" is no longer present on the node"))
+    pub async fn id_of(&self, requested: &str) -> Result<String, ImageIdError> {
+        let found = self.present(&parse(requested)?.0).await.map_err(RpcError)?;
+        found.map(|image| image.id.clone()).ok_or_else(|| ImageIdError::Absent(requested.to_owned()))
     }
 
     /// Waits until no archive is being imported, unless the image can be used already.
@@ -254,8 +275,8 @@ impl Images {
                 self.recorder.container(pod, &container.name, Severity::Normal, "Pulled", message);
                 Ok(reference)
             }
-            Err(cause) => {
-                let cause = wasm_image::explain(&self.client, image, cause).await;
+            Err(error) => {
+                let cause = wasm_image::explain(&self.client, image, error.to_string()).await;
                 let now = self.clock.now();
                 let mut failures = self.backoff.lock();
                 failures.backoff.next(key.clone(), now, now);
@@ -290,10 +311,9 @@ impl Images {
     /// Records progress events for a long pull, if the runtime reports progress. The interval grows because each event
     /// is a write to storage.
     async fn report_progress(&self, pod: &Pod, container: &Container, requested: &str, image: &str) -> Infallible {
-        let mut delay = PROGRESS_AFTER;
+        let mut intervals = PROGRESS_INTERVALS;
         loop {
-            tokio::time::sleep(delay).await;
-            delay *= 2;
+            intervals.wait().await;
 
             let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
             let request = v1::ImageStatusRequest { image, verbose: true };
@@ -321,8 +341,7 @@ impl Images {
     /// Resets the pull backoff of all images of a deleted Pod.
     pub fn forget_pod(&self, pod: &Pod) {
         let images = pod.containers().iter().chain(pod.init_containers()).map(|container| &container.image);
-        let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-        let volumes = volumes.iter().filter_map(|volume| volume.image.as_ref()).map(|image| &image.reference);
+        let volumes = image_sources(pod).map(|image| &image.reference);
         let images = images.chain(pod.ephemeral_containers().iter().map(|container| &container.image));
         for image in images.chain(volumes) {
             self.forget(&(pod.uid().to_owned(), image.clone().unwrap_or_default()));
@@ -343,11 +362,14 @@ fn default_policy(image: &str) -> &'static str {
 }
 
 /// Parses an image reference. Also returns it as written, with `:latest` appended if it has neither tag nor digest.
-fn parse(image: &str) -> Result<(String, Reference), String> {
+fn parse(image: &str) -> Result<(String, Reference), ImageNameError> {
     let reference: Reference = image.parse().map_err(|_| {
         let is_uppercase = image.to_ascii_lowercase().parse::<Reference>().is_ok();
-        let hint = if is_uppercase { ": repository name must be lowercase" } else { "" };
-        format!("couldn't parse image name \"{image}\": invalid reference format{hint}")
+        if is_uppercase {
+            ImageNameError::Uppercase(image.to_owned())
+        } else {
+            ImageNameError::Format(image.to_owned())
+        }
     })?;
 
     let has_version = image.rsplit('/').next().is_some_and(|last| last.contains(':'));

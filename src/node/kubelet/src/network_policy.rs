@@ -5,6 +5,9 @@ use std::{error::Error, net::IpAddr};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 
+/// The error of a [`NetworkPolicyHook`], whose type depends on the implementation.
+pub type EnforcementError = Box<dyn Error + Send + Sync>;
+
 /// Receives the IPs of the node's Pods straight from their sandboxes, and delays a new Pod until its policies are in force.
 ///
 /// The API is no substitute: it learns a Pod's IPs only after the sandbox has them, and may never learn of a static Pod.
@@ -18,9 +21,5 @@ pub trait NetworkPolicyHook: Send + Sync {
 
     /// Resolves once the policies apply to a new sandbox, which [`Self::update_pod`] has reported. No container starts in the
     /// sandbox before this succeeds. A failure is recorded as an Event and retried.
-    fn wait_until_enforced(
-        &self,
-        pod: &Pod,
-        ips: &[IpAddr],
-    ) -> BoxFuture<'static, Result<(), Box<dyn Error + Send + Sync>>>;
+    fn wait_until_enforced(&self, pod: &Pod, ips: &[IpAddr]) -> BoxFuture<'static, Result<(), EnforcementError>>;
 }

@@ -9,17 +9,14 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use futures::StreamExt;
+use api_client::{Delta, Reflector};
 use k8s_openapi::NamespaceResourceScope;
-use kube::{
-    Api, Client, Resource,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, Client, Resource, runtime::watcher};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use crate::{pod::objects::Lookup, retry::RetryBackoff};
+use crate::{pod::objects::Lookup, retry::API_BACKOFF};
 
 /// A callback that is invoked when an object changes.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -132,20 +129,13 @@ where
     K: api_client::Object,
 {
     let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = api_client::watcher(api, config).backoff(RetryBackoff::default()).boxed();
-    let mut seen = false;
-    while let Some(event) = events.next().await {
-        let state = match event {
-            Ok(watcher::Event::Init) => {
-                seen = false;
-                continue;
-            }
-            Ok(watcher::Event::InitApply(object) | watcher::Event::Apply(object)) => {
-                seen = true;
-                Lookup::Found(object)
-            }
-            Ok(watcher::Event::InitDone) if seen => continue,
-            Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => Lookup::Absent,
+    let mut reflector = Reflector::objects(api, config).with_backoff(API_BACKOFF);
+
+    while let Some(delta) = reflector.next_or_error().await {
+        let state = match delta {
+            Ok(Delta::Replace(listed)) => listed.into_values().next().map_or(Lookup::Absent, Lookup::Found),
+            Ok(Delta::Apply(_, object)) => Lookup::Found(object),
+            Ok(Delta::Delete(..)) => Lookup::Absent,
             Err(error) => {
                 let Some(entry) = entry.upgrade() else { return };
                 tracing::debug!(%error, name, "failed to watch object");

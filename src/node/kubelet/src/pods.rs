@@ -9,14 +9,12 @@ use std::{
     time::Duration,
 };
 
+use api_client::{Delta, Reflector};
 use component_base::Tasks;
 use cri::{labels, v1};
 use futures::{StreamExt, future::join_all, stream};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::{
-    Api,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, runtime::watcher};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -31,7 +29,7 @@ use crate::{
         traits::{API_SOURCE, PodExt},
         worker::{AdmissionResult, Eviction, Mailbox, RuntimeUpdate, Snapshot, Worker},
     },
-    retry::RetryBackoff,
+    retry::API_BACKOFF,
     runtime_state::pod_uid,
     static_pods::mirrored_uid,
     volumes,
@@ -89,39 +87,42 @@ impl Pods {
 
         let api: Api<Pod> = Api::all(self.context.config.client.clone());
         let config = watcher::Config::default().fields(&format!("spec.nodeName={}", self.context.config.node_name));
-        let mut events = api_client::watcher(api, config).backoff(RetryBackoff::default()).boxed();
-        let mut listing = Vec::new();
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(watcher::Event::Init) => listing.clear(),
-                Ok(watcher::Event::InitApply(pod)) => listing.push(from_api(pod)),
-                Ok(watcher::Event::InitDone) => {
-                    let (mirrors, pods): (Vec<_>, Vec<_>) =
-                        std::mem::take(&mut listing).into_iter().partition(|pod| mirrored_uid(pod).is_some());
-                    for pod in &pods {
-                        self.refresh_node_for(pod).await;
-                    }
-                    let is_live = (self.context.config.has_listed_pods)();
-                    self.replace_api_pods(pods, is_live);
-                    if is_live {
-                        self.context.mirrors.replace_observed(mirrors.into_iter());
-                        self.wake_static();
-                    }
-                }
-                Ok(watcher::Event::Apply(pod)) if mirrored_uid(&pod).is_some() => {
+        let mut reflector = Reflector::objects(api, config).with_backoff(API_BACKOFF);
+
+        while let Some(delta) = reflector.next_or_error().await {
+            match delta {
+                Ok(Delta::Replace(pods)) => self.on_pods_listed(pods.into_values().map(from_api)).await,
+                Ok(Delta::Apply(_, pod)) if mirrored_uid(&pod).is_some() => {
                     self.context.mirrors.observe(pod);
                     self.wake_static();
                 }
-                Ok(watcher::Event::Delete(pod)) if mirrored_uid(&pod).is_some() => {
-                    self.context.mirrors.remove_observed(&pod)
-                }
-                Ok(watcher::Event::Apply(pod)) => {
+                Ok(Delta::Apply(_, pod)) => {
                     self.refresh_node_for(&pod).await;
                     self.add_or_update(&mut self.state.lock(), from_api(pod));
                 }
-                Ok(watcher::Event::Delete(pod)) => self.on_pod_deleted(pod.uid()),
+                Ok(Delta::Delete(_, Some(pod))) if mirrored_uid(&pod).is_some() => {
+                    self.context.mirrors.remove_observed(&pod);
+                }
+                Ok(Delta::Delete(_, Some(pod))) => self.on_pod_deleted(pod.uid()),
+                // A reflector of whole objects always has the last state.
+                Ok(Delta::Delete(_, None)) => {}
                 Err(error) => tracing::warn!(%error, "failed to watch pods"),
             }
+        }
+    }
+
+    async fn on_pods_listed(&self, listed: impl Iterator<Item = Arc<Pod>>) {
+        let (mirrors, pods): (Vec<_>, Vec<_>) = listed.partition(|pod| mirrored_uid(pod).is_some());
+        for pod in &pods {
+            self.refresh_node_for(pod).await;
+        }
+
+        // A list from the offline cache is no proof that a Pod or a mirror Pod is missing.
+        let is_live = (self.context.config.has_listed_pods)();
+        self.replace_api_pods(pods, is_live);
+        if is_live {
+            self.context.mirrors.replace_observed(mirrors.into_iter());
+            self.wake_static();
         }
     }
 

@@ -1,34 +1,11 @@
-//! The kubelet's backoff for watches and API retries.
+//! The kubelet's retry delays. Those of container restarts and image pulls are in [`crate::backoff`].
 
 use std::time::Duration;
 
-use kube::runtime::utils::Backoff;
+use component_base::Backoff;
 
-const INITIAL_DELAY: Duration = Duration::from_millis(20);
-const MAX_DELAY: Duration = Duration::from_secs(5);
+/// For watches and API requests. It reconnects quickly without overloading a failed server.
+pub const API_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 
-/// An exponential backoff from 20 ms to 5 s, which reconnects quickly without overloading a failed server.
-#[derive(Debug, Clone)]
-pub struct RetryBackoff(Duration);
-
-impl Default for RetryBackoff {
-    fn default() -> Self {
-        Self(INITIAL_DELAY)
-    }
-}
-
-impl Iterator for RetryBackoff {
-    type Item = Duration;
-
-    fn next(&mut self) -> Option<Duration> {
-        let delay = self.0;
-        self.0 = (delay * 2).min(MAX_DELAY);
-        Some(delay)
-    }
-}
-
-impl Backoff for RetryBackoff {
-    fn reset(&mut self) {
-        self.0 = INITIAL_DELAY;
-    }
-}
+/// For the operations of a Pod worker, such as creating a sandbox or setting up volumes.
+pub const OPERATION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));

@@ -5,17 +5,14 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-use futures::StreamExt;
+use api_client::{Delta, ObjectKey, Reflector};
 use k8s_openapi::api::core::v1::{Pod, Service};
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, Client, runtime::watcher};
 use parking_lot::Mutex;
 use runtime_ipc::service_env::ServiceEnv;
 use tokio::sync::watch;
 
-use crate::{pod::traits::PodExt, retry::RetryBackoff};
+use crate::{pod::traits::PodExt, retry::API_BACKOFF};
 
 /// The namespace and name of the Service whose variables every Pod gets.
 const API_SERVICE: (&str, &str) = ("default", "kubernetes");
@@ -57,9 +54,9 @@ struct Namespace {
 
 impl State {
     /// Sets or removes the variables of a Service.
-    fn update(&mut self, service: &Service, line: Option<Arc<str>>) {
-        let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-        let name = service.metadata.name.as_deref().unwrap_or_default();
+    fn update(&mut self, key: &ObjectKey, line: Option<Arc<str>>) {
+        let namespace = key.namespace.as_str();
+        let name = key.name.as_str();
         if self.namespaces.get(namespace).and_then(|known| known.lines.get(name)) == line.as_ref() {
             return;
         }
@@ -114,29 +111,37 @@ impl Services {
     }
 
     /// Adds or updates a Service.
+    #[cfg(test)]
     pub fn apply(&self, service: &Service) {
-        self.state.lock().update(service, line_of(service));
+        self.state.lock().update(&ObjectKey::of(&service.metadata), line_of(service));
     }
 
     /// Keeps the cache up to date until the future is dropped.
     pub async fn follow(&self, client: Client) {
-        let api: Api<Service> = Api::all(client);
-        let mut events = api_client::watcher(api, watcher::Config::default()).backoff(RetryBackoff::default()).boxed();
-        let mut listing = State::default();
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(watcher::Event::Init) => listing = State::default(),
-                Ok(watcher::Event::InitApply(service)) => listing.update(&service, line_of(&service)),
-                Ok(watcher::Event::InitDone) => {
-                    let mut state = self.state.lock();
-                    *state = State { versions: state.versions, ..std::mem::take(&mut listing) };
-                    self.synced.send_replace(true);
-                }
-                Ok(watcher::Event::Apply(service)) => self.apply(&service),
-                Ok(watcher::Event::Delete(service)) => self.state.lock().update(&service, None),
+        let project = |service: Arc<Service>| line_of(&service);
+        let mut reflector =
+            Reflector::new(Api::all(client), watcher::Config::default(), project).with_backoff(API_BACKOFF);
+
+        while let Some(delta) = reflector.next_or_error().await {
+            match delta {
+                Ok(Delta::Replace(lines)) => self.replace(lines),
+                Ok(Delta::Apply(key, line)) => self.state.lock().update(&key, Some(line)),
+                Ok(Delta::Delete(key, _)) => self.state.lock().update(&key, None),
                 Err(error) => tracing::debug!(%error, "failed to watch services"),
             }
         }
+    }
+
+    fn replace(&self, lines: BTreeMap<ObjectKey, Arc<str>>) {
+        let mut listed = State::default();
+        for (key, line) in lines {
+            listed.update(&key, Some(line));
+        }
+
+        // The runtime may still hold earlier versions, so their numbers must not be reused.
+        let mut state = self.state.lock();
+        *state = State { versions: state.versions, ..listed };
+        self.synced.send_replace(true);
     }
 }
 
@@ -200,7 +205,7 @@ mod tests {
         assert_eq!(second.env.get("KUBERNETES_PORT"), Some("tcp://10.96.0.1:80"));
         assert_eq!(second.env.get("DB_PORT_80_TCP_ADDR"), Some("10.96.0.7"));
 
-        services.state.lock().update(&service("team", "db", ""), None);
+        services.state.lock().update(&ObjectKey::new("team", "db"), None);
         assert_eq!(services.variables(&pod).env.get("DB_SERVICE_HOST"), None);
         assert!(!services.state.lock().namespaces.contains_key("team"));
     }

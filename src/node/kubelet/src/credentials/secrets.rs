@@ -19,6 +19,21 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
+/// An invalid pull secret. Pod events show the message, so it never quotes the Secret.
+#[derive(Debug, thiserror::Error)]
+enum SecretError {
+    #[error("its type is not kubernetes.io/dockerconfigjson")]
+    Type,
+    #[error("{key} is not JSON")]
+    NotJson { key: &'static str },
+    #[error("{key} lists no registry")]
+    NoRegistry { key: &'static str },
+    #[error("{field} is not a string")]
+    NotString { field: &'static str },
+    #[error("auth is not the base64 form of user:password")]
+    Auth,
+}
+
 /// The pull secrets of a Pod.
 #[derive(Default)]
 pub struct PullSecrets {
@@ -62,30 +77,30 @@ impl PullSecrets {
     }
 }
 
-/// Returns the entries of a Secret by registry. Errors never quote the Secret.
-fn docker_config(secret: &Secret) -> Result<Map<String, Value>, String> {
+/// Returns the entries of a Secret by registry.
+fn docker_config(secret: &Secret) -> Result<Map<String, Value>, SecretError> {
     let (key, is_wrapped) = match secret.type_.as_deref() {
         Some("kubernetes.io/dockerconfigjson") => (".dockerconfigjson", true),
         Some("kubernetes.io/dockercfg") => (".dockercfg", false),
-        _ => return Err("its type is not kubernetes.io/dockerconfigjson".to_owned()),
+        _ => return Err(SecretError::Type),
     };
     let bytes = secret.data.as_ref().and_then(|data| data.get(key)).map_or(&[][..], |bytes| &bytes.0);
-    let config: Value = serde_json::from_slice(bytes).map_err(|_| format!("{key} is not JSON"))?;
+    let config: Value = serde_json::from_slice(bytes).map_err(|_| SecretError::NotJson { key })?;
 
     let entries = if is_wrapped { field(&config, "auths") } else { &config };
-    entries.as_object().cloned().ok_or_else(|| format!("{key} lists no registry"))
+    entries.as_object().cloned().ok_or(SecretError::NoRegistry { key })
 }
 
-fn auth_config(entry: &Value) -> Result<v1::AuthConfig, String> {
-    let text = |name: &str| match field(entry, name) {
+fn auth_config(entry: &Value) -> Result<v1::AuthConfig, SecretError> {
+    let text = |name: &'static str| match field(entry, name) {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
-        _ => Err(format!("{name} is not a string")),
+        _ => Err(SecretError::NotString { field: name }),
     };
 
     let (username, password) = match text("auth")? {
         auth if auth.is_empty() => (text("username")?, text("password")?),
-        auth => decode_auth(&auth).ok_or("auth is not the base64 form of user:password")?,
+        auth => decode_auth(&auth).ok_or(SecretError::Auth)?,
     };
     Ok(v1::AuthConfig {
         username,

@@ -11,7 +11,7 @@ use crate::{
     context::Context,
     pod::{observed_pod::ObservedPod, resources, traits::PodExt},
     quantity,
-    volumes::PodVolumes,
+    volumes::{PodVolumes, VolumeSource, specified},
 };
 
 const STORAGE: &str = "ephemeral-storage";
@@ -36,9 +36,12 @@ struct Volume {
 impl Limits {
     /// Returns the limits of `pod`, if any. Memory-backed volumes are skipped because tmpfs enforces their size.
     pub fn of(pod: &Pod, volumes: &PodVolumes) -> Option<Self> {
-        let specified = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-        let limited = specified.iter().filter_map(|volume| {
-            let source = volume.empty_dir.as_ref().filter(|source| source.medium.as_deref() != Some("Memory"))?;
+        let limited = specified(pod).iter().filter_map(|volume| {
+            let VolumeSource::EmptyDir(source) = VolumeSource::of(volume) else { return None };
+            if source.medium.as_deref() == Some("Memory") {
+                return None;
+            }
+
             let (limit, formatted) = positive(source.size_limit.as_ref()?)?;
             let path = volumes.volumes.get(&volume.name)?.path.clone();
             Some(Volume { name: volume.name.clone(), path, limit, formatted })

@@ -143,7 +143,7 @@ impl Manager {
         if (is_for_images || !self.observer.has_image_disk().await)
             && let Err(error) = self.images.delete_unused().await
         {
-            tracing::warn!(error, "failed to delete unused images");
+            tracing::warn!(%error, "failed to delete unused images");
         }
 
         let observed_signals = self.observer.observe_disks().await;

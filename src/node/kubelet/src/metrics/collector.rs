@@ -123,7 +123,7 @@ fn claim_paths(pods: &[Snapshot]) -> BTreeMap<(&str, String), &Path> {
 fn encode_volume_counts(_: &Context, pods: &[Snapshot], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let mut counts = BTreeMap::<_, u64>::new();
     for snapshot in pods.iter().filter(|snapshot| !snapshot.is_terminal()) {
-        for plugin in volumes::specified(&snapshot.pod).iter().map(volumes::plugin_name) {
+        for plugin in volumes::sources(&snapshot.pod).map(volumes::VolumeSource::plugin_name) {
             *counts.entry((plugin, "desired_state_of_world")).or_default() += 1;
             *counts.entry((plugin, "actual_state_of_world")).or_default() += u64::from(snapshot.volumes.is_some());
         }

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
+use api_client::{Delta, Reflector};
 use apimachinery::load_balancer;
 use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
 use component_base::Tasks;
 use component_helpers::{local_volumes, taints};
 use cri::v1;
-use futures::{StreamExt, stream::BoxStream};
 use ingress_config::ProxyStatus;
 use k8s_openapi::{
     api::core::v1::{ContainerImage, Node, NodeSpec, NodeStatus, NodeSystemInfo},
@@ -16,7 +16,7 @@ use k8s_openapi::{
 use kube::{
     Api,
     api::{Patch, PatchParams, PostParams},
-    runtime::{WatchStreamExt, watcher},
+    runtime::watcher,
 };
 use serde_json::json;
 use tokio::{sync::watch, time::Instant};
@@ -25,7 +25,7 @@ use super::{
     capacity::{self, Capacity},
     images, lease, limits, status,
 };
-use crate::{Config, context::Context, events::Severity, retry::RetryBackoff};
+use crate::{Config, context::Context, events::Severity, retry::API_BACKOFF};
 
 /// The interval at which the status is reported even if it has not changed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);
@@ -98,9 +98,9 @@ impl NodeManager {
         self.query_runtime().await;
         let config = &self.context.config;
         let api: Api<Node> = Api::all(config.client.clone());
-        let own_node = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
-        let mut events = api_client::watcher(api, own_node).backoff(RetryBackoff::default()).boxed();
-        self.register_with_retry(&mut events).await;
+        let by_name = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
+        let mut reflector = Reflector::objects(api, by_name).with_backoff(API_BACKOFF);
+        self.register_with_retry(&mut reflector).await;
         let config = &self.context.config;
         tasks.spawn(
             "node-lease",
@@ -114,7 +114,6 @@ impl NodeManager {
         let mut ingress = self.context.config.ingress.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
         let mut images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
-        let mut seen_in_list = true;
         loop {
             let heartbeat = report_at <= Instant::now();
             if heartbeat || images_at.is_some_and(|deadline| deadline <= Instant::now()) {
@@ -145,14 +144,10 @@ impl NodeManager {
 
             next_sync = images_at.map_or(next_sync, |deadline| next_sync.min(deadline));
             tokio::select! {
-                Some(event) = events.next() => match event {
-                    Ok(watcher::Event::Init) => seen_in_list = false,
-                    Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => {
-                        seen_in_list = true;
-                        self.set_node(Arc::unwrap_or_clone(node));
-                    }
-                    Ok(watcher::Event::InitDone) if seen_in_list => {}
-                    Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => self.node = None,
+                Some(delta) = reflector.next_or_error() => match delta.map(own_node) {
+                    Ok(Some(node)) => self.set_node(node),
+                    // The Node was deleted, so the next sync registers it again.
+                    Ok(None) => self.node = None,
                     Err(error) => tracing::debug!(%error, "failed to watch node"),
                 },
                 Ok(()) = self.link.changed() => self.on_link_change(),
@@ -169,11 +164,8 @@ impl NodeManager {
     }
 
     /// Registers the node, retrying until it succeeds. Meanwhile, a previously registered Node lets Pods start.
-    async fn register_with_retry(
-        &mut self,
-        events: &mut BoxStream<'static, Result<watcher::Event<Arc<Node>>, watcher::Error>>,
-    ) {
-        let mut backoff = RetryBackoff::default();
+    async fn register_with_retry(&mut self, reflector: &mut Reflector<Arc<Node>>) {
+        let mut backoff = API_BACKOFF;
         let mut delay = Duration::ZERO;
         loop {
             let registering = register(self.context.clone(), self.current_status());
@@ -186,9 +178,9 @@ impl NodeManager {
                 self.sync_runtime().await;
                 tokio::select! {
                     registered = &mut registering => break registered,
-                    Some(event) = events.next() => {
-                        if let Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) = event {
-                            self.set_node(Arc::unwrap_or_clone(node));
+                    Some(delta) = reflector.next_or_error() => {
+                        if let Ok(Some(node)) = delta.map(own_node) {
+                            self.set_node(node);
                         }
                     }
                     Ok(()) = self.link.changed() => self.on_link_change(),
@@ -198,7 +190,7 @@ impl NodeManager {
                 Ok(node) => return self.set_node(node),
                 Err(error) => tracing::warn!(%error, "failed to register node"),
             }
-            delay = backoff.next().unwrap_or(REPORT_INTERVAL);
+            delay = backoff.next_delay();
         }
     }
 
@@ -350,6 +342,16 @@ impl NodeManager {
             Err(status) => tracing::warn!(%status, "failed to send pod CIDR to the runtime"),
         }
     }
+}
+
+/// Returns the Node after a change in a watch of its name, or `None` if it does not exist.
+fn own_node(delta: Delta<Arc<Node>>) -> Option<Node> {
+    let node = match delta {
+        Delta::Replace(listed) => listed.into_values().next(),
+        Delta::Apply(_, node) => Some(node),
+        Delta::Delete(..) => None,
+    };
+    node.map(Arc::unwrap_or_clone)
 }
 
 /// Creates the Node, or updates the labels and annotations of an existing one.

@@ -40,15 +40,29 @@ pub struct AdmissionRejection {
     pub message: String,
 }
 
+/// An allowed unsafe sysctl, or a pattern of them, that would let Pods change the whole node.
+#[derive(Debug, thiserror::Error)]
+#[error("the sysctls {0:?} are not known to be namespaced")]
+pub struct NotNamespacedError(String);
+
+/// The reason that a Pod may not set a sysctl.
+#[derive(Debug, thiserror::Error)]
+enum SysctlError {
+    #[error("{0:?} not allowlisted")]
+    NotAllowed(String),
+    #[error("{name:?} not allowed with host {namespace} enabled")]
+    HostNamespace { name: String, namespace: &'static str },
+}
+
 impl Admission {
     /// Allows `unsafe_sysctls` in addition to the safe ones. Each is a name or a prefix ending in `*`.
     ///
     /// # Errors
     /// Fails if a pattern is not known to be namespaced.
-    pub fn new(unsafe_sysctls: &[String]) -> Result<Self, String> {
+    pub fn new(unsafe_sysctls: &[String]) -> Result<Self, NotNamespacedError> {
         let unsafe_sysctls: Vec<String> = unsafe_sysctls.iter().map(|pattern| normalize_sysctl(pattern)).collect();
         match unsafe_sysctls.iter().find(|pattern| Namespace::for_sysctl(pattern.trim_end_matches('*')).is_none()) {
-            Some(pattern) => Err(format!("the sysctls {pattern:?} are not known to be namespaced")),
+            Some(pattern) => Err(NotNamespacedError(pattern.clone())),
             None => {
                 let parameter = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled");
                 Ok(Self { unsafe_sysctls, has_app_armor: parameter.is_ok_and(|text| text.starts_with('Y')) })
@@ -68,7 +82,7 @@ impl Admission {
         })
     }
 
-    fn check_sysctls(&self, pod: &Pod) -> Result<(), String> {
+    fn check_sysctls(&self, pod: &Pod) -> Result<(), SysctlError> {
         let Some(spec) = pod.pod_spec() else { return Ok(()) };
         for sysctl in spec.security_context.iter().flat_map(|security| security.sysctls.iter().flatten()) {
             let name = normalize_sysctl(&sysctl.name);
@@ -77,7 +91,7 @@ impl Admission {
                 None => *pattern == name,
             };
             if !SAFE_SYSCTLS.contains(&name.as_str()) && !self.unsafe_sysctls.iter().any(matches) {
-                return Err(format!("{name:?} not allowlisted"));
+                return Err(SysctlError::NotAllowed(name));
             }
 
             let is_shared = |own: &Namespace| match own {
@@ -85,7 +99,7 @@ impl Admission {
                 Namespace::Network => spec.host_network == Some(true),
             };
             if let Some(shared) = Namespace::for_sysctl(&name).filter(is_shared) {
-                return Err(format!("{name:?} not allowed with host {} enabled", shared.as_str()));
+                return Err(SysctlError::HostNamespace { name, namespace: shared.as_str() });
             }
         }
 
@@ -155,7 +169,7 @@ mod tests {
         );
 
         let error = Admission::new(&["vm.swappiness".to_owned()]).expect_err("it is not namespaced");
-        assert!(error.contains("vm.swappiness"), "{error}");
+        assert!(error.to_string().contains("vm.swappiness"), "{error}");
     }
 
     #[test]

@@ -2,7 +2,10 @@
 //!
 //! They are left to a runtime that creates them on first use. See [`runtime_ipc::deferred_files`].
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -18,6 +21,15 @@ use crate::{context::Context, eviction::Limits, volumes::PodVolumes};
 /// A larger file, such as the hosts file of a node with a block list, is written instead of being held in the runtime's memory.
 const DEFERRED_BYTES_MAX: usize = 4096;
 
+/// An error providing a container's files.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FilesError {
+    #[error("failed to read the node's hosts file: {0}")]
+    ReadHosts(#[source] io::Error),
+    #[error("failed to create {}: {source}", path.display())]
+    Create { path: PathBuf, source: io::Error },
+}
+
 /// Adds the termination log and the hosts file to `config`, and creates whatever the runtime does not.
 pub(super) async fn add(
     context: &Context,
@@ -26,7 +38,7 @@ pub(super) async fn add(
     volumes: &PodVolumes,
     ips: &[String],
     config: &mut v1::ContainerConfig,
-) -> Result<(), String> {
+) -> Result<(), FilesError> {
     let root = &context.config.root_dir;
     let dir = pod_directory(root, pod.uid());
     let mut files: Vec<(&str, PathBuf, String)> = Vec::new();
@@ -39,8 +51,7 @@ pub(super) async fn add(
     }
 
     if needs_hosts_file(&config.mounts, message_path) {
-        let content = hosts::content(pod, ips, &context.config.cluster_domain)
-            .map_err(|error| format!("failed to read the node's hosts file: {error}"))?;
+        let content = hosts::content(pod, ips, &context.config.cluster_domain).map_err(FilesError::ReadHosts)?;
         files.push((HOSTS_PATH, dir.join("etc-hosts"), content));
     }
 
@@ -82,8 +93,8 @@ fn needs_hosts_file(mounts: &[v1::Mount], message_path: &str) -> bool {
     !mount_points.any(|path| Path::new(path) == Path::new(HOSTS_PATH))
 }
 
-fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> String {
-    move |error| format!("failed to create {}: {error}", path.display())
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> FilesError {
+    move |source| FilesError::Create { path: path.to_owned(), source }
 }
 
 #[cfg(test)]

@@ -4,18 +4,33 @@ use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::traits::PodExt;
-use crate::context::Context;
+use crate::{RpcError, context::Context};
+
+/// A violation of `runAsNonRoot`, or a failure to verify it. `location` names the Pod and the container.
+#[derive(Debug, thiserror::Error)]
+pub enum NonRootError {
+    #[error("container's runAsUser breaks non-root policy {location}")]
+    RunAsUser { location: String },
+    #[error("container has runAsNonRoot and image will run as root {location}")]
+    RootImage { location: String },
+    #[error(
+        "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify user is non-root {location}"
+    )]
+    NonNumericUser { user: String, location: String },
+    #[error(transparent)]
+    ImageStatus(#[from] RpcError),
+}
 
 /// Verifies `runAsNonRoot`, inspecting `image` if the Pod sets no `runAsUser`.
 ///
 /// # Errors
-/// Returns the upstream message if the container would run as root or its user cannot be verified.
-pub async fn check(context: &Context, pod: &Pod, container: &Container, image: &str) -> Result<(), String> {
+/// Fails if the container would run as root or its user cannot be verified.
+pub async fn check(context: &Context, pod: &Pod, container: &Container, image: &str) -> Result<(), NonRootError> {
     let SpecCheck::NeedsImageUser = check_spec(pod, container)? else { return Ok(()) };
     let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
     let request = v1::ImageStatusRequest { image, verbose: false };
     let response = context.cri.images.clone().image_status(request).await;
-    let image = response.map_err(|status| crate::rpc_error(&status))?.into_inner().image.unwrap_or_default();
+    let image = response.map_err(RpcError)?.into_inner().image.unwrap_or_default();
     check_image(pod, container, &image)
 }
 
@@ -25,7 +40,7 @@ enum SpecCheck {
     NeedsImageUser,
 }
 
-fn check_spec(pod: &Pod, container: &Container) -> Result<SpecCheck, String> {
+fn check_spec(pod: &Pod, container: &Container) -> Result<SpecCheck, NonRootError> {
     let pod_level = pod.pod_spec().and_then(|spec| spec.security_context.as_ref());
     let own = container.security_context.as_ref();
     let non_root = own.and_then(|own| own.run_as_non_root).or_else(|| pod_level.and_then(|pod| pod.run_as_non_root));
@@ -33,20 +48,18 @@ fn check_spec(pod: &Pod, container: &Container) -> Result<SpecCheck, String> {
         return Ok(SpecCheck::Passed);
     }
     match own.and_then(|own| own.run_as_user).or_else(|| pod_level.and_then(|pod| pod.run_as_user)) {
-        Some(0) => Err(format!("container's runAsUser breaks non-root policy {}", location(pod, container))),
+        Some(0) => Err(NonRootError::RunAsUser { location: location(pod, container) }),
         Some(_) => Ok(SpecCheck::Passed),
         None => Ok(SpecCheck::NeedsImageUser),
     }
 }
 
-fn check_image(pod: &Pod, container: &Container, image: &v1::Image) -> Result<(), String> {
+fn check_image(pod: &Pod, container: &Container, image: &v1::Image) -> Result<(), NonRootError> {
     let location = location(pod, container);
     match (&image.uid, image.username.as_str()) {
         (Some(uid), _) if uid.value != 0 => Ok(()),
-        (None, user) if !user.is_empty() => Err(format!(
-            "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify user is non-root {location}"
-        )),
-        _root => Err(format!("container has runAsNonRoot and image will run as root {location}")),
+        (None, user) if !user.is_empty() => Err(NonRootError::NonNumericUser { user: user.to_owned(), location }),
+        _root => Err(NonRootError::RootImage { location }),
     }
 }
 
@@ -72,10 +85,11 @@ mod tests {
             let container = &pod.containers()[0];
             let uid = uid.map(|value| v1::Int64Value { value });
             let image = v1::Image { uid, username: username.to_owned(), ..Default::default() };
-            match check_spec(&pod, container) {
+            let result = match check_spec(&pod, container) {
                 Ok(SpecCheck::NeedsImageUser) => check_image(&pod, container, &image),
                 result => result.map(|_| ()),
-            }
+            };
+            result.map_err(|error| error.to_string())
         };
 
         let non_root = json!({"runAsNonRoot": true});

@@ -95,13 +95,8 @@ impl References {
         }
 
         references.secrets.extend(spec.image_pull_secrets.iter().flatten().map(|secret| secret.name.clone()));
-        for volume in spec.volumes.iter().flatten() {
-            references.config_maps.extend(volume.config_map.iter().map(|source| source.name.clone()));
-            references.secrets.extend(volume.secret.iter().filter_map(|source| source.secret_name.clone()));
-            for source in volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten()) {
-                references.config_maps.extend(source.config_map.iter().map(|source| source.name.clone()));
-                references.secrets.extend(source.secret.iter().map(|source| source.name.clone()));
-            }
+        for source in volumes::sources(pod) {
+            source.add_references(&mut references);
         }
 
         references.config_maps.remove("");
@@ -115,8 +110,7 @@ impl References {
 pub fn required_objects(pod: &Pod) -> Vec<(&'static str, String)> {
     let References { config_maps, secrets } = References::of(pod);
     let class = pod.pod_spec().and_then(|spec| spec.runtime_class_name.clone());
-    let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let claims = volumes.iter().filter_map(|volume| volumes::claim(pod, volume));
+    let claims = volumes::specified(pod).iter().filter_map(|volume| volumes::claim(pod, volume));
     let config_maps = config_maps.into_iter().map(|name| ("configmaps", name));
     let secrets = secrets.into_iter().map(|name| ("secrets", name));
     let claims = claims.map(|name| ("persistentvolumeclaims", name));

@@ -25,9 +25,11 @@ use super::{
     worker::Observer,
 };
 use crate::{
+    RpcError,
     context::Context,
     events::Severity,
     images::ImageError,
+    network_policy::EnforcementError,
     object_cache::Subscription,
     volumes::{self, PodVolumes, VolumeError},
 };
@@ -37,7 +39,7 @@ pub enum OperationResult {
     /// Sandbox creation finished.
     Sandbox(Result<ObservedSandbox, tonic::Status>),
     /// The wait for the network policies of the sandbox with this ID finished.
-    NetworkPolicy(String, Result<(), String>),
+    NetworkPolicy(String, Result<(), EnforcementError>),
     /// The Pod's ConfigMaps and Secrets were read and its volumes set up.
     Volumes(Arc<PodObjects>, Result<Arc<PodVolumes>, VolumeError>),
     /// The image pull for the named container finished.
@@ -225,7 +227,19 @@ pub struct ResizeResult {
     /// The resources that were applied, by container name.
     pub applied: Vec<(String, ResourceRequirements)>,
     /// The error that stopped the resize, if any.
-    pub outcome: Result<(), String>,
+    pub outcome: Result<(), ResizeError>,
+}
+
+/// The reason that an in-place resize stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum ResizeError {
+    /// `subject` is the Pod or one of its containers.
+    #[error(
+        "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below current usage ({used})"
+    )]
+    MemoryInUse { subject: String, limit: i128, used: u64 },
+    #[error(transparent)]
+    Update(#[from] RpcError),
 }
 
 /// Applies a resize, unless a new memory limit is below the current usage of its container or of the Pod.
@@ -243,7 +257,7 @@ pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: V
         let container_id = id.to_owned();
         let linux = Some(resources);
         let request = v1::UpdateContainerResourcesRequest { container_id, linux, ..Default::default() };
-        runtime.update_container_resources(request).await.map_err(|status| crate::rpc_error(&status))
+        runtime.update_container_resources(request).await.map_err(RpcError)
     };
 
     let applying = async {
@@ -263,7 +277,7 @@ pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: V
             }
             applied_pod = Some(after);
         }
-        Ok::<_, String>(())
+        Ok::<_, ResizeError>(())
     };
     let outcome = applying.await;
     ResizeResult { pod_resize: applied_pod, applied, outcome }
@@ -274,13 +288,12 @@ async fn check_memory(
     context: &Context,
     pod_resize: Option<&PodResize>,
     changes: &[ContainerResize],
-) -> Result<(), String> {
+) -> Result<(), ResizeError> {
     let mut runtime = context.cri.runtime.clone();
     let check = |subject: String, limit: i128, used: Option<v1::UInt64Value>| match used {
-        Some(used) if i128::from(used.value) >= limit => Err(format!(
-            "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below current usage ({})",
-            used.value
-        )),
+        Some(used) if i128::from(used.value) >= limit => {
+            Err(ResizeError::MemoryInUse { subject, limit, used: used.value })
+        }
         _ => Ok(()),
     };
 
@@ -399,14 +412,8 @@ pub(crate) fn ignore_not_found<T>(response: Result<tonic::Response<T>, tonic::St
     }
 }
 
-/// Records a `FailedCreatePodSandBox` event and returns the retry delay.
-pub fn sandbox_failed(context: &Context, pod: &Pod, status: &tonic::Status, failures: u32) -> Duration {
+/// Records a `FailedCreatePodSandBox` event.
+pub fn sandbox_failed(context: &Context, pod: &Pod, status: &tonic::Status) {
     let message = format!("Failed to create pod sandbox: {}", crate::rpc_error(status));
     context.recorder.pod(pod, Severity::Warning, "FailedCreatePodSandBox", message);
-    retry_delay(failures)
-}
-
-/// Returns an exponential backoff: 250 ms, 500 ms, … 30 s.
-pub fn retry_delay(failures: u32) -> Duration {
-    Duration::from_millis(250).saturating_mul(1 << failures.min(7)).min(Duration::from_secs(30))
 }

@@ -98,7 +98,8 @@ mod tests {
             (STATUS_UNKNOWN, 1000, false),
         ] {
             let mut ended = container("c", "s", 0, Phase::Exited);
-            (ended.started_at, ended.finished_at) = (5 * second, (5 + ran) * second);
+            ended.started_at = 5 * second;
+            ended.finished_at = (5 + ran) * second;
             ended.reason = reason.to_owned();
             let expected = waits.then(|| Timestamp::from_second(5 + ran).expect("small"));
             assert_eq!(failed_at(&ended), expected, "{reason} after {ran} s");

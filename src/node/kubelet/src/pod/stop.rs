@@ -12,10 +12,25 @@ use super::{
     operations::ignore_not_found,
     traits::{PodExt, is_sidecar},
 };
-use crate::{context::Context, events::Severity, probes::Target};
+use crate::{
+    context::Context,
+    events::Severity,
+    probes::{ProbeError, ProbeFailure, Target},
+};
 
 /// The minimum grace period after a preStop hook, and for a sidecar.
 const GRACE_SECONDS_MIN: i64 = 2;
+
+/// A failed lifecycle hook. The message may contain the hook's output.
+#[derive(Debug, thiserror::Error)]
+pub enum HookError {
+    #[error(transparent)]
+    Failed(#[from] ProbeFailure),
+    #[error(transparent)]
+    NotRun(#[from] ProbeError),
+    #[error("a tcpSocket hook is not supported")]
+    TcpSocket,
+}
 
 /// Stops one container and records a `Killing` event with `cause`.
 pub async fn stop_container(
@@ -37,7 +52,7 @@ pub async fn stop_container(
         let ip = pod.status.as_ref().and_then(|status| status.pod_ip.clone()).unwrap_or_default();
         if let Err(cause) = Box::pin(run_hook(context, &container, hook, Target::over_network(id, ip), limit)).await {
             // The hook's output may contain secrets, so it stays out of the event.
-            tracing::debug!(cause, pod = pod.display(), container = name, "preStop hook failed");
+            tracing::debug!(%cause, pod = pod.display(), container = name, "preStop hook failed");
             context.recorder.container(pod, name, Severity::Warning, "FailedPreStopHook", "PreStopHook failed");
         }
         remaining -= i64::try_from(start.elapsed().as_secs()).unwrap_or(0);
@@ -55,7 +70,7 @@ pub async fn run_hook(
     hook: &LifecycleHandler,
     mut target: Target,
     limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), HookError> {
     let outcome = if let Some(action) = &hook.sleep {
         let seconds = Duration::from_secs(u64::try_from(action.seconds).unwrap_or(0));
         // Reaching the timeout is not a failure of a sleep hook.
@@ -66,9 +81,9 @@ pub async fn run_hook(
     } else if let Some(action) = &hook.exec {
         context.prober.exec(&target.container_id, action.command.clone().unwrap_or_default(), limit).await
     } else {
-        Err("a tcpSocket hook is not supported".to_owned())
+        return Err(HookError::TcpSocket);
     };
-    outcome.and_then(|result| result)
+    Ok(outcome??)
 }
 
 /// Stops a Pod: its regular containers in parallel, its sidecars in reverse order, and then every sandbox that the

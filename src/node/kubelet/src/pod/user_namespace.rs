@@ -83,7 +83,8 @@ pub fn apply_to_container(
     }
     let users = user_namespace(&range(root, pod.uid())?);
     for mount in &mut container.mounts {
-        (mount.uid_mappings, mount.gid_mappings) = (users.uids.clone(), users.gids.clone());
+        mount.uid_mappings = users.uids.clone();
+        mount.gid_mappings = users.gids.clone();
     }
 
     let security = container.linux.as_mut().and_then(|linux| linux.security_context.as_mut());

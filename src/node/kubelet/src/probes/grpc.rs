@@ -7,6 +7,24 @@ use tonic::{Code, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 use super::http::join;
+use crate::RpcError;
+
+/// A failed gRPC probe.
+#[derive(Debug, thiserror::Error)]
+pub enum GrpcError {
+    #[error("error: failed to connect service at {address:?}: {source}")]
+    Endpoint { address: String, source: tonic::transport::Error },
+    #[error("timeout: failed to connect service {address:?} within {seconds}s: context deadline exceeded")]
+    Connect { address: String, seconds: u64 },
+    #[error("timeout: health rpc did not complete within {seconds}s")]
+    Timeout { seconds: u64 },
+    #[error("service unhealthy (responded with {:?})", .0.as_str_name())]
+    Unhealthy(ServingStatus),
+    #[error("error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}", .0.message())]
+    Unimplemented(tonic::Status),
+    #[error("error: health rpc probe failed: {0}")]
+    Rpc(#[source] RpcError),
+}
 
 /// Checks that `service` (empty for the whole server) is serving. Connects to `real_port` but reports `port` in errors.
 pub(super) async fn check(
@@ -14,32 +32,30 @@ pub(super) async fn check(
     real_port: u16,
     service: String,
     limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), GrpcError> {
     let address = join(host, port);
     let seconds = limit.as_secs();
     let deadline = Instant::now() + limit;
     let endpoint = Endpoint::from_shared(format!("http://{}", join(host, real_port)))
         .and_then(|endpoint| endpoint.user_agent("kube-probe/1.36"))
-        .map_err(|error| format!("error: failed to connect service at {address:?}: {error}"))?;
+        .map_err(|source| GrpcError::Endpoint { address: address.clone(), source })?;
 
     // Upstream redials until the timeout. One attempt is enough here because the probe runs again soon.
     let Ok(Ok(channel)) = timeout_at(deadline, endpoint.connect()).await else {
-        let cause = "context deadline exceeded";
-        return Err(format!("timeout: failed to connect service {address:?} within {seconds}s: {cause}"));
+        return Err(GrpcError::Connect { address, seconds });
     };
+
     let mut client = HealthClient::new(channel);
-    let timed_out = || format!("timeout: health rpc did not complete within {seconds}s");
-    let response =
-        timeout_at(deadline, client.check(HealthCheckRequest { service })).await.map_err(|_elapsed| timed_out())?;
+    let Ok(response) = timeout_at(deadline, client.check(HealthCheckRequest { service })).await else {
+        return Err(GrpcError::Timeout { seconds });
+    };
+
     match response.map(|response| response.into_inner().status()) {
         Ok(ServingStatus::Serving) => Ok(()),
-        Ok(status) => Err(format!("service unhealthy (responded with {:?})", status.as_str_name())),
-        Err(status) if status.code() == Code::Unimplemented => Err(format!(
-            "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
-            status.message()
-        )),
-        Err(status) if status.code() == Code::DeadlineExceeded => Err(timed_out()),
-        Err(status) => Err(format!("error: health rpc probe failed: {}", crate::rpc_error(&status))),
+        Ok(status) => Err(GrpcError::Unhealthy(status)),
+        Err(status) if status.code() == Code::Unimplemented => Err(GrpcError::Unimplemented(status)),
+        Err(status) if status.code() == Code::DeadlineExceeded => Err(GrpcError::Timeout { seconds }),
+        Err(status) => Err(GrpcError::Rpc(RpcError(status))),
     }
 }
 
@@ -61,7 +77,8 @@ mod tests {
         tokio::spawn(Server::builder().add_service(health).serve_with_incoming(TcpListenerStream::new(listener)));
 
         let probe = async |service: &str| {
-            check(("127.0.0.1", 80), port, service.to_owned(), Duration::from_secs(5)).await.err().unwrap_or_default()
+            let result = check(("127.0.0.1", 80), port, service.to_owned(), Duration::from_secs(5)).await;
+            result.err().map(|error| error.to_string()).unwrap_or_default()
         };
         assert_eq!(probe("").await, "");
         assert_eq!(probe("good").await, "");
@@ -75,7 +92,11 @@ mod tests {
     async fn unresponsive_or_absent_server_times_out() {
         let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = silent.local_addr().expect("an address").port();
-        let probe = async || check(("127.0.0.1", 80), port, String::new(), Duration::from_secs(1)).await;
+        let probe = async || {
+            check(("127.0.0.1", 80), port, String::new(), Duration::from_secs(1))
+                .await
+                .map_err(|error| error.to_string())
+        };
         assert_eq!(probe().await, Err("timeout: health rpc did not complete within 1s".to_owned()));
         drop(silent);
         let absent = "timeout: failed to connect service \"127.0.0.1:80\" within 1s: context deadline exceeded";

@@ -1,21 +1,59 @@
-//! HTTP probes. Errors are worded as in Go, which is the form that users search for.
+//! HTTP probes.
 
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, Uri};
-use http_body_util::{BodyExt, Empty};
-use hyper_util::rt::TokioIo;
+use http_body_util::Empty;
 use k8s_openapi::api::core::v1::HTTPHeader;
-use rustls::pki_types::ServerName;
-use tokio::{net::TcpStream, time::timeout};
+use net_utils::http1::{self, FetchError};
+use rustls::pki_types::{InvalidDnsNameError, ServerName};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
 use tokio_rustls::TlsConnector;
 
-use super::prober::InRuntime;
+use super::{error::DialError, prober::InRuntime};
 
 const REDIRECTS_MAX: usize = 10;
 /// Maximum body size to read, so that a container cannot keep the probe busy.
 const BODY_BYTES_MAX: usize = 10 << 10;
+
+/// A failed HTTP probe. `url` is the first one, before any redirect.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    #[error("HTTP probe failed with statuscode: {0}")]
+    Status(u16),
+    #[error("Get \"{url}\": {source}")]
+    Transport { url: String, source: TransportError },
+    #[error("Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    Timeout { url: String },
+}
+
+/// The reason that a request got no complete response.
+#[derive(Debug, thiserror::Error)]
+pub enum TransportError {
+    #[error(transparent)]
+    Dial(DialError),
+    #[error(transparent)]
+    ServerName(#[from] InvalidDnsNameError),
+    #[error("tls: {0}")]
+    Tls(#[source] io::Error),
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    Protocol(#[from] hyper::Error),
+    #[error("EOF")]
+    Eof,
+}
+
+impl TransportError {
+    fn dial(get: &Get<'_>, cause: io::Error) -> Self {
+        Self::Dial(DialError::Connect { address: join(&get.host, get.port), cause })
+    }
+}
 
 /// The probe HTTP client. As upstream, it does not verify certificates.
 pub(super) struct Client {
@@ -66,29 +104,25 @@ impl Client {
         mut get: Get<'_>,
         mut in_runtime: Option<InRuntime<'_>>,
         limit: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), HttpError> {
         let url = get.url();
         let following = async {
             for _ in 0..REDIRECTS_MAX {
-                let (status, location) = self.send_once(&get, in_runtime.as_mut()).await?;
+                let response = self.send_once(&get, in_runtime.as_mut()).await;
+                let (status, location) =
+                    response.map_err(|source| HttpError::Transport { url: url.clone(), source })?;
                 let redirect = location.filter(|_| (300..400).contains(&status)).and_then(|to| same_host(&get, &to));
                 match redirect {
                     Some(path) => get.path = path,
                     None if (200..400).contains(&status) => return Ok(()),
-                    None => return Err(Failure::Status(status)),
+                    None => return Err(HttpError::Status(status)),
                 }
             }
             Ok(())
         };
 
-        match timeout(limit, following).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(Failure::Status(status))) => Err(format!("HTTP probe failed with statuscode: {status}")),
-            Ok(Err(Failure::Transport(cause))) => Err(format!("Get \"{url}\": {cause}")),
-            Err(_elapsed) => Err(format!(
-                "Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
-            )),
-        }
+        let outcome = timeout(limit, following).await;
+        outcome.unwrap_or(Err(HttpError::Timeout { url }))
     }
 
     /// Returns the status and the `Location` header of one response.
@@ -96,85 +130,53 @@ impl Client {
         &self,
         get: &Get<'_>,
         in_runtime: Option<&mut InRuntime<'_>>,
-    ) -> Result<(u16, Option<String>), Failure> {
+    ) -> Result<(u16, Option<String>), TransportError> {
         if let Some(in_runtime) = in_runtime
             && let Some(result) = in_runtime.send(get.port, Some(get)).await
         {
             return match result {
                 Ok(response) => Ok((u16::try_from(response.status).unwrap_or(u16::MAX), response.location)),
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(Failure::eof()),
-                Err(error) => Err(Failure::dial(get, &error)),
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(TransportError::Eof),
+                Err(error) => Err(TransportError::dial(get, error)),
             };
         }
         Box::pin(self.send_over_tcp(get)).await
     }
 
-    async fn send_over_tcp(&self, get: &Get<'_>) -> Result<(u16, Option<String>), Failure> {
+    async fn send_over_tcp(&self, get: &Get<'_>) -> Result<(u16, Option<String>), TransportError> {
         let stream = TcpStream::connect((get.host.as_str(), get.real_port)).await;
-        let stream = stream.map_err(|error| Failure::dial(get, &error))?;
+        let stream = stream.map_err(|error| TransportError::dial(get, error))?;
         // A probe is one small request, so Nagle's algorithm only adds latency.
         let _ = stream.set_nodelay(true);
         if !get.https {
-            return exchange(get, TokioIo::new(stream)).await;
+            return exchange(get, stream).await;
         }
 
-        let name = ServerName::try_from(get.host.clone()).map_err(|error| Failure::Transport(error.to_string()))?;
-        let stream =
-            self.tls.connect(name, stream).await.map_err(|error| Failure::Transport(format!("tls: {error}")))?;
-        exchange(get, TokioIo::new(stream)).await
+        let name = ServerName::try_from(get.host.clone())?;
+        let stream = self.tls.connect(name, stream).await.map_err(TransportError::Tls)?;
+        exchange(get, stream).await
     }
 }
 
-enum Failure {
-    Status(u16),
-    Transport(String),
-}
-
-impl Failure {
-    fn dial(get: &Get<'_>, error: &io::Error) -> Self {
-        Self::Transport(format!("dial tcp {}: {}", join(&get.host, get.port), connect_error(error)))
-    }
-
-    fn eof() -> Self {
-        Self::Transport("EOF".to_owned())
-    }
-}
-
-async fn exchange<S>(get: &Get<'_>, stream: S) -> Result<(u16, Option<String>), Failure>
+async fn exchange<S>(get: &Get<'_>, stream: S) -> Result<(u16, Option<String>), TransportError>
 where
-    S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let transport = |error: hyper::Error| {
-        if error.is_incomplete_message() { Failure::eof() } else { Failure::Transport(error.to_string()) }
-    };
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(transport)?;
-    let connection_task = tokio::spawn(connection);
-
-    // Close the connection when the probe ends, including on timeout.
-    let _end = AbortOnDrop(connection_task.abort_handle());
     let request =
         get.all_headers().fold(Request::get(get.target()), |request, (name, value)| request.header(name, value));
-    let request = request.body(Empty::<Bytes>::new()).map_err(|error| Failure::Transport(error.to_string()))?;
-    let response = sender.send_request(request).await.map_err(transport)?;
+    let response = match http1::send(stream, request.body(Empty::<Bytes>::new())?).await {
+        Ok(response) => response,
+        Err(error) if error.is_incomplete_message() => return Err(TransportError::Eof),
+        Err(error) => return Err(error.into()),
+    };
+
     let status = response.status().as_u16();
     let location = response.headers().get("Location").and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let mut body = response.into_body();
-    let mut read = 0;
-    while let Some(frame) = body.frame().await {
-        read += frame.map_err(|_| Failure::eof())?.data_ref().map_or(0, Bytes::len);
-        if read > BODY_BYTES_MAX {
-            break;
-        }
-    }
 
-    Ok((status, location))
-}
-
-struct AbortOnDrop(tokio::task::AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
+    // A truncated body fails the probe, but a long one does not.
+    match http1::read_body(response.into_body(), BODY_BYTES_MAX).await {
+        Ok(_) | Err(FetchError::TooLarge(_)) => Ok((status, location)),
+        Err(_) => Err(TransportError::Eof),
     }
 }
 
@@ -192,18 +194,6 @@ fn same_host(get: &Get<'_>, location: &str) -> Option<String> {
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub(super) fn join(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-/// Formats a connection error like Go.
-pub(super) fn connect_error(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
-        io::ErrorKind::ConnectionReset => "connect: connection reset by peer".to_owned(),
-        io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
-        io::ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
-        io::ErrorKind::TimedOut => "connect: connection timed out".to_owned(),
-        _ => error.to_string(),
-    }
 }
 
 #[cfg(test)]
@@ -237,7 +227,7 @@ mod tests {
             path: "healthz".to_owned(),
             headers: &[],
         };
-        Client::new().get(get, None, Duration::from_millis(300)).await
+        Client::new().get(get, None, Duration::from_millis(300)).await.map_err(|error| error.to_string())
     }
 
     #[tokio::test]

@@ -1,5 +1,6 @@
 //! Startup, readiness and liveness probes.
 
+mod error;
 mod grpc;
 mod http;
 mod prober;
@@ -11,6 +12,7 @@ use k8s_openapi::api::core::v1::{Container, Probe};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+pub use error::{ProbeError, ProbeFailure};
 pub use prober::{Prober, Target};
 pub use worker::{ProbeWorker, Schedule};
 

@@ -8,6 +8,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use component_base::Backoff;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use tokio::{
     sync::watch,
@@ -15,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    Outcome, ProbeKind, Results,
+    Outcome, ProbeError, ProbeKind, Results,
     prober::{ProbeResult, Target},
 };
 use crate::{
@@ -27,7 +28,8 @@ use crate::{
     },
 };
 
-const FAST_RETRY_INITIAL: Duration = Duration::from_millis(5);
+/// The probe's period ends these retries, so they need no maximum.
+const FAST_RETRIES: Backoff = Backoff::new(Duration::from_millis(5), Duration::MAX).without_jitter();
 
 /// The task of one probe.
 pub struct ProbeWorker {
@@ -101,24 +103,11 @@ impl ProbeWorker {
 
         let mut due = Instant::now();
         let mut has_fast_retries = !self.schedule.is_jittered && self.kind != ProbeKind::Liveness;
-        let mut retry_delay = has_fast_retries.then_some(FAST_RETRY_INITIAL);
         let mut streak = (Outcome::Success, 0_u32);
         loop {
+            let retry_until = has_fast_retries.then(|| due + self.schedule.period);
             // Boxed, so that the task is small while it sleeps.
-            let result = Box::pin(self.attempt()).await;
-            let outcome = if matches!(result, Ok(Ok(()))) { Outcome::Success } else { Outcome::Failure };
-
-            retry_delay = retry_delay
-                .filter(|delay| outcome == Outcome::Failure && Instant::now() + *delay < due + self.schedule.period);
-            if let Some(delay) = retry_delay {
-                self.finish_attempt(false);
-                retry_delay = Some(delay * 2);
-                sleep(delay).await;
-                continue;
-            }
-
-            self.results.count(&self.container, self.kind, &result);
-            self.record_event(result);
+            let outcome = Box::pin(self.probe(retry_until)).await;
             streak = (outcome, if streak.0 == outcome { streak.1.saturating_add(1) } else { 1 });
             let is_settled = streak.1 >= self.schedule.threshold(outcome);
             let has_changed = is_settled && self.results.set(&self.target.container_id, self.kind, outcome);
@@ -139,11 +128,31 @@ impl ProbeWorker {
         }
     }
 
+    /// Runs the probe and records its result. A failure is retried instead while the retry would start before `retry_until`.
+    async fn probe(&mut self, retry_until: Option<Instant>) -> Outcome {
+        let mut backoff = FAST_RETRIES;
+        loop {
+            // Boxed, so that its memory is free between the retries.
+            let result = Box::pin(self.attempt()).await;
+            let outcome = if matches!(result, Ok(Ok(()))) { Outcome::Success } else { Outcome::Failure };
+
+            let retry_at = Instant::now() + backoff.next_delay();
+            if outcome == Outcome::Success || retry_until.is_none_or(|until| retry_at >= until) {
+                self.results.count(&self.container, self.kind, &result);
+                self.record_event(result);
+                return outcome;
+            }
+
+            self.finish_attempt(false);
+            sleep_until(retry_at).await;
+        }
+    }
+
     async fn attempt(&mut self) -> ProbeResult {
         let pod = self.pod();
         let container = find_container(&pod, &self.container);
         let spec = container.and_then(|container| Some((container, self.kind.spec(container)?)));
-        let (container, probe) = spec.ok_or_else(|| format!("container {} is not in the pod", self.container))?;
+        let (container, probe) = spec.ok_or_else(|| ProbeError::NoContainer(self.container.clone()))?;
         self.context.prober.probe(probe, container, &mut self.target).await
     }
 

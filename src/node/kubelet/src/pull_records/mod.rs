@@ -1,27 +1,37 @@
 //! Image pull credential verification, like upstream's `KubeletEnsureSecretPulledImages` with its default policy.
 //!
 //! An image that arrived through a pull secret is *restricted*. A Pod may use it only with credentials that have pulled it
-//! before, and must otherwise pull it again, which makes the registry verify them. All other images are open to every
-//! Pod and have no record: public ones, imported ones, those pulled with the node's credentials, and those that were present
+//! before, and must otherwise pull it again, which makes the registry verify them. All other images are *public*: every
+//! Pod may use them, and they have no record. They were pulled anonymously or with the node's credentials, imported, or present
 //! before.
 //!
 //! A pull with credentials is preceded by a durable *intent*, which restricts the image until the outcome is recorded. A
-//! crash in between therefore cannot leave a private image open.
+//! crash in between therefore cannot leave a private image unrestricted.
 
 mod state;
 
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use cri::v1;
 use parking_lot::Mutex;
 
 use self::state::State;
-use crate::credentials::CredentialId;
+use crate::{RpcError, credentials::CredentialId};
 
 const FILE: &str = "image-pulls.json";
+
+/// An error updating the records.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum RecordsError {
+    #[error(transparent)]
+    ListImages(#[from] RpcError),
+    #[error("failed to write {}: {source}", path.display())]
+    Write { path: PathBuf, source: Arc<io::Error> },
+}
 
 /// The node's restricted images, and the credentials that may use them.
 pub struct PullRecords {
@@ -41,7 +51,7 @@ impl PullRecords {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (State::default(), State::default().encode()),
             Err(error) => {
                 tracing::error!(%error, path = %path.display(), "failed to read the image pull records; images must be pulled again");
-                (State::lost(), Vec::new())
+                (State::all_restricted(), Vec::new())
             }
         };
         Self { client, path, state: Mutex::new(state), saved: saved.into() }
@@ -49,7 +59,7 @@ impl PullRecords {
 
     /// Returns whether a Pod with these credentials may use `image` without pulling it.
     pub async fn allows(&self, image: &v1::Image, credentials: impl FnOnce() -> Vec<CredentialId>) -> bool {
-        if self.state.lock().is_open(image) {
+        if self.state.lock().is_public(image) {
             return true;
         }
         let mut credentials = credentials().into_iter();
@@ -65,17 +75,17 @@ impl PullRecords {
     }
 
     /// Runs `pull`, which returns the runtime's reference for the image `name`, and records who may use the image.
-    pub async fn track(
+    pub async fn track<E: From<RecordsError>>(
         &self,
         name: &str,
         credential: Option<CredentialId>,
-        pull: impl Future<Output = Result<String, String>>,
-    ) -> Result<String, String> {
+        pull: impl Future<Output = Result<String, E>>,
+    ) -> Result<String, E> {
         let Some(credential) = credential else {
             // This pull may move the tag by which an abandoned intent finds its image.
             self.prune().await;
             let reference = pull.await?;
-            self.update_if_needed(|state, images| state.publish(images, &reference)).await;
+            self.update_if_needed(|state, images| state.mark_public(images, &reference)).await;
             return Ok(reference);
         };
 
@@ -103,14 +113,14 @@ impl PullRecords {
     async fn update_if_needed(&self, change: impl FnOnce(&mut State, &[v1::Image])) {
         let is_needed = !self.state.lock().is_empty();
         if is_needed && let Err(error) = self.update(change).await {
-            tracing::warn!(error, "failed to update the image pull records");
+            tracing::warn!(%error, "failed to update the image pull records");
         }
     }
 
-    async fn update<T>(&self, change: impl FnOnce(&mut State, &[v1::Image]) -> T) -> Result<T, String> {
+    async fn update<T>(&self, change: impl FnOnce(&mut State, &[v1::Image]) -> T) -> Result<T, RecordsError> {
         let mut saved = self.saved.lock().await;
         let listed = self.client.images.clone().list_images(v1::ListImagesRequest { filter: None }).await;
-        let images = listed.map_err(|status| crate::rpc_error(&status))?.into_inner().images;
+        let images = listed.map_err(RpcError)?.into_inner().images;
 
         let (output, encoded) = {
             let mut state = self.state.lock();
@@ -122,7 +132,7 @@ impl PullRecords {
             let path = self.path.clone();
             let write = move || fs_utils::files::write_private(&path, &encoded).map(|()| encoded);
             let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(io::Error::other(error)));
-            *saved = written.map_err(|error| format!("failed to write {}: {error}", self.path.display()))?;
+            *saved = written.map_err(|error| RecordsError::Write { path: self.path.clone(), source: error.into() })?;
         }
         Ok(output)
     }

@@ -23,32 +23,32 @@ pub struct State {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
 struct Intent {
     /// The normalized name that is pulled. `None` stands for all images.
     name: Option<String>,
-    /// The ID of the open image that had this name before the pull, and that stays open.
-    open_image: Option<String>,
+    /// The ID of the public image that had this name before the pull, and that stays public.
+    #[serde(rename = "openImage")]
+    public_image: Option<String>,
     /// Dangling once the intent is abandoned.
     #[serde(skip)]
-    pull: Weak<OpenImages>,
+    pull: Weak<PublicImages>,
 }
 
-type OpenImages = Mutex<HashSet<String>>;
+type PublicImages = Mutex<HashSet<String>>;
 
-/// A pull in flight, with the IDs of the images that it must leave open. Dropping it abandons its intent.
-pub struct PendingPull(Arc<OpenImages>);
+/// A pull in flight, with the IDs of the images that it must leave public. Dropping it abandons its intent.
+pub struct PendingPull(Arc<PublicImages>);
 
 impl Intent {
     fn covers(&self, image: &v1::Image) -> bool {
-        self.name.as_ref().is_none_or(|name| has_name(image, name)) && self.open_image.as_ref() != Some(&image.id)
+        self.name.as_ref().is_none_or(|name| has_name(image, name)) && self.public_image.as_ref() != Some(&image.id)
     }
 }
 
 impl State {
-    /// Returns the state in which any image may be private.
-    pub fn lost() -> Self {
-        Self { intents: vec![Intent { name: None, open_image: None, pull: Weak::new() }], ..Self::default() }
+    /// Returns the state for lost records, in which any image may be private.
+    pub fn all_restricted() -> Self {
+        Self { intents: vec![Intent { name: None, public_image: None, pull: Weak::new() }], ..Self::default() }
     }
 
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
@@ -64,7 +64,7 @@ impl State {
     }
 
     /// Returns whether every Pod may use `image`. Runtimes pin the images that an administrator has imported.
-    pub fn is_open(&self, image: &v1::Image) -> bool {
+    pub fn is_public(&self, image: &v1::Image) -> bool {
         image.pinned
             || !self.restricted.contains_key(&image.id) && !self.intents.iter().any(|intent| intent.covers(image))
     }
@@ -99,15 +99,15 @@ impl State {
     /// Adds the intent to pull the valid reference `name` with credentials.
     pub fn begin(&mut self, images: &[v1::Image], name: &str) -> PendingPull {
         let name = image_reference::normalize(name).unwrap_or_else(|_| name.to_owned());
-        let open = || images.iter().filter(|image| self.is_open(image));
-        let open_image = open().find(|image| has_name(image, &name)).map(|image| image.id.clone());
-        let pull = Arc::new(OpenImages::new(open().map(|image| image.id.clone()).collect()));
+        let public = || images.iter().filter(|image| self.is_public(image));
+        let public_image = public().find(|image| has_name(image, &name)).map(|image| image.id.clone());
+        let pull = Arc::new(PublicImages::new(public().map(|image| image.id.clone()).collect()));
 
-        self.intents.push(Intent { name: Some(name), open_image, pull: Arc::downgrade(&pull) });
+        self.intents.push(Intent { name: Some(name), public_image, pull: Arc::downgrade(&pull) });
         PendingPull(pull)
     }
 
-    /// Records that `credential` has pulled the image `reference`. An image that was open before stays open.
+    /// Records that `credential` has pulled the image `reference`. An image that was public before stays public.
     pub fn finish(&mut self, pull: PendingPull, images: &[v1::Image], reference: &str, credential: CredentialId) {
         self.intents.retain(|intent| intent.pull.as_ptr() != Arc::as_ptr(&pull.0));
         let id = resolve(images, reference);
@@ -118,17 +118,17 @@ impl State {
     }
 
     /// Records that the image `reference` was pulled without a pull secret. Pulls in flight no longer restrict it.
-    pub fn publish(&mut self, images: &[v1::Image], reference: &str) {
+    pub fn mark_public(&mut self, images: &[v1::Image], reference: &str) {
         let id = resolve(images, reference);
         self.restricted.remove(id);
 
         let image = images.iter().find(|image| image.id == id);
         for intent in &mut self.intents {
-            if let Some(open) = intent.pull.upgrade() {
-                open.lock().insert(id.to_owned());
+            if let Some(public) = intent.pull.upgrade() {
+                public.lock().insert(id.to_owned());
             }
             if image.is_some_and(|image| intent.covers(image)) {
-                intent.open_image = Some(id.to_owned());
+                intent.public_image = Some(id.to_owned());
             }
         }
     }
@@ -166,11 +166,11 @@ mod tests {
         let mut state = State::default();
         let images = [image("id", NAME)];
         let pull = state.begin(&[], NAME);
-        assert!(!state.is_open(&images[0]), "the image appears before the pull returns");
+        assert!(!state.is_public(&images[0]), "the image appears before the pull returns");
         state.finish(pull, &images, "id", credential("secret", "hash"));
 
         let state = restarted(&state);
-        assert!(!state.is_open(&images[0]));
+        assert!(!state.is_public(&images[0]));
         let is_granted = |secret, hash| state.is_granted("id", &credential(secret, hash));
         assert!(is_granted("secret", "rotated") && is_granted("copy", "hash") && !is_granted("other", "other"));
     }
@@ -182,33 +182,33 @@ mod tests {
 
         let mut state = restarted(&state);
         let images = [image("id", NAME), image("other", "other.example/app:v1")];
-        assert_eq!(images.each_ref().map(|image| state.is_open(image)), [false, true]);
+        assert_eq!(images.each_ref().map(|image| state.is_public(image)), [false, true]);
         state.reconcile(&images);
-        assert!(!state.is_open(&image("id", "the tag has moved")));
+        assert!(!state.is_public(&image("id", "the tag has moved")));
         state.reconcile(&[]);
         assert!(state.is_empty());
     }
 
     #[test]
-    fn open_image_stays_open_when_pulled_with_credentials() {
+    fn public_image_stays_public_when_pulled_with_credentials() {
         for name in [NAME, "other.example/app:v1"] {
             let mut state = State::default();
             let images = [image("id", name)];
             let pull = state.begin(&images, NAME);
-            assert!(state.is_open(&images[0]));
+            assert!(state.is_public(&images[0]));
             state.finish(pull, &images, "id", credential("secret", "hash"));
             assert!(state.is_empty());
         }
     }
 
     #[test]
-    fn anonymous_pull_opens_an_image_despite_a_concurrent_pull_with_credentials() {
+    fn anonymous_pull_makes_an_image_public_despite_a_concurrent_pull_with_credentials() {
         for succeeds in [true, false] {
             let mut state = State::default();
             let images = [image("id", NAME)];
             let pull = state.begin(&[], NAME);
-            state.publish(&images, "id");
-            assert!(state.is_open(&images[0]));
+            state.mark_public(&images, "id");
+            assert!(state.is_public(&images[0]));
 
             if succeeds {
                 state.finish(pull, &images, "id", credential("secret", "hash"));
@@ -222,18 +222,18 @@ mod tests {
 
     #[test]
     fn lost_records_restrict_all_but_pinned_images_until_they_are_pulled() {
-        let mut state = State::lost();
+        let mut state = State::all_restricted();
         let images = [image("id", NAME), v1::Image { pinned: true, ..image("imported", "a") }];
         state.reconcile(&images);
-        assert_eq!(images.each_ref().map(|image| state.is_open(image)), [false, true]);
-        state.publish(&images, "id");
-        assert!(state.is_open(&images[0]));
+        assert_eq!(images.each_ref().map(|image| state.is_public(image)), [false, true]);
+        state.mark_public(&images, "id");
+        assert!(state.is_public(&images[0]));
     }
 
     #[test]
     fn stored_sample_opens() {
         let state = State::decode(include_bytes!("../../testdata/image-pulls.json")).expect("a valid sample");
         assert!(state.is_granted("sha256:01", &credential("other", "02")));
-        assert_eq!(["sha256:03", "sha256:04"].map(|id| state.is_open(&image(id, NAME))), [true, false]);
+        assert_eq!(["sha256:03", "sha256:04"].map(|id| state.is_public(&image(id, NAME))), [true, false]);
     }
 }

@@ -160,7 +160,7 @@ async fn metrics_cadvisor(State(api): ApiState, Query(filter): Query<PodFilter>)
 
 fn prometheus_text(text: Result<String, tonic::Status>) -> Response {
     match text {
-        Ok(text) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response(),
+        Ok(text) => ([(header::CONTENT_TYPE, component_base::metrics::text::CONTENT_TYPE)], text).into_response(),
         Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)).into_response(),
     }
 }
@@ -172,7 +172,7 @@ async fn container_logs(
 ) -> Response {
     let (options, previous) = match options(&query, api.context.config.clock.now()) {
         Ok(options) => options,
-        Err(message) => return (StatusCode::UNPROCESSABLE_ENTITY, message).into_response(),
+        Err(error) => return (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()).into_response(),
     };
 
     let Some(mut snapshots) = api.pods.find(&namespace, &pod) else {
@@ -215,6 +215,25 @@ async fn container_logs(
 
 struct HttpError(StatusCode, String);
 
+/// The reason that a container has no log. Each variant's `subject` names the container and its Pod.
+#[derive(Debug, thiserror::Error)]
+enum NoLogError {
+    #[error("{subject} is not available")]
+    NoStatus { subject: String },
+    #[error("previous terminated {subject} not found")]
+    NoPrevious { subject: String },
+    #[error("{subject} is waiting to start{}", describe_waiting(reason))]
+    Waiting { subject: String, reason: String },
+}
+
+/// A malformed query parameter of a log request.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid value {value:?} of {name}")]
+struct InvalidOption {
+    name: &'static str,
+    value: String,
+}
+
 /// Returns the container instance whose log is requested.
 fn find_log_container(snapshot: &Snapshot, container: &str, previous: bool) -> Result<ObservedContainer, HttpError> {
     let pod = &snapshot.pod;
@@ -223,7 +242,7 @@ fn find_log_container(snapshot: &Snapshot, container: &str, previous: bool) -> R
         return Err(HttpError(StatusCode::NOT_FOUND, message));
     }
     let bad_request = |message: String| HttpError(StatusCode::BAD_REQUEST, message);
-    let id = instance(&snapshot.to_pod(), container, previous).map_err(bad_request)?;
+    let id = instance(&snapshot.to_pod(), container, previous).map_err(|error| bad_request(error.to_string()))?;
     let all = &snapshot.observed.containers;
     // Container IDs in the status are prefixed with the runtime name.
     let found = all.iter().find(|known| id.ends_with(&known.id));
@@ -231,18 +250,19 @@ fn find_log_container(snapshot: &Snapshot, container: &str, previous: bool) -> R
 }
 
 /// Picks the container ID from the Pod status: the current instance, or the last one while a restart is pending.
-fn instance(pod: &Pod, container: &str, previous: bool) -> Result<String, String> {
+fn instance(pod: &Pod, container: &str, previous: bool) -> Result<String, NoLogError> {
     let subject = format!("container \"{container}\" in pod \"{}\"", pod.name());
     let lists = pod.status.iter().flat_map(|status| {
         [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]
     });
     let status = lists.flatten().flatten().find(|status| status.name == container);
-    let status = status.ok_or_else(|| format!("{subject} is not available"))?;
+    let Some(status) = status else { return Err(NoLogError::NoStatus { subject }) };
+
     let state = status.state.clone().unwrap_or_default();
     let id = |end: ContainerStateTerminated| end.container_id.filter(|id| !id.is_empty());
     let last = status.last_state.clone().and_then(|last| last.terminated);
     if previous {
-        return last.and_then(id).ok_or_else(|| format!("previous terminated {subject} not found"));
+        return last.and_then(id).ok_or(NoLogError::NoPrevious { subject });
     }
 
     let present = if state.running.is_some() { status.container_id.clone() } else { state.terminated.and_then(id) };
@@ -251,29 +271,34 @@ fn instance(pod: &Pod, container: &str, previous: bool) -> Result<String, String
     }
 
     let reason = state.waiting.and_then(|waiting| waiting.reason).unwrap_or_default();
-    Err(match reason.as_str() {
-        "" => format!("{subject} is waiting to start - no logs yet"),
-        "ErrImagePull" => format!("{subject} is waiting to start: image can't be pulled"),
-        "ImagePullBackOff" => format!("{subject} is waiting to start: trying and failing to pull image"),
-        reason => format!("{subject} is waiting to start: {reason}"),
-    })
+    Err(NoLogError::Waiting { subject, reason })
 }
 
-fn options(query: &HashMap<String, String>, now: Timestamp) -> Result<(Options, bool), String> {
-    let flag = |name: &str| match query.get(name).map(String::as_str) {
+fn describe_waiting(reason: &str) -> String {
+    match reason {
+        "" => " - no logs yet".to_owned(),
+        "ErrImagePull" => ": image can't be pulled".to_owned(),
+        "ImagePullBackOff" => ": trying and failing to pull image".to_owned(),
+        reason => format!(": {reason}"),
+    }
+}
+
+fn options(query: &HashMap<String, String>, now: Timestamp) -> Result<(Options, bool), InvalidOption> {
+    let invalid = |name, value: &str| InvalidOption { name, value: value.to_owned() };
+    let flag = |name: &'static str| match query.get(name).map(String::as_str) {
         None | Some("" | "false" | "0") => Ok(false),
         Some("true" | "1") => Ok(true),
-        Some(other) => Err(format!("invalid value {other:?} of {name}")),
+        Some(other) => Err(invalid(name, other)),
     };
 
-    let number = |name: &str| -> Result<Option<i64>, String> {
+    let number = |name: &'static str| -> Result<Option<i64>, InvalidOption> {
         let Some(text) = query.get(name).filter(|text| !text.is_empty()) else { return Ok(None) };
         let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
-        number.map(Some).ok_or_else(|| format!("invalid value {text:?} of {name}"))
+        number.map(Some).ok_or_else(|| invalid(name, text))
     };
     let since = match (number("sinceSeconds")?, query.get("sinceTime").filter(|text| !text.is_empty())) {
         (Some(seconds), _) => now.checked_sub(SignedDuration::from_secs(seconds)).ok(),
-        (None, Some(text)) => Some(text.parse().map_err(|_| format!("invalid value {text:?} of sinceTime"))?),
+        (None, Some(text)) => Some(text.parse().map_err(|_| invalid("sinceTime", text))?),
         (None, None) => None,
     };
 
@@ -299,7 +324,7 @@ fn options(query: &HashMap<String, String>, now: Timestamp) -> Result<(Options, 
 mod tests {
     use super::*;
 
-    fn parse(query: &[(&str, &str)]) -> Result<(Options, bool), String> {
+    fn parse(query: &[(&str, &str)]) -> Result<(Options, bool), InvalidOption> {
         let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         options(&query, "2026-11-24T02:00:00Z".parse().expect("a time"))
     }
@@ -309,7 +334,8 @@ mod tests {
         let resolve = |status: serde_json::Value, previous: bool| {
             let status = json!({"containerStatuses": [status]});
             let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}, "status": status});
-            instance(&serde_json::from_value(pod).expect("a pod"), "c", previous).unwrap_or_else(|cause| cause)
+            instance(&serde_json::from_value(pod).expect("a pod"), "c", previous)
+                .unwrap_or_else(|error| error.to_string())
         };
         let last = json!({"terminated": {"exitCode": 1, "containerID": "x://1"}});
         let crashed = json!({"name": "c", "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": last});

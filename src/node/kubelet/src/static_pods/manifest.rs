@@ -1,11 +1,12 @@
 //! Parses and validates static Pod manifests.
 
-use std::{fmt::Display, path::Path};
+use std::{io, path::Path};
 
 use apimachinery::{
+    field::ErrorList,
     meta,
     schema::{
-        builtin,
+        UnmarshalError, builtin,
         decode::{DecodeOutput, decode},
     },
 };
@@ -27,27 +28,49 @@ pub struct Manifest {
     pub problems: Vec<String>,
 }
 
+/// An unusable manifest, with the upstream kubelet's message.
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestError {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error("couldn't parse as pod({0}), please check config file")]
+    Parse(#[from] ParseError),
+    #[error("invalid pod: name is needed for the pod")]
+    NoName,
+    #[error("invalid pod: {0}")]
+    Invalid(ErrorList),
+    #[error("static pods may not reference {0}")]
+    Reference(&'static str),
+}
+
+/// The reason that a manifest does not decode as a Pod.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error(transparent)]
+    Yaml(serde_yaml_ng::Error),
+    #[error("expected apiVersion \"v1\" and kind \"Pod\", found apiVersion {version:?} and kind {kind:?}")]
+    Kind { version: String, kind: String },
+    #[error(transparent)]
+    Schema(UnmarshalError),
+    #[error(transparent)]
+    Json(serde_json::Error),
+}
+
 /// Parses the contents of `file` into a static Pod for `node`.
-///
-/// # Errors
-/// Returns the upstream kubelet's message if the manifest is invalid.
-pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Manifest, String> {
-    let value: Value = serde_yaml_ng::from_slice(text).map_err(|error| parse_error(&error))?;
+pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Manifest, ManifestError> {
+    let value: Value = serde_yaml_ng::from_slice(text).map_err(ParseError::Yaml)?;
     let version = value["apiVersion"].as_str();
     let kind = value["kind"].as_str();
     if (version, kind) != (Some("v1"), Some("Pod")) {
-        let version = version.unwrap_or_default();
-        let kind = kind.unwrap_or_default();
-        return Err(parse_error(&format!(
-            "expected apiVersion \"v1\" and kind \"Pod\", found apiVersion {version:?} and kind {kind:?}"
-        )));
+        let version = version.unwrap_or_default().to_owned();
+        let kind = kind.unwrap_or_default().to_owned();
+        return Err(ParseError::Kind { version, kind }.into());
     }
 
     let schema = builtin::of("", "v1", "Pod").expect("pods are built in");
-    let DecodeOutput { value: mut pod, problems } =
-        decode(&schema, value.into()).map_err(|error| parse_error(&error))?;
+    let DecodeOutput { value: mut pod, problems } = decode(&schema, value.into()).map_err(ParseError::Schema)?;
     let name = pod["metadata"]["name"].as_str().filter(|name| !name.is_empty());
-    let name = name.ok_or("invalid pod: name is needed for the pod")?;
+    let name = name.ok_or(ManifestError::NoName)?;
     let name = format!("{name}-{node}");
     apis::set_defaults("", "v1", "Pod", &mut pod);
     apis::prepare_for_create("", "Pod", &mut pod);
@@ -55,18 +78,14 @@ pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Mani
 
     let errors = apis::validate_create("", "Pod", &pod);
     if !errors.is_empty() {
-        return Err(format!("invalid pod: {errors}"));
+        return Err(ManifestError::Invalid(errors));
     }
     if let Some(reference) = apis::object_reference(&pod) {
-        return Err(format!("static pods may not reference {reference}"));
+        return Err(ManifestError::Reference(reference));
     }
 
-    let pod = serde_json::from_value(pod).map_err(|error| parse_error(&error))?;
+    let pod = serde_json::from_value(pod).map_err(ParseError::Json)?;
     Ok(Manifest { pod, problems })
-}
-
-fn parse_error(cause: &dyn Display) -> String {
-    format!("couldn't parse as pod({cause}), please check config file")
 }
 
 fn apply_static_defaults(pod: &mut Value, name: &str, file: &Path, node: &str, now: Timestamp) {
@@ -103,7 +122,7 @@ mod tests {
     use super::*;
     use crate::pod::traits::PodExt;
 
-    fn parse(text: &str) -> Result<Manifest, String> {
+    fn parse(text: &str) -> Result<Manifest, ManifestError> {
         read(text.as_bytes(), Path::new("/manifests/a.yaml"), "node-1", Timestamp::UNIX_EPOCH)
     }
 
@@ -127,7 +146,7 @@ mod tests {
 
     #[test]
     fn invalid_manifests_are_reported() {
-        let error_of = |text: &str| parse(text).expect_err("an invalid manifest");
+        let error_of = |text: &str| parse(text).expect_err("an invalid manifest").to_string();
         assert!(error_of("a: [").starts_with("couldn't parse as pod("));
         assert!(error_of(&POD.replace("kind: Pod", "kind: Deployment")).contains("kind \"Deployment\""));
         assert_eq!(error_of(&POD.replace("name: web", "labels: {}")), "invalid pod: name is needed for the pod");

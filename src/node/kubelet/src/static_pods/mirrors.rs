@@ -16,7 +16,7 @@ use kube::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{context::Context, pod::traits::PodExt, retry::RetryBackoff};
+use crate::{context::Context, pod::traits::PodExt, retry::API_BACKOFF};
 
 /// The annotation that holds the UID of a mirror Pod's static Pod.
 pub const CONFIG_MIRROR: &str = "kubernetes.io/config.mirror";
@@ -136,7 +136,7 @@ impl Mirrors {
     pub async fn reconcile(context: Arc<Context>) {
         let mirrors = &context.mirrors;
         let client = &context.config.client;
-        let mut backoff = RetryBackoff::default();
+        let mut backoff = API_BACKOFF;
         loop {
             let actions = mirrors.state.lock().plan();
             let mut delay = None;
@@ -150,14 +150,14 @@ impl Mirrors {
                 };
                 if let Err(error) = result {
                     tracing::warn!(%error, pod = pod.display(), "failed to reconcile mirror pod");
-                    delay = backoff.next();
+                    delay = Some(backoff.next_delay());
                 }
             }
 
             match delay {
                 Some(delay) => tokio::time::sleep(delay.max(Duration::from_millis(100))).await,
                 None => {
-                    backoff = RetryBackoff::default();
+                    backoff.reset();
                     mirrors.changed.notified().await;
                 }
             }

@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::Pod;
 pub use mirrors::{Mirrors, mirrored_uid};
 
 use self::manifest::Manifest;
-use crate::{context::Context, events::Severity, pod::traits::PodExt, pods::Pods, retry::RetryBackoff};
+use crate::{context::Context, events::Severity, pod::traits::PodExt, pods::Pods, retry::API_BACKOFF};
 
 /// Maximum size of a manifest.
 const BYTES_MAX: u64 = 10 << 20;
@@ -32,7 +32,7 @@ type ManifestErrors = HashMap<PathBuf, String>;
 /// Watches `path`, a directory of manifests or a single one, and runs its Pods until the task is cancelled.
 pub async fn follow(path: PathBuf, context: Arc<Context>, files: FsWatch, pods: Pods) {
     let mut reported = ManifestErrors::new();
-    let mut backoff = RetryBackoff::default();
+    let mut backoff = API_BACKOFF;
 
     // Keep the old watch until the new one exists, so that no change is missed in between.
     let mut watch;
@@ -62,13 +62,13 @@ pub async fn follow(path: PathBuf, context: Arc<Context>, files: FsWatch, pods: 
 
         match &watch {
             Ok(watch) if is_known => {
-                backoff = RetryBackoff::default();
+                backoff.reset();
                 watch.changed().await;
             }
-            Ok(_) => tokio::time::sleep(backoff.next().unwrap_or_default()).await,
+            Ok(_) => backoff.wait().await,
             Err(error) => {
                 tracing::error!(%error, dir = %dir.display(), "failed to watch static pod directory");
-                tokio::time::sleep(backoff.next().unwrap_or_default()).await;
+                backoff.wait().await;
             }
         }
     }
@@ -96,7 +96,7 @@ fn read_all(path: &Path, node: &str, now: Timestamp) -> (Option<Vec<Arc<Pod>>>, 
             Ok(text) => manifest::read(text.as_bytes(), &file, node, now),
             // The file was removed after the directory was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         };
 
         let find_duplicate = |pod: &Pod| {
@@ -116,8 +116,8 @@ fn read_all(path: &Path, node: &str, now: Timestamp) -> (Option<Vec<Arc<Pod>>>, 
                 }
                 pods.push((Arc::new(pod), file));
             }
-            Err(message) => {
-                errors.insert(file, message);
+            Err(error) => {
+                errors.insert(file, error.to_string());
             }
         }
     }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use component_base::Backoff;
 use k8s_openapi::api::core::v1::PodStatus;
 use serde_json::Value;
 use tokio::time::Instant;
 
-const INITIAL_DELAY: Duration = Duration::from_millis(250);
-const MAX_DELAY: Duration = Duration::from_secs(60);
+/// It needs no jitter, because each Pod's delays start at its own patch and not at a shared outage.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60)).without_jitter();
 
 /// The last ineffective patch and the earliest time to repeat it.
 #[derive(Debug, Default)]
@@ -35,12 +36,14 @@ impl WriteBackoff {
             *self = Self::default();
             return;
         }
+
         let last_patch = Some(without_timestamps(patch));
         if self.last_patch != last_patch {
             *self = Self { last_patch, ..Self::default() };
         }
-        self.until = Some(now + INITIAL_DELAY.saturating_mul(1 << self.attempts.min(8)).min(MAX_DELAY));
+
         self.attempts = self.attempts.saturating_add(1);
+        self.until = Some(now + BACKOFF.delay_after(self.attempts));
     }
 }
 

@@ -8,8 +8,23 @@ use k8s_openapi::api::core::v1::{
 };
 use kube::{Api, Client};
 
-use super::{LocalVolumes, VolumeError, ownership::Owners};
+use super::{LocalVolumes, SetupError, VolumeError, VolumeSource, ownership::Owners, specified};
 use crate::pod::traits::PodExt;
+
+/// The reason that a PVC cannot be mounted.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    #[error("failed to fetch PVC from API server: {0}")]
+    GetClaim(#[source] kube::Error),
+    #[error("PVC {namespace}/{claim} was not created for pod {namespace}/{pod} (pod is not owner)")]
+    NotOwner { namespace: String, claim: String, pod: String },
+    #[error("PVC is not bound")]
+    NotBound,
+    #[error("failed to fetch PV {name} from API server: {source}")]
+    GetVolume { name: String, source: Box<kube::Error> },
+    #[error("failed to mount persistent volume {0}: only hostPath and local filesystem volumes are supported")]
+    UnsupportedVolume(String),
+}
 
 /// Returns `pod` with its PVC volumes replaced by `hostPath` volumes, and the names of those that are read-only.
 ///
@@ -21,8 +36,7 @@ pub async fn with_claims(
     pod: &Arc<Pod>,
 ) -> Result<(Arc<Pod>, BTreeSet<String>), VolumeError> {
     let mut read_only = BTreeSet::new();
-    let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    if volumes.iter().all(|volume| claim(pod, volume).is_none()) {
+    if specified(pod).iter().all(|volume| claim(pod, volume).is_none()) {
         return Ok((pod.clone(), read_only));
     }
 
@@ -30,8 +44,9 @@ pub async fn with_claims(
     for volume in resolved.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten()) {
         let Some(name) = claim(pod, volume) else { continue };
         let dir = resolve_claim(client, local, pod, volume, &name).await;
-        let dir = dir.map_err(|cause| VolumeError { volume: volume.name.clone(), cause })?;
-        if volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true)) {
+        let dir = dir.map_err(|source| VolumeError { volume: volume.name.clone(), source })?;
+        if matches!(VolumeSource::of(volume), VolumeSource::PersistentVolumeClaim(claim) if claim.read_only == Some(true))
+        {
             read_only.insert(volume.name.clone());
         }
         *volume = Volume { name: volume.name.clone(), host_path: Some(dir), ..Default::default() };
@@ -41,8 +56,11 @@ pub async fn with_claims(
 
 /// Returns the name of the PVC behind a volume, if there is one.
 pub fn claim(pod: &Pod, volume: &Volume) -> Option<String> {
-    let own = volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name(), volume.name));
-    volume.persistent_volume_claim.as_ref().map(|claim| claim.claim_name.clone()).or(own)
+    match VolumeSource::of(volume) {
+        VolumeSource::PersistentVolumeClaim(claim) => Some(claim.claim_name.clone()),
+        VolumeSource::Ephemeral => Some(format!("{}-{}", pod.name(), volume.name)),
+        _ => None,
+    }
 }
 
 async fn resolve_claim(
@@ -51,27 +69,26 @@ async fn resolve_claim(
     pod: &Pod,
     volume: &Volume,
     name: &str,
-) -> Result<HostPathVolumeSource, String> {
+) -> Result<HostPathVolumeSource, SetupError> {
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), pod.namespace());
-    let claim = claims.get(name).await.map_err(|error| format!("failed to fetch PVC from API server: {error}"))?;
-    let owners = claim.metadata.owner_references.iter().flatten();
-    if volume.ephemeral.is_some() && !owners.clone().any(|owner| owner.uid == pod.uid()) {
-        let namespace = pod.namespace();
-        let pod = pod.name();
-        return Err(format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"));
+    let claim = claims.get(name).await.map_err(ClaimError::GetClaim)?;
+    let is_owner = claim.metadata.owner_references.iter().flatten().any(|owner| owner.uid == pod.uid());
+    if matches!(VolumeSource::of(volume), VolumeSource::Ephemeral) && !is_owner {
+        let namespace = pod.namespace().to_owned();
+        return Err(ClaimError::NotOwner { namespace, claim: name.to_owned(), pod: pod.name().to_owned() }.into());
     }
 
     let bound = claim.status.is_some_and(|status| status.phase.as_deref() == Some("Bound"));
     let name = claim.spec.and_then(|spec| spec.volume_name).filter(|name| bound && !name.is_empty());
-    let name = name.ok_or("PVC is not bound")?;
+    let name = name.ok_or(ClaimError::NotBound)?;
+
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
     let volume = volumes.get(&name).await;
-    let volume = volume.map_err(|error| format!("failed to fetch PV {name} from API server: {error}"))?;
+    let volume = volume.map_err(|error| ClaimError::GetVolume { name: name.clone(), source: Box::new(error) })?;
+
     let provisioner = volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(PROVISIONED_BY));
     let is_local_provisioner = provisioner.is_some_and(|name| name == PROVISIONER);
-    let mut source = source(&volume.spec.unwrap_or_default()).ok_or_else(|| {
-        format!("failed to mount persistent volume {name}: only hostPath and local filesystem volumes are supported")
-    })?;
+    let mut source = source(&volume.spec.unwrap_or_default()).ok_or(ClaimError::UnsupportedVolume(name))?;
     if is_local_provisioner {
         let dir = local.ensure_dir(&source.path, Owners::applicable(pod).group).await?;
         source.path = dir.to_string_lossy().into_owned();

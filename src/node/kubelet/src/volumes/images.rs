@@ -1,19 +1,40 @@
 //! Image volumes. The kubelet only specifies them, and the runtime mounts them.
 
 use cri::{labels, v1};
-use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
+use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod, Volume};
 
 use super::{
-    PodVolumes,
+    MountError, PodVolumes, VolumeSource,
     mounts::{container_path, sub_path},
+    specified,
 };
-use crate::{images::Images, pod::traits::PodExt};
+use crate::images::{ImageIdError, Images};
+
+/// An error building the mount of an image volume.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageMountError {
+    #[error(transparent)]
+    SubPath(#[from] MountError),
+    #[error(transparent)]
+    Image(#[from] ImageIdError),
+}
+
+/// Returns the Pod's image volumes.
+pub fn image_sources(pod: &Pod) -> impl Iterator<Item = &ImageVolumeSource> {
+    specified(pod).iter().filter_map(image_source)
+}
 
 /// Returns the image volumes that `container` mounts.
 pub fn image_volumes<'a>(pod: &'a Pod, container: &'a Container) -> impl Iterator<Item = &'a ImageVolumeSource> {
-    let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let is_mounted = |name: &str| container.volume_mounts.iter().flatten().any(|mount| mount.name == name);
-    volumes.iter().filter(move |volume| is_mounted(&volume.name)).filter_map(|volume| volume.image.as_ref())
+    specified(pod).iter().filter(move |volume| is_mounted(&volume.name)).filter_map(image_source)
+}
+
+fn image_source(volume: &Volume) -> Option<&ImageVolumeSource> {
+    match VolumeSource::of(volume) {
+        VolumeSource::Image(source) => Some(source),
+        _ => None,
+    }
 }
 
 /// Builds the CRI mounts for image volumes, whose images were pulled together with the container's.
@@ -25,12 +46,11 @@ pub async fn image_mounts(
     container: &Container,
     volumes: &PodVolumes,
     environment: &[(String, String)],
-) -> Result<Vec<v1::Mount>, String> {
+) -> Result<Vec<v1::Mount>, ImageMountError> {
     let mut mounts = Vec::new();
     for mount in container.volume_mounts.iter().flatten() {
         let Some(reference) = volumes.images.get(&mount.name) else { continue };
-        let part =
-            Some(sub_path(mount, environment).map_err(|error| error.to_string())?).filter(|path| !path.is_empty());
+        let part = Some(sub_path(mount, environment)?).filter(|path| !path.is_empty());
         let image = v1::ImageSpec {
             image: images.id_of(reference).await?,
             user_specified_image: reference.clone(),

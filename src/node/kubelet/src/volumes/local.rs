@@ -19,7 +19,7 @@ use component_base::Entropy;
 use fs_utils::files;
 use mount_utils::mounts;
 
-use super::ownership;
+use super::{SetupError, ownership};
 
 const ID_LENGTH: usize = 8;
 
@@ -71,10 +71,8 @@ impl LocalVolumes {
     }
 
     /// Returns the directory of the volume provisioned at `path`, creating it for the fsGroup `group` on first use.
-    pub(super) async fn ensure_dir(&self, path: &str, group: Option<u32>) -> Result<PathBuf, String> {
-        let dir = self.find(Path::new(path)).ok_or_else(|| {
-            format!("{path} no longer exists on this node: its disk or data directory has been replaced")
-        })?;
+    pub(super) async fn ensure_dir(&self, path: &str, group: Option<u32>) -> Result<PathBuf, SetupError> {
+        let dir = self.find(Path::new(path)).ok_or_else(|| SetupError::Lost(path.to_owned()))?;
         let path_to_create = dir.clone();
         let creating = tokio::task::spawn_blocking(move || {
             ownership::create_dir_atomically(&path_to_create, group)?;
@@ -82,11 +80,8 @@ impl LocalVolumes {
             path_to_create.parent().map_or(Ok(()), |id_dir| fs::File::open(id_dir)?.sync_all())
         });
 
-        match creating.await {
-            Ok(Ok(())) => Ok(dir),
-            Ok(Err(error)) => Err(format!("{}: {error}", dir.display())),
-            Err(error) => Err(error.to_string()),
-        }
+        creating.await?.map_err(SetupError::io(&dir))?;
+        Ok(dir)
     }
 
     /// Removes a volume and its contents. Succeeds if the volume does not exist.
@@ -183,7 +178,7 @@ mod tests {
         fs::create_dir_all(root.join("lost+found")).expect("another disk");
         let volumes = open(&root, true);
         let cause = volumes.ensure_dir(&provisioned, None).await.expect_err("the volume is lost");
-        assert!(cause.contains("no longer exists on this node"), "{cause}");
+        assert!(cause.to_string().contains("no longer exists on this node"), "{cause}");
         assert!(open(&data.path().join("none"), false).ensure_dir(&provisioned, None).await.is_err());
     }
 
@@ -195,7 +190,7 @@ mod tests {
         [&foreign, &first, &second].iter().for_each(|dir| fs::create_dir_all(dir).expect("creation succeeds"));
         let volumes = open(data.path(), true);
         for dir in [&first, &second] {
-            assert_eq!(volumes.ensure_dir(&dir.to_string_lossy(), None).await.as_ref(), Ok(dir));
+            assert_eq!(&volumes.ensure_dir(&dir.to_string_lossy(), None).await.expect("found"), dir);
         }
         volumes.remove("pvc-1").await.expect("removal succeeds");
         assert!(foreign.exists() && !second.exists());

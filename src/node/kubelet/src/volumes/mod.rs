@@ -7,45 +7,55 @@
 //! Setup is idempotent: a restarted kubelet sets up all volumes of a running Pod again and leaves correct ones
 //! untouched. ConfigMap, Secret, projected and downward API volumes are written atomically, so a container sees either
 //! all old files or all new ones.
+//!
+//! [`source`] lists the volume types, and describes how to add one.
 
 mod atomic_writer;
 mod claims;
 mod deferred;
+mod empty_dir;
+mod host_path;
 mod images;
 mod local;
 mod mounts;
 mod ownership;
 mod payload;
+mod projected;
 #[cfg(test)]
 mod remove_test;
+mod source;
 mod subpath;
 mod tokens;
 
 use std::{
     collections::BTreeMap,
-    os::unix::fs::FileTypeExt,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Instant,
 };
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{Pod, Volume};
+use tokio::task::JoinError;
 
 pub use claims::{claim, with_claims};
 pub use deferred::{Deferral, Deferrals, prepare, serve_requests};
-pub use images::{image_mounts, image_volumes};
+pub use images::{ImageMountError, image_mounts, image_sources, image_volumes};
 pub use local::{LocalVolumes, RemoveError};
-pub use mounts::{is_recursive_read_only, mounts};
-pub use subpath::bind as bind_subpaths;
+pub use mounts::{MountError, is_recursive_read_only, mounts};
+pub use source::VolumeSource;
+pub use subpath::{SubPathError, bind as bind_subpaths};
 pub use tokens::Tokens;
 
 use crate::{
     context::Context,
     pod::{config::pod_directory, objects::PodObjects, traits::PodExt},
 };
+use claims::ClaimError;
 use ownership::Owners;
-use payload::{Payload, PayloadError};
+use payload::PayloadError;
+use source::Plan;
 
 /// The host location of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,13 +80,46 @@ pub struct PodVolumes {
 }
 
 /// A failure to set up a volume.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("MountVolume.SetUp failed for volume \"{volume}\" : {cause}")]
+#[derive(Debug, thiserror::Error)]
+#[error("MountVolume.SetUp failed for volume \"{volume}\" : {source}")]
 pub struct VolumeError {
-    /// The volume name.
+    /// The volume name, or empty if the failure concerns all volumes.
     pub volume: String,
-    /// The human-readable cause.
-    pub cause: String,
+    /// The cause.
+    pub source: SetupError,
+}
+
+/// The cause of a [`VolumeError`].
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    #[error("{0} is not supported on this node yet")]
+    Unsupported(&'static str),
+    #[error(transparent)]
+    Claim(#[from] ClaimError),
+    #[error(transparent)]
+    Payload(#[from] PayloadError),
+    #[error("failed to fetch token: {0}")]
+    Token(#[source] kube::Error),
+    #[error("{}: {source}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error("failed to mount tmpfs: {0}")]
+    Tmpfs(#[source] io::Error),
+    #[error("hostPath type check failed: {} is not {expected}", path.display())]
+    HostPathType { path: PathBuf, expected: &'static str },
+    /// The disk of the provisioned local volume at this path is missing.
+    #[error("{0} no longer exists on this node: its disk or data directory has been replaced")]
+    Lost(String),
+    /// Deferred volumes were requested before their validation, or after the Pod's removal.
+    #[error("the pod's volumes are not valid")]
+    NotValidated,
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+impl SetupError {
+    fn io(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { path: path.to_owned(), source }
+    }
 }
 
 /// The volumes to write. The others are only validated.
@@ -94,49 +137,42 @@ pub fn specified(pod: &Pod) -> &[Volume] {
     pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
 }
 
-/// Returns the name of the upstream plugin for a volume, without `kubernetes.io/`.
-pub fn plugin_name(volume: &Volume) -> &'static str {
-    let plugins = [
-        (volume.config_map.is_some(), "configmap"),
-        (volume.downward_api.is_some(), "downward-api"),
-        (volume.empty_dir.is_some(), "empty-dir"),
-        (volume.host_path.is_some(), "host-path"),
-        (volume.image.is_some(), "image"),
-        (volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some(), "local-volume"),
-        (volume.projected.is_some(), "projected"),
-        (volume.secret.is_some(), "secret"),
-    ];
-    plugins.into_iter().find_map(|(is_set, name)| is_set.then_some(name)).unwrap_or("unsupported")
+/// Returns the source of each volume in the Pod's spec.
+pub fn sources(pod: &Pod) -> impl Iterator<Item = VolumeSource<'_>> {
+    specified(pod).iter().map(VolumeSource::of)
 }
 
 async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope) -> Result<PodVolumes, VolumeError> {
     let mut prepared = PodVolumes::default();
-    let mut writes: Vec<(String, &'static str, PathBuf, Setup)> = Vec::new();
+    let mut writes = Vec::new();
     let dir = pod_directory(&context.config.root_dir, pod.uid()).join("volumes");
     let owners = Owners::applicable(pod);
+
     for volume in specified(pod) {
         let is_written = scope == Scope::All || deferred::is_deferrable(pod, volume) == (scope == Scope::Deferrable);
         if scope == Scope::Deferrable && !is_written {
             continue;
         }
 
-        if let Some(image) = &volume.image {
-            prepared.images.insert(volume.name.clone(), image.reference.clone().unwrap_or_default());
-            continue;
-        }
-
-        let failed = |cause: String| VolumeError { volume: volume.name.clone(), cause };
-        let renew_at = is_written.then_some(&mut prepared.renew_at);
-        let plugin = plugin_name(volume);
-        let setup = plan(context, pod, volume, objects, renew_at).await.map_err(|error| failed(error.to_string()))?;
-        let read_only = matches!(setup, Setup::Files(_));
-        let path = match &setup {
-            Setup::Host(source) => PathBuf::from(&source.path),
-            _ => dir.join(format!("kubernetes.io~{plugin}")).join(&volume.name),
+        let name = &volume.name;
+        let source = VolumeSource::of(volume);
+        let plan = source.plan(context, pod, objects, is_written.then_some(&mut prepared.renew_at)).await;
+        let setup = match plan.map_err(|source| VolumeError { volume: name.clone(), source })? {
+            Plan::Host(setup) => setup,
+            Plan::Image(reference) => {
+                prepared.images.insert(name.clone(), reference);
+                continue;
+            }
         };
-        prepared.volumes.insert(volume.name.clone(), HostVolume { path: path.clone(), read_only });
+
+        let plugin = source.plugin_name();
+        let path = match setup.external_path() {
+            Some(path) => path.to_owned(),
+            None => dir.join(format!("kubernetes.io~{plugin}")).join(name),
+        };
+        prepared.volumes.insert(name.clone(), HostVolume { path: path.clone(), read_only: setup.files().is_some() });
         if is_written {
-            writes.push((volume.name.clone(), plugin, path, setup));
+            writes.push((name.clone(), plugin, path, setup));
         }
     }
 
@@ -148,15 +184,15 @@ async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope
     let writing = tokio::task::spawn_blocking(move || {
         for (volume, plugin, path, setup) in writes {
             let started_at = Instant::now();
-            let applied = apply(&path, setup, owners.group);
+            let applied = setup.apply(&path, owners.group);
             metrics.volume_set_up(plugin, applied.is_ok(), started_at.elapsed());
-            applied.map_err(|cause| VolumeError { volume, cause })?;
+            applied.map_err(|source| VolumeError { volume, source })?;
         }
         Ok(())
     });
     match writing.await {
         Ok(outcome) => outcome.map(|()| prepared),
-        Err(error) => Err(VolumeError { volume: String::new(), cause: error.to_string() }),
+        Err(error) => Err(VolumeError { volume: String::new(), source: error.into() }),
     }
 }
 
@@ -184,163 +220,8 @@ async fn unmount_and_remove(pod_dir: &Path, dir: &Path) {
 
     // Symlinks are not followed, and `hostPath` volumes are never inside the directory.
     if let Err(error) = tokio::fs::remove_dir_all(dir).await
-        && error.kind() != std::io::ErrorKind::NotFound
+        && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(%error, dir = %dir.display(), "failed to remove pod directory");
     }
-}
-
-/// The on-disk setup that a volume needs.
-enum Setup {
-    Directory,
-    /// A tmpfs of this size in bytes.
-    Memory(u64),
-    Files(Payload),
-    Host(HostPathVolumeSource),
-}
-
-/// Returns the volume's contents. Tokens are requested only with `renew_at`, which receives their earliest renewal.
-async fn plan(
-    context: &Context,
-    pod: &Pod,
-    volume: &Volume,
-    objects: &PodObjects,
-    mut renew_at: Option<&mut Option<Timestamp>>,
-) -> Result<Setup, PayloadError> {
-    let node = &*context.node.load_full();
-    if let Some(source) = &volume.empty_dir {
-        let setup = match source.medium.as_deref().unwrap_or_default() {
-            "" => Setup::Directory,
-            "Memory" => Setup::Memory(ownership::memory_bytes(source, pod, node)),
-            _huge_pages => return Err(PayloadError::Unsupported("an emptyDir of huge pages")),
-        };
-        return Ok(setup);
-    }
-
-    if let Some(source) = &volume.host_path {
-        return Ok(Setup::Host(source.clone()));
-    }
-
-    if let Some(source) = &volume.config_map {
-        let mode = payload::mode(source.default_mode);
-        let optional = source.optional.unwrap_or(false);
-        let files = payload::config_map(objects, &source.name, optional, source.items.as_deref(), mode)?;
-        return Ok(Setup::Files(files));
-    }
-
-    if let Some(source) = &volume.secret {
-        let mode = payload::mode(source.default_mode);
-        let name = source.secret_name.as_deref().unwrap_or_default();
-        let files = payload::secret(objects, name, source.optional.unwrap_or(false), source.items.as_deref(), mode)?;
-        return Ok(Setup::Files(files));
-    }
-
-    if let Some(source) = &volume.downward_api {
-        let mode = payload::mode(source.default_mode);
-        let files = payload::downward(pod, source.items.as_deref().unwrap_or_default(), node, mode)?;
-        return Ok(Setup::Files(files));
-    }
-
-    if let Some(source) = &volume.projected {
-        let mode = payload::mode(source.default_mode);
-        let mut files = Payload::new();
-        for projection in source.sources.iter().flatten() {
-            if let Some(projection) = &projection.config_map {
-                let optional = projection.optional.unwrap_or(false);
-                files.extend(payload::config_map(
-                    objects,
-                    &projection.name,
-                    optional,
-                    projection.items.as_deref(),
-                    mode,
-                )?);
-            } else if let Some(projection) = &projection.secret {
-                let optional = projection.optional.unwrap_or(false);
-                files.extend(payload::secret(objects, &projection.name, optional, projection.items.as_deref(), mode)?);
-            } else if let Some(projection) = &projection.downward_api {
-                files.extend(payload::downward(pod, projection.items.as_deref().unwrap_or_default(), node, mode)?);
-            } else if let Some(projection) = &projection.service_account_token {
-                let Some(renew_at) = renew_at.as_deref_mut() else { continue };
-                let token =
-                    Box::pin(context.tokens.get(pod, projection.audience.as_deref(), projection.expiration_seconds))
-                        .await
-                        .map_err(|error| PayloadError::Token(error.to_string()))?;
-                *renew_at = Some(renew_at.map_or(token.renew_at, |known| known.min(token.renew_at)));
-                // As upstream, restrict the token's mode if its user or group is known.
-                let owners = Owners::applicable(pod);
-                let mode = if owners == Owners::default() { mode } else { 0o600 };
-                let data = token.token.clone().into_bytes();
-                files.insert(projection.path.clone(), payload::File { data, mode, owner: owners.user });
-            } else {
-                return Err(PayloadError::Unsupported("this projected source"));
-            }
-        }
-
-        return Ok(Setup::Files(files));
-    }
-
-    Err(PayloadError::Unsupported(kind_of(volume)))
-}
-
-fn kind_of(volume: &Volume) -> &'static str {
-    if volume.persistent_volume_claim.is_some() {
-        "persistentVolumeClaim"
-    } else if volume.csi.is_some() {
-        "csi"
-    } else if volume.ephemeral.is_some() {
-        "ephemeral"
-    } else if volume.nfs.is_some() {
-        "nfs"
-    } else {
-        "this kind of volume"
-    }
-}
-
-fn apply(path: &Path, setup: Setup, group: Option<u32>) -> Result<(), String> {
-    let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
-    match setup {
-        Setup::Directory => ownership::create_dir_atomically(path, group).map_err(with_path),
-        Setup::Memory(bytes) => {
-            ownership::mount_memory(path, bytes, group).map_err(|error| format!("failed to mount tmpfs: {error}"))
-        }
-        Setup::Files(mut files) => {
-            if group.is_some() {
-                files.values_mut().for_each(|file| file.mode |= 0o440);
-            }
-            ownership::create_dir_atomically(path, group)
-                .and_then(|()| atomic_writer::write(path, &files))
-                .map_err(with_path)
-        }
-        Setup::Host(source) => check_host_path(path, source.type_.as_deref().unwrap_or_default()),
-    }
-}
-
-fn check_host_path(path: &Path, kind: &str) -> Result<(), String> {
-    let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
-    let found = std::fs::metadata(path).ok();
-    let is = |test: &dyn Fn(&std::fs::Metadata) -> bool| found.as_ref().is_some_and(test);
-    let (fits, what) = match kind {
-        "DirectoryOrCreate" => {
-            if found.is_none() {
-                return std::fs::create_dir_all(path).map_err(with_path);
-            }
-            (is(&|metadata| metadata.is_dir()), "a directory")
-        }
-        "FileOrCreate" => {
-            if found.is_none() {
-                return std::fs::File::create(path).map(drop).map_err(with_path);
-            }
-            (is(&|metadata| metadata.is_file()), "a file")
-        }
-        "Directory" => (is(&|metadata| metadata.is_dir()), "a directory"),
-        "File" => (is(&|metadata| metadata.is_file()), "a file"),
-        "Socket" => (is(&|metadata| metadata.file_type().is_socket()), "a socket file"),
-        "CharDevice" => (is(&|metadata| metadata.file_type().is_char_device()), "a character device"),
-        "BlockDevice" => (is(&|metadata| metadata.file_type().is_block_device()), "a block device"),
-        _ => {
-            // Create a missing source directory, as container runtimes do.
-            return if found.is_none() { std::fs::create_dir_all(path).map_err(with_path) } else { Ok(()) };
-        }
-    };
-    if fits { Ok(()) } else { Err(format!("hostPath type check failed: {} is not {what}", path.display())) }
 }

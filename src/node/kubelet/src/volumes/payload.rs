@@ -1,9 +1,10 @@
-//! Computes the file contents of ConfigMap, Secret and downward API volumes.
+//! Computes and writes the files of ConfigMap, Secret and downward API volumes.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod};
 
+use super::{SetupError, atomic_writer, ownership, source::Setup};
 use crate::pod::{
     fields::{self, FieldError, NodeInfo},
     objects::{ObjectError, PodObjects},
@@ -23,7 +24,7 @@ pub(super) struct File {
 
 /// An error computing a volume's files.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PayloadError {
+pub enum PayloadError {
     #[error(transparent)]
     Object(#[from] ObjectError),
     #[error("configmap references non-existent config key: {0}")]
@@ -32,10 +33,21 @@ pub(super) enum PayloadError {
     NoSecretKey(String),
     #[error(transparent)]
     Field(#[from] FieldError),
-    #[error("failed to fetch token: {0}")]
-    Token(String),
-    #[error("{0} is not supported on this node yet")]
-    Unsupported(&'static str),
+}
+
+impl Setup for Payload {
+    fn apply(mut self: Box<Self>, path: &Path, group: Option<u32>) -> Result<(), SetupError> {
+        if group.is_some() {
+            self.values_mut().for_each(|file| file.mode |= 0o440);
+        }
+
+        ownership::create_dir_atomically(path, group).map_err(SetupError::io(path))?;
+        atomic_writer::write(path, &self).map_err(SetupError::io(path))
+    }
+
+    fn files(&self) -> Option<&Payload> {
+        Some(self)
+    }
 }
 
 /// Returns the volume's `defaultMode`, or 0644.

@@ -16,21 +16,37 @@ use mount_utils::{
     subpath::{bind_subpath, is_subpath, open_subpath},
 };
 
+use crate::RpcError;
+
 /// The directory for the bind mounts, inside the Pod directory.
 const SUBPATHS_DIR: &str = "volume-subpaths";
+
+/// An error bind-mounting a subPath.
+#[derive(Debug, thiserror::Error)]
+pub enum SubPathError {
+    #[error(transparent)]
+    RuntimeVersion(#[from] RpcError),
+    #[error("failed to prepare subPath for {container_path}: {source}")]
+    Bind { container_path: String, source: io::Error },
+}
 
 /// Bind-mounts each subPath in `mounts` under the `pod` directory and rewrites its host path, if the runtime needs it.
 ///
 /// # Errors
 /// Fails if a subPath no longer exists or cannot be mounted, or if the runtime's version cannot be queried.
-pub async fn bind(cri: &cri::Clients, pod: &Path, container: &str, mounts: &mut [v1::Mount]) -> Result<(), String> {
+pub async fn bind(
+    cri: &cri::Clients,
+    pod: &Path,
+    container: &str,
+    mounts: &mut [v1::Mount],
+) -> Result<(), SubPathError> {
     let is_subpath = |mount: &v1::Mount| is_subpath(Path::new(&mount.host_path));
     if !mounts.iter().any(is_subpath) {
         return Ok(());
     }
 
     let version = cri.runtime.clone().version(v1::VersionRequest { version: "v1".to_owned() }).await;
-    if version.map_err(|status| crate::rpc_error(&status))?.into_inner().runtime_name == cri::RUNTIME_NAME {
+    if version.map_err(RpcError)?.into_inner().runtime_name == cri::RUNTIME_NAME {
         return Ok(());
     }
 
@@ -38,7 +54,7 @@ pub async fn bind(cri: &cri::Clients, pod: &Path, container: &str, mounts: &mut 
     for (number, mount) in mounts.iter_mut().enumerate().filter(|(_, mount)| is_subpath(mount)) {
         let mount_point = dir.join(number.to_string());
         bind_one(Path::new(&mount.host_path), &mount_point)
-            .map_err(|error| format!("failed to prepare subPath for {}: {error}", mount.container_path))?;
+            .map_err(|source| SubPathError::Bind { container_path: mount.container_path.clone(), source })?;
         mount.host_path = mount_point.to_string_lossy().into_owned();
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashSet,
-    fs,
+    fs, io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
@@ -15,6 +15,37 @@ use crate::{ConfigError, credentials::keyring::is_valid_pattern, parse_duration}
 
 /// The versions of the configuration and of the plugin protocol, which all have the same fields.
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
+
+/// An unreadable or invalid configuration file.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Syntax(#[from] serde_yaml_ng::Error),
+    #[error("apiVersion is {found:?}, expected {group}/v1")]
+    ApiVersion { found: String, group: &'static str },
+    #[error("kind is {0:?}, expected CredentialProviderConfig")]
+    Kind(String),
+    #[error("it defines no provider")]
+    NoProvider,
+    #[error("provider {0:?} is defined twice")]
+    Duplicate(String),
+    #[error("provider {name:?}: {source}")]
+    Provider { name: String, source: Box<LoadError> },
+    #[error("name must be a file name without spaces")]
+    Name,
+    #[error("tokenAttributes is not supported")]
+    TokenAttributes,
+    #[error("matchImages is empty")]
+    NoPattern,
+    #[error("matchImages has {0:?}, expected HOST[:PORT][/PATH]")]
+    Pattern(String),
+    #[error("defaultCacheDuration: {0}")]
+    CacheDuration(#[source] ConfigError),
+    #[error("{} is not an executable file", .0.display())]
+    NotExecutable(PathBuf),
+}
 
 /// One validated provider.
 #[derive(Debug)]
@@ -55,74 +86,73 @@ struct EnvVar {
 
 /// Reads the file at `path`, or the JSON and YAML files of that directory in name order.
 pub fn load(path: &Path, bin_dir: &Path) -> Result<Vec<ProviderConfig>, ConfigError> {
-    let failed = |path: &Path, problem: String| ConfigError(format!("failed to load {}: {problem}", path.display()));
+    let failed = |path: &Path, error: LoadError| ConfigError(format!("failed to load {}: {error}", path.display()));
     let mut providers = Vec::new();
     let mut names = HashSet::new();
-    for file in files(path).map_err(|error| failed(path, error.to_string()))? {
-        let text = fs_utils::text::read(&file).map_err(|error| failed(&file, error.to_string()))?;
-        for provider in parse(&text, bin_dir).map_err(|problem| failed(&file, problem))? {
+    for file in files(path).map_err(|error| failed(path, error.into()))? {
+        let text = fs_utils::text::read(&file).map_err(|error| failed(&file, error.into()))?;
+        for provider in parse(&text, bin_dir).map_err(|error| failed(&file, error))? {
             if !names.insert(provider.name.clone()) {
-                return Err(failed(&file, format!("provider {:?} is defined twice", provider.name)));
+                return Err(failed(&file, LoadError::Duplicate(provider.name)));
             }
             providers.push(provider);
         }
     }
 
-    if providers.is_empty() { Err(failed(path, "it defines no provider".to_owned())) } else { Ok(providers) }
+    if providers.is_empty() { Err(failed(path, LoadError::NoProvider)) } else { Ok(providers) }
 }
 
-fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let mut files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
+    let mut files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     files.retain(|file| file.extension().is_some_and(|end| end == "json" || end == "yaml" || end == "yml"));
     files.sort();
     Ok(files)
 }
 
-fn parse(text: &str, bin_dir: &Path) -> Result<Vec<ProviderConfig>, String> {
-    let config: RawConfig = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
+fn parse(text: &str, bin_dir: &Path) -> Result<Vec<ProviderConfig>, LoadError> {
+    let config: RawConfig = serde_yaml_ng::from_str(text)?;
     check_version(&config.api_version, "kubelet.config.k8s.io")?;
     if config.kind != "CredentialProviderConfig" {
-        return Err(format!("kind is {:?}, expected CredentialProviderConfig", config.kind));
+        return Err(LoadError::Kind(config.kind));
     }
 
     let validate = |provider: RawProvider| {
         let name = provider.name.clone();
-        provider.validate(bin_dir).map_err(|problem| format!("provider {name:?}: {problem}"))
+        provider.validate(bin_dir).map_err(|error| LoadError::Provider { name, source: Box::new(error) })
     };
     config.providers.into_iter().map(validate).collect()
 }
 
-fn check_version(api_version: &str, group: &str) -> Result<(), String> {
+fn check_version(api_version: &str, group: &'static str) -> Result<(), LoadError> {
     match api_version.split_once('/') {
         Some((own, version)) if own == group && VERSIONS.contains(&version) => Ok(()),
-        _ => Err(format!("apiVersion is {api_version:?}, expected {group}/v1")),
+        _ => Err(LoadError::ApiVersion { found: api_version.to_owned(), group }),
     }
 }
 
 impl RawProvider {
-    fn validate(self, bin_dir: &Path) -> Result<ProviderConfig, String> {
+    fn validate(self, bin_dir: &Path) -> Result<ProviderConfig, LoadError> {
         if self.name.contains(['/', ' ']) || ["", ".", ".."].contains(&self.name.as_str()) {
-            return Err("name must be a file name without spaces".to_owned());
+            return Err(LoadError::Name);
         }
         check_version(&self.api_version, "credentialprovider.kubelet.k8s.io")?;
         if self.token_attributes.is_some() {
-            return Err("tokenAttributes is not supported".to_owned());
+            return Err(LoadError::TokenAttributes);
         }
         if self.match_images.is_empty() {
-            return Err("matchImages is empty".to_owned());
+            return Err(LoadError::NoPattern);
         }
         if let Some(pattern) = self.match_images.iter().find(|pattern| !is_valid_pattern(pattern)) {
-            return Err(format!("matchImages has {pattern:?}, expected HOST[:PORT][/PATH]"));
+            return Err(LoadError::Pattern(pattern.clone()));
         }
-        let default_cache_duration =
-            parse_duration(&self.default_cache_duration).map_err(|error| format!("defaultCacheDuration: {error}"))?;
+        let default_cache_duration = parse_duration(&self.default_cache_duration).map_err(LoadError::CacheDuration)?;
 
-        let path = std::path::absolute(bin_dir.join(&self.name)).map_err(|error| error.to_string())?;
+        let path = std::path::absolute(bin_dir.join(&self.name))?;
         if !fs::metadata(&path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0) {
-            return Err(format!("{} is not an executable file", path.display()));
+            return Err(LoadError::NotExecutable(path));
         }
 
         let plugin = Plugin {
@@ -164,7 +194,7 @@ providers:
             ("12h", "12h\n  arg: []", "unknown field `arg`"),
             ("12h", "12h\n  tokenAttributes: {cacheType: Token}", "tokenAttributes is not supported"),
         ] {
-            let error = parse(&CONFIG.replace(from, to), Path::new("/bin")).expect_err(to);
+            let error = parse(&CONFIG.replace(from, to), Path::new("/bin")).expect_err(to).to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

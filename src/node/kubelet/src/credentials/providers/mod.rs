@@ -40,7 +40,7 @@ struct Provider {
     /// Responses by [`cache_key`].
     cache: Mutex<HashMap<String, CacheEntry>>,
     /// By repository. Replicas that start together share a process.
-    runs: SingleFlight<Result<Logins, String>>,
+    runs: SingleFlight<Result<Logins, Arc<PluginError>>>,
 }
 
 struct CacheEntry {
@@ -86,11 +86,11 @@ impl Provider {
         Self { config, cache: Mutex::default(), runs: SingleFlight::default() }
     }
 
-    async fn logins(&self, image: &Reference, clock: &dyn Clock) -> Result<Logins, String> {
+    async fn logins(&self, image: &Reference, clock: &dyn Clock) -> Result<Logins, Arc<PluginError>> {
         let fetch = async {
             match self.cached(image, clock.now()) {
                 Some(logins) => Ok(logins),
-                None => self.run(image, clock).await.map_err(|error| error.to_string()),
+                None => self.run(image, clock).await.map_err(Arc::new),
             }
         };
         self.runs.run(&image.name(), fetch).await

@@ -59,7 +59,14 @@ use super::{
     operations::{self, ObjectWatches, OperationResult},
     traits::PodExt,
 };
-use crate::{backoff::Backoff, context::Context, probes::Results, status::WaitingReason, volumes::PodVolumes};
+use crate::{
+    backoff::KeyedBackoff,
+    context::Context,
+    probes::Results,
+    retry::OPERATION_BACKOFF,
+    status::WaitingReason,
+    volumes::{self, PodVolumes, VolumeSource},
+};
 
 /// Drives one Pod from admission to cleanup.
 pub struct Worker {
@@ -95,7 +102,7 @@ pub struct Worker {
     /// The earliest retry and the failure count, by container name.
     retries: HashMap<String, (Instant, u32)>,
     /// The restart backoff, by container name and hash.
-    restarts: Backoff<String>,
+    restarts: KeyedBackoff<String>,
     waiting: HashMap<String, WaitingReason>,
     resize: Resize,
     /// Whether other Pods must terminate before this one starts.
@@ -197,7 +204,7 @@ impl Worker {
             killing: HashSet::new(),
             restarting: HashSet::new(),
             retries: HashMap::new(),
-            restarts: Backoff::default(),
+            restarts: KeyedBackoff::default(),
             waiting: HashMap::new(),
             resize,
             awaits_predecessors: false,
@@ -382,18 +389,7 @@ impl Worker {
             self.replace_changed_containers();
         }
 
-        let uses_downward_api = |pod: &Pod| {
-            let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-            volumes.iter().any(|volume| {
-                volume.downward_api.is_some()
-                    || volume
-                        .projected
-                        .iter()
-                        .flat_map(|p| p.sources.iter().flatten())
-                        .any(|s| s.downward_api.is_some())
-            })
-        };
-        if metadata_changed && uses_downward_api(&self.pod) {
+        if metadata_changed && volumes::sources(&self.pod).any(VolumeSource::uses_downward_api) {
             self.volumes.stale = true;
         }
     }
@@ -442,9 +438,9 @@ impl Worker {
                         self.observed_mut().merge_sandbox(sandbox);
                     }
                     Err(status) => {
-                        let delay =
-                            operations::sandbox_failed(&self.context, &self.pod, &status, self.sandbox.failures);
+                        operations::sandbox_failed(&self.context, &self.pod, &status);
                         self.sandbox.failures += 1;
+                        let delay = OPERATION_BACKOFF.delay_after(self.sandbox.failures);
                         self.sandbox.not_before = Some(Instant::now() + delay);
                     }
                 }
@@ -470,7 +466,9 @@ impl Worker {
             OperationResult::DiskMeasured(exceeded, elapsed) => self.on_disk_measured(exceeded, elapsed),
             OperationResult::Resized(resized) => self.on_resized(resized),
             OperationResult::Killed(outcome) => self.on_pod_killed(outcome),
-            OperationResult::StaleContainerRemoved(name) => _ = self.starting.remove(&name),
+            OperationResult::StaleContainerRemoved(name) => {
+                self.starting.remove(&name);
+            }
             OperationResult::GarbageCollected => {}
             OperationResult::PredecessorsTerminated => self.awaits_predecessors = false,
             OperationResult::DiskReclaimed(outcome) => self.on_disk_reclaimed(outcome),

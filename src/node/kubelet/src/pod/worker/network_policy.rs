@@ -8,11 +8,9 @@ use tokio::time::Instant;
 use super::{NextSync, Stage, Worker};
 use crate::{
     events::Severity,
-    pod::{
-        observed_pod::Phase,
-        operations::{self, OperationResult},
-        traits::PodExt,
-    },
+    network_policy::EnforcementError,
+    pod::{observed_pod::Phase, operations::OperationResult, traits::PodExt},
+    retry::OPERATION_BACKOFF,
 };
 
 /// The enforcement state of the sandbox that was last reported to the hook.
@@ -66,12 +64,10 @@ impl Worker {
         enforcement.busy = true;
         let sandbox_id = enforcement.sandbox_id.clone();
         let enforced = hook.wait_until_enforced(&self.pod, &enforcement.ips);
-        self.spawn(async move {
-            OperationResult::NetworkPolicy(sandbox_id, enforced.await.map_err(|error| error.to_string()))
-        });
+        self.spawn(async move { OperationResult::NetworkPolicy(sandbox_id, enforced.await) });
     }
 
-    pub(super) fn on_network_policy_enforced(&mut self, sandbox_id: &str, outcome: Result<(), String>) {
+    pub(super) fn on_network_policy_enforced(&mut self, sandbox_id: &str, outcome: Result<(), EnforcementError>) {
         let Some(enforcement) = self.enforcement.as_mut().filter(|current| current.sandbox_id == sandbox_id) else {
             return;
         };
@@ -79,8 +75,8 @@ impl Worker {
         enforcement.busy = false;
         enforcement.in_force = outcome.is_ok();
         if let Err(error) = outcome {
-            enforcement.not_before = Some(Instant::now() + operations::retry_delay(enforcement.failures));
             enforcement.failures += 1;
+            enforcement.not_before = Some(Instant::now() + OPERATION_BACKOFF.delay_after(enforcement.failures));
             let message = format!("Not starting containers until the Pod's network policies are in force: {error}");
             self.context.recorder.pod(&self.pod, Severity::Warning, "FailedNetworkPolicy", message);
         }

@@ -28,6 +28,7 @@ use crate::{
         traits::{PodExt, is_sidecar},
     },
     quantity,
+    retry::OPERATION_BACKOFF,
     status::{ResizeCondition, ResizeStatus},
 };
 
@@ -154,7 +155,8 @@ impl Worker {
                     pending: None,
                     progress: Some(ResizeCondition { generation, ..ResizeCondition::default() }),
                 };
-                (self.resize.not_before, self.resize.failures) = (None, 0);
+                self.resize.not_before = None;
+                self.resize.failures = 0;
                 let message = event_message("started", &desired, generation, "");
                 recorder.pod(&desired, Severity::Normal, "ResizeStarted", message);
                 self.resize.desired = None;
@@ -229,18 +231,22 @@ impl Worker {
         self.resize.busy = false;
         self.resize.pod_resources = pod_resize.unwrap_or_else(|| std::mem::take(&mut self.resize.pod_resources));
         self.resize.applied.extend(applied);
-        let Err(message) = outcome else {
-            (self.resize.not_before, self.resize.failures) = (None, 0);
+        let Err(error) = outcome else {
+            self.resize.not_before = None;
+            self.resize.failures = 0;
             return;
         };
 
-        self.resize.not_before = Some(Instant::now() + operations::retry_delay(self.resize.failures));
         self.resize.failures += 1;
+        self.resize.not_before = Some(Instant::now() + OPERATION_BACKOFF.delay_after(self.resize.failures));
+
+        let message = error.to_string();
         let progress = self.resize.state.progress.get_or_insert_default();
         if progress.message != message {
             let text = event_message("error", &self.pod, progress.generation, &message);
             self.context.recorder.pod(&self.pod, Severity::Warning, "ResizeError", text);
         }
-        (progress.reason, progress.message) = ("Error", message);
+        progress.reason = "Error";
+        progress.message = message;
     }
 }

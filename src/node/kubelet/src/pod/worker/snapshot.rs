@@ -102,8 +102,10 @@ impl Worker {
                 && snapshot.unreported.as_ref().map(Arc::as_ptr) == unreported.as_ref().map(Arc::as_ptr);
             if !is_current {
                 snapshot.local_data = self.local_data;
-                (snapshot.pod, snapshot.observed) = (self.pod.clone(), self.observed.clone());
-                (snapshot.volumes, snapshot.unreported) = (self.volumes.ready.clone(), unreported.clone());
+                snapshot.pod = self.pod.clone();
+                snapshot.observed = self.observed.clone();
+                snapshot.volumes = self.volumes.ready.clone();
+                snapshot.unreported = unreported.clone();
             }
             !is_current
         });

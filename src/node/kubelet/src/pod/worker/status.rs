@@ -12,6 +12,7 @@ use crate::{
         resources::{requests, to_resource_list},
         traits::PodExt,
     },
+    retry::OPERATION_BACKOFF,
     status::{StatusInputs, WriteBackoff, generate, is_reported, status_patch},
     throttle::Ticket,
 };
@@ -42,7 +43,8 @@ impl Status {
 
     /// Forgets the patch in flight, whose operation was aborted.
     pub fn abort_write(&mut self) {
-        (self.sent, self.ticket) = (None, Ticket::Unused);
+        self.sent = None;
+        self.ticket = Ticket::Unused;
     }
 }
 
@@ -87,7 +89,8 @@ impl Worker {
     pub(super) fn report(&mut self, next_sync: &mut NextSync) {
         let is_queued = !self.deleted && !self.defers_status() && self.write_status(next_sync);
         if !is_queued && !self.status.is_writing() {
-            (self.status.ticket, self.status.stale) = (Ticket::Unused, None);
+            self.status.ticket = Ticket::Unused;
+            self.status.stale = None;
         }
     }
 
@@ -180,8 +183,8 @@ impl Worker {
             Err(error) => {
                 // A conflict means either a new Pod with this name or a race. The watch will resolve it.
                 tracing::debug!(%error, "failed to patch pod status");
-                self.status.not_before = Some(Instant::now() + operations::retry_delay(self.status.failures));
                 self.status.failures += 1;
+                self.status.not_before = Some(Instant::now() + OPERATION_BACKOFF.delay_after(self.status.failures));
             }
         }
     }

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::{Image, NextSync, Worker, hooks};
 use crate::{
+    backoff::RESTART_BACKOFF,
     events::Severity,
     images::ImageError,
     pod::{
@@ -18,19 +19,15 @@ use crate::{
         resources::{PodResources, inherited},
         restart::failed_at,
         restart_rounds,
-        start::{self, RuntimeOutage, StartError, StartRequest},
+        start::{self, RuntimeOutage, StartError, StartRequest, TargetNotFound},
         stop,
         traits::{PodExt, as_container},
     },
     probes::ProbeKind,
+    retry::OPERATION_BACKOFF,
     status::WaitingReason,
     volumes::{PodVolumes, VolumeError},
 };
-
-/// Returns the retry delay after a failure to configure or create a container: 10 s, 20 s, … 5 min.
-fn start_retry_delay(failures: u32) -> Duration {
-    crate::backoff::INITIAL_DELAY.saturating_mul(1 << failures.min(5)).min(crate::backoff::MAX_DELAY)
-}
 
 impl Worker {
     pub(super) fn sync_running(&mut self, next_sync: &mut NextSync) {
@@ -208,8 +205,8 @@ impl Worker {
             }
             Err(error) => {
                 self.context.recorder.pod(&self.pod, Severity::Warning, "FailedMount", error.to_string());
-                self.volumes.not_before = Some(Instant::now() + operations::retry_delay(self.volumes.failures));
                 self.volumes.failures += 1;
+                self.volumes.not_before = Some(Instant::now() + OPERATION_BACKOFF.delay_after(self.volumes.failures));
                 // A running Pod keeps its current volumes while the refresh is retried.
                 self.volumes.stale = self.volumes.ready.is_some();
             }
@@ -300,7 +297,7 @@ impl Worker {
         let target_id = target_id.and_then(|ephemeral| ephemeral.target_container_name.clone());
         let target_id = target_id.filter(|target| !target.is_empty()).map(|target| {
             let found = self.observed.current(&target).map(|target| target.id.clone());
-            found.ok_or_else(|| format!("unable to find target container {target}"))
+            found.ok_or(TargetNotFound(target))
         });
 
         let start = StartRequest {
@@ -419,8 +416,8 @@ impl Worker {
                 self.waiting.insert(name, WaitingReason { reason: reason.to_owned(), message });
             }
             Err(error) => {
-                let failures = self.retries.get(&name).map_or(0, |(_, failures)| *failures);
-                self.retries.insert(name.clone(), (Instant::now() + start_retry_delay(failures), failures + 1));
+                let failures = self.retries.get(&name).map_or(0, |(_, failures)| *failures) + 1;
+                self.retries.insert(name.clone(), (Instant::now() + RESTART_BACKOFF.delay_after(failures), failures));
                 self.waiting.insert(name, WaitingReason { reason: error.reason.to_owned(), message: error.message });
             }
         }
@@ -435,11 +432,10 @@ impl Worker {
         let context = self.context.clone();
         let name = container.name.clone();
         self.spawn(async move {
-            let mut failures = 0;
+            let mut backoff = OPERATION_BACKOFF;
             while let Err(status) = operations::remove_container(&context, &container).await {
                 tracing::warn!(%status, id = container.id, "failed to remove container after an interrupted start");
-                tokio::time::sleep(operations::retry_delay(failures)).await;
-                failures += 1;
+                backoff.wait().await;
             }
             OperationResult::StaleContainerRemoved(name)
         });
