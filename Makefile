@@ -1,5 +1,6 @@
 # make run      builds Coracle, starts a cluster and deploys the demo
-# make test     runs all tests
+# make test     runs the tests that every change must pass
+# make test-full  also runs the long fault, browser and toolchain tests
 # make build    builds every binary of the workspace
 # make guests   builds the Wasm guests of wasm-examples
 # make release  builds the optimised binary for deployment
@@ -26,7 +27,7 @@ BENCHMARKS ?= size idle first-answer crash pods plot density components requests
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")
 
-.PHONY: run build release dist guests test test-install fuzz lint verify fix bench clean toolchain dev-toolchain
+.PHONY: run build release dist guests test test-full test-install fuzz lint verify fix bench clean toolchain dev-toolchain
 
 run: dev-toolchain
 	@scripts/guests.sh demo
@@ -60,7 +61,11 @@ guests:
 
 test: dev-toolchain guests
 	@scripts/setup.sh test
-	@$(DEV) cargo test --locked --workspace --tests --no-fail-fast
+	@$(DEV) scripts/test.sh default
+
+test-full: dev-toolchain guests
+	@scripts/setup.sh test
+	@$(DEV) scripts/test.sh full
 
 test-install:
 	@scripts/setup.sh test-install

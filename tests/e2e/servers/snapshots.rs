@@ -74,7 +74,9 @@ async fn inform(api: Api<ConfigMap>, config: watcher::Config, cache: Arc<Mutex<C
             Ok(Event::InitApply(object)) => listed.extend([entry(&object)]),
             Ok(Event::InitDone) => *cache.lock().expect("lock cache") = listed.clone(),
             Ok(Event::Apply(object)) => cache.lock().expect("lock cache").extend([entry(&object)]),
-            Ok(Event::Delete(object)) => drop(cache.lock().expect("lock cache").remove(&object.name_any())),
+            Ok(Event::Delete(object)) => {
+                cache.lock().expect("lock cache").remove(&object.name_any());
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }

@@ -1,0 +1,10 @@
+#!/usr/bin/env bash
+# Runs the tests with cargo-nextest, then lists those that skipped themselves, whose output nextest hides.
+#
+#   test.sh PROFILE [NEXTEST-ARGUMENT...]    the profiles are in .config/nextest.toml
+set -euo pipefail
+cd "$(dirname "$0")/.."
+export PATH=${CARGO_TARGET_DIR:-target}/cargo-nextest/bin:$PATH
+
+cargo nextest run --locked --workspace --tests --profile "$@"
+sed -n 's/.*\(SKIPPED [^<]*\).*/\1/p' "target/nextest/$1/junit.xml"
