@@ -6,8 +6,8 @@
 //!                                  └─ no server reached since start ─► snapshot ◄──────────┘
 //! ```
 //!
-//! Responses to the requests that Pods depend on ([`request`]) are stripped and retained while a Pod needs them
-//! ([`retention`]). They are served only until the first server is reached; then every client lists again.
+//! Responses to the requests that Pods depend on (`request`) are stripped and retained while a Pod needs them
+//! (`retention`). They are served only until the first server is reached; then every client lists again.
 
 mod endpoints;
 mod journal;
