@@ -158,6 +158,11 @@ fn step_clock() {
     });
 }
 
+/// Separates the attempts of a loop. The paused clock advances only while every task is waiting.
+async fn pause() {
+    tokio::time::sleep(Duration::from_millis(5)).await;
+}
+
 async fn post(pool: &Pool, path: &str) -> Result<(StatusCode, u16), BoxError> {
     let request = Request::post(format!("https://kubernetes{path}"));
     reply(pool, request.body(Body::from(b"body".to_vec())).expect("a request")).await
@@ -193,6 +198,7 @@ async fn fails_over_and_reconnects_after_a_full_outage() {
         if let Ok((_, port)) = post(&pool, "/").await {
             break port;
         }
+        pause().await;
     };
     assert_eq!(second, left.address.port);
     assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
@@ -327,6 +333,7 @@ async fn wait_for_other_server(pool: &Pool, port: u16, limit: Duration) -> (Stat
             return reply;
         }
         assert!(started.elapsed() < limit, "still {port} after {:?}", started.elapsed());
+        pause().await;
     }
 }
 
@@ -416,7 +423,7 @@ async fn failover_backs_off_while_all_servers_fail() {
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
         failovers += usize::from(port != last);
         last = port;
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        pause().await;
     }
 
     assert!((3..40).contains(&failovers), "{failovers} turns in two seconds");
@@ -424,6 +431,7 @@ async fn failover_backs_off_while_all_servers_fail() {
     let started = Instant::now();
     while post(&pool, "/").await.expect("a response").0 != StatusCode::OK {
         assert!(started.elapsed() < Duration::from_secs(5), "it is never found");
+        pause().await;
     }
 }
 
