@@ -6,7 +6,10 @@ use arc_swap::ArcSwapOption;
 use net_utils::tls::{ClientAuth, server_config_with_resolver};
 use rustls::{
     crypto::ring,
-    pki_types::{CertificateDer, PrivateKeyDer},
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
@@ -25,7 +28,7 @@ pub enum TlsError {
         /// The item that failed to parse.
         what: &'static str,
         /// The parse error.
-        source: std::io::Error,
+        source: pem::Error,
     },
     /// The PEM data contains no private key.
     #[error("the kubelet's key file contains no private key")]
@@ -45,7 +48,7 @@ pub fn acceptor(files: &TlsFiles) -> TlsAcceptor {
 }
 
 fn certificates(what: &'static str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    rustls_pemfile::certs(&mut &*bytes).collect::<Result<_, _>>().map_err(|source| TlsError::Pem { what, source })
+    CertificateDer::pem_slice_iter(bytes).collect::<Result<_, _>>().map_err(|source| TlsError::Pem { what, source })
 }
 
 /// The kubelet's serving certificate. Handshakes fail until one is set, and a new one applies to new connections.
@@ -58,9 +61,10 @@ impl ServingCertificate {
     /// # Errors
     /// Fails if they are invalid. The previous certificate then stays in use.
     pub fn set(&self, certificate: &[u8], key: &[u8]) -> Result<(), TlsError> {
-        let pem = |source| TlsError::Pem { what: "private key", source };
-        let key: PrivateKeyDer<'static> =
-            rustls_pemfile::private_key(&mut &*key).map_err(pem)?.ok_or(TlsError::NoKey)?;
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|source| match source {
+            pem::Error::NoItemsFound => TlsError::NoKey,
+            source => TlsError::Pem { what: "private key", source },
+        })?;
         let certified =
             CertifiedKey::from_der(certificates("serving certificate", certificate)?, key, &ring::default_provider())?;
         self.0.store(Some(Arc::new(certified)));

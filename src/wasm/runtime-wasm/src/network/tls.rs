@@ -10,7 +10,7 @@ use std::{
 use fs_utils::confined_dir::{proc_fd_path, read_regular_file};
 use rustls::{
     ClientConfig, RootCertStore,
-    pki_types::{Der, TrustAnchor},
+    pki_types::{CertificateDer, Der, TrustAnchor, pem::PemObject},
 };
 
 use super::env_var;
@@ -32,7 +32,7 @@ const FILES_PER_DIRECTORY_MAX: usize = 1024;
 static NODE_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     let pem = BUNDLES.iter().find_map(|path| read_regular_file(Path::new(path), PEM_BYTES_MAX).ok());
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_pemfile::certs(&mut pem.unwrap_or_default().as_slice()).flatten());
+    roots.add_parsable_certificates(CertificateDer::pem_reader_iter(pem.unwrap_or_default().as_slice()).flatten());
     roots
 });
 
@@ -67,7 +67,7 @@ pub(super) fn client_config(filesystem: &Filesystem, paths: &CaPaths) -> ClientC
         match filesystem.read(&path, remaining_bytes) {
             Ok(pem) => {
                 remaining_bytes = remaining_bytes.saturating_sub(pem.len() as u64);
-                certificates.extend(rustls_pemfile::certs(&mut pem.as_slice()).flatten());
+                certificates.extend(CertificateDer::pem_reader_iter(pem.as_slice()).flatten());
             }
             Err(error) if paths.file.as_ref() == Some(&path) => {
                 tracing::warn!(?path, %error, "failed to read a container's SSL_CERT_FILE");
