@@ -8,6 +8,7 @@
 # make test-install  tests the release files in DIST: docs/start/install.md in a clean Debian system, and the other architecture in QEMU
 # make lint     runs the quick checks: formatting, licences, duplicate dependencies, the docs' links and the linters of other languages
 # make verify   also runs clippy and rustdoc
+# make advisories  checks the dependencies against the RustSec database, which it downloads
 # make fix      applies rustfmt and clippy's fixes
 # make bench    runs the benchmarks in BENCHMARKS on the release build, with the flags in BENCH_FLAGS
 # make fuzz     runs each fuzz target whose name starts with TARGET for FUZZ_SECONDS
@@ -27,7 +28,7 @@ BENCHMARKS ?= size idle first-answer crash pods plot density components requests
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")
 
-.PHONY: run build release dist guests test test-full test-install fuzz lint verify fix bench clean toolchain dev-toolchain
+.PHONY: run build release dist guests test test-full test-install fuzz lint verify advisories fix bench clean toolchain dev-toolchain
 
 run: dev-toolchain
 	@scripts/guests.sh demo
@@ -87,6 +88,7 @@ lint: toolchain
 	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked --log-level error check licenses bans sources
 	@PATH="$(CARGO_TARGET_DIR)/lychee/bin:$$PATH" lychee --offline --include-fragments --no-progress '*.md' 'wasm-examples/*.md' 'wasm-examples/*/*.md' docs
 	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/* packaging/*.sh packaging/debian/p* tests/*/*.sh
+	@.tools/bin/actionlint
 	@.tools/venv/bin/ruff check --no-cache --quiet packaging
 	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging
 	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging
@@ -97,6 +99,10 @@ verify: lint dev-toolchain
 	@$(DEV) cargo clippy --locked --workspace --all-targets -- -D warnings
 	@cd wasm-examples && CARGO_TARGET_DIR="$(GUEST_TARGET_DIR)" cargo clippy --locked --release --target wasm32-wasip2 -- -D warnings
 	@$(DEV) scripts/check-docs.sh "$(CARGO_TARGET_DIR)"
+
+advisories:
+	@scripts/setup.sh verify
+	@PATH="$(CARGO_TARGET_DIR)/cargo-deny/bin:$$PATH" cargo deny --locked check advisories
 
 fix: dev-toolchain
 	@cargo fmt --all
