@@ -29,6 +29,7 @@ mod fault_injection;
 mod features;
 mod full_disk;
 mod guest_disk;
+mod helm;
 mod host;
 mod host_resources;
 mod http;
