@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use nemesis::{
@@ -110,6 +110,13 @@ impl Mesh {
         let response = self.request(pod, path);
         assert_eq!(response.code, 200, "{pod}{path}: {}{}", response.body, self.logs());
         response.body
+    }
+
+    /// Asserts that the network fails a request from `pod` to `target`, without leaving it to the guest's timeouts.
+    fn assert_unreachable(&self, pod: &str, target: &str) {
+        let response = self.request(pod, &format!("/fetch/http/{target}/"));
+        assert_eq!(response.code, 502, "{}", response.body);
+        assert!(response.body.starts_with("ErrorCode::") && !response.body.contains("Timeout"), "{}", response.body);
     }
 
     /// Sends datagrams from `network` until one gets a response, and returns the responder and the source IP that it saw.
@@ -238,9 +245,7 @@ fn check_wasm_to_wasm(mesh: &Mesh, near: &str, far: &str) {
     assert_eq!(proxied, "probe\n", "from a server that runs no Pods");
     let payload = "x".repeat(3 << 20);
     assert!(mesh.get(near, &format!("/fetch/http/{far}/bytes/{}", payload.len())) == payload, "large response");
-    let started = Instant::now();
-    assert_eq!(mesh.request(near, &format!("/fetch/http/{far}1/")).code, 502, "closed port");
-    assert!(started.elapsed() < DETECTION_TIMEOUT, "it took {:?}", started.elapsed());
+    mesh.assert_unreachable(near, &format!("{far}1"));
 }
 
 fn check_linux_to_wasm(mesh: &Mesh, near: &str, far: &str) {
@@ -359,11 +364,6 @@ fn check_tunnel_requires_node_certificate(mesh: &Mesh, far: &str) {
 }
 
 fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: &str) {
-    let assert_fails_fast = || {
-        let started = Instant::now();
-        assert_eq!(mesh.request(near, &format!("/fetch/http/{far}/")).code, 502);
-        assert!(started.elapsed() < DETECTION_TIMEOUT, "it took {:?}", started.elapsed());
-    };
     let others = [server_port(0), agent_port(0), CLIENTS];
     let cut = || mesh.cluster.machines().rules().impair_both(&[agent_port(1)], &others, Link::CUT);
 
@@ -380,7 +380,7 @@ fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: 
         cut
     });
 
-    assert_fails_fast();
+    mesh.assert_unreachable(near, far);
 
     drop(cut);
     poll(DETECTION_TIMEOUT, || match mesh.request(near, &format!("/fetch/http/{far}/")) {
@@ -389,5 +389,5 @@ fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: 
     })
     .expect("reach the Pod after the partition heals");
     runtime.block_on(mesh.agents[1].kill());
-    assert_fails_fast();
+    mesh.assert_unreachable(near, far);
 }

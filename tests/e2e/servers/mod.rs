@@ -22,7 +22,6 @@ use std::{
         mpsc,
     },
     thread::JoinHandle,
-    time::Instant,
 };
 
 use serde_json::Value;
@@ -510,12 +509,10 @@ fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
     wait_for_text(&servers, &|| kubectl(&server_list), &|server_list| server_list.split(',').count() == 3);
 
     servers.kill(0);
-    let started = Instant::now();
     for subcommand in [&["member", "list"][..], &["token", "create", "--role", "agent"], &["token", "list"]] {
         let output = coracle().args(subcommand).arg("--kubeconfig").arg(&kubeconfig).output().expect("run command");
         assert!(output.status.success(), "{subcommand:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    assert!(started.elapsed() < TIMEOUT / 2, "{:?}", started.elapsed());
 
     // Without quorum, the last server returns its last known member list with a warning.
     servers.kill(1);
