@@ -1,7 +1,7 @@
 //! A test cluster in one process, over in-memory connections with fault injection.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
     future::Future,
     io,
     path::Path,
@@ -36,8 +36,8 @@ struct State {
     cut: HashSet<(u64, u64)>,
     /// The open connections: dialler, target and a token that breaks the connection.
     connections: Vec<(u64, u64, CancellationToken)>,
-    /// Byte limits for the next connection between a pair.
-    next_limit: BTreeMap<(u64, u64), usize>,
+    /// Byte limits for the next connections between a pair, in order.
+    next_limits: BTreeMap<(u64, u64), VecDeque<usize>>,
     /// Byte limits for every connection between a pair.
     limit_bytes: BTreeMap<(u64, u64), usize>,
 }
@@ -74,9 +74,9 @@ impl TestNetwork {
         self.0.lock().limit_bytes.insert((from, to), bytes);
     }
 
-    /// Breaks the next connection from `from` to `to` after `bytes`.
-    pub(super) fn break_after(&self, from: u64, to: u64, bytes: usize) {
-        self.0.lock().next_limit.insert((from, to), bytes);
+    /// Breaks each of the next connections from `from` to `to` after its number of bytes in `limits`.
+    pub(super) fn break_after(&self, from: u64, to: u64, limits: &[usize]) {
+        self.0.lock().next_limits.entry((from, to)).or_default().extend(limits);
     }
 
     fn end(&self, id: u64) {
@@ -106,7 +106,8 @@ impl Connect for TestConnector {
             let broken = CancellationToken::new();
             state.connections.push((self.id, id, broken.clone()));
             let way = (self.id, id);
-            (store, broken, state.next_limit.remove(&way).or(state.limit_bytes.get(&way).copied()))
+            let next_limit = state.next_limits.get_mut(&way).and_then(VecDeque::pop_front);
+            (store, broken, next_limit.or(state.limit_bytes.get(&way).copied()))
         };
 
         let (near, outer) = duplex(64 << 10);

@@ -114,18 +114,8 @@ async fn interrupted_snapshot_is_resent_without_data_loss() {
         put(&cluster.stores[&leader], format!("{n}"), "x".repeat(2000)).await.unwrap();
     }
 
-    let store = {
-        // Break one of the first connections at an arbitrary offset.
-        for bytes in [200_000, 70_000, 300] {
-            cluster.network.break_after(leader, away, bytes);
-        }
-        cluster.start(away).await
-    };
-
-    for bytes in [150_000, 250_000, 5_000] {
-        cluster.network.break_after(leader, away, bytes);
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    cluster.network.break_after(leader, away, &[300, 5_000, 70_000, 150_000, 200_000, 250_000]);
+    let store = cluster.start(away).await;
     cluster.assert_consistent().await;
     assert!(all(&store).await.unwrap().iter().any(|(key, ..)| key == "old"));
 
