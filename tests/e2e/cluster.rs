@@ -15,11 +15,12 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use test_support::Slot;
 
 use crate::{
     host_resources::HostResources,
     poll::{TIMEOUT, poll},
-    ports::{Slot, free_port},
+    ports::free_port,
     small_disk::SmallDisk,
 };
 

@@ -1,7 +1,6 @@
-//! Allocates ports and network slots so that concurrent tests do not collide.
+//! Allocates ports so that concurrent tests do not collide.
 
 use std::{
-    fs::File,
     net::TcpStream,
     sync::{
         LazyLock,
@@ -9,10 +8,7 @@ use std::{
     },
 };
 
-use crate::poll::{TIMEOUT, poll};
-
-/// Maximum number of concurrent clusters on this host, and of concurrent test processes.
-const SLOTS: u8 = 16;
+use test_support::Slot;
 
 /// Returns a free port reserved for this test. The range lies below the NodePort and ephemeral port ranges.
 pub fn free_port() -> u16 {
@@ -32,29 +28,4 @@ fn free_port_from(first: u16, count: u16) -> u16 {
     // Probe by connecting. A listening socket could briefly be inherited by a child that another test is spawning.
     let is_free = |port: &u16| TcpStream::connect(("127.0.0.1", *port)).is_err();
     std::iter::repeat_with(next).take(count.into()).find(is_free).expect("a free port")
-}
-
-/// A host-wide exclusive slot, held through a file lock until dropped.
-pub struct Slot {
-    /// Index of the slot, below [`SLOTS`].
-    pub number: u8,
-    _lock: File,
-}
-
-impl Slot {
-    /// Claims a slot of the given kind, waiting until one is free.
-    pub fn claim(kind: &str) -> Self {
-        let slot = poll(TIMEOUT * 10, || {
-            for number in 0..SLOTS {
-                let path = std::env::temp_dir().join(format!("coracle-e2e-{kind}-{number}"));
-                // Try read-only first: that is enough to lock the file, which may belong to another user.
-                let lock = File::open(&path).or_else(|_| File::create(&path)).expect("open lock file");
-                if lock.try_lock().is_ok() {
-                    return Ok(Self { number, _lock: lock });
-                }
-            }
-            Err(())
-        });
-        slot.unwrap_or_else(|()| panic!("timed out waiting for a free {kind} slot"))
-    }
 }

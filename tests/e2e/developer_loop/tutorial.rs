@@ -12,14 +12,14 @@ use std::{
 
 use nemesis::machines::namespaces::Network;
 use tempfile::TempDir;
-use test_support::require_root;
+use test_support::{Slot, require_root};
 
 use super::{BUILD_TIMEOUT, Process, cache_dir, expect_exit};
 use crate::{
     cluster::{coracle, kubectl_path, root},
     host_resources::HostResources,
     poll::poll,
-    ports::{Slot, free_port},
+    ports::free_port,
 };
 
 const END_MARKER: &str = "@exit-code=";

@@ -8,6 +8,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
+use test_support::Slot;
 use x509_parser::{
     pem::Pem,
     prelude::{FromDer, X509Certificate},
@@ -21,7 +22,7 @@ use crate::{
     },
     cluster::{Cluster, coracle, kubectl_path, start_and_wait},
     host_resources::HostResources,
-    ports::{Slot, free_port},
+    ports::free_port,
 };
 
 const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";

@@ -4,6 +4,7 @@
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
 //! - [`RedisServer`] and [`PostgresServer`] run real database servers.
 //! - [`enter_shared_mount_namespace`] gives a test binary shared mounts, as under systemd.
+//! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
 //! - [`network_policy`] generates NetworkPolicies and evaluates them with a reference model.
 
 mod databases;
@@ -11,8 +12,10 @@ mod mount_namespace;
 pub mod network_policy;
 mod registry;
 mod skip;
+mod slot;
 
 pub use databases::{PostgresServer, RedisServer};
 pub use mount_namespace::enter_shared_mount_namespace;
 pub use registry::FakeRegistry;
 pub use skip::{check_precondition, check_root};
+pub use slot::Slot;

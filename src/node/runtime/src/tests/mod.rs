@@ -33,7 +33,7 @@ use std::{
     net::{IpAddr, SocketAddr, TcpStream},
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicU32, Ordering},
     },
     time::{Duration, Instant},
@@ -48,6 +48,7 @@ use cri::{
 use images::{Compiler, Registries, Registry};
 use runtime_ipc::{import::import_images, rpc::CallError};
 use runtime_wasm::PoolSize;
+use test_support::Slot;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
@@ -58,6 +59,18 @@ const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Adjusts the default config, on every start of a node's runtime.
 type Configure = Arc<dyn Fn(Config) -> Config + Send + Sync>;
+
+/// Returns a /24 of the host's loopback network that no concurrent test uses, in this process or another.
+fn unique_cidr() -> String {
+    const CIDRS_PER_PROCESS: u32 = 240;
+    static SLOT: LazyLock<Slot> = LazyLock::new(|| Slot::claim("runtime-cidr"));
+    static NODES: AtomicU32 = AtomicU32::new(0);
+
+    // The PID varies the first CIDR, because a killed test leaves its bridge behind.
+    let offset = (std::process::id() + NODES.fetch_add(1, Ordering::Relaxed)) % CIDRS_PER_PROCESS;
+    let number = u32::from(SLOT.number) * CIDRS_PER_PROCESS + offset;
+    format!("127.{}.{}.0/24", 112 + number / 256, number % 256)
+}
 
 /// A running runtime and a CRI client for it.
 struct Node {
@@ -77,12 +90,8 @@ impl Node {
     }
 
     async fn start_with(config: impl Fn(Config) -> Config + Send + Sync + 'static) -> Self {
-        static NODES: AtomicU32 = AtomicU32::new(0);
-        // Tests run concurrently, in one process or several, and share the host's loopback network.
-        let number = (std::process::id().wrapping_mul(7) + NODES.fetch_add(1, Ordering::Relaxed)) % 0x1000;
-        let cidr = format!("127.{}.{}.0/24", 112 + (number >> 8) % 15, number & 0xff);
         let dir = Arc::new(tempfile::tempdir().expect("a temporary directory"));
-        Self::open(dir, cidr, Arc::new(config)).await
+        Self::open(dir, unique_cidr(), Arc::new(config)).await
     }
 
     async fn open(dir: Arc<tempfile::TempDir>, cidr: String, adapt: Configure) -> Self {
