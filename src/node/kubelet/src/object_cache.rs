@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use crate::{pod::objects::Lookup, retry::API_BACKOFF};
+use crate::{pod::objects::Lookup, retry::WATCH_BACKOFF};
 
 /// A callback that is invoked when an object changes.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -129,7 +129,7 @@ where
     K: api_client::Object,
 {
     let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut reflector = Reflector::objects(api, config).with_backoff(API_BACKOFF);
+    let mut reflector = Reflector::objects(api, config).with_backoff(WATCH_BACKOFF);
 
     while let Some(delta) = reflector.next_or_error().await {
         let state = match delta {

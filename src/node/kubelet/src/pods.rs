@@ -29,7 +29,7 @@ use crate::{
         traits::{API_SOURCE, PodExt},
         worker::{AdmissionResult, Eviction, Mailbox, RuntimeUpdate, Snapshot, Worker},
     },
-    retry::API_BACKOFF,
+    retry::WATCH_BACKOFF,
     runtime_state::pod_uid,
     static_pods::mirrored_uid,
     volumes,
@@ -87,7 +87,7 @@ impl Pods {
 
         let api: Api<Pod> = Api::all(self.context.config.client.clone());
         let config = watcher::Config::default().fields(&format!("spec.nodeName={}", self.context.config.node_name));
-        let mut reflector = Reflector::objects(api, config).with_backoff(API_BACKOFF);
+        let mut reflector = Reflector::objects(api, config).with_backoff(WATCH_BACKOFF);
 
         while let Some(delta) = reflector.next_or_error().await {
             match delta {

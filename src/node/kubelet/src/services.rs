@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use runtime_ipc::service_env::ServiceEnv;
 use tokio::sync::watch;
 
-use crate::{pod::traits::PodExt, retry::API_BACKOFF};
+use crate::{pod::traits::PodExt, retry::WATCH_BACKOFF};
 
 /// The namespace and name of the Service whose variables every Pod gets.
 const API_SERVICE: (&str, &str) = ("default", "kubernetes");
@@ -120,7 +120,7 @@ impl Services {
     pub async fn follow(&self, client: Client) {
         let project = |service: Arc<Service>| line_of(&service);
         let mut reflector =
-            Reflector::new(Api::all(client), watcher::Config::default(), project).with_backoff(API_BACKOFF);
+            Reflector::new(Api::all(client), watcher::Config::default(), project).with_backoff(WATCH_BACKOFF);
 
         while let Some(delta) = reflector.next_or_error().await {
             match delta {

@@ -13,7 +13,11 @@ use tokio::time::Instant;
 
 use crate::Object;
 
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+/// The maximum bounds how long a store stays stale after an API outage.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+
+/// With the default backoff, a lasting outage is logged about once a minute.
+const FAILURES_PER_WARNING: u32 = 64;
 
 /// A watch of objects that never change reports no success, so a failure after this long counts as the first again.
 const BACKOFF_RESET: Duration = Duration::from_secs(120);
@@ -153,7 +157,7 @@ impl<V: Send + 'static> Reflector<V> {
         Self { events: events.boxed(), kind, listed: BTreeMap::new(), backoff: BACKOFF, retry_at: None }
     }
 
-    /// Replaces the default backoff of 100 ms to 10 s.
+    /// Replaces the default backoff of 100 ms to 1 s.
     #[must_use]
     pub fn with_backoff(mut self, backoff: Backoff) -> Self {
         self.backoff = backoff;
@@ -171,7 +175,7 @@ impl<V: Send + 'static> Reflector<V> {
             match self.next_or_error().await? {
                 Ok(delta) => return Some(delta),
                 // One failure is normal when a server restarts or a CRD is removed, and an outage should not flood the log.
-                Err(error) if self.backoff.failures() == 2 => {
+                Err(error) if self.backoff.failures() % FAILURES_PER_WARNING == 2 => {
                     tracing::warn!(%error, kind = self.kind, "failed to list or watch; retrying");
                 }
                 Err(error) => tracing::debug!(%error, kind = self.kind, "failed to list or watch; retrying"),
@@ -204,6 +208,12 @@ impl<V: Send + 'static> Reflector<V> {
         };
         self.backoff.reset();
         Some(Ok(delta))
+    }
+
+    /// Returns each listed, added or modified value, for a caller that keeps no store and ignores deletions.
+    pub fn into_applied(self) -> BoxStream<'static, V> {
+        let values = |delta: Delta<V>| delta.into_changes(Vec::new).into_iter().filter_map(|(_, value)| value);
+        self.into_stream().flat_map(move |delta| futures::stream::iter(values(delta))).boxed()
     }
 
     /// Returns the changes as a stream, for merging with those of other resources.

@@ -25,7 +25,12 @@ use super::{
     capacity::{self, Capacity},
     images, lease, limits, status,
 };
-use crate::{Config, context::Context, events::Severity, retry::API_BACKOFF};
+use crate::{
+    Config,
+    context::Context,
+    events::Severity,
+    retry::{API_BACKOFF, WATCH_BACKOFF},
+};
 
 /// The interval at which the status is reported even if it has not changed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);
@@ -99,7 +104,7 @@ impl NodeManager {
         let config = &self.context.config;
         let api: Api<Node> = Api::all(config.client.clone());
         let by_name = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
-        let mut reflector = Reflector::objects(api, by_name).with_backoff(API_BACKOFF);
+        let mut reflector = Reflector::objects(api, by_name).with_backoff(WATCH_BACKOFF);
         self.register_with_retry(&mut reflector).await;
         let config = &self.context.config;
         tasks.spawn(
