@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 /// The settings of `coracle runtime serve`, apart from its directory and sockets.
 ///
 /// The agent passes them as JSON on the command line, which every user can read, so a secret belongs in a file that a field names. The
-/// agent replaces a running runtime if a field or the content of such a file has changed, unless the field says otherwise. Both sides
-/// are the same binary, so the format need not be stable.
+/// agent replaces a running runtime if a field or the content of such a file has changed, unless the field says otherwise.
+///
+/// During an upgrade an old agent can start the new binary, so a field is never removed, and a renamed one keeps an alias.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct RuntimeConfig {

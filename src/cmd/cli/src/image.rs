@@ -37,6 +37,11 @@ pub enum NodeImageError {
     /// The import failed. The message shows `label` for `path`, which may be a temporary copy of the user's input.
     #[error("{}", error.to_string().replace(path, label))]
     Import { error: CallError, path: String, label: String },
+    /// The runtime serves CRI, but not the socket for imports.
+    #[error(
+        "failed to import: the runtime is from an earlier release, or is not Coracle's; restart the node with this binary"
+    )]
+    NoImportSocket,
     /// The input of an import is a pipe without data.
     #[error("failed to import {0}: the input is empty")]
     EmptyInput(PathBuf),

@@ -10,16 +10,17 @@ use runtime_ipc::{
     protocol::{Fault, FaultCode, ImportImages, ImportedImage, ImportedImages},
     rpc::{self, Peer, Server},
 };
+use tokio_util::task::TaskTracker;
 use tonic::Code;
 
 use crate::pods::{Pods, image_status_error};
 
-/// Binds the socket that belongs to `cri_socket`, and returns the future that serves it.
-pub fn bind(cri_socket: &Path, pods: &Arc<Pods>) -> Result<BoxFuture<'static, ()>, SocketError> {
+/// Binds the socket that belongs to `cri_socket`, and returns the future that serves it. `imports` tracks the imports in flight.
+pub fn bind(cri_socket: &Path, pods: &Arc<Pods>, imports: TaskTracker) -> Result<BoxFuture<'static, ()>, SocketError> {
     let (server, serving) = Server::bind(Peer::Runtime, &rpc::runtime_socket(cri_socket))?;
 
     let store = pods.images.clone();
-    server.handle(move |request| import(store.clone(), request));
+    server.handle(move |request| imports.track_future(import(store.clone(), request)));
     let pods = pods.clone();
     probe::serve(&server, move |request| pods.clone().probe(request));
     Ok(serving)

@@ -23,7 +23,7 @@ use runtime_ipc::handoff::HandoffListener;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::{PoolSize, WasmRuntime};
 use tokio::net::{TcpListener, UnixListener};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::{
     cri_images::CriImages,
@@ -104,6 +104,7 @@ pub struct Runtime {
     handoff: Option<HandoffListener>,
     /// Serves probes and imports. `None` if their socket could not be opened.
     ipc: Option<BoxFuture<'static, ()>>,
+    imports: TaskTracker,
     streams: (Arc<StreamingServer>, TcpListener),
     _lock: PidFile,
 }
@@ -146,7 +147,8 @@ impl Runtime {
         })?;
 
         let handoff = config.handoff_socket.as_deref().map(HandoffListener::bind).transpose()?;
-        let ipc = match ipc::bind(&config.socket, &pods) {
+        let imports = TaskTracker::new();
+        let ipc = match ipc::bind(&config.socket, &pods, imports.clone()) {
             Ok(serving) => Some(serving),
             Err(error) => {
                 tracing::warn!(%error, "failed to serve probes and imports; probes will use TCP");
@@ -154,7 +156,16 @@ impl Runtime {
             }
         };
         let listener = cri::server::bind(&config.socket)?;
-        Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, ipc, streams, _lock: lock })
+        Ok(Self {
+            pods,
+            registries: Arc::new(config.registries),
+            listener,
+            handoff,
+            ipc,
+            imports,
+            streams,
+            _lock: lock,
+        })
     }
 
     /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers.
@@ -162,7 +173,7 @@ impl Runtime {
     /// # Errors
     /// Fails if a socket fails.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { pods, registries, listener, handoff, ipc, streams: (streams, streaming), _lock } = self;
+        let Self { pods, registries, listener, handoff, ipc, imports, streams: (streams, streaming), _lock } = self;
         let shutdown = pods.shutdown.clone();
         let images = CriImages { pods: pods.clone(), registries };
         let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone(), serves_probes: ipc.is_some() };
@@ -191,8 +202,13 @@ impl Runtime {
         pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
         pods.shut_down_network().await;
 
+        imports.close();
+        let calls = async {
+            imports.wait().await;
+            cri.await
+        };
         // Calls still in flight may be waiting for something that has stopped.
-        match tokio::time::timeout(DRAIN_TIMEOUT, cri).await {
+        match tokio::time::timeout(DRAIN_TIMEOUT, calls).await {
             Ok(Ok(served)) => served?,
             Ok(Err(error)) => tracing::error!(%error, "the CRI server task failed"),
             Err(_late) => tracing::warn!("CRI calls were still in flight at shutdown"),

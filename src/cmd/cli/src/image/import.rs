@@ -10,7 +10,7 @@ use std::{
 use clap::Args;
 use cri::v1::ImageFsInfoRequest;
 use images::blobs::Blobs;
-use runtime_ipc::{import::import_images, protocol::ImportedImage};
+use runtime_ipc::{import::import_images, protocol::ImportedImage, rpc::CallError};
 use tempfile::NamedTempFile;
 
 use super::{ImageServiceClient, NodeImageError, NodeSocket, inspect::Report, progress, runtime_error};
@@ -95,7 +95,12 @@ impl Import {
         };
 
         let path = path.to_string_lossy().into_owned();
-        imported.map_err(|error| NodeImageError::Import { error, path, label: label.into_owned() })
+        imported.map_err(|error| match error {
+            CallError::Connect(_, cause) if cause.kind() == io::ErrorKind::NotFound && socket.exists() => {
+                NodeImageError::NoImportSocket
+            }
+            error => NodeImageError::Import { error, path, label: label.into_owned() },
+        })
     }
 }
 
