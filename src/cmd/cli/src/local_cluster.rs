@@ -9,13 +9,11 @@ use std::{
     time::Duration,
 };
 
+use api_client::Reflector;
 use fs_utils::pid_file::PidFile;
 use futures::{StreamExt, future::ready};
 use k8s_openapi::api::core::v1::Node;
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, Client, runtime::watcher};
 use rustix::process::setsid;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -155,9 +153,8 @@ impl LocalCluster {
 /// # Errors
 /// Fails if no node is schedulable within a minute.
 pub async fn wait_for_node(client: &Client) -> Result<(), CliError> {
-    let nodes = api_client::watcher(Api::<Node>::all(client.clone()), watcher::Config::default());
-    let schedulable =
-        nodes.default_backoff().applied_objects().any(|node| ready(node.is_ok_and(|node| is_schedulable(&node))));
+    let nodes = Reflector::objects(Api::<Node>::all(client.clone()), watcher::Config::default());
+    let schedulable = nodes.into_applied().any(|node| ready(is_schedulable(&node)));
     match tokio::time::timeout(NODE_READY_TIMEOUT, schedulable).await {
         Ok(true) => Ok(()),
         _ => Err(LocalClusterError::NodeNotReady.into()),

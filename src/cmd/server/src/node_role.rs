@@ -3,8 +3,9 @@
 //! NodeRestriction forbids a kubelet to set `node-role.kubernetes.io` labels, because they attract privileged workloads.
 //! The server therefore sets the label, and only on the node that runs in its own process.
 
-use std::{error::Error, time::Duration};
+use std::time::Duration;
 
+use api_client::Reflector;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
@@ -28,13 +29,12 @@ pub async fn maintain(client: Client, name: String) {
     }
 }
 
-async fn watch_and_label(nodes: &Api<Node>, name: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
+/// Fails if a patch fails. The next call lists again, and so sees whether the Node still needs the label.
+async fn watch_and_label(nodes: &Api<Node>, name: &str) -> kube::Result<()> {
     let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = api_client::watcher(nodes.clone(), config).boxed();
-    while let Some(event) = events.next().await {
-        if let watcher::Event::Apply(node) | watcher::Event::InitApply(node) = event?
-            && !node.labels().contains_key(CONTROL_PLANE)
-        {
+    let mut updates = Reflector::objects(nodes.clone(), config).into_applied();
+    while let Some(node) = updates.next().await {
+        if !node.labels().contains_key(CONTROL_PLANE) {
             let patch = json!({"metadata": {"labels": {CONTROL_PLANE: ""}}});
             nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
         }

@@ -15,8 +15,15 @@ mod inventory;
 mod parse;
 mod sync;
 
-use std::{collections::BTreeSet, future::pending, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    io,
+    path::PathBuf,
+    time::Duration,
+};
 
+use api_client::Reflector;
 use component_base::Backoff;
 use event_recorder::{Recorder, Severity};
 use fs_utils::watch::FsWatch;
@@ -26,10 +33,7 @@ use futures::{
     stream,
 };
 use k8s_openapi::api::core::v1::Secret;
-use kube::{
-    Api, Client, ResourceExt,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, Client, ResourceExt, runtime::watcher};
 use raft::RaftStore;
 use tokio::{
     task::spawn_blocking,
@@ -168,17 +172,17 @@ impl Controller {
 
     /// Yields when another server's inventory or the set of servers changes.
     fn peer_changes(&self) -> impl Stream<Item = ()> + Send + use<> {
-        let secrets = Api::namespaced(self.client.clone(), inventory::NAMESPACE);
+        let secrets = Api::<Secret>::namespaced(self.client.clone(), inventory::NAMESPACE);
         let own = self.inventories.own_name();
-        let events = api_client::watcher(secrets, watcher::Config::default().fields(inventory::SELECTOR));
-        let inventories = events.default_backoff().filter_map(move |event: Result<watcher::Event<Arc<Secret>>, _>| {
-            let is_foreign = match event {
-                Ok(watcher::Event::Apply(it) | watcher::Event::InitApply(it) | watcher::Event::Delete(it)) => {
-                    it.name_any() != own
-                }
-                _ => false,
-            };
-            std::future::ready(is_foreign.then_some(()))
+        let config = watcher::Config::default().fields(inventory::SELECTOR);
+        let reflector = Reflector::new(secrets, config, move |secret| {
+            secret.resource_version().filter(|_| secret.name_any() != own)
+        });
+        let mut versions = BTreeMap::new();
+        let inventories = reflector.into_stream().filter_map(move |delta| {
+            let before = versions.clone();
+            delta.apply_to(&mut versions);
+            std::future::ready((versions != before).then_some(()))
         });
 
         let ids = |members: &[raft::Member]| members.iter().map(|member| member.id).collect::<Vec<_>>();

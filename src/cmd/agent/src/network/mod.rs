@@ -12,16 +12,14 @@ pub mod tunnel;
 
 use std::{net::IpAddr, sync::Arc};
 
+use api_client::Reflector;
 use cluster_network::{ClusterNetwork, Problems, blocks};
 use component_base::Tasks;
 use event_recorder::{Broadcaster, Source};
 use futures::StreamExt;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, watcher},
-};
+use kube::{Api, Client, runtime::watcher};
 use service_traffic::{Registry, demand};
 use tokio::sync::watch;
 
@@ -84,19 +82,13 @@ async fn watch_own_node(
     primary_blocks: watch::Sender<Vec<IpNet>>,
 ) {
     let selector = watcher::Config::default().fields(&format!("metadata.name={}", context.node_name));
-    let mut updates =
-        api_client::watcher(Api::<Node>::all(context.client), selector).default_backoff().applied_objects().boxed();
+    let mut updates = Reflector::objects(Api::<Node>::all(context.client), selector).into_applied();
 
-    while let Some(update) = updates.next().await {
-        match update {
-            Ok(current) => {
-                let blocks = blocks::primary(&current);
-                if !blocks.is_empty() && *primary_blocks.borrow() != blocks {
-                    primary_blocks.send_replace(blocks);
-                }
-                node.send_replace(Some(current));
-            }
-            Err(error) => tracing::debug!(%error, "failed to watch the Node; retrying"),
+    while let Some(current) = updates.next().await {
+        let blocks = blocks::primary(&current);
+        if !blocks.is_empty() && *primary_blocks.borrow() != blocks {
+            primary_blocks.send_replace(blocks);
         }
+        node.send_replace(Some(current));
     }
 }

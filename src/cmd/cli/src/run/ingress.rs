@@ -1,13 +1,11 @@
 //! Waits until an app's Ingress is served, and derives its URL.
 
-use std::{pin::pin, time::Duration};
+use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt};
+use api_client::Reflector;
+use futures::StreamExt;
 use k8s_openapi::api::{core::v1::Event, networking::v1::Ingress};
-use kube::{
-    Api, Client,
-    runtime::{WatchStreamExt, watcher::Config},
-};
+use kube::{Api, Client, runtime::watcher::Config};
 use tokio::time::{Instant, sleep_until};
 
 use super::{RunError, Target};
@@ -24,28 +22,25 @@ const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String, CliError> {
     let Target { namespace, name } = target;
     let by_name = Config::default().fields(&format!("metadata.name={name}"));
-    let ingresses = api_client::watcher(Api::<Ingress>::namespaced(client.clone(), namespace), by_name);
-    let warnings =
+    let ingresses = Api::<Ingress>::namespaced(client.clone(), namespace);
+    let mut served = Reflector::new(ingresses, by_name, |ingress| served_at(&ingress)).into_applied();
+
+    let by_object =
         Config::default().fields(&format!("involvedObject.kind=Ingress,involvedObject.name={name},type=Warning"));
-    let warnings = api_client::watcher(Api::<Event>::namespaced(client.clone(), namespace), warnings);
-    let mut ingresses = pin!(ingresses.default_backoff().applied_objects());
-    let mut warnings = pin!(warnings.default_backoff().applied_objects().map_ok(|event| event.message.clone()));
+    let events = Api::<Event>::namespaced(client.clone(), namespace);
+    let mut warnings = Reflector::new(events, by_object, |event| event.message.clone()).into_applied();
 
     let mut deadline = Instant::now() + STATUS_TIMEOUT;
     let mut cause = "no node serves it; see --ingress in `coracle agent --help`".to_owned();
     loop {
         tokio::select! {
-            Some(ingress) = ingresses.next() => {
-                if let Some((addresses, port)) = ingress.ok().and_then(|ingress| served_at(&ingress)) {
-                    print_hint(&format!("{host} must resolve to {}", addresses.join(" or ")));
-                    return Ok(if port == 80 { format!("http://{host}") } else { format!("http://{host}:{port}") });
-                }
+            Some((addresses, port)) = served.next() => {
+                print_hint(&format!("{host} must resolve to {}", addresses.join(" or ")));
+                return Ok(if port == 80 { format!("http://{host}") } else { format!("http://{host}:{port}") });
             }
-            Some(warning) = warnings.next() => {
-                if let Ok(Some(message)) = warning {
-                    cause = message;
-                    deadline = deadline.min(Instant::now() + WARNING_TIMEOUT);
-                }
+            Some(message) = warnings.next() => {
+                cause = message;
+                deadline = deadline.min(Instant::now() + WARNING_TIMEOUT);
             }
             () = sleep_until(deadline) => {
                 return Err(RunError::IngressNotServed { namespace: namespace.clone(), name: name.clone(), cause }.into());
