@@ -6,7 +6,7 @@
 //!
 //! All quantities are either bytes or inodes.
 
-/// Growth below the capacity divided by this, or below [`MAX_NEGLIGIBLE`], never makes a Pod a writer.
+/// Growth below both the capacity divided by this and [`MAX_NEGLIGIBLE`] never makes a Pod a writer.
 const NEGLIGIBLE_DIVISOR: i64 = 100;
 const MAX_NEGLIGIBLE: i64 = 16 << 20;
 /// A baseline is outdated, and a writer under pressure is stopped, once the free space has changed by this fraction.

@@ -1,6 +1,6 @@
 //! The volume types, and everything that depends on the type of a volume.
 //!
-//! To add a type, implement [`Setup`] in a module of its own and add a [`VolumeSource`] variant. The matches in this file have no
+//! To add a type, implement [`Setup`] in a module of its own and return a new variant from [`VolumeSource::of`]. No match here has a
 //! wildcard, so the compiler lists what remains. Teardown has only the Pod directory and no spec: a type that mounts something
 //! there must also be unmounted in `unmount_and_remove`, or its contents are deleted with the directory.
 
