@@ -20,6 +20,9 @@
 //! corrupt disk), the cluster rejects all writes until an operator decides or enough members are back.
 //!
 //! An idle store runs no comparisons and writes nothing, and it scrubs much less often.
+//!
+//! Alarms for corruption and the quota are replicated through the Raft log. A full disk is reported to each peer
+//! instead. etcd's tools see both kinds.
 
 mod cleanup;
 mod compare;

@@ -1,4 +1,7 @@
 //! Constants of the built-in local volume provisioner, which backs each PVC with a directory on a node.
+//!
+//! A node advertises provisioning in an annotation. The scheduler records such a node in the PVC, and the `localvolume`
+//! controller then creates the PV.
 
 /// The provisioner name in StorageClasses and PersistentVolumes.
 pub const PROVISIONER: &str = "coracle.dev/local";

@@ -1,4 +1,7 @@
 //! Connects the cluster registry to the API server's port, access control and workloads, and to the Raft membership.
+//!
+//! Requests under `/v2/` bypass the handler chain, because the OCI distribution API has its own errors and long
+//! uploads. They use the same authenticator and authorizers.
 
 use std::{io, sync::Arc};
 

@@ -1,4 +1,6 @@
 //! The server's main port. API clients and Raft peers share it and are distinguished by ALPN.
+//!
+//! Peers use mutual TLS under a separate CA.
 
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 

@@ -1,4 +1,6 @@
 //! Indexes that are derived from the watch cache and updated one change at a time.
+//!
+//! RBAC and the Node authorizer read such indexes. Each lookup first applies the watch cache's pending changes.
 
 use std::sync::Arc;
 

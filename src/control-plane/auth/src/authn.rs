@@ -1,4 +1,6 @@
 //! Authentication by client certificate, service account token, bootstrap token or join token.
+//!
+//! A join token authenticates as a member of its role's group, whose permissions are in `data/own-objects.json`.
 
 use std::sync::Arc;
 

@@ -16,6 +16,9 @@
 //!   it survives the same failures as any other write.
 //! - Every server eventually has every file, and fetches a missing one from a peer on demand.
 //! - A file is deleted only if no record refers to it and no request holds it.
+//!
+//! In a push, the receiving server verifies and writes each file, the other servers fetch it, and one transaction then
+//! adds the record and the tag. A hold protects the file from garbage collection in between.
 
 mod access;
 mod api;

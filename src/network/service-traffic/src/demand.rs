@@ -2,6 +2,8 @@
 //!
 //! Any API server accepts an Event, the leader's watch receives it, and a node needs no further permission. All nodes overwrite
 //! one Event per Service, so a signal is a single request and leaves a single object.
+//!
+//! A proxy signals demand when it holds a connection, or receives a copy of a dropped SYN over NFLOG.
 
 use std::time::Duration;
 

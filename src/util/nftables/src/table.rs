@@ -1,4 +1,7 @@
 //! A table, and its synchronization with the kernel.
+//!
+//! Most changes touch only set elements, which the kernel applies without revalidating the table. A netlink
+//! subscription reports changes by other programs, and the table is then replaced.
 
 use std::{future, io, sync::Arc};
 

@@ -1,4 +1,6 @@
 //! Starts the node's network components, with the inputs that they share.
+//!
+//! Their problems are published as Events and Node conditions.
 
 pub mod cluster_dns;
 mod conditions;

@@ -2,6 +2,8 @@
 //!
 //! Nothing is cached: each request queries the kubelets. The API is served along with `metrics.k8s.io`, unless an APIService
 //! registers any version of the group.
+//!
+//! The kubelets read the counters of the runtime, the ingress proxy and the kernel.
 
 mod service;
 

@@ -1,4 +1,6 @@
 //! Registry credentials, from a Pod's pull secrets and from the node's credential providers.
+//!
+//! The kubelet tries each credential in a CRI pull, within which the runtime tries the mirrors in order.
 
 mod keyring;
 mod providers;

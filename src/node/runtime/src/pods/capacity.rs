@@ -1,6 +1,8 @@
 //! Rejects new Pods before the node runs out of a resource that its running Pods need.
 //!
 //! A Pod is new until one of its containers has started, so restarts may use the headroom. Every check takes constant time.
+//!
+//! A shortage is reported as a condition of CRI's `Status`, which the kubelet long-polls.
 
 use std::{fs::File, os::fd::AsRawFd, time::Duration};
 
