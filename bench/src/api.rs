@@ -1,4 +1,8 @@
 //! `bench api`: creates, gets and lists of ConfigMaps with a service account's token, alternating with kube-apiserver.
+//!
+//! wrk sends JSON over TLS and HTTP/1.1, with an ES256 service account token that a Role authorizes. Gets cycle through
+//! 1,000 ConfigMaps. Creates add ConfigMaps with new names and a 100-byte value. Coracle runs as a whole single-node
+//! cluster. The list and the sequential creates use the admin's credentials.
 
 use std::{
     fs,

@@ -1,4 +1,9 @@
 //! `bench calls`: HTTP calls from one Wasm Pod to another through a Service, through memory and over TCP.
+//!
+//! A Wasm Pod calls `hello-http` on the same node through its cluster IP, 25 times in sequence for each of wrk's
+//! requests, on 8 connections. Two callers alternate: one with local calls, and one with `coracle.dev/local-calls:
+//! "false"`, which keeps its connections on TCP. The callee runs with default settings, and then with 128 requests per
+//! instance.
 
 use crate::{
     Arguments,

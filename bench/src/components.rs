@@ -1,4 +1,9 @@
 //! `bench components`: memory and first-request latency of many different components on one node.
+//!
+//! 1,000 components (`--components`) are derived from `hello-http` by changing one instruction and the greeting. Each
+//! has its own image, is compiled separately, and runs in its own Deployment. When all are idle, each Pod gets one
+//! request on a new connection, which must return its greeting, and then a second. The compiled code is in the page
+//! cache.
 
 use std::{
     fs,

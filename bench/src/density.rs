@@ -1,4 +1,15 @@
 //! `bench density`: a node with many probed Pods in many Services, while it idles, after its runtime is killed, and after they are deleted.
+//!
+//! 10,000 Pods (`--density-pods`) run in Deployments of ten, each with a Service. Every Pod has an HTTP readiness probe
+//! with the default period of 10 s. The Pods set `enableServiceLinks: false`, since 1,000 Services would give each
+//! 7,000 environment variables; `--service-links` keeps the Kubernetes default. The benchmark then measures, in order:
+//!
+//! 1. Memory, and CPU over 20 idle seconds.
+//! 2. One request to every Pod IP, 16 at a time, which must return that Pod's name, and one to every Service.
+//! 3. `kubectl get pods`, three times.
+//! 4. `first-answer`, with the Pods present.
+//! 5. The time from SIGKILL of the runtime until step 2 has succeeded again. It includes the time of those requests.
+//! 6. Memory 25 s after the namespace is deleted, compared with the memory before the first Pod.
 
 use std::{
     net::SocketAddr,

@@ -1,4 +1,17 @@
 //! `bench overload`: the latency of a node's Lease updates while the API server is overloaded in four ways at once.
+//!
+//! One ServiceAccount overloads a single-node cluster for 20 s (`--overload-seconds`):
+//!
+//! - **Ten times the capacity.** Capacity is the rate at which 32 HTTP/2 connections list 1,000 ConfigMaps back to
+//!   back. Lists are then sent at ten times that rate, without waiting for responses and without retries. The report
+//!   has the ratio that the client achieved.
+//! - **A hanging webhook.** 200 creates wait in a webhook that never responds.
+//! - **10,000 idle connections (`--overload-connections`).** Half have made one authenticated request beforehand. The
+//!   others complete a TLS handshake during the load, and send nothing. The server closes those beyond its limits.
+//! - **A watcher that never reads.** It watches the ConfigMaps, one of which is updated every 50 ms.
+//!
+//! Meanwhile a client on its own thread impersonates a node and updates its Lease, with pauses of 50 ms. Memory is
+//! reported before the load, at its peak, and after all these connections have closed.
 
 use std::{
     fmt::Display,

@@ -1,4 +1,12 @@
 //! `bench pods`: time for the replicas of one Deployment to become Ready, and the cost of each.
+//!
+//! For each count (`--pods`, by default 100, 1,000 and 10,000), a fresh cluster starts one Pod, and then one Deployment
+//! with that many replicas. The time runs from creating the Deployment until the watch has reported every Pod as Ready.
+//! Costs per Pod are the increase over the cluster with one Pod.
+//!
+//! Files and disk space cover the node's part of the data directory, without the store. Dropped Events are counted
+//! twice: as `Scheduled` and `Started` Events that the API lacks, and as log messages. The 429s come from
+//! `apiserver_request_total`.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Instant};
 

@@ -1,6 +1,20 @@
 //! `bench containers`: Coracle's Linux runtime compared with containerd (runc and crun) and with bare crun.
 //!
-//! The methodology is described in `docs/internals/benchmarks.md`.
+//! - **Setup.** One CRI client sends the same requests to each runtime in turn. Their files are on the same disk
+//!   (`--work-dir`).
+//! - **Workload.** A Pod is a sandbox with one container, a busybox shell that writes to a pipe in a volume and then
+//!   sleeps. "Create to running" is the time from the first call until that write is read, so an early response cannot
+//!   shorten it. Deletion removes the container and the sandbox with no grace period.
+//! - **Network and seccomp.** Pods use the host network, because CNI plugins would cost containerd more than Coracle's
+//!   networking costs Coracle. Each runtime uses its default seccomp profile; crun alone uses none.
+//! - **Density.** Pods start 16 at a time, as on a busy kubelet. Memory per Pod is the increase in the PSS of all
+//!   processes on the host, divided by the number of Pods. It includes the workload, the shim and the runtime's state,
+//!   but not kernel memory.
+//! - **Pull.** `bench` serves an image over loopback, with two gzip layers made from the host's files. The rate counts
+//!   unpacked bytes. Coracle syncs the files before it responds; containerd leaves them in the page cache.
+//! - **cgroups.** crun rejects hybrid cgroup hierarchies, so on such a host the benchmark runs without the v2 mount. A
+//!   pure v2 host is used as it is. containerd runs with `restrict_oom_score_adj`, which it needs without
+//!   `CAP_SYS_RESOURCE`.
 
 mod bare_crun;
 pub mod images;

@@ -1,4 +1,12 @@
 //! `bench control-plane`: one server with many simulated nodes, which starts many Pods.
+//!
+//! One `coracle server`, with a store quota of 8 GiB, starts 100,000 Pods (`--control-plane-pods`) in Deployments of
+//! 100 on 1,000 simulated nodes. Each node has its own connections, impersonates its node identity, watches its Pods,
+//! renews its Lease, and patches each new Pod's status to Ready once. Unlike a kubelet, it requests no tokens, records
+//! no Events and watches no Services.
+//!
+//! The time runs until the last status patch is acknowledged. A client samples the latency of a get and a patch every
+//! 100 ms, and of a list of one node's Pods every second, while the Pods start and for 20 idle seconds.
 
 mod nodes;
 pub mod scheduling;

@@ -1,4 +1,13 @@
 //! `bench scheduling`: Pods created and bound per second on simulated nodes, compared with kube-scheduler.
+//!
+//! Each system in turn gets 1,000 simulated nodes (`--nodes`) and no real one. A node has 32 CPUs, 128 GiB and 110
+//! Pods, and renews its Lease every 10 s. Then 64 clients create 5,000 Pods (`--scheduling-pods`) that request 100m of
+//! CPU and 128 MiB.
+//!
+//! The rate covers the time from the first create to the last binding that a watch reports, so it includes the API
+//! server and the store. The rate of the creates alone is reported as its upper bound. kube-scheduler has its default
+//! profile, but **its client rate limit of 50 requests per second is lifted**. Its API server runs without
+//! TaintNodesByCondition, because no controller would remove the taints.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,13 @@
 //! `bench network`: the kernel datapath against conventional set-ups, on a cluster that runs in network namespaces of its own.
+//!
+//! This benchmark needs root.
+//!
+//! - **Services.** Two Linux Pods communicate through one of 5,000 Services. The peer is two namespaces behind veth
+//!   pairs and one hand-written DNAT rule. Each figure is the median of 21 alternating rounds of 250 ms. The endpoint
+//!   change is timed from sending the EndpointSlice patch.
+//! - **Ingress.** wrk sends requests on 64 keep-alive connections, alternately to the built-in ingress and to Debian's
+//!   nginx in front of the same two Wasm Pods. nginx has one worker per core, upstream keep-alive, the same forwarded
+//!   headers and no access log. Each figure is the median of five rounds of 5 s.
 
 mod baseline;
 mod ingress;

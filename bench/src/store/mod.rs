@@ -1,6 +1,25 @@
 //! `bench store`: Coracle's store compared with etcd.
 //!
-//! The methodology is described in `docs/internals/benchmarks.md`.
+//! - **Setup.** Each member is a separate process. All data is on one disk, and every write is synced before it is
+//!   acknowledged. Coracle and etcd run one after the other, each from an empty directory, with the same order of
+//!   workloads. etcd uses its defaults.
+//! - **One member.** Coracle runs only the store and its etcd endpoint (`bench store-server`), since etcd has no API
+//!   server either.
+//! - **Several members.** Coracle runs full servers (`coracle server --etcd-listen`, joined by token), so its figures
+//!   include the CPU and memory of API servers and controllers. Peers of both systems use mutual TLS over loopback.
+//! - **Client.** The same client drives both over gRPC with mutual TLS, and competes with both for CPU. Clients share
+//!   up to eight connections, either spread over the members or all to the leader, as in etcd's own benchmarks.
+//! - **Operations.** A put writes the same random 1 KiB value under a new key, as etcd's benchmark does. A transaction
+//!   creates a key if it is absent, as the API server does. Gets and lists are linearizable.
+//! - **Watchers.** 1,000 watches on one key share eight streams. The time is from a put until the last watcher receives
+//!   it.
+//! - **Memory** is the PSS, summed over the members.
+//! - **Bytes written** is the kernel's `write_bytes` for all members during the 32-client puts, divided by the number
+//!   of puts. It includes the log, the data and any compaction in that period.
+//! - **CPU time** is user and system time of all members, excluding the client. It bounds throughput when they share
+//!   few cores.
+//! - **Duration.** Each workload runs for ten seconds (`--store-seconds`), which averages out flushes but not long-term
+//!   compaction.
 
 mod client;
 mod members;
