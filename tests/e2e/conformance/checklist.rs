@@ -1,4 +1,4 @@
-//! Checks `docs/reference/conformance.md`, which maps upstream conformance tests to the tests here.
+//! Checks `cases.md`, which maps upstream conformance tests to the tests here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,10 +40,9 @@ impl Checklist {
     }
 }
 
-/// Parses `docs/reference/conformance.md` into the cases of each test.
+/// Parses `cases.md` into the cases of each test.
 fn listed_cases() -> BTreeMap<String, Vec<String>> {
-    let text =
-        fs::read_to_string(root().join("docs/reference/conformance.md")).expect("read docs/reference/conformance.md");
+    let text = include_str!("cases.md");
     let mut tests = BTreeMap::<_, Vec<_>>::new();
     let mut test = None;
     for line in text.lines() {

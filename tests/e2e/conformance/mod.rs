@@ -1,7 +1,7 @@
-//! Equivalents of the upstream node and storage conformance tests listed in `docs/reference/conformance.md`.
+//! Equivalents of the upstream node and storage conformance tests listed in `cases.md`.
 //!
 //! Each test here covers many upstream cases, which share a cluster and, where possible, a Pod (see [`check_pod`]). A
-//! test fails unless it covers exactly the cases listed for it (see [`checklist`]), which keeps the document accurate.
+//! test fails unless it covers exactly the cases listed for it (see [`checklist`]), which keeps the list accurate.
 
 mod check_pod;
 mod checklist;
