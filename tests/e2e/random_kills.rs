@@ -32,7 +32,7 @@ fn pods_recover_from_random_kills_without_leaks() {
 }
 
 #[test]
-#[ignore = "takes minutes; see CONTRIBUTING.md"]
+#[ignore = "takes minutes; see docs/internals/testing.md"]
 fn soak() {
     let env_number =
         |name: &str| -> Option<u64> { env::var(name).ok().map(|text| text.parse().expect("valid number")) };
