@@ -124,17 +124,24 @@ fn grpc_liveness_probe_checks_health_service() {
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("probes::grpc_liveness_probe_checks_health_service");
 
-    // etcd implements the gRPC health service.
-    let etcd = root().join(".tools/bin/etcd");
+    // etcd implements the gRPC health service. Debian's build needs the host's C library.
+    let files = [("etcd", root().join(".tools/bin/etcd")), ("lib", "/lib".into()), ("lib64", "/lib64".into())];
+    let mut mounts = String::new();
+    let mut volumes = String::new();
+    for (name, path) in files.iter().filter(|(_, path)| path.exists()) {
+        let kind = if path.is_dir() { "Directory" } else { "File" };
+        mounts += &format!("{{name: {name}, mountPath: /{name}, readOnly: true}},");
+        volumes += &format!("{{name: {name}, hostPath: {{path: {}, type: {kind}}}}},", path.display());
+    }
+
     let server = "exec /etcd --data-dir /tmp/data --listen-client-urls http://0.0.0.0:2379 \
                   --advertise-client-urls http://localhost:2379";
     let probe =
         |port: u16| format!("livenessProbe: {{grpc: {{port: {port}}}, initialDelaySeconds: 5, periodSeconds: 1}}");
-    let fields = format!("{}, volumeMounts: [{{name: etcd, mountPath: /etcd}}]", probe(2379));
+    let fields = format!("{}, volumeMounts: [{mounts}]", probe(2379));
     let wrong = probe(2333);
     let list = [("well", server, fields.as_str()), ("wrong", "exec sleep 100000", wrong.as_str())];
-    let volume = format!("  volumes: [{{name: etcd, hostPath: {{path: {}, type: File}}}}]\n", etcd.display());
-    let extra = containers(&image, &list) + &volume;
+    let extra = containers(&image, &list) + &format!("  volumes: [{volumes}]\n");
     cluster.apply(&pod("grpc", &image, "Always", "exec sleep 100000", &extra));
 
     // By the time of this restart, both containers have been probed equally often.
