@@ -93,7 +93,8 @@ pub enum Selector {
     Everything,
     /// A selector with at least one requirement.
     Labels(LabelSelector),
-    /// A selector with an invalid key, value or operator, which matches nothing.
+    /// A selector with an invalid key, value or operator, which validation rejects. If one is stored anyway, it matches
+    /// everything, so that no request escapes admission.
     Invalid,
 }
 
@@ -115,9 +116,8 @@ impl Selector {
     /// Returns whether the labels of any of `objects` match.
     pub fn matches_any(&self, objects: &[&Value]) -> bool {
         match self {
-            Self::Everything => true,
+            Self::Everything | Self::Invalid => true,
             Self::Labels(selector) => objects.iter().any(|object| selector.matches_object(object)),
-            Self::Invalid => false,
         }
     }
 }
@@ -162,6 +162,12 @@ mod tests {
         }
 
         assert!(!matches_rules(&webhook(json!(["pods"]), "*"), &Subject { operation: "DELETE", ..pods }));
+    }
+
+    #[test]
+    fn invalid_selector_exempts_nothing() {
+        let selector = Selector::from(json!({"matchExpressions": [{"key": "a", "operator": "Near"}]}));
+        assert!(selector.matches_any(&[&json!({})]));
     }
 
     #[test]
