@@ -26,7 +26,7 @@ impl Trigger for CommandTrigger {
     }
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
-        let run = container.command(container.programs[0].clone(), container.environment.clone(), None)?;
+        let run = container.command(&container.programs[0], container.environment.clone(), None)?;
         Ok(Task { executor: container.resources().runtime.command_executor.clone(), run: run.boxed() })
     }
 }
@@ -36,11 +36,13 @@ impl Container {
     /// replaces its stdio, a trap is reported in the container's log.
     pub(crate) fn command(
         &self,
-        program: Arc<LinkedProgram>,
+        program: &LinkedProgram,
         environment: Arc<Environment>,
         configure_wasi: Option<ConfigureWasi>,
     ) -> Result<impl Future<Output = ExitStatus> + Send + use<>, RuntimeError> {
+        // The future must not hold `program`, whose reference count divides its code among containers.
         let pre = program.command()?;
+        let initial_memory_bytes = program.initial_memory_bytes;
         let slot = self.acquire_command_slot()?;
         let kill = self.kill.clone();
         let kill_code = self.kill_code.clone();
@@ -51,9 +53,8 @@ impl Container {
             let guest = async {
                 let account = environment.container.memory.open_account(Policy::Command);
                 let slot_bytes = environment.container.runtime.pool.slot_bytes;
-                let limiter = Limiter::admit(account, program.initial_memory_bytes, slot_bytes)
-                    .await
-                    .map_err(GrowError::into_trap)?;
+                let limiter =
+                    Limiter::admit(account, initial_memory_bytes, slot_bytes).await.map_err(GrowError::into_trap)?;
                 run(&pre, &environment, InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) }).await
             };
 

@@ -178,7 +178,7 @@ impl ExecHost {
             let broken_pipe = broken_pipe.clone();
             Box::new(move |wasi| connect_session(wasi, command.stdio, &broken_pipe))
         };
-        let run = self.0.command(program, environment, Some(configure_wasi))?;
+        let run = self.0.command(&program, environment, Some(configure_wasi))?;
         let run =
             async move { broken_pipe.run_until_cancelled(run).await.unwrap_or(ExitStatus::new(exit::BROKEN_PIPE, "")) };
         Ok(AbortOnDropHandle::new(runtime.command_executor.spawn(run)))

@@ -66,3 +66,24 @@ async fn idle_components_are_unloaded_until_their_next_request() {
     }
     assert_eq!(open_files(), 40);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_command_counts_once_among_the_users_of_its_code() {
+    let node = Node::start().await;
+    let image = node.image("probe").await;
+    let (sandbox, _) = node.sandbox("pod").await;
+    let first = node.run(&sandbox, container("first", &image, &["sleep", "600000"])).await;
+    let second = node.create(&sandbox, container("second", &image, &["sleep", "600000"])).await.expect("a container");
+    let code_bytes = || async {
+        let request = v1::ContainerStatsRequest { container_id: first.clone() };
+        let stats = node.cri.runtime.clone().container_stats(request).await.expect("it runs").into_inner().stats;
+        let memory = stats?.memory?;
+        Some(memory.working_set_bytes?.value - memory.rss_bytes?.value).filter(|bytes| *bytes > 0)
+    };
+    let before = until("resident code", &code_bytes).await;
+
+    node.start_container(&second).await.expect("it starts");
+
+    let after = code_bytes().await.expect("resident code");
+    assert!(after >= before, "the share fell from {before} to {after}");
+}
