@@ -116,8 +116,9 @@ async fn interrupted_snapshot_is_resent_without_data_loss() {
 
     cluster.network.break_after(leader, away, &[300, 5_000, 70_000, 150_000, 200_000, 250_000]);
     let store = cluster.start(away).await;
+    // Reads fail until the server has caught up.
+    assert!(eventually(|| all(&store)).await.iter().any(|(key, ..)| key == "old"));
     cluster.assert_consistent().await;
-    assert!(all(&store).await.unwrap().iter().any(|(key, ..)| key == "old"));
 
     // No partial snapshot file remains.
     let left = std::fs::read_dir(cluster.dir(away).join("incoming")).map_or(0, Iterator::count);
