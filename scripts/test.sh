@@ -5,6 +5,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH=${CARGO_TARGET_DIR:-target}/cargo-nextest/bin:$PATH
+# Tests of clusters often wait, so one thread per core would leave cores idle.
+export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 
 cargo nextest run --locked --workspace --tests --profile "$@"
 sed -n 's/.*\(SKIPPED [^<]*\).*/\1/p' "target/nextest/$1/junit.xml"
