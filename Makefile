@@ -1,6 +1,5 @@
 # make run      builds Coracle, starts a cluster and deploys the demo
-# make test     runs the tests that every change must pass
-# make test-full  also runs the long fault, browser and toolchain tests
+# make test     runs all tests
 # make build    builds every binary of the workspace
 # make guests   builds the Wasm guests of wasm-examples
 # make release  builds the optimised binary for deployment
@@ -16,7 +15,7 @@
 # The target directory is outside the checkout so that clones share it.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/coracle/target
 export GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
-# Fails the build if the dashboard's page cannot be bundled; see src/cmd/dashboard/build.rs.
+# Fails the build if the dashboard's page cannot be bundled; see src/dashboard/build.rs.
 export REQUIRE_DASHBOARD := 1
 export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 DATA ?= $(CURDIR)/data
@@ -27,7 +26,7 @@ BENCHMARKS ?= size idle first-answer crash pods plot density components requests
 PREBUILT_ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb/lib
 DEV = $(if $(shell test -e "$(PREBUILT_ROCKSDB)/librocksdb.so" && echo found),ROCKSDB_LIB_DIR="$(PREBUILT_ROCKSDB)")
 
-.PHONY: run build release dist guests test test-full test-install fuzz lint verify fix bench clean toolchain dev-toolchain
+.PHONY: run build release dist guests test test-install fuzz lint verify fix bench clean toolchain dev-toolchain
 
 run: dev-toolchain
 	@scripts/guests.sh demo
@@ -61,11 +60,7 @@ guests:
 
 test: dev-toolchain guests
 	@scripts/setup.sh test
-	@$(DEV) scripts/test.sh default
-
-test-full: dev-toolchain guests
-	@scripts/setup.sh test
-	@$(DEV) scripts/test.sh full
+	@$(DEV) cargo test --locked --workspace --tests --no-fail-fast
 
 test-install:
 	@scripts/setup.sh test-install
@@ -91,7 +86,7 @@ lint: toolchain
 	@.tools/venv/bin/ruff format --no-cache --quiet --diff --line-length 120 packaging
 	@.tools/venv/bin/mypy --cache-dir=/dev/null --strict packaging
 	@scripts/lint-examples.sh
-	@cd src/cmd/dashboard/web && export PATH="$(CURDIR)/.tools/node/node_modules/.bin:$$PATH" && biome ci --error-on-warnings && tsc
+	@cd src/dashboard/web && export PATH="$(CURDIR)/.tools/node/node_modules/.bin:$$PATH" && biome ci --error-on-warnings && tsc
 
 verify: lint dev-toolchain
 	@$(DEV) cargo clippy --locked --workspace --all-targets -- -D warnings

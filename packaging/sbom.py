@@ -73,7 +73,7 @@ def crates(target: str) -> list[Component]:
 
 
 def dashboard_libraries() -> list[Component]:
-    web = Path("src/cmd/dashboard/web")
+    web = Path("src/dashboard/web")
     found = []
     # esbuild only bundles the others, and none of their own dependencies ends up in the page.
     for name in sorted(json.loads((web / "package.json").read_text())["dependencies"].keys() - {"esbuild"}):

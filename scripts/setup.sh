@@ -5,7 +5,7 @@
 #   setup.sh rocksdb a prebuilt RocksDB for the dev profile, if conda-forge is available
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also nextest, containerd, runc, etcd, oras, Redis, Go, Chromium and Python's Kubernetes and gRPC clients
+#   setup.sh test    also containerd, runc, etcd, oras, Redis, Go, Chromium and Python's Kubernetes and gRPC clients
 #   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime and nginx
 #   setup.sh verify  cargo-deny, lychee, shellcheck and the examples' linters
 #   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
@@ -301,7 +301,7 @@ example_linters() {
 
 # The dashboard's libraries, for its browser test, type check and SBOM. The build installs its own copy.
 dashboard_libraries() {
-    local web=src/cmd/dashboard/web
+    local web=src/dashboard/web
     [ "$web/node_modules/.package-lock.json" -nt "$web/package-lock.json" ] && return
     log "fetching the dashboard's libraries and Playwright from npm"
     (cd "$web" && npm ci --loglevel=error --ignore-scripts --no-audit --no-fund)
@@ -314,7 +314,6 @@ case ${1:-} in
     client) packages build; kubernetes_clients ;;
     test)
         packages test
-        rust_tool cargo-nextest 0.9.132
         # The tests' CRI client is built on grpcio and protobuf.
         for package in kubernetes grpcio protobuf; do python_package "$package"; done
         kubernetes_clients

@@ -20,8 +20,7 @@ const PATHS: [(&str, &str); 2] = [("through memory", "true"), ("over TCP", "fals
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
     cluster.import(&arguments.guest, &arguments.image).await?;
     cluster.import(&arguments.guest_named("probe-http"), &arguments.crashing_image).await?;
-    let node = cluster.node_ip().await?;
-    let mut callers = Vec::new();
+    let (node, mut callers) = (cluster.node_ip().await?, Vec::new());
     for (_, local_calls) in PATHS {
         let caller = Workload::new(&format!("caller-{local_calls}"), &arguments.crashing_image, arguments.port);
         callers.push(

@@ -48,8 +48,7 @@ async fn measure_on(
     let empty = cluster.processes.settled_usage(arguments).await;
 
     progress(&format!("components: importing and compiling {count} components"));
-    let dir = arguments.temp_dir()?;
-    let started = Instant::now();
+    let (dir, started) = (arguments.temp_dir()?, Instant::now());
     let import = async |number: usize| {
         let path = dir.path().join(format!("{number}.wasm"));
         fs::write(&path, template.instantiate(number)).map_err(BenchError::file(&path))?;
@@ -91,8 +90,7 @@ async fn request_each(pods: &[PodSummary], port: u16) -> Result<Vec<Duration>, B
     for pod in pods {
         let number = pod.name().split('-').nth(1).and_then(|number| number.parse().ok());
         let number = number.ok_or_else(|| BenchError::Other(format!("unexpected Pod {}", pod.name())))?;
-        let address = SocketAddr::new(pod.ip()?, port);
-        let expected = greeting(number);
+        let (address, expected) = (SocketAddr::new(pod.ip()?, port), greeting(number));
 
         let started = Instant::now();
         with_deadline(&format!("a response from Pod {}", pod.name()), load::expect_ok(address, "/", &expected)).await?;

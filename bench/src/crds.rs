@@ -48,13 +48,11 @@ async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Repor
     let before = memory_mb().await;
 
     progress("crds: applying the manifest twice");
-    let started = Instant::now();
-    let cpu = cluster.processes.cpu();
+    let (started, cpu) = (Instant::now(), cluster.processes.cpu());
     for _ in 0..2 {
         kubectl(&["apply", "--server-side"]).await?;
     }
-    let seconds = started.elapsed().as_secs_f64();
-    let applied = memory_mb().await;
+    let (seconds, applied) = (started.elapsed().as_secs_f64(), memory_mb().await);
     let cpu = cluster.processes.cpu() - cpu;
 
     let count = cluster.count(CRDS).await?;
@@ -91,8 +89,7 @@ fn generate(number: usize) -> Value {
     let spec = json!({"type": "object", "properties": {"desired": settings, "initial": settings},
         "x-kubernetes-validations": [{"rule": "has(self.desired.setting0) || has(self.initial.setting0)"}]});
 
-    let group = format!("service{}.bench.test", number % GENERATED_GROUPS);
-    let plural = format!("things{number}");
+    let (group, plural) = (format!("service{}.bench.test", number % GENERATED_GROUPS), format!("things{number}"));
     json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("{plural}.{group}")},
         "spec": {"group": group, "scope": "Cluster", "names": {"plural": plural, "kind": format!("Thing{number}")},

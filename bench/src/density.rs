@@ -112,8 +112,7 @@ async fn deploy(arguments: &Arguments, cluster: &Cluster) -> Result<Vec<SocketAd
 /// Waits until every Pod has responded with its own name, and returns how many needed more than one request.
 async fn request_pods(cluster: &Cluster, pods: &[PodSummary], port: u16) -> Result<usize, BenchError> {
     let request = async |pod: &PodSummary| {
-        let mut ip = pod.ip()?;
-        let mut failures = 0;
+        let (mut ip, mut failures) = (pod.ip()?, 0);
         let served = async {
             let is_own = |response: load::Response| response.is_ok_with(&format!(" {}\n", pod.name()));
             while !load::get(SocketAddr::new(ip, port), "/").await.is_ok_and(is_own) {

@@ -31,8 +31,7 @@ struct Servers<'a> {
 
 pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     let mut servers = with_deadline("three servers to form a cluster", Servers::start_cluster(arguments)).await?;
-    let mut times = Vec::new();
-    let mut acknowledged = Vec::new();
+    let (mut times, mut acknowledged) = (Vec::new(), Vec::new());
     for round in 0..arguments.rounds() {
         let failover = servers.kill_leader(round, &mut acknowledged);
         times.push(with_deadline("the next write", failover).await?);

@@ -23,8 +23,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
 
     let started = Instant::now();
     tokio::time::sleep(Duration::from_secs(arguments.idle_seconds)).await;
-    let after = cluster.processes.usage();
-    let seconds = started.elapsed().as_secs_f64();
+    let (after, seconds) = (cluster.processes.usage(), started.elapsed().as_secs_f64());
 
     report.record("idle: memory (PSS)", "MB", after.memory / 1e6);
     report.record("idle: memory, server and agent", "MB", (after.memory - after.runtime_memory) / 1e6);

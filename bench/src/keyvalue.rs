@@ -55,9 +55,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     api.create(&PostParams::default(), &ConfigMap { metadata, ..ConfigMap::default() }).await?;
 
     for Workload { name, path, writes_per_request, connections } in WORKLOADS {
-        let mut quiet = Samples::default();
-        let mut loaded = Samples::default();
-        let mut rate = 0.0;
+        let (mut quiet, mut loaded, mut rate) = (Samples::default(), Samples::default(), 0.0);
         for _ in 0..ROUNDS {
             probe(&api, &mut quiet).await?;
             let (per_second, ()) =

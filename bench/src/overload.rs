@@ -202,22 +202,18 @@ async fn lists_per_second(senders: &[Sender], duration: Duration) -> Result<f64,
 
 /// Sends lists at `rate`, whether or not earlier ones have completed. Returns the rates of sent, served and rejected lists.
 async fn send_lists(senders: &[Sender], rate: f64, duration: Duration) -> Result<[f64; 3], BenchError> {
-    let started = Instant::now();
-    let mut ticks = interval(Duration::from_millis(5));
-    let mut requests = JoinSet::new();
-    let mut sent = 0_u32;
-    let mut served = 0_u32;
-    let mut rejected = 0_u32;
+    let (started, mut ticks, mut requests) = (Instant::now(), interval(Duration::from_millis(5)), JoinSet::new());
+    let (mut sent, mut served, mut rejected) = (0_u32, 0_u32, 0_u32);
     while started.elapsed() < duration {
         ticks.tick().await;
         while let Some(status) = requests.try_join_next() {
-            let status: Result<StatusCode, BenchError> = status.map_err(failed)?;
-            if status?.is_success() { served += 1 } else { rejected += 1 }
+            let status: Result<StatusCode, String> = status.map_err(failed)?;
+            if status.map_err(BenchError::Other)?.is_success() { served += 1 } else { rejected += 1 }
         }
 
         while f64::from(sent) < rate * started.elapsed().as_secs_f64() && requests.len() < OUTSTANDING_MAX {
             let sender = senders[sent as usize % senders.len()].clone();
-            requests.spawn(async move { sender.list().await });
+            requests.spawn(async move { sender.list().await.map_err(|error| error.to_string()) });
             sent += 1;
         }
     }
@@ -226,12 +222,9 @@ async fn send_lists(senders: &[Sender], rate: f64, duration: Duration) -> Result
 
 /// Returns once all writes have reached the webhook. They hang until the result is dropped, or for the webhook's timeout.
 async fn hang_writes(tenant: &Tenant, webhook: &TcpListener) -> Result<(JoinSet<()>, Vec<TcpStream>), BenchError> {
-    let sender = tenant.connect(64 << 10).await?;
-    let mut writes = JoinSet::new();
-    let mut calls = Vec::new();
+    let (sender, mut writes, mut calls) = (tenant.connect(64 << 10).await?, JoinSet::new(), Vec::new());
     for number in 0..HANGING_WRITES {
-        let sender = sender.clone();
-        let secret = json!({"metadata": {"name": format!("secret-{number}")}});
+        let (sender, secret) = (sender.clone(), json!({"metadata": {"name": format!("secret-{number}")}}));
         writes.spawn(async move { _ = sender.call(Method::POST, &core_path("secrets"), Some(secret)).await });
         calls.push(with_deadline("a call of the webhook", async { webhook.accept().await.map_err(failed) }).await?.0);
     }
@@ -254,8 +247,7 @@ async fn open_silent_connections(
 
 /// Produces events for the stalled watch. Returns the cluster's highest memory usage.
 async fn update_and_sample_memory(cluster: &Cluster, duration: Duration) -> Result<f64, BenchError> {
-    let started = Instant::now();
-    let mut peak = 0.0_f64;
+    let (started, mut peak) = (Instant::now(), 0.0_f64);
     for version in (1..).take_while(|_| started.elapsed() < duration) {
         send(&cluster.client, Method::PUT, &core_path("configmaps/object-0"), Some(&config_map(0, version))).await?;
         if version % 10 == 1 {
@@ -271,9 +263,7 @@ async fn renew_lease(mut config: Config, name: &'static str, duration: Duration)
     config.auth_info.impersonate = Some(format!("system:node:{name}"));
     config.auth_info.impersonate_groups = Some(vec!["system:nodes".to_owned()]);
     let renew = async move {
-        let client = cluster::client(config)?;
-        let started = Instant::now();
-        let mut latencies = Vec::new();
+        let (client, started, mut latencies) = (cluster::client(config)?, Instant::now(), Vec::new());
         let lease = send(&client, Method::POST, LEASES, Some(&json!({"metadata": {"name": name}, "spec": {}}))).await?;
         let mut lease: Value = serde_json::from_str(&lease)?;
 

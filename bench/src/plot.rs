@@ -83,24 +83,21 @@ impl Axis {
     }
 
     fn position(&self, value: f64) -> f64 {
-        let (low, high) = self.exponents;
-        let (start, end) = self.pixels;
+        let ((low, high), (start, end)) = (self.exponents, self.pixels);
         start + (end - start) * (value.log10() - f64::from(low)) / f64::from(high - low)
     }
 
     /// The position and label of each power of ten.
     fn ticks(&self) -> impl Iterator<Item = (f64, String)> {
         (self.exponents.0..=self.exponents.1).map(|exponent| {
-            let value = 10_f64.powi(exponent);
-            let decimals = exponent.min(0).unsigned_abs() as usize;
+            let (value, decimals) = (10_f64.powi(exponent), exponent.min(0).unsigned_abs() as usize);
             (self.position(value), format!("{value:.decimals$}"))
         })
     }
 }
 
 fn panel(title: &str, unit: &str, points: &[Point]) -> String {
-    let first = points[0];
-    let last = points[points.len() - 1];
+    let (first, last) = (points[0], points[points.len() - 1]);
     let linear = [(first.0, last.1 * first.0 / last.0), last];
     let x = Axis::new(points.iter().map(|point| point.0), (LEFT, RIGHT));
     let y = Axis::new(points.iter().chain(&linear).map(|point| point.1), (BOTTOM, TOP));
@@ -113,8 +110,7 @@ fn panel(title: &str, unit: &str, points: &[Point]) -> String {
         format!(r#"<polyline points="{}" fill="none" {attributes}/>"#, points.join(" "))
     };
 
-    let centre = (LEFT + RIGHT) / 2.0;
-    let centred = r#"text-anchor="middle""#;
+    let (centre, centred) = ((LEFT + RIGHT) / 2.0, r#"text-anchor="middle""#);
     let mut elements = vec![
         text(centre, 22.0, r#"text-anchor="middle" font-size="13" font-weight="bold""#, title),
         text(centre, BOTTOM + 36.0, centred, "Pods"),
@@ -131,8 +127,7 @@ fn panel(title: &str, unit: &str, points: &[Point]) -> String {
     elements.push(polyline(&linear, r##"stroke="#888" stroke-dasharray="5 4""##));
     elements.push(polyline(points, &format!(r#"stroke="{COLOUR}" stroke-width="2""#)));
     for &(count, value) in points {
-        let cx = x.position(count);
-        let cy = y.position(value);
+        let (cx, cy) = (x.position(count), y.position(value));
         let decimals = (2.0 - value.log10().floor()).max(0.0) as usize;
         // The first label would otherwise cover the axis.
         let (anchor, offset) = if count == first.0 { ("start", 4.0) } else { ("end", -4.0) };

@@ -36,18 +36,15 @@ async fn measure_count(
     let throttled_before = cluster.throttled_requests().await?;
 
     progress(&format!("pods: starting {count} Pods"));
-    let cpu_before = cluster.processes.cpu();
-    let started = Instant::now();
+    let (cpu_before, started) = (cluster.processes.cpu(), Instant::now());
     cluster.deploy(&Workload::new("many", &arguments.image, arguments.port).replicas(count)).await?;
     cluster.ready("many", count).await?;
-    let elapsed = started.elapsed();
-    let cpu_to_ready = cluster.processes.cpu() - cpu_before;
+    let (elapsed, cpu_to_ready) = (started.elapsed(), cluster.processes.cpu() - cpu_before);
     let after = cluster.processes.settled_usage(arguments).await;
 
     let mut record = |what: &str, unit, value| report.record(format!("{count} Pods: {what}"), unit, value);
     let pods = count as f64;
-    let memory = after.memory - before.memory;
-    let runtime_memory = after.runtime_memory - before.runtime_memory;
+    let (memory, runtime_memory) = (after.memory - before.memory, after.runtime_memory - before.runtime_memory);
     record(TIME, "s", elapsed.as_secs_f64());
     if after.processes > 0 {
         record("CPU per Pod until Ready", "ms", cpu_to_ready * 1e3 / pods);

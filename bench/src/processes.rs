@@ -52,8 +52,7 @@ impl Processes {
             Self::Named(name) => all.filter(|&pid| read(pid, "comm").trim() == name).collect(),
             Self::Trees(roots) => {
                 let parents: Vec<(u32, u64)> = all.map(|pid| (pid, stat(pid, 4..5))).collect();
-                let mut pids = roots.clone();
-                let mut visited = 0;
+                let (mut pids, mut visited) = (roots.clone(), 0);
                 while let Some(&pid) = pids.get(visited) {
                     pids.extend(parents.iter().filter(|(_, parent)| *parent == u64::from(pid)).map(|(child, _)| child));
                     visited += 1;
@@ -77,8 +76,7 @@ impl Processes {
         let mut total = Usage::default();
         for pid in self.pids() {
             let maps = read(pid, "smaps_rollup");
-            let memory = field(&maps, "Pss:") * 1024.0;
-            let cpu = cpu(pid);
+            let (memory, cpu) = (field(&maps, "Pss:") * 1024.0, cpu(pid));
             total.processes += 1;
             total.memory += memory;
             total.anonymous_memory += field(&maps, "Pss_Anon:") * 1024.0;
@@ -95,8 +93,7 @@ impl Processes {
 
     /// Sleeps for `period`, and returns the CPU usage during it as a share of one core.
     pub async fn cpu_share(&self, period: Duration) -> f64 {
-        let before = self.cpu();
-        let started = Instant::now();
+        let (before, started) = (self.cpu(), Instant::now());
         tokio::time::sleep(period).await;
         (self.cpu() - before) / started.elapsed().as_secs_f64()
     }

@@ -21,8 +21,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     let version = command::output(Command::new(arguments.wasmtime()).arg("--version")).await?;
     let peer_name = version.split_whitespace().take(2).collect::<Vec<_>>().join(" ");
     cluster.import(&arguments.guest, &arguments.image).await?;
-    let dir = arguments.temp_dir()?;
-    let node = cluster.node_ip().await?;
+    let (dir, node) = (arguments.temp_dir()?, cluster.node_ip().await?);
 
     for (number, (setting, reuse)) in REUSE_SETTINGS.into_iter().enumerate() {
         progress(&format!("requests: {setting}"));

@@ -24,8 +24,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
     cluster.import(&arguments.guest, &arguments.image).await?;
     let names: Vec<String> = (0..arguments.rounds()).map(|round| format!("{APP}-{round}")).collect();
-    let node = cluster.node_ip().await?;
-    let mut services = Vec::new();
+    let (node, mut services) = (cluster.node_ip().await?, Vec::new());
     for name in &names {
         services.push(
             cluster

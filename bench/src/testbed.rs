@@ -93,8 +93,7 @@ async fn enter_node_namespace() -> Result<Network, BenchError> {
             "failed to set up a network namespace: {error}; run as root or pass --datapath userspace"
         ))
     };
-    let node = Network::new().map_err(failed)?;
-    let outside = Network::new().map_err(failed)?;
+    let (node, outside) = (Network::new().map_err(failed)?, Network::new().map_err(failed)?);
 
     let up = |ip| format!("ip link set lo up; ip address add {ip}/24 dev eth0; ip link set eth0 up");
     let link = format!("ip link add eth0 type veth peer name eth0 netns {}", outside.path());

@@ -34,8 +34,7 @@ impl Availability {
 
 /// Keeps the token up to date until the store closes.
 pub(crate) async fn run(store: RaftStore) {
-    let mut service = store.local.service.changes();
-    let mut quorum_lost = store.leadership.quorum_lost.subscribe();
+    let (mut service, mut quorum_lost) = (store.local.service.changes(), store.leadership.quorum_lost.subscribe());
     loop {
         let available = service.borrow_and_update().is_none() && !*quorum_lost.borrow_and_update();
         store.availability.set(available);

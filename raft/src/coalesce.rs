@@ -96,18 +96,14 @@ mod tests {
 
     #[tokio::test]
     async fn callers_during_a_query_share_the_next_one() {
-        let coalescer = Arc::new(Coalescer::default());
-        let gate = Arc::new(Semaphore::new(0));
+        let (coalescer, gate) = (Arc::new(Coalescer::default()), Arc::new(Semaphore::new(0)));
         let queries = Arc::new(AtomicU64::new(0));
         let call = || {
-            let coalescer = coalescer.clone();
-            let gate = gate.clone();
-            let queries = queries.clone();
+            let (coalescer, gate, queries) = (coalescer.clone(), gate.clone(), queries.clone());
             async move {
                 coalescer
                     .call(&TaskTracker::new(), move || {
-                        let gate = gate.clone();
-                        let queries = queries.clone();
+                        let (gate, queries) = (gate.clone(), queries.clone());
                         async move {
                             let number = queries.fetch_add(1, Ordering::SeqCst) + 1;
                             gate.acquire().await.unwrap().forget();

@@ -234,8 +234,7 @@ impl RaftStore {
         let deadline = Instant::now() + LEADER_WAIT;
         let mut leader = self.leadership.leader.subscribe();
         let mut last_error = "there is currently no leader".to_owned();
-        let mut hint = None;
-        let mut previous = None;
+        let (mut hint, mut previous) = (None, None);
         loop {
             let known = leader.borrow_and_update().as_ref().map(|leader| leader.id);
             // Raft's own state shows that this member is the leader before the watch channel does.

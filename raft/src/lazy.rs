@@ -112,8 +112,7 @@ impl LazyWrites {
         };
 
         if durability != Durability::Deferred {
-            state.entries = 0;
-            state.bytes = 0;
+            (state.entries, state.bytes) = (0, 0);
         }
         if matches!(durability, Durability::BeginDeferring | Durability::EndDeferring) {
             state.is_deferring = durability == Durability::BeginDeferring;

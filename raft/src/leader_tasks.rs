@@ -131,12 +131,10 @@ pub(crate) async fn run(
     mut lease_calls: mpsc::UnboundedReceiver<LeaseCall>,
     limits: Limits,
 ) {
-    let raft = &store.raft;
-    let keyspace = &store.keyspace;
+    let (raft, keyspace) = (&store.raft, &store.keyspace);
     let mut compaction_timer = interval_at(Instant::now() + limits.history, limits.history);
     compaction_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut compactable_revision = 0;
-    let mut size = keyspace.size_changes();
+    let (mut compactable_revision, mut size) = (0, keyspace.size_changes());
 
     // An interval rather than a sleep: steady lease traffic would keep resetting a sleep.
     let mut membership_timer = interval(MEMBERSHIP_CHECK_INTERVAL);

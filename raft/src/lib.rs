@@ -48,7 +48,6 @@ mod error;
 mod fence;
 mod forward;
 mod guard;
-pub mod json_lines;
 mod lazy;
 mod leader;
 mod leader_tasks;

@@ -28,8 +28,7 @@ impl OutageLog {
     pub(crate) fn observe_members(&mut self, members: &[Member]) {
         self.servers.retain(|id, _| members.iter().any(|member| member.id == *id));
         for Member { id, server, silent, .. } in members {
-            let name = &server.name;
-            let address = &server.peer_address;
+            let (name, address) = (&server.name, &server.peer_address);
             if *silent {
                 let outage = self.servers.entry(*id).or_insert_with(|| Outage { since: Instant::now(), logged: false });
                 if !outage.logged && outage.since.elapsed() >= GRACE {

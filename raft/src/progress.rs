@@ -18,8 +18,7 @@ pub struct Progress {
 impl RaftStore {
     /// Returns this member's current progress.
     pub fn progress(&self) -> Progress {
-        let server = self.raft.server_metrics();
-        let data = self.raft.data_metrics();
+        let (server, data) = (self.raft.server_metrics(), self.raft.data_metrics());
         let term = server.borrow_watched().vote.leader_id.term;
         let data = data.borrow_watched();
         let applied = data.last_applied.map_or(0, |last| last.index);

@@ -86,8 +86,7 @@ mod tests {
             to.try_send((number, completion)).unwrap();
             awaiting
         };
-        let started = Instant::now();
-        let first = propose(1);
+        let (started, first) = (Instant::now(), propose(1));
         assert_eq!((groups.next().await, started.elapsed()), (Some(vec![1]), Duration::ZERO));
 
         let _second = propose(2);
@@ -98,8 +97,7 @@ mod tests {
         let (group, _undecided) = tokio::join!(groups.next(), meanwhile);
         assert_eq!((group, started.elapsed()), (Some(vec![2, 3]), MAX_GROUP_DELAY / 2));
 
-        let started = Instant::now();
-        let _fourth = propose(4);
+        let (started, _fourth) = (Instant::now(), propose(4));
         assert_eq!((groups.next().await, started.elapsed()), (Some(vec![4]), MAX_GROUP_DELAY));
         drop(to);
         assert_eq!(groups.next().await, None);

@@ -28,11 +28,9 @@ struct Sample {
 
 /// Runs until the store closes. An entry is purged once about `retained_bytes` of later entries exist.
 pub(crate) async fn run(store: RaftStore, retained_bytes: u64) {
-    let database = store.keyspace.database();
-    let mut writes = store.keyspace.size_changes();
+    let (database, mut writes) = (store.keyspace.database(), store.keyspace.size_changes());
     let mut samples = VecDeque::new();
-    let mut written = 0;
-    let mut released = 0;
+    let (mut written, mut released) = (0, 0);
     while writes.changed().await.is_ok() {
         loop {
             sleep(SAMPLE_INTERVAL).await;

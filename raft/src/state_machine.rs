@@ -273,8 +273,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         loop {
-            let mut batch = Vec::new();
-            let mut bytes = 0;
+            let (mut batch, mut bytes) = (Vec::new(), 0);
             while batch.len() < MAX_BATCH_ENTRIES
                 && bytes < MAX_BATCH_BYTES
                 && let Some((entry, responder)) = entries.try_next().await?
@@ -298,11 +297,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 continue;
             }
 
-            let keyspace = self.keyspace.clone();
-            let leases = self.leases.clone();
-            let applied = self.applied.clone();
-            let published = self.published.clone();
-            let failure = self.failure.clone();
+            let (keyspace, leases, applied) = (self.keyspace.clone(), self.leases.clone(), self.applied.clone());
+            let (published, failure) = (self.published.clone(), self.failure.clone());
             let applied = move || applied.apply(&keyspace, &leases, &published, &failure, batch);
             self.applied = self.unwrap_join(self.disk.run_in_place(applied).await)?;
         }
@@ -327,8 +323,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData) -> io::Result<()> {
-        let keyspace = self.keyspace.clone();
-        let meta = meta.clone();
+        let (keyspace, meta) = (self.keyspace.clone(), meta.clone());
         self.applied = self
             .blocking(move |failure| install(&keyspace, &meta, data).map_err(|error| failure.record(error)))
             .await?;

@@ -154,21 +154,15 @@ impl RaftStore {
         limits: Limits,
         disk: Disk,
     ) -> Result<Self, StoreError> {
-        let failure = Failure::default();
-        let open = TaskTracker::new();
+        let (failure, open) = (Failure::default(), TaskTracker::new());
         let published =
             SharedState { lazy: LazyWrites::new(options.id, limits.lazy_prefixes), ..SharedState::default() };
         let (leases, lease_changes) = mpsc::unbounded_channel();
         let identity = Identity { cluster: options.cluster, id: options.id };
         let incoming = path.join("incoming");
         let opening = {
-            let path = path.to_owned();
-            let identity = identity.clone();
-            let incoming = incoming.clone();
-            let failure = failure.clone();
-            let open = open.clone();
-            let published = published.clone();
-            let disk = disk.clone();
+            let (path, identity, incoming) = (path.to_owned(), identity.clone(), incoming.clone());
+            let (failure, open, published, disk) = (failure.clone(), open.clone(), published.clone(), disk.clone());
             let server = options.server.clone();
             move || {
                 let ballast = Ballast::reserve(&path, options.guard.ballast_bytes)?;
@@ -228,9 +222,7 @@ impl RaftStore {
         let raft = raft.map_err(|error| failure.or(&error))?;
         let (lease_calls, lease_queue) = mpsc::unbounded_channel();
         let (proposals, proposal_queue) = mpsc::channel(proposals::QUEUE_CAPACITY);
-        let leadership = Leadership::new();
-        let changing = Arc::default();
-        let tasks = Tasks::new();
+        let (leadership, changing, tasks) = (Leadership::new(), Arc::default(), Tasks::new());
         let store = Self {
             raft,
             keyspace,
@@ -246,14 +238,12 @@ impl RaftStore {
             tasks,
             open,
         };
-        let server = store.raft.server_metrics();
-        let data = store.raft.data_metrics();
+        let (server, data) = (store.raft.server_metrics(), store.raft.data_metrics());
         let leader_contact = store.local.leader_contact.subscribe();
         store.raft.runtime_config().elect(store.local.service.out_of_service().is_none());
 
         let publisher = leader::publish(options.id, server, data, leader_contact, store.leadership.clone());
-        let closing = store.local.closing.clone();
-        let store_failure = store.failure.clone();
+        let (closing, store_failure) = (store.local.closing.clone(), store.failure.clone());
         store.tasks.spawn("raft-leader", async move {
             publisher.await;
             if !closing.is_cancelled() {

@@ -92,8 +92,7 @@ impl Survivor {
             payload: EntryPayload::Membership(membership),
         };
 
-        let mut batch = WriteBatch::default();
-        let family = self.database.family(LOG);
+        let (mut batch, family) = (WriteBatch::default(), self.database.family(LOG));
         if self.log_is_behind {
             batch.delete_range_cf(family, log::key(0), log::key(u64::MAX));
             records::put(&self.database, &mut batch, PURGED, &self.last);

@@ -60,8 +60,7 @@ fn audit_id(cluster: &Cluster, path: &str, token: &str) -> String {
 #[test]
 fn requests_are_logged_as_the_policy_says_to_a_rotated_file() {
     let dir = tempfile::tempdir().expect("create directory");
-    let policy = dir.path().join("policy.yaml");
-    let log = dir.path().join("logs/audit.log");
+    let (policy, log) = (dir.path().join("policy.yaml"), dir.path().join("logs/audit.log"));
     fs::write(&policy, POLICY).expect("write policy");
     let flags = [format!("--audit-policy-file={}", policy.display()), format!("--audit-log-path={}", log.display())];
     let cluster = Cluster::up_with(&[&flags[0], &flags[1], "--audit-log-maxsize=1", "--audit-log-maxbackup=2"]);

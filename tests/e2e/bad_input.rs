@@ -73,12 +73,10 @@ fn invalid_options_are_rejected_before_any_data_is_written() {
 #[test]
 fn startup_errors_are_one_actionable_line() {
     let dir = tempfile::tempdir().expect("create directory");
-    let data = dir.path().join("data");
-    let file = dir.path().join("file");
+    let (data, file) = (dir.path().join("data"), dir.path().join("file"));
     fs::write(&file, "").expect("write data");
 
-    let data = data.to_str().expect("valid string");
-    let below_file = file.join("data");
+    let (data, below_file) = (data.to_str().expect("valid string"), file.join("data"));
     let below_file = below_file.to_str().expect("valid string");
     for (args, expected) in [
         (&["server", "--listen", "127.0.0.1:0", "--data-dir", below_file][..], "--data-dir"),

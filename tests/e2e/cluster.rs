@@ -371,8 +371,7 @@ impl Cluster {
     /// Runs kubectl, asserts success and returns stdout.
     pub fn kubectl(&self, arguments: &[&str]) -> String {
         let output = self.try_kubectl(arguments);
-        let out = String::from_utf8_lossy(&output.stdout);
-        let err = String::from_utf8_lossy(&output.stderr);
+        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "kubectl {arguments:?}: {out}{err}{}", self.last_logs());
         out.into_owned()
     }
@@ -380,8 +379,7 @@ impl Cluster {
     /// Like [`Self::kubectl`], with `input` on stdin.
     pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> String {
         let output = self.try_kubectl_with(arguments, input);
-        let out = String::from_utf8_lossy(&output.stdout);
-        let err = String::from_utf8_lossy(&output.stderr);
+        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "kubectl {arguments:?}: {out}{err}{}", self.last_logs());
         out.into_owned()
     }

@@ -89,8 +89,7 @@ fn pushed_and_imported_images_run_on_a_node_that_joins_later() {
 
 #[test]
 fn import_succeeds_on_the_node_when_it_cannot_be_published() {
-    let mut cluster = Cluster::split();
-    let other = Cluster::server();
+    let (mut cluster, other) = (Cluster::split(), Cluster::server());
     cluster.kill();
     let (_, report) = succeeded(image(&cluster, &["import", "counter-cli.wasm", "--name", "offline:v1"]));
     assert!(report.contains("on this node only: failed to reach"), "{report}");
@@ -117,8 +116,7 @@ struct Oras<'a> {
 impl Oras<'_> {
     /// Runs `oras` in the directory of the guests. `HOST` in `arguments` stands for the server's address.
     fn run(&self, arguments: &str, credentials: &[&str]) -> Output {
-        let data = self.cluster.data();
-        let url = self.cluster.url();
+        let (data, url) = (self.cluster.data(), self.cluster.url());
         let mut command = Command::new(&self.binary);
         command.args(arguments.replace("HOST", url.trim_start_matches("https://")).split(' ')).args(credentials);
         command.env("SSL_CERT_FILE", data.join("server/pki/ca.crt")).env("HOME", data);
@@ -167,8 +165,7 @@ fn oras_pushes_and_pulls_with_the_clusters_credentials_and_rbac() {
     assert_eq!(succeeded(oras.run("repo ls HOST", &password)).0, "app\ndefault/app");
 
     // A node's client certificate may only pull.
-    let pem = cluster.data().join("agent/identity/kubelet-client.pem");
-    let pulled = cluster.data().join("pulled");
+    let (pem, pulled) = (cluster.data().join("agent/identity/kubelet-client.pem"), cluster.data().join("pulled"));
     let node = ["--cert-file", text(&pem), "--key-file", text(&pem)];
     succeeded(oras.run(&format!("pull HOST/app:v1 --output {}", text(&pulled)), &node));
     let read = |path: PathBuf| fs::read(path).expect("read file");

@@ -52,9 +52,7 @@ fn precedence_is_flag_then_environment_then_file_then_default() {
 #[test]
 fn server_uses_config_file_and_rejects_an_invalid_one() {
     let dir = tempfile::tempdir().expect("create directory");
-    let file = dir.path().join("config.yaml");
-    let data = dir.path().join("data");
-    let port = free_port();
+    let (file, data, port) = (dir.path().join("config.yaml"), dir.path().join("data"), free_port());
     let server = || {
         let mut command = coracle();
         command.args(["server", "--config"]).arg(&file);

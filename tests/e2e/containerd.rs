@@ -67,8 +67,7 @@ struct Containerd {
 
 impl Containerd {
     fn start() -> Self {
-        let dir = tempfile::tempdir().expect("create directory");
-        let registry = Registry::start();
+        let (dir, registry) = (tempfile::tempdir().expect("create directory"), Registry::start());
         let path = |name: &str| dir.path().join(name);
         let config = format!(
             r#"

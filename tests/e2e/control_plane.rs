@@ -66,8 +66,7 @@ fn pods_scheduled_together_bind_distinct_volumes() {
         "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"});
 
     let volume_and_claim = |name: &str| {
-        let size = json!({"storage": "1Gi"});
-        let modes = json!(["ReadWriteOnce"]);
+        let (size, modes) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
         [
             json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
                 "spec": {"storageClassName": "disks", "accessModes": modes, "capacity": size, "hostPath": {"path": "/disk"}}}),
@@ -200,8 +199,7 @@ fn foreground_pod_deletion_does_not_deadlock_with_ephemeral_pvc() {
 #[test]
 fn pdb_is_recomputed_when_its_pods_are_adopted() {
     let cluster = server();
-    let labels = json!({"app": "web"});
-    let spec = pod("web", json!({"nodeName": "a"}))["spec"].take();
+    let (labels, spec) = (json!({"app": "web"}), pod("web", json!({"nodeName": "a"}))["spec"].take());
     let selector = json!({"matchLabels": labels});
     create(&cluster, [node("a", 9, "True"), pod("web", spec.clone())]);
     set_status(&cluster, "pod/web", &json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}));

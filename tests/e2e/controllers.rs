@@ -30,8 +30,7 @@ fn cron_job_recovers_a_job_that_the_previous_leader_did_not_record() {
         &json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "c"}, "spec": spec}).to_string(),
     );
 
-    let name = "c-28401120";
-    let scheduled = "2024-01-01T00:00:00Z";
+    let (name, scheduled) = ("c-28401120", "2024-01-01T00:00:00Z");
     let uid = cluster.field("cronjob/c", ".metadata.uid");
     let metadata = json!({
         "name": name,

@@ -28,8 +28,7 @@ fn acknowledged_writes_and_running_pods_survive_sigkill() {
     for round in 0..3 {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = {
-            let kubeconfig = cluster.data().join("admin.kubeconfig");
-            let stop = stop.clone();
+            let (kubeconfig, stop) = (cluster.data().join("admin.kubeconfig"), stop.clone());
             let kubectl = crate::cluster::root().join(".tools/bin/kubectl");
             std::thread::spawn(move || {
                 let mut acknowledged = Vec::new();
@@ -78,8 +77,7 @@ fn pods_keep_serving_while_agent_is_killed() {
     let runtime = cluster.runtime_pid();
     let stop = Arc::new(AtomicBool::new(false));
     let client = {
-        let stop = stop.clone();
-        let addresses = addresses.clone();
+        let (stop, addresses) = (stop.clone(), addresses.clone());
         std::thread::spawn(move || {
             let mut requests = 0;
             while !stop.load(Ordering::Relaxed) {

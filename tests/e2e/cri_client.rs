@@ -44,8 +44,7 @@ pub fn run(script: &str, socket: &Path, arguments: &[&str]) -> Result<String, St
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .output()
         .expect("run python");
-    let out = String::from_utf8_lossy(&output.stdout);
-    let err = String::from_utf8_lossy(&output.stderr);
+    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if output.status.success() {
         Ok(out.into_owned())
     } else {

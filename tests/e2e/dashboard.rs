@@ -1,4 +1,4 @@
-//! `coracle dashboard`. The checks in the browser are in `src/cmd/dashboard/web/test`.
+//! `coracle dashboard`. The checks in the browser are in `src/dashboard/web/test`.
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, coracle, isolate_from_host, kubectl_path, root, st
 
 #[test]
 fn dashboard_works_in_chromium() {
-    let web = root().join("src/cmd/dashboard/web");
+    let web = root().join("src/dashboard/web");
     let playwright = web.join("node_modules/playwright-core");
     assert!(playwright.exists(), "{} is missing: `scripts/setup.sh test` fetches it", playwright.display());
 
@@ -22,8 +22,7 @@ fn dashboard_works_in_chromium() {
         .env("TEST_DATA_DIR", cluster.data())
         .output()
         .expect("run npm");
-    let out = String::from_utf8_lossy(&output.stdout);
-    let err = String::from_utf8_lossy(&output.stderr);
+    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && out.contains("ok 1"), "{out}{err}{}", cluster.last_logs());
 }
 
@@ -49,8 +48,8 @@ fn browser_is_opened_without_the_token_in_its_arguments() {
         let text = fs::read_to_string(&arguments_file).unwrap_or_default();
         text.strip_suffix('\n').map(str::to_owned).ok_or(text)
     });
-    let mode = fs::metadata(&redirect).map(|file| file.permissions().mode());
-    let content = fs::read_to_string(&redirect);
+    let (mode, content) =
+        (fs::metadata(&redirect).map(|file| file.permissions().mode()), fs::read_to_string(&redirect));
     assert!(Command::new("kill").args(["-TERM", &process.id().to_string()]).status().expect("run kill").success());
     assert!(process.wait().expect("wait for process").success());
 

@@ -44,8 +44,7 @@ impl Report {
 #[test]
 fn new_host_is_checked_without_changes() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let data = dir.path().join("data");
-    let config = dir.path().join("config.yaml");
+    let (data, config) = (dir.path().join("data"), dir.path().join("config.yaml"));
     let doctor = |settings: &str| {
         fs::write(&config, format!("ingress: false\nkubelet-listen: 127.0.0.1:0\n{settings}\n"))
             .expect("write succeeds");

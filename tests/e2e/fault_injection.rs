@@ -2,9 +2,13 @@
 //! watch.
 //!
 //! The simulated hosts, workload and checks come from `nemesis` (`tests/nemesis`), which supports runs of any length.
-//! These are the short runs. A test group in `.config/nextest.toml` runs them one at a time.
+//! These are the short runs for every test pass.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use nemesis::{
     faults::{Fault, weighted},
@@ -37,7 +41,9 @@ fn options(agents: usize, plan: Plan) -> Options {
 
 /// Re-executes `test` in new namespaces and runs it there. Returns the summary in the child and `None` in the parent.
 fn run_in_namespaces(test: &str, options: &Options) -> Option<Summary> {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     if !namespaces::inside() {
+        let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let status = namespaces::run_inside(["--exact", test, "--nocapture"]).expect("run unshare");
         assert!(status.success(), "the re-executed test failed, see its output above: {status}");
         return None;

@@ -301,8 +301,7 @@ fn full_server_leaves_service_unless_the_quorum_needs_it() {
 
 #[test]
 fn snapshot_is_rejected_when_it_would_use_the_disks_reserve() {
-    let cluster = Cluster::server();
-    let disk = Disk::new("48m");
+    let (cluster, disk) = (Cluster::server(), Disk::new("48m"));
     let save = || {
         let mut command = coracle();
         command.args(["snapshot", "save", "--data-dir"]).arg(cluster.data()).arg(disk.path());

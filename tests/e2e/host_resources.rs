@@ -48,8 +48,7 @@ impl HostResources {
 
     /// Returns every path under the agent's data directory, including the runtime's.
     pub fn files(&self) -> BTreeSet<PathBuf> {
-        let mut found = BTreeSet::new();
-        let mut open = vec![self.agent.clone()];
+        let (mut found, mut open) = (BTreeSet::new(), vec![self.agent.clone()]);
         while let Some(dir) = open.pop() {
             found.extend(fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path()));
             open.extend(subdirs(&dir));
@@ -149,8 +148,7 @@ impl HostResources {
     pub fn clear(&self) {
         // A killed process stays in its cgroup briefly. This runs in `Drop`, so a timeout must not panic.
         let _ = poll(TIMEOUT, || {
-            let processes = self.processes();
-            let cgroups = self.cgroups();
+            let (processes, cgroups) = (self.processes(), self.cgroups());
             if processes.is_empty() && cgroups.is_empty() {
                 return Ok(());
             }

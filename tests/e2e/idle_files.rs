@@ -73,8 +73,7 @@ fn files_of_idle_pods_are_created_on_first_use() {
     cluster.wait_for("condition=Ready", "pod/blocked");
 
     let descriptors = || proc_entries(cluster.runtime_pid(), "fd").count();
-    let watches = inotify_watches(&cluster);
-    let descriptors_before = descriptors();
+    let (watches, descriptors_before) = (inotify_watches(&cluster), descriptors());
     cluster
         .apply(&String::from_iter((0..REPLICAS).map(|number| pod(&format!("p{number}"), WITHOUT_FILES, "settings"))));
     cluster.kubectl(&["wait", "--for=condition=Ready", "pods", "--all", "--timeout=60s"]);

@@ -56,8 +56,7 @@ fn read_secret_as(cluster: &Cluster, user: &str, group: &str, namespace: &str) -
 fn data_is_private_to_its_namespace_and_is_deleted_with_it() {
     let cluster = Cluster::up();
     cluster.import("probe-keyvalue.wasm", IMAGE);
-    let owner = start_guest(&cluster, "owner");
-    let other = start_guest(&cluster, "other");
+    let (owner, other) = (start_guest(&cluster, "owner"), start_guest(&cluster, "other"));
     call(owner, "/set/secret/hunter2");
     assert_eq!(call(owner, "/get/secret"), "hunter2");
     assert_eq!(
@@ -132,8 +131,7 @@ impl Replicated {
         let token = this.hosts.token(&[0], "agent").await.expect("get token");
         for node in 0..2 {
             this.hosts.start_agent(node, Some(&token)).await.expect("start agent");
-            let guest = guest("probe-keyvalue.wasm");
-            let disk = this.hosts.machines().at(agent_port(node)).disk();
+            let (guest, disk) = (guest("probe-keyvalue.wasm"), this.hosts.machines().at(agent_port(node)).disk());
             let [guest, disk] = [&*guest, disk].map(|path| path.to_str().expect("valid string"));
             this.hosts.local(&["image", "import", guest, "--name", IMAGE, "--data-dir", disk]).await.expect("import");
         }
@@ -161,8 +159,7 @@ impl Replicated {
     /// Has each of `clients` threads, spread over the replicas, request `path` ten times. Meanwhile calls `fault` with
     /// the number of completed requests. Returns the numbers in all responses, sorted.
     fn load(&self, clients: usize, path: &str, fault: impl FnOnce(&AtomicUsize)) -> Vec<u64> {
-        let completed = AtomicUsize::new(0);
-        let started = Instant::now();
+        let (completed, started) = (AtomicUsize::new(0), Instant::now());
         let client = |(pod, node): (SocketAddr, usize)| {
             self.hosts.machines().at(agent_port(node)).network().enter().expect("enter network namespace");
             let mut numbers: Vec<u64> = Vec::new();
@@ -210,8 +207,7 @@ fn concurrent_increments_add_up_across_replicas_and_a_leader_kill() {
         return assert!(status.success(), "the re-executed test failed, see its output above: {status}");
     }
 
-    let dir = tempfile::tempdir().expect("create directory");
-    let runtime = Runtime::new().expect("create runtime");
+    let (dir, runtime) = (tempfile::tempdir().expect("create directory"), Runtime::new().expect("create runtime"));
     let cluster = runtime.block_on(Replicated::start(dir.path()));
     let each_once = |total: u64| (1..=total).collect::<Vec<_>>();
     assert_eq!(cluster.load(4, "/swap/swapped", |_| ()), each_once(40));

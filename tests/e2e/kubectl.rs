@@ -175,8 +175,7 @@ fn service_account_token_is_authorized_by_rbac() {
 
     let token = cluster.kubectl(&["create", "token", "reader"]);
     let with_token = |arguments: &[&str]| {
-        let server = cluster.url();
-        let token = token.trim();
+        let (server, token) = (cluster.url(), token.trim());
         let server = ["--server", &server, "--token", token, "--insecure-skip-tls-verify", "--kubeconfig=/dev/null"];
         let mut command = cluster.kubectl_command(&[]);
         command.args(server).args(arguments).output().expect("run kubectl")

@@ -1,41 +1,261 @@
-//! Checks the dependencies between crates, as `cargo metadata` reports them, against the rules in `ARCHITECTURE.md`.
+//! Checks the crate layering against `cargo metadata`.
+//!
+//! A crate may depend only on the workspace crates listed for it, and some libraries are restricted to specific crates.
+//! Record every new dependency edge both here and in `ARCHITECTURE.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
     process::Command,
 };
 
 use serde_json::Value;
 
-/// Each directory of `src`, with the other groups that its crates may depend on. Those are always earlier in the list.
-const GROUPS: &[(&str, &[&str])] = &[
-    ("util", &[]),
-    ("api", &["util"]),
-    ("image", &["util"]),
-    ("store", &["util", "api"]),
-    ("network", &["util", "api"]),
-    ("control-plane", &["util", "api", "store", "network"]),
-    ("wasm", &["util", "api", "image", "network"]),
-    ("node", &["util", "api", "image", "network", "wasm"]),
-    ("cmd", &["util", "api", "image", "store", "network", "control-plane", "wasm", "node"]),
-];
-
-/// Crates, with the crates that they must not reach, even through others, although their groups would allow it.
-const FORBIDDEN: &[(&[&str], &[&str])] = &[
-    // API types are pure functions.
-    (&["apimachinery", "cel", "apis"], &["component-base", "fs-utils", "net-utils", "api-client", "cri"]),
-    // Components access objects only through the API.
-    (&["controller-manager", "scheduler"], &["storage", "apiserver", "admission", "auth"]),
-    (&["agent", "dashboard"], &["storage", "apiserver", "server"]),
-    // The API server sees the store only through the `Store` trait.
-    (&["apiserver", "etcd", "keyvalue", "registry"], &["raft"]),
-    // The kubelet needs only CRI from a runtime.
-    (&["kubelet", "agent", "server"], &["runtime", "runtime-wasm", "runtime-oci", "images"]),
-    // The runtime has no credentials for the API.
-    (&["runtime"], &["api-client", "kubelet"]),
-    (&["runtime-oci"], &["runtime-wasm", "images"]),
-    (&["server"], &["agent", "kubelet"]),
+/// Each workspace crate, with the workspace crates that it may depend on.
+const EDGES: &[(&str, &[&str])] = &[
+    ("apimachinery", &[]),
+    ("component-base", &[]),
+    ("api-client", &["apimachinery"]),
+    ("fs-utils", &[]),
+    ("net-utils", &[]),
+    ("mount-utils", &["fs-utils"]),
+    ("bootstrap-token", &["component-base"]),
+    ("encryption", &["component-base", "fs-utils"]),
+    ("cel", &["apimachinery"]),
+    ("apis", &["cel", "apimachinery"]),
+    ("storage", &["apimachinery", "fs-utils"]),
+    ("raft", &["storage", "component-base", "apimachinery"]),
+    ("auth", &["apimachinery", "component-base", "bootstrap-token", "fs-utils"]),
+    ("auth-plugins", &["component-base", "fs-utils", "auth", "cel", "apimachinery", "net-utils"]),
+    ("admission", &["cluster-network", "auth", "apis", "apimachinery", "component-base"]),
+    ("cri", &["component-base", "apimachinery", "fs-utils", "net-utils"]),
+    ("cri-streaming", &["net-utils", "cri", "component-base"]),
+    ("runtime-ipc", &["net-utils"]),
+    ("cni", &["fs-utils", "apimachinery", "cluster-network", "netlink", "nftables"]),
+    (
+        "apiserver",
+        &[
+            "fs-utils",
+            "service-traffic",
+            "cluster-network",
+            "storage",
+            "auth",
+            "auth-plugins",
+            "admission",
+            "apis",
+            "cel",
+            "apimachinery",
+            "component-base",
+            "net-utils",
+        ],
+    ),
+    ("keyvalue", &["storage", "runtime-ipc", "component-base"]),
+    ("etcd", &["storage", "apimachinery", "component-base", "net-utils"]),
+    ("registry", &["raft", "storage", "auth", "component-base", "fs-utils"]),
+    ("spin-app", &[]),
+    ("disk-quota", &["fs-utils"]),
+    ("wasm-capabilities", &["spin-app", "runtime-ipc", "fs-utils", "component-base", "disk-quota"]),
+    ("image-reference", &[]),
+    (
+        "images",
+        &["image-reference", "net-utils", "spin-app", "component-base", "apimachinery", "fs-utils", "mount-utils"],
+    ),
+    (
+        "runtime-wasm",
+        &[
+            "wasm-shell",
+            "disk-quota",
+            "spin-app",
+            "wasm-capabilities",
+            "cri",
+            "images",
+            "cni",
+            "component-base",
+            "apimachinery",
+            "cri-streaming",
+            "runtime-ipc",
+            "fs-utils",
+            "mount-utils",
+        ],
+    ),
+    ("wasm-shell", &["fs-utils", "disk-quota"]),
+    ("runtime-oci", &["cri", "cni", "component-base", "apimachinery", "cri-streaming", "fs-utils", "mount-utils"]),
+    (
+        "runtime",
+        &[
+            "service-traffic",
+            "cri",
+            "images",
+            "cluster-network",
+            "runtime-wasm",
+            "disk-quota",
+            "runtime-oci",
+            "cni",
+            "component-base",
+            "apimachinery",
+            "cri-streaming",
+            "runtime-ipc",
+            "fs-utils",
+            "mount-utils",
+            "net-utils",
+        ],
+    ),
+    ("event-recorder", &["component-base"]),
+    ("component-helpers", &["apimachinery"]),
+    (
+        "controller-manager",
+        &[
+            "service-traffic",
+            "cluster-network",
+            "api-client",
+            "component-helpers",
+            "event-recorder",
+            "apimachinery",
+            "component-base",
+            "bootstrap-token",
+        ],
+    ),
+    ("scheduler", &["api-client", "component-helpers", "event-recorder", "cel", "apimachinery", "component-base"]),
+    (
+        "kubelet",
+        &[
+            "service-traffic",
+            "cluster-network",
+            "ingress-config",
+            "image-reference",
+            "api-client",
+            "cri",
+            "runtime-ipc",
+            "component-helpers",
+            "event-recorder",
+            "apis",
+            "apimachinery",
+            "component-base",
+            "cri-streaming",
+            "fs-utils",
+            "mount-utils",
+            "net-utils",
+        ],
+    ),
+    (
+        "kube-proxy",
+        &[
+            "service-traffic",
+            "api-client",
+            "cni",
+            "apimachinery",
+            "cluster-network",
+            "component-base",
+            "runtime-ipc",
+            "net-utils",
+            "nftables",
+        ],
+    ),
+    ("cluster-network", &[]),
+    ("service-traffic", &["component-base"]),
+    ("lan-discovery", &[]),
+    ("netlink", &[]),
+    ("nftables", &["netlink"]),
+    ("node-network", &["api-client", "cluster-network", "component-base", "netlink", "nftables"]),
+    (
+        "node-tunnel",
+        &["api-client", "cluster-network", "cni", "component-base", "net-utils", "netlink", "nftables", "runtime-ipc"],
+    ),
+    ("network-policy", &["api-client", "apimachinery", "cluster-network", "component-base", "nftables"]),
+    ("ingress-config", &[]),
+    ("ingress-controller", &["api-client", "apimachinery", "component-base", "event-recorder", "ingress-config"]),
+    (
+        "ingress-proxy",
+        &["service-traffic", "api-client", "cluster-network", "component-base", "ingress-config", "net-utils"],
+    ),
+    ("dashboard", &["bootstrap-token", "component-base", "net-utils"]),
+    ("dns", &["api-client", "component-base", "net-utils"]),
+    (
+        "server",
+        &[
+            "lan-discovery",
+            "api-client",
+            "cluster-network",
+            "raft",
+            "encryption",
+            "etcd",
+            "event-recorder",
+            "keyvalue",
+            "runtime-ipc",
+            "registry",
+            "storage",
+            "auth",
+            "auth-plugins",
+            "admission",
+            "apiserver",
+            "apis",
+            "controller-manager",
+            "ingress-controller",
+            "scheduler",
+            "apimachinery",
+            "component-base",
+            "bootstrap-token",
+            "fs-utils",
+            "net-utils",
+        ],
+    ),
+    (
+        "agent",
+        &[
+            "lan-discovery",
+            "service-traffic",
+            "api-client",
+            "kubelet",
+            "kube-proxy",
+            "dns",
+            "encryption",
+            "cluster-network",
+            "event-recorder",
+            "node-network",
+            "node-tunnel",
+            "network-policy",
+            "ingress-config",
+            "ingress-proxy",
+            "cni",
+            "apimachinery",
+            "component-base",
+            "bootstrap-token",
+            "runtime-ipc",
+            "fs-utils",
+            "net-utils",
+        ],
+    ),
+    (
+        "cli",
+        &[
+            "net-utils",
+            "mount-utils",
+            "auth-plugins",
+            "dashboard",
+            "nftables",
+            "node-network",
+            "server",
+            "agent",
+            "cluster-network",
+            "runtime",
+            "images",
+            "cri",
+            "kubelet",
+            "apimachinery",
+            "component-base",
+            "bootstrap-token",
+            "fs-utils",
+            "api-client",
+            "spin-app",
+        ],
+    ),
+    ("coracle", &["cli"]),
+    ("bench", &["etcd", "raft", "cri", "component-base", "net-utils", "nemesis"]),
+    ("power-cuts", &["raft", "storage"]),
+    ("nemesis", &["etcd", "mount-utils"]),
+    ("fuzzer", &[]),
+    ("test-support", &[]),
+    ("base2histogram", &[]),
+    ("workspace-hack", &[]),
 ];
 
 /// Third-party libraries, with the only crates that may depend on them.
@@ -48,126 +268,47 @@ const BELONGS_TO: &[(&str, &[&str])] = &[
     ("libcontainer", &["runtime-oci"]),
 ];
 
-/// The crates of the workspace, by name.
-struct Workspace(BTreeMap<String, Crate>);
-
-struct Crate {
-    /// `None` for the benchmarks and the test tools, which may depend on anything.
-    group: Option<String>,
-    /// Normal dependencies. Dev and build dependencies are unrestricted.
-    dependencies: BTreeSet<String>,
+fn packages() -> Vec<Value> {
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
+        .current_dir(crate::cluster::root())
+        .output()
+        .expect("cargo runs");
+    let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo's JSON");
+    metadata["packages"].as_array().expect("packages").clone()
 }
 
-impl Workspace {
-    fn load() -> Self {
-        let output = Command::new(env!("CARGO"))
-            .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
-            .current_dir(crate::cluster::root())
-            .output()
-            .expect("cargo runs");
-        let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo's JSON");
-        let text = |value: &Value| value.as_str().expect("a string").to_owned();
-        let root = text(&metadata["workspace_root"]);
-
-        let mut crates = BTreeMap::new();
-        for package in metadata["packages"].as_array().expect("packages") {
-            let manifest = text(&package["manifest_path"]);
-            let group = group_of(Path::new(&manifest).strip_prefix(&root).expect("a path in the workspace"));
-            let all = package["dependencies"].as_array().expect("dependencies");
-            let normal = all.iter().filter(|dependency| dependency["kind"].is_null());
-            let dependencies = normal.map(|dependency| text(&dependency["name"])).collect();
-            crates.insert(text(&package["name"]), Crate { group, dependencies });
-        }
-        Self(crates)
-    }
-
-    /// Returns the dependencies that [`GROUPS`] does not allow, as `FROM -> TO`.
-    fn upward_dependencies(&self) -> Vec<String> {
-        let groups: BTreeMap<&str, &[&str]> = GROUPS.iter().copied().collect();
-        let mut found = Vec::new();
-        for (name, package) in &self.0 {
-            let Some(group) = package.group.as_deref() else { continue };
-            let allowed = groups.get(group).unwrap_or_else(|| panic!("{name} is in the unknown group {group}"));
-
-            for dependency in &package.dependencies {
-                let Some(target) = self.0.get(dependency) else { continue };
-                if !target.group.as_deref().is_some_and(|target| target == group || allowed.contains(&target)) {
-                    found.push(format!("{name} -> {dependency}"));
-                }
-            }
-        }
-        found
-    }
-
-    fn reaches(&self, from: &str, to: &str) -> bool {
-        let mut pending = vec![from];
-        let mut visited = BTreeSet::new();
-        while let Some(name) = pending.pop() {
-            if visited.insert(name) {
-                pending.extend(self.0.get(name).iter().flat_map(|package| &package.dependencies).map(String::as_str));
-            }
-        }
-        visited.contains(to)
-    }
-}
-
-/// Returns the group of the crate with this manifest path, which is relative to the workspace.
-fn group_of(manifest: &Path) -> Option<String> {
-    let parts: Vec<&str> = manifest.iter().filter_map(|part| part.to_str()).collect();
-    match parts[..] {
-        ["Cargo.toml"] => Some("cmd".to_owned()),
-        ["raft", ..] => Some("store".to_owned()),
-        ["src", group, _, "Cargo.toml"] => Some(group.to_owned()),
-        ["bench" | "tests", ..] => None,
-        _ => panic!("{} is in no group", manifest.display()),
-    }
+/// Returns the normal dependencies of a package. Dev and build dependencies are unrestricted.
+fn dependencies(package: &Value) -> BTreeSet<&str> {
+    let all = package["dependencies"].as_array().expect("dependencies");
+    all.iter()
+        .filter(|dependency| dependency["kind"].is_null())
+        .filter_map(|dependency| dependency["name"].as_str())
+        .filter(|name| *name != "workspace-hack")
+        .collect()
 }
 
 #[test]
-fn groups_are_ordered() {
-    for (index, (group, allowed)) in GROUPS.iter().enumerate() {
-        for lower in *allowed {
-            assert!(GROUPS[..index].iter().any(|(name, _)| name == lower), "{lower} is not below {group}");
-        }
-    }
-}
-
-#[test]
-fn no_crate_depends_on_a_higher_group() {
-    assert_eq!(Workspace::load().upward_dependencies(), [""; 0]);
-}
-
-#[test]
-fn upward_sideways_and_test_tool_dependencies_are_detected() {
-    for (from, to) in [("net-utils", "apimachinery"), ("kubelet", "storage"), ("cli", "test-support")] {
-        let mut workspace = Workspace::load();
-        workspace.0.get_mut(from).expect("a crate").dependencies.insert(to.to_owned());
-        assert_eq!(workspace.upward_dependencies(), [format!("{from} -> {to}")]);
-    }
-}
-
-#[test]
-fn components_stay_behind_their_interfaces() {
-    let workspace = Workspace::load();
-    assert!(workspace.reaches("coracle", "storage"));
-
-    for (sources, targets) in FORBIDDEN {
-        for source in *sources {
-            for target in *targets {
-                assert!(workspace.0.contains_key(*source), "{source} is not a crate");
-                assert!(workspace.0.contains_key(*target), "{target} is not a crate");
-                assert!(!workspace.reaches(source, target), "{source} must not depend on {target}");
-            }
+fn crates_use_only_what_their_layer_allows() {
+    let allowed: BTreeMap<&str, &[&str]> = EDGES.iter().copied().collect();
+    let packages = packages();
+    let names: BTreeSet<&str> = packages.iter().filter_map(|package| package["name"].as_str()).collect();
+    assert_eq!(names, allowed.keys().copied().collect(), "every crate is in the table and every row is a crate");
+    for package in &packages {
+        let name = package["name"].as_str().expect("a name");
+        for dependency in dependencies(package).intersection(&names) {
+            assert!(allowed[name].contains(dependency), "{name} may not use {dependency}");
         }
     }
 }
 
 #[test]
 fn libraries_stay_behind_the_crate_that_owns_them() {
-    for (name, package) in &Workspace::load().0 {
+    for package in &packages() {
+        let name = package["name"].as_str().expect("a name");
         for (library, owners) in BELONGS_TO {
-            let is_allowed = !package.dependencies.contains(*library) || owners.contains(&name.as_str());
-            assert!(is_allowed, "{name} names {library}, which belongs to {owners:?}");
+            let uses = dependencies(package).contains(library);
+            assert!(!uses || owners.contains(&name), "{name} names {library}, which belongs to {owners:?}");
         }
     }
 }

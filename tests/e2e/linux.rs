@@ -161,9 +161,7 @@ fn container_survives_runtime_kill_and_restarts_after_shim_kill() {
         assert!(killed.success());
     };
     let id = || cluster.field("pod/daemon", ".status.containerStatuses[0].containerID");
-    let container = id();
-    let processes = host_resources(&cluster).processes();
-    let runtime = cluster.runtime_pid();
+    let (container, processes, runtime) = (id(), host_resources(&cluster).processes(), cluster.runtime_pid());
     kill(runtime);
 
     // Only a restarted runtime can run this Pod.

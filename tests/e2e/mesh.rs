@@ -88,8 +88,7 @@ impl Mesh {
         command.arg("--kubeconfig").arg(self.cluster.dir().join("s1.kubeconfig")).args(arguments);
         let output = run(command.env("HOME", self.cluster.dir()), input);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let out = text(&output.stdout);
-        let error = text(&output.stderr);
+        let (out, error) = (text(&output.stdout), text(&output.stderr));
         assert!(output.status.success(), "kubectl {arguments:?}: {out}{error}{}", self.logs());
         out
     }
@@ -204,8 +203,7 @@ fn pods_communicate_across_nodes_and_detect_node_loss() {
     let image = namespaces::is_root().then(|| mesh.registry.image());
     mesh.kubectl(&["apply", "-f", "-"], &pods(image.as_deref()));
     mesh.kubectl(&["wait", "--for", "condition=Ready", "pod", "--all", "--timeout=60s"], "");
-    let near = format!("{}:8080", mesh.address("near"));
-    let far = format!("{}:80", mesh.address("far"));
+    let (near, far) = (format!("{}:8080", mesh.address("near")), format!("{}:80", mesh.address("far")));
 
     check_wasm_to_wasm(&mesh, &near, &far);
     if image.is_some() {
@@ -323,8 +321,7 @@ fn check_redirect_survives_firewall_reload(mesh: &Mesh, far: &str) {
     let flush = mesh.machine(0).network().command("nft").args(["flush", "ruleset"]).status();
     assert!(flush.expect("run nft").success());
 
-    let host = mesh.machine(0).network();
-    let far = far.parse().expect("valid address");
+    let (host, far) = (mesh.machine(0).network(), far.parse().expect("valid address"));
     in_network(host, || poll(DETECTION_TIMEOUT, || http::get(far, "/"))).expect("TCP after the flush");
     assert_eq!(mesh.exchange(host, udp_targets(mesh, "udp-far")[0], b"hello").0, "udp-far");
 }

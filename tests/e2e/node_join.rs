@@ -47,8 +47,10 @@ fn node_joins_with_token_and_restarts_without_it() {
     cluster.wait_for("condition=Available", "deployment/hello-http");
 
     // Pod IPs come from the CIDR that the cluster assigned to the node.
-    let cidr = cluster.field("node/node", ".spec.podCIDR");
-    let pod = cluster.kubectl(&["get", "pods", "-o", "jsonpath={.items[0].status.podIP}"]);
+    let (cidr, pod) = (
+        cluster.field("node/node", ".spec.podCIDR"),
+        cluster.kubectl(&["get", "pods", "-o", "jsonpath={.items[0].status.podIP}"]),
+    );
     let network = |address: &str| address.split('.').take(2).collect::<Vec<_>>().join(".");
     assert_eq!(network(&cidr), network(&pod), "{pod} must be in {cidr}");
 
@@ -80,8 +82,7 @@ fn node_joins_with_token_and_restarts_without_it() {
 
 #[test]
 fn rejected_join_reports_the_cause() {
-    let cluster = Cluster::server();
-    let other = Cluster::server();
+    let (cluster, other) = (Cluster::server(), Cluster::server());
     let url = cluster.url();
     let join_error_with =
         |file: &PathBuf| join_error(&cluster, &["--join", &url, "--token-file", file.to_str().expect("valid path")]);

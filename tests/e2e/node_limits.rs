@@ -32,8 +32,7 @@ fn check_shortage(cluster: &Cluster, reason: &str, fix: &str, relieve: impl FnOn
     assert_eq!(cluster.field("node/node", ".status.conditions[?(@.type==\"OutOfCapacity\")].reason"), reason);
 
     let name = reason.to_lowercase();
-    let bound = format!("pod/{name}-bound");
-    let pending = format!("pod/{name}");
+    let (bound, pending) = (format!("pod/{name}-bound"), format!("pod/{name}"));
     bind_pod(cluster, &format!("{name}-bound"));
     cluster.wait_for(&format!("jsonpath={{.status.reason}}={reason}"), &bound);
     let message = cluster.field(&bound, ".status.message");
@@ -75,8 +74,7 @@ fn node_rejects_pods_at_its_limits_on_open_files_and_instances() {
 fn node_rejects_pods_at_its_limits_on_memory_maps_and_memory() {
     test_support::require_root!();
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let maps = dir.path().join("maps");
-    let meminfo = dir.path().join("meminfo");
+    let (maps, meminfo) = (dir.path().join("maps"), dir.path().join("meminfo"));
     let set_maps = |count: &str| fs::write(&maps, count).expect("write succeeds");
     let set_available = |mebibytes: u32| {
         let text = format!("MemTotal: {} kB\nMemAvailable: {} kB\n", 1 << 20, mebibytes << 10);

@@ -7,8 +7,7 @@ use crate::{cluster::Cluster, http};
 /// Returns a Deployment and Service that use every kind of object the node caches, and a one-shot Pod that writes a
 /// marker file.
 fn manifest(dir: &std::path::Path) -> String {
-    let dir = dir.display();
-    let access = "accessModes: [ReadWriteOnce], storageClassName: ''";
+    let (dir, access) = (dir.display(), "accessModes: [ReadWriteOnce], storageClassName: ''");
     format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: settings}}\ndata: {{color: green}}\n---\n\
          apiVersion: v1\nkind: Secret\nmetadata: {{name: keys}}\nstringData: {{key: hidden}}\n---\n\
@@ -132,8 +131,7 @@ fn dns_and_services_work_immediately_after_offline_agent_restart() {
 
     cluster.wait_for("condition=Ready", "pod/web");
     let address_of = |object, path| SocketAddr::new(cluster.field(object, path).parse().expect("valid address"), 8080);
-    let pod = address_of("pod/web", ".status.podIP");
-    let service = address_of("service/web", ".spec.clusterIP");
+    let (pod, service) = (address_of("pod/web", ".status.podIP"), address_of("service/web", ".spec.clusterIP"));
     http::get_until_ok(service, "/");
 
     cluster.kill();

@@ -59,8 +59,7 @@ impl Plaintext {
             }
         }
 
-        let path = copy.path();
-        let options = Options::default();
+        let (path, options) = (copy.path(), Options::default());
         let mut names = DB::list_cf(&options, path).expect("list column families");
         let db = DB::open_cf(&options, path, &names).expect("open store");
         names.retain(|name| {

@@ -166,8 +166,7 @@ fn cpu_limits_throttle_busy_loops() {
 
     let pid = cluster.runtime_pid();
     let measure = || {
-        let before = cpu_ticks(pid);
-        let started = std::time::Instant::now();
+        let (before, started) = (cpu_ticks(pid), std::time::Instant::now());
         // This sleep is the measurement window.
         std::thread::sleep(std::time::Duration::from_secs(3));
         (cpu_ticks(pid) - before) as f64 / 100.0 / started.elapsed().as_secs_f64()

@@ -8,19 +8,15 @@ use std::{
 /// Default timeout of every wait. Only a hang should reach it.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bounds of the delay between attempts. Many of them start kubectl, which competes with the processes under test for the CPU.
-const INTERVAL_MIN: Duration = Duration::from_millis(10);
-const INTERVAL_MAX: Duration = Duration::from_millis(200);
+/// Delay between attempts, which leaves the CPU to the processes under test.
+const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Retries `attempt` until it succeeds. Returns its last error once `timeout` has elapsed.
 pub fn poll<T, E>(timeout: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-    let started = Instant::now();
+    let deadline = Instant::now() + timeout;
     loop {
         match attempt() {
-            // In proportion to the time spent, so that a short wait ends promptly.
-            Err(_) if started.elapsed() < timeout => {
-                thread::sleep((started.elapsed() / 4).clamp(INTERVAL_MIN, INTERVAL_MAX));
-            }
+            Err(_) if Instant::now() < deadline => thread::sleep(INTERVAL),
             result => return result,
         }
     }

@@ -61,8 +61,8 @@ fn cached_private_image_needs_credentials_that_have_pulled_it() {
     publish(&registry, "earlier");
     let id = publish(&registry, "private");
     for (name, password) in [("owner", "right"), ("copy", "right"), ("wrong", "wrong")] {
-        let server = format!("--docker-server={}", registry.host());
-        let password = format!("--docker-password={password}");
+        let (server, password) =
+            (format!("--docker-server={}", registry.host()), format!("--docker-password={password}"));
         cluster.kubectl(&["create", "secret", "docker-registry", name, &server, "--docker-username=user", &password]);
     }
 

@@ -59,8 +59,7 @@ fn run_rounds(seed: u64, count: u64) {
     let files = cluster.host_resources().expect("runtime has started").files();
 
     for seed in seed..seed + count {
-        let mut random = StdRng::seed_from_u64(seed);
-        let started = Instant::now();
+        let (mut random, started) = (StdRng::seed_from_u64(seed), Instant::now());
         let creating = create(&cluster);
         let first = kill_at_random(&mut cluster, &mut random, CREATE_DURATION);
         println!("seed {seed}: while creating Pods, {first}");

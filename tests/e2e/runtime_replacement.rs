@@ -26,8 +26,7 @@ fn wait_until_web_pod_serves(cluster: &Cluster) {
 
 /// Restarts the agent from `binary` after `change`, and returns whether it replaced the runtime.
 fn restart_agent(cluster: &mut Cluster, binary: &Path, change: impl FnOnce(&mut Cluster, &mut Command)) -> bool {
-    let runtime = cluster.runtime_pid();
-    let mut command = isolate_from_host(Command::new(binary));
+    let (runtime, mut command) = (cluster.runtime_pid(), isolate_from_host(Command::new(binary)));
     cluster.stop_agent();
     change(cluster, &mut command);
     cluster.start_agent_with(command);

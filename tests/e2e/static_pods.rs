@@ -35,8 +35,7 @@ fn static_pods_run_without_a_server_and_get_mirror_pods() {
     assert_eq!(mirror_field(".metadata.ownerReferences[0].kind"), "Node");
 
     // Deleting the mirror Pod does not affect the static Pod.
-    let uid = mirror_field(".metadata.uid");
-    let container = mirror_field(".status.containerStatuses[0].containerID");
+    let (uid, container) = (mirror_field(".metadata.uid"), mirror_field(".status.containerStatuses[0].containerID"));
     cluster.kubectl(&["delete", "pod", "web-node"]);
     cluster.wait_for("create", "pod/web-node");
     cluster.wait_for("condition=Ready", "pod/web-node");

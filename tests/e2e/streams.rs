@@ -111,8 +111,7 @@ pub fn kubectl_cp_copies_both_ways_and_contains_hostile_archives() {
     test_support::require_root!();
     let cluster = cluster_with_pod();
     let dir = tempfile::tempdir().expect("create directory");
-    let source = dir.path().join("there");
-    let copy = dir.path().join("back");
+    let (source, copy) = (dir.path().join("there"), dir.path().join("back"));
     std::fs::create_dir_all(source.join("deep")).expect("create directory");
     let bytes: Vec<u8> = (0..3_000_000_u32).flat_map(|number| number.to_le_bytes()).collect();
     std::fs::write(source.join("deep/file"), &bytes).expect("access file");
@@ -227,8 +226,7 @@ impl PortForward {
     fn start(cluster: &Cluster, target: &str, port: u16) -> Self {
         let mut command = cluster.kubectl_command(&["port-forward", target, &format!(":{port}")]);
         let mut child = command.stdout(Stdio::piped()).spawn().expect("run kubectl");
-        let mut stdout = BufReader::new(child.stdout.take().expect("stdio is piped"));
-        let mut line = String::new();
+        let (mut stdout, mut line) = (BufReader::new(child.stdout.take().expect("stdio is piped")), String::new());
         stdout.read_line(&mut line).expect("read line");
         let address = line.split(' ').find_map(|word| word.parse().ok());
         let address = address.unwrap_or_else(|| panic!("{line:?}{}", cluster.last_logs()));

@@ -35,9 +35,7 @@ pub fn client(config: Config) -> Result<Client, BenchError> {
     let inner = Client::try_from(config)?;
 
     let service = tower::service_fn(move |request: Request<Body>| {
-        let inner = inner.clone();
-        let method = request.method().clone();
-        let uri = request.uri().clone();
+        let (inner, method, uri) = (inner.clone(), request.method().clone(), request.uri().clone());
         async move {
             let timed_out = |_| BenchError::Timeout(format!("the response to {method} {uri}"), DEADLINE.as_secs());
             Ok::<_, BoxError>(tokio::time::timeout(DEADLINE, inner.send(request)).await.map_err(timed_out)??)

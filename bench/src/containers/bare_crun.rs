@@ -22,9 +22,7 @@ pub async fn measure(rounds: usize, dir: &Path, registry: &Registry, report: &mu
     let root = dir.join("rootfs");
     tar::Archive::new(registry.files.as_slice()).unpack(&root).map_err(BenchError::file(&root))?;
 
-    let mut starts = Vec::new();
-    let mut execs = Vec::new();
-    let mut deletes = Vec::new();
+    let (mut starts, mut execs, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
         let id = format!("bench-{}-{round}", std::process::id());
         let signal = StartSignal::new(dir.join(&id))?;

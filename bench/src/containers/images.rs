@@ -148,8 +148,7 @@ fn busybox() -> io::Result<Vec<u8>> {
 /// Archives the host files under `dir`, up to `LAYER_BYTES_MAX`.
 fn archive_host_files(dir: &Path) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
-    let mut pending = vec![dir.to_owned()];
-    let mut length = 0;
+    let (mut pending, mut length) = (vec![dir.to_owned()], 0);
     while let Some(dir) = pending.pop() {
         let entries = fs::read_dir(&dir)?.map(|entry| entry.map(|entry| entry.path()));
         let mut entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;

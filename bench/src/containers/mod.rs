@@ -82,9 +82,7 @@ async fn measure_runtime(
     timed(async { Pod::start(runtime, registry).await?.delete(runtime).await }).await?;
 
     progress(&format!("{name}: sequential Pods"));
-    let mut starts = Vec::new();
-    let mut execs = Vec::new();
-    let mut deletes = Vec::new();
+    let (mut starts, mut execs, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.rounds() {
         let (pod, elapsed) = timed(Pod::start(runtime, registry)).await?;
         starts.push(elapsed);

@@ -130,8 +130,7 @@ impl Pod {
 
     /// Stops and removes the container and the sandbox, in the kubelet's order.
     pub async fn delete(self, runtime: &Runtime) -> Result<(), BenchError> {
-        let container_id = self.container;
-        let pod_sandbox_id = self.sandbox;
+        let (container_id, pod_sandbox_id) = (self.container, self.sandbox);
         let mut client = runtime.cri.runtime.clone();
         client.stop_container(v1::StopContainerRequest { container_id: container_id.clone(), timeout: 0 }).await?;
         client.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: pod_sandbox_id.clone() }).await?;

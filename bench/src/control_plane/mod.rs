@@ -63,8 +63,7 @@ async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Repor
     report.record(name("memory without Pods (PSS)"), "MB", before.memory / 1e6);
 
     progress(&format!("control-plane: starting {count} Pods"));
-    let started = Instant::now();
-    let ready = nodes.ready_pods(count);
+    let (started, ready) = (Instant::now(), nodes.ready_pods(count));
     let start_up = async { tokio::try_join!(deploy(arguments, cluster), ready).map(drop) };
     let latencies = nodes.during(probe_during(cluster, start_up)).await?;
     report.record(name("time to Ready"), "s", started.elapsed().as_secs_f64());
@@ -140,8 +139,7 @@ async fn probe(config: kube::Config, mut stopped: tokio::sync::oneshot::Receiver
         cluster::send(&client, method, path, body).await.map(|_| started.elapsed())
     };
 
-    let mut latencies = Latencies::default();
-    let object = core_path("configmaps/probe");
+    let (mut latencies, object) = (Latencies::default(), core_path("configmaps/probe"));
     for round in 0_u64.. {
         latencies.gets.push(timed(Method::GET, &object, None).await?);
         latencies

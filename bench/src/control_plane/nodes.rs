@@ -39,9 +39,7 @@ struct Node {
 
 impl Nodes {
     pub async fn register(cluster: &Cluster, count: usize) -> Result<Self, BenchError> {
-        let nodes = Vec::new();
-        let tasks = JoinSet::new();
-        let ready_pods = watch::Sender::new(0);
+        let (nodes, tasks, ready_pods) = (Vec::new(), JoinSet::new(), watch::Sender::new(0));
         let mut this = Self { nodes, tasks, ready_pods, _open_files: RaisedFileLimit::new() };
 
         let registrations = stream::iter((1..).take(count)).map(|number| Node::register(cluster, number));
@@ -140,8 +138,7 @@ impl Node {
         mut watch: PodWatch,
         ready_pods: watch::Sender<usize>,
     ) -> Result<(), BenchError> {
-        let mut started = HashSet::new();
-        let mut pod_cidr = None;
+        let (mut started, mut pod_cidr) = (HashSet::new(), None);
         loop {
             let pod = watch.next().await?;
             if !started.insert(pod.name().to_owned()) {

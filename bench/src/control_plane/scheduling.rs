@@ -60,11 +60,9 @@ async fn measure_on(
     nodes.during(with_deadline("the Nodes' taints to be removed", untainted(cluster))).await?;
     nodes.during(schedule(cluster, "warm-up", WARM_UP_PODS)).await?;
 
-    let cpu_before = cluster.processes.cpu();
-    let started = Instant::now();
+    let (cpu_before, started) = (cluster.processes.cpu(), Instant::now());
     let (pods, created) = nodes.during(schedule(cluster, "measured", count)).await?;
-    let rate = count as f64 / started.elapsed().as_secs_f64();
-    let cpu = cluster.processes.cpu() - cpu_before;
+    let (rate, cpu) = (count as f64 / started.elapsed().as_secs_f64(), cluster.processes.cpu() - cpu_before);
 
     let mut pods_by_node = HashMap::<&str, u32>::new();
     for pod in &pods {

@@ -19,13 +19,10 @@ pub struct Baseline {
 impl Baseline {
     pub async fn new(server_port: u16) -> Result<Self, BenchError> {
         let create = || Network::new().map_err(BenchError::file("a new network namespace"));
-        let router = create()?;
-        let client = create()?;
-        let server = create()?;
+        let (router, client, server) = (create()?, create()?, create()?);
 
         for (subnet, host) in [(0, &client), (1, &server)] {
-            let link = format!("veth{subnet}");
-            let gateway = format!("10.1.{subnet}.1");
+            let (link, gateway) = (format!("veth{subnet}"), format!("10.1.{subnet}.1"));
             shell(&router, format!("ip link add {link} up type veth peer name eth0 netns {}", host.path())).await?;
             shell(&router, format!("ip address add {gateway}/24 dev {link}")).await?;
             shell(host, format!("ip link set eth0 up; ip address add 10.1.{subnet}.2/24 dev eth0")).await?;

@@ -39,8 +39,7 @@ pub async fn measure(
     terminate(&mut nginx).await?;
 
     let results = results?;
-    let built_in = results[0].per_second;
-    let baseline = results[1].per_second;
+    let (built_in, baseline) = (results[0].per_second, results[1].per_second);
     report.record("requests through the built-in ingress", "1/s", built_in);
     report.record("requests through nginx", "1/s", baseline);
     report.record("ingress / nginx", "", built_in / baseline);

@@ -47,8 +47,7 @@ type Load = fn(SocketAddr, Duration) -> io::Result<f64>;
 pub async fn measure(cluster: &Cluster, image: &str, report: &mut Report) -> Result<(), BenchError> {
     let (client, _) = start_pod(cluster, image, "client").await?;
     let (server, server_ip) = start_pod(cluster, image, "server").await?;
-    let client = Arc::new(client);
-    let baseline = Baseline::new(SERVER_PORTS[0]).await?;
+    let (client, baseline) = (Arc::new(client), Baseline::new(SERVER_PORTS[0]).await?);
     let servers = [(&server, 0), (&server, 1), (&baseline.server, 0)]
         .map(|(network, id)| Server::start(network, SERVER_PORTS[usize::from(id)], id));
     let _servers = servers.into_iter().collect::<io::Result<Vec<_>>>().map_err(failed("start the servers"))?;

@@ -103,8 +103,7 @@ fn request(stream: &mut TcpStream) -> io::Result<u8> {
 }
 
 fn mean_seconds(duration: Duration, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
-    let start = Instant::now();
-    let mut count = 0_u32;
+    let (start, mut count) = (Instant::now(), 0_u32);
     while start.elapsed() < duration {
         operation()?;
         count += 1;

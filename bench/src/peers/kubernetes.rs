@@ -77,8 +77,7 @@ impl Kubernetes {
 
 /// etcd serves plain HTTP, which spares Kubernetes the cost of TLS to its store.
 async fn start_etcd(arguments: &Arguments, dir: &Path) -> Result<(Daemon, SocketAddr), BenchError> {
-    let address = free_address()?;
-    let peer_url = format!("http://{}", free_address()?);
+    let (address, peer_url) = (free_address()?, format!("http://{}", free_address()?));
     let mut command = Command::new(arguments.kubernetes_dir.join("etcd"));
     command.arg("--data-dir").arg(dir.join("etcd"));
     command.args(["--listen-client-urls", "--advertise-client-urls"].map(|flag| format!("{flag}=http://{address}")));

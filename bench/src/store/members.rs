@@ -71,12 +71,9 @@ async fn start_standalone(dir: &Path) -> Result<(Child, u16), BenchError> {
 async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Result<Members, BenchError> {
     let data_dir = |server: usize| dir.join(format!("coracle-{server}"));
     let token = dir.join("token");
-    let mut processes = Vec::new();
-    let mut ports = Vec::new();
-    let mut first = String::new();
+    let (mut processes, mut ports, mut first) = (Vec::new(), Vec::new(), String::new());
     for server in 0..count {
-        let api = free_address()?;
-        let etcd_address = free_address()?;
+        let (api, etcd_address) = (free_address()?, free_address()?);
         let mut command = Command::new(&arguments.coracle);
         command.args(["server", "--server-name", &format!("coracle-{server}"), "--listen", &api.to_string()]);
         command.args(["--etcd-listen", &etcd_address.to_string(), "--data-dir"]).arg(data_dir(server));
@@ -119,8 +116,7 @@ fn start_etcd(arguments: &Arguments, dir: &Path, count: usize, certs: &Certifica
         addresses.iter().enumerate().map(|(member, (_, peer))| format!("etcd-{member}=https://{peer}")).collect();
     let start = |member: usize| -> io::Result<Child> {
         let (client, peer) = addresses[member];
-        let client = format!("https://{client}");
-        let peer = format!("https://{peer}");
+        let (client, peer) = (format!("https://{client}"), format!("https://{peer}"));
         let mut command = Command::new(&arguments.etcd_binary);
         command.args(["--name", &format!("etcd-{member}"), "--log-level=error", "--data-dir"]);
         command.arg(dir.join(format!("etcd-{member}")));

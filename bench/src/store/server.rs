@@ -32,16 +32,12 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
         let store = store.clone();
         move || {
             let progress = store.progress();
-            let id = store.id();
-            let term = progress.term;
-            let index = progress.committed;
-            let applied = progress.applied;
+            let (id, term, index, applied) = (store.id(), progress.term, progress.committed, progress.applied);
             MemberStatus { cluster: 1, id, leader: id, term, index, applied }
         }
     };
     let members = Arc::new(SingleMember::new("coracle", &format!("https://127.0.0.1:{port}"), status));
-    let keyspace = store.keyspace().clone();
-    let tasks = Tasks::new();
+    let (keyspace, tasks) = (store.keyspace().clone(), Tasks::new());
     let service = EtcdServer::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), &[], tasks.clone());
     println!("{port}");
     etcd::serve(listener, tls, service, tasks).await;

@@ -58,10 +58,8 @@ type DigestResponse = Vec<Option<Digest>>;
 /// Runs comparisons until the store closes.
 pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let local = store.local.clone();
-    let mut applied = local.digests.last();
-    let mut members = store.membership();
-    let mut service = local.service.changes();
-    let mut alarms = store.keyspace.alarm_changes();
+    let (mut applied, mut members) = (local.digests.last(), store.membership());
+    let (mut service, mut alarms) = (local.service.changes(), store.keyspace.alarm_changes());
     // Compare immediately at startup, and whenever a peer reports that this member has diverged.
     let mut fast_retries = FAST_RETRIES;
 
@@ -83,10 +81,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
                 _ = alarms.changed() => {}
                 changed = members.changed() => if changed.is_err() { return },
                 _ = service.changed() => {}
-                () = local.compare_now.notified() => {
-                    fast_retries = FAST_RETRIES;
-                    verified_index = None;
-                }
+                () = local.compare_now.notified() => (fast_retries, verified_index) = (FAST_RETRIES, None),
                 () = local.closing.cancelled() => return,
             }
             continue;
@@ -102,8 +97,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
 
         let index = *applied.borrow();
         if compare_until_conclusive(&store).await {
-            fast_retries = 0;
-            verified_index = Some(index);
+            (fast_retries, verified_index) = (0, Some(index));
         } else if fast_retries > 0 {
             fast_retries -= 1;
             tokio::select! {
@@ -156,8 +150,7 @@ struct Comparison {
 
 async fn compare(store: &RaftStore) -> Comparison {
     let own = store.id();
-    let members = store.members();
-    let indexes = store.local.digests.to_compare();
+    let (members, indexes) = (store.members(), store.local.digests.to_compare());
     let voters: BTreeSet<u64> = members.iter().filter(|member| member.voter).map(|member| member.id).collect();
     let others = members.iter().filter(|member| member.id != own);
     let pending = others.map(|member| async { (member.id, request_digests(store, member, &indexes, false).await) });

@@ -47,8 +47,7 @@ impl Digests {
                     state.checkpoints.push_back((*index, *digest));
                 }
             }
-            let recent = state.recent.len();
-            let checkpoints = state.checkpoints.len();
+            let (recent, checkpoints) = (state.recent.len(), state.checkpoints.len());
             state.recent.drain(..recent.saturating_sub(MAX_RECENT));
             state.checkpoints.drain(..checkpoints.saturating_sub(MAX_CHECKPOINTS));
         }

@@ -3,7 +3,7 @@
 //! Raft ignores a snapshot that is not newer than the member's commit index, so the leader first commits a blank entry.
 //! The member cannot have that entry, because it exchanges no Raft messages while it is out of service.
 
-use std::{error::Error, time::Duration};
+use std::time::Duration;
 
 use storage::{Alarm, AlarmKind};
 use tokio::time::{sleep, timeout};
@@ -19,34 +19,9 @@ const MAX_RESUMES: u32 = 20;
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The reason that a peer's replica was not replaced.
-#[derive(Debug, thiserror::Error)]
-enum RepairError {
-    #[error("timed out waiting for a quorum")]
-    NoQuorum,
-    #[error("there is no snapshot")]
-    NoSnapshot,
-    #[error("the snapshot is not a local one")]
-    NotLocal,
-    #[error("the server has voted in a later term")]
-    LaterTerm,
-    #[error(transparent)]
-    Send(#[from] network::SendError),
-    /// Each of openraft's calls has its own error type.
-    #[error(transparent)]
-    Raft(Box<dyn Error + Send + Sync>),
-}
-
-impl RepairError {
-    fn raft(error: impl Error + Send + Sync + 'static) -> Self {
-        Self::Raft(Box::new(error))
-    }
-}
-
 /// While this member is the leader, repairs every peer that reports being out of service. Runs until the store closes.
 pub(super) async fn run(store: RaftStore) {
-    let mut corrupt_peers = store.local.corrupt_peers.subscribe();
-    let mut leadership = store.leadership();
+    let (mut corrupt_peers, mut leadership) = (store.local.corrupt_peers.subscribe(), store.leadership());
     loop {
         let is_leader = leadership.borrow_and_update().is_some();
         let needed = is_leader && !corrupt_peers.borrow_and_update().is_empty();
@@ -88,22 +63,22 @@ impl RaftStore {
                     // The next comparison disarms the alarm once the digests match.
                     self.local.compare_now.notify_one();
                 }
-                Err(error) => tracing::warn!(server = id, %error, "failed to replace the server's replica"),
+                Err(error) => tracing::warn!(server = id, error, "failed to replace the server's replica"),
             }
         }
     }
 
-    async fn repair(&self, member: &Member) -> Result<(), RepairError> {
+    async fn repair(&self, member: &Member) -> Result<(), String> {
         let committed = timeout(COMMIT_TIMEOUT, self.raft.write_blank()).await;
-        committed.map_err(|_| RepairError::NoQuorum)?.map_err(RepairError::raft)?;
+        committed.map_err(|_| "timed out waiting for a quorum".to_owned())?.map_err(|error| error.to_string())?;
 
         // Discard any cached snapshot, which predates the blank entry.
         self.local.snapshot_cache.clear();
 
-        let snapshot = self.raft.get_snapshot().await.map_err(RepairError::raft)?;
-        let snapshot = snapshot.ok_or(RepairError::NoSnapshot)?;
-        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(RepairError::raft)?;
-        let pinned = snapshot.snapshot.pinned().ok_or(RepairError::NotLocal)?;
+        let snapshot = self.raft.get_snapshot().await.map_err(|error| error.to_string())?;
+        let snapshot = snapshot.ok_or_else(|| "there is no snapshot".to_owned())?;
+        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| error.to_string())?;
+        let pinned = snapshot.snapshot.pinned().ok_or_else(|| "the snapshot is not a local one".to_owned())?;
         let peer = self.peers.get(member.id, &member.server);
         let mut resumes_left = MAX_RESUMES;
         loop {
@@ -115,9 +90,9 @@ impl RaftStore {
                     // exchanges no Raft messages, so this member would never learn of that term. Resigning lets another
                     // member win a higher one.
                     self.resign().await;
-                    return Err(RepairError::LaterTerm);
+                    return Err("the server has voted in a later term".to_owned());
                 }
-                Err(error) if resumes_left == 0 || !error.is_resumable() => return Err(error.into()),
+                Err(error) if resumes_left == 0 || !error.is_resumable() => return Err(error.to_string()),
                 // The next attempt skips the part that has already arrived.
                 Err(error) => tracing::warn!(server = member.id, %error, "snapshot transfer was interrupted; resuming"),
             }

@@ -27,8 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Scrubs at startup and then periodically, until the store closes. Scrubs early after a snapshot has repaired the
 /// replica, or when a peer suspects corruption.
 pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
-    let mut applied = store.local.digests.last();
-    let mut service = store.local.service.changes();
+    let (mut applied, mut service) = (store.local.digests.last(), store.local.service.changes());
     loop {
         let scrubbed_index = *applied.borrow_and_update();
         let in_service = service.borrow_and_update().is_none();
@@ -64,8 +63,7 @@ struct Corruption {
 
 /// Runs one scrub.
 async fn scrub(store: &RaftStore, bytes_per_second: u64) -> Option<Corruption> {
-    let keyspace = store.keyspace.clone();
-    let closing = store.local.closing.clone();
+    let (keyspace, closing) = (store.keyspace.clone(), store.local.closing.clone());
     // A simulation must not block its thread, so it is not throttled.
     let rate = if store.local.disk.is_real() { bytes_per_second } else { 0 };
     let started = Instant::now();
@@ -98,8 +96,7 @@ async fn scrub(store: &RaftStore, bytes_per_second: u64) -> Option<Corruption> {
 /// operator disarms that alarm on a sole voter, its readable data is accepted as correct.
 async fn handle_corruption(store: &RaftStore, corruption: Corruption, service: &watch::Receiver<Option<Arc<str>>>) {
     let Corruption { reason, readable } = corruption;
-    let mut quarantined = false;
-    let mut alarm_raised = false;
+    let (mut quarantined, mut alarm_raised) = (false, false);
     loop {
         let permit = store.try_begin_leave().await;
         if service.has_changed().unwrap_or(true) {

@@ -17,9 +17,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Checks whenever the membership, the alarms or the leadership change, until the store closes.
 pub(super) async fn run(store: RaftStore) {
-    let mut members = store.membership();
-    let mut alarms = store.keyspace.alarm_changes();
-    let mut term = store.leadership();
+    let (mut members, mut alarms, mut term) = (store.membership(), store.keyspace.alarm_changes(), store.leadership());
     loop {
         members.mark_unchanged();
         alarms.mark_unchanged();

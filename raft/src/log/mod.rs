@@ -121,8 +121,7 @@ impl LogStore {
             disk::ids(&database, state.first, state.last)?,
         );
 
-        let state = Mutex::new(state);
-        let written = watch::Sender::new(0);
+        let (state, written) = (Mutex::new(state), watch::Sender::new(0));
         let shared = Arc::new(LogInner { database, disk, failure, state, written, _open: open });
         let writer = Writer::start(shared.clone())?;
         Ok(Self { writer, shared, lazy: published.lazy.clone() })
@@ -169,8 +168,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             for entry in entries {
                 #[cfg(test)]
                 crate::simulation::appended(self.shared.database.path(), &entry);
-                let index = entry.log_id.index;
-                let bytes = entry::encode(&entry);
+                let (index, bytes) = (entry.log_id.index, entry::encode(&entry));
                 state.last = Some(entry.log_id);
                 state.first.get_or_insert(index);
                 state.cache.push(entry, bytes.len());

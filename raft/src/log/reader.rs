@@ -113,9 +113,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     /// Returns one replication batch. It is empty if `start` was purged in the meantime; openraft then sends nothing
     /// and re-evaluates.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        let mut next = start;
+        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, start);
         while next < end && bytes < BYTES_PER_BATCH {
             let chunk = self.try_get_log_entries(next..end.min(next + ENTRIES_PER_CHUNK)).await?;
             if chunk.first().is_none_or(|first| first.log_id.index != next) {

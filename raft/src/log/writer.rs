@@ -231,8 +231,7 @@ impl<'a> WriteGroup<'a> {
 
     /// Writes the batch without syncing it.
     fn write(&mut self) -> Result<(), StoreError> {
-        let shared = self.shared;
-        let batch = std::mem::take(&mut self.batch);
+        let (shared, batch) = (self.shared, std::mem::take(&mut self.batch));
         unless_failed(shared, || if batch.is_empty() { Ok(()) } else { shared.database.write(batch) })?;
         if let Some(sequence) = self.batched {
             shared.state.lock().cache.evict(sequence);
@@ -245,8 +244,7 @@ impl<'a> WriteGroup<'a> {
 
     /// Syncs if any caller is waiting for durability, then notifies the callers.
     fn finish(self, written: Result<(), StoreError>) {
-        let shared = self.shared;
-        let awaited = self.batched.is_some() || !self.saved.is_empty();
+        let (shared, awaited) = (self.shared, self.batched.is_some() || !self.saved.is_empty());
         // The sync is separate from the write, because a synced write would also block the state machine's concurrent
         // writes.
         let sync = || if awaited { unless_failed(shared, || shared.database.sync()) } else { Ok(()) };

@@ -125,7 +125,7 @@ impl RaftStore {
         if cluster.is_satisfied(change) {
             return Ok(());
         }
-        cluster.check(change).map_err(|error| Response::Invalid(error.to_string()))?;
+        cluster.check(change).map_err(Response::Invalid)?;
 
         let changes = match change {
             Change::Add { id, server } => ChangeMembers::AddNodes([(*id, server.clone())].into()),
@@ -248,8 +248,7 @@ impl RaftStore {
 
         // A leader knows the removed members only after it has applied the entries of earlier terms.
         let ready = self.leadership.own.borrow().is_some();
-        let heartbeats = data.heartbeat.filter(|_| ready)?;
-        let progress = data.replication?;
+        let (heartbeats, progress) = (data.heartbeat.filter(|_| ready)?, data.replication?);
         let membership = server.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let responsive = |id: &u64| {
@@ -295,8 +294,7 @@ impl RaftStore {
     /// Keeps this member's addresses and feature level up to date in the membership, until the store closes. This must
     /// run continuously, because a leader of an older version drops fields that it does not know.
     pub(crate) async fn advertise(self, server: Server) {
-        let mut leader = self.leadership.leader.subscribe();
-        let mut members = self.leadership.members.subscribe();
+        let (mut leader, mut members) = (self.leadership.leader.subscribe(), self.leadership.members.subscribe());
         loop {
             leader.mark_unchanged();
             members.mark_unchanged();

@@ -24,51 +24,6 @@ pub(crate) enum Change {
     Transfer { id: u64 },
 }
 
-/// The reason that a membership change is not allowed.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ChangeError {
-    #[error("0 is not a valid server ID")]
-    ZeroId,
-    #[error("server {0} was removed: its ID cannot be reused")]
-    ReusedId(u64),
-    #[error("server {id} is already a member: {name:?} at {address}")]
-    AlreadyMember { id: u64, name: String, address: String },
-    #[error("its version is older than that of every server in the cluster: run the same version as they do")]
-    OlderVersion,
-    #[error("{address} is the address of server {owner}: if that server was wiped, remove it first")]
-    AddressInUse { address: String, owner: u64 },
-    #[error(
-        "{name:?} is the name of server {owner}, which is unreachable: if that server was wiped, remove it first; \
-        otherwise choose another name"
-    )]
-    NameInUse { name: String, owner: u64 },
-    #[error("server {0} was removed")]
-    Removed(u64),
-    #[error("there is no server {0}")]
-    NotFound(u64),
-    #[error("server {0} has not caught up or is unreachable: promoting it would weaken the quorum")]
-    NotCaughtUp(u64),
-    #[error("there would be {0} voters, but the limit is {MAX_VOTERS}")]
-    TooManyVoters(usize),
-    #[error(
-        "there would be {voters} voters: an even number tolerates no more failures than {} and slows down writes",
-        voters - 1
-    )]
-    EvenVoters { voters: usize },
-    #[error("server {0} is the last voter")]
-    LastVoter(u64),
-    #[error("server {0} is a learner")]
-    Learner(u64),
-    #[error("server {0} is unreachable")]
-    Unreachable(u64),
-    #[error(
-        "the quorum would be lost: {voters} voters need a majority of {needed}, with only {alive} reachable \
-        (unreachable: {})",
-        unreachable.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
-    )]
-    QuorumLost { voters: usize, needed: usize, alive: usize, unreachable: Vec<u64> },
-}
-
 /// The leader's view of the cluster.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClusterView {
@@ -86,7 +41,10 @@ pub(crate) struct ClusterView {
 
 impl ClusterView {
     /// Validates `change`.
-    pub(crate) fn check(&self, change: &Change) -> Result<(), ChangeError> {
+    ///
+    /// # Errors
+    /// Returns the reason why it is not allowed.
+    pub(crate) fn check(&self, change: &Change) -> Result<(), String> {
         match change {
             Change::Add { id, server } => self.check_add(*id, server),
             Change::Update { id, .. } => self.check_member(*id),
@@ -106,28 +64,30 @@ impl ClusterView {
         }
     }
 
-    fn check_add(&self, id: u64, server: &Server) -> Result<(), ChangeError> {
+    fn check_add(&self, id: u64, server: &Server) -> Result<(), String> {
         if id == 0 {
-            return Err(ChangeError::ZeroId);
+            return Err("0 is not a valid server ID".to_owned());
         }
         if self.removed.contains(&id) {
-            return Err(ChangeError::ReusedId(id));
+            return Err(format!("server {id} was removed: its ID cannot be reused"));
         }
         if let Some(other) = self.nodes.get(&id) {
-            return Err(ChangeError::AlreadyMember {
-                id,
-                name: other.name.clone(),
-                address: other.peer_address.clone(),
-            });
+            return Err(format!("server {id} is already a member: {:?} at {}", other.name, other.peer_address));
         }
 
         if self.nodes.values().all(|member| member.level > server.level) {
-            return Err(ChangeError::OlderVersion);
+            return Err(
+                "its version is older than that of every server in the cluster: run the same version as they do"
+                    .to_owned(),
+            );
         }
 
         let same = |other: &Server| other.peer_address == server.peer_address;
         if let Some((other, _)) = self.nodes.iter().find(|(_, other)| same(other)) {
-            return Err(ChangeError::AddressInUse { address: server.peer_address.clone(), owner: *other });
+            return Err(format!(
+                "{} is the address of server {other}: if that server was wiped, remove it first",
+                server.peer_address
+            ));
         }
 
         // Hosts of the same model often share a name. But if no member with this name is reachable, this is probably
@@ -135,72 +95,88 @@ impl ClusterView {
         let same_name: BTreeSet<u64> =
             self.nodes.iter().filter(|(_, other)| other.name == server.name).map(|(id, _)| *id).collect();
         match same_name.intersection(&self.voters).next().filter(|_| same_name.is_disjoint(&self.alive)) {
-            Some(other) => Err(ChangeError::NameInUse { name: server.name.clone(), owner: *other }),
+            Some(other) => Err(format!(
+                "{:?} is the name of server {other}, which is unreachable: if that server was wiped, remove it first; otherwise \
+                choose another name",
+                server.name
+            )),
             None => Ok(()),
         }
     }
 
-    fn check_member(&self, id: u64) -> Result<(), ChangeError> {
+    fn check_member(&self, id: u64) -> Result<(), String> {
         if self.nodes.contains_key(&id) {
             return Ok(());
         }
-        Err(if self.removed.contains(&id) { ChangeError::Removed(id) } else { ChangeError::NotFound(id) })
+        Err(match self.removed.contains(&id) {
+            true => format!("server {id} was removed"),
+            false => format!("there is no server {id}"),
+        })
     }
 
-    fn check_promote(&self, ids: &BTreeSet<u64>, force: bool) -> Result<(), ChangeError> {
+    fn check_promote(&self, ids: &BTreeSet<u64>, force: bool) -> Result<(), String> {
         for id in ids {
             self.check_member(*id)?;
             if !self.ready.contains(id) && !self.voters.contains(id) {
-                return Err(ChangeError::NotCaughtUp(*id));
+                return Err(format!(
+                    "server {id} has not caught up or is unreachable: promoting it would weaken the quorum"
+                ));
             }
         }
 
         let after: BTreeSet<u64> = self.voters.union(ids).copied().collect();
         if after.len() > MAX_VOTERS {
-            return Err(ChangeError::TooManyVoters(after.len()));
+            return Err(format!("there would be {} voters, but the limit is {MAX_VOTERS}", after.len()));
         }
 
         self.check_quorum(&after)?;
         if after.len().is_multiple_of(2) && !force {
-            return Err(ChangeError::EvenVoters { voters: after.len() });
+            return Err(format!(
+                "there would be {} voters: an even number tolerates no more failures than {} and slows down writes",
+                after.len(),
+                after.len() - 1
+            ));
         }
 
         Ok(())
     }
 
-    fn check_remove(&self, id: u64) -> Result<(), ChangeError> {
+    fn check_remove(&self, id: u64) -> Result<(), String> {
         self.check_member(id)?;
         if !self.voters.contains(&id) {
             return Ok(());
         }
         let after: BTreeSet<u64> = self.voters.iter().copied().filter(|voter| *voter != id).collect();
         if after.is_empty() {
-            return Err(ChangeError::LastVoter(id));
+            return Err(format!("server {id} is the last voter"));
         }
         self.check_quorum(&after)
     }
 
-    fn check_transfer(&self, id: u64) -> Result<(), ChangeError> {
+    fn check_transfer(&self, id: u64) -> Result<(), String> {
         self.check_member(id)?;
         if !self.voters.contains(&id) {
-            return Err(ChangeError::Learner(id));
+            return Err(format!("server {id} is a learner"));
         }
         if !self.alive.contains(&id) {
-            return Err(ChangeError::Unreachable(id));
+            return Err(format!("server {id} is unreachable"));
         }
         Ok(())
     }
 
     /// Checks that a majority of `voters` is reachable.
-    fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), ChangeError> {
+    fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), String> {
         let alive = voters.intersection(&self.alive).count();
         let needed = voters.len() / 2 + 1;
         if alive >= needed {
             return Ok(());
         }
-
-        let unreachable = voters.difference(&self.alive).copied().collect();
-        Err(ChangeError::QuorumLost { voters: voters.len(), needed, alive, unreachable })
+        let unreachable: Vec<String> = voters.difference(&self.alive).map(u64::to_string).collect();
+        Err(format!(
+            "the quorum would be lost: {} voters need a majority of {needed}, with only {alive} reachable (unreachable: {})",
+            voters.len(),
+            unreachable.join(", ")
+        ))
     }
 
     /// Returns the learners to promote: one or two, so that the number of voters becomes odd, or none if too few are
@@ -290,12 +266,12 @@ mod tests {
                 Some("host-3:1 is the address of server 3: if that server was wiped, remove it first"),
             ),
         ] {
-            assert_eq!(three.check(&change).err().map(|error| error.to_string()).as_deref(), error, "{change:?}");
+            assert_eq!(three.check(&change).err().as_deref(), error, "{change:?}");
         }
 
         let behind = cluster(&[1], &[2], &[1]);
-        assert!(behind.check(&promote(&[2], true)).unwrap_err().to_string().starts_with("server 2 has not caught up"));
-        assert_eq!(behind.check(&Change::Remove { id: 1 }).unwrap_err().to_string(), "server 1 is the last voter");
+        assert!(behind.check(&promote(&[2], true)).unwrap_err().starts_with("server 2 has not caught up"));
+        assert_eq!(behind.check(&Change::Remove { id: 1 }).unwrap_err(), "server 1 is the last voter");
     }
 
     proptest! {

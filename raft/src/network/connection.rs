@@ -379,8 +379,7 @@ async fn transmit(
     let mut to = BufWriter::with_capacity(CHUNK_BYTES, to);
     let mut send = async || {
         while let Some(frame) = queued.recv().await {
-            let mut next = Some(frame);
-            let mut yielded = false;
+            let (mut next, mut yielded) = (Some(frame), false);
             while let Some(frame) = next {
                 if frame.body.len() < CHUNK_BYTES {
                     frame::write(&mut to, &frame).await?;
@@ -460,8 +459,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_connection_closes_even_if_callers_time_out_early() {
-        let (connection, _far) = connection();
-        let started = Instant::now();
+        let ((connection, _far), started) = (connection(), Instant::now());
         while connection.is_open() {
             assert!(started.elapsed() < RESPONSE_TIMEOUT + PING_AFTER, "the connection is still open");
             let _ = timeout(Duration::from_millis(100), connection.ping()).await;

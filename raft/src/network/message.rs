@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! append     vote │ previous log ID │ committed log ID │ count u32 │ index u64, length u32, entry …
-//! response   tag u8 │ result; or leader ID u64, 0 if unknown; or error message
+//! response   0 │ result; or 1 │ leader ID u64, 0 if unknown; or 2, 3, 4 │ error message
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
@@ -59,28 +59,6 @@ pub(crate) mod kind {
     pub(crate) const RESPONSE: u8 = 26;
 }
 
-/// The first byte of a [`Response`].
-mod response_tag {
-    pub(super) const DONE: u8 = 0;
-    pub(super) const NOT_LEADER: u8 = 1;
-    pub(super) const UNAVAILABLE: u8 = 2;
-    pub(super) const UNKNOWN: u8 = 3;
-    pub(super) const INVALID: u8 = 4;
-}
-
-/// The first byte of an [`AppendResult`].
-mod appended_tag {
-    pub(super) const MATCHED: u8 = 0;
-    pub(super) const CONFLICT: u8 = 1;
-    pub(super) const HIGHER_VOTE: u8 = 2;
-}
-
-/// The first byte of an optional log ID.
-mod option_tag {
-    pub(super) const NONE: u8 = 0;
-    pub(super) const SOME: u8 = 1;
-}
-
 /// An error decoding a frame body.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MessageError {
@@ -132,15 +110,15 @@ impl Response {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let (tag, body) = match self {
-            Self::Done(body) => (response_tag::DONE, &body[..]),
+            Self::Done(body) => (0, &body[..]),
             Self::NotLeader(leader) => {
-                bytes.put_u8(response_tag::NOT_LEADER);
+                bytes.put_u8(1);
                 bytes.put_u64(leader.unwrap_or(0));
                 return bytes;
             }
-            Self::Unavailable(reason) => (response_tag::UNAVAILABLE, reason.as_bytes()),
-            Self::Unknown(reason) => (response_tag::UNKNOWN, reason.as_bytes()),
-            Self::Invalid(reason) => (response_tag::INVALID, reason.as_bytes()),
+            Self::Unavailable(reason) => (2, reason.as_bytes()),
+            Self::Unknown(reason) => (3, reason.as_bytes()),
+            Self::Invalid(reason) => (4, reason.as_bytes()),
         };
         bytes.reserve(1 + body.len());
         bytes.put_u8(tag);
@@ -151,15 +129,15 @@ impl Response {
     pub(super) fn decode(mut body: Bytes) -> Result<Self, MessageError> {
         let text = |body: Bytes| String::from_utf8_lossy(&body).into_owned();
         Ok(match body.try_get_u8()? {
-            response_tag::DONE => Self::Done(body),
-            response_tag::NOT_LEADER => {
+            0 => Self::Done(body),
+            1 => {
                 let leader = body.try_get_u64()?;
                 ensure_consumed(&body)?;
                 Self::NotLeader((leader > 0).then_some(leader))
             }
-            response_tag::UNAVAILABLE => Self::Unavailable(text(body)),
-            response_tag::UNKNOWN => Self::Unknown(text(body)),
-            response_tag::INVALID => Self::Invalid(text(body)),
+            2 => Self::Unavailable(text(body)),
+            3 => Self::Unknown(text(body)),
+            4 => Self::Invalid(text(body)),
             tag => return Err(MessageError::Tag(tag)),
         })
     }
@@ -216,15 +194,15 @@ pub(super) fn encode_appended(appended: &AppendResult) -> Vec<u8> {
     let mut bytes = Vec::new();
     match appended {
         Ok(matching) => {
-            bytes.put_u8(appended_tag::MATCHED);
+            bytes.put_u8(0);
             put_log_id(&mut bytes, *matching);
         }
         Err(StreamAppendError::Conflict(at)) => {
-            bytes.put_u8(appended_tag::CONFLICT);
+            bytes.put_u8(1);
             put_log_id(&mut bytes, Some(*at));
         }
         Err(StreamAppendError::HigherVote(vote)) => {
-            bytes.put_u8(appended_tag::HIGHER_VOTE);
+            bytes.put_u8(2);
             put_vote(&mut bytes, vote);
         }
     }
@@ -234,11 +212,9 @@ pub(super) fn encode_appended(appended: &AppendResult) -> Vec<u8> {
 
 pub(super) fn decode_appended(mut bytes: &[u8]) -> Result<AppendResult, MessageError> {
     let appended = match bytes.try_get_u8()? {
-        appended_tag::MATCHED => Ok(take_log_id(&mut bytes)?),
-        appended_tag::CONFLICT => {
-            Err(StreamAppendError::Conflict(take_log_id(&mut bytes)?.ok_or(MessageError::Tag(option_tag::NONE))?))
-        }
-        appended_tag::HIGHER_VOTE => Err(StreamAppendError::HigherVote(take_vote(&mut bytes)?)),
+        0 => Ok(take_log_id(&mut bytes)?),
+        1 => Err(StreamAppendError::Conflict(take_log_id(&mut bytes)?.ok_or(MessageError::Tag(0))?)),
+        2 => Err(StreamAppendError::HigherVote(take_vote(&mut bytes)?)),
         tag => return Err(MessageError::Tag(tag)),
     };
     ensure_consumed(bytes)?;
@@ -266,8 +242,8 @@ fn take_vote(bytes: &mut &[u8]) -> Result<Vote, MessageError> {
 }
 
 fn put_log_id(bytes: &mut Vec<u8>, log_id: Option<LogId>) {
-    let Some(LogId { leader_id, index }) = log_id else { return bytes.put_u8(option_tag::NONE) };
-    bytes.put_u8(option_tag::SOME);
+    let Some(LogId { leader_id, index }) = log_id else { return bytes.put_u8(0) };
+    bytes.put_u8(1);
     bytes.put_u64(leader_id.term);
     bytes.put_u64(leader_id.node_id);
     bytes.put_u64(index);
@@ -275,8 +251,8 @@ fn put_log_id(bytes: &mut Vec<u8>, log_id: Option<LogId>) {
 
 fn take_log_id(bytes: &mut &[u8]) -> Result<Option<LogId>, MessageError> {
     match bytes.try_get_u8()? {
-        option_tag::NONE => Ok(None),
-        option_tag::SOME => {
+        0 => Ok(None),
+        1 => {
             let leader_id = LeaderId { term: bytes.try_get_u64()?, node_id: bytes.try_get_u64()? };
             Ok(Some(LogId { leader_id, index: bytes.try_get_u64()? }))
         }

@@ -39,7 +39,7 @@ pub(crate) use self::{
     message::{Response, json, kind},
     peer::{Channel, Peer, Peers},
     server::serve,
-    snapshot::{SendError, send as send_snapshot},
+    snapshot::send as send_snapshot,
     snapshot_cache::SnapshotCache,
     snapshot_receiver::{SnapshotReceiver, clear_incoming_dir},
 };

@@ -77,9 +77,7 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
         Ok(((), Err(error))) => return result.and(Err(error.into())),
         // The peer closes once it has read `GOODBYE`. Closing first, with unread input, would reset the connection,
         // possibly before the peer has read its responses.
-        Ok(_) if shutting_down => {
-            let _ = timeout(DRAIN_TIMEOUT, copy(&mut reader, &mut sink())).await;
-        }
+        Ok(_) if shutting_down => drop(timeout(DRAIN_TIMEOUT, copy(&mut reader, &mut sink())).await),
         _ => {}
     }
     result
@@ -88,8 +86,7 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
 async fn send(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Frame>) -> std::io::Result<()> {
     let mut to = BufWriter::new(to);
     while let Some(frame) = queued.recv().await {
-        let mut next = Some(frame);
-        let mut yielded = false;
+        let (mut next, mut yielded) = (Some(frame), false);
         while let Some(frame) = next {
             frame::write(&mut to, &frame).await?;
             next = frame::next_in_flush(&mut queued, &mut yielded).await;
@@ -141,22 +138,17 @@ impl InboundConnection<'_> {
         match kind {
             kind::PING => self.send_frame(Frame::new(kind::PONG, request_id, Bytes::new())).await,
             kind::APPEND => self.append(request_id, message::decode_append(&body)?).await,
-            kind::APPEND_END => {
-                self.appends.remove(&request_id);
-            }
+            kind::APPEND_END => drop(self.appends.remove(&request_id)),
             kind::VOTE => {
-                let raft = self.store.raft.clone();
-                let request = parse(&body)?;
+                let (raft, request) = (self.store.raft.clone(), parse(&body)?);
                 self.spawn_request(request_id, async move { json_response(raft.vote(request).await) }).await;
             }
             kind::PRE_VOTE => {
-                let raft = self.store.raft.clone();
-                let request = parse(&body)?;
+                let (raft, request) = (self.store.raft.clone(), parse(&body)?);
                 self.spawn_request(request_id, async move { json_response(raft.pre_vote(request).await) }).await;
             }
             kind::TRANSFER => {
-                let raft = self.store.raft.clone();
-                let request = parse(&body)?;
+                let (raft, request) = (self.store.raft.clone(), parse(&body)?);
                 self.spawn_request(
                     request_id,
                     async move { json_response(raft.handle_transfer_leader(request).await) },
@@ -174,18 +166,15 @@ impl InboundConnection<'_> {
                 self.spawn_leader_request(request_id, async move { store.read_index_for_peer().await }).await;
             }
             kind::CHANGE => {
-                let store = self.store.clone();
-                let change = parse(&body)?;
+                let (store, change) = (self.store.clone(), parse(&body)?);
                 self.spawn_leader_request(request_id, async move { store.change_for_peer(change).await }).await;
             }
             kind::LEASE => {
-                let store = self.store.clone();
-                let request = parse(&body)?;
+                let (store, request) = (self.store.clone(), parse(&body)?);
                 self.spawn_leader_request(request_id, async move { store.lease_op_for_peer(request).await }).await;
             }
             kind::DIGEST => {
-                let store = self.store.clone();
-                let request = parse(&body)?;
+                let (store, request) = (self.store.clone(), parse(&body)?);
                 let from = self.from;
                 self.spawn_request(request_id, async move { store.digests_for_peer(from, request).await }).await;
             }
@@ -205,8 +194,7 @@ impl InboundConnection<'_> {
             },
             kind::SNAPSHOT_END => match self.transfer.take() {
                 Some(transfer) if transfer.request_id == request_id => {
-                    let raft = self.store.raft.clone();
-                    let local = self.store.local.clone();
+                    let (raft, local) = (self.store.raft.clone(), self.store.local.clone());
                     self.spawn_request(request_id, transfer.finish(raft, local, body)).await;
                 }
                 _ => return Err(PeerError::Protocol("snapshot end without a transfer".to_owned())),
@@ -257,8 +245,7 @@ impl InboundConnection<'_> {
     async fn append(&mut self, request_id: u64, append: Append) {
         let stream = self.appends.entry(request_id).or_insert_with(|| {
             let (to, batches) = mpsc::channel(APPEND_QUEUE_CAPACITY);
-            let raft = self.store.raft.clone();
-            let responses = self.responses.clone();
+            let (raft, responses) = (self.store.raft.clone(), self.responses.clone());
             let local = self.store.local.clone();
             let work = async move {
                 let mut appended = std::pin::pin!(raft.stream_append(ReceiverStream::new(batches)));

@@ -68,7 +68,7 @@ pub(crate) enum SendError {
     #[error("rejected by peer: {0}")]
     Rejected(String),
     #[error("failed to read the local snapshot: {0}")]
-    Read(#[source] io::Error),
+    Read(String),
 }
 
 impl SendError {
@@ -117,20 +117,15 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
 
     let (requests, mut response) = connection.client_stream()?;
     let sending = async {
-        let mut started = false;
-        let mut skipping = data.pinned().filter(|_| resume.length > 0);
+        let (mut started, mut skipping) = (false, data.pinned().filter(|_| resume.length > 0));
         let mut chunks = read_chunks(peer, data);
-        let mut checksum = Sha256::new();
-        let mut length = 0_u64;
-        let mut sent = 0_u64;
-        let begin = Instant::now();
+        let (mut checksum, mut length, mut sent, begin) = (Sha256::new(), 0_u64, 0_u64, Instant::now());
         loop {
             let Some(chunk) = chunks.recv().await else {
                 let Some(pinned) = skipping.take() else { break };
                 // This snapshot is shorter than the receiver's prefix, so it is a different one. Start over.
                 chunks = read_chunks(peer, SnapshotData::Pinned(pinned));
-                checksum = Sha256::new();
-                length = 0;
+                (checksum, length) = (Sha256::new(), 0);
                 continue;
             };
             let chunk = chunk.map_err(SendError::Read)?;
@@ -147,8 +142,7 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
                     requests
                         .send(kind::SNAPSHOT, message::json(&SnapshotBegin { vote, meta: meta.clone(), from: length }))
                         .await?;
-                    started = true;
-                    skipping = None;
+                    (started, skipping) = (true, None);
                     continue;
                 }
             }
@@ -156,8 +150,7 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
             if let Some(pinned) = skipping.take() {
                 // The receiver's data is not a prefix of this snapshot. Start over.
                 chunks = read_chunks(peer, SnapshotData::Pinned(pinned));
-                checksum = Sha256::new();
-                length = 0;
+                (checksum, length) = (Sha256::new(), 0);
                 continue;
             }
 
@@ -204,7 +197,7 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
 }
 
 /// Serializes the snapshot on a blocking thread. Dropping the receiver stops it.
-fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<io::Result<Bytes>> {
+fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<Result<Bytes, String>> {
     let (to, chunks) = mpsc::channel(2);
     #[cfg(test)]
     if let crate::disk::Disk::Simulated(_) = peer.local.disk {
@@ -218,7 +211,7 @@ fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<io::Result<Byt
         let written = data.write_to(&mut writer).and_then(|()| writer.send_chunk());
         if let Err(error) = written {
             // This fails too if the error was caused by a dropped receiver.
-            let _ = to.blocking_send(Err(error));
+            let _ = to.blocking_send(Err(error.to_string()));
         }
     });
     chunks
@@ -226,7 +219,7 @@ fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<io::Result<Byt
 
 /// A writer that splits its input into chunks and sends them to a channel.
 struct ChunkWriter {
-    to: mpsc::Sender<io::Result<Bytes>>,
+    to: mpsc::Sender<Result<Bytes, String>>,
     chunk: Vec<u8>,
 }
 

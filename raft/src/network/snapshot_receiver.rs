@@ -184,7 +184,7 @@ impl Transfer {
             Ok(Ok(verified)) => verified,
             Ok(Err(reason)) => {
                 tracing::warn!(%reason, "rejected a snapshot from the leader");
-                return Response::Unavailable(reason.to_string());
+                return Response::Unavailable(reason);
             }
             Err(error) => return Response::Unavailable(error.to_string()),
         };
@@ -195,44 +195,26 @@ impl Transfer {
     }
 }
 
-/// The reason that a received snapshot was rejected.
-#[derive(Debug, thiserror::Error)]
-enum VerifyError {
-    #[error("received {received} of {expected} bytes")]
-    Length { received: u64, expected: u64 },
-    #[error("checksum mismatch")]
-    Checksum,
-    #[error("snapshot was taken at {found}, expected {expected}")]
-    Position { found: Box<SnapshotMeta>, expected: Box<SnapshotMeta> },
-    #[error(transparent)]
-    EndFrame(#[from] message::MessageError),
-    #[error(transparent)]
-    Header(#[from] serde_json::Error),
-    #[error(transparent)]
-    Keyspace(#[from] storage::keyspace::SnapshotError),
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
 impl PartialSnapshot {
-    fn verify(mut self, body: &[u8]) -> Result<(SnapshotMeta, File), VerifyError> {
-        let SnapshotEnd { length, checksum } = message::from_json(body)?;
+    fn verify(mut self, body: &[u8]) -> Result<(SnapshotMeta, File), String> {
+        let describe = |error: &dyn std::fmt::Display| error.to_string();
+        let SnapshotEnd { length, checksum } = message::from_json(body).map_err(|error| describe(&error))?;
         if length != self.length {
-            return Err(VerifyError::Length { received: self.length, expected: length });
+            return Err(format!("received {} of {length} bytes", self.length));
         }
         if *self.checksum.clone().finalize() != checksum {
-            return Err(VerifyError::Checksum);
+            return Err("checksum mismatch".to_owned());
         }
 
-        let mut file = self.file.try_clone()?;
-        file.rewind()?;
-        let meta = verify_snapshot(BufReader::new(&file))?;
-        let meta: SnapshotHeader = serde_json::from_slice(&meta)?;
+        let mut file = self.file.try_clone().map_err(|error| describe(&error))?;
+        file.rewind().map_err(|error| describe(&error))?;
+        let meta = verify_snapshot(BufReader::new(&file)).map_err(|error| describe(&error))?;
+        let meta: SnapshotHeader = serde_json::from_slice(&meta).map_err(|error| describe(&error))?;
         if meta.raft != self.meta {
-            return Err(VerifyError::Position { found: meta.raft.into(), expected: self.meta.clone().into() });
+            return Err(format!("snapshot was taken at {}, expected {}", meta.raft, self.meta));
         }
 
-        self.file.rewind()?;
+        self.file.rewind().map_err(|error| describe(&error))?;
         Ok((meta.raft, file))
     }
 }

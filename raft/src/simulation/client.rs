@@ -120,8 +120,7 @@ impl Client {
         let number = calls.len() as u64 + 1;
         let request = known.request(number, random);
         let slot: Slot<Response> = Arc::default();
-        let result_slot = slot.clone();
-        let to_send = request.clone();
+        let (result_slot, to_send) = (slot.clone(), request.clone());
         let sent = host.spawn(|store| async move {
             let result = execute(&store, to_send).await;
             *result_slot.lock() = Some(result);
@@ -131,8 +130,7 @@ impl Client {
         }
 
         calls.push(Call { number, request, invoked: now, returned: None });
-        let call = calls.len() - 1;
-        let deadline = now + TIMEOUT_MS;
+        let (call, deadline) = (calls.len() - 1, now + TIMEOUT_MS);
         self.pending = Some(PendingCall { call, host: host.index, incarnation: host.incarnation, slot, deadline });
     }
 

@@ -42,9 +42,7 @@ fn power_cuts_lose_only_recent_lazy_writes_and_reuse_no_revision() {
     run_scenario(1, |mut scenario| {
         scenario.form();
         let mut random = StdRng::seed_from_u64(1);
-        let mut durable = BTreeMap::new();
-        let mut highest = 0;
-        let mut losses = 0;
+        let (mut durable, mut highest, mut losses) = (BTreeMap::new(), 0, 0);
         for round in 0..20 {
             let mut deferred = Vec::new();
             for number in 0..random.random_range(1..40) {
@@ -104,8 +102,7 @@ fn lazy_writes_share_one_sync_and_never_reach_the_log_on_disk() {
     run_scenario(1, |mut scenario| {
         scenario.form();
         scenario.put("lazy/lease", SIZE);
-        let syncs = scenario.hosts[0].disk.syncs();
-        let bytes = scenario.hosts[0].disk.wal_bytes();
+        let (syncs, bytes) = (scenario.hosts[0].disk.syncs(), scenario.hosts[0].disk.wal_bytes());
         (0..20).for_each(|_| _ = scenario.put("lazy/lease", SIZE));
         assert_eq!((scenario.hosts[0].disk.syncs(), scenario.hosts[0].disk.wal_bytes()), (syncs, bytes));
 

@@ -192,8 +192,7 @@ fn check_watch(model: &Model, watcher: &Watcher) -> Result<(), String> {
     for segment in &watcher.segments {
         let mut next = segment.start;
         for batch in &segment.batches {
-            let upto = batch.revision;
-            let events = &batch.events;
+            let (upto, events) = (batch.revision, &batch.events);
             if !events.is_empty() && upto < next {
                 return Err(format!("revision {upto} arrived after all revisions before {next} were delivered"));
             }

@@ -96,9 +96,7 @@ impl Host {
             guard: GuardOptions::default(),
         };
 
-        let slot = process.clone();
-        let dir = self.dir.clone();
-        let disk = Disk::Simulated(self.disk.clone());
+        let (slot, dir, disk) = (process.clone(), self.dir.clone(), Disk::Simulated(self.disk.clone()));
         runtime.spawn(async move {
             let store = match RaftStore::open_with_disk(&dir, options, limits, disk).await {
                 Ok(store) => store,

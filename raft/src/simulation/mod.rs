@@ -33,7 +33,7 @@ mod scenarios;
 mod seeds;
 mod world;
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -46,11 +46,11 @@ pub(crate) use self::{
 use crate::SnapshotData;
 
 /// Serializes a snapshot without a blocking thread, and sends it in chunks.
-pub(crate) fn read_snapshot(data: SnapshotData, to: mpsc::Sender<io::Result<Bytes>>) {
+pub(crate) fn read_snapshot(data: SnapshotData, to: mpsc::Sender<Result<Bytes, String>>) {
     let mut bytes = Vec::new();
-    let read = data.write_to(&mut bytes).and_then(|()| bytes.flush());
+    let read = data.write_to(&mut bytes).and_then(|()| bytes.flush()).map_err(|error| error.to_string());
     tokio::spawn(async move {
-        let chunks: Vec<io::Result<Bytes>> = match read {
+        let chunks: Vec<Result<Bytes, String>> = match read {
             Ok(()) => bytes.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect(),
             Err(error) => vec![Err(error)],
         };

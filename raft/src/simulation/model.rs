@@ -146,8 +146,7 @@ impl Draft {
         let before = self.state.get(key).cloned();
         let (create_revision, version) =
             before.as_ref().map_or((self.revision, 1), |before| (before.create_revision, before.version + 1));
-        let key = key.clone();
-        let value = value.clone();
+        let (key, value) = (key.clone(), value.clone());
         let kv = KeyValue { key: key.clone(), value, create_revision, mod_revision: self.revision, version, lease };
         self.changes.push((key.clone(), Some(kv.clone())));
         self.state.insert(key, kv);

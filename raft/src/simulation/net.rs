@@ -260,8 +260,7 @@ impl Dialer {
             _ => return DialResult::NoResponse,
         };
         let Some(listener) = listener.filter(|listener| listener.id == id) else { return DialResult::Refused };
-        let outbound = state.pipe(self.host, to);
-        let inbound = state.pipe(to, self.host);
+        let (outbound, inbound) = (state.pipe(self.host, to), state.pipe(to, self.host));
         let far = NetStream { net: self.net.clone(), reads: outbound.clone(), writes: inbound.clone() };
         let near = NetStream { net: self.net.clone(), reads: inbound, writes: outbound };
         drop(state);

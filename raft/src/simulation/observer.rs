@@ -178,8 +178,7 @@ pub(crate) fn started(database: &Path, applied: Option<LogId>) {
 /// Records an applied entry.
 pub(crate) fn applied(database: &Path, entry: &Entry, outcome: &Outcome) {
     report(database, |observer, server| {
-        let id = entry.log_id;
-        let hash = hash(entry);
+        let (id, hash) = (entry.log_id, hash(entry));
         observer.check(server, &StorageEvent::Applied { entry: id, hash, outcome });
         let log = observer.servers.entry(server.to_owned()).or_default();
         log.applied = Some(id);

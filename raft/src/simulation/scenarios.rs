@@ -207,8 +207,7 @@ fn keep_alive_fails_while_revocation_is_in_the_log() {
     run_scenario(3, |mut scenario| {
         scenario.form();
         let granted = scenario.call(0, |store| async move { store.lease_grant(Duration::from_millis(TTL)).await });
-        let lease = granted.expect("there is a quorum");
-        let expiry = scenario.now + TTL;
+        let (lease, expiry) = (granted.expect("there is a quorum"), scenario.now + TTL);
         // Two servers can still confirm reads, but cannot commit while one's disk stalls.
         scenario.hosts[2].pause();
         scenario.step_to(expiry - 20);

@@ -124,8 +124,7 @@ impl Connect for TestConnector {
 /// Copies bytes in both directions until the connection breaks or reaches `limit`.
 async fn relay(outer: DuplexStream, inner: DuplexStream, broken: CancellationToken, limit: Option<usize>) {
     use tokio::io::{AsyncReadExt, copy, split};
-    let (mut from_near, mut to_near) = split(outer);
-    let (mut from_far, mut to_far) = split(inner);
+    let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (split(outer), split(inner));
     let limit = limit.map_or(u64::MAX, |limit| limit as u64);
     let mut limited = (&mut from_near).take(limit);
     tokio::select! {
@@ -161,9 +160,7 @@ impl TestCluster {
 
     /// Like `single`, with custom guard options for all servers.
     pub(super) async fn single_with_guard(limits: Limits, guard: GuardOptions) -> Self {
-        let network = TestNetwork::default();
-        let stores = BTreeMap::new();
-        let dirs = BTreeMap::new();
+        let (network, stores, dirs) = (TestNetwork::default(), BTreeMap::new(), BTreeMap::new());
         let mut cluster = Self { network, stores, dirs, limits, guard };
         cluster.start(1).await;
         cluster
@@ -311,15 +308,6 @@ pub(super) async fn eventually<T, E: std::fmt::Display, F: Future<Output = Resul
             Ok(done) => return done,
             Err(error) => assert!(started.elapsed() < DEADLINE, "{error}"),
         }
-    }
-}
-
-/// Polls a condition that has no notification, until it holds or the deadline passes.
-pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < DEADLINE, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 

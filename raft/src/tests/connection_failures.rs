@@ -45,16 +45,14 @@ async fn write_with_lost_response_is_unknown_and_not_retried() {
     }
 
     let latency = started.elapsed() / CALIBRATION_WRITES;
-    let mut unknown = 0;
-    let mut applied = 0;
+    let (mut unknown, mut applied) = (0, 0);
     for n in 0.. {
         if n >= ROUNDS && unknown > 0 {
             break;
         }
         assert!(n < 20 * ROUNDS, "no response was ever lost");
 
-        let store = cluster.stores[&follower].clone();
-        let key = format!("key/{n}");
+        let (store, key) = (cluster.stores[&follower].clone(), format!("key/{n}"));
         let writing = tokio::spawn({
             let key = key.clone();
             async move { put(&store, key, "x").await }
@@ -207,8 +205,7 @@ async fn learner_catches_up_when_writes_during_snapshot_exceed_log_retention() {
 async fn snapshot_is_rate_limited_and_does_not_block_writes() {
     let mut cluster = cluster_with_slow_snapshots().await;
     let leader = cluster.any().clone();
-    let learner = cluster.start(2).await;
-    let started = Instant::now();
+    let (learner, started) = (cluster.start(2).await, Instant::now());
     leader.add_learner(2, super::cluster::server(2)).await.unwrap();
     let incoming = cluster.dir(2).join("incoming");
     eventually(async || {
@@ -308,8 +305,7 @@ fn frame(kind: u8, request_id: u64, body: &[u8]) -> Vec<u8> {
 /// Reads the kind, request ID and body of the next frame.
 async fn read_frame(from: &mut DuplexStream) -> (u8, u64, Vec<u8>) {
     let length = timeout(DEADLINE, from.read_u32()).await.expect("a frame").unwrap();
-    let kind = from.read_u8().await.unwrap();
-    let request_id = from.read_u64().await.unwrap();
+    let (kind, request_id) = (from.read_u8().await.unwrap(), from.read_u64().await.unwrap());
     let mut body = vec![0; length as usize - 9];
     from.read_exact(&mut body).await.unwrap();
     (kind, request_id, body)
@@ -443,8 +439,7 @@ impl Connect for RedirectingPeer {
         let (near, mut far) = duplex(1 << 20);
         tokio::spawn(async move {
             while let Ok(length) = far.read_u32().await {
-                let kind = far.read_u8().await?;
-                let request_id = far.read_u64().await?;
+                let (kind, request_id) = (far.read_u8().await?, far.read_u64().await?);
                 far.read_exact(&mut vec![0; length as usize - 9]).await?;
                 let response = match kind {
                     1 => frame(2, 1, br#"{"cluster":"test","from":2,"to":1,"last":null}"#),

@@ -64,8 +64,7 @@ fn flip(file: &Path, at: usize, bit: u8) {
 async fn flip_bits(dir: &Path, file: &Path, bit: u8, expected: &[(String, String, u64)]) -> usize {
     let length = fs::metadata(file).unwrap().len() as usize;
     let headers = record_header_offsets(&fs::read(file).unwrap());
-    let mut harmless = 0;
-    let all = (0..40).map(|step| step * length / 40).chain(headers);
+    let (mut harmless, all) = (0, (0..40).map(|step| step * length / 40).chain(headers));
     for at in all {
         let copy = copy_dir(dir);
         let corrupted = copy.path().join(file.file_name().unwrap());
@@ -87,8 +86,7 @@ async fn flip_bits(dir: &Path, file: &Path, bit: u8, expected: &[(String, String
 /// header has a checksum (4 bytes), a length (2) and a type (1).
 fn record_header_offsets(log: &[u8]) -> Vec<usize> {
     const HEADER: usize = 7;
-    let mut at = 0;
-    let mut found = Vec::new();
+    let (mut at, mut found) = (0, Vec::new());
     while at + HEADER <= log.len() {
         found.push(at);
         at += HEADER + usize::from(u16::from_le_bytes([log[at + 4], log[at + 5]]));

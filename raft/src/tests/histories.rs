@@ -87,8 +87,7 @@ fn apply_directly(keyspace: &Keyspace, command: &Command) -> Result<Outcome, Sto
 }
 
 async fn assert_same_history(steps: Vec<Step>) {
-    let dir = tempfile::tempdir().unwrap();
-    let other = tempfile::tempdir().unwrap();
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut store = open(dir.path()).await;
     let keyspace = Keyspace::open(open_database(other.path(), &[]).unwrap()).unwrap();
     for step in steps {

@@ -107,10 +107,8 @@ async fn lease_renewed_by_another_leader_survives_reelection_of_the_first() {
     cluster.add_server(2).await;
     eventually(|| cluster.stores[&1].promote(2, true)).await;
     cluster.voters(&[1, 2]).await;
-    let first = cluster.stores[&1].clone();
-    let second = cluster.stores[&2].clone();
-    let granted = Instant::now();
-    let ttl = Duration::from_secs(4);
+    let (first, second) = (cluster.stores[&1].clone(), cluster.stores[&2].clone());
+    let (granted, ttl) = (Instant::now(), Duration::from_secs(4));
     let lease = first.lease_grant(ttl).await.unwrap();
 
     // The first server's task misses both transfers and only sees that it is the leader again.
@@ -132,8 +130,7 @@ async fn lease_renewed_by_another_leader_survives_reelection_of_the_first() {
 async fn keep_alives_queued_while_leader_is_busy_are_handled_before_expiry() {
     let mut cluster = TestCluster::single(SMALL_LIMITS).await;
     cluster.add_server(2).await;
-    let store = cluster.stores[&1].clone();
-    let ttl = Duration::from_secs(4);
+    let (store, ttl) = (cluster.stores[&1].clone(), Duration::from_secs(4));
     let mut leases = Vec::new();
     for _ in 0..10 {
         leases.push(store.lease_grant(ttl).await.unwrap());

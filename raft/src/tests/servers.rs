@@ -98,8 +98,7 @@ async fn partitioned_server_is_unavailable_and_marked_unreachable_until_healed()
     let away = leader % 3 + 1;
     let store = &cluster.stores[&away];
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != away).collect();
-    let token = store.serving();
-    let mut members = cluster.stores[&leader].membership();
+    let (token, mut members) = (store.serving(), cluster.stores[&leader].membership());
     let silent = |members: &Vec<Member>| -> Vec<u64> {
         members.iter().filter(|member| member.silent).map(|member| member.id).collect()
     };

@@ -44,8 +44,7 @@ async fn snapshot_replaces_state_unless_corrupt() {
 
     let other = tempfile::tempdir().unwrap();
     let keyspace = Keyspace::open(open_database(other.path(), &[LOG, RAFT]).unwrap()).unwrap();
-    let failure = Failure::default();
-    let tracker = TaskTracker::new();
+    let (failure, tracker) = (Failure::default(), TaskTracker::new());
     let mut machine = StateMachine::open(
         keyspace.clone(),
         mpsc::unbounded_channel().0,

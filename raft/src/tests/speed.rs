@@ -20,8 +20,7 @@ async fn puts_per_second() {
     for writers in [1_usize, 32, 256] {
         let started = Instant::now();
         let runs = (0..writers).map(|writer| {
-            let store = store.clone();
-            let value = value.clone();
+            let (store, value) = (store.clone(), value.clone());
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while started.elapsed() < RUN {

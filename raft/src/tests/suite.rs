@@ -26,9 +26,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TempStoreBuil
         let dir = tempfile::tempdir().unwrap();
         let database = open_database(dir.path(), &[LOG, RAFT]).unwrap();
         let keyspace = Keyspace::open(database.clone()).unwrap();
-        let failure = Failure::default();
-        let published = SharedState::default();
-        let open = TaskTracker::new();
+        let (failure, published, open) = (Failure::default(), SharedState::default(), TaskTracker::new());
         let log = LogStore::open(database, Disk::Real, failure.clone(), &published, open.token()).unwrap();
         let machine =
             StateMachine::open(keyspace, mpsc::unbounded_channel().0, Disk::Real, failure, published, open.token())

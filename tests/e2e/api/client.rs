@@ -72,8 +72,7 @@ impl Client {
         let mut stream = TcpStream::connect(self.address).expect("connect to kubectl proxy");
         stream.set_read_timeout(Some(TIMEOUT)).expect("set timeout");
         let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
-        let host = self.address;
-        let length = body.len();
+        let (host, length) = (self.address, body.len());
         write!(stream, "{method} {path} HTTP/1.0\r\nHost: {host}\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
             .expect("send request");
 

@@ -15,8 +15,7 @@ use crate::auth::https::{HttpsServer, Request, Response};
 /// Handles each connection to a new loopback port on its own thread. Clients may disconnect at any time.
 pub fn listen(handle: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
-    let address = listener.local_addr().expect("a bound port");
-    let handle = Arc::new(handle);
+    let (address, handle) = (listener.local_addr().expect("a bound port"), Arc::new(handle));
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let handle = handle.clone();

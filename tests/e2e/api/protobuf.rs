@@ -28,8 +28,7 @@ impl Relay {
         let exchanges = Arc::<Mutex<Vec<_>>>::default();
         let record = exchanges.clone();
         let address = mock::listen(move |mut client| {
-            let mut from_client = BufReader::new(client.try_clone()?);
-            let mut to_server = TcpStream::connect(server)?;
+            let (mut from_client, mut to_server) = (BufReader::new(client.try_clone()?), TcpStream::connect(server)?);
             let mut from_server = BufReader::new(to_server.try_clone()?);
             let mut request = Message::read_head(&mut from_client)?;
             let accept = format!("Accept: {PROTOBUF}");
@@ -107,8 +106,7 @@ fn json_is_preferred_where_both_are_accepted_and_custom_resources_have_only_meta
     let client = Client::new(&cluster);
     cluster.apply(super::policies::CRD);
     cluster.wait_for("condition=Established", "crd/things.example.test");
-    let pods = "/api/v1/pods";
-    let things = "/apis/example.test/v1/things";
+    let (pods, things) = ("/api/v1/pods", "/apis/example.test/v1/things");
 
     for (path, rest, expected) in [
         (pods, ", */*", (200, "application/json")),

@@ -23,8 +23,7 @@ struct SigningKey(&'static str, EcdsaKeyPair);
 
 impl SigningKey {
     fn generate(id: &'static str) -> Self {
-        let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
-        let random = SystemRandom::new();
+        let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).expect("generate key");
         Self(id, EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).expect("valid key"))
     }
@@ -172,8 +171,7 @@ fn check_tokens(cluster: &Cluster, issuer: &HttpsServer, publish: impl Fn(Option
     let wait_for_user =
         |token: &str| cluster.poll(|| Some(whoami(cluster, token)).filter(Value::is_object).ok_or("401".to_owned()));
 
-    let first = SigningKey::generate("first");
-    let second = SigningKey::generate("second");
+    let (first, second) = (SigningKey::generate("first"), SigningKey::generate("second"));
     let token = first.sign(&claims);
     assert_eq!(whoami(cluster, &token), Value::Null, "the issuer is down");
     publish(Some(first.jwks()));
@@ -246,8 +244,7 @@ fn webhooks_from_flags_authenticate_and_authorize() {
         }
         log.lock().expect("lock log").push(request.body.clone());
 
-        let spec = &request.body["spec"];
-        let resource = &request.body["spec"]["resourceAttributes"];
+        let (spec, resource) = (&request.body["spec"], &request.body["spec"]["resourceAttributes"]);
         let status = if request.body["kind"] == "TokenReview" {
             json!({"authenticated": spec["token"] == "opaque", "user": {"username": "joe", "groups": ["dev"]}})
         } else {
@@ -300,8 +297,7 @@ fn unsupported_field_stops_the_server_before_it_creates_state() {
     let dir = tempfile::tempdir().expect("create directory");
     let mut config = authentication_config(&HttpsServer::start(|_| Response::error(404)));
     config["jwt"][0]["issuer"]["egressSelectorType"] = "cluster".into();
-    let path = write(dir.path(), "authentication", &config);
-    let data = dir.path().join("data");
+    let (path, data) = (write(dir.path(), "authentication", &config), dir.path().join("data"));
 
     let mut server = coracle();
     server.args(["server", "--listen", "127.0.0.1:0", "--authentication-config", &path, "--data-dir"]).arg(&data);

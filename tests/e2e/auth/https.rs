@@ -68,13 +68,11 @@ impl HttpsServer {
         let tls = server_config(&certificate, &key.serialize_pem(), &certificate, ClientAuth::Optional, &[]);
 
         let listener = TcpListener::bind((IP, 0)).expect("bind listener");
-        let address = listener.local_addr().expect("get address");
-        let tls = tls.expect("valid certificate");
+        let (address, tls) = (listener.local_addr().expect("get address"), tls.expect("valid certificate"));
         let handler = Arc::new(handler);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let tls = tls.clone();
-                let handler = handler.clone();
+                let (tls, handler) = (tls.clone(), handler.clone());
                 // Clients may reject the certificate or disconnect, so errors are ignored.
                 thread::spawn(move || drop(serve(stream, tls, &*handler)));
             }

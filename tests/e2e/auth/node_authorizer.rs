@@ -38,8 +38,7 @@ fn node_reads_only_the_objects_of_its_own_pods() {
     cluster.wait_for("create", "serviceaccount/default");
     cluster.apply(OBJECTS);
     let is_forbidden = |node: &str, path: &str| {
-        let user = format!("--as=system:node:{node}");
-        let path = format!("/api/v1/{path}");
+        let (user, path) = (format!("--as=system:node:{node}"), format!("/api/v1/{path}"));
         let output = cluster.try_kubectl(&[&user, "--as-group=system:nodes", "get", "--raw", &path]);
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success() || stderr.contains("(NotFound)") || stderr.contains("(Forbidden)"), "{stderr}");

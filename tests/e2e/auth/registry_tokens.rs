@@ -27,9 +27,7 @@ fn start_storage() -> HttpsServer {
 
 /// A token expires once it has fetched a manifest.
 fn start_registry(storage: &HttpsServer) -> HttpsServer {
-    let content = image_content();
-    let storage = storage.url();
-    let current = AtomicU32::new(0);
+    let (content, storage, current) = (image_content(), storage.url(), AtomicU32::new(0));
     HttpsServer::start(move |request| {
         let authorization = request.headers.get("authorization").map_or("", String::as_str);
         let token = current.load(Ordering::SeqCst).to_string();

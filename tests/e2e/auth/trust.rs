@@ -17,8 +17,7 @@ use crate::{
 
 #[test]
 fn self_signed_servers_are_trusted_and_issued_credentials_match_kubernetes() {
-    let registry = start_registry();
-    let dir = tempfile::tempdir().expect("create directory");
+    let (registry, dir) = (start_registry(), tempfile::tempdir().expect("create directory"));
     let ca_file = dir.path().join("registry.crt");
     fs::write(&ca_file, &registry.certificate).expect("write certificate");
     let cluster = Cluster::up_with(&["--registry-ca", ca_file.to_str().expect("valid string")]);
@@ -32,8 +31,7 @@ fn self_signed_servers_are_trusted_and_issued_credentials_match_kubernetes() {
 
 /// Returns the manifest and the blobs of the Wasm image `app:v1`, by path.
 pub fn image_content() -> HashMap<String, Vec<u8>> {
-    let layer = fs::read(guest("hello-http.wasm")).expect("read guest");
-    let config = br#"{"os":"wasip2"}"#.to_vec();
+    let (layer, config) = (fs::read(guest("hello-http.wasm")).expect("read guest"), br#"{"os":"wasip2"}"#.to_vec());
     let descriptor = |kind: &str, blob: &[u8]| json!({"mediaType": kind, "digest": digest(blob), "size": blob.len()});
     let manifest = json!({
         "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -157,8 +155,7 @@ fn check_aggregated_api(cluster: &Cluster) {
 fn check_subject(cluster: &Cluster) {
     // rcgen keeps one attribute per `DnType`, so the second one is given by its OID.
     let submit = |name: &str, oid: u64, value: &str| {
-        let key = KeyPair::generate().expect("generate key");
-        let mut params = CertificateParams::default();
+        let (key, mut params) = (KeyPair::generate().expect("generate key"), CertificateParams::default());
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "jane");
         params.distinguished_name.push(DnType::OrganizationName, "dev");

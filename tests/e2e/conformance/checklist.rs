@@ -24,8 +24,7 @@ impl Checklist {
 
     /// Records a result for `case`, which may have several. Mismatches are reported together by [`Self::finish`].
     pub fn record(&mut self, case: &str, actual: impl AsRef<str>, expected: impl AsRef<str>) {
-        let actual = actual.as_ref();
-        let expected = expected.as_ref();
+        let (actual, expected) = (actual.as_ref(), expected.as_ref());
         self.covered.insert(case.to_owned());
         if actual != expected {
             self.failures.push(format!("{case}\n    expected: {expected}\n    actual:   {actual}"));
@@ -44,8 +43,7 @@ impl Checklist {
 fn listed_cases() -> BTreeMap<String, Vec<String>> {
     let text =
         fs::read_to_string(root().join("docs/reference/conformance.md")).expect("read docs/reference/conformance.md");
-    let mut tests = BTreeMap::<_, Vec<_>>::new();
-    let mut test = None;
+    let (mut tests, mut test) = (BTreeMap::<_, Vec<_>>::new(), None);
     for line in text.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             test = heading.strip_prefix('`').and_then(|name| name.strip_suffix('`')).map(str::to_owned);

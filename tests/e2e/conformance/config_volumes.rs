@@ -63,9 +63,7 @@ fn files_have_expected_content_path_and_mode() {
     let mut checklist = Checklist::for_test("config_volumes::files_have_expected_content_path_and_mode");
     cluster.apply(OBJECTS);
 
-    let mut volumes = Vec::new();
-    let mut checks = Vec::new();
-    let mut non_root_checks = Vec::new();
+    let (mut volumes, mut checks, mut non_root_checks) = (Vec::new(), Vec::new(), Vec::new());
     for (source, prefix, volume, mode) in SOURCES {
         for (variant, items, mode) in VARIANTS {
             volumes.push((format!("{prefix}-{variant}"), volume(items, mode)));
@@ -187,12 +185,10 @@ fn updates_propagate_to_running_pod() {
     };
 
     // Valid base64, so the same value works in a ConfigMap and a Secret.
-    let first = "b25l";
-    let second = "dHdv";
+    let (first, second) = ("b25l", "dHdv");
     cluster.apply(&objects(first, &["changes", "goes"]));
 
-    let mut volumes = Vec::new();
-    let mut pods = Vec::new();
+    let (mut volumes, mut pods) = (Vec::new(), Vec::new());
     for (source, prefix, volume, mode) in SOURCES {
         let (first, second) = if mode == "mode" { (first, second) } else { ("one", "two") };
         let volume = |name: &str| volume(", optional: true", "").replace("settings", name);

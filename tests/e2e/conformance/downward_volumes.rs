@@ -40,8 +40,7 @@ fn pod_fields_are_projected_and_updated() {
     let fields = format!(
         "volumeMounts: [{mounts}], resources: {{requests: {{cpu: 250m, memory: 32Mi}}, limits: {{cpu: 1250m, memory: 64Mi}}}}"
     );
-    let mut initial = Vec::new();
-    let mut updates = Vec::new();
+    let (mut initial, mut updates) = (Vec::new(), Vec::new());
     for (source, volume) in [("Downward API volume", "own"), ("Projected downwardAPI", "projected")] {
         let default = |kind: &str| {
             format!("{source} should provide node allocatable ({kind}) as default {kind} limit if the limit is not set")

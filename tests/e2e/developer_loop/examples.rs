@@ -24,7 +24,7 @@ fn greeting(template: &str) -> String {
 
     let mut hash = Sha256::new();
     hash_files(&project, &mut hash);
-    hash_files(&root().join("src/cmd/cli/src/run/build.rs"), &mut hash);
+    hash_files(&root().join("src/cli/src/run/build.rs"), &mut hash);
     let cached = cache.join(format!("{}.wasm", hex::encode(hash.finalize())));
 
     let cluster = Cluster::up();
@@ -107,8 +107,7 @@ fn spin_example_uses_routes_variables_and_key_value() {
 
     // `make guests` has built the component, so the build command only has to put it in place.
     let manifest = fs::read_to_string(project.join("spin.toml")).expect("read manifest");
-    let source = guest("spin-notes.wasm");
-    let output = "target/wasm32-wasip2/release/notes.wasm";
+    let (source, output) = (guest("spin-notes.wasm"), "target/wasm32-wasip2/release/notes.wasm");
     let manifest = manifest.replace("cargo build", &format!("install -D '{}' {output} #", source.display()));
     fs::write(project.join("spin.toml"), manifest).expect("write manifest");
     let address = deploy(&cluster, &project.join("spin.toml"), &["--variable", "placeholder=empty"]);

@@ -46,8 +46,7 @@ fn command_with_a_port_replaces_its_job_with_a_server() {
     expect_exit(0, &mut run(&cluster, &guest("probe.wasm"), &["--name", "app", "--", "exit", "0"]));
     let address = deploy(&cluster, &guest("tcp-echo.wasm"), &["--name", "app", "--port", "7000"]);
 
-    let mut stream = TcpStream::connect(address).expect("connect");
-    let mut echo = [0; 4];
+    let (mut stream, mut echo) = (TcpStream::connect(address).expect("connect"), [0; 4]);
     stream.write_all(b"ping").and_then(|()| stream.read_exact(&mut echo)).expect("echo");
     assert_eq!(&echo, b"ping");
     assert_eq!(cluster.kubectl(&["get", "jobs", "-o", "name"]), "");

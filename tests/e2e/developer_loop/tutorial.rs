@@ -118,8 +118,7 @@ struct Home<'a> {
 
 impl<'a> Home<'a> {
     fn new(wrapper: &'a [&'a str], target_dir: PathBuf) -> Self {
-        let dir = tempfile::tempdir().expect("create directory");
-        let slot = Slot::claim("network");
+        let (dir, slot) = (tempfile::tempdir().expect("create directory"), Slot::claim("network"));
         let parent = |file: &Path| file.parent().expect("a parent directory").display().to_string();
         let variable = |name: &str| env::var(name).unwrap_or_else(|_| panic!("{name} is not set"));
         let in_real_home = |name, dir| env::var(name).unwrap_or_else(|_| format!("{}/{dir}", variable("HOME")));

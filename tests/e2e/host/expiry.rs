@@ -33,8 +33,7 @@ fn cluster_recovers_after_400_days_powered_off() {
     let specs = [PodSpec::new("on-server", Kind::Wasm, 0), PodSpec::new("on-agent", Kind::Linux, 1)];
     lab.start_pods(&specs);
     let old_token = lab.poll(|| stdout_or_stderr(&lab.try_kubectl_with(&READ_TOKEN, "")));
-    let old_admin = lab.dir().join("old.kubeconfig");
-    let old_node = lab.dir().join("old.pem");
+    let (old_admin, old_node) = (lab.dir().join("old.kubeconfig"), lab.dir().join("old.pem"));
     fs::copy(lab.data(0).join("admin.kubeconfig"), &old_admin).expect("copy kubeconfig");
     fs::copy(lab.data(1).join("agent/identity/kubelet-client.pem"), &old_node).expect("copy certificate");
 
@@ -71,8 +70,8 @@ fn cluster_recovers_after_400_days_powered_off() {
     assert_eq!(review(&old_token).as_deref(), Ok(""));
     let error = rejection(&lab, &old_admin, &[]);
     assert!(error.contains("You must be logged in"), "{error}");
-    let pem = old_node.to_str().expect("valid string");
-    let server = format!("--server=https://{}:6443", lab.node(0).ipv4);
+    let (pem, server) =
+        (old_node.to_str().expect("valid string"), format!("--server=https://{}:6443", lab.node(0).ipv4));
     let error = rejection(&lab, Path::new("/dev/null"), &[&server, "--client-certificate", pem, "--client-key", pem]);
     assert!(error.contains("Forbidden") && error.contains("system:node:n2"), "{error}");
 }

@@ -65,8 +65,7 @@ fn import_takes_a_whole_archive_from_stdin_and_never_another_image() {
     assert_eq!(list(&["list", "-o", "json"]), "[]");
 
     let (stdout, _) = succeeded(image_command(&cluster, &["import", "-"], &archive));
-    let local = list(&["list"]);
-    let published = list(&["list", "--cluster"]);
+    let (local, published) = (list(&["list"]), list(&["list", "--cluster"]));
     for name in names {
         let id = Image::new(name).id();
         for output in [&stdout, &local, &published] {

@@ -28,8 +28,7 @@ pub fn publish(registry: &FakeRegistry, repository: &str, image: &Image) {
 
 #[test]
 fn node_pulls_with_mirrors_pull_secrets_and_credential_providers() {
-    let dir = tempfile::tempdir().expect("create directory");
-    let registry = FakeRegistry::start();
+    let (dir, registry) = (tempfile::tempdir().expect("create directory"), FakeRegistry::start());
     registry.require_authorization(BASIC);
     let path = |name: &str| dir.path().join(name).to_str().expect("valid string").to_owned();
     let write = |name: &str, text: &str| fs::write(path(name), text).expect("write file");
@@ -67,8 +66,7 @@ fn node_pulls_with_mirrors_pull_secrets_and_credential_providers() {
 }
 
 fn check_pull_secrets(cluster: &Cluster, registry: &FakeRegistry) {
-    let image = Image::new("secret");
-    let key = registry.host().replace("127.", "https://1*.") + "/v2/team";
+    let (image, key) = (Image::new("secret"), registry.host().replace("127.", "https://1*.") + "/v2/team");
     publish(registry, "team/app", &image);
     let config = json!({"auths": {key: {"Username": "user", "Password": "right", "auth": null}}});
     let data = format!("--from-literal=.dockerconfigjson={config}");
@@ -83,8 +81,7 @@ fn check_pull_secrets(cluster: &Cluster, registry: &FakeRegistry) {
 
 fn check_provider(cluster: &Cluster, registry: &FakeRegistry) {
     for name in ["provided-a", "provided-b"] {
-        let image = Image::new(name);
-        let reference = format!("{}/{name}:v1", registry.host());
+        let (image, reference) = (Image::new(name), format!("{}/{name}:v1", registry.host()));
         publish(registry, name, &image);
         assert_ran(cluster, &create_pod(cluster, name, &reference, "Always", &[]), &image);
         // The node's credentials do not restrict an image.
@@ -97,8 +94,7 @@ fn check_provider(cluster: &Cluster, registry: &FakeRegistry) {
 /// Configures a mirror with mutual TLS and a password while the node is running.
 fn check_mirror(cluster: &Cluster, registry: &FakeRegistry, write: &dyn Fn(&str, &str)) {
     let client = rcgen::generate_simple_self_signed(["node".to_owned()]).expect("generate certificate");
-    let image = Image::new("mirrored");
-    let expected = client.cert.der().to_vec();
+    let (image, expected) = (Image::new("mirrored"), client.cert.der().to_vec());
     let content = content("mirror/app", &image);
     let mirror = HttpsServer::start(move |request| {
         if request.client_certificate.as_ref() != Some(&expected) {

@@ -208,8 +208,7 @@ impl Workload<'_> {
 
 fn manifest(name: &str, mut container: Value, mut port: Value) -> String {
     (container["name"], port["targetPort"]) = (json!("app"), json!(8080));
-    let metadata = json!({"name": name});
-    let labels = json!({"app": name});
+    let (metadata, labels) = (json!({"name": name}), json!({"app": name}));
     let pod = json!({"terminationGracePeriodSeconds": 1, "containers": [container]});
     let deployment =
         json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});

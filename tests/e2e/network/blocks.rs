@@ -68,8 +68,7 @@ fn assert_node_cannot_claim_blocks(lab: &Lab) {
         json!({"name": "n1", "labels": own["metadata"]["labels"], "annotations": {ANNOTATION: "10.32.3.0/24"}});
     assert_forbidden("n1", &["replace", "--raw", "/api/v1/nodes/n1/status", "-f", "-"], &own);
 
-    let mut annotated = node("n9");
-    let mut with_cidr = node("n9");
+    let (mut annotated, mut with_cidr) = (node("n9"), node("n9"));
     annotated["metadata"]["annotations"] = json!({ANNOTATION: "10.32.0.0/24"});
     with_cidr["spec"] = json!({"podCIDR": "10.32.0.0/24"});
     for node in [annotated, with_cidr] {

@@ -41,8 +41,7 @@ fn recorded_network(lab: &Lab, mut command: Command, name: &str) -> Value {
 #[test]
 fn only_root_with_network_privileges_defaults_to_the_kernel_datapath() {
     let Some(lab) = Lab::new(1) else { return };
-    let kernel = "10.32.0.0/12";
-    let userspace = "127.64.0.0/12";
+    let (kernel, userspace) = ("10.32.0.0/12", "127.64.0.0/12");
 
     for (name, wrapper, expected) in [
         ("root", ROOT, kernel),

@@ -22,8 +22,7 @@ fn nodes_pods_and_services_have_both_families() {
 
     lab.apply(&json!({"apiVersion": "v1", "kind": "List", "items": [manifest, service]}).to_string());
     let pod = lab.attach_pods(&[spec]).remove(0);
-    let ipv4 = pod.ip;
-    let ipv6 = pod.ipv6.expect("a second Pod IP");
+    let (ipv4, ipv6) = (pod.ip, pod.ipv6.expect("a second Pod IP"));
 
     assert_eq!(lab.field("node/n1", ".spec.podCIDRs[*]"), "10.32.0.0/24 fd00:32::/64");
     assert_eq!(lab.field("node/n1", ".status.addresses[*].address"), "192.168.10.1 fd00:10::1 n1");

@@ -98,8 +98,7 @@ fn deploy(lab: &Lab, namespace: &str, name: &str) {
 fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) {
     let (_, _, version, _) = CRDS.iter().find(|crd| crd.0 == kind).expect("a known kind");
     let (namespace, name) = name.split_once('/').expect("a namespace");
-    let metadata = json!({"namespace": namespace, "name": name});
-    let spec = spec.replace('\n', "\n  ");
+    let (metadata, spec) = (json!({"namespace": namespace, "name": name}), spec.replace('\n', "\n  "));
     lab.apply(&format!("apiVersion: {GROUP}/{version}\nkind: {kind}\nmetadata: {metadata}\nspec:\n  {spec}"));
 }
 
@@ -143,8 +142,7 @@ fn requests_follow_matches_and_weights(lab: &Lab) {
 
     // curl expands the range and does not send the fragment.
     let responses = curl(lab, "'http://web.test/split#[1-100]'").expect("responses");
-    let blue = responses.matches("blue 200").count();
-    let green = responses.matches("green 200").count();
+    let (blue, green) = (responses.matches("blue 200").count(), responses.matches("green 200").count());
     assert!(blue + green == 100 && (70..=80).contains(&blue), "{blue} blue, {green} green");
 }
 

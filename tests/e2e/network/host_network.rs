@@ -63,8 +63,7 @@ fn pod_cannot_use_another_source_ip(lab: &Lab, pod: &Pod, victim: &Pod) {
     let receiver = node.enter(|| UdpSocket::bind(("::", PORT))).expect("bind port");
     receiver.set_read_timeout(Some(TIMEOUT)).expect("set timeout");
 
-    let own_ipv6 = pod.ipv6.expect("IPv6 address");
-    let other_ipv6 = victim.ipv6.expect("IPv6 address");
+    let (own_ipv6, other_ipv6) = (pod.ipv6.expect("IPv6 address"), victim.ipv6.expect("IPv6 address"));
     for (own, other, target) in [(pod.ip, victim.ip, IpAddr::from(node.ipv4)), (own_ipv6, other_ipv6, node.ipv6.into())]
     {
         pod.enter(|| {
@@ -87,8 +86,7 @@ fn pod_cannot_use_another_source_ip(lab: &Lab, pod: &Pod, victim: &Pod) {
 }
 
 fn link_local_address_is_only_for_pods(lab: &Lab, pod: &Pod) {
-    let node = lab.node(0);
-    let link_local = SocketAddr::from(([169, 254, 1, 1], PORT));
+    let (node, link_local) = (lab.node(0), SocketAddr::from(([169, 254, 1, 1], PORT)));
     let _server = node.serve(PORT);
     lab.client.sh(&format!("ip route add {} via {}", link_local.ip(), node.ipv4));
 

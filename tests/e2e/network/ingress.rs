@@ -76,8 +76,7 @@ fn deploy(lab: &Lab) {
         container["name"] = json!("app");
         container["env"] = json!([{"name": "VERSION", "value": format!("{name}-1")}]);
         let pod = json!({"nodeName": node, "terminationGracePeriodSeconds": 3, "containers": [container]});
-        let metadata = json!({"name": name});
-        let labels = json!({"app": name});
+        let (metadata, labels) = (json!({"name": name}), json!({"app": name}));
         let deployment = json!({
             "replicas": 2, "selector": {"matchLabels": labels},
             "strategy": {"rollingUpdate": {"maxSurge": 2, "maxUnavailable": 0}},

@@ -343,8 +343,7 @@ impl Lab {
     }
 
     fn stdout(&self, arguments: &[&str], output: &Output) -> String {
-        let out = String::from_utf8_lossy(&output.stdout);
-        let err = String::from_utf8_lossy(&output.stderr);
+        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{arguments:?}: {out}{err}{}", self.last_logs());
         out.into_owned()
     }

@@ -140,8 +140,7 @@ impl Matrix {
             Client::Outside => (vec![host_ip(&lab.client, family)], None),
         };
         let name = &backend.spec.name;
-        let service = &self.services[name];
-        let local = &self.services[&format!("{name}-local")];
+        let (service, local) = (&self.services[name], &self.services[&format!("{name}-local")]);
         let backend_host = host_ip(lab.node(backend.spec.node), family);
 
         let mut targets = vec![("Pod IP", pod_ip(backend, family), PORTS[0], own_ips.clone())];
@@ -228,8 +227,7 @@ impl Case<'_> {
         if is_expected {
             return Ok(());
         }
-        let client = source.name();
-        let backend = backend.name();
+        let (client, backend) = (source.name(), backend.name());
         Err(format!(
             "{client} to {destination} {target} of {backend} over {protocol:?}: {outcome:?}, expected source {sources:?}"
         ))
@@ -240,8 +238,7 @@ impl Case<'_> {
 fn manifests(name: &str, index: u16) -> [Value; 3] {
     let service = |suffix: &str, policy: &str, offset: u16| {
         let port = |protocol: &str| {
-            let port = 9000 + offset + index;
-            let node_port = 30000 + offset + index;
+            let (port, node_port) = (9000 + offset + index, 30000 + offset + index);
             json!({"name": protocol.to_lowercase(), "protocol": protocol, "port": port, "targetPort": PORTS[0], "nodePort": node_port})
         };
         json!({

@@ -70,9 +70,7 @@ fn large_packets_cross_vxlan_unfragmented(lab: &Lab, matrix: &Matrix) {
 }
 
 fn vxlan_is_accepted_only_from_nodes(lab: &Lab, matrix: &Matrix) {
-    let claimed = matrix.pod("wasm1");
-    let target = matrix.pod("linux3");
-    let node = lab.node(2).ipv4;
+    let (claimed, target, node) = (matrix.pod("wasm1"), matrix.pod("linux3"), lab.node(2).ipv4);
     let receiver = target.enter(|| UdpSocket::bind((target.ip, 7000))).expect("bind port");
     receiver.set_read_timeout(Some(TIMEOUT)).expect("set timeout");
     let send = |payload: &str| {
@@ -180,8 +178,7 @@ fn deleted_node_loses_its_routes(lab: &mut Lab, matrix: &Matrix) {
     lab.kill_node(2);
     lab.kubectl(&["delete", "node", "n3"]);
 
-    let node_ip = lab.node(2).ipv4.to_string();
-    let pod_ip = matrix.pod("linux3").ip;
+    let (node_ip, pod_ip) = (lab.node(2).ipv4.to_string(), matrix.pod("linux3").ip);
     lab.poll(|| {
         let state = lab
             .node(0)

@@ -83,8 +83,7 @@ fn virtual_ip_has_a_health_check(lab: &Lab) {
     let port = port_field(lab, "virtual", ".spec.healthCheckNodePort");
     for (node, expected) in [(0, "HTTP/1.1 503"), (1, "HTTP/1.1 200")] {
         let get = || {
-            let mut stream = TcpStream::connect((lab.node(node).ipv4, port))?;
-            let mut response = String::new();
+            let (mut stream, mut response) = (TcpStream::connect((lab.node(node).ipv4, port))?, String::new());
             stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: node\r\n\r\n")?;
             stream.read_to_string(&mut response).map(|_| response)
         };

@@ -27,9 +27,7 @@ fn pods_behind_nat_communicate_only_through_tls() {
         PodSpec::new("three", Kind::Linux, 2),
         PodSpec::new("wasm", Kind::Wasm, 2),
     ]);
-    let one = &pods[0];
-    let two = &pods[1];
-    let three = &pods[2];
+    let (one, two, three) = (&pods[0], &pods[1], &pods[2]);
 
     check_reachability(&lab, &pods);
     check_encryption(&lab, one, two, three);
@@ -208,9 +206,7 @@ fn capture(host: &Host, work: impl FnOnce()) -> Vec<u8> {
     work();
     host.enter(|| UdpSocket::bind("127.0.0.1:0")?.send_to(END_OF_CAPTURE.as_bytes(), "127.0.0.1:9")).expect("send");
 
-    let mut socket = File::from(socket);
-    let mut packets = Vec::new();
-    let mut buffer = vec![0; 1 << 17];
+    let (mut socket, mut packets, mut buffer) = (File::from(socket), Vec::new(), vec![0; 1 << 17]);
     loop {
         let length = socket.read(&mut buffer).expect("receive a packet");
         if contains(&buffer[..length], END_OF_CAPTURE) {

@@ -48,8 +48,7 @@ impl Resources {
 
     /// A cgroup cannot be removed while it has processes, so only the runtime is looked for by its command line.
     fn list(&self, lab: &Lab) -> String {
-        let dir = self.dir.display();
-        let cgroup = &self.cgroup;
+        let (dir, cgroup) = (self.dir.display(), &self.cgroup);
         lab.node(0).sh(&format!(
             "grep -las '{dir}/runtime/cri[.]sock' /proc/[0-9]*/cmdline || true
             ls -d /sys/fs/cgroup/{cgroup} /sys/fs/cgroup/*/{cgroup} 2>/dev/null || true
@@ -101,8 +100,7 @@ fn uninstall_restores_the_host_and_keeps_user_data() {
     lab.node(1).sh("iptables-nft -P FORWARD DROP; nft add table inet admin");
     let pristine = [0, 1].map(|node| host_state(lab.node(node)));
     lab.start(&["--network-backend", "vxlan"]);
-    let host_dir = create_host_dir(&lab);
-    let agent_dir = lab.data(1).join("agent");
+    let (host_dir, agent_dir) = (create_host_dir(&lab), lab.data(1).join("agent"));
     start_database(&lab, 1, &host_dir);
     let pods = lab.start_pods(&[PodSpec::new("local", Kind::Wasm, 0), PodSpec::new("remote", Kind::Wasm, 1)]);
     let resources = [0, 1].map(|node| Resources::of(&lab, node));

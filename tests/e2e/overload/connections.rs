@@ -62,8 +62,7 @@ fn open_file_limit_is_raised_at_start() {
 
 /// Returns a client with a node's name in a certificate that the cluster has not issued.
 fn self_signed_node_config() -> ClientConfig {
-    let mut params = CertificateParams::default();
-    let key = KeyPair::generate().expect("generate key");
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("generate key"));
     params.distinguished_name.push(DnType::CommonName, "system:node:node");
     params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
     let chain = vec![params.self_signed(&key).expect("sign certificate").der().clone()];
@@ -81,8 +80,7 @@ fn silent_clients_and_unfinished_headers_time_out() {
     let mut watch = Connection::open(&cluster.url());
     assert_eq!(watch.call("GET /api/v1/namespaces/default/configmaps?watch=1", &token, None).code, 200);
 
-    let mut silent = Vec::new();
-    let mut http2 = insecure_client_config();
+    let (mut silent, mut http2) = (Vec::new(), insecure_client_config());
     http2.alpn_protocols = vec![b"h2".to_vec()];
     for url in [cluster.url(), cluster.kubelet_url()] {
         let mut unfinished = Connection::open(&url);
@@ -102,8 +100,7 @@ fn silent_clients_and_unfinished_headers_time_out() {
 /// Returns the addresses on which the process `pid` listens for TCP.
 fn listeners(pid: u32) -> Vec<String> {
     let output = Command::new("ss").arg("-Hltnp").output().expect("run ss");
-    let table = String::from_utf8_lossy(&output.stdout);
-    let owner = format!("pid={pid},");
+    let (table, owner) = (String::from_utf8_lossy(&output.stdout), format!("pid={pid},"));
     let sockets = table.lines().filter(|line| line.contains(&owner));
     sockets.filter_map(|line| Some(line.split_whitespace().nth(3)?.replace('*', "127.0.0.1"))).collect()
 }
@@ -147,8 +144,7 @@ fn watchers_that_do_not_read_buffer_little_and_lose_no_event() {
     const OBJECT_BYTES: usize = 256 << 10;
 
     let cluster = Cluster::server();
-    let token = token(&cluster, "user");
-    let path = "/api/v1/namespaces/default/configmaps";
+    let (token, path) = (token(&cluster, "user"), "/api/v1/namespaces/default/configmaps");
     let memory = || sample(&server_metrics(&cluster), "process_resident_memory_bytes", &[]);
     cluster.kubectl(&["create", "configmap", "large"]);
     let watch = |_| {
@@ -161,15 +157,13 @@ fn watchers_that_do_not_read_buffer_little_and_lose_no_event() {
     };
     let mut watchers: Vec<_> = (0..WATCHERS).map(watch).collect();
 
-    let before = memory();
-    let mut writer = Connection::open(&cluster.url());
+    let (before, mut writer) = (memory(), Connection::open(&cluster.url()));
     for number in 0..UPDATES {
         let object =
             json!({"metadata": {"name": "large"}, "data": {"key": format!("{number:03}{}", "x".repeat(OBJECT_BYTES))}});
         assert_eq!(writer.call(&format!("PUT {path}/large"), &token, Some(&object)).code, 200);
     }
-    let growth = memory() - before;
-    let unread = (WATCHERS * UPDATES * OBJECT_BYTES) as f64;
+    let (growth, unread) = (memory() - before, (WATCHERS * UPDATES * OBJECT_BYTES) as f64);
     assert!(before > 0.0 && growth < unread / 2.0, "memory grew by {growth} bytes");
 
     let events =

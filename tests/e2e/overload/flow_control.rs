@@ -66,8 +66,7 @@ fn renew_lease(cluster: &Cluster) {
 #[test]
 fn full_server_still_renews_node_leases_and_schedules_pods() {
     let cluster = Cluster::up_with(&["--max-requests-inflight=10", "--max-mutating-requests-inflight=10"]);
-    let token = token(&cluster, "writer");
-    let _webhook = HangingWebhook::start(&cluster);
+    let (token, _webhook) = (token(&cluster, "writer"), HangingWebhook::start(&cluster));
     let _writes: Vec<_> = (0..100).map(|number| start_create(&cluster, &token, &format!("object-{number}"))).collect();
     let metric = |name: &str, label: &str| sample(&server_metrics(&cluster), name, &[label]);
     let queued = || metric("apiserver_flowcontrol_current_inqueue_requests", r#"priority_level="workload-low""#);
@@ -91,8 +90,7 @@ fn full_server_still_renews_node_leases_and_schedules_pods() {
 #[test]
 fn node_lease_is_renewed_while_200_writes_hang_in_a_webhook() {
     let cluster = Cluster::server();
-    let token = token(&cluster, "writer");
-    let webhook = HangingWebhook::start(&cluster);
+    let (token, webhook) = (token(&cluster, "writer"), HangingWebhook::start(&cluster));
     let hang = |number| (start_create(&cluster, &token, &format!("object-{number}")), webhook.next_call());
     let (mut writes, calls): (Vec<_>, Vec<_>) = (0..200).map(hang).unzip();
 
@@ -142,8 +140,8 @@ spec:
 #[test]
 fn priority_level_borrows_queues_fairly_and_rejects_the_excess() {
     let cluster = Cluster::up_with(&["--max-requests-inflight=30", "--max-mutating-requests-inflight=20"]);
-    let [heavy, light] = ["heavy", "light"].map(|name| token(&cluster, name));
-    let webhook = HangingWebhook::start(&cluster);
+    let ([heavy, light], webhook) =
+        (["heavy", "light"].map(|name| token(&cluster, name)), HangingWebhook::start(&cluster));
     let uid = |object: &str| cluster.field(object, ".metadata.uid");
     let level = [r#"priority_level="small""#];
     cluster.apply(SMALL_LEVEL);

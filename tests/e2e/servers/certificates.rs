@@ -200,8 +200,7 @@ impl Drop for Agent {
 
 #[test]
 fn three_servers_rotate_with_an_agent_that_is_offline_at_first() {
-    let slot = Slot::claim("network");
-    let mut servers = Servers::form(0);
+    let (slot, mut servers) = (Slot::claim("network"), Servers::form(0));
     let cidrs = [("cluster", 64), ("service", 96)];
     servers.arguments = cidrs.map(|(flag, first)| format!("--{flag}-cidr=127.{}.0.0/16", first + slot.number)).to_vec();
     servers.grow_to(3);

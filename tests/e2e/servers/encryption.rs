@@ -63,8 +63,7 @@ fn unencrypted_store_keeps_its_secrets_and_their_plaintext_leaves_the_disk() {
     values.iter().for_each(|value| value.assert_not_on_server(&servers.data(0)));
 
     // A server whose key is lost or corrupt does not start, and changes nothing.
-    let path = servers.key_file(0);
-    let keys = fs::read_to_string(servers.key_file(0)).expect("read key file");
+    let (path, keys) = (servers.key_file(0), fs::read_to_string(servers.key_file(0)).expect("read key file"));
     fs::remove_file(&path).expect("remove key file");
     let stderr = startup_error(servers.command(0, None));
     assert!(stderr.contains("failed to find encryption key") && stderr.contains("encryption/keys"), "{stderr}");

@@ -22,8 +22,7 @@ struct EtcdCluster {
 impl EtcdCluster {
     /// Starts `count` servers. If `count` is even, the last one remains a learner.
     fn form(count: usize) -> Self {
-        let mut servers = Servers::form(0);
-        let ports = (0..count).map(|_| free_port()).collect::<Vec<_>>();
+        let (mut servers, ports) = (Servers::form(0), (0..count).map(|_| free_port()).collect::<Vec<_>>());
         for (server, port) in ports.iter().enumerate() {
             let token = (server > 0).then(|| servers.token("server"));
             servers.ports.push(free_port());

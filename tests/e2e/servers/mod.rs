@@ -193,10 +193,8 @@ impl Servers {
 
     /// Spawns a thread that creates ConfigMaps through `server` until `stop` is set. It returns the acknowledged names.
     fn writer(&self, server: usize, prefix: &str, stop: &Arc<AtomicBool>) -> JoinHandle<Vec<String>> {
-        let kubeconfig = self.data(server).join("admin.kubeconfig");
-        let home = self.dir.path().to_owned();
-        let prefix = prefix.to_owned();
-        let stop = stop.clone();
+        let (kubeconfig, home) = (self.data(server).join("admin.kubeconfig"), self.dir.path().to_owned());
+        let (prefix, stop) = (prefix.to_owned(), stop.clone());
         std::thread::spawn(move || {
             let mut acknowledged = Vec::new();
             for number in 0.. {
@@ -239,8 +237,7 @@ impl Drop for Servers {
 
 /// Waits for a process to exit on its own. Kills it and panics after [`TIMEOUT`].
 fn wait_for_exit(process: Child) -> Output {
-    let id = process.id();
-    let (sender, receiver) = mpsc::channel();
+    let (id, (sender, receiver)) = (process.id(), mpsc::channel());
     std::thread::spawn(move || sender.send(process.wait_with_output()));
     let Ok(output) = receiver.recv_timeout(TIMEOUT) else {
         panic!("process did not exit and was killed: {:?}", Command::new("kill").args(["-9", &id.to_string()]).status())
@@ -339,8 +336,7 @@ fn server_waiting_for_quorum_exits_cleanly_on_sigterm() {
 #[test]
 fn server_with_invalid_token_cannot_join() {
     let mut servers = Servers::form(1);
-    let server = servers.token("server");
-    let agent = servers.token("agent");
+    let (server, agent) = (servers.token("server"), servers.token("agent"));
     let mut other_cluster = server.trim().to_owned();
     let last = other_cluster.pop().expect("token is not empty");
     other_cluster.push(if last == '0' { '1' } else { '0' });
@@ -433,8 +429,7 @@ fn current_leader_finds_server_restarted_at_new_address() {
 fn member_add_token_is_single_use_and_bound_to_the_server_name() {
     let mut servers = Servers::form(1);
     let added = servers.subcommand(0, &["member", "add", "s1"]);
-    let token = String::from_utf8_lossy(&added.stdout);
-    let stderr = String::from_utf8_lossy(&added.stderr);
+    let (token, stderr) = (String::from_utf8_lossy(&added.stdout), String::from_utf8_lossy(&added.stderr));
     assert!(added.status.success() && token.starts_with("coracle1.") && token.lines().count() == 1, "{added:?}");
     let join = format!("--join https://127.0.0.1:{}", servers.ports[0]);
     assert!(stderr.contains("coracle server --server-name s1") && stderr.contains(&join), "{stderr}");

@@ -25,8 +25,7 @@ struct Node {
 impl Node {
     /// Joins through all servers, including those that are down.
     fn join(servers: &Servers, token: &str) -> Self {
-        let data = servers.dir.path().join("node");
-        let token_file = servers.dir.path().join("agent-token");
+        let (data, token_file) = (servers.dir.path().join("node"), servers.dir.path().join("agent-token"));
         fs::write(&token_file, token).expect("write data");
         let urls: Vec<String> = servers.ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
 
@@ -60,8 +59,7 @@ fn large_guest() -> Vec<u8> {
 #[test]
 fn acknowledged_push_survives_the_loss_of_the_receiving_server() {
     let mut servers = Servers::form(3);
-    let token = servers.token("agent");
-    let dir = servers.dir.path().to_owned();
+    let (token, dir) = (servers.token("agent"), servers.dir.path().to_owned());
     fs::write(dir.join("app.wasm"), large_guest()).expect("write data");
 
     // Without the list of servers, the client uses server 0 only.

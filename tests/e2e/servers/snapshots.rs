@@ -66,17 +66,14 @@ async fn connect(kubeconfig: &Path) -> Api<ConfigMap> {
 /// Maintains a cache as an informer does: it resumes its watch after an error, and lists again only after 410.
 async fn inform(api: Api<ConfigMap>, config: watcher::Config, cache: Arc<Mutex<Cache>>) {
     let entry = |object: &ConfigMap| (object.name_any(), object.resource_version().unwrap_or_default());
-    let mut events = api_client::watcher(api, config);
-    let mut listed = Cache::new();
+    let (mut events, mut listed) = (api_client::watcher(api, config), Cache::new());
     while let Some(event) = events.next().await {
         match event {
             Ok(Event::Init) => listed.clear(),
             Ok(Event::InitApply(object)) => listed.extend([entry(&object)]),
             Ok(Event::InitDone) => *cache.lock().expect("lock cache") = listed.clone(),
             Ok(Event::Apply(object)) => cache.lock().expect("lock cache").extend([entry(&object)]),
-            Ok(Event::Delete(object)) => {
-                cache.lock().expect("lock cache").remove(&object.name_any());
-            }
+            Ok(Event::Delete(object)) => drop(cache.lock().expect("lock cache").remove(&object.name_any())),
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
@@ -100,8 +97,7 @@ async fn write(api: Api<ConfigMap>, writer: String, rounds: Arc<AtomicUsize>) ->
 
 #[test]
 fn every_informer_converges_after_a_snapshot_under_load_is_restored_elsewhere() {
-    let mut servers = Servers::form(1);
-    let runtime = Runtime::new().expect("create runtime");
+    let (mut servers, runtime) = (Servers::form(1), Runtime::new().expect("create runtime"));
     let kubeconfig = servers.data(0).join("admin.kubeconfig");
     let api = runtime.block_on(connect(&kubeconfig));
     let caches: Vec<Arc<Mutex<Cache>>> = (0..INFORMERS).map(|_| Arc::default()).collect();
@@ -151,8 +147,7 @@ fn every_informer_converges_after_a_snapshot_under_load_is_restored_elsewhere() 
     for writer in 0..WRITERS {
         let numbers = restored.keys().filter_map(|name| name.strip_prefix(&format!("w{writer}-"))?.parse().ok());
         let numbers: Vec<usize> = numbers.collect();
-        let oldest = numbers.iter().min().expect("objects");
-        let newest = numbers.iter().max().expect("objects");
+        let (oldest, newest) = (numbers.iter().min().expect("objects"), numbers.iter().max().expect("objects"));
         assert!((acknowledged[writer] - 1..=finished[writer] + 1).contains(newest), "{numbers:?}");
         let is_consistent = numbers.len() == newest - oldest + 1 && (WINDOW..=WINDOW + 1).contains(&numbers.len());
         assert!(is_consistent, "not a single point in time: {numbers:?}");
@@ -190,10 +185,8 @@ fn unusable_snapshot_is_rejected_before_anything_changes() {
     assert_fails(servers.restore(1, &file), "of the snapshot's cluster is reachable");
 
     servers.kill(0);
-    let before = contents(&servers.data(0));
-    let intact = fs::read(&file).expect("read snapshot");
-    let damaged = servers.dir.path().join("damaged.snapshot");
-    let mut flipped = intact.clone();
+    let (before, intact) = (contents(&servers.data(0)), fs::read(&file).expect("read snapshot"));
+    let (damaged, mut flipped) = (servers.dir.path().join("damaged.snapshot"), intact.clone());
     flipped[intact.len() / 2] ^= 1;
     for (bytes, message) in [
         (&intact[..intact.len() - 1], "truncated or corrupt"),

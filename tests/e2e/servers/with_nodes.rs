@@ -20,8 +20,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
         return assert!(status.success(), "the re-executed test failed, see its output above: {status}");
     }
 
-    let dir = tempfile::tempdir().expect("create directory");
-    let binary = PathBuf::from(env!("CARGO_BIN_EXE_coracle"));
+    let (dir, binary) = (tempfile::tempdir().expect("create directory"), PathBuf::from(env!("CARGO_BIN_EXE_coracle")));
     let cluster = Cluster::new(dir.path(), vec![binary.clone()], 3, 0).expect("create simulated hosts");
     cluster.form(1).await.expect("start server");
     let token = cluster.token(&[0], "server").await.expect("get token");
@@ -35,8 +34,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
 
     let mut running = Vec::new();
     for (server, name) in [(1, "second"), (2, "third")] {
-        let data = cluster.data(server);
-        let guest = guest("hello-http.wasm");
+        let (data, guest) = (cluster.data(server), guest("hello-http.wasm"));
         let [data, guest] = [&data, &guest].map(|path| path.to_str().expect("valid string"));
         let mut command = cluster.machines().at(server_port(server)).command(&binary);
         command

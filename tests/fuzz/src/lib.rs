@@ -79,8 +79,7 @@ impl Fuzzer {
         }
 
         let number = |name| env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
-        let duration = number("FUZZ_SECONDS").map(Duration::from_secs);
-        let seed = number("FUZZ_SEED").unwrap_or(0);
+        let (duration, seed) = (number("FUZZ_SECONDS").map(Duration::from_secs), number("FUZZ_SEED").unwrap_or(0));
         let mut rng = StdRng::seed_from_u64(seed);
         let mut corpus = Corpus::new(&self.seeds);
 
@@ -88,9 +87,7 @@ impl Fuzzer {
         let path = env::temp_dir().join(format!("fuzz-{}-{}", self.name, std::process::id()));
         let saved = File::create(&path).expect("the temporary directory is writable");
 
-        let started = Instant::now();
-        let mut runs = 0;
-        let mut accepted = 0_u64;
+        let (started, mut runs, mut accepted) = (Instant::now(), 0, 0_u64);
         while duration.map_or(runs < self.iterations, |duration| started.elapsed() < duration) {
             let seed_input = usize::try_from(runs).ok().and_then(|index| self.seeds.get(index)).cloned();
             let input = seed_input.unwrap_or_else(|| mutate::mutate(&corpus, &mut rng));
@@ -160,8 +157,7 @@ mod tests {
 
     #[test]
     fn mutations_nest_deeply_and_mix_seeds() {
-        let mut depth = 0;
-        let mut is_mixed = false;
+        let (mut depth, mut is_mixed) = (0, false);
         Fuzzer::new("test", ["(a)", "[b]"]).run_text(|text| {
             depth = depth.max(text.chars().take_while(|character| *character == '(').count());
             is_mixed |= text.contains('a') && text.contains('b');

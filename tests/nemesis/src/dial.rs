@@ -6,32 +6,13 @@ use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use hyper_util::rt::TokioIo;
 use rustls::{
     ClientConfig, RootCertStore,
-    pki_types::{
-        CertificateDer, PrivateKeyDer, ServerName,
-        pem::{self, PemObject},
-    },
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Timeout for the TCP and TLS handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A failure to load the client certificate for the etcd API.
-#[derive(Debug, thiserror::Error)]
-pub enum CertificateError {
-    /// A file is missing or is not PEM.
-    #[error("failed to read etcd {name}: {source}")]
-    Read {
-        /// The file's name.
-        name: &'static str,
-        /// The underlying error.
-        source: pem::Error,
-    },
-    /// A certificate or the key is invalid.
-    #[error("failed to load the etcd certificates: {0}")]
-    Invalid(#[from] rustls::Error),
-}
 
 /// Opens a TLS connection to a server.
 ///
@@ -50,15 +31,18 @@ pub async fn dial(address: SocketAddr, tls: Arc<ClientConfig>) -> io::Result<Tok
 ///
 /// # Errors
 /// Fails if a file is missing or invalid.
-pub fn etcd_client(dir: &Path) -> Result<Arc<ClientConfig>, CertificateError> {
-    let unreadable = |name| move |source| CertificateError::Read { name, source };
-    let certificate = |name| CertificateDer::from_pem_file(dir.join(name)).map_err(unreadable(name));
-    let key = PrivateKeyDer::from_pem_file(dir.join("client.key")).map_err(unreadable("client.key"))?;
+pub fn etcd_client(dir: &Path) -> Result<Arc<ClientConfig>, String> {
+    let certificate = |name: &str| {
+        CertificateDer::from_pem_file(dir.join(name)).map_err(|error| format!("failed to read etcd {name}: {error}"))
+    };
+    let unusable = |error: rustls::Error| format!("failed to load the etcd certificates: {error}");
+    let key = PrivateKeyDer::from_pem_file(dir.join("client.key"));
+    let key = key.map_err(|error| format!("failed to read etcd client.key: {error}"))?;
     let mut roots = RootCertStore::empty();
-    roots.add(certificate("ca.crt")?)?;
+    roots.add(certificate("ca.crt")?).map_err(unusable)?;
 
     let builder = ClientConfig::builder().with_root_certificates(roots);
-    let mut config = builder.with_client_auth_cert(vec![certificate("client.crt")?], key)?;
+    let mut config = builder.with_client_auth_cert(vec![certificate("client.crt")?], key).map_err(unusable)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }

@@ -1,11 +1,6 @@
 //! The `nemesis` command line.
 
-use std::{
-    io,
-    path::PathBuf,
-    process::ExitCode,
-    time::{Duration, TryFromFloatSecsError},
-};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Parser, ValueEnum};
 use nemesis::{
@@ -52,21 +47,6 @@ struct Arguments {
     guests: PathBuf,
 }
 
-/// The reason that a run has no verdict.
-#[derive(Debug, thiserror::Error)]
-enum RunError {
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    #[error("{0} not found: run `cargo build --workspace`")]
-    NoBinary(PathBuf),
-    #[error("{0} not found: run `make guests`, or pass --guests")]
-    NoGuests(PathBuf),
-    #[error("--minutes: {0}")]
-    Minutes(#[source] TryFromFloatSecsError),
-    #[error("interrupted")]
-    Interrupted,
-}
-
 impl Arguments {
     fn outages(&self) -> Vec<Outage> {
         let is_default = self.outages.is_empty() && self.faults.is_empty() && !self.rolling;
@@ -109,33 +89,35 @@ fn main() -> ExitCode {
     }
 }
 
-fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, RunError> {
+fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     if !namespaces::inside() {
         // With a handler installed, Ctrl-C stops only the sandboxed process, which cleans up first.
-        let runtime = tokio::runtime::Runtime::new()?;
+        let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
         let _context = runtime.enter();
-        let _sigint = signal(SignalKind::interrupt())?;
+        let _sigint = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
         let forwarded = std::env::args_os().skip(1).chain(["--seed".into(), seed.to_string().into()]);
         // Do not pass `--seed` twice.
         let forwarded: Vec<_> =
             if arguments.seed.is_some() { std::env::args_os().skip(1).collect() } else { forwarded.collect() };
-        return Ok(namespaces::run_inside(forwarded)?.success());
+        return namespaces::run_inside(forwarded).map(|status| status.success()).map_err(|error| error.to_string());
     }
 
     let command_line = arguments.command_line(seed);
     print_line(&command_line);
-    let sibling = |name: &str| std::env::current_exe().map(|own| own.with_file_name(name));
+    let sibling =
+        |name: &str| std::env::current_exe().map(|own| own.with_file_name(name)).map_err(|error| error.to_string());
     let binary = arguments.binary.clone().map_or_else(|| sibling("coracle"), Ok)?;
     if !binary.exists() {
-        return Err(RunError::NoBinary(binary));
+        return Err(format!("{} not found: run `cargo build --workspace`", binary.display()));
     }
 
     let has_nodes = arguments.nodes > 0 || !arguments.dedicated_servers;
     if has_nodes && !arguments.guests.is_dir() {
-        return Err(RunError::NoGuests(arguments.guests.clone()));
+        return Err(format!("{} not found: run `make guests`, or pass --guests", arguments.guests.display()));
     }
 
-    let duration = Duration::try_from_secs_f64(arguments.minutes * 60.0).map_err(RunError::Minutes)?;
+    let duration =
+        Duration::try_from_secs_f64(arguments.minutes * 60.0).map_err(|error| format!("--minutes: {error}"))?;
     let plan = if arguments.rolling { Plan::Rolling } else { Plan::Random(weighted(&arguments.faults), duration) };
     let options = Options {
         binary,
@@ -155,7 +137,7 @@ fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, RunError> {
     };
 
     match run(&options, interrupted) {
-        Ok(None) => Err(RunError::Interrupted),
+        Ok(None) => Err("interrupted".to_owned()),
         Ok(Some(summary)) => {
             print_line(&summary.text());
             Ok(true)

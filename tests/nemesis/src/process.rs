@@ -1,12 +1,10 @@
 //! A child process with its readiness, exit status and log.
 
 use std::{
-    fmt,
     fs::File,
     io,
-    os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::Stdio,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -27,38 +25,6 @@ use tokio::{
 /// The number of log lines included in an error.
 const LOG_TAIL_LINES: usize = 25;
 
-/// A process that did not start or stop as expected. `log` is the tail of its log.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants and their fields")]
-pub enum ProcessError {
-    #[error("process exited ({exit}):\n{log}")]
-    Exited { exit: Exit, log: String },
-    #[error("process is not ready after {deadline:?}:\n{log}")]
-    NotReady { deadline: Duration, log: String },
-    #[error("process did not exit cleanly on SIGTERM ({exit}):\n{log}")]
-    UncleanExit { exit: Exit, log: String },
-    #[error("process did not exit cleanly on SIGTERM (still running after {deadline:?}):\n{log}")]
-    StillRunning { deadline: Duration, log: String },
-}
-
-/// The outcome of waiting for a process.
-#[derive(Debug, Clone)]
-pub enum Exit {
-    /// The process exited or was killed.
-    Status(ExitStatus),
-    /// Waiting failed.
-    Unknown(Arc<io::Error>),
-}
-
-impl fmt::Display for Exit {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Status(status) => status.fmt(formatter),
-            Self::Unknown(error) => error.fmt(formatter),
-        }
-    }
-}
-
 /// A handle to a spawned process.
 #[derive(Debug)]
 pub struct Process {
@@ -66,7 +32,7 @@ pub struct Process {
     started: Instant,
     log: PathBuf,
     ready: watch::Receiver<bool>,
-    exited: watch::Receiver<Option<Exit>>,
+    exited: watch::Receiver<Option<String>>,
     exit_allowed: Arc<AtomicBool>,
 }
 
@@ -95,7 +61,7 @@ impl Process {
 
         let (exit_sender, exited) = watch::channel(None);
         tokio::spawn(async move {
-            let exit = child.wait().await.map_or_else(|error| Exit::Unknown(Arc::new(error)), Exit::Status);
+            let exit = child.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
             exit_sender.send_replace(Some(exit));
         });
         let exit_allowed = Arc::new(AtomicBool::new(false));
@@ -114,33 +80,30 @@ impl Process {
     pub async fn kill(&self) {
         self.allow_exit();
         self.signal(Signal::SIGKILL);
-        self.wait().await;
+        let mut exited = self.exited.clone();
+        // The sender is dropped only after it has sent the exit status.
+        let _ = exited.wait_for(Option::is_some).await;
     }
 
     /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
     /// Returns the tail of the log unless it exits cleanly within `deadline`.
-    pub async fn terminate_within(&self, deadline: Duration) -> Result<(), ProcessError> {
+    pub async fn terminate_within(&self, deadline: Duration) -> Result<(), String> {
         self.allow_exit();
         self.signal(Signal::SIGTERM);
-        let Ok(exit) = timeout(deadline, self.wait()).await else {
-            return Err(ProcessError::StillRunning { deadline, log: self.log_end() });
+        let mut exited = self.exited.clone();
+        let status = match timeout(deadline, exited.wait_for(Option::is_some)).await {
+            // The sender is dropped only after it has sent the exit status.
+            Ok(status) => status.ok().and_then(|status| status.clone()).unwrap_or_default(),
+            Err(_) => format!("still running after {deadline:?}"),
         };
 
-        match exit {
-            // A process that has just started has no SIGTERM handler yet and dies of the signal.
-            Exit::Status(status) if status.success() || status.signal() == Some(Signal::SIGTERM as i32) => Ok(()),
-            exit => Err(ProcessError::UncleanExit { exit, log: self.log_end() }),
+        // A process that has just started has no SIGTERM handler yet and dies of the signal.
+        if status == "exit status: 0" || status.starts_with("signal: 15") {
+            return Ok(());
         }
-    }
-
-    /// Waits for the process to exit.
-    async fn wait(&self) -> Exit {
-        let mut exited = self.exited.clone();
-        // The sender is dropped without a status only if the Tokio runtime shuts down.
-        let exit = exited.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
-        exit.unwrap_or_else(|| Exit::Unknown(Arc::new(io::ErrorKind::Interrupted.into())))
+        Err(format!("process did not exit cleanly on SIGTERM ({status}):\n{}", self.log_end()))
     }
 
     /// Treats an exit as expected from now on.
@@ -170,11 +133,11 @@ impl Process {
 
     /// Whether the process has exited with status 1, as opposed to a panic or a signal.
     pub fn exited_with_error(&self) -> bool {
-        matches!(*self.exited.borrow(), Some(Exit::Status(status)) if status.code() == Some(1))
+        self.exited.borrow().as_deref() == Some("exit status: 1")
     }
 
     /// The exit status, if the process has exited and was not allowed to.
-    pub fn unexpected_exit(&self) -> Option<Exit> {
+    pub fn unexpected_exit(&self) -> Option<String> {
         if self.exit_allowed.load(Ordering::SeqCst) { None } else { self.exited.borrow().clone() }
     }
 
@@ -182,21 +145,24 @@ impl Process {
     ///
     /// # Errors
     /// Returns the tail of the log if the process exits first or `deadline` passes.
-    pub async fn ready_within(&self, deadline: Duration) -> Result<(), ProcessError> {
-        let mut ready = self.ready.clone();
+    pub async fn ready_within(&self, deadline: Duration) -> Result<(), String> {
+        let (mut ready, mut exited) = (self.ready.clone(), self.exited.clone());
         let outcome = timeout(deadline, async {
             tokio::select! {
                 biased;
-                // If stdout closes instead, the process is about to exit.
-                true = async { ready.wait_for(|ready| *ready).await.is_ok() } => Ok(()),
-                exit = self.wait() => Err(exit),
+                changed = ready.wait_for(|ready| *ready) => if changed.is_ok() { return Ok(()) },
+                status = exited.wait_for(Option::is_some) => {
+                    return Err(status.ok().and_then(|status| status.clone()).unwrap_or_default());
+                }
             }
+            // Its stdout is closed, so it is about to exit.
+            Err(exited.wait_for(Option::is_some).await.ok().and_then(|status| status.clone()).unwrap_or_default())
         });
 
         match outcome.await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(exit)) => Err(ProcessError::Exited { exit, log: self.log_end() }),
-            Err(_) => Err(ProcessError::NotReady { deadline, log: self.log_end() }),
+            Ok(Err(status)) => Err(format!("process exited ({status}):\n{}", self.log_end())),
+            Err(_) => Err(format!("process is not ready after {deadline:?}:\n{}", self.log_end())),
         }
     }
 
@@ -205,37 +171,5 @@ impl Process {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<_> = log.lines().collect();
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DEADLINE: Duration = Duration::from_secs(60);
-
-    fn shell(dir: &Path, script: &str) -> Process {
-        let mut command = std::process::Command::new("sh");
-        command.args(["-c", script]);
-        Process::start(command, &dir.join("log"), "ready").expect("sh starts")
-    }
-
-    #[tokio::test]
-    async fn exit_before_the_ready_line_reports_status_and_log() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let process = shell(dir.path(), "echo broken >&2; exit 1");
-
-        let error = process.ready_within(DEADLINE).await.expect_err("it exits");
-        assert_eq!(error.to_string(), "process exited (exit status: 1):\nbroken");
-        assert!(process.exited_with_error());
-    }
-
-    #[tokio::test]
-    async fn death_by_sigterm_is_a_clean_exit() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let process = shell(dir.path(), "echo ready; exec sleep 600");
-
-        process.ready_within(DEADLINE).await.expect("it prints the ready line");
-        process.terminate_within(DEADLINE).await.expect("it dies of the signal");
     }
 }

@@ -78,7 +78,7 @@ pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String>
 }
 
 async fn get(cluster: &Cluster, server: usize, path: &str) -> Result<Value, String> {
-    Ok(cluster.request(server, Method::GET, path, None).await?)
+    cluster.request(server, Method::GET, path, None).await
 }
 
 /// Checks that a `NodeList` has a healthy Node for each of `hosts`.
@@ -107,8 +107,7 @@ fn check_alarms(response: &Value) -> Result<(), String> {
 /// # Errors
 /// Fails if a request fails.
 pub async fn compare_replicas(cluster: &Cluster, servers: usize) -> Result<(usize, Vec<String>), String> {
-    let mut objects = 0;
-    let mut violations = Vec::new();
+    let (mut objects, mut violations) = (0, Vec::new());
     for path in COMPARED {
         let newest = get(cluster, 0, &format!("{path}?limit=1")).await?;
         let revision = newest["metadata"]["resourceVersion"].as_str().unwrap_or_default();
@@ -129,8 +128,7 @@ pub async fn compare_replicas(cluster: &Cluster, servers: usize) -> Result<(usiz
 /// Describes the first few objects that are missing from or differ in either list.
 fn difference(first: &Value, other: &Value) -> String {
     let items = |list: &Value| list["items"].as_array().cloned().unwrap_or_default();
-    let first = items(first);
-    let other = items(other);
+    let (first, other) = (items(first), items(other));
     let only = |some: &[Value], others: &[Value]| {
         let missing = some.iter().filter(|item| !others.contains(item));
         missing.take(3).map(|item| item["metadata"].to_string()).collect::<Vec<_>>().join(", ")

@@ -12,7 +12,7 @@ use tokio::{runtime::Runtime, sync::watch, time::timeout};
 
 use crate::{
     check::check,
-    cluster::{Cluster, ClusterError},
+    cluster::Cluster,
     faults::{Fault, FaultSpec, Nemesis, inject_randomly},
     history::History,
     outage::{Outage, Site},
@@ -110,7 +110,7 @@ pub fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Result<O
 }
 
 async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Result<(), Vec<String>> {
-    let single = |error: ClusterError| vec![error.to_string()];
+    let single = |cause: String| vec![cause];
     let started = Instant::now();
     let versions = [&options.binary].into_iter().chain(&options.next_binary).cloned().collect();
     let cluster = Cluster::new(dir, versions, SERVERS + 1, options.agents).map_err(single)?;
@@ -125,7 +125,7 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
             let mut run = Run { options, cluster: &cluster, nemesis, workload, summary };
             tokio::select! {
                 violations = run.rounds() => violations,
-                Err(error) = cluster.supervise() => single(error),
+                Err(cause) = cluster.supervise() => vec![cause],
             }
         }
         Err(cause) => vec![cause],

@@ -281,8 +281,7 @@ impl History {
         }
 
         if has_skipped {
-            self.compacted = revision;
-            self.changes = revision - 1;
+            (self.compacted, self.changes) = (revision, revision - 1);
         }
         if compacted != self.compacted {
             return Err(format!("the compacted revision is {compacted}, expected {}", self.compacted));
@@ -323,8 +322,7 @@ impl History {
         let mut applied = confirmed.clone();
         let changed = applied.apply(&op, revision.unwrap_or(0));
         if *actual != applied {
-            let one = actual.difference(&confirmed);
-            let other = actual.difference(&applied);
+            let (one, other) = (actual.difference(&confirmed), actual.difference(&applied));
             return Err(format!("{one}; the unacknowledged {op:?} does not explain it either: {other}"));
         }
 

@@ -169,8 +169,7 @@ pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
     let mut random = random(plan.seed, plan.life);
     let dir = tempfile::tempdir().expect("failed to create a directory for the mount point");
     let mut life = Life { plan, history: History::new(plan.has_lazy_writer()), tally: Tally::default(), dir };
-    let mut disk = Disk::default();
-    let mut losses = Vec::new();
+    let (mut disk, mut losses) = (Disk::default(), Vec::new());
     let params = LifeParams::random(&mut random);
     for number in 0..=plan.cuts {
         // The final start has no cut. It verifies the last recovery and shuts down cleanly.
@@ -295,8 +294,7 @@ impl Life<'_> {
         receiver: &mpsc::Receiver<Event>,
     ) -> Result<bool, String> {
         self.history.start();
-        let mut ready = false;
-        let mut cut = false;
+        let (mut ready, mut cut) = (false, false);
         let target = self.history.acknowledged() + WRITES;
         loop {
             match receiver.recv_timeout(HANG_TIMEOUT) {

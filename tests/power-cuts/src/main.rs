@@ -88,9 +88,7 @@ fn writer(orders: &WriterConfig) -> io::Result<std::process::Command> {
 impl Arguments {
     #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the report is the CLI's output")]
     fn run(&self) -> ExitCode {
-        let started = Instant::now();
-        let mut total = Tally::default();
-        let mut failures = 0;
+        let (started, mut total, mut failures) = (Instant::now(), Tally::default(), 0);
         for life in self.life.map_or(0..=u64::MAX, |life| life..=life) {
             // Kills do not count as cuts. A failed life counts in full, so that the loop terminates.
             if total.cuts + failures * self.cuts_per_life >= self.cuts {
@@ -119,9 +117,7 @@ impl Arguments {
     }
 
     fn store(&self, life: u64) -> Plan {
-        let seed = self.seed;
-        let cuts = self.cuts_per_life;
-        let ignore_fsync = self.forget_fsync;
+        let (seed, cuts, ignore_fsync) = (self.seed, self.cuts_per_life, self.forget_fsync);
         Plan { seed, life, cuts, ignore_fsync, process: writer }
     }
 

@@ -81,12 +81,10 @@ pub fn run_life(plan: &Plan) -> Result<Tally, Box<Failure>> {
         requested: BTreeSet::new(),
     };
 
-    let mut disk = Disk::default();
-    let mut losses = Vec::new();
+    let (mut disk, mut losses) = (Disk::default(), Vec::new());
     for number in 0..=plan.cuts {
         let cut = (number < plan.cuts).then(|| Cut::random(MAX_CALLS, &mut random));
-        let loss = Loss::random(&mut random);
-        let killed = random.random_bool(0.7);
+        let (loss, killed) = (Loss::random(&mut random), random.random_bool(0.7));
         let before = disk.clone();
         match life.run(number, cut, killed, disk) {
             Ok((after, end)) => {

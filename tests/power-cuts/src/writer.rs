@@ -128,10 +128,8 @@ async fn report_state(
     config: &WriterConfig,
 ) -> Result<(BTreeMap<String, i64>, Vec<i64>), StoreError> {
     let all = store.range(RangeRequest::new(KeyRange::all())).await?;
-    let progress = store.progress();
-    let compacted = store.compacted_revision();
-    let committed = progress.committed;
-    let applied = progress.applied;
+    let (progress, compacted) = (store.progress(), store.compacted_revision());
+    let (committed, applied) = (progress.committed, progress.applied);
     Message::Opened { revision: all.revision, compacted, committed, applied }.emit();
     for kv in &all.kvs {
         let message = if kv.key == LAZY_KEY { Message::LazyKey(kv.mod_revision) } else { Message::Key(key_state(kv)) };
@@ -177,8 +175,7 @@ struct Writer {
 impl Writer {
     async fn write_until(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
-            let writer = self.number;
-            let op = self.choose();
+            let (writer, op) = (self.number, self.choose());
             Message::Request { writer, op: op.clone() }.emit();
 
             match self.execute(&op).await {
@@ -200,9 +197,7 @@ impl Writer {
         let stamp = self.start << 24 | self.requests;
         let random = &mut self.random;
         let mut key = |kind: char| format!("w{}/{kind}{:02}", self.number, random.random_range(0..KEYS));
-        let plain = key('k');
-        let leased = key('l');
-        let pair = key('p');
+        let (plain, leased, pair) = (key('k'), key('l'), key('p'));
         let lease = (!self.leases.is_empty()).then(|| self.leases[random.random_range(0..self.leases.len())]);
         let put = |keys, size, lease| Op::Put { keys, stamp, size, lease };
         match (random.random_range(0..100), lease) {

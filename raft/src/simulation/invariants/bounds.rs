@@ -10,11 +10,8 @@ pub(super) fn check(store: &RaftStore) -> Check {
     let data = store.raft.data_metrics();
     let data = data.borrow_watched();
     let index = |id: Option<crate::types::LogId>| id.map(|id| id.index);
-    let purged = index(data.purged);
-    let snapshot = index(data.snapshot);
-    let applied = index(data.last_applied);
-    let committed = index(data.local_committed);
-    let last = index(data.last_log);
+    let (purged, snapshot) = (index(data.purged), index(data.snapshot));
+    let (applied, committed, last) = (index(data.last_applied), index(data.local_committed), index(data.last_log));
     // An applied entry is committed, even if no leader has confirmed that since the restart.
     let committed = committed.max(applied);
     // Any applied state can serve as a snapshot here, so `purged` is only bounded by `applied`.

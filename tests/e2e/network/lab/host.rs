@@ -64,9 +64,7 @@ impl Host {
     /// Creates a host on one of this host's segments. Its bridge port is named after it.
     pub fn attach(&self, name: &str, segment: u8, number: u8) -> Self {
         let host = Self::new(name, segment, number);
-        let namespace = host.network.path();
-        let ipv4 = host.ipv4;
-        let ipv6 = host.ipv6;
+        let (namespace, ipv4, ipv6) = (host.network.path(), host.ipv4, host.ipv6);
         self.sh(&format!(
             "ip link add name {name} master segment{segment} up type veth peer name eth0 netns {namespace}"
         ));

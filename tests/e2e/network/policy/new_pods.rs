@@ -55,8 +55,7 @@ pub fn are_isolated_from_their_first_packet(lab: &Lab, manifests: &Path) {
     let IpAddr::V4(scanner_ip) = scanner.ip else { unreachable!("IPv4 is the primary family") };
     let scan = scanner.enter(|| UdpSocket::bind((scanner_ip, 0))).expect("bind");
     let (udp, tcp) = lab.client.enter(|| (UdpSocket::bind("0.0.0.0:9000"), TcpListener::bind("0.0.0.0:9000")));
-    let udp = udp.expect("bind");
-    let tcp = tcp.expect("listen");
+    let (udp, tcp) = (udp.expect("bind"), tcp.expect("listen"));
     scan.set_nonblocking(true).and(udp.set_nonblocking(true)).and(tcp.set_nonblocking(true)).expect("set O_NONBLOCK");
 
     let isolate = json!({"podSelector": {"matchLabels": {"access": "closed"}}, "policyTypes": ["Ingress", "Egress"]});

@@ -116,8 +116,7 @@ fn plan_probes<'a>(lab: &'a Lab, model: &Model, targets: &'a [Target], random: &
     let mut probes = Vec::new();
     for target in targets {
         let mut add = |source: &'a dyn Source, from: Endpoint<'_>, address: &dyn Fn(usize, usize) -> SocketAddr| {
-            let protocol_index = random.below(2);
-            let port_index = random.below(PORTS.len());
+            let (protocol_index, port_index) = (random.below(2), random.below(PORTS.len()));
             let (protocol, name) = [(Protocol::Tcp, "TCP"), (Protocol::Udp, "UDP")][protocol_index];
             let to = Endpoint { ip: ips(&target.pod)[usize::from(from.ip.is_ipv6())], pod: Some(&target.model) };
             let port = PORTS[port_index];

@@ -19,8 +19,7 @@ pub fn check(history: &History, timeline: &Timeline) -> (usize, Vec<String>) {
     let mut state = State::new();
     let mut compared = 0;
     for listing in listings {
-        let server = listing.server + 1;
-        let revision = listing.revision;
+        let (server, revision) = (listing.server + 1, listing.revision);
         match listing.consistency {
             Consistency::Exactly(consistency) if consistency != revision => {
                 violations.push(format!("s{server} returned revision {revision} for a list at exactly {consistency}"));

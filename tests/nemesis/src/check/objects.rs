@@ -210,9 +210,7 @@ fn by_object<'a>(history: &'a History, timelines: &[Timeline]) -> BTreeMap<&'a K
     let mut lifetimes: HashMap<&Key, (Time, Time)> = HashMap::new();
     for operation in &history.operations {
         let (first, last) = lifetimes.entry(&operation.key).or_insert((operation.called, operation.returned));
-        *first = (*first).min(operation.called);
-        *last = (*last).max(operation.returned);
-
+        (*first, *last) = ((*first).min(operation.called), (*last).max(operation.returned));
         let Some(step) = step(operation, timelines) else { continue };
         let open = matches!(operation.outcome, Outcome::Unknown(_));
         let span = (operation.called, (!open).then_some(operation.returned), step);

@@ -74,8 +74,7 @@ impl Timeline {
         );
 
         let mut state: HashMap<Arc<str>, Value> = HashMap::new();
-        let mut changes = BTreeMap::new();
-        let mut written = HashMap::new();
+        let (mut changes, mut written) = (BTreeMap::new(), HashMap::new());
         for (revision, (change, server)) in delivered {
             let before = state.get(&change.name).copied();
             let now = if change.kind == Kind::Deleted { None } else { Some(change.value) };
@@ -207,8 +206,7 @@ pub fn check_real_time_order(history: &History) -> Vec<String> {
     by_call.sort_unstable();
     by_return.sort_unstable_by_key(|(_, returned, ..)| *returned);
 
-    let mut next = 0;
-    let mut newest = (0, 0);
+    let (mut next, mut newest) = (0, (0, 0));
     let mut violations = Vec::new();
     for (called, _, revision, is_write) in by_call {
         while let Some((_, returned, revision, _)) = by_return.get(next)

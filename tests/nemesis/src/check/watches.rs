@@ -67,8 +67,7 @@ fn first_violation(stream: &Stream, timeline: &Timeline) -> Option<String> {
 /// stops matching is `Deleted`.
 fn expected_event(half: Option<Half>, revision: Revision, step: &Step) -> Option<Change> {
     let selected = |value: &u64| half.is_none_or(|half| Half::of(*value) == half);
-    let before = step.before.filter(selected);
-    let now = step.now.filter(selected);
+    let (before, now) = (step.before.filter(selected), step.now.filter(selected));
     let (kind, value) = match (before, now) {
         (None, None) => return None,
         (None, Some(now)) => (Kind::Added, now),

@@ -12,7 +12,7 @@ use std::{
 use nix::sys::signal::Signal;
 use tokio::sync::Mutex;
 
-use super::{Cluster, ClusterError, Host, STEP_TIMEOUT, Server};
+use super::{Cluster, ClusterResult, Host, STEP_TIMEOUT, Server, context};
 use crate::{machines::conditions::Condition, process::Process};
 
 /// Delay before a process that has exited is restarted, like systemd's `RestartSec`.
@@ -28,7 +28,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the process cannot be spawned, or if a server has no state and would bootstrap a second cluster.
-    pub async fn start(&self, host: Host, join: Option<Join<'_>>) -> Result<(), ClusterError> {
+    pub async fn start(&self, host: Host, join: Option<Join<'_>>) -> ClusterResult {
         self.start_in(&mut *self.slot(host).lock().await, host, join)
     }
 
@@ -36,7 +36,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it is not ready within [`STEP_TIMEOUT`].
-    pub async fn start_agent(&self, agent: usize, token: Option<&Path>) -> Result<(), ClusterError> {
+    pub async fn start_agent(&self, agent: usize, token: Option<&Path>) -> ClusterResult {
         self.start(Host::Agent(agent), token.map(|token| (token, &[0][..]))).await?;
         self.ready(Host::Agent(agent)).await
     }
@@ -45,20 +45,20 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the tail of the log if the process exits otherwise, or is not ready within [`STEP_TIMEOUT`].
-    pub async fn ready(&self, host: Host) -> Result<(), ClusterError> {
+    pub async fn ready(&self, host: Host) -> ClusterResult {
         let started = Instant::now();
         loop {
             // Release the lock before waiting, so that other faults can still signal the process.
             let process = self.slot(host).lock().await.clone();
-            let process = process.ok_or(ClusterError::NotStarted(host))?;
-            let Err(source) = process.ready_within(STEP_TIMEOUT).await else {
+            let process = process.ok_or_else(|| format!("{host} was not started"))?;
+            let Err(cause) = process.ready_within(STEP_TIMEOUT).await else {
                 process.forbid_exit();
                 return Ok(());
             };
 
             let is_restartable = process.unexpected_exit().is_some() && self.exited_for_lack_of_space(host, &process);
             if !is_restartable || started.elapsed() > STEP_TIMEOUT {
-                return Err(ClusterError::Process { host, source });
+                return Err(format!("{host}: {cause}"));
             }
             tokio::time::sleep(RESTART_DELAY).await;
             self.start(host, None).await?;
@@ -69,7 +69,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns only if a process cannot be spawned.
-    pub async fn supervise(&self) -> Result<Infallible, ClusterError> {
+    pub async fn supervise(&self) -> ClusterResult<Infallible> {
         loop {
             tokio::time::sleep(RESTART_DELAY).await;
             for host in self.all_hosts() {
@@ -95,24 +95,24 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the processes cannot be listed, or their mounts cannot be removed.
-    pub async fn power_off(&self, host: Host) -> Result<(), ClusterError> {
+    pub async fn power_off(&self, host: Host) -> ClusterResult {
         let machine = self.machine(host);
         let _stopping = machine.conditions().begin(Condition::RuntimeStopping);
         self.kill_process(host).await;
-        machine.power_off().await.map_err(|source| ClusterError::HostIo { action: "power off", host, source })
+        context(&format!("failed to power off {host}"), machine.power_off().await)
     }
 
     /// Stops a server with SIGTERM, as a service manager does, and waits for it to exit. That also stops its Pods.
     ///
     /// # Errors
     /// Fails unless it exits cleanly within [`STEP_TIMEOUT`].
-    pub async fn stop(&self, server: Server) -> Result<(), ClusterError> {
+    pub async fn stop(&self, server: Server) -> ClusterResult {
         let host = Host::Server(server);
         let _stopping = self.machine(host).conditions().begin(Condition::RuntimeStopping);
         // Release the lock before waiting: the process may be paused and need a SIGCONT.
         let process = self.slot(host).lock().await.clone();
         let Some(process) = process else { return Ok(()) };
-        process.terminate_within(STEP_TIMEOUT).await.map_err(|source| ClusterError::Process { host, source })
+        process.terminate_within(STEP_TIMEOUT).await.map_err(|cause| format!("{host}: {cause}"))
     }
 
     /// Sends a signal to a server, if it is running.
@@ -126,13 +126,13 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the directory exists and cannot be removed.
-    pub async fn wipe(&self, server: Server) -> Result<(), ClusterError> {
+    pub async fn wipe(&self, server: Server) -> ClusterResult {
         let host = Host::Server(server);
         let _wiped = self.machine(host).conditions().begin(Condition::DiskWiped);
         self.power_off(host).await?;
         match fs::remove_dir_all(self.data(server)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other.map_err(ClusterError::io("wipe the data directory")),
+            other => context("failed to wipe the data directory", other),
         }
     }
 
@@ -165,12 +165,7 @@ impl Cluster {
         }
     }
 
-    fn start_in(
-        &self,
-        slot: &mut Option<Arc<Process>>,
-        host: Host,
-        join: Option<Join<'_>>,
-    ) -> Result<(), ClusterError> {
+    fn start_in(&self, slot: &mut Option<Arc<Process>>, host: Host, join: Option<Join<'_>>) -> ClusterResult {
         if let Some(previous) = slot {
             if previous.is_running() {
                 return Ok(());
@@ -182,7 +177,7 @@ impl Cluster {
             Host::Server(server) => {
                 let may_bootstrap = server == 0 && !self.is_formed();
                 if join.is_none() && !may_bootstrap && !self.data(server).exists() {
-                    return Err(ClusterError::WouldBootstrap(host));
+                    return Err(format!("{host} has no state and would bootstrap a new cluster without a join token"));
                 }
                 self.server_command(server)
             }
@@ -198,7 +193,7 @@ impl Cluster {
         }
 
         let process = Process::start(command, &self.log(host), ready_line);
-        let process = process.map_err(|source| ClusterError::HostIo { action: "start", host, source })?;
+        let process = context(&format!("failed to start {host}"), process)?;
         if join.is_some() {
             // The join fails if no server is reachable, and the caller then retries.
             process.allow_exit();

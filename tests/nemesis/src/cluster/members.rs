@@ -8,11 +8,8 @@ use std::{
 
 use serde_json::Value;
 
-use super::{Cluster, ClusterError, Host, STEP_TIMEOUT, Server, poll_delay};
+use super::{Cluster, ClusterResult, Host, STEP_TIMEOUT, Server, context, poll_delay};
 use crate::machines::conditions::Condition;
-
-/// Timeout for one run of a `coracle` subcommand.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An entry in the Raft member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +32,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server is still not ready after [`STEP_TIMEOUT`] and one last attempt.
-    pub async fn join(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
+    pub async fn join(&self, server: Server, through: &[Server]) -> ClusterResult {
         let started = Instant::now();
         loop {
             let cause = match self.try_join(server, through).await {
@@ -43,13 +40,13 @@ impl Cluster {
                 Err(cause) => cause,
             };
             if started.elapsed() > STEP_TIMEOUT {
-                return Err(ClusterError::Join { host: Host::Server(server), source: Box::new(cause) });
+                return Err(format!("failed to join s{}: {cause}", server + 1));
             }
             self.discard(server, through).await?;
         }
     }
 
-    async fn try_join(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
+    async fn try_join(&self, server: Server, through: &[Server]) -> ClusterResult {
         let token = self.token(through, "server").await?;
         self.start(Host::Server(server), Some((&token, through))).await?;
         self.ready(Host::Server(server)).await
@@ -59,10 +56,10 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if no token is created within [`STEP_TIMEOUT`].
-    pub async fn token(&self, through: &[Server], role: &str) -> Result<PathBuf, ClusterError> {
+    pub async fn token(&self, through: &[Server], role: &str) -> ClusterResult<PathBuf> {
         let text = self.subcommand(through, &["token", "create", "--role", role]).await?;
         let file = self.dir.join(format!("{role}-token"));
-        fs::write(&file, text).map_err(ClusterError::io("write the token file"))?;
+        context("failed to write the token file", fs::write(&file, text))?;
         Ok(file)
     }
 
@@ -70,9 +67,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the last error if no attempt succeeds within [`STEP_TIMEOUT`].
-    pub async fn subcommand(&self, through: &[Server], arguments: &[&str]) -> Result<String, ClusterError> {
+    pub async fn subcommand(&self, through: &[Server], arguments: &[&str]) -> ClusterResult<String> {
         let started = Instant::now();
-        let mut last_error = ClusterError::NoServer { action: "try" };
+        let mut last_error = "no server to try".to_owned();
         for server in through.iter().cycle() {
             match self.try_subcommand(*server, arguments).await {
                 Ok(text) => return Ok(text),
@@ -84,18 +81,17 @@ impl Cluster {
             poll_delay().await;
         }
 
-        let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        Err(ClusterError::Subcommand { arguments, source: Box::new(last_error) })
+        Err(format!("coracle {arguments:?}: {last_error}"))
     }
 
     /// Runs a `coracle` subcommand once as admin against one server, and returns its stdout.
     ///
     /// # Errors
     /// Returns the command's stderr if it fails.
-    pub async fn try_subcommand(&self, through: Server, arguments: &[&str]) -> Result<String, ClusterError> {
+    pub async fn try_subcommand(&self, through: Server, arguments: &[&str]) -> ClusterResult<String> {
         let admin_kubeconfig = self.admin_kubeconfig(through);
         let admin_kubeconfig =
-            admin_kubeconfig.to_str().ok_or_else(|| ClusterError::NotUtf8(admin_kubeconfig.clone()))?;
+            admin_kubeconfig.to_str().ok_or_else(|| format!("{} is not valid UTF-8", admin_kubeconfig.display()))?;
         self.local(&[arguments, &["--kubeconfig", admin_kubeconfig]].concat()).await
     }
 
@@ -103,31 +99,25 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the command's stderr if it fails.
-    pub async fn local(&self, arguments: &[&str]) -> Result<String, ClusterError> {
+    pub async fn local(&self, arguments: &[&str]) -> ClusterResult<String> {
         let mut command = tokio::process::Command::new(&self.versions[0]);
         command.args(arguments).kill_on_drop(true);
-        let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
-        let output = output.map_err(|_| ClusterError::CommandTimeout(COMMAND_TIMEOUT))?;
-        let output = output.map_err(ClusterError::io("run coracle"))?;
-
+        let output = tokio::time::timeout(Duration::from_secs(30), command.output()).await;
+        let output = context("failed to run coracle", output.map_err(|_| "timed out after 30 s".to_owned())?)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        if output.status.success() {
-            Ok(text(&output.stdout))
-        } else {
-            Err(ClusterError::CommandFailed { stderr: text(&output.stderr) })
-        }
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    async fn get(&self, through: Server, path: &str) -> Result<Value, ClusterError> {
+    async fn get(&self, through: Server, path: &str) -> ClusterResult<Value> {
         let request = http::Request::get(path).body(Vec::new()).expect("a request");
         let client = self.client(through);
         let response = tokio::time::timeout(Duration::from_secs(5), client.request::<Value>(request)).await;
-        response.map_err(|_| ClusterError::MembersTimeout)?.map_err(|error| ClusterError::Members(Box::new(error)))
+        response.map_err(|_| "request timed out".to_owned())?.map_err(|error| error.to_string())
     }
 
     /// The current members. Unlike [`Self::members`], this fails on a partitioned server instead of returning a stale
     /// list.
-    async fn current_members(&self, through: Server) -> Result<Vec<Member>, ClusterError> {
+    async fn current_members(&self, through: Server) -> ClusterResult<Vec<Member>> {
         // A linearizable read forces the server to catch up with the leader first.
         self.get(through, "/api/v1/namespaces/default").await?;
         self.members(through).await
@@ -137,7 +127,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the request fails or times out.
-    pub async fn members(&self, through: Server) -> Result<Vec<Member>, ClusterError> {
+    pub async fn members(&self, through: Server) -> ClusterResult<Vec<Member>> {
         let list = self.get(through, "/coracle/v1/members").await?;
         let members = list["members"].as_array().cloned().unwrap_or_default();
 
@@ -157,7 +147,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails after [`STEP_TIMEOUT`].
-    pub async fn wait_for_voters(&self, through: Server, count: usize) -> Result<(), ClusterError> {
+    pub async fn wait_for_voters(&self, through: Server, count: usize) -> ClusterResult {
         let started = Instant::now();
         loop {
             let members = self.members(through).await;
@@ -170,7 +160,7 @@ impl Cluster {
             }
 
             if started.elapsed() > STEP_TIMEOUT {
-                return Err(ClusterError::Voters { count, through: Host::Server(through), members: Box::new(members) });
+                return Err(format!("expected {count} voters and a leader, but s{} reports {members:?}", through + 1));
             }
             poll_delay().await;
         }
@@ -181,7 +171,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails after [`STEP_TIMEOUT`].
-    pub async fn wait_until_voter(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
+    pub async fn wait_until_voter(&self, server: Server, through: &[Server]) -> ClusterResult {
         let started = Instant::now();
         for other in through.iter().cycle() {
             let members = self.current_members(*other).await;
@@ -197,23 +187,23 @@ impl Cluster {
             }
 
             if started.elapsed() > STEP_TIMEOUT {
-                return Err(ClusterError::NotPromoted {
-                    host: Host::Server(server),
-                    through: Host::Server(*other),
-                    members: Box::new(members),
-                });
+                return Err(format!(
+                    "s{} joined but is not a voter according to s{}: {members:?}",
+                    server + 1,
+                    other + 1
+                ));
             }
             poll_delay().await;
         }
 
-        Err(ClusterError::NoServer { action: "query for members" })
+        Err("no server to query for members".to_owned())
     }
 
     /// Removes a server, running or not, from the cluster through other servers and wipes its data directory.
     ///
     /// # Errors
     /// Fails if it is still a member after [`STEP_TIMEOUT`].
-    pub async fn discard(&self, server: Server, through: &[Server]) -> Result<(), ClusterError> {
+    pub async fn discard(&self, server: Server, through: &[Server]) -> ClusterResult {
         // A removed member is allowed to exit, which stops its Pods.
         let _stopping = self.machine(Host::Server(server)).conditions().begin(Condition::RuntimeStopping);
         if let Some(process) = &*self.servers[server].lock().await {
@@ -229,11 +219,7 @@ impl Cluster {
                 let _ = self.try_subcommand(*other, &["member", "remove", &member.id.to_string()]).await;
             }
             if started.elapsed() > STEP_TIMEOUT {
-                return Err(ClusterError::NotRemoved {
-                    host: Host::Server(server),
-                    through: Host::Server(*other),
-                    members: Box::new(members),
-                });
+                return Err(format!("failed to remove s{} through s{}: {members:?}", server + 1, other + 1));
             }
             poll_delay().await;
         }

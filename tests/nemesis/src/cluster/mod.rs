@@ -1,13 +1,12 @@
 //! A Coracle cluster on simulated machines, set up with the commands from the README.
 
-mod error;
 mod host;
 mod lifecycle;
 mod members;
 
 use std::{
     fs::{self, File},
-    io::Write,
+    io::{self, Write},
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex as StdMutex, OnceLock, PoisonError, atomic::AtomicUsize},
@@ -26,7 +25,6 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 pub use self::{
-    error::ClusterError,
     host::{Host, Server, agent_port, server_port},
     members::Member,
 };
@@ -70,9 +68,15 @@ pub struct Cluster {
     crashes: StdMutex<Vec<String>>,
 }
 
+type ClusterResult<T = ()> = Result<T, String>;
+
 /// Sleeps for one polling interval.
 async fn poll_delay() {
     tokio::time::sleep(Duration::from_millis(50)).await;
+}
+
+fn context<T>(action: &str, result: io::Result<T>) -> ClusterResult<T> {
+    result.map_err(|error| format!("{action}: {error}"))
 }
 
 impl Cluster {
@@ -81,14 +85,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if [`Machines::new`] fails.
-    pub fn new(dir: &Path, versions: Vec<PathBuf>, servers: usize, agents: usize) -> Result<Self, ClusterError> {
+    pub fn new(dir: &Path, versions: Vec<PathBuf>, servers: usize, agents: usize) -> ClusterResult<Self> {
         let ports: Vec<Port> = (0..servers).map(server_port).chain((0..agents).map(agent_port)).collect();
         Ok(Self {
             dir: dir.to_owned(),
             versions,
             starts: (0..servers).map(|_| AtomicUsize::default()).collect(),
             server_nodes: 0,
-            machines: Machines::new(dir, &ports, DISK_MB).map_err(ClusterError::io("create the machines"))?,
+            machines: context("failed to create the machines", Machines::new(dir, &ports, DISK_MB))?,
             servers: (0..servers).map(|_| Mutex::default()).collect(),
             agents: (0..agents).map(|_| Mutex::default()).collect(),
             kubeconfig: StdMutex::default(),
@@ -163,18 +167,17 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a server does not start or does not become a voter.
-    pub async fn form(&self, count: usize) -> Result<(), ClusterError> {
+    pub async fn form(&self, count: usize) -> ClusterResult {
         self.start(Host::Server(0), None).await?;
         self.ready(Host::Server(0)).await?;
         let path = self.data(0).join("admin.kubeconfig");
-        let text = fs::read_to_string(&path).map_err(ClusterError::io("read the first server's kubeconfig"))?;
+        let text = context("failed to read the first server's kubeconfig", fs::read_to_string(&path))?;
         for server in 0..self.server_slots() {
             let text = text.replace(&self.url(0), &self.url(server));
-            fs::write(self.admin_kubeconfig(server), text).map_err(ClusterError::io("write a kubeconfig"))?;
+            context("failed to write a kubeconfig", fs::write(self.admin_kubeconfig(server), text))?;
         }
 
-        let kubeconfig =
-            Kubeconfig::from_yaml(&text).map_err(|error| ClusterError::Kubeconfig { path, source: Box::new(error) })?;
+        let kubeconfig = Kubeconfig::from_yaml(&text).map_err(|error| format!("{}: {error}", path.display()))?;
         *self.kubeconfig.lock().unwrap_or_else(PoisonError::into_inner) = Some(kubeconfig);
 
         // Load the client certificate now, because this disk may be wiped. All servers trust it.
@@ -230,7 +233,7 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`Self::power_off`].
-    pub async fn cut_power(&self, hosts: &[Host]) -> Result<[Impairment; 2], ClusterError> {
+    pub async fn cut_power(&self, hosts: &[Host]) -> ClusterResult<[Impairment; 2]> {
         let ports: Vec<Port> = hosts.iter().map(|host| host.port()).collect();
         let all: Vec<Port> = self.all_hosts().map(Host::port).chain([CLIENTS]).collect();
         let unplugged = self.machines.rules().impair_both(&ports, &all, Link::CUT);
@@ -248,17 +251,13 @@ impl Cluster {
         method: Method,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Value, ClusterError> {
+    ) -> ClusterResult<Value> {
+        let description = format!("{}: {method} {path}", Host::Server(server));
         let body = body.map(Value::to_string).unwrap_or_default().into_bytes();
-        let request = http::Request::builder().method(&method).uri(path).body(body).expect("a request");
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.client(server).request(request)).await;
-
-        let host = Host::Server(server);
-        let path = path.to_owned();
-        match response {
-            Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(ClusterError::Request { host, method, path, source: Box::new(error) }),
-            Err(_) => Err(ClusterError::RequestTimeout { host, method, path }),
+        let request = http::Request::builder().method(method).uri(path).body(body).expect("a request");
+        match tokio::time::timeout(REQUEST_TIMEOUT, self.client(server).request(request)).await {
+            Ok(response) => response.map_err(|error| format!("{description}: {error}")),
+            Err(_) => Err(format!("{description} timed out")),
         }
     }
 

@@ -48,9 +48,7 @@ impl Nemesis {
                     let patch = http::Request::patch(&path).header("content-type", "application/merge-patch+json");
                     let patch = patch.body(body(format!("{number}")).into_bytes()).expect("a request");
                     match client.request_text(patch).await {
-                        Ok(_) => {
-                            written.fetch_add(1, Ordering::Relaxed);
-                        }
+                        Ok(_) => drop(written.fetch_add(1, Ordering::Relaxed)),
                         // A failed write does not matter here; back off and retry.
                         Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                     }

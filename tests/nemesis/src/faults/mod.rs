@@ -78,9 +78,7 @@ impl FaultSpec {
     /// Draws a random fault from `faults`.
     pub fn draw(faults: &[Fault], random: &mut StdRng) -> Self {
         let fault = *faults.choose(random).expect("some fault is allowed");
-        let target = random.random_range(0..60);
-        let duration = random.random_range(800..9000);
-        let seed = random.random();
+        let (target, duration, seed) = (random.random_range(0..60), random.random_range(800..9000), random.random());
         Self { fault, target, duration: Duration::from_millis(duration), seed }
     }
 }
@@ -266,8 +264,7 @@ impl Nemesis {
             }
             Fault::Loss => (&all, Link { loss: 0.5, ..Link::default() }),
             Fault::Delay => {
-                let delay = Duration::from_millis(75);
-                let jitter = Duration::from_millis(50);
+                let (delay, jitter) = (Duration::from_millis(75), Duration::from_millis(50));
                 (&all, Link { delay, jitter, ..Link::default() })
             }
             _ => (&all, Link::CUT),
@@ -291,9 +288,7 @@ pub async fn inject_randomly(
     while !*stop.borrow() && failures.is_empty() {
         let spec = FaultSpec::draw(&faults, &mut random);
         let pause = Duration::from_millis(random.random_range(200..3500));
-        let nemesis = nemesis.clone();
-        let recorder = recorder.clone();
-        let mut stopping = stop.clone();
+        let (nemesis, recorder, mut stopping) = (nemesis.clone(), recorder.clone(), stop.clone());
         running.spawn(async move { nemesis.inject(spec, &recorder, &mut stopping).await });
 
         // Wait until the next fault is due, or until `stop`.

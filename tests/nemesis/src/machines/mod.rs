@@ -172,8 +172,7 @@ impl Drop for Machine {
 }
 
 fn compile_shim(dir: &Path) -> io::Result<PathBuf> {
-    let source = dir.join("shim.c");
-    let library = dir.join("shim.so");
+    let (source, library) = (dir.join("shim.c"), dir.join("shim.so"));
     fs::write(&source, SHIM)?;
     let mut compile = Command::new("cc");
     compile.args(["-O2", "-shared", "-fPIC", "-o"]).arg(&library).arg(&source).arg("-ldl");
@@ -186,8 +185,7 @@ fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::Owne
     let hub = Network::new()?;
     let mut outer = String::new();
     for (port, _) in networks {
-        let near = format!("near{port}");
-        let far = format!("far{port}");
+        let (near, far) = (format!("near{port}"), format!("far{port}"));
         outer +=
             &format!("link add {far} mtu {MTU} type veth peer name {near} mtu {MTU} address {}\n", mac_address(*port));
         outer += &format!("link set {far} arp off addrgenmode none up\n");
@@ -214,8 +212,7 @@ fn wire(networks: &[(Port, Network)]) -> io::Result<Vec<(Port, std::os::fd::Owne
                 address(*port)
             );
             for (other, _) in networks.iter().filter(|(other, _)| other != port) {
-                let at = address(*other);
-                let mac = mac_address(*other);
+                let (at, mac) = (address(*other), mac_address(*other));
                 inner += &format!("neigh replace {at} lladdr {mac} dev eth0 nud permanent\n");
             }
             ip(network, &inner)?;

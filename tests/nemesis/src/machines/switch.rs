@@ -49,8 +49,7 @@ pub struct Switch {
 impl Switch {
     /// Starts forwarding between the sockets. The threads run until the process exits.
     pub fn start(ports: Vec<(Port, OwnedFd)>) -> Self {
-        let rules = Rules::default();
-        let failure = Arc::new(OnceLock::new());
+        let (rules, failure) = (Rules::default(), Arc::new(OnceLock::new()));
         let ports = Arc::new(ports);
         let (delayed, receiver) = mpsc::channel::<DelayedFrame>();
         thread::spawn({
@@ -59,10 +58,7 @@ impl Switch {
         });
 
         for index in 0..ports.len() {
-            let ports = ports.clone();
-            let rules = rules.clone();
-            let delayed = delayed.clone();
-            let failure = failure.clone();
+            let (ports, rules, delayed, failure) = (ports.clone(), rules.clone(), delayed.clone(), failure.clone());
             thread::spawn(move || {
                 let cause = forward(&ports, index, &rules, &delayed);
                 // Only the first error is reported.

@@ -173,8 +173,7 @@ async fn delete_pod(cluster: &Cluster, name: &str) -> Result<Value, String> {
 async fn request_any(cluster: &Cluster, method: Method, path: &str, body: Option<&Value>) -> Result<Value, String> {
     let requests =
         (0..cluster.server_slots()).map(|server| Box::pin(cluster.request(server, method.clone(), path, body)));
-    let (response, _) = futures::future::select_ok(requests).await?;
-    Ok(response)
+    futures::future::select_ok(requests).await.map(|(response, _)| response)
 }
 
 fn was_wiped(cluster: &Cluster, node: &str, since: Instant) -> bool {

@@ -94,8 +94,7 @@ impl Api {
     pub async fn call(&self, key: &Key, call: &Call) -> Outcome {
         let collection = self.path(key.resource);
         let object = format!("{collection}/{}", key.name);
-        let json = "application/json";
-        let merge = "application/merge-patch+json";
+        let (json, merge) = ("application/json", "application/merge-patch+json");
         let response = match call {
             Call::Get => self.send(Method::GET, &object, json, Vec::new()).await,
             Call::Create(value) => self.send(Method::POST, &collection, json, body(key, *value, None)).await,

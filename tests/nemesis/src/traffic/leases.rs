@@ -39,8 +39,7 @@ pub async fn hold(round: Arc<Round>, keeps_alive: bool, seed: u64) -> Result<(),
     let mut stop = round.stop.clone();
     while !*stop.borrow() {
         let server = random.random_range(0..servers.len());
-        let client = servers[server].clone();
-        let sent = Instant::now();
+        let (client, sent) = (servers[server].clone(), Instant::now());
         if let Some(lease) = &mut current {
             match timeout(REQUEST_TIMEOUT, is_alive(client, lease.id, keeps_alive)).await.ok().flatten() {
                 Some(true) => {
@@ -81,8 +80,7 @@ pub async fn hold(round: Arc<Round>, keeps_alive: bool, seed: u64) -> Result<(),
 
 /// A client for one server that connects lazily and reconnects as needed.
 fn client(round: &Round, server: usize) -> LeaseClient<Channel> {
-    let address = round.cluster.etcd_address(server);
-    let tls = round.cluster.etcd_client();
+    let (address, tls) = (round.cluster.etcd_address(server), round.cluster.etcd_client());
     let connect = service_fn(move |_: http::Uri| dial(address, tls.clone()));
     LeaseClient::new(Endpoint::from_static("http://localhost").connect_with_connector_lazy(connect))
 }

@@ -86,9 +86,8 @@ impl Traffic {
             return Err(format!("namespace {namespace} is already in use"));
         }
 
-        let (stop, stopping) = watch::channel(false);
-        let (end, ending) = watch::channel(None);
-        let (give_up, given_up) = watch::channel(false);
+        let ((stop, stopping), (end, ending), (give_up, given_up)) =
+            (watch::channel(false), watch::channel(None), watch::channel(false));
         let round = Arc::new(Round {
             cluster,
             namespace: namespace.clone(),
@@ -103,8 +102,7 @@ impl Traffic {
         });
 
         let mut random = StdRng::seed_from_u64(seed);
-        let mut clients = JoinSet::new();
-        let mut informers = JoinSet::new();
+        let (mut clients, mut informers) = (JoinSet::new(), JoinSet::new());
         for _ in 0..CLIENTS {
             clients.spawn(writers::client(round.clone(), random.random()));
         }
@@ -184,8 +182,7 @@ impl Traffic {
     /// Writes one object per resource and half, so that every informer gets an event. Returns the lowest of their
     /// revisions.
     async fn final_writes(&self) -> Result<Revision, String> {
-        let mut first = None;
-        let started = Instant::now();
+        let (mut first, started) = (None, Instant::now());
         for (server, value) in [(1, u64::MAX - 1), (2, u64::MAX)] {
             for (index, resource) in (0..).zip(Resource::ALL) {
                 let mut tries = 0;
@@ -207,8 +204,7 @@ impl Traffic {
 
     /// Lists each resource from each server, and returns the failures.
     async fn final_lists(&self) -> Vec<String> {
-        let mut violations = Vec::new();
-        let started = Instant::now();
+        let (mut violations, started) = (Vec::new(), Instant::now());
         for server in 0..self.round.servers {
             let api = self.round.api(server);
             for resource in Resource::ALL {

@@ -60,8 +60,7 @@ impl RetryingClients {
     /// Starts one client per server.
     pub fn start(cluster: &Arc<Cluster>, servers: usize) -> Self {
         let (stop, stopping) = watch::channel(false);
-        let mut clients = JoinSet::new();
-        let tls = cluster.api_client();
+        let (mut clients, tls) = (JoinSet::new(), cluster.api_client());
         for server in 0..servers {
             let client = Client { cluster: cluster.clone(), tls: tls.clone(), servers, server, connection: None };
             clients.spawn(client.work(stopping.clone()));
@@ -72,8 +71,7 @@ impl RetryingClients {
     /// Stops the clients. Returns the number of successful requests and the failures.
     pub async fn end(mut self) -> (u64, Vec<String>) {
         self.stop.send_replace(true);
-        let mut succeeded = 0;
-        let mut failures = Vec::new();
+        let (mut succeeded, mut failures) = (0, Vec::new());
         while let Some(ended) = self.clients.join_next().await {
             match ended {
                 Ok((count, failed)) => {
@@ -90,17 +88,14 @@ impl RetryingClients {
 impl Client {
     /// Creates, reads, updates and deletes one object after another until `stop` is set.
     async fn work(mut self, stop: watch::Receiver<bool>) -> (u64, Vec<String>) {
-        let own = self.server;
-        let mut succeeded = 0;
-        let mut failures = Vec::new();
+        let (own, mut succeeded, mut failures) = (self.server, 0, Vec::new());
         for number in 0_u64.. {
             if *stop.borrow() {
                 break;
             }
 
             let name = format!("patient-{own}-{number}");
-            let object = format!("{COLLECTION}/{name}");
-            let body = json!({"metadata": {"name": name}}).to_string();
+            let (object, body) = (format!("{COLLECTION}/{name}"), json!({"metadata": {"name": name}}).to_string());
             let requests: [(Method, &str, &str); 4] = [
                 (Method::POST, COLLECTION, &body),
                 (Method::GET, &object, ""),

@@ -84,8 +84,7 @@ impl Disk {
 
     /// Frees the inodes that are not reachable from the root.
     fn free_orphans(&mut self) {
-        let mut reachable = BTreeSet::new();
-        let mut next = vec![ROOT];
+        let (mut reachable, mut next) = (BTreeSet::new(), vec![ROOT]);
         while let Some(ino) = next.pop() {
             if let Some(Kind::Directory(dir)) = self.inodes.get(&ino).map(|inode| &inode.kind)
                 && reachable.insert(ino)
@@ -144,8 +143,7 @@ impl File {
 
         // Vary the probability per file, so that a long file often has one hole instead of many.
         let probability = [0.1, 0.5, 0.9][random.random_range(0..3)];
-        let current = &self.current;
-        let durable = &self.durable;
+        let (current, durable) = (&self.current, &self.durable);
         let longest = current.len().max(durable.len());
         let mut kept = Vec::with_capacity(longest);
         let mut end = durable.len().min(current.len());

@@ -7,7 +7,7 @@ use self::wasi::blobstore::{
 };
 
 wit_bindgen::generate!({
-    path: "../../../src/wasm/wasm-capabilities/wit/blobstore",
+    path: "../../../src/wasm-capabilities/wit/blobstore",
     with: { "wasi:io/streams@0.2.2": wasip2::io::streams },
     generate_all,
 });

@@ -6,7 +6,7 @@ use self::wasi::{
     config0_2_0_rc_1::store as rc1,
 };
 
-wit_bindgen::generate!({ path: "../../../src/wasm/wasm-capabilities/wit/config", generate_all });
+wit_bindgen::generate!({ path: "../../../src/wasm-capabilities/wit/config", generate_all });
 
 /// Prints the key's value once per interface, or `-` if it is not defined.
 pub async fn print(key: &str) {

@@ -3,7 +3,7 @@ use self::{
     wasi::{keyvalue0_2_0_draft as draft, keyvalue0_2_0_draft2 as draft2},
 };
 
-wit_bindgen::generate!({ path: "../../../src/wasm/wasm-capabilities/wit/keyvalue", generate_all });
+wit_bindgen::generate!({ path: "../../../src/wasm-capabilities/wit/keyvalue", generate_all });
 
 pub fn increment() {
     match draft::atomics::increment(&draft::store::open("counters").unwrap(), "runs", 1) {

@@ -14,7 +14,7 @@ use wasip3::{
 use self::spin::fermyon::spin::{http as spin_http, http_types as spin_types};
 
 mod spin {
-    wit_bindgen::generate!({ path: "../../../src/wasm/runtime-wasm/wit/spin-http.wit", world: "outbound-http" });
+    wit_bindgen::generate!({ path: "../../../src/runtime-wasm/wit/spin-http.wit", world: "outbound-http" });
 }
 
 /// The first-byte and between-bytes timeout of the `impatient` client.
@@ -90,8 +90,7 @@ async fn send(client: &str, scheme: &str, authority: &str, path: &str) -> Result
 }
 
 fn send_with_spin(uri: String) -> String {
-    let method = spin_types::Method::Post;
-    let body = Some(b"ping".to_vec());
+    let (method, body) = (spin_types::Method::Post, Some(b"ping".to_vec()));
     match spin_http::send_request(&spin_types::Request { method, uri, headers: Vec::new(), params: Vec::new(), body }) {
         Ok(response) => format!("{} {}", response.status, String::from_utf8_lossy(&response.body.unwrap_or_default())),
         Err(error) => error.name().to_owned(),

@@ -20,7 +20,7 @@ use spin_sdk::{
 use self::wasi::blobstore::{blobstore, types::OutgoingValue};
 
 wit_bindgen::generate!({
-    path: "../../../src/wasm/wasm-capabilities/wit/blobstore",
+    path: "../../../src/wasm-capabilities/wit/blobstore",
     with: { "wasi:io/streams@0.2.2": wasip2::io::streams },
     generate_all,
 });

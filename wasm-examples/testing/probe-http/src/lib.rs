@@ -25,8 +25,7 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
     fn handle(request: IncomingRequest, response: ResponseOutparam) {
         let path = request.path_with_query().unwrap_or_default();
         let mut segments = path.trim_start_matches('/').splitn(2, '/');
-        let action = segments.next().unwrap_or_default();
-        let rest = segments.next().unwrap_or_default();
+        let (action, rest) = (segments.next().unwrap_or_default(), segments.next().unwrap_or_default());
         let (status, bytes) = match action {
             "" => (200, b"probe\n".to_vec()),
             "trap" => process::abort(),

@@ -79,8 +79,7 @@ fn numbered(count: &str) -> Result<Vec<String>, Box<dyn Error>> {
 }
 
 fn keys(bucket: &Bucket) -> Result<Vec<String>, store::Error> {
-    let mut keys = Vec::new();
-    let mut cursor = None;
+    let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
         let page = bucket.list_keys(cursor.as_deref())?;
         keys.extend(page.keys);

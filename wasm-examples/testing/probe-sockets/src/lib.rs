@@ -95,8 +95,7 @@ async fn loopback(address: SocketAddr) -> Result<String> {
     let client = connect(from_wasi(listener.get_local_address()?)).await?;
     let server = connections.next().await.ok_or(ErrorCode::ConnectionAborted)?;
 
-    let udp_server = bind_udp(address)?;
-    let udp_client = UdpSocket::create(family(address))?;
+    let (udp_server, udp_client) = (bind_udp(address)?, UdpSocket::create(family(address))?);
     udp_client.connect(udp_server.get_local_address()?)?;
     udp_client.send(vec![1], None).await?;
     let (_, udp_source) = udp_server.receive().await?;
@@ -152,8 +151,7 @@ async fn exhaust(kind: &str) -> Result<String> {
     drop(black_box(vec![1_u8; 1 << 20]));
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     let listener = bind(any)?;
-    let mut connections = listener.listen()?;
-    let address = from_wasi(listener.get_local_address()?);
+    let (mut connections, address) = (listener.listen()?, from_wasi(listener.get_local_address()?));
 
     let mut open = async || -> Result<Box<dyn Any>> {
         Ok(match kind {
@@ -169,8 +167,7 @@ async fn exhaust(kind: &str) -> Result<String> {
         })
     };
 
-    let mut held = Vec::new();
-    let mut outcome = "unlimited".to_owned();
+    let (mut held, mut outcome) = (Vec::new(), "unlimited".to_owned());
     while held.len() < ATTEMPTS_MAX {
         match open().await {
             Ok(handle) => held.push(handle),

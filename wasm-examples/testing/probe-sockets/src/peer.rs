@@ -31,8 +31,7 @@ pub async fn serve(name: &str, ports: &[String]) -> Result {
 }
 
 fn listen(name: &'static str, address: SocketAddr) -> Result {
-    let udp = bind_udp(address)?;
-    let listener = bind(address)?;
+    let (udp, listener) = (bind_udp(address)?, bind(address)?);
     let mut connections = listener.listen()?;
 
     wasip3::spawn(async move {
@@ -65,8 +64,7 @@ async fn serve_connection(name: &str, connection: TcpSocket) -> Result {
             ["hello", ..] => format!("{name} {client}\n"),
             ["bytes", count] => "x".repeat(count.parse().unwrap_or(0)) + "\n",
             ["probe", protocol, target, timeout_ms, host] => {
-                let target = crate::parse(target);
-                let timeout_ms = timeout_ms.parse().unwrap_or(0);
+                let (target, timeout_ms) = (crate::parse(target), timeout_ms.parse().unwrap_or(0));
                 let outcome = match timeout(timeout_ms, probe(protocol, target, host)).await {
                     Some(Ok(response)) => format!("reached {}", response.trim()),
                     Some(Err(error)) => format!("rejected {error:?}"),
@@ -118,8 +116,7 @@ async fn probe(protocol: &str, target: SocketAddr, host: &str) -> Result<String>
 }
 
 async fn timeout<T>(milliseconds: u64, work: impl Future<Output = T>) -> Option<T> {
-    let mut work = pin!(work);
-    let mut timer = pin!(wait_for(milliseconds * 1_000_000));
+    let (mut work, mut timer) = (pin!(work), pin!(wait_for(milliseconds * 1_000_000)));
     poll_fn(|context| match work.as_mut().poll(context) {
         Poll::Ready(result) => Poll::Ready(Some(result)),
         Poll::Pending => timer.as_mut().poll(context).map(|()| None),

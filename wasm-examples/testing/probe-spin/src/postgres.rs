@@ -10,7 +10,7 @@ use crate::Lines;
 
 mod legacy {
     spin_sdk::wit_bindgen::generate!({
-        path: "../../../src/wasm/wasm-capabilities/wit/postgres",
+        path: "../../../src/wasm-capabilities/wit/postgres",
         inline: "package probe:postgres; world legacy { import fermyon:spin/postgres; import fermyon:spin/postgres@2.0.0; import spin:postgres/postgres@3.0.0; }",
         runtime_path: "spin_sdk::wit_bindgen::rt",
         generate_all,
@@ -23,16 +23,14 @@ const SELECT: &str = "SELECT $1::int8 AS n, date '2001-02-03', 1.50";
 const ENCRYPTED: &str = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
 pub fn v1(address: &str) -> Lines {
-    let mut out = Vec::new();
-    let values = [v1::ParameterValue::Uint64(7)];
+    let (mut out, values) = (Vec::new(), [v1::ParameterValue::Uint64(7)]);
     record!(out: v1::query(address, SELECT, &values)?.rows, v1::execute(address, SELECT, &values)?);
     record!(out: v1::execute(address, "SELECT 1 / 0", &[]).err());
     Ok(out)
 }
 
 pub fn v2(address: &str) -> Lines {
-    let mut out = Vec::new();
-    let values = [v2::ParameterValue::Uint8(7)];
+    let (mut out, values) = (Vec::new(), [v2::ParameterValue::Uint8(7)]);
     let connection = v2::Connection::open(address)?;
     record!(out: connection.query(SELECT, &values)?.rows, connection.execute(SELECT, &values)?);
     record!(out: connection.execute("SELECT 1 / 0", &[]).err());
@@ -40,8 +38,7 @@ pub fn v2(address: &str) -> Lines {
 }
 
 pub fn v3(address: &str) -> Lines {
-    let mut out = Vec::new();
-    let values = [v3::ParameterValue::Int64(7)];
+    let (mut out, values) = (Vec::new(), [v3::ParameterValue::Int64(7)]);
     let connection = v3::Connection::open(address)?;
     record!(out: connection.query(SELECT, &values)?.rows, connection.execute(SELECT, &values)?);
     record!(out: connection.execute("SELECT 1 / 0", &[]).err());
@@ -49,8 +46,7 @@ pub fn v3(address: &str) -> Lines {
 }
 
 pub fn v4(address: &str) -> Lines {
-    let mut out = Vec::new();
-    let values = [ParameterValue::Int64(7)];
+    let (mut out, values) = (Vec::new(), [ParameterValue::Int64(7)]);
     let connection = v4::Connection::open(address)?;
     record!(out: connection.query(SELECT, &values)?.rows, connection.execute(SELECT, &values)?);
     if let Err(PgError::QueryFailed(QueryError::DbError(error))) = connection.execute("SELECT 1 / 0", &[]) {

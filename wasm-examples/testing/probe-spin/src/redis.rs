@@ -7,7 +7,7 @@ use crate::Lines;
 
 mod legacy {
     spin_sdk::wit_bindgen::generate!({
-        path: "../../../src/wasm/wasm-capabilities/wit/redis",
+        path: "../../../src/wasm-capabilities/wit/redis",
         inline: "package probe:redis; world legacy { import fermyon:spin/redis; import fermyon:spin/redis@2.0.0; }",
         runtime_path: "spin_sdk::wit_bindgen::rt",
         generate_all,

@@ -7,7 +7,7 @@ use crate::Lines;
 
 mod legacy {
     spin_sdk::wit_bindgen::generate!({
-        path: "../../../src/wasm/wasm-capabilities/wit/sqlite",
+        path: "../../../src/wasm-capabilities/wit/sqlite",
         inline: "package probe:sqlite; world legacy { import fermyon:spin/sqlite; import fermyon:spin/sqlite@2.0.0; }",
         runtime_path: "spin_sdk::wit_bindgen::rt",
         generate_all,

@@ -1,0 +1,161 @@
+//! Tests of the whole chain, mainly of how it decodes objects.
+
+use apimachinery::{
+    meta,
+    schema::{Kind, Schema, builtin, decode},
+    typed_view,
+};
+use component_base::entropy::SeededEntropy;
+use k8s_openapi::api::{certificates, core, node, rbac, resource, scheduling};
+use serde_json::json;
+
+use super::*;
+
+/// A cluster that contains these objects, each listed with its resource, and authorizes nothing.
+struct FakeCluster(Vec<(&'static str, Value)>);
+
+impl ObjectReader for FakeCluster {
+    fn get(&self, group: &str, resource: &str, _: &str, name: &str) -> Option<Arc<Value>> {
+        self.list(group, resource, None).into_iter().find(|object| meta::name(object) == name)
+    }
+
+    fn list(&self, _: &str, resource: &str, _: Option<&str>) -> Vec<Arc<Value>> {
+        self.0.iter().filter(|entry| entry.0 == resource).map(|entry| Arc::new(entry.1.clone())).collect()
+    }
+}
+
+impl Authorizer for FakeCluster {
+    fn allows(&self, _: &Attributes) -> bool {
+        false
+    }
+}
+
+fn chain() -> Chain {
+    let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+    let account =
+        json!({"metadata": {"name": "default"}, "automountServiceAccountToken": false, "imagePullSecrets": [{}]});
+    let class = json!({"metadata": {"name": "rc"}, "overhead": {"podFixed": {"memory": "1Ki"}},
+        "scheduling": {"nodeSelector": {"a": "b"}, "tolerations": [{"key": "k"}]}});
+    let cluster = Arc::new(FakeCluster(vec![
+        ("namespaces", json!({"metadata": {"name": "ns", "labels": labels}})),
+        ("serviceaccounts", account),
+        ("runtimeclasses", class),
+    ]));
+    Chain::new(cluster.clone(), Arc::new(SeededEntropy::new(1)), cluster)
+}
+
+fn pod_request<'a>(user: &'a UserInfo, pod: &'a mut Value, old: Option<&'a Value>) -> Request<'a> {
+    Request {
+        user,
+        operation: if old.is_some() { Operation::Update } else { Operation::Create },
+        group: "",
+        version: "v1",
+        resource: "pods",
+        subresource: "",
+        kind: "Pod",
+        namespace: "ns",
+        name: "p",
+        object: Some(pod),
+        old,
+        dry_run: false,
+        options: &Value::Null,
+    }
+}
+
+fn no_warning(warning: String) {
+    panic!("unexpected warning: {warning}");
+}
+
+#[test]
+fn undecodable_pod_is_rejected_in_both_phases() {
+    let (chain, user) = (chain(), UserInfo::default());
+    let mut pod = json!({"spec": {"containers": [{"name": "c", "securityContext": {"privileged": "true"}}]}});
+    let mut request = pod_request(&user, &mut pod, None);
+    for status in [chain.admit(&mut request).unwrap_err(), chain.validate(&request, no_warning).unwrap_err()] {
+        assert!(status.message.contains("is forbidden: failed to decode Pod"), "{}", status.message);
+    }
+}
+
+#[test]
+fn mutation_accepts_an_invalid_pod_and_changes_only_the_fields_that_it_sets() {
+    let containers = json!([{"name": "", "ports": [{}], "livenessProbe": {"httpGet": {}}}]);
+    let tolerations = json!([{"operator": "Exists"}]);
+    let mut pod = json!({"metadata": {}, "status": {"conditions": "not decoded"}, "spec": {
+        "containers": containers, "tolerations": tolerations, "runtimeClassName": "rc", "overhead": {"memory": "1024"}}});
+    chain().admit(&mut pod_request(&UserInfo::default(), &mut pod, None)).unwrap();
+    let expected = json!({"metadata": {}, "status": {"conditions": "not decoded"}, "spec": {
+        "containers": containers, "tolerations": [tolerations[0], {"key": "k"}], "runtimeClassName": "rc",
+        "overhead": {"memory": "1Ki"}, "nodeSelector": {"a": "b"}, "imagePullSecrets": [{}],
+        "serviceAccountName": "default", "serviceAccount": "default", "priority": 0, "preemptionPolicy": "PreemptLowerPriority"}});
+    assert_eq!(pod, expected);
+}
+
+#[test]
+fn pod_security_checks_only_significant_updates() {
+    let old = json!({"spec": {"hostPID": true, "containers": [{"name": "c", "image": "a"}]}});
+    let update = |change: fn(&mut Value)| {
+        let mut pod = old.clone();
+        change(&mut pod);
+        chain()
+            .validate(&pod_request(&UserInfo::default(), &mut pod, Some(&old)), no_warning)
+            .map_err(|status| status.message)
+    };
+    assert_eq!(update(|pod| pod["spec"]["activeDeadlineSeconds"] = 1.into()), Ok(()));
+    assert!(update(|pod| pod["spec"]["containers"][0]["image"] = "b".into()).unwrap_err().contains("hostPID=true"));
+}
+
+#[test]
+fn node_updates_status_of_its_own_pods_without_changing_labels() {
+    let user = UserInfo { name: "system:node:a".into(), groups: vec!["system:nodes".into()], ..UserInfo::default() };
+    let update = |node: &str, labels: Value| {
+        let old = json!({"metadata": {}, "spec": {"nodeName": node}});
+        let mut pod = json!({"metadata": {"labels": labels}, "spec": {"nodeName": "a"}});
+        let request = Request { subresource: "status", ..pod_request(&user, &mut pod, Some(&old)) };
+        chain().validate(&request, no_warning).map_err(|status| status.message)
+    };
+    assert_eq!(update("a", json!({})), Ok(()));
+    assert!(update("b", json!({})).unwrap_err().contains("spec.nodeName set to itself"));
+    assert!(update("a", json!({"k": "v"})).unwrap_err().contains("cannot update labels"));
+}
+
+/// Builds a value with every struct, list and map of the schema present. Scalars are at their extremes, or all `null`.
+fn populate(schema: &Schema, with_scalars: bool) -> Value {
+    match &schema.kind {
+        Kind::Struct(structure) => {
+            structure.fields.iter().map(|field| (&*field.name, populate(&field.schema, with_scalars))).collect()
+        }
+        Kind::List(items) => json!([populate(items, with_scalars), null]),
+        Kind::Map(values) => json!({"a": populate(values, with_scalars), "b": null}),
+        _ if !with_scalars => Value::Null,
+        Kind::Bool => true.into(),
+        Kind::Int(64) => i64::MAX.into(),
+        Kind::Int(_) | Kind::IntOrString | Kind::Quantity | Kind::Float => i32::MIN.into(),
+        Kind::Time | Kind::MicroTime => "0001-01-01T00:00:00.000000Z".into(),
+        _ => "YQ==".into(),
+    }
+}
+
+/// Guarantees that failing closed never rejects an object that passed the API server's schema check.
+#[test]
+fn every_object_that_matches_its_schema_decodes() {
+    macro_rules! assert_decodes {
+        ($($kind:ty),*) => {$(
+            check_canonical_objects::<$kind>(|object| typed_view::decode::<$kind>(object).map(drop));
+        )*};
+    }
+
+    fn check_canonical_objects<K: k8s_openapi::Resource>(check: fn(&Value) -> Result<(), DecodeError>) {
+        let schema = builtin::of(K::GROUP, K::VERSION, K::KIND).unwrap();
+        for object in [json!({}), populate(&schema, false), populate(&schema, true)] {
+            check(&decode::decode(&schema, object.into()).unwrap().value).unwrap();
+        }
+    }
+
+    assert_decodes!(core::v1::Pod, core::v1::Node, core::v1::ServiceAccount, core::v1::Secret);
+    assert_decodes!(rbac::v1::Role, rbac::v1::ClusterRole, rbac::v1::RoleBinding, rbac::v1::ClusterRoleBinding);
+    assert_decodes!(node::v1::RuntimeClass, scheduling::v1::PriorityClass, resource::v1::ResourceSlice);
+    check_canonical_objects::<certificates::v1::CertificateSigningRequest>(|object| {
+        crate::certificates::decode_csr_spec(object)?;
+        typed_view::decode_status::<certificates::v1::CertificateSigningRequestStatus>(object).map(drop)
+    });
+}

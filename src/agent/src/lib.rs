@@ -1,0 +1,474 @@
+//! The agent role. It starts, in order: the node's [`identity`] and its connection [`pool`] to the servers, its claim
+//! on the Node, the offline cache, the tunnel to other nodes, the key-value relay, the runtime process, DNS, the service proxy
+//! and the kubelet.
+
+mod claim;
+mod data_dir;
+pub mod files;
+pub mod identity;
+mod keyvalue;
+mod local_server;
+mod network;
+mod offline_cache;
+pub mod pool;
+mod registry_relay;
+mod runtime_process;
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use api_client::node_liveness::NameInUse;
+use apimachinery::load_balancer::{Offer, port_name};
+use cluster_network::{ClusterNetwork, Datapath};
+use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
+use futures::{FutureExt, future::BoxFuture};
+use tokio::sync::watch;
+
+use claim::{Claimant, Gate};
+pub use data_dir::{DataDir, DataDirError};
+pub use identity::{Credentials, Identity, JoinConfig, JoinError};
+pub use local_server::LocalServer;
+pub use network::{
+    ingress::IngressPorts,
+    teardown::{HostNetwork, TeardownError},
+};
+use offline_cache::{LineCodec, OfflineCache, SERVER_WAIT};
+pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
+
+const OFFLINE_CACHE_DIR: &str = "memory";
+const KUBELET_DIR: &str = "kubelet";
+/// The socket of the built-in runtime, in the data directory.
+const CRI_SOCKET: &str = "runtime/cri.sock";
+/// How long [`check_copied_data_dir`] waits for a server. It is spent once per copy.
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The agent's configuration.
+#[derive(Clone)]
+pub struct Config {
+    /// The locked data directory.
+    pub data_dir: Arc<DataDir>,
+    /// The node's credentials and API client.
+    pub identity: Arc<Identity>,
+    /// The server in the same process, if there is one.
+    pub local_server: Option<LocalServer>,
+    /// The kubelet's listen address; port 0 picks a free port.
+    pub kubelet_address: SocketAddr,
+    /// Whether the kubelet also listens on 127.0.0.1.
+    pub kubelet_on_localhost: bool,
+    /// The `coracle` binary, which is started again as the runtime.
+    pub executable: PathBuf,
+    /// Overrides the Node's `spec.podCIDR`.
+    pub pod_cidr: Option<String>,
+    /// The IP on which NodePorts listen.
+    pub node_ip: IpAddr,
+    /// The second IP of a dual-stack node.
+    pub node_ipv6: Option<Ipv6Addr>,
+    /// The cluster's CIDRs and network backend.
+    pub network: ClusterNetwork,
+    /// The IP of the cluster DNS.
+    pub dns_address: IpAddr,
+    /// The cluster domain.
+    pub cluster_domain: String,
+    /// The CRI socket of an external runtime, used instead of the built-in one.
+    pub runtime_endpoint: Option<PathBuf>,
+    /// Additional arguments for the built-in runtime. A file must be an argument of its own, so that a change of its content
+    /// replaces the runtime.
+    pub runtime_arguments: Vec<String>,
+    /// The node's Pod capacity.
+    pub max_pods: u32,
+    /// Extended resources that the node advertises, by name.
+    pub extended_resources: BTreeMap<String, u32>,
+    /// The PID limit per Pod.
+    pub pod_pids_max: Option<u32>,
+    /// Unsafe sysctls that Pods may set.
+    pub allowed_unsafe_sysctls: Vec<String>,
+    /// The directory or file of static Pod manifests.
+    pub static_pod_path: Option<PathBuf>,
+    /// Enables the offline cache, which lets Pods start without an API server.
+    pub remember_cluster: bool,
+    /// Whether the node searches the local subnets for servers when it reaches none.
+    pub lan_discovery: bool,
+    /// Whether the node serves Services of type LoadBalancer.
+    pub load_balancer: bool,
+    /// The ports of the ingress proxy, or `None` if it is disabled.
+    pub ingress: Option<IngressPorts>,
+    /// Whether the node provisions local PersistentVolumes dynamically.
+    pub local_volumes: bool,
+    /// Whether the node's Pods are exempt from eviction while it is not ready.
+    pub autonomous: bool,
+    /// Node-pressure eviction thresholds.
+    pub eviction: kubelet::EvictionSettings,
+    /// Image garbage collection thresholds.
+    pub image_gc: kubelet::ImageGcPolicy,
+    /// The directory of image archives to import. For the built-in runtime, it defaults to `images` in the data directory.
+    pub image_archive_dir: Option<PathBuf>,
+    /// The sources of node-wide registry credentials.
+    pub credential_providers: kubelet::CredentialProviders,
+    /// Whether stopping the agent also stops the runtime and all Pods, and removes the node's network.
+    pub end_runtime: bool,
+    /// The host's `resolv.conf`.
+    pub resolv_conf: PathBuf,
+    /// The wall clock.
+    pub clock: SharedClock,
+    /// The source of randomness.
+    pub entropy: SharedEntropy,
+}
+
+/// Errors from starting the agent.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    /// The data directory cannot be opened.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The node cannot join the cluster.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// Another host runs as the Node.
+    #[error(transparent)]
+    NameInUse(#[from] NameInUse),
+    /// Shutdown was requested during start-up. This is not a failure.
+    #[error("start-up was cancelled")]
+    Cancelled,
+    /// The host cannot run the kernel datapath.
+    #[error(transparent)]
+    NodeNetwork(#[from] node_network::Error),
+    /// The runtime does not start.
+    #[error(transparent)]
+    Runtime(#[from] RuntimeProcessError),
+    /// The cluster domain is invalid.
+    #[error(transparent)]
+    ClusterDomain(#[from] dns::InvalidDomain),
+    /// The DNS server cannot be bound.
+    #[error("failed to listen for cluster DNS: {0}")]
+    DnsListen(#[source] std::io::Error),
+    /// The kubelet does not start.
+    #[error(transparent)]
+    Kubelet(#[from] kubelet::KubeletError),
+}
+
+/// A running agent.
+pub struct Agent {
+    tasks: Tasks,
+    identity: Arc<Identity>,
+    /// `None` until all components have started.
+    kubelet: Option<kubelet::Kubelet>,
+    /// Whether stopping also removes the kernel datapath from the host.
+    tears_down_network: bool,
+    gate: Gate,
+    cri_socket: PathBuf,
+    data_dir: Arc<DataDir>,
+}
+
+impl Agent {
+    /// Starts all components. The Node registers in the background. Start-up may have to wait for a server or for another
+    /// host's Lease, and gives up if `cancel` resolves meanwhile.
+    ///
+    /// # Errors
+    /// If another host runs as the Node or a component fails to start, or with [`AgentError::Cancelled`]. Components that
+    /// have started are stopped.
+    // Boxed, because an `async fn` is recompiled in every crate that awaits it.
+    pub fn start(config: Config, cancel: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<Self, AgentError>> {
+        async move {
+            let api = match config.local_server.clone() {
+                Some(local) => local_server::client(local, config.identity.client()),
+                None => config.identity.client(),
+            };
+            let claimant = Claimant::new(
+                api.clone(),
+                config.identity.node_name(),
+                Some(config.node_ip),
+                config.data_dir.path(),
+                config.local_server.clone(),
+                &*config.entropy,
+            );
+            let annotations = claimant.annotations();
+
+            let agent = Self {
+                tasks: Tasks::new(),
+                identity: config.identity.clone(),
+                kubelet: None,
+                tears_down_network: config.end_runtime && config.network.datapath() == Datapath::Kernel,
+                gate: claimant.gate(),
+                cri_socket: config.runtime_endpoint.clone().unwrap_or_else(|| config.data_dir.path().join(CRI_SOCKET)),
+                data_dir: config.data_dir.clone(),
+            };
+            let started = async {
+                tokio::select! {
+                    claimed = agent.claim_node(claimant, config.lan_discovery) => claimed?,
+                    () = cancel => return Err(AgentError::Cancelled),
+                }
+                agent.start_components(config, agent.gate.client(api), annotations).await
+            };
+
+            match started.await {
+                Ok(kubelet) => Ok(Self { kubelet: Some(kubelet), ..agent }),
+                Err(error) => {
+                    agent.stop().await;
+                    Err(error)
+                }
+            }
+        }
+        .boxed()
+    }
+
+    /// Returns once the node is admitted, or has to start offline.
+    async fn claim_node(&self, claimant: Claimant, lan_discovery: bool) -> Result<(), NameInUse> {
+        // Reaching a server may take a renewed certificate or a new address.
+        self.identity.clone().spawn_maintenance(self.gate.client(self.identity.client()), &self.tasks);
+        if lan_discovery {
+            self.tasks.spawn("lan-discovery", self.identity.clone().discover_servers());
+        }
+
+        let offline_after = claimant.may_start_offline().then_some(SERVER_WAIT);
+        if offline_after.is_none() {
+            tracing::warn!("another host had this node's name at the last start; waiting for a server to check again");
+        }
+        self.tasks.spawn("claim", claimant.run());
+        self.gate.wait_for_start(offline_after).await
+    }
+
+    async fn start_components(
+        &self,
+        config: Config,
+        api: kube::Client,
+        initial_annotations: BTreeMap<String, String>,
+    ) -> Result<kubelet::Kubelet, AgentError> {
+        let tasks = &self.tasks;
+        config.data_dir.warn_if_noexec();
+        let node_name = config.identity.node_name().to_owned();
+        let server_wait = if self.gate.is_offline() { Duration::ZERO } else { SERVER_WAIT };
+        let cache = open_offline_cache(&config, api.clone(), server_wait, tasks);
+        let client = cache.as_ref().map_or_else(|| api.clone(), OfflineCache::client);
+        let uncached_client = config.identity.client();
+        let serving = config.identity.serving();
+        let offer = watch::Sender::new(offer(&config));
+        let network = network::Context::start(&config, client.clone(), tasks);
+        network::host::start(&network, tasks).await?;
+        let runtime_root = config.data_dir.path().join("runtime");
+        let tunnel = network::tunnel::start(&network, &config, tasks);
+        keyvalue::spawn(uncached_client, &runtime_root, tasks);
+
+        let handoff_socket = match config.runtime_endpoint {
+            Some(_) => None,
+            None => {
+                let end_containers = config.end_runtime.then(|| runtime_process::END_CONTAINERS_FLAG.to_owned());
+                let registry_socket = runtime_root.join(registry_relay::SOCKET);
+                if let Err(error) =
+                    registry_relay::start(&registry_socket, config.identity.clone(), self.gate.clone(), tasks)
+                {
+                    tracing::error!(%error, "this node cannot pull from the cluster registry");
+                }
+                let command = RuntimeCommand {
+                    executable: config.executable.clone(),
+                    socket: self.cri_socket.clone(),
+                    handoff_socket: runtime_root.join("handoff.sock"),
+                    registry_socket,
+                    root: runtime_root,
+                    pod_cidr: config.pod_cidr.clone(),
+                    kernel_pod_mtu: network.kernel_pod_mtu(),
+                    arguments: config.runtime_arguments.iter().cloned().chain(end_containers).collect(),
+                };
+                let handoff = command.handoff_socket.clone();
+                let process = RuntimeProcess::ensure(command).await?;
+                tasks.spawn_graceful("runtime-process", process.supervise(tasks.stopping(), config.end_runtime));
+                Some(handoff)
+            }
+        };
+
+        let dns = network::cluster_dns::start(&network, &config, tasks)?;
+
+        let metrics = Metrics::new();
+        metrics.register_process(apimachinery::VERSION);
+        config.identity.client_metrics().register(&metrics);
+
+        let load_balancer = config.load_balancer.then(|| offer.subscribe());
+        network::services::start(
+            &network,
+            dns,
+            offer,
+            handoff_socket,
+            network::tunnel::proxy_mesh(&tunnel),
+            &metrics,
+            tasks,
+        );
+
+        let ingress = config.ingress.map(|ports| {
+            let services = cache.as_ref().map_or(api, OfflineCache::read_only_client);
+            network::ingress::start(&network, ports, services, &tunnel, &metrics, tasks)
+        });
+
+        let has_listed_pods = Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods()));
+        let network_policy = network::policy::start(&network, config.dns_address, has_listed_pods.clone(), tasks);
+
+        let image_archive_dir = image_archive_dir(&config);
+        let kubelet = kubelet::Config {
+            node_name,
+            node_ip: config.node_ip,
+            node_ipv6: config.node_ipv6,
+            root_dir: config.data_dir.path().join(KUBELET_DIR),
+            volumes_dir: config.data_dir.path().join("volumes"),
+            local_volumes: config.local_volumes,
+            autonomous: config.autonomous,
+            client,
+            has_listed_pods,
+            cri_socket: self.cri_socket.clone(),
+            listen: config.kubelet_address,
+            listen_on_localhost: config.kubelet_on_localhost,
+            tls: serving,
+            cluster_dns: vec![config.dns_address],
+            cluster_domain: config.cluster_domain,
+            host_dns: network::cluster_dns::host_dns(config.resolv_conf),
+            max_pods: config.max_pods,
+            extended_resources: config.extended_resources,
+            pod_pids_max: config.pod_pids_max,
+            allowed_unsafe_sysctls: config.allowed_unsafe_sysctls,
+            static_pod_path: config.static_pod_path,
+            load_balancer,
+            ingress,
+            eviction: config.eviction,
+            image_gc: config.image_gc,
+            image_archive_dir,
+            credential_providers: config.credential_providers,
+            labels: BTreeMap::new(),
+            initial_annotations,
+            taints: Vec::new(),
+            listen_port: cni::listen_port,
+            tunnel: network::tunnel::kubelet_handler(tunnel),
+            network_policy,
+            traffic: network.traffic.clone(),
+            version: apimachinery::VERSION.to_owned(),
+            log_bytes_max: kubelet::config::LOG_BYTES_MAX,
+            log_files_max: kubelet::config::LOG_FILES_MAX,
+            clock: config.clock,
+            entropy: config.entropy,
+            metrics,
+        };
+        Ok(kubelet::start(kubelet, tasks).await?)
+    }
+
+    /// Waits until the Pods that stopped with the node are no longer shown as ready. See [`kubelet::Kubelet::readiness_reported`].
+    pub async fn readiness_reported(&self) {
+        if let Some(kubelet) = &self.kubelet {
+            kubelet.readiness_reported().await;
+        }
+    }
+
+    /// Resolves with the error if another host has taken over the Node. The agent must then be stopped.
+    pub async fn failed(&self) -> AgentError {
+        self.gate.rejected().await.into()
+    }
+
+    /// Stops all components and waits for them. If another host runs as the Node, it stops the Pods too.
+    pub async fn stop(self) {
+        self.tasks.drain().await;
+        self.identity.disconnect();
+        if self.gate.rejection().is_some() {
+            kubelet::stop_all_pods(&self.cri_socket).await;
+            if let Err(error) = offline_cache::delete(&self.data_dir.path().join(OFFLINE_CACHE_DIR)) {
+                tracing::warn!(%error, "failed to delete the offline cache");
+            }
+        }
+        if !self.tears_down_network {
+            return;
+        }
+
+        match node_network::teardown().await {
+            // This agent failed to start because the network belongs to another one.
+            Ok(()) | Err(node_network::Error::AlreadyRunning) => {}
+            Err(error) => tracing::error!(%error, "failed to remove the node's network; run `coracle network reset`"),
+        }
+    }
+}
+
+/// Fails if `data_dir` was copied from a host that is still running. [`Agent::start`] checks that too, but `coracle up` has to
+/// know before its server starts with the other host's member ID.
+///
+/// # Errors
+/// With [`AgentError::NameInUse`], or if the directory is in use.
+pub async fn check_copied_data_dir(data_dir: &Path, join: JoinConfig) -> Result<(), AgentError> {
+    if !claim::is_copy(data_dir) || cached_network(data_dir).is_none() {
+        return Ok(());
+    }
+
+    let entropy = join.entropy.clone();
+    let data_dir = DataDir::open(data_dir)?;
+    // A damaged identity is replaced once the server runs.
+    let Ok(identity) = Identity::open(&data_dir, join).await else { return Ok(()) };
+    let claimant = Claimant::new(identity.client(), identity.node_name(), None, data_dir.path(), None, &*entropy);
+    let gate = claimant.gate();
+
+    let tasks = Tasks::new();
+    tasks.spawn("claim", claimant.run());
+    let checked = gate.wait_for_start(Some(COPY_CHECK_TIMEOUT)).await;
+    tasks.drain().await;
+    identity.disconnect();
+    Ok(checked?)
+}
+
+/// The ports that the node can serve for LoadBalancer Services. The cluster's own ports are excluded, because they are
+/// briefly free while a component restarts.
+fn offer(config: &Config) -> Offer {
+    let is_local = |host: &str| host.parse().map_or(true, |ip: IpAddr| ip == config.node_ip || ip.is_loopback());
+    let servers = config.identity.servers().all();
+    let servers = servers.iter().filter(|server| is_local(&server.host)).map(|server| server.port);
+    let own = servers.chain([config.kubelet_address.port()]).filter(|port| *port > 0);
+    let refused = own.map(|port| (port_name("TCP", port), "the cluster itself uses it".to_owned())).collect();
+    Offer { first_port: if cni::listen_port(1) == 1 { 1 } else { 1024 }, refused }
+}
+
+/// Returns the directory of image archives. The default one is created, so that operators find it.
+fn image_archive_dir(config: &Config) -> Option<PathBuf> {
+    if config.image_archive_dir.is_some() || config.runtime_endpoint.is_some() {
+        return config.image_archive_dir.clone();
+    }
+
+    let dir = config.data_dir.path().join("images");
+    if !dir.exists()
+        && let Err(error) = fs_utils::files::create_private_dir(&dir)
+    {
+        tracing::warn!(%error, dir = %dir.display(), "failed to create the image archive directory");
+    }
+    Some(dir)
+}
+
+/// Returns the network configuration that the node in `data_dir` last received, if it is readable.
+pub fn cached_network(data_dir: &Path) -> Option<ClusterNetwork> {
+    identity::ClusterInfo::load(&Identity::cluster_info_file(data_dir)).ok()??.network().ok()
+}
+
+/// Deletes what a stopped agent has cached of the cluster's addresses, so that its next start waits for a server and
+/// uses a new network configuration.
+///
+/// # Errors
+/// If a file cannot be deleted.
+pub fn clear_cached_network(data_dir: &DataDir) -> std::io::Result<()> {
+    offline_cache::delete(&data_dir.path().join(OFFLINE_CACHE_DIR))?;
+    files::remove(&Identity::cluster_info_file(data_dir.path())).map_err(std::io::Error::other)
+}
+
+/// Opens the offline cache, or deletes it if it is disabled. Without it the node still works while a server is
+/// reachable.
+fn open_offline_cache(
+    config: &Config,
+    client: kube::Client,
+    server_wait: Duration,
+    tasks: &Tasks,
+) -> Option<Arc<OfflineCache>> {
+    let dir = config.data_dir.path().join(OFFLINE_CACHE_DIR);
+    let opened = if config.remember_cluster {
+        let codec = LineCodec::open(config.data_dir.path().join(encryption::KEY_FILE), config.entropy.clone());
+        OfflineCache::open(&dir, codec, client, config.identity.node_name(), server_wait, config.clock.clone(), tasks)
+            .map(Some)
+    } else {
+        offline_cache::delete(&dir).map(|()| None)
+    };
+    opened.unwrap_or_else(|error| {
+        tracing::error!(%error, dir = %dir.display(), "failed to open the offline cache");
+        None
+    })
+}

@@ -1,0 +1,101 @@
+//! Starts the node's network components, with the inputs that they share.
+
+pub mod cluster_dns;
+mod conditions;
+pub mod host;
+pub mod ingress;
+mod pod_links;
+pub mod policy;
+pub mod services;
+pub mod teardown;
+pub mod tunnel;
+
+use std::{net::IpAddr, sync::Arc};
+
+use cluster_network::{ClusterNetwork, Problems, blocks};
+use component_base::Tasks;
+use event_recorder::{Broadcaster, Source};
+use futures::StreamExt;
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+use kube::{
+    Api, Client,
+    runtime::{WatchStreamExt, watcher},
+};
+use service_traffic::{Registry, demand};
+use tokio::sync::watch;
+
+use crate::Config;
+
+/// The inputs of the network components.
+#[derive(Clone)]
+pub struct Context {
+    /// Reads through the offline cache, if there is one.
+    pub client: Client,
+    pub node_name: String,
+    pub node_ip: IpAddr,
+    pub network: ClusterNetwork,
+    /// Whether CNI plugins or an external runtime connect the Pods.
+    pub has_external_cni: bool,
+    pub problems: Problems,
+    /// The node's primary blocks, IPv4 first. Empty until they are assigned.
+    pub primary_blocks: watch::Receiver<Vec<IpNet>>,
+    /// Whether the cluster has any NetworkPolicy. True until that is known.
+    pub has_policies: watch::Sender<bool>,
+    pub traffic: Registry,
+}
+
+impl Context {
+    /// Starts watching the agent's own Node and publishing its network problems.
+    pub fn start(config: &Config, client: Client, tasks: &Tasks) -> Self {
+        let (node, primary_blocks) = (watch::Sender::new(None), watch::Sender::new(Vec::new()));
+        let (traffic, demand_signals) = Registry::new();
+        let context = Self {
+            client,
+            node_name: config.identity.node_name().to_owned(),
+            node_ip: config.node_ip,
+            network: config.network,
+            has_external_cni: config.runtime_endpoint.is_some()
+                || config.runtime_arguments.iter().any(|argument| argument == "--network-plugin-dir"),
+            problems: Problems::default(),
+            primary_blocks: primary_blocks.subscribe(),
+            has_policies: watch::Sender::new(true),
+            traffic,
+        };
+
+        let (broadcaster, writer) = Broadcaster::new(config.clock.clone());
+        let source = Source { component: "coracle-network", host: Some(context.node_name.clone()) };
+        let recorder = broadcaster.recorder(context.client.clone(), source);
+        tasks.spawn("network-events", writer);
+        tasks.spawn("network-problem-events", conditions::record_events(context.clone(), recorder));
+        tasks.spawn("network-conditions", conditions::publish(context.clone(), node.subscribe(), config.clock.clone()));
+        tasks.spawn("network-node", watch_own_node(context.clone(), node, primary_blocks));
+
+        let (client, node_name) = (config.identity.client(), context.node_name.clone());
+        tasks.spawn("demand", demand::record_events(demand_signals, client, node_name, config.clock.clone()));
+        context
+    }
+}
+
+async fn watch_own_node(
+    context: Context,
+    node: watch::Sender<Option<Arc<Node>>>,
+    primary_blocks: watch::Sender<Vec<IpNet>>,
+) {
+    let selector = watcher::Config::default().fields(&format!("metadata.name={}", context.node_name));
+    let mut updates =
+        api_client::watcher(Api::<Node>::all(context.client), selector).default_backoff().applied_objects().boxed();
+
+    while let Some(update) = updates.next().await {
+        match update {
+            Ok(current) => {
+                let blocks = blocks::primary(&current);
+                if !blocks.is_empty() && *primary_blocks.borrow() != blocks {
+                    primary_blocks.send_replace(blocks);
+                }
+                node.send_replace(Some(current));
+            }
+            Err(error) => tracing::debug!(%error, "failed to watch the Node; retrying"),
+        }
+    }
+}

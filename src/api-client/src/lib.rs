@@ -1,0 +1,28 @@
+//! Decodes API responses for the built-in clients as tolerantly as client-go does.
+//!
+//! The API accepts whatever kube-apiserver's Go types accept, and k8s-openapi's types are stricter: they reject a condition whose
+//! `lastTransitionTime` is `null`, for example. A strict decode is tried first, so ordinary objects cost nothing extra.
+//!
+//! One object never stops a watch: [`watcher`] logs and skips an object that cannot be decoded even so. All watchers of a process
+//! share one decoded copy of each object.
+
+mod decode;
+mod instances;
+pub mod node_liveness;
+mod raw_object;
+mod shared;
+mod watcher;
+
+pub use decode::{decode, request, request_object};
+pub use instances::INSTANCES;
+pub use raw_object::RawObject;
+pub use shared::decode_shared;
+pub use watcher::{dynamic_watcher, full_watcher, watcher};
+
+/// An API object whose kind is known at compile time.
+pub trait Object:
+    kube::Resource<DynamicType = ()> + Clone + serde::de::DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<K: kube::Resource<DynamicType = ()> + Clone + serde::de::DeserializeOwned + Send + Sync + 'static> Object for K {}

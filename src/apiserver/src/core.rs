@@ -1,0 +1,125 @@
+//! Configuration and shared state of an API server.
+
+use std::{
+    fmt,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use arc_swap::ArcSwap;
+use axum::Router;
+use cluster_network::{Datapath, DualStack};
+use component_base::{SharedClock, SharedEntropy, Tasks};
+use rustls::client::ResolvesClientCert;
+use storage::SharedStore;
+
+use crate::{
+    cacher::Cacher, chain::authorize::Authorizers, flow_control::FlowControl, metrics::ServerMetrics, resources::Table,
+    subresources::KubeletClient,
+};
+
+/// API server configuration.
+#[derive(Clone)]
+pub struct Config {
+    /// The address that clients connect to; also the endpoint of the `kubernetes` Service.
+    pub advertised: SocketAddr,
+    /// The CIDRs from which Service cluster IPs are allocated.
+    pub service_cidrs: DualStack,
+    /// The datapath of the nodes, which determines whether they enforce NetworkPolicy.
+    pub datapath: Datapath,
+    /// Inclusive NodePort range.
+    pub node_ports: (u16, u16),
+    /// The concurrency limit that the priority levels divide among themselves.
+    pub seats: u32,
+    /// Issuer (`iss`) of ServiceAccount tokens.
+    pub issuer: String,
+    /// TLS client configuration for kubelet connections. Without it, logs and streams are unavailable.
+    pub kubelet_tls: Option<Arc<rustls::ClientConfig>>,
+    /// Whether kubelets may be behind NAT, and are then reached through the relays of the TLS network backend.
+    pub has_kubelet_relays: bool,
+    /// The external authenticators, and the order of the authorizers.
+    pub plugins: Arc<auth_plugins::Plugins>,
+    /// The `front-proxy-client` certificate, presented to extension API servers.
+    pub front_proxy: Option<Arc<dyn ResolvesClientCert>>,
+    /// The CAs whose client certificates authenticate, and those that are published to extension API servers.
+    pub client_cas: Arc<auth::ClientCas>,
+    /// Writes audit events, if audit logging is on.
+    pub audit: Option<Arc<crate::audit::Auditor>>,
+}
+
+impl fmt::Debug for Config {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Config")
+            .field("advertised", &self.advertised)
+            .field("service_cidrs", &self.service_cidrs)
+            .field("node_ports", &self.node_ports)
+            .field("issuer", &self.issuer)
+            .finish_non_exhaustive()
+    }
+}
+
+/// State shared by all handlers. Clones refer to the same components.
+#[derive(Clone)]
+pub struct Core {
+    /// Static configuration.
+    pub config: Config,
+    /// Wall clock.
+    pub clock: SharedClock,
+    /// Source of UIDs, name suffixes and other random values.
+    pub entropy: SharedEntropy,
+    /// Background tasks and the shutdown signal.
+    pub tasks: Tasks,
+    /// Request and storage metrics.
+    pub metrics: ServerMetrics,
+    /// Target of writes. For controllers, this is a fenced view that accepts writes only while this server is the
+    /// leader.
+    pub store: SharedStore,
+    /// The served resources, swapped when CRDs or APIServices change.
+    pub tables: Arc<ArcSwap<Table>>,
+    /// The watch cache.
+    pub cacher: Arc<Cacher>,
+    /// Verifies client certificates and bearer tokens.
+    pub authenticator: Arc<auth::Authenticator>,
+    /// Node and RBAC authorizers.
+    pub authorizers: Arc<Authorizers>,
+    /// Built-in admission plugins.
+    pub admission: Arc<admission::Chain>,
+    /// Compiled CEL expressions of admission policies and webhook match conditions.
+    pub policies: Arc<crate::policies::ExpressionCache>,
+    /// Signs ServiceAccount tokens.
+    pub tokens: Arc<auth::TokenSigner>,
+    /// API Priority and Fairness.
+    pub(crate) flow_control: Arc<FlowControl>,
+    /// Client for the kubelet API.
+    pub kubelets: KubeletClient,
+    /// Handles the paths under `/coracle/`.
+    pub extra_routes: Router,
+    pub(crate) crds: Arc<crate::custom::CrdIndex>,
+    pub(crate) bootstrapped: Arc<AtomicBool>,
+}
+
+impl Core {
+    /// Returns a snapshot of the served resources.
+    pub fn table(&self) -> Arc<Table> {
+        self.tables.load_full()
+    }
+
+    /// Returns whether the bootstrap step of start-up has finished.
+    pub fn is_bootstrapped(&self) -> bool {
+        self.bootstrapped.load(Ordering::Acquire)
+    }
+}
+
+impl fmt::Debug for Core {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Core")
+            .field("config", &self.config)
+            .field("cacher", &self.cacher)
+            .finish_non_exhaustive()
+    }
+}

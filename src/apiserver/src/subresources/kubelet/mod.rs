@@ -1,0 +1,232 @@
+//! Client for kubelets, and through them for Pods: HTTPS with a client certificate, one connection per request, and
+//! support for upgrades.
+
+mod relay;
+
+use std::{
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use apimachinery::{addresses::is_cluster_address, status::Status};
+use axum::body::Body;
+use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
+use http::{Method, Request, Response, StatusCode, Uri, Version, header};
+use http_body_util::BodyExt;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::Node;
+use rustls::pki_types::ServerName;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use crate::{cacher::Cacher, core::Core, fail, keys};
+
+/// Default kubelet port, used if the Node does not report one.
+const DEFAULT_PORT: u16 = 10250;
+
+type KubeletStream = TlsStream<Box<dyn Stream>>;
+
+/// Opens connections to kubelets.
+#[derive(Clone)]
+pub struct KubeletClient {
+    tls: Option<TlsConnector>,
+    /// The source of the Nodes that relay connections. `None` unless the cluster uses the TLS network backend.
+    relay_nodes: Option<Arc<Cacher>>,
+}
+
+impl std::fmt::Debug for KubeletClient {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("KubeletClient").field("tls", &self.tls.is_some()).finish()
+    }
+}
+
+/// The address of a node's kubelet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Location {
+    /// Node name, for error messages.
+    pub node: String,
+    /// The node's IP or host name.
+    pub host: String,
+    /// The IP of the kubelet API, if it does not listen on `host`.
+    pub kubelet_ip: Option<String>,
+    /// Port of the kubelet API.
+    pub port: u16,
+}
+
+impl Location {
+    /// Returns `None` if the Node `object` has no address.
+    fn of(node: &str, object: &Value) -> Option<Self> {
+        let addresses = object.pointer("/status/addresses")?.as_array()?;
+        let address = |kind: &str| addresses.iter().find(|address| address["type"] == kind)?["address"].as_str();
+        let host = ["InternalIP", "Hostname", "ExternalIP"].into_iter().find_map(address)?;
+
+        let port = object.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
+        let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0).unwrap_or(DEFAULT_PORT);
+        let kubelet_ip = object["metadata"]["annotations"][KUBELET_IP_ANNOTATION].as_str().map(str::to_owned);
+        Some(Self { node: node.to_owned(), host: host.to_owned(), kubelet_ip, port })
+    }
+}
+
+impl KubeletClient {
+    /// Creates a client. Without `tls`, every request fails with 503.
+    pub fn new(tls: Option<Arc<rustls::ClientConfig>>, relay_nodes: Option<Arc<Cacher>>) -> Self {
+        Self { tls: tls.map(TlsConnector::from), relay_nodes }
+    }
+
+    /// Sends `request`, whose URI must be a path. If the kubelet accepts an upgrade, it is available in the response's
+    /// extensions.
+    ///
+    /// # Errors
+    /// Returns 502 if the kubelet is unreachable, and 503 if there is no client certificate.
+    pub async fn send(
+        &self,
+        location: &Location,
+        request: Request<Body>,
+    ) -> Result<Response<hyper::body::Incoming>, Box<Status>> {
+        let unreachable = |msg: String| -> Box<Status> {
+            let message = format!(
+                "error trying to reach the kubelet of node {:?} at {}:{}: {msg}",
+                location.node, location.host, location.port
+            );
+            Box::new(fail::status(502, "BadGateway", message, None))
+        };
+
+        let Some(tls) = &self.tls else {
+            return Err(fail::unavailable("this API server has no kubelet client certificate").into());
+        };
+        let response = async {
+            let stream = match &self.relay_nodes {
+                Some(cacher) => relay::connect(tls, cacher, location).await?,
+                None => handshake(tls, connect_tcp(location).await?, location).await?,
+            };
+            exchange(stream, location, request).await
+        };
+        response.await.map_err(|error| unreachable(error.to_string()))
+    }
+}
+
+async fn connect_tcp(location: &Location) -> io::Result<Box<dyn Stream>> {
+    let tcp = TcpStream::connect((location.kubelet_ip.as_deref().unwrap_or(&location.host), location.port)).await?;
+    let _ = tcp.set_nodelay(true);
+    Ok(Box::new(tcp))
+}
+
+async fn handshake(tls: &TlsConnector, transport: Box<dyn Stream>, location: &Location) -> io::Result<KubeletStream> {
+    tls.connect(ServerName::try_from(location.host.clone()).map_err(io::Error::other)?, transport).await
+}
+
+async fn exchange(
+    stream: KubeletStream,
+    location: &Location,
+    mut request: Request<Body>,
+) -> io::Result<Response<hyper::body::Incoming>> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.with_upgrades().await {
+            tracing::debug!(%error, "kubelet connection failed");
+        }
+    });
+
+    *request.version_mut() = Version::HTTP_11;
+    if let Ok(host) = format!("{}:{}", location.host, location.port).parse() {
+        request.headers_mut().insert(header::HOST, host);
+    }
+    sender.send_request(request).await.map_err(io::Error::other)
+}
+
+/// A byte stream, with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// The target of a proxy, webhook or aggregation connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backend {
+    /// IP or host name.
+    pub host: String,
+    /// TCP port.
+    pub port: u16,
+    /// The Pod's node, if the backend is a Pod.
+    pub node: Option<String>,
+}
+
+/// Connects to a backend. A server need not be a node, and so may have no route to Pod IPs. They are tunnelled through
+/// the kubelet of the Pod's node.
+///
+/// # Errors
+/// Returns the connection error as a message.
+pub async fn dial(core: &Core, backend: &Backend) -> Result<Box<dyn Stream>, String> {
+    let Backend { host, port, node } = backend;
+    let Some((node, ip)) = node.as_ref().zip(host.parse().ok()).filter(|(node, ip)| is_pod_ip(core, node, *ip)) else {
+        let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| dial_error(&error))?;
+        return Ok(Box::new(stream));
+    };
+
+    let status = |status: Box<Status>| status.message;
+    let location = locate(core, node).map_err(status)?;
+    let connect = request(Method::CONNECT, &SocketAddr::new(ip, *port).to_string()).map_err(status)?;
+    let response = core.kubelets.send(&location, connect).await.map_err(status)?;
+    if !response.status().is_success() {
+        let msg = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
+        return Err(String::from_utf8_lossy(&msg).into_owned());
+    }
+
+    let stream = hyper::upgrade::on(response).await.map_err(|error| error.to_string())?;
+    Ok(Box::new(TokioIo::new(stream)))
+}
+
+/// False for `hostNetwork` Pods, and for IPs that a CNI plugin has assigned outside the node's blocks.
+fn is_pod_ip(core: &Core, node: &str, ip: IpAddr) -> bool {
+    let node_blocks = || {
+        let object = core.cacher.resource("", "nodes")?.get(&keys::object("", node))?.object();
+        Some(blocks::all(&Node::deserialize(&*object).ok()?))
+    };
+    is_cluster_address(ip) || node_blocks().is_some_and(|blocks| blocks.iter().any(|block| block.contains(&ip)))
+}
+
+/// Formats a connection error like Go's dialer.
+fn dial_error(error: &std::io::Error) -> String {
+    match error.kind() {
+        ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
+        ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
+        ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// Looks up a kubelet's address in its Node's status.
+///
+/// # Errors
+/// Returns 404 if the Node does not exist, and 500 if it has no address.
+pub fn locate(core: &Core, node: &str) -> Result<Location, Box<Status>> {
+    let entry = core.cacher.resource("", "nodes").and_then(|nodes| nodes.get(&keys::object("", node)));
+    let object = entry.ok_or_else(|| Box::new(fail::not_found("", "nodes", node)))?.object();
+    Location::of(node, &object).ok_or_else(|| {
+        Box::new(fail::internal(format!("no preferred addresses found; known addresses of node {node:?}: []")))
+    })
+}
+
+/// Builds a kubelet request with an empty body.
+///
+/// # Errors
+/// Returns 400 if `path_and_query` is not a valid URI.
+pub fn request(method: Method, path_and_query: &str) -> Result<Request<Body>, Box<Status>> {
+    let uri: Uri =
+        path_and_query.parse().map_err(|error| Box::new(fail::bad_request(format!("invalid path: {error}"))))?;
+    let mut request = Request::new(Body::empty());
+    *request.method_mut() = method;
+    *request.uri_mut() = uri;
+    Ok(request)
+}
+
+/// Returns whether the response is `101 Switching Protocols`.
+pub fn is_switching_protocols(response: &Response<hyper::body::Incoming>) -> bool {
+    response.status() == StatusCode::SWITCHING_PROTOCOLS
+}

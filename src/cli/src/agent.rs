@@ -1,0 +1,388 @@
+//! `coracle agent`: a worker node that joins a cluster whose servers run elsewhere.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use ::agent::{
+    AgentError, Credentials, DataDir, Identity, JoinConfig,
+    pool::{Address, Servers},
+};
+use ::runtime::{HostLimits, PoolSize};
+use bootstrap_token::JoinToken;
+use clap::{ArgAction, Args};
+use cluster_network::{ClusterNetwork, Datapath};
+use component_base::{OsEntropy, SystemClock};
+use futures::FutureExt;
+
+use crate::{
+    CliError,
+    capacity::{self, CapacityOptions},
+    cluster::ConnectionSettings,
+    config::ConfigFile,
+    context::{current_executable, print_line},
+    eviction::EvictionOptions,
+    image_options::ImageOptions,
+    network::{
+        address_tracker::AddressTracker,
+        host::{self, Host},
+    },
+    node_name::{self, host_name},
+    restart, shutdown, systemd, values,
+};
+
+/// Arguments of `coracle agent`.
+#[derive(Debug, Args)]
+pub struct Agent {
+    /// Server URLs to join. One is enough: the others are discovered and remembered across restarts
+    #[arg(long, env = "CORACLE_JOIN", value_name = "https://HOST:PORT", value_delimiter = ',')]
+    join: Vec<Address>,
+    /// File with a token from `coracle token create --role agent`. Not needed once the node has joined
+    #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Directory written by `coracle node credentials`, as an alternative to --join and --token-file
+    #[arg(long, env = "CORACLE_CREDENTIALS", value_name = "DIR", conflicts_with_all = ["join", "token_file"])]
+    credentials: Option<PathBuf>,
+    /// Directory for the agent's state
+    #[arg(long, env = "CORACLE_DATA_DIR", default_value = "coracle-agent", value_name = "DIR")]
+    pub(crate) data_dir: PathBuf,
+    /// Find servers whose addresses have changed by UDP broadcast on the local subnets, on the API's port number
+    #[arg(long, env = "CORACLE_LAN_DISCOVERY", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    lan_discovery: bool,
+    /// CIDR for this node's Pod IPs. Defaults to the one that the cluster allocates
+    #[arg(long, env = "CORACLE_POD_CIDR", value_name = "CIDR")]
+    pod_cidr: Option<String>,
+    /// IP of the cluster DNS server. Defaults to the cluster's setting
+    #[arg(long, env = "CORACLE_CLUSTER_DNS", value_name = "IP")]
+    cluster_dns: Option<IpAddr>,
+    /// DNS domain of the cluster. Defaults to the cluster's setting
+    #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", value_name = "DOMAIN", value_parser = values::name)]
+    cluster_domain: Option<String>,
+    #[command(flatten)]
+    pub(crate) options: AgentOptions,
+    #[command(flatten)]
+    _config: ConfigFile,
+}
+
+/// Node options shared by `coracle agent` and `coracle up`.
+#[derive(Debug, Args, Clone)]
+pub struct AgentOptions {
+    /// Name of the node. Defaults to the name stored in --data-dir, and on the first start to the hostname
+    #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", value_parser = node_name::parse)]
+    pub node_name: Option<String>,
+    /// IP at which servers and other nodes reach this node; for dual-stack, IPV4,IPV6. Defaults to the local IP of the route
+    /// to the servers or, if that is a loopback IP in the kernel datapath, of the default route
+    #[arg(long, env = "CORACLE_NODE_IP", value_name = "IP", value_delimiter = ',')]
+    pub node_ip: Vec<IpAddr>,
+    /// Address of the kubelet API (logs, exec, metrics). Defaults to port 10250 on the node IP, and in the kernel datapath
+    /// also on 127.0.0.1; port 0 picks a free port
+    #[arg(long, env = "CORACLE_KUBELET_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
+    pub kubelet_listen: Option<SocketAddr>,
+    /// Resolver configuration with the upstream DNS servers and the search domains for Pods
+    #[arg(long, env = "CORACLE_RESOLV_CONF", value_name = "FILE", default_value = "/etc/resolv.conf")]
+    pub resolv_conf: PathBuf,
+    #[command(flatten)]
+    pub capacity: CapacityOptions,
+    /// Maximum number of processes per Pod. Defaults to the node's limit
+    #[arg(long, env = "CORACLE_POD_MAX_PIDS", value_name = "COUNT")]
+    pub pod_max_pids: Option<u32>,
+    /// Unsafe sysctls that Pods may set, as names or as prefixes ending in `*`
+    #[arg(long, env = "CORACLE_ALLOWED_UNSAFE_SYSCTLS", value_name = "SYSCTL", value_delimiter = ',')]
+    pub allowed_unsafe_sysctls: Vec<String>,
+    /// Directory or file of static Pod manifests. Static Pods run even when no server is reachable
+    #[arg(long, env = "CORACLE_POD_MANIFEST_PATH", value_name = "PATH")]
+    pub pod_manifest_path: Option<PathBuf>,
+    /// Serve Services of type LoadBalancer on the node IP, at the Service's ports
+    #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    pub load_balancer: bool,
+    /// Serve Ingresses and Gateways on this node. Their ports are bound only while they are needed
+    #[arg(long, env = "CORACLE_INGRESS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    pub ingress: bool,
+    /// Host port for Ingresses and Gateway listeners on port 80; 0 picks a free port
+    #[arg(long, env = "CORACLE_INGRESS_HTTP_PORT", default_value_t = 80, value_name = "PORT")]
+    pub ingress_http_port: u16,
+    /// Host port for Ingresses and Gateway listeners on port 443; 0 picks a free port
+    #[arg(long, env = "CORACLE_INGRESS_HTTPS_PORT", default_value_t = 443, value_name = "PORT")]
+    pub ingress_https_port: u16,
+    /// Provision PersistentVolumes for unbound PVCs as directories under --data-dir
+    #[arg(long, env = "CORACLE_LOCAL_VOLUMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    pub local_volumes: bool,
+    /// Keep this node's Pods bound to it while it is offline or not ready, instead of evicting them after five minutes
+    #[arg(long, env = "CORACLE_AUTONOMOUS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
+    pub autonomous: bool,
+    /// Cache the API objects that this node's Pods need on disk, including Secrets, so that the node can restart its
+    /// Pods when no server is reachable
+    #[arg(long, env = "CORACLE_REMEMBER_CLUSTER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL")]
+    pub remember_cluster: bool,
+    #[command(flatten)]
+    pub eviction: EvictionOptions,
+    /// CRI socket of an external container runtime to use instead of the built-in one
+    #[arg(long, env = "CORACLE_CONTAINER_RUNTIME_ENDPOINT", value_name = "SOCKET")]
+    pub container_runtime_endpoint: Option<PathBuf>,
+    /// Directory of CNI plugin binaries. Enables CNI Pod networking, which needs a Service CIDR outside 127.0.0.0/8
+    #[arg(long, env = "CORACLE_NETWORK_PLUGIN_DIR", value_name = "DIR")]
+    pub network_plugin_dir: Option<PathBuf>,
+    /// Directory of CNI configuration files
+    #[arg(long, env = "CORACLE_NETWORK_PLUGIN_CONF_DIR", value_name = "DIR", default_value = "/etc/cni/net.d")]
+    pub network_plugin_conf_dir: PathBuf,
+    #[command(flatten)]
+    pub images: ImageOptions,
+}
+
+impl AgentOptions {
+    /// Returns the instance pool of the built-in runtime, or `None` with an external runtime.
+    ///
+    /// # Errors
+    /// Fails if the pool does not fit, or is configured for an external runtime.
+    pub fn wasm_pool(&self, host: &HostLimits) -> Result<Option<PoolSize>, CliError> {
+        match self.container_runtime_endpoint {
+            None => self.capacity.pool(host).map(Some),
+            Some(_) if self.capacity.sets_pool() => Err(CliError::Usage(
+                "--wasm-max-instances and --wasm-max-memory do not apply with --container-runtime-endpoint".to_owned(),
+            )),
+            Some(_) => Ok(None),
+        }
+    }
+
+    /// Describes this node to the server that runs beside it.
+    ///
+    /// # Errors
+    /// Fails if `--node-ip` is invalid.
+    pub fn host(&self) -> Result<Host, CliError> {
+        Ok(Host {
+            runs_node: true,
+            uses_cni_plugins: self.container_runtime_endpoint.is_some() || self.network_plugin_dir.is_some(),
+            node_ip: host::split_node_ips(&self.node_ip)?.0,
+            ..Host::default()
+        })
+    }
+}
+
+impl Agent {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
+        let shutdown = shutdown::listen()?;
+        let addresses = AddressTracker::open(&self.data_dir);
+        let config = tokio::select! {
+            () = shutdown.clone() => return Ok(()),
+            config = self.config(&addresses) => config?,
+        };
+        let agent = match ::agent::Agent::start(config, shutdown.clone().boxed()).await {
+            Err(AgentError::Cancelled) => return Ok(()),
+            started => started?,
+        };
+        addresses.save();
+        print_line("The agent runs");
+        systemd::ready();
+
+        let failed = tokio::select! {
+            () = shutdown.clone() => None,
+            error = agent.failed() => Some(error.into()),
+            () = addresses.changed() => return restart::after(agent.stop(), shutdown).await,
+        };
+        systemd::stopping();
+        agent.stop().await;
+        failed.map_or(Ok(()), Err)
+    }
+
+    async fn config(&self, addresses: &AddressTracker) -> Result<::agent::Config, CliError> {
+        // Validate before the node joins.
+        host::split_node_ips(&self.options.node_ip)?;
+
+        let mut join = default_join_config();
+        join.servers.clone_from(&self.join);
+        join.node_name.clone_from(&self.options.node_name);
+
+        // Once the node has joined, the token file may have been deleted.
+        let is_obsolete = |path: &&Path| !path.exists() && Identity::exists(&self.data_dir);
+        join.token = self.token_file.as_deref().filter(|path| !is_obsolete(path)).map(read_token).transpose()?;
+
+        if let Some(dir) = &self.credentials {
+            let credentials = credentials(&::server::NodeCredentials::read(dir)?)?;
+            if let Some(name) = self.options.node_name.as_ref().filter(|name| **name != credentials.node_name) {
+                return Err(CliError::Usage(format!(
+                    "the credentials in {} are for node {:?}, not {name:?}; omit --node-name, or issue new ones with \
+                    `coracle node credentials {name}`",
+                    dir.display(),
+                    credentials.node_name
+                )));
+            }
+            join.credentials = Some(credentials);
+        }
+
+        let mut config = config(&self.options, &self.data_dir, join, None, addresses).await?;
+        config.pod_cidr.clone_from(&self.pod_cidr);
+        config.lan_discovery = self.lan_discovery;
+        config.dns_address = self.cluster_dns.unwrap_or(config.dns_address);
+        if let Some(domain) = &self.cluster_domain {
+            config.cluster_domain.clone_from(domain);
+        }
+        Ok(config)
+    }
+}
+
+/// A join configuration with no servers, token or credentials yet.
+pub fn default_join_config() -> JoinConfig {
+    JoinConfig {
+        servers: Vec::new(),
+        token: None,
+        credentials: None,
+        node_name: None,
+        host_name: host_name(),
+        clock: Arc::new(SystemClock),
+        entropy: Arc::new(OsEntropy),
+    }
+}
+
+/// Converts credentials issued by a server into the agent's form.
+fn credentials(issued: &::server::NodeCredentials) -> Result<Credentials, CliError> {
+    let kubeconfig = ConnectionSettings::from_kubeconfig(&issued.kubeconfig);
+    let kubeconfig = kubeconfig
+        .ok_or_else(|| CliError::Usage("the node's kubeconfig was not written by a Coracle server".to_owned()))?;
+    Ok(Credentials {
+        node_name: issued.node_name.clone(),
+        ca: issued.cluster_ca.clone(),
+        certificate: kubeconfig.certificate,
+        key: kubeconfig.key,
+        serving_certificate: issued.serving_certificate.clone(),
+        serving_key: issued.serving_key.clone(),
+        servers: kubeconfig.servers,
+        is_fresh: false,
+    })
+}
+
+fn read_token(path: &Path) -> Result<JoinToken, CliError> {
+    let failed = |cause: String| CliError::Usage(format!("--token-file {}: {cause}", path.display()));
+    let text = fs_utils::text::read(path).map_err(|error| failed(error.to_string()))?;
+    text.parse().map_err(|error: bootstrap_token::ParseTokenError| failed(error.to_string()))
+}
+
+/// Returns the socket path of a CRI endpoint, which may be a `unix://` URL as for the upstream kubelet.
+fn socket_path(endpoint: &Path) -> PathBuf {
+    endpoint.to_str().and_then(|text| text.strip_prefix("unix://")).map_or_else(|| endpoint.to_owned(), PathBuf::from)
+}
+
+/// Builds the agent configuration for the node `name` of `coracle up`. Without `setup` from the in-process server, it
+/// uses the stored identity.
+pub async fn in_process_config(
+    options: &AgentOptions,
+    data_dir: &Path,
+    name: &str,
+    setup: Option<&::server::NodeSetup>,
+    addresses: &AddressTracker,
+) -> Result<::agent::Config, CliError> {
+    let Some(setup) = setup else {
+        let join = JoinConfig { node_name: Some(name.to_owned()), ..default_join_config() };
+        return config(options, data_dir, join, None, addresses).await;
+    };
+
+    let credentials = Credentials { is_fresh: true, ..credentials(&setup.credentials(name)?)? };
+    let join = JoinConfig { credentials: Some(credentials), ..default_join_config() };
+    let mut config = config(options, data_dir, join, Some(setup.network.cluster), addresses).await?;
+    config.dns_address = setup.network.dns_ip();
+    config.cluster_domain.clone_from(&setup.network.domain);
+    config.pod_cidr = setup.first_blocks.map(|blocks| blocks.to_string());
+    Ok(config)
+}
+
+/// Joins the cluster, or loads the identity of an earlier join, and builds the agent configuration. `network`
+/// overrides the cluster info.
+async fn config(
+    options: &AgentOptions,
+    data_dir: &Path,
+    join: JoinConfig,
+    network: Option<ClusterNetwork>,
+    addresses: &AddressTracker,
+) -> Result<::agent::Config, CliError> {
+    let (eviction, image_gc) = options.eviction.read()?;
+    let mut runtime_arguments = options.images.runtime_arguments()?;
+    let disk_budget = eviction.disk_budget();
+    runtime_arguments.push(format!("--eviction-bytes={}", disk_budget.eviction_bytes));
+    runtime_arguments.push(format!("--eviction-millipercent={}", disk_budget.eviction_millipercent));
+    let credential_providers = options.images.credential_providers()?;
+    let host_limits = capacity::host_limits();
+    let pool = options.wasm_pool(&host_limits)?;
+    let issuers = join.credentials.as_ref().map(|issued| issued.servers.clone()).filter(|_| network.is_some());
+    let data_dir = Arc::new(DataDir::open(data_dir).map_err(AgentError::from)?);
+    let identity = Arc::new(Identity::open(&data_dir, join).await.map_err(AgentError::from)?);
+    let cluster_info = identity.cluster_info().clone();
+
+    let network =
+        network.map_or_else(|| cluster_info.network(), Ok).map_err(|error| CliError::Usage(error.to_string()))?;
+    let is_kernel_datapath = network.datapath() == Datapath::Kernel;
+    if is_kernel_datapath {
+        host::check_kernel_datapath().map_err(|reason| {
+            CliError::Usage(format!("failed to start the node: the cluster uses the kernel datapath, but {reason}"))
+        })?;
+    }
+
+    // The known servers of `coracle up` include its node IP of the previous run.
+    let servers = issuers.map_or_else(|| identity.servers().clone(), |issuers| Arc::new(Servers::fixed(issuers)));
+    let (node_ip, node_ipv6) = host::node_ips(&options.node_ip, servers, &network, addresses)?;
+    let kubelet_listen =
+        options.kubelet_listen.map(|address| addresses.configured_address("--kubelet-listen", address));
+
+    let mut extended_resources = BTreeMap::new();
+    if let Some(pool) = pool {
+        runtime_arguments
+            .extend([format!("--max-guests={}", pool.slots), format!("--max-guest-memory={}", pool.slot_bytes)]);
+        extended_resources.insert(capacity::WASM_COMMANDS.to_owned(), pool.commands_max());
+    }
+
+    if rustix::process::geteuid().is_root()
+        && let Err(error) = ::runtime::check_cgroups()
+    {
+        tracing::warn!("Linux containers cannot have all limits: {error}");
+    }
+
+    if let Some(dir) = &options.network_plugin_dir {
+        let dirs = [("--network-plugin-dir", dir), ("--network-plugin-conf-dir", &options.network_plugin_conf_dir)];
+        runtime_arguments
+            .extend(dirs.into_iter().flat_map(|(name, path)| [name.to_owned(), path.to_string_lossy().into_owned()]));
+    }
+
+    Ok(::agent::Config {
+        data_dir,
+        identity,
+        kubelet_address: kubelet_listen.unwrap_or(SocketAddr::new(node_ip, kubelet::config::PORT)),
+        kubelet_on_localhost: is_kernel_datapath && options.kubelet_listen.is_none() && !node_ip.is_loopback(),
+        executable: current_executable()?,
+        pod_cidr: None,
+        node_ip,
+        node_ipv6,
+        network,
+        dns_address: cluster_info.dns,
+        cluster_domain: cluster_info.domain,
+        runtime_endpoint: options.container_runtime_endpoint.as_deref().map(socket_path),
+        runtime_arguments,
+        max_pods: options.capacity.max_pods(&host_limits),
+        extended_resources,
+        pod_pids_max: options.pod_max_pids,
+        allowed_unsafe_sysctls: options.allowed_unsafe_sysctls.clone(),
+        static_pod_path: options
+            .pod_manifest_path
+            .as_ref()
+            .map(std::path::absolute)
+            .transpose()
+            .map_err(|error| CliError::Usage(format!("--pod-manifest-path: {error}")))?,
+        remember_cluster: options.remember_cluster,
+        lan_discovery: false,
+        load_balancer: options.load_balancer,
+        ingress: options
+            .ingress
+            .then_some(::agent::IngressPorts { http: options.ingress_http_port, https: options.ingress_https_port }),
+        local_volumes: options.local_volumes,
+        autonomous: options.autonomous,
+        eviction,
+        image_gc,
+        image_archive_dir: options.images.archive_dir()?,
+        credential_providers,
+        end_runtime: false,
+        local_server: None,
+        resolv_conf: options.resolv_conf.clone(),
+        clock: Arc::new(SystemClock),
+        entropy: Arc::new(OsEntropy),
+    })
+}

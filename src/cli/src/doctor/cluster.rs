@@ -1,0 +1,244 @@
+//! Checks of the control plane.
+
+use std::time::Duration;
+
+use component_base::errors::error_chain;
+use http::Request;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::{
+    api::core::v1::{Node, Pod},
+    apimachinery::pkg::version::Info,
+};
+use kube::{Api, Client, Resource, api::ListParams};
+use serde::de::DeserializeOwned;
+use server::{Alarms, CertificateList, Members};
+
+use super::{
+    Doctor,
+    installation::Installation,
+    objects,
+    report::{Report, Status},
+};
+use crate::{CliError, cluster::ClusterOptions};
+
+/// A server without quorum may never respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const PAGE_SIZE: u32 = 500;
+/// CAs are not renewed automatically.
+const CA_EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(90 * 24);
+
+pub async fn check(doctor: &Doctor, installation: &Installation, now: Timestamp, report: &mut Report) {
+    let Some((client, version)) = connect(doctor, installation, report).await else { return };
+
+    let is_coracle = version.git_version.contains("+coracle");
+    if !is_coracle {
+        return report.skip("api", format!("the cluster runs {}, not Coracle", version.git_version));
+    }
+
+    let (readiness, members, alarms, certificates, nodes, pods) = tokio::join!(
+        get_text(&client, "/readyz"),
+        get::<Members>(&client, "/coracle/v1/members"),
+        get::<Alarms>(&client, "/coracle/v1/alarms"),
+        get::<CertificateList>(&client, "/coracle/v1/certificates"),
+        list(&client, |node: Node| Some(node)),
+        list(&client, |pod: Pod| objects::stuck_pod(&pod, now)),
+    );
+
+    match readiness {
+        Ok(_) => report.ok("api", "ready"),
+        Err(error) => report
+            .add("api", Status::Fail, format!("the API server is not ready: {}", error_chain(&error)))
+            .fix("start a majority of the servers, and see their logs"),
+    }
+    run("members", members, report, |members, report| check_members(&members, report));
+    run("alarms", alarms, report, |alarms, report| check_alarms(&alarms, report));
+    run("certificates", certificates, report, |list, report| check_certificates(&list, now, report));
+    run("nodes", nodes, report, |nodes, report| {
+        objects::check_nodes(&nodes, report);
+        objects::check_versions(&version.git_version, &nodes, report);
+    });
+    run("pods", pods, report, |stuck, report| objects::report_stuck_pods(&stuck, report));
+}
+
+async fn connect(doctor: &Doctor, installation: &Installation, report: &mut Report) -> Option<(Client, Info)> {
+    let has_server = server::has_state(&installation.data_dir);
+    // The user's kubeconfig may belong to another cluster than the directory in question.
+    let data_dir = (has_server || doctor.data_dir.is_some()).then(|| installation.data_dir.clone());
+    let options = ClusterOptions::new(doctor.kubeconfig.clone(), data_dir);
+    let is_expected = has_server || doctor.kubeconfig.is_some();
+    if !is_expected && options.read().is_err() {
+        report.skip("api", "no kubeconfig found; pass --kubeconfig to check a cluster");
+        return None;
+    }
+
+    let connected = async {
+        let client = options.client()?;
+        let version = get(&client, "/version").await?;
+        Ok::<_, CliError>((client, version))
+    };
+    let report_error = |error: CliError| {
+        let status = if is_expected { Status::Fail } else { Status::Warn };
+        let fix = match has_server && doctor.kubeconfig.is_none() && !installation.is_running() {
+            true => format!("start `coracle {}`", installation.role.name()),
+            false => {
+                "check the kubeconfig, the servers' logs, this host's clock and the route to the servers".to_owned()
+            }
+        };
+        report.add("api", status, error_chain(&error)).fix(fix);
+    };
+    connected.await.map_err(report_error).ok()
+}
+
+/// Runs a check on a response. A user who may not read it is no fault of the cluster.
+fn run<T>(name: &'static str, response: Result<T, CliError>, report: &mut Report, check: impl FnOnce(T, &mut Report)) {
+    match response {
+        Ok(response) => check(response, report),
+        Err(CliError::Cluster(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => {
+            report.skip(name, status.message);
+        }
+        Err(error) => report.add(name, Status::Fail, error_chain(&error)).fix("see the servers' logs"),
+    }
+}
+
+async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, CliError> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+        // The usual conversion drops the status code.
+        Ok(Err(error @ kube::Error::Api(_))) => Err(CliError::Cluster(error)),
+        Ok(response) => Ok(response?),
+        Err(_) => Err(CliError::Usage(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))),
+    }
+}
+
+async fn get_text(client: &Client, path: &'static str) -> Result<String, CliError> {
+    with_timeout(client.request_text(Request::get(path).body(Vec::new()).expect("a valid request"))).await
+}
+
+async fn get<T: DeserializeOwned>(client: &Client, path: &'static str) -> Result<T, CliError> {
+    Ok(serde_json::from_str(&get_text(client, path).await?).map_err(kube::Error::SerdeError)?)
+}
+
+/// Lists in pages and keeps only what `select` returns, because a small device cannot hold all Pods.
+async fn list<K, T>(client: &Client, select: impl Fn(K) -> Option<T>) -> Result<Vec<T>, CliError>
+where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
+{
+    let (api, mut params) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE_SIZE));
+    let mut selected = Vec::new();
+    loop {
+        let page = with_timeout(api.list(&params)).await?;
+        selected.extend(page.items.into_iter().filter_map(&select));
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(selected);
+        }
+    }
+}
+
+fn check_members(Members { members, outdated }: &Members, report: &mut Report) {
+    if outdated.is_some() || members.iter().all(|member| !member.leader) {
+        report
+            .add("members", Status::Fail, outdated.as_deref().unwrap_or("the cluster has no leader"))
+            .fix("start a majority of the servers; if they are permanently lost, use `coracle member reset`");
+    }
+
+    for member in members {
+        let name = format!("server {} ({} at {})", member.id, member.server.name, member.server.api_address);
+        if member.disk_full {
+            report.add("members", Status::Warn, format!("the disk of {name} is full")).fix("free space on that server");
+        } else if member.silent {
+            report
+                .add("members", Status::Warn, format!("{name} is unreachable"))
+                .fix(format!("start it, or run `coracle member remove {}` if it is permanently lost", member.id));
+        } else if member.corrupt {
+            report
+                .add("members", Status::Warn, format!("the replica of {name} is corrupt and being replaced"))
+                .fix("check its disk");
+        }
+    }
+
+    let voters = members.iter().filter(|member| member.voter).count();
+    if voters > 0 && voters.is_multiple_of(2) {
+        report
+            .add("members", Status::Warn, format!("{voters} voters tolerate no more failures than {}", voters - 1))
+            .fix("add a server with `coracle member add`, or remove one");
+    }
+    report.otherwise_ok("members", format!("voters: {voters}, learners: {}", members.len() - voters));
+}
+
+fn check_alarms(alarms: &Alarms, report: &mut Report) {
+    for alarm in &alarms.alarms {
+        let (status, fix) = match (alarm.alarm.as_str(), alarm.member) {
+            ("NOSPACE", _) => (Status::Fail, "delete objects, free disk space or raise --store-quota"),
+            ("CORRUPT", 0) => (Status::Fail, "restore a backup, or accept the data with `coracle alarm disarm`"),
+            _ => (Status::Warn, "check that server's log and disk"),
+        };
+        let scope = if alarm.member == 0 { "the cluster".to_owned() } else { format!("server {}", alarm.member) };
+        report.add("alarms", status, format!("{} on {scope}", alarm.alarm)).fix(fix);
+    }
+    report.otherwise_ok("alarms", "none");
+}
+
+fn check_certificates(list: &CertificateList, now: Timestamp, report: &mut Report) {
+    const CHECK: &str = "certificates";
+    // Leaf certificates are left out, because each is renewed when it is next used.
+    let signing = list.keys.iter().filter(|key| key.state == "signing");
+    let first_expiry = signing.filter_map(|key| Some((key.expires?, key.name.as_str()))).min();
+    if let Some((expires, name)) = first_expiry.filter(|(expires, _)| expires.duration_since(now) < CA_EXPIRY_WARNING) {
+        let status = if expires < now { Status::Fail } else { Status::Warn };
+        report
+            .add(CHECK, status, format!("the CA {name} is valid until {}", expires.strftime("%F")))
+            .fix("coracle certificate rotate --ca");
+    }
+
+    if list.keys.iter().any(|key| key.state != "signing") {
+        report
+            .add(CHECK, Status::Warn, "a key rotation is unfinished, so replaced keys are still trusted")
+            .fix("coracle certificate rotate --finish");
+    }
+    if !list.pending_nodes.is_empty() {
+        report
+            .add(
+                CHECK,
+                Status::Warn,
+                format!("nodes have not renewed their certificates: {}", list.pending_nodes.join(", ")),
+            )
+            .fix("bring them online before finishing the rotation");
+    }
+    for warning in &list.warnings {
+        report.add(CHECK, Status::Warn, warning).fix("start all servers, and see `coracle certificate list`");
+    }
+
+    let until = first_expiry.map(|(expires, _)| format!(" until {}", expires.strftime("%F")));
+    report.otherwise_ok(CHECK, format!("the CAs are valid{}", until.unwrap_or_default()));
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn findings<T: DeserializeOwned>(response: Value, check: impl FnOnce(&T, &mut Report)) -> String {
+        let mut report = Report::default();
+        check(&serde_json::from_value(response).expect("a valid response"), &mut report);
+        report.to_string()
+    }
+
+    #[test]
+    fn alarms_that_stop_writes_fail() {
+        let alarms = json!({"alarms": [{"member": 2, "alarm": "CORRUPT"}, {"member": 1, "alarm": "NOSPACE"}]});
+        let text = findings(alarms, check_alarms);
+        assert!(text.contains("WARN  alarms  CORRUPT on server 2") && text.contains("FAIL  alarms  NOSPACE"), "{text}");
+    }
+
+    #[test]
+    fn ca_warns_before_it_expires_and_fails_after() {
+        let keys = json!([{"name": "cluster", "state": "signing", "id": "", "expires": "2030-06-01T00:00:00Z"}]);
+        let list = json!({"keys": keys, "servers": {}, "pendingNodes": [], "warnings": []});
+        for (day, status) in [("2030-01-01", "ok"), ("2030-05-01", "WARN"), ("2030-07-01", "FAIL")] {
+            let now = format!("{day}T00:00:00Z").parse().expect("a timestamp");
+            let text = findings(list.clone(), |list, report| check_certificates(list, now, report));
+            assert!(text.starts_with(status) && text.contains("until 2030-06-01"), "{text}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Finds the role that this host runs, and its options.
+
+use std::{
+    ffi::OsStr,
+    path::{Path, PathBuf},
+};
+
+use agent::{DataDir, Identity};
+
+use crate::{CliError, Command, agent::AgentOptions, config::Role, local_cluster::LocalCluster, server::ServerOptions};
+
+/// A role with its options from the configuration file and the environment.
+pub struct Installation {
+    pub role: Role,
+    pub data_dir: PathBuf,
+    pub server: Option<ServerOptions>,
+    pub node: Option<AgentOptions>,
+}
+
+impl Installation {
+    /// Selects the first role and data directory that has state, or else the configured directory of `role` or `up`.
+    ///
+    /// # Errors
+    /// Fails if an option is invalid.
+    pub fn find(role: Option<Role>, data_dir: Option<&Path>, config: Option<&Path>) -> Result<Self, CliError> {
+        let roles = role.map_or_else(|| vec![Role::Up, Role::Server, Role::Agent], |role| vec![role]);
+        let mut candidates: Vec<_> = roles.iter().map(|role| Self::parse(*role, data_dir, config)).collect();
+        if let (None, None, Ok(local)) = (role, data_dir, LocalCluster::locate()) {
+            candidates.push(Self::parse(Role::Up, Some(local.data_dir()), Some("/dev/null".as_ref())));
+        }
+
+        // An invalid file must not be hidden by the local cluster, which ignores it.
+        let has_state = |candidate: &Result<Self, CliError>| candidate.as_ref().is_ok_and(Self::has_state);
+        let is_invalid = candidates[..roles.len()].iter().all(Result::is_err);
+        let index = candidates.iter().position(has_state).filter(|_| !is_invalid).unwrap_or(0);
+        candidates.swap_remove(index)
+    }
+
+    /// Makes the checks of start-up that go beyond parsing.
+    ///
+    /// # Errors
+    /// Returns the first invalid option or file.
+    pub fn validate(&self) -> Result<(), CliError> {
+        let Some(node) = &self.node else { return Ok(()) };
+        node.eviction.read()?;
+        node.host()?;
+        node.images.runtime_arguments()?;
+        node.images.credential_providers().map(drop)
+    }
+
+    fn parse(role: Role, data_dir: Option<&Path>, config: Option<&Path>) -> Result<Self, CliError> {
+        let mut arguments = vec![OsStr::new("coracle"), OsStr::new(role.name())];
+        for (flag, path) in [("--data-dir", data_dir), ("--config", config)] {
+            arguments.extend(path.into_iter().flat_map(|path| [OsStr::new(flag), path.as_os_str()]));
+        }
+
+        let (data_dir, server, node) = match crate::parse(arguments.into_iter().map(OsStr::to_owned))?.0.command {
+            Command::Up(up) => (up.server.data_dir.clone(), Some(up.server), Some(up.agent)),
+            Command::Server(server) => (server.options.data_dir.clone(), Some(server.options), None),
+            Command::Agent(agent) => (agent.data_dir, None, Some(agent.options)),
+            _ => unreachable!("the subcommand is a role"),
+        };
+        Ok(Self { role, data_dir, server, node })
+    }
+
+    /// Returns the data directory of the node, if the role has one.
+    pub fn node_dir(&self) -> Option<PathBuf> {
+        match self.role {
+            Role::Up => Some(self.data_dir.join("agent")),
+            Role::Agent => Some(self.data_dir.clone()),
+            Role::Server => None,
+        }
+    }
+
+    fn has_state(&self) -> bool {
+        (self.server.is_none() || server::has_state(&self.data_dir))
+            && self.node_dir().is_none_or(|dir| Identity::exists(&dir))
+    }
+
+    /// Whether a process holds the data directory.
+    pub fn is_running(&self) -> bool {
+        server::is_running(&self.data_dir) || self.node_dir().is_some_and(|dir| DataDir::is_in_use(&dir))
+    }
+
+    /// Whether the node can run Linux containers with the built-in runtime.
+    pub fn runs_linux_containers(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.container_runtime_endpoint.is_none())
+            && rustix::process::geteuid().is_root()
+    }
+}

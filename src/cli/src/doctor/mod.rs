@@ -1,0 +1,86 @@
+//! `coracle doctor`: checks this host and its cluster, and changes nothing.
+//!
+//! Where start-up has a check of its own, the doctor calls that one, so that the two cannot disagree.
+
+mod cluster;
+mod data_dir;
+mod host;
+mod installation;
+mod network;
+mod objects;
+mod report;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use component_base::{Clock, SystemClock};
+
+use self::{
+    installation::Installation,
+    report::{Report, Status},
+};
+use crate::{CliError, config::Role, context::print_line, member::Output};
+
+/// Arguments of `coracle doctor`.
+#[derive(Debug, Args)]
+pub struct Doctor {
+    /// Subcommand that this host runs: up, server or agent. Defaults to the one whose state is in the data directory, or up
+    #[arg(long, value_name = "ROLE", value_parser = role)]
+    role: Option<Role>,
+    /// Data directory to check. Defaults to the one in the configuration file
+    #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Configuration file to check. Defaults to /etc/coracle/config.yaml if it exists
+    #[arg(long, env = "CORACLE_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Kubeconfig of the cluster to check. Defaults to that of a server on this host, or to the user's
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Also exit with status 1 if there are only warnings
+    #[arg(long)]
+    strict: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Output::Table)]
+    output: Output,
+}
+
+fn role(name: &str) -> Result<Role, &'static str> {
+    Role::from_name(name).ok_or("expected up, server or agent")
+}
+
+impl Doctor {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
+        let (mut report, now) = (Report::default(), SystemClock.now());
+        let installation = self.check_configuration(&mut report)?;
+        host::check(&installation, now, &mut report);
+        data_dir::check(&installation, &mut report);
+        network::check(&installation, &mut report);
+        cluster::check(&self, &installation, now, &mut report).await;
+
+        match self.output {
+            Output::Table => print_line(&report.to_string()),
+            Output::Json => print_line(&report.to_json().to_string()),
+        }
+        let threshold = if self.strict { Status::Warn } else { Status::Fail };
+        if report.status() >= threshold { Err(CliError::Exit(1)) } else { Ok(()) }
+    }
+
+    /// If the configuration file is invalid, the other checks use the defaults.
+    fn check_configuration(&self, report: &mut Report) -> Result<Installation, CliError> {
+        let find = |config: Option<&std::path::Path>| Installation::find(self.role, self.data_dir.as_deref(), config);
+        match find(self.config.as_deref()) {
+            Ok(installation) => {
+                if let Err(error) = installation.validate() {
+                    report.add_error("configuration", Status::Fail, &error);
+                }
+                let state = if installation.is_running() { "running" } else { "not running" };
+                report.otherwise_ok("configuration", format!("coracle {} is {state}", installation.role.name()));
+                Ok(installation)
+            }
+            Err(error) => {
+                report.add_error("configuration", Status::Fail, &error);
+                find(Some("/dev/null".as_ref()))
+            }
+        }
+    }
+}

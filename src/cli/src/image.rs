@@ -1,0 +1,184 @@
+//! `coracle image`: manages a node's images through the CRI image service.
+
+mod import;
+mod inspect;
+mod progress;
+
+use std::{collections::HashMap, path::PathBuf};
+
+use clap::{Args, Subcommand};
+use cri::v1::{
+    Image as RuntimeImage, ImageSpec, ImageStatusRequest, ListImagesRequest, RemoveImageRequest,
+    image_service_client::ImageServiceClient,
+};
+
+use crate::{
+    CliError,
+    cluster::ClusterOptions,
+    config::{self, Role},
+    context::print_line,
+    local_cluster::LocalCluster,
+    push,
+};
+
+/// Subcommands of `coracle image`.
+#[derive(Debug, Subcommand)]
+pub enum Image {
+    /// Push an image to the cluster registry, and print the reference to use in a Pod
+    Push(push::Push),
+    /// Import a .wasm file, a spin.toml or an image archive on this host's node, and make it available on all nodes
+    Import(import::Import),
+    /// Show the imports and exports of a Wasm file or image, and what this host cannot provide
+    Inspect(inspect::Inspect),
+    /// List images
+    List {
+        /// Output format. Defaults to a table
+        #[arg(short, long, value_parser = ["json"])]
+        output: Option<String>,
+        #[command(flatten)]
+        scope: Scope,
+        #[command(flatten)]
+        node: NodeSocket,
+    },
+    /// Remove an image
+    Rm {
+        /// Image reference
+        name: String,
+        #[command(flatten)]
+        scope: Scope,
+        #[command(flatten)]
+        node: NodeSocket,
+    },
+}
+
+/// Options that select the cluster registry instead of this host's node.
+#[derive(Debug, Args)]
+pub struct Scope {
+    /// Use the cluster registry instead of the node's image store
+    #[arg(long, conflicts_with = "socket")]
+    cluster: bool,
+    /// Kubeconfig file to use with --cluster
+    #[arg(long, value_name = "FILE", requires = "cluster")]
+    kubeconfig: Option<PathBuf>,
+}
+
+/// Options that locate the node's CRI socket.
+#[derive(Debug, Args)]
+pub struct NodeSocket {
+    /// Data directory of the `coracle up` or `coracle agent` running on this host
+    #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// CRI socket of the runtime. Overrides --data-dir
+    #[arg(long, value_name = "SOCKET")]
+    socket: Option<PathBuf>,
+}
+
+impl NodeSocket {
+    async fn images(&self) -> Result<ImageServiceClient<cri::Transport>, CliError> {
+        Ok(cri::connect(&self.find().await?).images)
+    }
+
+    /// Finds the socket on which a runtime is listening.
+    async fn find(&self) -> Result<PathBuf, CliError> {
+        let candidates = self.candidates()?;
+        for socket in &candidates {
+            if cri::client::is_listening(socket).await {
+                return Ok(socket.clone());
+            }
+        }
+        let candidates: Vec<String> = candidates.iter().map(|socket| socket.display().to_string()).collect();
+        Err(CliError::Usage(format!(
+            "no runtime is listening at {}; check that the node is running and that --data-dir is correct",
+            candidates.join(" or ")
+        )))
+    }
+
+    /// Lists the sockets to try: `--socket`, or those in the given, configured or default data directories.
+    fn candidates(&self) -> Result<Vec<PathBuf>, CliError> {
+        if let Some(socket) = &self.socket {
+            return Ok(vec![socket.clone()]);
+        }
+
+        let dirs = match &self.data_dir {
+            Some(dir) => vec![dir.clone()],
+            None => {
+                let mut dirs = config::data_dirs(&[Role::Up, Role::Agent])?;
+                dirs.extend(["coracle-data", "coracle-agent"].map(PathBuf::from));
+                dirs.extend(LocalCluster::locate().map(|local| local.data_dir().to_owned()));
+                dirs.dedup();
+                dirs
+            }
+        };
+
+        // The layouts of `coracle up` and of a standalone agent.
+        let sockets = |dir: PathBuf| ["agent/runtime/cri.sock", "runtime/cri.sock"].map(|socket| dir.join(socket));
+        Ok(dirs.into_iter().flat_map(sockets).collect())
+    }
+}
+
+impl Image {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
+        match self {
+            Self::Push(command) => command.run().await,
+            Self::Inspect(command) => command.run().await,
+            Self::Import(command) => command.run().await,
+            Self::List { output, scope: Scope { cluster: true, kubeconfig }, node } => {
+                push::list(&ClusterOptions::new(kubeconfig, node.data_dir), output.is_some()).await
+            }
+            Self::List { output, node, .. } => list(output.is_some(), &node).await,
+            Self::Rm { name, scope: Scope { cluster: true, kubeconfig }, node } => {
+                push::remove(&ClusterOptions::new(kubeconfig, node.data_dir), &name).await
+            }
+            Self::Rm { name, node, .. } => {
+                let image = Some(ImageSpec { image: name.clone(), ..ImageSpec::default() });
+                node.images().await?.remove_image(RemoveImageRequest { image }).await.map_err(runtime_error)?;
+                print_line(&format!("removed {name}"));
+                Ok(())
+            }
+        }
+    }
+}
+
+fn runtime_error(status: tonic::Status) -> CliError {
+    CliError::Usage(status.message().to_owned())
+}
+
+/// Returns the verbose info of an image, or of its running pull.
+async fn verbose_status(
+    images: &mut ImageServiceClient<cri::Transport>,
+    name: &str,
+) -> Result<HashMap<String, String>, tonic::Status> {
+    let image = Some(ImageSpec { image: name.to_owned(), ..ImageSpec::default() });
+    Ok(images.image_status(ImageStatusRequest { image, verbose: true }).await?.into_inner().info)
+}
+
+async fn list(json: bool, node: &NodeSocket) -> Result<(), CliError> {
+    let response = node.images().await?.list_images(ListImagesRequest::default()).await.map_err(runtime_error)?;
+    let images = response.into_inner().images;
+    if json {
+        let items: Vec<_> = images
+            .iter()
+            .map(|image| {
+                serde_json::json!({"id": image.id, "names": image.repo_tags, "digests": image.repo_digests, "bytes": image.size})
+            })
+            .collect();
+        print_line(&serde_json::Value::from(items).to_string());
+        return Ok(());
+    }
+
+    let rows = || images.iter().flat_map(|image| display_names(image).into_iter().map(move |name| (name, image)));
+    let width = rows().map(|(name, _)| name.len()).max().unwrap_or_default().max("NAME".len());
+    print_line(&format!("{:width$}  {:>10}  ID", "NAME", "BYTES"));
+    for (name, image) in rows() {
+        print_line(&format!("{name:width$}  {:>10}  {}", image.size, image.id));
+    }
+    Ok(())
+}
+
+/// Returns the image's tags, or else one other name.
+fn display_names(image: &RuntimeImage) -> Vec<&str> {
+    if image.repo_tags.is_empty() {
+        return vec![image.repo_digests.first().map_or("<none>", String::as_str)];
+    }
+    image.repo_tags.iter().map(String::as_str).collect()
+}

@@ -1,0 +1,134 @@
+//! `coracle image import`.
+
+use std::{
+    collections::HashMap,
+    fs::{self, File, Permissions},
+    io::{self, IsTerminal, Read},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use cri::v1::{ImageFsInfoRequest, ImageSpec, PullImageRequest};
+use images::blobs::Blobs;
+use tempfile::NamedTempFile;
+
+use super::{ImageServiceClient, NodeSocket, inspect::Report, progress, runtime_error};
+use crate::{
+    CliError,
+    context::{print_hint, print_line},
+    push,
+};
+
+type Client = ImageServiceClient<cri::Transport>;
+
+/// Arguments of `coracle image import`.
+#[derive(Debug, Args)]
+pub struct Import {
+    /// File to import, or - for standard input
+    file: PathBuf,
+    /// Image reference that Pods use for it. Selects one image if the archive has several. By default, all images keep the
+    /// names that they have in the archive
+    #[arg(long, value_name = "REFERENCE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: Option<String>,
+    /// Import on this node only
+    #[arg(long, conflicts_with = "kubeconfig")]
+    local: bool,
+    /// Kubeconfig for publishing to the cluster registry. Defaults to one that belongs to this node's cluster
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeSocket,
+}
+
+impl Import {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let socket = self.node.find().await?;
+        let mut images = cri::connect(&socket).images;
+
+        // The runtime and the publisher both read the file, which a pipe does not allow.
+        let spooled = match self.open_stream()? {
+            Some(stream) => Some(spool(&self.file, stream, &runtime_temporary_dir(&mut images).await?)?),
+            None => None,
+        };
+        // The runtime has a different working directory, so the path must be absolute.
+        let path = spooled.as_ref().map_or(self.file.as_path(), NamedTempFile::path);
+        let path = fs::canonicalize(path).map_err(CliError::file(&self.file))?;
+
+        let imported = self.import(&mut images, &path).await?;
+        for (name, id) in &imported {
+            print_line(&format!("imported {name} as {id}"));
+            // The import has succeeded, whether or not the runtime can describe the image.
+            let reports = Report::of_image(&mut images, id).await.ok().flatten();
+            reports.iter().flatten().flat_map(Report::warnings).for_each(|warning| print_hint(&warning));
+        }
+
+        if !self.local {
+            let names: Vec<&str> = imported.iter().map(|(name, _)| name.as_str()).collect();
+            push::publish(&path, &names, &socket, self.kubeconfig.as_deref()).await;
+        }
+        Ok(())
+    }
+
+    /// Opens the input unless it is a regular file or a directory.
+    fn open_stream(&self) -> Result<Option<Box<dyn Read + Send>>, CliError> {
+        if self.file == Path::new("-") {
+            if io::stdin().is_terminal() {
+                return Err(CliError::Usage("standard input is a terminal; pipe an archive into it".to_owned()));
+            }
+            return Ok(Some(Box::new(io::stdin())));
+        }
+
+        let metadata = fs::metadata(&self.file).map_err(CliError::file(&self.file))?;
+        if metadata.is_file() || metadata.is_dir() {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(File::open(&self.file).map_err(CliError::file(&self.file))?)))
+    }
+
+    /// Imports the file at the absolute `path`. Returns the names with their image IDs.
+    async fn import(&self, images: &mut Client, path: &Path) -> Result<Vec<(String, String)>, CliError> {
+        let path = path.to_string_lossy().into_owned();
+        let label = if self.file == Path::new("-") { "standard input".into() } else { self.file.to_string_lossy() };
+        let annotations = HashMap::from([(cri::labels::IMPORT_FILE.to_owned(), path.clone())]);
+        let image = ImageSpec { image: self.name.clone().unwrap_or_default(), annotations, ..ImageSpec::default() };
+
+        let progress = progress::show(images.clone(), self.name.as_deref().unwrap_or(&label));
+        let response = tokio::select! {
+            response = images.pull_image(PullImageRequest { image: Some(image), ..Default::default() }) => response,
+            never = progress => match never {},
+        };
+        let response = response.map_err(|status| CliError::Usage(status.message().replace(&path, &label)))?;
+
+        let image_ref = response.into_inner().image_ref;
+        Ok(match &self.name {
+            Some(name) => vec![(name.clone(), image_ref)],
+            None => {
+                let pairs = image_ref.lines().filter_map(|line| line.split_once(' '));
+                pairs.map(|(name, id)| (name.to_owned(), id.to_owned())).collect()
+            }
+        })
+    }
+}
+
+/// Returns the directory for temporary files in the runtime's image store. Unlike `/tmp`, it is on a disk that has space
+/// for images, and systemd's `PrivateTmp` does not hide it from the runtime.
+async fn runtime_temporary_dir(images: &mut Client) -> Result<PathBuf, CliError> {
+    let info = images.image_fs_info(ImageFsInfoRequest::default()).await.map_err(runtime_error)?.into_inner();
+    let store = info.image_filesystems.into_iter().find_map(|usage| usage.fs_id);
+    let store = store.ok_or_else(|| CliError::Usage("the runtime reports no image store".to_owned()))?;
+    Ok(Blobs::temporary_dir(Path::new(&store.mountpoint)))
+}
+
+/// Copies `stream`, which is the content of `file`, to a temporary file in `dir`.
+fn spool(file: &Path, mut stream: Box<dyn Read + Send>, dir: &Path) -> Result<NamedTempFile, CliError> {
+    let mut spooled = NamedTempFile::new_in(dir).map_err(CliError::file(dir))?;
+    // The directory is private, and the runtime may run as another user than this command.
+    spooled.as_file().set_permissions(Permissions::from_mode(0o644)).map_err(CliError::file(dir))?;
+
+    match io::copy(&mut stream, &mut spooled) {
+        Ok(0) => Err(CliError::Usage(format!("failed to import {}: the input is empty", file.display()))),
+        Ok(_) => Ok(spooled),
+        Err(source) => Err(CliError::System { action: "copy the input to the image store", source }),
+    }
+}

@@ -1,0 +1,104 @@
+//! The options of `agent` and `up` that determine where images come from.
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
+
+use clap::{ArgAction, Args};
+use images::Registries;
+use kubelet::CredentialProviders;
+
+use crate::{CliError, values};
+
+const DEFAULT_REGISTRIES_FILE: &str = "/etc/coracle/registries.yaml";
+
+/// Registries, credentials and image archives.
+#[derive(Debug, Args, Clone)]
+pub struct ImageOptions {
+    /// Image registries to access over plain HTTP, as HOST or HOST:PORT
+    #[arg(long, env = "CORACLE_INSECURE_REGISTRY", value_name = "REGISTRY", value_delimiter = ',', value_parser = values::registry)]
+    pub insecure_registry: Vec<String>,
+    /// Additional CA certificate (PEM) to trust for image registries
+    #[arg(long, env = "CORACLE_REGISTRY_CA", value_name = "FILE", value_delimiter = ',')]
+    pub registry_ca: Vec<PathBuf>,
+    /// Mirrors, credentials and TLS settings of registries, in the format of k3s. Defaults to /etc/coracle/registries.yaml
+    #[arg(long, env = "CORACLE_PRIVATE_REGISTRY", value_name = "FILE")]
+    pub private_registry: Option<PathBuf>,
+    /// Never fall back to a registry for which --private-registry lists mirrors
+    #[arg(long, env = "CORACLE_DISABLE_DEFAULT_REGISTRY_ENDPOINT", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
+    pub disable_default_registry_endpoint: bool,
+    /// Directory of image archives to import at start and on change. Defaults to `images` in the agent's data directory
+    #[arg(long, env = "CORACLE_IMAGE_ARCHIVE_DIR", value_name = "DIR")]
+    pub image_archive_dir: Option<PathBuf>,
+    /// CredentialProviderConfig file, or a directory of them
+    #[arg(long, env = "CORACLE_IMAGE_CREDENTIAL_PROVIDER_CONFIG", value_name = "PATH")]
+    pub image_credential_provider_config: Option<PathBuf>,
+    /// Directory of the credential provider binaries
+    #[arg(long, env = "CORACLE_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR", value_name = "DIR")]
+    pub image_credential_provider_bin_dir: Option<PathBuf>,
+}
+
+impl ImageOptions {
+    /// Returns the arguments for the runtime process, after checking the files that it reads only when it pulls.
+    pub fn runtime_arguments(&self) -> Result<Vec<String>, CliError> {
+        let mut arguments = Vec::new();
+        for registry in &self.insecure_registry {
+            arguments.extend(["--insecure-registry".to_owned(), registry.clone()]);
+        }
+        for ca_file in &self.registry_ca {
+            let path = readable("--registry-ca", ca_file)?;
+            arguments.extend(["--registry-ca".to_owned(), path.to_string_lossy().into_owned()]);
+        }
+
+        if let Some(file) = self.registries_file()? {
+            // One word, because the runtime rereads the file and need not be replaced when it changes.
+            arguments.push(format!("--private-registry={}", file.display()));
+            Registries { file: Some(file), ..Registries::default() }.validate()?;
+        }
+        if self.disable_default_registry_endpoint {
+            arguments.push("--disable-default-registry-endpoint".to_owned());
+        }
+        Ok(arguments)
+    }
+
+    /// The default file need not exist yet. It is skipped if it belongs to another user's node.
+    fn registries_file(&self) -> Result<Option<PathBuf>, CliError> {
+        if let Some(file) = &self.private_registry {
+            return readable("--private-registry", file).map(Some);
+        }
+        match File::open(DEFAULT_REGISTRIES_FILE) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                tracing::warn!(%error, "ignoring {DEFAULT_REGISTRIES_FILE}");
+                Ok(None)
+            }
+            _ => Ok(Some(DEFAULT_REGISTRIES_FILE.into())),
+        }
+    }
+
+    /// Returns the absolute path of `--image-archive-dir`.
+    pub fn archive_dir(&self) -> Result<Option<PathBuf>, CliError> {
+        let dir = self.image_archive_dir.as_ref().map(std::path::absolute).transpose();
+        dir.map_err(|error| CliError::Usage(format!("--image-archive-dir: {error}")))
+    }
+
+    /// Reads and validates the configuration of the credential providers.
+    pub fn credential_providers(&self) -> Result<CredentialProviders, CliError> {
+        match (&self.image_credential_provider_config, &self.image_credential_provider_bin_dir) {
+            (None, None) => Ok(CredentialProviders::default()),
+            (Some(config), Some(bin_dir)) => CredentialProviders::load(config, bin_dir)
+                .map_err(|error| CliError::Usage(format!("--image-credential-provider-config: {error}"))),
+            _ => Err(CliError::Usage(
+                "--image-credential-provider-config and --image-credential-provider-bin-dir must be set together"
+                    .to_owned(),
+            )),
+        }
+    }
+}
+
+/// Returns the absolute path of a file that can be opened.
+fn readable(flag: &str, file: &Path) -> Result<PathBuf, CliError> {
+    let path = File::open(file).and_then(|_| std::path::absolute(file));
+    path.map_err(|error| CliError::Usage(format!("{flag} {}: {error}", file.display())))
+}

@@ -1,0 +1,219 @@
+//! `coracle kubeconfig`: generates a kubeconfig with one context per server, and merges it into the user's.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use ::server::Member;
+use clap::Args;
+use fs_utils::files;
+use serde_yaml_ng::{Mapping, Value};
+
+use crate::{
+    CliError,
+    cluster::{ClusterOptions, invalid, user_kubeconfig},
+    context::print_line,
+    member,
+};
+
+/// Arguments of `coracle kubeconfig`.
+#[derive(Debug, Args)]
+pub struct Kubeconfig {
+    /// Write to this file (mode 0600) instead of stdout
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Merge into the user's kubeconfig and make it the current context
+    #[arg(long, conflicts_with = "output")]
+    merge: bool,
+    #[command(flatten)]
+    cluster: ClusterOptions,
+}
+
+impl Kubeconfig {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
+        let (path, text) = self.cluster.read()?;
+        let members = member::list(&self.cluster).await?.members;
+        let kubeconfig = serde_yaml_ng::from_str(&text).map_err(|error| invalid(&path, error))?;
+        let kubeconfig = with_contexts(&kubeconfig, &members)
+            .ok_or_else(|| invalid(&path, "the current context, or its cluster or user, is missing"))?;
+        if self.merge {
+            return merge_into_user_kubeconfig(kubeconfig, &path);
+        }
+
+        let text = serde_yaml_ng::to_string(&kubeconfig).map_err(|error| invalid(&path, error))?;
+        match &self.output {
+            Some(file) => files::write_private(file, text.as_bytes()).map_err(CliError::file(file)),
+            None => {
+                print_line(text.trim_end());
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Reduces a kubeconfig to its current context, and adds one context per server, named `CLUSTER-SERVER`.
+fn with_contexts(kubeconfig: &Value, members: &[Member]) -> Option<Value> {
+    let current = kubeconfig.get("current-context")?.as_str()?;
+    let context = entry(kubeconfig, "contexts", current)?.get("context")?.clone();
+    let cluster_name = context.get("cluster")?.as_str()?;
+    let cluster = entry(kubeconfig, "clusters", cluster_name)?.get("cluster")?.clone();
+    let user = entry(kubeconfig, "users", context.get("user")?.as_str()?)?.clone();
+    let url = |member: &Member| format!("https://{}", member.server.api_address);
+    let named = |name: &str, key: &str, value: Value| mapping([("name", name.into()), (key, value)]);
+    let mut clusters = vec![named(cluster_name, "cluster", with_servers(&cluster, members.iter().map(url).collect())?)];
+    let mut contexts = vec![named(current, "context", context.clone())];
+    for member in members {
+        let same_name = members.iter().filter(|other| other.server.name == member.server.name).count();
+        let name = match same_name {
+            1 => format!("{cluster_name}-{}", member.server.name),
+            _ => format!("{cluster_name}-{}-{}", member.server.name, member.id),
+        };
+        let (mut member_cluster, mut member_context) = (cluster.clone(), context.clone());
+        member_cluster.as_mapping_mut()?.insert("server".into(), url(member).into());
+
+        // A per-server context must not fail over to other servers.
+        member_cluster.as_mapping_mut()?.remove("extensions");
+        member_context.as_mapping_mut()?.insert("cluster".into(), name.as_str().into());
+        clusters.push(named(&name, "cluster", member_cluster));
+        contexts.push(named(&name, "context", member_context));
+    }
+
+    Some(mapping([
+        ("apiVersion", "v1".into()),
+        ("kind", "Config".into()),
+        ("clusters", clusters.into()),
+        ("contexts", contexts.into()),
+        ("current-context", current.into()),
+        ("preferences", Mapping::new().into()),
+        ("users", vec![user].into()),
+    ]))
+}
+
+fn mapping<const N: usize>(entries: [(&str, Value); N]) -> Value {
+    Value::Mapping(entries.into_iter().map(|(key, value)| (key.into(), value)).collect())
+}
+
+/// Returns `cluster` with `servers` in Coracle's extension. Other extensions are preserved.
+fn with_servers(cluster: &Value, servers: Vec<String>) -> Option<Value> {
+    let mut cluster = cluster.clone();
+    let mut extensions = cluster.get("extensions").and_then(Value::as_sequence).cloned().unwrap_or_default();
+    extensions.retain(|extension| extension.get("name").and_then(Value::as_str) != Some(::server::SERVERS_EXTENSION));
+    extensions.push(mapping([("name", ::server::SERVERS_EXTENSION.into()), ("extension", servers.into())]));
+    cluster.as_mapping_mut()?.insert("extensions".into(), extensions.into());
+    Some(cluster)
+}
+
+fn entry<'a>(kubeconfig: &'a Value, list: &str, name: &str) -> Option<&'a Value> {
+    kubeconfig.get(list)?.as_sequence()?.iter().find(|entry| entry.get("name").and_then(Value::as_str) == Some(name))
+}
+
+/// Merges the kubeconfig at `source` into the user's and makes it the current context. The user's other entries are
+/// preserved, and a file that does not parse is left untouched.
+pub fn merge(source: &Path) -> Result<(), CliError> {
+    let new = fs_utils::text::read(source).map_err(CliError::file(source))?;
+    let new = serde_yaml_ng::from_str(&new).map_err(|error| invalid(source, error))?;
+    merge_into_user_kubeconfig(new, source)
+}
+
+fn merge_into_user_kubeconfig(new: Value, source: &Path) -> Result<(), CliError> {
+    let target = user_kubeconfig()?;
+    let merged = match fs_utils::text::read(&target) {
+        Ok(text) if !text.trim().is_empty() => {
+            let existing = serde_yaml_ng::from_str(&text).map_err(|error| invalid(&target, error))?;
+            merged(existing, &new).ok_or_else(|| invalid(&target, "not a YAML mapping; the file was left unchanged"))?
+        }
+        Ok(_) => new,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => new,
+        Err(error) => return Err(CliError::file(&target)(error)),
+    };
+    let text = serde_yaml_ng::to_string(&merged).map_err(|error| invalid(source, error))?;
+    let created = target.parent().map_or(Ok(()), fs::create_dir_all);
+    created.and_then(|()| files::write_private(&target, text.as_bytes())).map_err(CliError::file(&target))
+}
+
+/// Returns `existing` with the named entries of `new` added or replaced.
+fn merged(mut existing: Value, new: &Value) -> Option<Value> {
+    let root = existing.as_mapping_mut()?;
+    for list in ["clusters", "users", "contexts"] {
+        let mut entries = root.get(list).and_then(|entries| entries.as_sequence()).cloned().unwrap_or_default();
+        for entry in new.get(list).and_then(|entries| entries.as_sequence()).into_iter().flatten() {
+            entries.retain(|other| other.get("name") != entry.get("name"));
+            entries.push(entry.clone());
+        }
+        root.insert(list.into(), entries.into());
+    }
+
+    if let Some(context) = new.get("current-context") {
+        root.insert("current-context".into(), context.clone());
+    }
+    Some(existing)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn yaml(text: &str) -> Value {
+        serde_yaml_ng::from_str(text).expect("YAML")
+    }
+
+    #[test]
+    fn each_server_gets_a_context_and_default_context_lists_all() {
+        let members: Vec<Member> = serde_json::from_value(json!([
+            {"id": 1, "server": {"name": "a", "api_address": "10.0.0.1:6443"}, "voter": true, "leader": true},
+            {"id": 4, "server": {"name": "b", "api_address": "10.0.0.4:6443"}, "voter": true, "leader": false},
+            {"id": 5, "server": {"name": "b", "api_address": "10.0.0.5:6443"}, "voter": false, "leader": false},
+        ]))
+        .expect("members");
+
+        let admin = yaml(
+            "{current-context: x, contexts: [{name: y, context: {cluster: z}}, {name: x, context: {cluster: k, user: u, namespace: n}}], \
+             clusters: [{name: k, cluster: {server: 'https://old:1', certificate-authority-data: c, extensions: [{name: other, extension: 1}]}}], \
+             users: [{name: v}, {name: u, user: {token: t}}]}",
+        );
+        let generated = with_contexts(&admin, &members).expect("complete kubeconfig");
+        assert_eq!(generated["users"], yaml("[{name: u, user: {token: t}}]"));
+        assert_eq!(generated["current-context"], yaml("x"));
+
+        let names = |list: &str| -> Vec<String> {
+            let entries = generated[list].as_sequence().expect("a list").iter();
+            entries.map(|entry| entry["name"].as_str().expect("a name").to_owned()).collect()
+        };
+        assert_eq!(names("clusters"), ["k", "k-a", "k-b-4", "k-b-5"]);
+        assert_eq!(names("contexts"), ["x", "k-a", "k-b-4", "k-b-5"]);
+
+        let all = "['https://10.0.0.1:6443', 'https://10.0.0.4:6443', 'https://10.0.0.5:6443']";
+        assert_eq!(
+            generated["clusters"][0]["cluster"]["extensions"],
+            yaml(&format!("[{{name: other, extension: 1}}, {{name: coracle.dev/servers, extension: {all}}}]"))
+        );
+        assert_eq!(
+            generated["clusters"][2]["cluster"],
+            yaml("{server: 'https://10.0.0.4:6443', certificate-authority-data: c}")
+        );
+        assert_eq!(generated["contexts"][3]["context"], yaml("{cluster: k-b-5, user: u, namespace: n}"));
+        assert!(with_contexts(&yaml("{current-context: q, contexts: []}"), &members).is_none());
+    }
+
+    #[test]
+    fn merge_preserves_other_entries_and_replaces_ours() {
+        let existing = yaml(
+            "{clusters: [{name: a}, {name: coracle, old: true}], contexts: [], current-context: a, preferences: {x: 1}}",
+        );
+        let new = yaml(
+            "{clusters: [{name: coracle}], users: [{name: coracle}], contexts: [{name: coracle}], current-context: coracle}",
+        );
+        let merged = merged(existing, &new).expect("a mapping");
+        assert_eq!(merged["clusters"], yaml("[{name: a}, {name: coracle}]"));
+        assert_eq!(merged["current-context"], yaml("coracle"));
+        assert_eq!(merged["preferences"], yaml("{x: 1}"));
+    }
+
+    #[test]
+    fn non_mapping_kubeconfig_is_not_merged() {
+        assert!(merged(yaml("[1]"), &yaml("{}")).is_none());
+    }
+}

@@ -1,0 +1,63 @@
+//! `coracle network migrate`: prepares a stopped server or node for a new network configuration.
+
+use std::path::{Path, PathBuf};
+
+use ::agent::{AgentError, DataDir, Identity};
+use clap::Args;
+
+use super::{NetworkOptions, host::Host};
+use crate::{CliError, context::print_line, process::terminate};
+
+/// Arguments of `coracle network migrate`.
+#[derive(Debug, Args)]
+pub struct Migrate {
+    /// Data directory of the stopped `coracle up`, `coracle server` or `coracle agent`
+    #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
+    data_dir: PathBuf,
+    #[command(flatten)]
+    options: NetworkOptions,
+}
+
+impl Migrate {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let is_server = ::server::has_state(&self.data_dir);
+        let node_dir = if is_server { self.data_dir.join("agent") } else { self.data_dir.clone() };
+        let node =
+            Identity::exists(&node_dir).then(|| DataDir::open(&node_dir)).transpose().map_err(AgentError::from)?;
+        if !is_server && node.is_none() {
+            let dir = self.data_dir.display();
+            return Err(CliError::Usage(format!(
+                "no server or node found in {dir}; pass its directory with --data-dir"
+            )));
+        }
+
+        if is_server {
+            let host = Host { runs_node: node.is_some(), ..Host::default() };
+            let network = ::server::migrate_network(&self.data_dir, &(&self.options).into(), &host)?;
+            print_line(&format!("At its next start, the cluster uses the {} datapath.", network.cluster.datapath()));
+            print_line("Before that, run this on every other server and node:");
+            print_line(&format!("  coracle network migrate {} --data-dir DIR", network.flags()));
+        }
+
+        if let Some(node) = node {
+            discard_pod_ips(&node.path().join("runtime")).await?;
+            ::agent::clear_cached_network(&node).map_err(CliError::file(node.path()))?;
+            print_line(
+                "At its next start, this node takes the network configuration from the servers and restarts its Pods.",
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Stops the runtime, which outlives `coracle agent`, and makes the next one replace all Pod IPs.
+async fn discard_pod_ips(runtime_dir: &Path) -> Result<(), CliError> {
+    // A node with an external runtime has no images here.
+    if !runtime_dir.join("images").exists() {
+        return Ok(());
+    }
+
+    let pid_file = runtime_dir.join("runtime.pid");
+    terminate(&pid_file).await.map_err(CliError::file(&pid_file))?;
+    ::runtime::discard_pod_ips(runtime_dir).map_err(CliError::file(runtime_dir))
+}

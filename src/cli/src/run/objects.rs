@@ -1,0 +1,149 @@
+//! Applies and deletes an app's objects. Objects that `coracle run` did not create are never changed.
+
+use futures::future::try_join_all;
+use k8s_openapi::api::{apps::v1::Deployment, batch::v1::Job, core::v1::Service, networking::v1::Ingress};
+use kube::{
+    Api, Client, ResourceExt,
+    api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, Preconditions},
+};
+use serde_json::Value;
+
+use super::manifests::Workload;
+use crate::CliError;
+
+/// The field manager, which also marks an object as created by `coracle run`.
+const MANAGER: &str = "coracle-run";
+
+/// The Service, Ingress, Deployment and Job that have the app's name.
+pub struct Objects {
+    client: Client,
+    namespace: String,
+    name: String,
+}
+
+/// Values that the API server assigned to the applied objects.
+#[derive(Debug, Default)]
+pub struct Applied {
+    /// The UID of the Job, if the app is one.
+    pub job_uid: Option<String>,
+    /// The node port of the Service, if it has one.
+    pub node_port: Option<u16>,
+    /// Whether the Deployment already had this spec, so that its Pods predate the command.
+    pub is_unchanged: bool,
+}
+
+/// One of the objects, as last read.
+struct Slot {
+    kind: String,
+    api: Api<DynamicObject>,
+    existing: Option<DynamicObject>,
+}
+
+impl Objects {
+    /// Creates a handle. It sends no request.
+    pub fn new(client: Client, namespace: &str, name: &str) -> Self {
+        Self { client, namespace: namespace.to_owned(), name: name.to_owned() }
+    }
+
+    /// Applies `workload` with server-side apply, and deletes the app's objects that it does not contain. A Job is
+    /// replaced, so that it runs again.
+    ///
+    /// # Errors
+    /// Fails before any change if another tool created one of the workload's objects.
+    pub async fn apply(&self, workload: &Workload) -> Result<Applied, CliError> {
+        let slots = self.read().await?;
+        let manifest = |slot: &Slot| workload.objects.iter().find(|object| object["kind"] == *slot.kind);
+        if let Some(slot) = slots.iter().find(|slot| slot.is_foreign() && manifest(slot).is_some()) {
+            return Err(CliError::Usage(format!(
+                "{} {}/{} exists and was not created by `coracle run`; choose another --name or --namespace",
+                slot.kind, self.namespace, self.name
+            )));
+        }
+
+        let mut applied = Applied::default();
+        for mut slot in slots {
+            let manifest = manifest(&slot);
+            if manifest.is_none() || slot.kind == "Job" {
+                slot.delete().await?;
+            }
+            let Some(manifest) = manifest else { continue };
+
+            let object = slot.apply(&self.name, manifest.clone()).await?;
+            match slot.kind.as_str() {
+                "Job" => applied.job_uid = object.uid(),
+                "Deployment" => {
+                    let previous = slot.existing.and_then(|existing| existing.metadata.generation);
+                    applied.is_unchanged = previous == object.metadata.generation;
+                }
+                "Service" => applied.node_port = node_port(&object),
+                _ => {}
+            }
+        }
+        Ok(applied)
+    }
+
+    /// Deletes the app's objects.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn delete(&self) -> Result<(), CliError> {
+        for mut slot in self.read().await? {
+            slot.delete().await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&self) -> Result<Vec<Slot>, kube::Error> {
+        let resources = [
+            ApiResource::erase::<Service>(&()),
+            ApiResource::erase::<Ingress>(&()),
+            ApiResource::erase::<Deployment>(&()),
+            ApiResource::erase::<Job>(&()),
+        ];
+        try_join_all(resources.map(|resource| async move {
+            let api = Api::namespaced_with(self.client.clone(), &self.namespace, &resource);
+            let existing = match api.get_opt(&self.name).await {
+                // Only `--host` needs access to Ingresses, and then the write reports the error.
+                Err(kube::Error::Api(status)) if status.code == 403 && resource.kind == "Ingress" => None,
+                result => result?,
+            };
+            Ok(Slot { existing, kind: resource.kind, api })
+        }))
+        .await
+    }
+}
+
+impl Slot {
+    fn is_foreign(&self) -> bool {
+        self.existing.as_ref().is_some_and(|object| {
+            !object.managed_fields().iter().any(|entry| entry.manager.as_deref() == Some(MANAGER))
+        })
+    }
+
+    /// Conflicts are overridden only in the object whose owner was checked, which the UID identifies.
+    async fn apply(&self, name: &str, mut manifest: Value) -> Result<DynamicObject, kube::Error> {
+        let mut parameters = PatchParams::apply(MANAGER);
+        if let Some(existing) = &self.existing {
+            manifest["metadata"]["uid"] = existing.uid().into();
+            parameters = parameters.force();
+        }
+        self.api.patch(name, &parameters, &Patch::Apply(manifest)).await
+    }
+
+    async fn delete(&mut self) -> Result<(), kube::Error> {
+        if self.is_foreign() {
+            return Ok(());
+        }
+        let Some(object) = self.existing.take() else { return Ok(()) };
+
+        let preconditions = Preconditions { uid: object.uid(), resource_version: None };
+        match self.api.delete(&object.name_any(), &DeleteParams::background().preconditions(preconditions)).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+            result => result.map(drop),
+        }
+    }
+}
+
+fn node_port(service: &DynamicObject) -> Option<u16> {
+    service.data.pointer("/spec/ports/0/nodePort")?.as_u64()?.try_into().ok()
+}

@@ -1,0 +1,171 @@
+//! Detects what a path contains, and which files it is built from.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use spin_app::{App, FileMount};
+
+use super::sources::Source;
+use crate::{CliError, values};
+
+const SPIN_MANIFEST: &str = "spin.toml";
+/// The files that identify a project's language, in order of precedence.
+const MARKERS: [(&str, Language); 4] = [
+    ("Cargo.toml", Language::Rust),
+    ("go.mod", Language::Go),
+    ("requirements.txt", Language::Python),
+    ("package.json", Language::JavaScript),
+];
+
+/// The input of `coracle run`. Paths are absolute.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Project {
+    /// A module or component, which needs no build.
+    Binary(PathBuf),
+    /// A Spin manifest.
+    Spin(PathBuf),
+    /// A directory with sources.
+    Directory(PathBuf, Language),
+}
+
+/// A language whose toolchain `coracle run` can invoke.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Language {
+    /// Built with Cargo.
+    Rust,
+    /// Built with npm.
+    JavaScript,
+    /// Built with componentize-py.
+    Python,
+    /// Built with `go build`.
+    Go,
+}
+
+impl Project {
+    /// Detects the kind of project at `given`.
+    ///
+    /// # Errors
+    /// Fails if the path does not exist, or is a directory without a known project file.
+    pub fn detect(given: &Path) -> Result<Self, CliError> {
+        let path = fs::canonicalize(given).map_err(CliError::file(given))?;
+        if !path.is_dir() {
+            // A symlink stays unresolved, because a build may replace it.
+            let path = std::path::absolute(given).map_err(CliError::file(given))?;
+            let is_manifest = path.extension().is_some_and(|extension| extension == "toml");
+            return Ok(if is_manifest { Self::Spin(path) } else { Self::Binary(path) });
+        }
+        if path.join(SPIN_MANIFEST).exists() {
+            return Ok(Self::Spin(path.join(SPIN_MANIFEST)));
+        }
+
+        match MARKERS.iter().find(|(marker, _)| path.join(marker).exists()) {
+            Some((_, language)) => Ok(Self::Directory(path, *language)),
+            None => Err(CliError::Usage(format!(
+                "{} contains none of {SPIN_MANIFEST}, {}; name a .wasm file, or create a project with `coracle new`",
+                path.display(),
+                MARKERS.map(|(marker, _)| marker).join(", ")
+            ))),
+        }
+    }
+
+    /// Derives the app's name from the name of the file or directory.
+    ///
+    /// # Errors
+    /// Fails if that contains no ASCII letter.
+    pub fn default_name(&self) -> Result<String, CliError> {
+        let source = match self {
+            Self::Binary(file) => file.file_stem().map(ToOwned::to_owned),
+            Self::Spin(manifest) => {
+                fs::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
+            }
+            Self::Directory(dir, _) => dir.file_name().map(ToOwned::to_owned),
+        };
+        let source = source.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+
+        let words = source.trim_start_matches(|first: char| !first.is_ascii_alphabetic());
+        let words = words.split(|character: char| !character.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        let mut name = words.collect::<Vec<_>>().join("-");
+        name.truncate(63);
+        values::app_name(name.trim_end_matches('-'))
+            .map_err(|_| CliError::Usage(format!("failed to derive a name from {source:?}; pass --name")))
+    }
+
+    /// Lists the files whose changes require a new version.
+    pub fn sources(&self) -> Vec<Source> {
+        match self {
+            Self::Binary(file) => vec![Source::Path(file.clone())],
+            Self::Directory(dir, _) => vec![Source::Project(dir.clone())],
+            Self::Spin(manifest) => {
+                // The build reports an invalid manifest.
+                let app = read_spin_manifest(manifest);
+                let mut sources = app.map(|app| spin_sources(&app, parent(manifest))).unwrap_or_default();
+                sources.push(Source::Path(manifest.clone()));
+                sources
+            }
+        }
+    }
+}
+
+/// Reads and validates a Spin manifest.
+///
+/// # Errors
+/// Fails if the file is unreadable or invalid.
+pub fn read_spin_manifest(path: &Path) -> Result<App, CliError> {
+    let text = fs_utils::text::read(path).map_err(CliError::file(path))?;
+    App::from_manifest(&text).map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))
+}
+
+/// The directory of a file with an absolute path.
+pub fn parent(file: &Path) -> &Path {
+    file.parent().unwrap_or(file)
+}
+
+fn spin_sources(app: &App, dir: &Path) -> Vec<Source> {
+    let mut sources = Vec::new();
+    for component in &app.components {
+        match (&component.build, &component.source) {
+            (Some(build), _) if !build.commands.is_empty() => {
+                let workdir = dir.join(build.workdir.as_deref().unwrap_or_default());
+                sources.extend(build.watch.iter().map(|glob| Source::glob(&workdir, glob)));
+                sources.extend(build.watch.is_empty().then_some(Source::Project(workdir)));
+            }
+            (_, spin_app::Source::Path(binary)) => sources.push(Source::Path(dir.join(binary))),
+            (_, spin_app::Source::Digest(_)) => {}
+        }
+
+        sources.extend(component.files.iter().filter_map(|mount| match mount {
+            FileMount::Pattern(glob) => Some(Source::glob(dir, glob)),
+            FileMount::Placement { source, .. } => Some(Source::Path(dir.join(source))),
+            FileMount::Blob { .. } | FileMount::Inline { .. } => None,
+        }));
+    }
+    sources
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spin_manifest_takes_precedence_over_language() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().canonicalize().unwrap();
+        assert!(Project::detect(&dir).unwrap_err().to_string().contains("coracle new"));
+
+        fs::write(dir.join("Cargo.toml"), "").unwrap();
+        assert_eq!(Project::detect(&dir).unwrap(), Project::Directory(dir.clone(), Language::Rust));
+        fs::write(dir.join("spin.toml"), "").unwrap();
+        assert_eq!(Project::detect(&dir).unwrap(), Project::Spin(dir.join("spin.toml")));
+    }
+
+    #[test]
+    fn default_name_is_a_dns_label() {
+        let name = |file: &str| Project::Binary(PathBuf::from(file)).default_name().ok();
+        assert_eq!(name("/a/Hello_HTTP.v2.wasm").as_deref(), Some("hello-http-v2"));
+        assert_eq!(name("/a/01 café.wasm").as_deref(), Some("caf"));
+        assert_eq!(name(&format!("/{}-b.wasm", "a".repeat(62))), Some("a".repeat(62)));
+        assert_eq!(name("/a/123.wasm"), None);
+    }
+}

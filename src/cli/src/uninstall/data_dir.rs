@@ -1,0 +1,297 @@
+//! Recognizes a data directory, and knows which of its entries are Coracle's.
+
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use ::agent::HostNetwork;
+use rustix::process::Pid;
+
+use super::{
+    UninstallError,
+    deletion::{self, Action, Layout, Reason, entries, is_below},
+    io_error,
+    step::Step,
+};
+use crate::{network::address_tracker::INTERFACES_FILE, process::LockHolder};
+
+const SERVER_MARKER: &str = "server/store/FORMAT";
+const SERVER_LOCK: &str = "server/store/LOCK";
+/// Includes the files of the cluster that `coracle run` starts.
+const SERVER_ENTRIES: [&str; 8] = [
+    "server",
+    "admin.kubeconfig",
+    "etcd/ca.crt",
+    "etcd/client.crt",
+    "etcd/client.key",
+    "coracle.log",
+    "start.lock",
+    INTERFACES_FILE,
+];
+/// Deleted only if nothing else is in them. Snapshots are backups, so they outlive the installation.
+const SERVER_DIRS: [&str; 2] = ["etcd", "snapshots"];
+
+const RUNTIME_MARKER: &str = "runtime/format";
+const NODE_MARKERS: [&str; 2] = [RUNTIME_MARKER, "identity/kubelet-client.pem"];
+const NODE_LOCK: &str = "agent.lock";
+const RUNTIME_LOCK: &str = "runtime/runtime.pid";
+const NODE_ENTRIES: [&str; 7] = [NODE_LOCK, INTERFACES_FILE, "encryption", "identity", "kubelet", "memory", "runtime"];
+/// The agent creates this directory, but the archives in it are the user's.
+const IMAGE_ARCHIVES: &str = "images";
+/// Volumes are at `volumes/ID/pvc-UID`.
+const VOLUMES: &str = "volumes";
+const VOLUMES_ID_LENGTH: usize = 8;
+
+/// The data directory of `coracle up`, `coracle server` or `coracle agent`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct DataDir {
+    /// The canonical path.
+    path: PathBuf,
+    has_server: bool,
+    /// The directory itself for `coracle agent`, and `agent` in it for `coracle up`.
+    nodes: Vec<PathBuf>,
+}
+
+impl DataDir {
+    /// Returns `None` unless `path` has the state of a server or a node.
+    ///
+    /// # Errors
+    /// Fails if the state is another user's, who could redirect the deletion with symlinks.
+    pub fn find(path: &Path) -> Result<Option<Self>, UninstallError> {
+        let path = match fs::canonicalize(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            resolved => resolved.map_err(io_error("open", path))?,
+        };
+
+        let has_server = has_marker(&path.join(SERVER_MARKER))?;
+        let mut nodes = Vec::new();
+        for dir in [path.clone(), path.join("agent")] {
+            if is_node_dir(&dir)? {
+                nodes.push(dir);
+            }
+        }
+        Ok((has_server || !nodes.is_empty()).then_some(Self { path, has_server, nodes }))
+    }
+
+    /// The lock files that exist. An agent comes before its runtime, which it would restart.
+    fn lock_files(&self) -> Vec<PathBuf> {
+        let nodes = self.nodes.iter().flat_map(|node| [NODE_LOCK, RUNTIME_LOCK].map(|name| node.join(name)));
+        nodes.chain(self.has_server.then(|| self.path.join(SERVER_LOCK))).filter(|file| file.exists()).collect()
+    }
+
+    /// Lists the locked files with their holders.
+    pub fn lock_holders(&self) -> Result<Vec<(PathBuf, Pid)>, UninstallError> {
+        let mut holders = Vec::new();
+        for file in self.lock_files() {
+            let holder = LockHolder::find(&file).map_err(io_error("find the process that has locked", &file))?;
+            holders.extend(holder.map(|holder| (file, holder.pid)));
+        }
+        Ok(holders)
+    }
+
+    /// Plans the steps that release everything except files.
+    pub fn stop_steps(&self, plugin_dir: &Path) -> Result<Vec<Step>, UninstallError> {
+        let (holders, mut steps) = (self.lock_holders()?, Vec::new());
+        for file in self.lock_files() {
+            let pid = holders.iter().find(|(locked, _)| *locked == file).map(|(_, pid)| *pid);
+            steps.push(Step::StopProcess { file: file.clone(), pid });
+            // The runtime's teardown takes that lock itself.
+            steps.extend((!file.ends_with(RUNTIME_LOCK)).then_some(Step::Lock(file)));
+        }
+
+        for node in &self.nodes {
+            let root = node.join("runtime");
+            let network = HostNetwork::of(node, &::runtime::stored_blocks(&root));
+            if node.join(RUNTIME_MARKER).exists() {
+                // The mount table has canonical paths.
+                let root = fs::canonicalize(&root).map_err(io_error("open", &root))?;
+                steps.push(Step::StopPods { root, plugin_dir: plugin_dir.to_owned() });
+            }
+            steps.extend(pod_mount_dirs(node).map(Step::Unmount));
+            steps.extend(network.map(|network| Step::RestoreNetwork(Box::new(network))));
+        }
+        Ok(steps)
+    }
+
+    /// Predicts what [`Self::delete`] does once the Pods' mounts have been removed.
+    pub fn deletion(&self, delete_volumes: bool) -> Result<Vec<Action>, UninstallError> {
+        let pod_mount_dirs: Vec<_> = self.nodes.iter().flat_map(|node| pod_mount_dirs(node)).collect();
+        let mut mount_points = deletion::mount_points()?;
+        mount_points.retain(|path| !pod_mount_dirs.iter().any(|dir| is_below(path, dir)));
+        self.layout(delete_volumes, mount_points).plan(&self.path)
+    }
+
+    /// Deletes Coracle's files.
+    pub fn delete(&self, delete_volumes: bool) -> Result<(), UninstallError> {
+        // After a failure in the first pass, the directory is still recognized and locked.
+        let markers = self.nodes.iter().flat_map(|node| NODE_MARKERS.map(|name| node.join(name)));
+        let markers = markers.chain([self.path.join(SERVER_MARKER)]).chain(self.lock_files()).collect();
+
+        for deferred in [markers, Vec::new()] {
+            let mut layout = self.layout(delete_volumes, deletion::mount_points()?);
+            layout.kept.extend(deferred.into_iter().map(|path| (path, Reason::Deferred)));
+            layout.plan(&self.path)?.iter().try_for_each(Action::apply)?;
+        }
+        Ok(())
+    }
+
+    fn layout(&self, delete_volumes: bool, mount_points: Vec<PathBuf>) -> Layout {
+        let mut layout = Layout::default();
+        if self.has_server {
+            layout.dirs.extend(SERVER_DIRS.map(|name| self.path.join(name)));
+            layout.owned.extend(SERVER_ENTRIES.map(|name| self.path.join(name)));
+        }
+
+        for node in &self.nodes {
+            layout.dirs.extend([node.clone(), node.join(IMAGE_ARCHIVES), node.join(VOLUMES)]);
+            layout.owned.extend(NODE_ENTRIES.map(|name| node.join(name)));
+
+            for id_dir in entries_named(&node.join(VOLUMES), |name| name.len() == VOLUMES_ID_LENGTH) {
+                let volumes = entries_named(&id_dir, |name| name.starts_with("pvc-"));
+                match delete_volumes {
+                    true => layout.owned.extend(volumes),
+                    false => layout.kept.extend(volumes.into_iter().map(|volume| (volume, Reason::Volume))),
+                }
+                layout.dirs.push(id_dir);
+            }
+        }
+
+        let inside = mount_points.into_iter().filter(|path| path.starts_with(&self.path));
+        layout.kept.extend(inside.map(|path| (path, Reason::MountPoint)));
+        layout
+    }
+}
+
+/// Every mount below these directories belongs to a Pod. The user may mount disks anywhere else.
+fn pod_mount_dirs(node: &Path) -> impl Iterator<Item = PathBuf> {
+    let dirs = ::runtime::mount_dirs(&node.join("runtime")).into_iter().chain([node.join("kubelet/pods")]);
+    dirs.filter_map(|dir| fs::canonicalize(dir).ok())
+}
+
+fn entries_named(dir: &Path, matches: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+    let mut found = entries(dir).unwrap_or_default();
+    found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(&matches));
+    found
+}
+
+fn is_node_dir(dir: &Path) -> Result<bool, UninstallError> {
+    for name in NODE_MARKERS {
+        if has_marker(&dir.join(name))? {
+            return Ok(true);
+        }
+    }
+
+    // An agent that has never joined has no marker.
+    let is_unjoined = entries_named(dir, |name| name != NODE_LOCK && name != "identity").is_empty();
+    Ok(is_unjoined && has_marker(&dir.join(NODE_LOCK))?)
+}
+
+fn has_marker(path: &Path) -> Result<bool, UninstallError> {
+    match fs::symlink_metadata(path) {
+        Ok(metadata) if !metadata.is_file() => Ok(false),
+        Ok(metadata) if metadata.uid() == rustix::process::geteuid().as_raw() => Ok(true),
+        Ok(metadata) => Err(UninstallError::NotOwner { path: path.to_owned(), owner: metadata.uid() }),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(false),
+        Err(error) => Err(io_error("read", path)(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    const UP: [&str; 5] =
+        [SERVER_MARKER, "admin.kubeconfig", "agent/agent.lock", "agent/runtime/format", "agent/kubelet/pods/a/log"];
+    const VOLUME: &str = "agent/volumes/bcdfghjk/pvc-1/table";
+
+    fn create(files: &[&str]) -> TempDir {
+        let dir = tempfile::tempdir().expect("create directory");
+        for file in files {
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("create parents");
+            fs::write(path, "").expect("write file");
+        }
+        dir
+    }
+
+    fn find(dir: &TempDir) -> DataDir {
+        DataDir::find(dir.path()).expect("inspect directory").expect("a data directory")
+    }
+
+    /// Lists files, symlinks and empty directories.
+    fn leaves(root: &Path) -> Vec<String> {
+        let (mut found, mut pending) = (Vec::new(), entries(root).unwrap_or_default());
+        while let Some(path) = pending.pop() {
+            let children = if path.is_symlink() { Vec::new() } else { entries(&path).unwrap_or_default() };
+            if children.is_empty() {
+                found.push(path.strip_prefix(root).expect("below root").display().to_string());
+            }
+            pending.extend(children);
+        }
+        found.sort();
+        found
+    }
+
+    #[test]
+    fn directory_without_markers_is_not_a_data_directory() {
+        let dir = create(&["server/main.go", "runtime/main.go", "agent/agent.lock", "agent/notes", "admin.kubeconfig"]);
+        for path in [dir.path(), &dir.path().join("missing"), &dir.path().join("admin.kubeconfig")] {
+            assert_eq!(DataDir::find(path).expect("inspect directory"), None, "{path:?}");
+        }
+    }
+
+    #[test]
+    fn directory_without_user_data_is_deleted_whole() {
+        for files in [&UP[..], &[NODE_LOCK, RUNTIME_MARKER, "memory/answers"], &[NODE_LOCK], &[SERVER_MARKER]] {
+            let dir = create(files);
+            find(&dir).delete(false).expect("delete");
+            assert!(!dir.path().exists(), "{:?}", leaves(dir.path()));
+        }
+    }
+
+    #[test]
+    fn volumes_are_deleted_only_on_request_and_unknown_files_never() {
+        let unknown =
+            ["agent/notes", "agent/volumes/lost+found/1", "agent/images/app.tar", "etcd/member/wal", "snapshots/1"];
+        for delete_volumes in [false, true] {
+            let dir = create(&[&UP[..], &unknown, &[VOLUME, "etcd/client.key"]].concat());
+            find(&dir).delete(delete_volumes).expect("delete");
+
+            let mut expected: Vec<_> = unknown.into_iter().chain((!delete_volumes).then_some(VOLUME)).collect();
+            expected.sort_unstable();
+            assert_eq!(leaves(dir.path()), expected);
+        }
+    }
+
+    #[test]
+    fn symlinks_are_not_followed() {
+        let (dir, outside) = (create(&UP), create(&["bcdfghjk/pvc-1/table"]));
+        for link in ["agent/kubelet/pods/a/link", "agent/volumes", "agent/memory"] {
+            symlink(outside.path(), dir.path().join(link)).expect("create symlink");
+        }
+
+        find(&dir).delete(true).expect("delete");
+
+        assert_eq!(leaves(dir.path()), ["agent/memory", "agent/volumes"]);
+        assert_eq!(leaves(outside.path()), ["bcdfghjk/pvc-1/table"]);
+    }
+
+    #[test]
+    fn mount_points_are_not_entered() {
+        let dir =
+            create(&[&UP[..], &["agent/runtime/images/disk/file", "agent/runtime/images/index", VOLUME]].concat());
+        let data_dir = find(&dir);
+        let mount_points = ["", "agent/runtime/images/disk", "agent/volumes"].map(|path| data_dir.path.join(path));
+
+        let actions = data_dir.layout(true, mount_points.into()).plan(&data_dir.path).expect("plan");
+        actions.iter().try_for_each(Action::apply).expect("delete");
+
+        assert_eq!(leaves(dir.path()), ["agent/runtime/images/disk/file", VOLUME]);
+    }
+}

@@ -1,0 +1,31 @@
+//! The runtime's side of the Pod network: Pod IPs, network namespaces, veth pairs and hostPort rules.
+//!
+//! [`Ipam`] allocates Pod IPs from the node's blocks, and one of two datapaths connects them:
+//!
+//! | | Wasm-only Pod | Pod with Linux containers | hostPort |
+//! |---|---|---|---|
+//! | [`kernel`] | one namespace for all such Pods | own namespace, routed | DNAT ([`host_ports`]) |
+//! | [`userspace`] | the node's namespace, with shifted [`ports`] | own namespace, with a loopback IP | relayed by the runtime |
+//!
+//! With external CNI [`plugins`], every Pod has its own namespace, and the plugins allocate its IPs.
+//!
+//! Functions act on the calling thread's network namespace, which must be the node's. Those that are not `async` block, for tens
+//! of milliseconds if they delete a link.
+
+mod error;
+pub mod host_ports;
+mod ipam;
+pub mod kernel;
+mod namespace;
+pub mod plugins;
+pub mod ports;
+mod rtnetlink;
+#[cfg(test)]
+mod testing;
+pub mod userspace;
+mod veth;
+
+pub use error::NetworkError;
+pub use ipam::{Ipam, IpamError, PodIps, format_blocks, parse_blocks};
+pub use namespace::Namespace;
+pub use ports::{dial_address, is_cluster_address, listen_port, unshifted_port};

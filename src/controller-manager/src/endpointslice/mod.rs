@@ -1,0 +1,140 @@
+//! The EndpointSlice controller. Maintains the EndpointSlices of each Service that has a selector.
+
+mod hints;
+pub mod plan;
+
+use std::{sync::Arc, time::Duration};
+
+use k8s_openapi::api::{
+    core::v1::{Node, Pod, Service},
+    discovery::v1::EndpointSlice,
+};
+use kube::ResourceExt;
+
+use self::hints::{ZoneCapacity, is_topology_aware, worker_cpu, zone_capacity, zone_of};
+use crate::{
+    endpoints::{self, is_terminating, plan::is_managed, selection},
+    framework::{
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_conflict, is_not_found,
+        spawn_workers,
+    },
+};
+
+const NAME: &str = "endpointslice-controller";
+/// See [`Queue::cool_down`].
+const COOLDOWN_PER_POD: Duration = Duration::from_micros(100);
+/// Index of EndpointSlices by their Service's `namespace/name`.
+pub(crate) const BY_SERVICE: &str = "service";
+
+struct Controller {
+    services: Informer<Service>,
+    pods: Informer<Pod>,
+    nodes: Informer<Node>,
+    slices: CachedApi<EndpointSlice>,
+    recorder: Recorder,
+    queue: Queue<Key>,
+}
+
+/// Starts the EndpointSlice controller.
+pub fn start(context: &Context) {
+    let (client, recorder) = context.client_and_recorder_as(NAME, "endpoint-slice-controller");
+    let (services, pods) = (context.informers.of::<Service>(), context.informers.of::<Pod>());
+    let (nodes, slices) = (context.informers.of::<Node>(), context.informers.of::<EndpointSlice>());
+    index_by_service(&slices);
+    let queue = Queue::new(context.clock.clone());
+    endpoints::enqueue_on_service_change(&services, &queue);
+    endpoints::enqueue_on_pod_change(&pods, &services, &queue);
+    enqueue_on_slice_change(&slices, plan::CONTROLLER, &queue);
+    enqueue_on_node_change(&nodes, &services, &queue);
+
+    let slices = CachedApi::new(client, slices, context.clock.clone());
+    let controller = Arc::new(Controller { services, pods, nodes, slices, recorder, queue: queue.clone() });
+    spawn_workers(context, NAME, 5, &queue, move |key| {
+        let controller = controller.clone();
+        async move { controller.sync(&key).await }
+    });
+}
+
+/// Adds the [`BY_SERVICE`] index.
+pub(crate) fn index_by_service(slices: &Informer<EndpointSlice>) {
+    slices.add_index(BY_SERVICE, |slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
+}
+
+/// Returns the key of the Service named in a slice's labels.
+pub(crate) fn service_of(slice: &EndpointSlice) -> Option<Key> {
+    Some(Key::new(slice.namespace()?, slice.labels().get(plan::SERVICE_NAME)?.as_str()))
+}
+
+/// Enqueues the Service of any changed slice that is managed by `manager`.
+pub(crate) fn enqueue_on_slice_change(slices: &Informer<EndpointSlice>, manager: &'static str, queue: &Queue<Key>) {
+    let queue = queue.clone();
+    slices.on_change(move |Change { old, new }| {
+        for slice in old.iter().chain(new) {
+            if slice.labels().get(plan::MANAGED_BY).is_some_and(|by| by == manager)
+                && let Some(key) = service_of(slice)
+            {
+                queue.add(key);
+            }
+        }
+    });
+}
+
+/// Enqueues all Services when a node is added, deleted or moved to another zone, and the topology-aware ones when the
+/// capacity of its zone changes.
+fn enqueue_on_node_change(nodes: &Informer<Node>, services: &Informer<Service>, queue: &Queue<Key>) {
+    let (services, queue) = (services.clone(), queue.clone());
+    nodes.on_change(move |Change { old, new }| {
+        let same = matches!((old, new), (Some(old), Some(new)) if zone_of(old) == zone_of(new));
+        let same_cpu = matches!((old, new), (Some(old), Some(new)) if worker_cpu(old) == worker_cpu(new));
+        if !same || !same_cpu {
+            let services = services.list().into_iter().filter(|service| !same || is_topology_aware(service));
+            services.for_each(|service| queue.add(Key::of(&*service)));
+        }
+    });
+}
+
+impl Controller {
+    async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
+        // The garbage collector deletes the slices of a deleted Service.
+        let Some(service) = self.services.get(key).filter(|service| is_managed(service)) else {
+            return Ok(Outcome::Done);
+        };
+        let pods = selection::pods_of(&service, &self.pods);
+        self.queue.cool_down(key, pods.len(), COOLDOWN_PER_POD);
+
+        let is_managed_here =
+            |slice: &Arc<EndpointSlice>| slice.labels().get(plan::MANAGED_BY).is_some_and(|by| by == plan::CONTROLLER);
+        let slices = self.slices.cache().by_index(BY_SERVICE, &key.to_string());
+        let slices: Vec<_> = slices.into_iter().filter(is_managed_here).collect();
+        let zone = |node: &str| self.nodes.get(&Key::new("", node)).map(|node| zone_of(&node));
+        let capacity =
+            if is_topology_aware(&service) { zone_capacity(&self.nodes.list()) } else { ZoneCapacity::new() };
+        let plan = plan::plan(&service, &pods, &slices, zone, &capacity);
+        match apply(&self.slices, &key.namespace, &plan).await {
+            Err(error) if !is_conflict(&error) => {
+                let message = format!("Error updating Endpoint Slices for Service {key}: {error}");
+                self.recorder.warning(&*service, "FailedToUpdateEndpointSlices", message);
+                Err(error.into())
+            }
+            result => Ok(result.map(|()| Outcome::Done)?),
+        }
+    }
+}
+
+/// Performs the writes of a plan. Stops without an error if the namespace is terminating or deleted.
+pub(crate) async fn apply(slices: &CachedApi<EndpointSlice>, namespace: &str, plan: &plan::Plan) -> kube::Result<()> {
+    for slice in &plan.create {
+        match slices.create(namespace, slice).await {
+            Err(error) if is_terminating(&error) || is_not_found(&error) => return Ok(()),
+            result => result?,
+        };
+    }
+
+    for slice in &plan.update {
+        slices.replace(slice).await?;
+    }
+    for slice in &plan.delete {
+        slices.delete(slice).await?;
+    }
+    Ok(())
+}

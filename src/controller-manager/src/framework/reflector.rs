@@ -1,0 +1,164 @@
+//! The list-and-watch loop that fills an informer. It relists after an error or an expired resource version.
+
+use std::{sync::Arc, time::Duration};
+
+use api_client::RawObject;
+use futures::{AsyncBufReadExt, TryStreamExt};
+use kube::{
+    Client, Resource,
+    api::{ListParams, WatchParams},
+    core::{Request, Status},
+};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::value::RawValue;
+
+use super::{Informer, store};
+
+/// Maximum number of objects per list request.
+const PAGE_SIZE: u32 = 500;
+/// Bounds of the exponential backoff after a failed list or watch.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Timeout of each watch request. It must stay below the limit of 295 s.
+const WATCH_TIMEOUT_SECONDS: u32 = 290;
+
+/// The URL path of a kind's collection.
+#[derive(Debug, Clone)]
+pub(super) struct Source(String);
+
+impl Source {
+    pub(super) fn of<K: Resource<DynamicType = ()>>() -> Self {
+        Self(K::url_path(&(), None))
+    }
+}
+
+// Objects stay raw JSON until `decode`. Deserializing them inside lists, watch events and responses would instantiate
+// each kind's deserializer once per wrapper.
+#[derive(Deserialize)]
+struct List {
+    metadata: ListMeta,
+    #[serde(default)]
+    items: Vec<RawObject>,
+}
+
+#[derive(Deserialize)]
+struct RawWatchEvent<'a> {
+    r#type: &'a str,
+    #[serde(borrow)]
+    object: &'a RawValue,
+}
+
+#[derive(Deserialize)]
+struct Bookmark {
+    metadata: ListMeta,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ListMeta {
+    #[serde(default)]
+    resource_version: String,
+    #[serde(default)]
+    r#continue: String,
+}
+
+/// Keeps `informer` up to date. Never returns.
+pub(super) async fn run<K>(client: Client, source: Source, informer: Informer<K>)
+where
+    K: api_client::Object,
+{
+    let mut backoff = INITIAL_BACKOFF;
+    loop {
+        let result = match list(&client, &source).await {
+            Ok((objects, version)) => {
+                informer.replaced(objects, version);
+                backoff = INITIAL_BACKOFF;
+                watch_from(&client, &source, &informer, version).await
+            }
+            Err(error) => Err(error),
+        };
+
+        if let Err(error) = result {
+            tracing::warn!(%error, kind = source.0, "failed to list or watch; retrying");
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+    }
+}
+
+async fn list<K>(client: &Client, source: &Source) -> kube::Result<(Vec<Arc<K>>, u64)>
+where
+    K: api_client::Object,
+{
+    let request = Request::new(&source.0);
+    let mut params = ListParams::default().limit(PAGE_SIZE);
+    let mut objects = Vec::new();
+    loop {
+        let request = request.list(&params).map_err(kube::Error::BuildRequest)?;
+        let page: List = api_client::request(client, request).await?;
+        objects.extend(page.items.iter().filter_map(RawObject::decode_shared));
+        if page.metadata.r#continue.is_empty() {
+            return Ok((objects, version_of(&page.metadata)));
+        }
+        params = params.continue_token(&page.metadata.r#continue);
+    }
+}
+
+/// Watches from `version`, reconnecting after each timeout. Returns `Ok` on 410 Gone, when the caller must relist.
+async fn watch_from<K>(client: &Client, source: &Source, informer: &Informer<K>, mut version: u64) -> kube::Result<()>
+where
+    K: api_client::Object,
+{
+    let params = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
+    loop {
+        let request = Request::new(&source.0).watch(&params, &version.to_string());
+        let lines = match client.request_stream(request.map_err(kube::Error::BuildRequest)?).await {
+            Ok(stream) => stream.lines(),
+            Err(error) if is_expired(&error) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let mut lines = std::pin::pin!(lines);
+        while let Some(line) = lines.try_next().await.map_err(kube::Error::ReadEvents)? {
+            let event: RawWatchEvent<'_> = serde_json::from_str(&line).map_err(kube::Error::SerdeError)?;
+            match event.r#type {
+                "ADDED" | "MODIFIED" => {
+                    let item = RawObject::new(event.object.to_owned());
+                    version = version.max(store::version(&item));
+                    match item.decode_shared() {
+                        Some(object) => informer.applied(object),
+                        None => informer.bookmark(version),
+                    }
+                }
+                "DELETED" => {
+                    let item = RawObject::new(event.object.to_owned());
+                    version = version.max(store::version(&item));
+                    if let Some(object) = item.decode_shared().or_else(|| item.tombstone::<K>().map(Arc::new)) {
+                        informer.deleted(&object);
+                    }
+                }
+                "BOOKMARK" => {
+                    let bookmark: Bookmark = decode(event.object)?;
+                    let bookmark_version = version_of(&bookmark.metadata);
+                    version = version.max(bookmark_version);
+                    informer.bookmark(bookmark_version);
+                }
+                _ => {
+                    let status: Status = decode(event.object)?;
+                    return if status.code == 410 { Ok(()) } else { Err(kube::Error::Api(Box::new(status))) };
+                }
+            }
+        }
+    }
+}
+
+fn decode<T: DeserializeOwned>(text: &RawValue) -> kube::Result<T> {
+    serde_json::from_str(text.get()).map_err(kube::Error::SerdeError)
+}
+
+fn version_of(meta: &ListMeta) -> u64 {
+    meta.resource_version.parse().unwrap_or_default()
+}
+
+fn is_expired(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 410)
+}

@@ -1,0 +1,254 @@
+//! The local volume provisioner, whose volumes are directories on nodes. It follows the external provisioner protocol.
+//!
+//! ```text
+//!   PVC ─ scheduler: selected-node ─► PV pvc-UID ─ binder ─► Pod ─► kubelet creates the directory
+//!   PVC deleted ─ binder: Released ─► kubelet removes the directory ─► PV is deleted
+//! ```
+//!
+//! The PV is created before its directory and deleted after it. A crash between two steps therefore leaks nothing, and
+//! the next leader resumes the work.
+
+pub mod plan;
+
+use std::sync::Arc;
+
+use component_helpers::local_volumes::{NODE, PATH};
+use k8s_openapi::api::{
+    core::v1::{Node, PersistentVolume, PersistentVolumeClaim},
+    storage::v1::StorageClass,
+};
+use kube::{Client, ResourceExt};
+use serde_json::json;
+
+use self::plan::{FINALIZER, ProvisionAction, ReclaimAction};
+use crate::{
+    framework::{
+        CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, error_message, is_conflict,
+        is_not_found, spawn_workers,
+    },
+    missing_nodes::{MissingNodes, NodeState},
+    nodelifecycle::plan::readiness,
+    persistentvolume::plan::{SELECTED_NODE, class_of_claim},
+    pvprotection,
+};
+
+const NAME: &str = "local-volume-provisioner";
+/// Index of PVs by the node that holds their data.
+const BY_NODE: &str = "local-volume-node";
+/// Removing a large directory is slow, so several removals run concurrently.
+const RECLAIM_WORKERS: usize = 4;
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+enum Work {
+    Class,
+    Claim(Key),
+}
+
+struct Provisioner {
+    client: Client,
+    nodes: Informer<Node>,
+    classes: CachedApi<StorageClass>,
+    claims: CachedApi<PersistentVolumeClaim>,
+    volumes: CachedApi<PersistentVolume>,
+    missing: MissingNodes,
+    recorder: Recorder,
+}
+
+/// Starts the local volume provisioner.
+pub fn start(context: &Context) {
+    let (client, recorder) = context.client_and_recorder(NAME);
+    let (nodes, classes) = (context.informers.of::<Node>(), context.informers.of::<StorageClass>());
+    let (claims, volumes) =
+        (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<PersistentVolume>());
+    volumes.add_index(BY_NODE, |volume| volume.annotations().get(NODE).cloned().into_iter().collect());
+    let (provision_queue, reclaim_queue) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
+
+    let (node_queue, node_reclaim_queue, volume_cache) =
+        (provision_queue.clone(), reclaim_queue.clone(), volumes.clone());
+    nodes.on_change(move |change| {
+        let relevant_state = |node: &Arc<Node>| (plan::volumes_dir(node).is_some(), readiness(node) == "True");
+        if change.old.as_ref().map(relevant_state) != change.new.as_ref().map(relevant_state) {
+            node_queue.add(Work::Class);
+            let on_node = volume_cache.by_index(BY_NODE, &change.object().name_any());
+            on_node.iter().for_each(|volume| node_reclaim_queue.add(Key::of(&**volume)));
+        }
+    });
+
+    let (class_queue, claim_cache) = (provision_queue.clone(), claims.clone());
+    classes.on_change(move |_| {
+        class_queue.add(Work::Class);
+        let selected = claim_cache.list().into_iter().filter(|claim| plan::selected_node(claim).is_some());
+        selected.for_each(|claim| class_queue.add(Work::Claim(Key::of(&*claim))));
+    });
+
+    let claim_queue = provision_queue.clone();
+    claims.on_change(move |change| claim_queue.add(Work::Claim(Key::of(&**change.object()))));
+    let (deleted_queue, volume_queue) = (provision_queue.clone(), reclaim_queue.clone());
+    volumes.on_change(move |change| {
+        volume_queue.add(Key::of(&**change.object()));
+        if let Some(key) = claim_of(change.object()).filter(|_| change.new.is_none()) {
+            deleted_queue.add(Work::Claim(key));
+        }
+    });
+
+    let provisioner = Arc::new(Provisioner {
+        nodes,
+        classes: CachedApi::new(client.clone(), classes, context.clock.clone()),
+        claims: CachedApi::new(client.clone(), claims, context.clock.clone()),
+        volumes: CachedApi::new(client.clone(), volumes, context.clock.clone()),
+        missing: MissingNodes::new(client.clone(), context.clock.clone()),
+        client,
+        recorder,
+    });
+    let worker = provisioner.clone();
+    spawn_workers(context, NAME, 1, &provision_queue, move |work| {
+        let worker = worker.clone();
+        async move {
+            match work {
+                Work::Class => worker.ensure_storage_class().await?,
+                Work::Claim(key) => worker.provision(&key).await?,
+            }
+            Ok(Outcome::Done)
+        }
+    });
+
+    spawn_workers(context, NAME, RECLAIM_WORKERS, &reclaim_queue, move |key| {
+        let provisioner = provisioner.clone();
+        async move { provisioner.reclaim(&key).await }
+    });
+}
+
+/// Returns the key of the PVC in a PV's `claimRef`.
+fn claim_of(volume: &PersistentVolume) -> Option<Key> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    Some(Key::new(claim.namespace.as_deref()?, claim.name.as_deref()?))
+}
+
+impl Provisioner {
+    /// Creates the `local` StorageClass if it is needed.
+    async fn ensure_storage_class(&self) -> Result<(), SyncError> {
+        let Some(class) = plan::class(&self.nodes.list(), &self.classes.cache().list()) else { return Ok(()) };
+        match self.classes.create("", &class).await {
+            Err(error) if !is_conflict(&error) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    async fn provision(&self, key: &Key) -> Result<(), SyncError> {
+        let Some(claim) = self.claims.cache().get(key) else { return Ok(()) };
+        let class = class_of_claim(&claim).and_then(|name| self.classes.cache().get(&Key::new("", name)));
+        let node = plan::selected_node(&claim).and_then(|name| self.nodes.get(&Key::new("", name.as_str())));
+        let failed = |cause: &str| {
+            let class = class_of_claim(&claim).unwrap_or_default();
+            let message = format!("failed to provision volume with StorageClass {class:?}: {cause}");
+            self.recorder.warning(&*claim, "ProvisioningFailed", message);
+        };
+
+        match plan::provision(&claim, class.as_deref(), node.as_deref()) {
+            ProvisionAction::Skip => {}
+            ProvisionAction::Reject(cause) => failed(&cause),
+            ProvisionAction::Reschedule(cause) => {
+                failed(&cause);
+                let annotations = json!({SELECTED_NODE: null});
+                let patch = json!({"metadata": {"uid": claim.metadata.uid, "annotations": annotations}});
+                self.claims.patch(key, &patch).await?;
+            }
+            ProvisionAction::Create(volume) => {
+                let name = volume.name_any();
+                if self.volumes.cache().get(&Key::of(&*volume)).is_some() {
+                    return Ok(());
+                }
+
+                let message = format!("External provisioner is provisioning volume for claim \"{key}\"");
+                self.recorder.normal(&*claim, "Provisioning", message);
+
+                match self.volumes.create("", &volume).await {
+                    Err(error) if !is_conflict(&error) => {
+                        failed(&error_message(&error));
+                        return Err(error.into());
+                    }
+                    _ => {
+                        let message = format!("Successfully provisioned volume {name}");
+                        self.recorder.normal(&*claim, "ProvisioningSucceeded", message);
+                    }
+                }
+            }
+        }
+
+        Ok(())
+    }
+
+    async fn reclaim(&self, key: &Key) -> Result<Outcome, SyncError> {
+        let Some(volume) = self.volumes.cache().get(key) else { return Ok(Outcome::Done) };
+        let name = match plan::reclaim(&volume) {
+            ReclaimAction::Skip => return Ok(Outcome::Done),
+            ReclaimAction::RemoveFinalizer => {
+                self.remove_finalizer(&volume).await?;
+                return Ok(Outcome::Done);
+            }
+            ReclaimAction::Remove(node) => node,
+        };
+
+        if self.is_claimed(&volume).await? {
+            return Ok(Outcome::Done);
+        }
+
+        let failed = |cause: String| self.recorder.warning(&*volume, "VolumeFailedDelete", cause);
+        match self.nodes.get(&Key::new("", name)) {
+            Some(node) => {
+                self.missing.forget(name);
+                if readiness(&node) != "True" {
+                    failed(format!(
+                        "node {name:?} is not ready; the volume's data will be removed when it is ready again"
+                    ));
+                    return Ok(Outcome::Done);
+                }
+                if let Err(error) = self.remove_directory(name, key).await {
+                    failed(format!("failed to remove the volume's data from node {name:?}: {}", error_message(&error)));
+                    return Err(error.into());
+                }
+            }
+            None => match self.missing.check(name).await? {
+                NodeState::Quarantined(time) => return Ok(Outcome::RequeueAfter(time)),
+                NodeState::Exists => return Ok(Outcome::Done),
+                NodeState::Deleted => {
+                    failed(format!("node {name:?} was deleted; the volume's data remains on its disk"))
+                }
+            },
+        }
+
+        self.remove_finalizer(&volume).await?;
+        self.volumes.delete(&volume).await?;
+        Ok(Outcome::Done)
+    }
+
+    /// Returns whether the PV's claim still exists. Reads from the API server, because a stale cache must not cause
+    /// data loss.
+    async fn is_claimed(&self, volume: &PersistentVolume) -> Result<bool, SyncError> {
+        let Some(key) = claim_of(volume) else { return Ok(false) };
+        let uid = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
+        match self.claims.get(&key).await {
+            Err(error) if is_not_found(&error) => Ok(false),
+            claim => Ok(claim?.metadata.uid.as_ref() == uid),
+        }
+    }
+
+    async fn remove_directory(&self, node: &str, volume: &Key) -> kube::Result<()> {
+        let request = http::Request::delete(format!("/api/v1/nodes/{node}/proxy{PATH}/{volume}"));
+        let request = request.body(Vec::new()).map_err(kube::Error::HttpError)?;
+        self.client.request_text(request).await.map(drop)
+    }
+
+    /// Removes the provisioner's finalizer from a PV.
+    async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), SyncError> {
+        let Some(finalizers) = pvprotection::plan::plan(FINALIZER, volume.finalizers(), true, false) else {
+            return Ok(());
+        };
+        let patch =
+            json!({"metadata": {"resourceVersion": volume.metadata.resource_version, "finalizers": finalizers}});
+        match self.volumes.patch(&Key::of(volume), &patch).await {
+            Err(error) if !is_not_found(&error) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}

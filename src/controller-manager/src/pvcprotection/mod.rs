@@ -1,0 +1,63 @@
+//! The PVC protection controller. Blocks the deletion of a PVC while a scheduled Pod uses it.
+
+pub mod plan;
+
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use kube::ResourceExt;
+
+use crate::{
+    framework::{CachedApi, Change, Context, Informer, Key, Outcome, Queue, is_not_found, spawn_workers},
+    pvprotection,
+};
+
+const NAME: &str = "pvc-protection-controller";
+const FINALIZER: &str = "kubernetes.io/pvc-protection";
+/// Index of Pods by the `namespace/name` of their PVCs.
+pub(crate) const BY_CLAIM: &str = "claim";
+
+/// Adds the [`BY_CLAIM`] index.
+pub(crate) fn index_by_claim(pods: &Informer<Pod>) {
+    pods.add_index(BY_CLAIM, |pod| {
+        let namespace = pod.namespace().unwrap_or_default();
+        plan::claim_names(pod).map(|claim| format!("{namespace}/{claim}")).collect()
+    });
+}
+
+/// Starts the PVC protection controller.
+pub fn start(context: &Context) {
+    let (client, _) = context.client_and_recorder(NAME);
+    let (claims, pods) = (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<Pod>());
+    index_by_claim(&pods);
+    let queue = Queue::new(context.clock.clone());
+    let claim_queue = queue.clone();
+    claims.on_change(move |change| claim_queue.add(Key::of(&**change.object())));
+
+    let pod_queue = queue.clone();
+    pods.on_change(move |Change { old, new }| {
+        if let Some(old) = old
+            && new.as_deref().is_none_or(plan::is_shut_down)
+        {
+            let namespace = old.namespace().unwrap_or_default();
+            plan::claim_names(old).for_each(|claim| pod_queue.add(Key::new(namespace.as_str(), claim)));
+        }
+    });
+
+    let claims = CachedApi::new(client, claims, context.clock.clone());
+    spawn_workers(context, NAME, 1, &queue, move |key: Key| {
+        let (claims, pods) = (claims.clone(), pods.clone());
+        async move {
+            let Some(claim) = claims.cache().get(&key) else { return Ok(Outcome::Done) };
+            let in_use = pods.by_index(BY_CLAIM, &key.to_string()).iter().any(|pod| plan::uses(pod, &claim));
+            let deleting = claim.metadata.deletion_timestamp.is_some();
+            let Some(finalizers) = pvprotection::plan::plan(FINALIZER, claim.finalizers(), deleting, in_use) else {
+                return Ok(Outcome::Done);
+            };
+            let mut updated = PersistentVolumeClaim::clone(&claim);
+            updated.metadata.finalizers = Some(finalizers);
+            match claims.replace(&updated).await {
+                Err(error) if !is_not_found(&error) => Err(error.into()),
+                _ => Ok(Outcome::Done),
+            }
+        }
+    });
+}

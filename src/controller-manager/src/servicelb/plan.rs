@@ -1,0 +1,496 @@
+//! Assigns nodes to LoadBalancer Services and explains why other nodes cannot serve them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use apimachinery::load_balancer::{CLASS, CONDITION, OFFER, Offer, port_name};
+use k8s_openapi::{
+    api::core::v1::{LoadBalancerIngress, Node, PortStatus, Service, ServicePort},
+    apimachinery::pkg::apis::meta::v1::{Condition, Time},
+};
+use kube::ResourceExt;
+use serde_json::{Value, json};
+
+use super::restrictions;
+use crate::{
+    framework::{Key, Severity},
+    nodelifecycle::plan::readiness,
+};
+
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+const NO_NODES: &str = "There are no available nodes for LoadBalancer";
+/// Part of the condition message for a port conflict. [`plan`] matches on it in stored conditions, so it must not
+/// change.
+const PORT_CONFLICT: &str = "of the nodes belongs to the Service";
+/// Maximum number of rejecting nodes named in a message.
+const MAX_NAMED_NODES: usize = 3;
+
+/// A node that advertises load balancer support.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CandidateNode {
+    name: String,
+    address: String,
+    /// Whether the node is ready, not excluded and not being deleted.
+    is_usable: bool,
+    offer: Offer,
+}
+
+impl CandidateNode {
+    /// Returns `None` if the node does not advertise support or has no internal IP.
+    pub fn of(node: &Node) -> Option<Self> {
+        let offer = Offer::parse(node.annotations().get(OFFER)?)?;
+        let status = node.status.as_ref()?;
+        let address = status.addresses.iter().flatten().find(|address| address.type_ == "InternalIP")?;
+        let is_usable = readiness(node) == "True"
+            && !node.labels().contains_key(EXCLUDED)
+            && node.metadata.deletion_timestamp.is_none();
+        Some(Self { name: node.name_any(), address: address.address.clone(), is_usable, offer })
+    }
+}
+
+/// The nodes assigned to a Service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Assignment {
+    /// The IPs of the nodes that serve it.
+    pub addresses: Vec<String>,
+    /// Why some or all nodes cannot serve it. Empty if there is no problem.
+    pub problem: String,
+}
+
+/// Returns whether this controller handles the Service or has handled it before.
+pub fn is_relevant(service: &Service) -> bool {
+    is_handled(service) || condition(service).is_some()
+}
+
+fn is_handled(service: &Service) -> bool {
+    let Some(spec) = service.spec.as_ref().filter(|_| service.metadata.deletion_timestamp.is_none()) else {
+        return false;
+    };
+    spec.type_.as_deref() == Some("LoadBalancer")
+        && spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS)
+}
+
+/// Returns whether this is a handled Service with `externalTrafficPolicy: Local`.
+pub fn is_local(service: &Service) -> bool {
+    let policy = service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref());
+    is_handled(service) && policy == Some("Local")
+}
+
+/// Returns a Service's node ports, in the form `30080/TCP`.
+pub fn node_ports(service: &Service) -> Vec<String> {
+    ports(service).filter_map(|port| Some(name(port, port.node_port?))).collect()
+}
+
+fn ports(service: &Service) -> impl Iterator<Item = &ServicePort> {
+    service.spec.iter().flat_map(|spec| spec.ports.iter().flatten())
+}
+
+fn name(port: &ServicePort, number: i32) -> String {
+    port_name(transport(port), u16::try_from(number).unwrap_or_default())
+}
+
+fn transport(port: &ServicePort) -> &str {
+    port.protocol.as_deref().unwrap_or("TCP")
+}
+
+fn condition(service: &Service) -> Option<&Condition> {
+    service.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == CONDITION)
+}
+
+fn ingress(service: &Service) -> &[LoadBalancerIngress] {
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default()
+}
+
+/// Returns the ingress IPs that this controller assigned to a Service.
+fn addresses(service: &Service) -> Vec<&str> {
+    let assigned = ingress(service).iter().filter(|_| condition(service).is_some());
+    assigned.filter_map(|entry| entry.ip.as_deref()).collect()
+}
+
+/// Returns the status entry for an assigned port.
+fn port_status(port: &ServicePort) -> PortStatus {
+    PortStatus { port: port.port, protocol: transport(port).to_owned(), error: None }
+}
+
+/// Returns the ports that are assigned to a Service and still in its spec.
+fn held_ports(service: &Service) -> impl Iterator<Item = String> {
+    let own = ingress(service).first().filter(|_| is_handled(service) && condition(service).is_some());
+    let all = own.and_then(|own| own.ports.as_deref()).unwrap_or_default();
+    ports(service).filter(move |port| all.contains(&port_status(port))).map(|port| name(port, port.port))
+}
+
+/// Returns the assignment of each Service, or `None` for a Service that this controller does not serve.
+///
+/// Each port belongs to one Service. The holder keeps it even while no node is available, so that traffic is not
+/// interrupted when an older Service becomes a LoadBalancer or changes its ports. A free port goes to the oldest
+/// waiting Service.
+///
+/// `has_node_port` returns the Service that uses a port as a node port, and `nodes_with_endpoints` the nodes on which a Service has
+/// ready endpoints.
+pub fn plan(
+    mut services: Vec<Arc<Service>>,
+    hosts: &[CandidateNode],
+    has_node_port: impl Fn(&str) -> Option<Key>,
+    nodes_with_endpoints: impl Fn(&Key) -> BTreeSet<String>,
+) -> Vec<(Arc<Service>, Option<Assignment>)> {
+    services.sort_by_cached_key(|service| {
+        let since = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let is_waiting = condition(service).is_none_or(|condition| condition.message.contains(PORT_CONFLICT));
+        (is_waiting, since, Key::of(&**service))
+    });
+
+    let mut taken: BTreeMap<String, Key> = BTreeMap::new();
+    for service in &services {
+        for port in held_ports(service) {
+            taken.entry(port).or_insert_with(|| Key::of(&**service));
+        }
+    }
+
+    let mut decide = |service: &Service| {
+        if hosts.is_empty() || !is_handled(service) {
+            return None;
+        }
+
+        if let Some(annotation) = restrictions::unenforceable(service) {
+            let problem = format!(
+                "the annotation {annotation} restricts access and is not supported; set spec.loadBalancerSourceRanges instead"
+            );
+            return Some(Assignment { addresses: Vec::new(), problem });
+        }
+
+        let key = Key::of(service);
+        let requested: Vec<String> = ports(service).map(|port| name(port, port.port)).collect();
+        let other = |port: &String| {
+            let owner = taken.get(port).cloned().into_iter().chain(has_node_port(port)).find(|owner| *owner != key)?;
+            Some(format!("port {port} {PORT_CONFLICT} {owner}"))
+        };
+        if let Some(problem) = requested.iter().find_map(other) {
+            return Some(Assignment { addresses: Vec::new(), problem });
+        }
+
+        taken.extend(requested.into_iter().map(|port| (port, key.clone())));
+        Some(choose(service, hosts, || nodes_with_endpoints(&key)))
+    };
+
+    services
+        .into_iter()
+        .map(|service| {
+            let assignment = decide(&service);
+            (service, assignment)
+        })
+        .collect()
+}
+
+/// Selects the nodes for a Service that has no port conflict.
+fn choose(
+    service: &Service,
+    hosts: &[CandidateNode],
+    nodes_with_endpoints: impl Fn() -> BTreeSet<String>,
+) -> Assignment {
+    let none = |problem: String| Assignment { addresses: Vec::new(), problem };
+    let mut hosts: Vec<&CandidateNode> = hosts.iter().filter(|host| host.is_usable).collect();
+    if hosts.is_empty() {
+        return none(NO_NODES.to_owned());
+    }
+
+    let requested_ip = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()).unwrap_or_default();
+    hosts.retain(|host| requested_ip.is_empty() || host.address == requested_ip);
+    if hosts.is_empty() {
+        return none(format!("no eligible node has the address {requested_ip} (spec.loadBalancerIP)"));
+    }
+
+    if is_local(service) {
+        let nodes_with_endpoints = nodes_with_endpoints();
+        hosts.retain(|host| nodes_with_endpoints.contains(&host.name));
+        if hosts.is_empty() {
+            return none("no eligible node has a ready endpoint (spec.externalTrafficPolicy: Local)".to_owned());
+        }
+    }
+
+    let (mut addresses, mut rejections) = (BTreeSet::new(), BTreeSet::new());
+    for host in hosts {
+        let refusal = ports(service).find_map(|port| {
+            let cause = host.offer.refusal(transport(port), u16::try_from(port.port).unwrap_or_default())?;
+            Some(format!("node {} cannot listen on {}: {cause}", host.name, name(port, port.port)))
+        });
+        match refusal {
+            None => drop(addresses.insert(host.address.clone())),
+            Some(refusal) => drop(rejections.insert(refusal)),
+        }
+    }
+
+    let unnamed = rejections.len().saturating_sub(MAX_NAMED_NODES);
+    let mut problem = rejections.into_iter().take(MAX_NAMED_NODES).collect::<Vec<_>>().join("; ");
+    if unnamed > 0 {
+        problem += &format!("; and {unnamed} more");
+    }
+    Assignment { addresses: addresses.into_iter().collect(), problem }
+}
+
+/// Returns the status patch for an assignment, or `None` if the status is up to date.
+pub fn patch(service: &Service, assignment: Option<&Assignment>, now: Time) -> Option<Value> {
+    let current = service.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    let before = condition(service);
+    let mut conditions: Vec<Condition> = current.iter().filter(|entry| entry.type_ != CONDITION).cloned().collect();
+    let desired = match assignment {
+        // Keep ingress entries that another controller has written.
+        None if before.is_some() => {
+            ingress(service).iter().filter(|entry| entry.ip_mode.as_deref() != Some("Proxy")).cloned().collect()
+        }
+        None => return None,
+        Some(assignment) => {
+            let (status, reason) =
+                if assignment.addresses.is_empty() { ("False", "Pending") } else { ("True", "Ensured") };
+            let since =
+                before.filter(|before| before.status == status).map(|before| before.last_transition_time.clone());
+            conditions.push(Condition {
+                type_: CONDITION.to_owned(),
+                status: status.to_owned(),
+                reason: reason.to_owned(),
+                message: assignment.problem.clone(),
+                last_transition_time: since.unwrap_or(now),
+                observed_generation: None,
+            });
+
+            // Not `VIP`: this is a node's own IP, so other nodes must not intercept traffic to it.
+            let entry = |address: &String| LoadBalancerIngress {
+                ip: Some(address.clone()),
+                ip_mode: Some("Proxy".to_owned()),
+                ports: Some(ports(service).map(port_status).collect()),
+                ..Default::default()
+            };
+            assignment.addresses.iter().map(entry).collect::<Vec<_>>()
+        }
+    };
+    if desired == ingress(service) && condition_of(&conditions) == before {
+        return None;
+    }
+
+    Some(json!({
+        "metadata": {"resourceVersion": service.metadata.resource_version},
+        "status": {
+            "loadBalancer": {"ingress": Some(desired).filter(|desired| !desired.is_empty())},
+            "conditions": Some(conditions).filter(|conditions| !conditions.is_empty()),
+        },
+    }))
+}
+
+fn condition_of(conditions: &[Condition]) -> Option<&Condition> {
+    conditions.iter().find(|condition| condition.type_ == CONDITION)
+}
+
+/// Returns the events for moving a Service from its current status to `assignment`. Reasons and messages match upstream's
+/// service controller.
+pub fn events(service: &Service, assignment: Option<&Assignment>) -> Vec<(Severity, &'static str, String)> {
+    let (before, previous_ips) = (condition(service), addresses(service));
+    let mut events = Vec::new();
+    let mut push = |severity, reason, message: &str| events.push((severity, reason, message.to_owned()));
+    let Some(Assignment { addresses, problem }) = assignment else {
+        push(Severity::Normal, "DeletedLoadBalancer", "Deleted load balancer");
+        return events;
+    };
+
+    if before.is_none() {
+        push(Severity::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
+    }
+
+    match (previous_ips.is_empty(), addresses.is_empty()) {
+        (true, false) => push(Severity::Normal, "EnsuredLoadBalancer", "Ensured load balancer"),
+        (false, false) if previous_ips != *addresses => {
+            push(Severity::Normal, "UpdatedLoadBalancer", "Updated load balancer with new hosts");
+        }
+        _ => {}
+    }
+
+    if !problem.is_empty() && before.is_none_or(|before| before.message != *problem) {
+        match problem.as_str() {
+            NO_NODES => push(Severity::Warning, "UnAvailableLoadBalancer", NO_NODES),
+            problem => {
+                push(Severity::Warning, "SyncLoadBalancerFailed", &format!("Error syncing load balancer: {problem}"));
+            }
+        }
+    }
+    events
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use serde_json::from_value;
+
+    use super::*;
+
+    fn node(name: &str, address: &str, offer: Option<&str>, ready: &str) -> Node {
+        let annotations = offer.map(|offer| json!({OFFER: offer}));
+        from_value(json!({
+            "metadata": {"name": name, "annotations": annotations},
+            "status": {"addresses": [{"type": "Hostname", "address": name}, {"type": "InternalIP", "address": address}],
+                       "conditions": [{"type": "Ready", "status": ready}]},
+        }))
+        .expect("a Node")
+    }
+
+    fn hosts(nodes: &[Node]) -> Vec<CandidateNode> {
+        nodes.iter().filter_map(CandidateNode::of).collect()
+    }
+
+    fn two_usable_hosts() -> Vec<CandidateNode> {
+        let refused = r#"{"firstPort":1,"refused":{"81/TCP":"address in use"}}"#;
+        hosts(&[
+            node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "True"),
+            node("b", "10.0.0.2", Some(refused), "True"),
+            node("foreign", "10.0.0.3", None, "True"),
+            node("not-ready", "10.0.0.4", Some(r#"{"firstPort":1}"#), "Unknown"),
+        ])
+    }
+
+    fn service(name: &str, second: i64, port: u16, overrides: Value) -> Arc<Service> {
+        let mut spec = json!({"type": "LoadBalancer", "ports": [{"port": port, "protocol": "TCP"}]});
+        spec.as_object_mut().expect("an object").extend(overrides.as_object().expect("an object").clone());
+        let since = Timestamp::from_second(second).expect("a small number").to_string();
+        let metadata = json!({"namespace": "n", "name": name, "creationTimestamp": since, "resourceVersion": "7"});
+        Arc::new(from_value(json!({"metadata": metadata, "spec": spec})).expect("a Service"))
+    }
+
+    fn planned(services: &[Arc<Service>], hosts: &[CandidateNode]) -> BTreeMap<String, Option<Assignment>> {
+        let node_port = |port: &str| (port == "30080/TCP").then(|| Key::new("n", "exposed"));
+        let nodes_with_endpoints = |key: &Key| (&*key.name == "near").then(|| "b".to_owned()).into_iter().collect();
+        let all = plan(services.to_vec(), hosts, node_port, nodes_with_endpoints);
+        all.into_iter().map(|(service, assignment)| (service.name_any(), assignment)).collect()
+    }
+
+    fn assign(service: Arc<Service>, hosts: &[CandidateNode]) -> Assignment {
+        planned(&[service], hosts).into_values().next().flatten().expect("the Service has an assignment")
+    }
+
+    /// The Service as the API server has it after the patch.
+    fn patched(service: &Service, assignment: Option<&Assignment>, second: i64) -> Arc<Service> {
+        let now = Time(Timestamp::from_second(second).expect("a small number"));
+        let mut object = serde_json::to_value(service).expect("JSON");
+        json_patch::merge(&mut object, &patch(service, assignment, now).expect("the status needs an update"));
+        Arc::new(from_value(object).expect("a Service"))
+    }
+
+    #[test]
+    fn ready_nodes_that_advertise_support_are_assigned() {
+        let all = assign(service("web", 1, 80, json!({})), &two_usable_hosts());
+        assert_eq!(all, Assignment { addresses: vec!["10.0.0.1".into(), "10.0.0.2".into()], problem: String::new() });
+        let some = assign(service("web", 1, 81, json!({})), &two_usable_hosts());
+        assert_eq!(some.addresses, ["10.0.0.1"]);
+        assert_eq!(some.problem, "node b cannot listen on 81/TCP: address in use");
+        let not_ready = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
+        assert_eq!(assign(service("web", 1, 80, json!({})), &not_ready).problem, NO_NODES);
+        let mut excluded = node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "True");
+        excluded.labels_mut().insert(EXCLUDED.to_owned(), String::new());
+        assert_eq!(assign(service("web", 1, 80, json!({})), &hosts(&[excluded])).problem, NO_NODES);
+    }
+
+    #[test]
+    fn service_spec_restricts_eligible_nodes() {
+        let choose = |name: &str, overrides: Value| assign(service(name, 1, 80, overrides), &two_usable_hosts());
+        assert_eq!(choose("web", json!({"loadBalancerIP": "10.0.0.2"})).addresses, ["10.0.0.2"]);
+        assert!(choose("web", json!({"loadBalancerIP": "10.0.0.4"})).problem.contains("10.0.0.4"));
+        assert_eq!(choose("near", json!({"externalTrafficPolicy": "Local"})).addresses, ["10.0.0.2"]);
+        assert!(choose("web", json!({"externalTrafficPolicy": "Local"})).problem.contains("ready endpoint"));
+        assert_eq!(choose("web", json!({"loadBalancerClass": CLASS})).addresses.len(), 2);
+    }
+
+    #[test]
+    fn private_load_balancer_is_pending_until_it_has_source_ranges() {
+        for (key, value, is_private) in [
+            ("service.beta.kubernetes.io/aws-load-balancer-internal", "0.0.0.0/0", true),
+            ("service.beta.kubernetes.io/aws-load-balancer-scheme", "internal", true),
+            ("service.beta.kubernetes.io/aws-load-balancer-scheme", "internet-facing", false),
+            ("service.beta.kubernetes.io/azure-load-balancer-internal", "true", true),
+            ("service.beta.kubernetes.io/azure-load-balancer-internal", "false", false),
+            ("networking.gke.io/load-balancer-type", "Internal", true),
+            ("service.beta.kubernetes.io/do-loadbalancer-allow-rules", "cidr:10.0.0.0/8", true),
+        ] {
+            let assign_with = |overrides: Value| {
+                let mut service = (*service("web", 1, 80, overrides)).clone();
+                service.annotations_mut().insert(key.to_owned(), value.to_owned());
+                assign(Arc::new(service), &two_usable_hosts())
+            };
+
+            let Assignment { addresses, problem } = assign_with(json!({}));
+            assert_eq!((addresses.is_empty(), problem.contains(key)), (is_private, is_private), "{key}={value}");
+            assert_eq!(assign_with(json!({"loadBalancerSourceRanges": ["10.0.0.0/8"]})).addresses.len(), 2);
+        }
+    }
+
+    #[test]
+    fn service_is_ignored_with_foreign_class_or_no_supporting_node() {
+        let foreign = service("web", 1, 80, json!({"loadBalancerClass": "example.com/other"}));
+        assert!(!is_relevant(&foreign));
+        assert_eq!(planned(&[foreign], &two_usable_hosts())["web"], None);
+        let pending = service("web", 1, 80, json!({}));
+        let none = hosts(&[node("foreign", "10.0.0.3", None, "True")]);
+        assert_eq!(planned(std::slice::from_ref(&pending), &none)["web"], None);
+        assert_eq!(patch(&pending, None, Time(Timestamp::UNIX_EPOCH)), None);
+    }
+
+    #[test]
+    fn free_port_goes_to_oldest_service_and_holder_keeps_it() {
+        let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
+        let first = planned(&[younger.clone(), older.clone()], &two_usable_hosts());
+        assert_eq!(first["older"].as_ref().map(|assignment| assignment.addresses.len()), Some(2));
+        let pending_assignment = first["younger"].as_ref().expect("the Service has an assignment");
+        assert_eq!(pending_assignment.problem, "port 80/TCP of the nodes belongs to the Service n/older");
+        assert!(pending_assignment.addresses.is_empty());
+        let alone = planned(std::slice::from_ref(&younger), &two_usable_hosts());
+        let holder = patched(&younger, alone["younger"].as_ref(), 3);
+        let then = planned(&[holder, older], &two_usable_hosts());
+        assert!(then["older"].as_ref().is_some_and(|assignment| assignment.problem.ends_with("n/younger")));
+        assert!(assign(service("web", 1, 30_080, json!({})), &two_usable_hosts()).problem.ends_with("n/exposed"));
+    }
+
+    #[test]
+    fn holder_keeps_port_across_port_changes_and_node_outages() {
+        let settled = |service: Arc<Service>, hosts: &[CandidateNode]| {
+            patched(&service, Some(&assign(service.clone(), hosts)), 3)
+        };
+        let keeps = |younger: Arc<Service>, older: Arc<Service>| {
+            planned(&[younger, older], &two_usable_hosts())["older"]
+                .as_ref()
+                .is_some_and(|older| older.problem.ends_with("n/younger"))
+        };
+        let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
+        let status = settled(service("older", 1, 8080, json!({})), &two_usable_hosts()).status.clone();
+        assert!(keeps(settled(younger.clone(), &two_usable_hosts()), Arc::new(Service { status, ..(*older).clone() })));
+
+        let not_ready = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
+        assert!(keeps(settled(younger, &not_ready), older));
+    }
+
+    #[test]
+    fn status_lists_assigned_nodes_and_is_written_once() {
+        let reasons = |service: &Service, assignment: Option<&Assignment>| -> Vec<&str> {
+            events(service, assignment).into_iter().map(|(_, reason, _)| reason).collect()
+        };
+        let new = service("web", 1, 80, json!({}));
+        let pending_assignment = Assignment { addresses: Vec::new(), problem: "why".to_owned() };
+        let active_assignment = Assignment { addresses: vec!["10.0.0.1".to_owned()], problem: String::new() };
+        let moved = Assignment { addresses: vec!["10.0.0.2".to_owned()], problem: String::new() };
+
+        assert_eq!(reasons(&new, Some(&pending_assignment)), ["EnsuringLoadBalancer", "SyncLoadBalancerFailed"]);
+        let waiting = patched(&new, Some(&pending_assignment), 1);
+        assert_eq!(patch(&waiting, Some(&pending_assignment), Time(Timestamp::MAX)), None);
+        assert!(ingress(&waiting).is_empty());
+
+        assert_eq!(reasons(&waiting, Some(&active_assignment)), ["EnsuredLoadBalancer"]);
+        let working = patched(&waiting, Some(&active_assignment), 2);
+        assert_eq!(addresses(&working), ["10.0.0.1"]);
+        assert_eq!(ingress(&working)[0].ip_mode.as_deref(), Some("Proxy"));
+
+        assert_eq!(reasons(&working, Some(&moved)), ["UpdatedLoadBalancer"]);
+        let since = |service: &Service| condition(service).map(|condition| condition.last_transition_time.clone());
+        assert_eq!(since(&patched(&working, Some(&moved), 3)), since(&working));
+
+        assert_eq!(reasons(&working, None), ["DeletedLoadBalancer"]);
+        let released = patched(&working, None, 4);
+        assert!(ingress(&released).is_empty() && condition(&released).is_none());
+    }
+}

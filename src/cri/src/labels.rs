@@ -1,0 +1,54 @@
+//! Labels and annotations that the kubelet puts on sandboxes, containers and images.
+//!
+//! Keys outside `coracle.dev/` are Kubernetes' own, so tools such as crictl show Pods by name. A restarted kubelet
+//! rebuilds its state from them, and the runtime reads from them what CRI has no field for.
+
+/// Label: the Pod's name.
+pub const POD_NAME: &str = "io.kubernetes.pod.name";
+/// Label: the Pod's namespace.
+pub const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
+/// Label: the Pod's UID.
+pub const POD_UID: &str = "io.kubernetes.pod.uid";
+/// Label: the container's name in the Pod spec.
+pub const CONTAINER_NAME: &str = "io.kubernetes.container.name";
+/// Annotation: the hash of the container's spec.
+pub const CONTAINER_HASH: &str = "io.kubernetes.container.hash";
+/// Annotation: the container's restart count, including the restart that created this instance.
+pub const CONTAINER_RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
+/// Annotation: the container's `terminationMessagePath`.
+pub const CONTAINER_TERMINATION_MESSAGE_PATH: &str = "io.kubernetes.container.terminationMessagePath";
+/// Annotation: `File` or `FallbackToLogsOnError`.
+pub const CONTAINER_TERMINATION_MESSAGE_POLICY: &str = "io.kubernetes.container.terminationMessagePolicy";
+/// Annotation: `containers[].ports` as JSON. This is the runtime's only source for them.
+pub const CONTAINER_PORTS: &str = "io.kubernetes.container.ports";
+/// Annotation: the container's preStop hook, as JSON.
+pub const CONTAINER_PRE_STOP_HANDLER: &str = "io.kubernetes.container.preStopHandler";
+/// Annotation: the Pod's deletion grace period.
+pub const POD_DELETION_GRACE_PERIOD: &str = "io.kubernetes.pod.deletionGracePeriod";
+/// Annotation: the Pod's termination grace period.
+pub const POD_TERMINATION_GRACE_PERIOD: &str = "io.kubernetes.pod.terminationGracePeriod";
+/// Pod annotation: when this kubelet first saw the Pod.
+pub const CONFIG_SEEN: &str = "kubernetes.io/config.seen";
+/// Pod annotation: the Pod's source, which is `api` for the API server.
+pub const CONFIG_SOURCE: &str = "kubernetes.io/config.source";
+/// Sandbox annotation: a JSON list of the images of all the Pod's containers, so that the runtime can prepare the
+/// sandbox for Wasm or Linux containers. Coracle extension.
+pub const POD_IMAGES: &str = "coracle.dev/images";
+/// `PullImage` annotation: import this file on the node (a `.wasm` file or an OCI archive) under the image's name
+/// instead of pulling. Without a name, all images keep the names that they have in the archive, and the response's
+/// `image_ref` has a line `NAME ID` for each. Coracle extension.
+pub const IMPORT_FILE: &str = "coracle.dev/import-file";
+/// Key in the verbose `ImageStatus` info during a pull or import: an encoded [`crate::PullProgress`]. Coracle extension.
+pub const PULL_PROGRESS: &str = "coracle.dev/pull-progress";
+/// Key in the verbose `ImageStatus` info of a Wasm image: the imports and exports of its binaries, as a JSON object by
+/// name. Coracle extension.
+pub const IMAGE_INTERFACES: &str = "coracle.dev/interfaces";
+/// Image volume annotation: the `subPath` to mount. CRI has no field for it before Kubernetes 1.33. Coracle extension.
+pub const IMAGE_SUB_PATH: &str = "coracle.dev/image-part";
+/// Pod annotation: how many requests one instance of an HTTP component may serve in sequence. By default each request
+/// gets a fresh instance. Coracle extension.
+pub const REQUESTS_PER_INSTANCE: &str = "coracle.dev/requests-per-instance";
+/// Pod annotation: how many of those requests one instance of a WASI 0.3 component may serve at once. Coracle extension.
+pub const CONCURRENT_REQUESTS_PER_INSTANCE: &str = "coracle.dev/concurrent-requests-per-instance";
+/// Pod annotation: how long an HTTP component may take to start a response. Coracle extension.
+pub const REQUEST_TIMEOUT_SECONDS: &str = "coracle.dev/request-timeout-seconds";

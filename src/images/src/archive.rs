@@ -1,0 +1,227 @@
+//! Imports images from files: a bare Wasm binary, a Spin application, an OCI image layout, or a `docker save` archive.
+
+mod contents;
+mod extract;
+mod selection;
+
+use std::{
+    fs::{self, File},
+    io::Read,
+    path::Path,
+};
+
+use image_reference::Reference;
+
+use self::contents::{Contents, descriptor};
+pub use self::extract::{ExtractedArchive, ExtractedImage};
+use crate::{
+    ImageError, ImageRecord, Store,
+    blobs::Digest,
+    layout::{self, Format, ImagePlan, WASM_LAYER, detect_format},
+    manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
+    package::{self, Artifact, Blob},
+    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX, run_blocking},
+};
+
+const WASM_MAGIC: &[u8] = b"\0asm";
+
+impl Store {
+    /// Imports one image as `name`.
+    ///
+    /// `file` is a `.wasm` binary or a Spin manifest (see [`package`]), an OCI image layout (a directory or an
+    /// optionally compressed tar archive), or a `docker save` archive. An archive with several images must have one with
+    /// that name.
+    ///
+    /// # Errors
+    /// Fails if the format is not recognized, a digest does not match, or this node cannot run the image.
+    pub async fn import(&self, file: &Path, name: &str) -> Result<ImageRecord, ImageError> {
+        let reference: Reference = name.parse()?;
+        if package::spin_manifest(file).is_some() {
+            return self.import_spin(file, name).await;
+        }
+
+        let header = read_header(file)?;
+        if let Some(format) = detect_format(&header) {
+            return self.import_program(file, format, name).await;
+        }
+        if header.starts_with(WASM_MAGIC) {
+            let problem = "not a module or component of a known version".to_owned();
+            return Err(ImageError::InvalidWasm { image: name.to_owned(), problem });
+        }
+
+        let mut lease = self.lease();
+        let entries = self.read_archive(file, &mut lease)?;
+        let entry = selection::named(&entries, &reference).map_err(ImageError::archive(file))?;
+        self.import_entry(name, entry, &mut lease).await
+    }
+
+    /// Imports every image that has a name in the archive `file`. Returns the normalized names with the image IDs.
+    ///
+    /// # Errors
+    /// Fails like [`Self::import`]. An invalid image does not prevent the import of the others, and the error lists both.
+    pub async fn import_all(&self, file: &Path) -> Result<Vec<(String, Digest)>, ImageError> {
+        if package::spin_manifest(file).is_some() || read_header(file)?.starts_with(WASM_MAGIC) {
+            return Err(ImageError::archive(file)("the file has no image name; import it with --name".to_owned()));
+        }
+
+        let mut lease = self.lease();
+        let entries = self.read_archive(file, &mut lease)?;
+        let (mut imported, mut problems) = (Vec::new(), Vec::new());
+        for (name, entry) in selection::all(&entries).map_err(ImageError::archive(file))? {
+            match entry {
+                Ok(entry) => match self.import_entry(&name, entry, &mut lease).await {
+                    Ok(record) => imported.push((name, record.id)),
+                    // A fault of this node, such as a full disk, would fail the remaining images too.
+                    Err(error @ (ImageError::Io { .. } | ImageError::Compile { .. })) => return Err(error),
+                    Err(error) => problems.push(error.to_string()),
+                },
+                Err(problem) => problems.push(problem),
+            }
+        }
+        if problems.is_empty() {
+            return Ok(imported);
+        }
+
+        if !imported.is_empty() {
+            let names: Vec<&str> = imported.iter().map(|(name, _)| name.as_str()).collect();
+            problems.push(format!("imported only {}", names.join(", ")));
+        }
+        Err(ImageError::archive(file)(problems.join("; ")))
+    }
+
+    async fn import_program(&self, file: &Path, format: Format, name: &str) -> Result<ImageRecord, ImageError> {
+        let mut source = File::open(file).map_err(ImageError::io("open", file))?;
+        let mut lease = self.lease();
+        let program = self.blobs.put_from(&mut source, None, PROGRAM_BYTES_MAX)?;
+        lease.add(&program);
+
+        let (config, manifest) = package::wrap_binary(format, descriptor(&self.blobs, WASM_LAYER, &program)?);
+        self.import_packaged(name, &manifest, &config, &mut lease).await
+    }
+
+    async fn import_spin(&self, file: &Path, name: &str) -> Result<ImageRecord, ImageError> {
+        let mut lease = self.lease();
+        let (manifest, config) = run_blocking(|| {
+            let artifact = Artifact::from_path(file)?;
+            for layer in &artifact.layers {
+                lease.add(&layer.digest);
+                self.blobs.put(&layer.content)?;
+            }
+            Ok::<_, ImageError>((artifact.manifest, artifact.config))
+        })?;
+        self.import_packaged(name, &manifest, &config, &mut lease).await
+    }
+
+    /// Adds an artifact from [`package`] whose layers are in the store already.
+    async fn import_packaged(
+        &self,
+        name: &str,
+        manifest: &Blob,
+        config: &Blob,
+        lease: &mut Lease<'_>,
+    ) -> Result<ImageRecord, ImageError> {
+        lease.add(&config.digest);
+        self.blobs.put(&config.content)?;
+        let parsed: Manifest = serde_json::from_slice(&manifest.content).expect("it was serialized from this type");
+        let names = Names { imported: true, ..Names::new(&name.parse()?, &manifest.digest) };
+        let new_image = NewImage { image: name, manifest: &parsed, bytes: &manifest.content, names };
+        self.add_imported(new_image, &config.content, lease).await
+    }
+
+    /// Copies an archive's blobs into the store, and returns the entries of its index.
+    fn read_archive(&self, file: &Path, lease: &mut Lease<'_>) -> Result<Vec<Descriptor>, ImageError> {
+        run_blocking(|| Contents::read(file, &self.blobs, &mut |digest| lease.add(digest)))
+    }
+
+    /// Imports one entry of an archive's index, following nested indexes.
+    async fn import_entry(
+        &self,
+        name: &str,
+        entry: &Descriptor,
+        lease: &mut Lease<'_>,
+    ) -> Result<ImageRecord, ImageError> {
+        let entry_digest = Digest::parse(&entry.digest)?;
+        let names = Names { imported: true, ..Names::new(&name.parse()?, &entry_digest) };
+        let mut digest = entry_digest;
+        for _ in 0..INDEX_DEPTH_MAX {
+            let bytes = self.read_archived(name, &digest)?;
+            let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|error| ImageError::Layout {
+                image: name.to_owned(),
+                problem: format!("manifest {digest}: {error}"),
+            })?;
+            if manifest.is_index() {
+                digest = manifest.select_digest(name)?;
+                continue;
+            }
+
+            let config = match &manifest.config {
+                Some(config) => self.read_archived(name, &Digest::parse(&config.digest)?)?,
+                None => Vec::new(),
+            };
+            let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
+            return self.add_imported(new_image, &config, lease).await;
+        }
+
+        Err(ImageError::Layout { image: name.to_owned(), problem: "image indexes are nested too deeply".to_owned() })
+    }
+
+    /// Adds an image whose blobs are all in the store already.
+    async fn add_imported(
+        &self,
+        new_image: NewImage<'_>,
+        config: &[u8],
+        lease: &mut Lease<'_>,
+    ) -> Result<ImageRecord, ImageError> {
+        let image = new_image.image;
+        let missing = |layer: &str| ImageError::Layout {
+            image: image.to_owned(),
+            problem: format!("layer {layer} is not in the archive"),
+        };
+
+        match layout::plan(image, new_image.manifest, config)? {
+            ImagePlan::Linux(plan) => {
+                for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
+                    if !self.blobs.has(&Digest::parse(&layer.packed.digest)?) {
+                        return Err(missing(&layer.packed.digest));
+                    }
+                }
+                self.add_linux(new_image, plan, &self.blobs, lease).await
+            }
+            ImagePlan::Wasm(plan) => {
+                for layer in &plan.layers {
+                    let length = fs::metadata(self.blobs.path(layer)).map_err(|_| missing(layer.as_str()))?.len();
+                    if length > PROGRAM_BYTES_MAX {
+                        let subject = format!("layer {layer} of {image}");
+                        return Err(ImageError::TooLarge { subject, limit: PROGRAM_BYTES_MAX });
+                    }
+                }
+
+                let name = image.parse::<Reference>()?.to_string();
+                let lock = self.lock_for(&name);
+                let _importing = lock.lock().await;
+                let tracker = self.track_progress(&name);
+                self.add_wasm(new_image, plan, lease, &tracker.progress()).await
+            }
+        }
+    }
+
+    /// Reads a manifest or config blob that came with the archive.
+    fn read_archived(&self, image: &str, digest: &Digest) -> Result<Vec<u8>, ImageError> {
+        if !self.blobs.has(digest) {
+            let problem = format!("{digest} is not in the archive");
+            return Err(ImageError::Layout { image: image.to_owned(), problem });
+        }
+        self.blobs.read(digest)
+    }
+}
+
+/// Returns the first bytes of a file, which identify a Wasm binary. A directory has none.
+fn read_header(file: &Path) -> Result<Vec<u8>, ImageError> {
+    let mut header = Vec::new();
+    if !file.is_dir() {
+        File::open(file)
+            .and_then(|file| file.take(8).read_to_end(&mut header))
+            .map_err(ImageError::io("open", file))?;
+    }
+    Ok(header)
+}

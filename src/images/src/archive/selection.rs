@@ -1,0 +1,176 @@
+//! Selects the images of an archive by name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use image_reference::{Reference, normalize};
+
+use crate::manifest::{Descriptor, Manifest};
+
+/// The annotation in which containerd and Docker store an image's name.
+pub const IMAGE_NAME: &str = "io.containerd.image.name";
+/// The OCI annotation, which is a whole name for Podman and only a tag for most other tools.
+const REF_NAME: &str = "org.opencontainers.image.ref.name";
+/// Annotations of attestations and signatures, which an index lists beside the image that they describe.
+const SUBJECT: [&str; 2] = ["io.containerd.manifest.subject", "vnd.docker.reference.digest"];
+
+/// Returns the entry to import as `name`: the image with that name or digest, or else the archive's only image.
+///
+/// # Errors
+/// Fails if the archive has several images and none is the named one.
+pub fn named<'a>(entries: &'a [Descriptor], name: &Reference) -> Result<&'a Descriptor, String> {
+    let images = images(entries);
+    let matching = |matches: &dyn Fn(&Descriptor) -> bool| {
+        Some(images.iter().copied().filter(|entry| matches(entry)).collect::<Vec<_>>()).filter(|all| !all.is_empty())
+    };
+
+    let wanted = name.normalized();
+    let found = match name.digest() {
+        Some(digest) => matching(&|entry| entry.digest == digest),
+        None => matching(&|entry| embedded_name(entry).as_ref() == Some(&wanted))
+            .or_else(|| matching(&|entry| embedded_name(entry).is_none() && ref_name(entry) == name.tag()))
+            .or_else(|| matching(&|_| true).filter(|all| is_one_image(all))),
+    };
+
+    let Some(found) = found else {
+        let digests: BTreeSet<&str> = images.iter().map(|entry| entry.digest.as_str()).collect();
+        let labels: Vec<String> = images.iter().map(|entry| label(entry)).collect();
+        let count = if digests.len() == 1 { "1 image".to_owned() } else { format!("{} images", digests.len()) };
+        return Err(format!("the archive has {count} and none is named {wanted}: {}", labels.join(", ")));
+    };
+    for_this_node(&wanted, &found)
+}
+
+/// A name, and its entry or the reason why it has none for this node.
+pub type NamedEntry<'a> = (String, Result<&'a Descriptor, String>);
+
+/// Returns every name in the archive with its entry. Images without a name are skipped.
+///
+/// # Errors
+/// Fails if no image has a name.
+pub fn all(entries: &[Descriptor]) -> Result<Vec<NamedEntry<'_>>, String> {
+    let mut by_name = BTreeMap::<String, Vec<&Descriptor>>::new();
+    for entry in images(entries) {
+        match embedded_name(entry) {
+            Some(name) => by_name.entry(name).or_default().push(entry),
+            None => tracing::warn!(digest = entry.digest, "skipping an archived image without a name"),
+        }
+    }
+    if by_name.is_empty() {
+        return Err("no image has a name in the archive; import it with --name".to_owned());
+    }
+
+    let selected = by_name.into_iter().map(|(name, entries)| (name.clone(), for_this_node(&name, &entries)));
+    Ok(selected.collect())
+}
+
+fn images(entries: &[Descriptor]) -> Vec<&Descriptor> {
+    entries.iter().filter(|entry| !SUBJECT.iter().any(|key| entry.annotations.contains_key(*key))).collect()
+}
+
+/// Returns the entry's normalized name.
+fn embedded_name(entry: &Descriptor) -> Option<String> {
+    let name = entry.annotations.get(IMAGE_NAME).map(String::as_str);
+    normalize(name.or(ref_name(entry).filter(|name| name.contains(['/', ':'])))?).ok()
+}
+
+fn ref_name(entry: &Descriptor) -> Option<&str> {
+    entry.annotations.get(REF_NAME).map(String::as_str)
+}
+
+/// Returns the entry's name, or else its tag or digest.
+fn label(entry: &Descriptor) -> String {
+    embedded_name(entry).unwrap_or_else(|| ref_name(entry).unwrap_or(&entry.digest).to_owned())
+}
+
+/// Returns whether the entries are one image under several names, or the platforms of one image.
+fn is_one_image(entries: &[&Descriptor]) -> bool {
+    let distinct = |key: fn(&Descriptor) -> Option<String>| {
+        entries.iter().map(|entry| key(entry)).collect::<BTreeSet<Option<String>>>()
+    };
+    let digests = distinct(|entry| Some(entry.digest.clone()));
+    let names = distinct(|entry| embedded_name(entry).or_else(|| ref_name(entry).map(str::to_owned)));
+    let platforms = distinct(|entry| entry.platform.as_ref().map(crate::platform::display));
+    digests.len() == 1 || (names.len() == 1 && platforms.len() == digests.len() && !platforms.contains(&None))
+}
+
+/// Selects among the entries that share `name`.
+fn for_this_node<'a>(name: &str, entries: &[&'a Descriptor]) -> Result<&'a Descriptor, String> {
+    if !is_one_image(entries) {
+        return Err(format!("several different images are named {name}"));
+    }
+    if let Some(first) = entries.first().filter(|first| entries.iter().all(|entry| entry.digest == first.digest)) {
+        return Ok(first);
+    }
+
+    let index = Manifest { manifests: entries.iter().copied().cloned().collect(), ..Manifest::default() };
+    let digest = index.select_digest(name).map_err(|error| error.to_string())?;
+    Ok(entries.iter().find(|entry| entry.digest == digest.as_str()).expect("it was selected from them"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::blobs::Digest;
+
+    fn entry(content: &str, annotations: Value) -> Descriptor {
+        serde_json::from_value(json!({"digest": Digest::of(content.as_bytes()), "annotations": annotations})).unwrap()
+    }
+
+    fn on(platform: Value, entry: Descriptor) -> Descriptor {
+        Descriptor { platform: serde_json::from_value(platform).unwrap(), ..entry }
+    }
+
+    /// Returns the position of the selected entry.
+    fn select(entries: &[Descriptor], name: &str) -> Result<usize, String> {
+        let selected = named(entries, &name.parse().unwrap())?;
+        Ok(entries.iter().position(|entry| std::ptr::eq(entry, selected)).unwrap())
+    }
+
+    #[test]
+    fn name_selects_only_the_image_that_has_it() {
+        let entries = [
+            entry("shop", json!({IMAGE_NAME: "a.test/shop:1", REF_NAME: "1"})),
+            entry("cache", json!({IMAGE_NAME: "a.test/cache:1", REF_NAME: "1"})),
+            entry("podman", json!({REF_NAME: "docker.io/library/db:1"})),
+            entry("oras", json!({REF_NAME: "v2"})),
+            entry("unnamed", json!({})),
+        ];
+        let by_digest = format!("any@{}", Digest::of(b"unnamed"));
+        for (name, position) in [("a.test/cache:1", 1), ("db:1", 2), ("any:v2", 3), (&by_digest, 4)] {
+            assert_eq!(select(&entries, name), Ok(position), "{name}");
+        }
+
+        let error = select(&entries, "cache:1").unwrap_err();
+        assert!(error.contains("5 images") && error.contains("a.test/shop:1, a.test/cache:1"), "{error}");
+        let names: Vec<String> = all(&entries).unwrap().into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names, ["a.test/cache:1", "a.test/shop:1", "docker.io/library/db:1"]);
+    }
+
+    #[test]
+    fn only_image_takes_any_tag_but_no_other_digest() {
+        let entries = [
+            entry("attestation", json!({SUBJECT[0]: Digest::of(b"app")})),
+            entry("app", json!({IMAGE_NAME: "app:1"})),
+            entry("app", json!({IMAGE_NAME: "app:latest"})),
+        ];
+        assert_eq!(select(&entries, "renamed:2"), Ok(1));
+        assert!(select(&entries, &format!("app@{}", Digest::of(b"other"))).is_err());
+    }
+
+    #[test]
+    fn platforms_of_one_image_are_selected_but_different_images_are_not() {
+        let (windows, wasm) = (json!({"os": "windows"}), json!({"os": "wasip2", "architecture": "wasm"}));
+        let pair = |first: Value, second: Value| {
+            [on(windows.clone(), entry("first", first)), on(wasm.clone(), entry("second", second))]
+        };
+        assert_eq!(select(&pair(json!({}), json!({})), "app"), Ok(1));
+        assert_eq!(select(&pair(json!({IMAGE_NAME: "app"}), json!({IMAGE_NAME: "app"})), "app"), Ok(1));
+        assert!(select(&pair(json!({IMAGE_NAME: "a"}), json!({IMAGE_NAME: "b"})), "app").is_err());
+
+        let ambiguous = ["first", "second"].map(|content| entry(content, json!({IMAGE_NAME: "app"})));
+        assert!(select(&ambiguous, "app").unwrap_err().contains("several different images"));
+        assert!(select(&["first", "second"].map(|content| entry(content, json!({}))), "app").is_err());
+    }
+}

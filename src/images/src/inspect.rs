@@ -1,0 +1,146 @@
+//! Reads the imports and exports of a Wasm binary without compiling it.
+
+use serde::{Deserialize, Serialize};
+use wasmparser::{ComponentTypeRef, Parser, Payload, TypeBounds};
+
+use crate::{
+    componentize::{component_interface, is_handler_module},
+    layout::{Format, detect_format},
+};
+
+const HTTP_EXPORTS: [&str; 3] = ["wasi:http/incoming-handler", "wasi:http/handler", "fermyon:spin/inbound-http"];
+const COMMAND_EXPORTS: [&str; 2] = ["wasi:cli/run", "_start"];
+
+/// The imports and exports of a Wasm binary, in the binary's order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Interface {
+    /// Whether it is a module or a component.
+    pub format: Format,
+    /// A component's top-level import names, or `module::name` for a module.
+    pub imports: Vec<String>,
+    /// The export names.
+    pub exports: Vec<String>,
+}
+
+/// The way in which a binary runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// It handles HTTP requests.
+    Http,
+    /// It runs to completion.
+    Command,
+}
+
+/// The input is not a well-formed Wasm binary.
+#[derive(Debug, thiserror::Error)]
+pub enum InspectError {
+    /// The first eight bytes are not those of a module or component.
+    #[error("missing WebAssembly header")]
+    Header,
+    /// A section does not parse.
+    #[error("malformed WebAssembly: {0}")]
+    Malformed(#[from] wasmparser::BinaryReaderError),
+}
+
+impl Interface {
+    /// Returns `None` for a library. A binary that exports both an HTTP handler and a command is [`Kind::Http`].
+    pub fn kind(&self) -> Option<Kind> {
+        let exports_any = |names: &[&str]| {
+            self.exports.iter().any(|export| names.contains(&export.split('@').next().unwrap_or_default()))
+        };
+        if exports_any(&HTTP_EXPORTS) {
+            Some(Kind::Http)
+        } else {
+            exports_any(&COMMAND_EXPORTS).then_some(Kind::Command)
+        }
+    }
+}
+
+/// Lists the imports and exports of `binary`. Function bodies are not validated. A core module that implements an HTTP
+/// handler is described as the component that it runs as.
+///
+/// # Errors
+/// Fails if `binary` is not a well-formed module or component.
+pub fn inspect(binary: &[u8]) -> Result<Interface, InspectError> {
+    let interface = read_sections(binary)?;
+    Ok(if is_handler_module(&interface) { component_interface(&interface) } else { interface })
+}
+
+/// Returns the interface as the binary declares it.
+pub(crate) fn read_sections(binary: &[u8]) -> Result<Interface, InspectError> {
+    let format = detect_format(binary).ok_or(InspectError::Header)?;
+    let (mut imports, mut exports) = (Vec::new(), Vec::new());
+    let mut depth = 0_usize;
+    for payload in Parser::new(0).parse_all(binary) {
+        match payload? {
+            Payload::Version { .. } => depth += 1,
+            Payload::End(_) => depth = depth.saturating_sub(1),
+            _ if depth > 1 => {}
+            Payload::ImportSection(section) => {
+                for import in section.into_imports() {
+                    let import = import?;
+                    imports.push(format!("{}::{}", import.module, import.name));
+                }
+            }
+            Payload::ExportSection(section) => {
+                for export in section {
+                    exports.push(export?.name.to_owned());
+                }
+            }
+            Payload::ComponentImportSection(section) => {
+                for import in section {
+                    let import = import?;
+                    // A type alias needs nothing from the host.
+                    if !matches!(import.ty, ComponentTypeRef::Type(TypeBounds::Eq(_))) {
+                        imports.push(import.name.name.to_owned());
+                    }
+                }
+            }
+            Payload::ComponentExportSection(section) => {
+                for export in section {
+                    exports.push(export?.name.name.to_owned());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    Ok(Interface { format, imports, exports })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn interface(text: &str) -> Interface {
+        inspect(&wat::parse_str(text).expect("valid text")).expect("a valid binary")
+    }
+
+    #[test]
+    fn module_imports_are_qualified() {
+        let module = interface(r#"(module (import "env" "f" (func)) (func (export "_start")))"#);
+        assert_eq!((module.format, module.kind()), (Format::Module, Some(Kind::Command)));
+        assert_eq!(module.imports, ["env::f"]);
+        assert_eq!(interface("(module)").kind(), None);
+    }
+
+    #[test]
+    fn component_lists_only_top_level_names() {
+        let component = interface(
+            r#"(component
+                (core module (import "env" "f" (func)) (func (export "_start")))
+                (component (import "nested" (func)))
+                (import "a:b/c@1.0.0" (instance $c))
+                (export "wasi:http/handler@0.3.0" (instance $c)))"#,
+        );
+        assert_eq!(component.imports, ["a:b/c@1.0.0"]);
+        assert_eq!(component.exports, ["wasi:http/handler@0.3.0"]);
+        assert_eq!(component.kind(), Some(Kind::Http));
+    }
+
+    #[test]
+    fn malformed_binary_is_an_error() {
+        assert!(matches!(inspect(b"#!/bin/sh"), Err(InspectError::Header)));
+        assert!(matches!(inspect(b"\0asm\x01\0\0\0\x02\x7f"), Err(InspectError::Malformed(_))));
+    }
+}

@@ -1,0 +1,55 @@
+//! Pulls, verifies, stores and compiles images.
+//!
+//! ```text
+//!   registry ──► pull ──┐                   ┌─► Wasm ──► compile ─────┐
+//!                       ├─► layout ─► Store ┤                         ├─► Store::resolve ─► runtime
+//!   file, archive ──► import                └─► Linux ─► layers ──────┘
+//! ```
+//!
+//! [`layout`] recognizes the ways of packaging WebAssembly as an OCI artifact, and the store reduces each to a
+//! [`WasmImage`]: a binary or Spin application, its files and its start-up configuration. Any other image is a Linux
+//! image ([`linux`]): each layer is unpacked once, and overlayfs stacks the layers into a container's root file system
+//! ([`Store::mount_root`]). [`package`] goes the other way, from local files to an artifact.
+//!
+//! [`blobs`] is the content-addressed store and never exposes a partial file. [`compile`] compiles Wasm binaries in a
+//! low-priority child process. Only that child's output is ever loaded as machine code.
+
+mod archive;
+pub mod blobs;
+pub mod cluster;
+pub mod compile;
+mod componentize;
+mod error;
+mod files;
+mod image_root;
+mod inspect;
+mod layers;
+pub mod layout;
+pub mod linux;
+mod manifest;
+mod overlay;
+pub mod package;
+mod platform;
+mod pull;
+mod record;
+pub mod registries;
+mod root;
+mod spin;
+mod store;
+#[cfg(test)]
+mod testing;
+mod wasm;
+
+pub use archive::{ExtractedArchive, ExtractedImage};
+pub use compile::{Compiler, MEMORY_RESERVATION_MAX, compile_main, engine_config};
+pub use error::ImageError;
+pub use inspect::{InspectError, Interface, Kind, inspect};
+pub use layout::Format;
+pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
+pub use pull::Phase;
+pub use record::{ImageRecord, Layout};
+pub use registries::{Credentials, Registries, Registry};
+pub use root::IdMapping;
+pub use spin::SpinError;
+pub use store::{Config, ResolvedImage, Store};
+pub use wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage};

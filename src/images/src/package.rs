@@ -1,0 +1,195 @@
+//! Packages a local Wasm binary or Spin application as an OCI artifact in memory.
+//!
+//! A binary becomes a CNCF Wasm OCI artifact, and an application gets the layout of `spin registry push`. The result
+//! depends only on the content of the files, not on their location, owner or timestamps.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use spin_app::{App, FileMount, Source};
+
+use crate::{
+    ImageError, Interface,
+    blobs::Digest,
+    files::read_bounded,
+    inspect,
+    layout::{Format, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONFIG, WASM_CONTENT, WASM_LAYER, detect_format},
+    manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST},
+    spin::{self, AppDir, SpinError},
+    store::PROGRAM_BYTES_MAX,
+};
+
+/// A complete OCI artifact.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Artifact {
+    /// The image manifest. Its digest is the image ID.
+    pub manifest: Blob,
+    /// The config.
+    pub config: Blob,
+    /// The layers, without duplicates.
+    pub layers: Vec<Blob>,
+    /// The imports and exports of the binary by its file name, or of each Spin component by its ID.
+    pub interfaces: BTreeMap<String, Interface>,
+    /// The Spin application, if the artifact is one.
+    pub app: Option<App>,
+}
+
+/// Content with its OCI descriptor fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Blob {
+    /// The OCI media type.
+    pub media_type: &'static str,
+    /// The digest of `content`.
+    pub digest: Digest,
+    /// The content.
+    pub content: Bytes,
+}
+
+impl Blob {
+    fn new(media_type: &'static str, content: impl Into<Bytes>) -> Self {
+        let content = content.into();
+        Self { media_type, digest: Digest::of(&content), content }
+    }
+
+    fn descriptor(&self) -> Descriptor {
+        let (media_type, size) = (self.media_type.to_owned(), self.content.len() as u64);
+        Descriptor { media_type, digest: self.digest.to_string(), size, ..Descriptor::default() }
+    }
+}
+
+impl Artifact {
+    /// Packages a Wasm binary, a Spin manifest (`*.toml`), or a directory with a `spin.toml`. Nothing is built.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read, a binary is malformed, or the manifest is invalid.
+    pub fn from_path(path: &Path) -> Result<Self, ImageError> {
+        match spin_manifest(path) {
+            Some(manifest) => Self::from_spin(&manifest)
+                .map_err(|error| ImageError::Package { file: manifest, problem: error.to_string() }),
+            None => Self::from_binary(path).map_err(|problem| ImageError::Package { file: path.to_owned(), problem }),
+        }
+    }
+
+    /// Returns the blobs that a registry needs before it accepts the manifest.
+    pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
+        std::iter::once(&self.config).chain(&self.layers)
+    }
+
+    fn from_binary(path: &Path) -> Result<Self, String> {
+        if path.is_dir() {
+            return Err(format!("the directory has no {}; name a .wasm file instead", spin::MANIFEST));
+        }
+        let (layer, interface) = read_binary(path, WASM_LAYER)?;
+        let (config, manifest) =
+            wrap_binary(detect_format(&layer.content).unwrap_or(interface.format), layer.descriptor());
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        Ok(Self { manifest, config, layers: vec![layer], interfaces: BTreeMap::from([(name, interface)]), app: None })
+    }
+
+    fn from_spin(manifest: &Path) -> Result<Self, SpinError> {
+        let parent = manifest.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let mut dir = AppDir::local(parent.unwrap_or(Path::new(".")));
+        let mut app = dir.load(Path::new(manifest.file_name().unwrap_or_default()))?;
+
+        let (mut layers, mut interfaces) = (Vec::new(), BTreeMap::new());
+        for component in &mut app.components {
+            let (binary, interface) =
+                read_binary(&dir.source(component)?, WASM_CONTENT).map_err(SpinError::content(component))?;
+            let (files, bundle) = bundle(dir.files(component)?).map_err(SpinError::content(component))?;
+            (component.source, component.files) = (Source::Digest(binary.digest.to_string()), files);
+            interfaces.insert(component.id.clone(), interface);
+            for layer in std::iter::once(binary).chain(bundle) {
+                if !layers.iter().any(|known: &Blob| known.digest == layer.digest) {
+                    layers.push(layer);
+                }
+            }
+        }
+
+        let locked = Blob::new(SPIN_APPLICATION, app.to_locked()?);
+        // Runtimes that identify an image by its config need the label to tell applications apart.
+        let config = serde_json::json!({
+            "architecture": "wasm",
+            "os": "wasip1",
+            "config": { "Labels": { "com.fermyon.spin.lockedAppDigest": locked.digest } },
+            "rootfs": { "type": "layers", "diff_ids": [] },
+        });
+        let config = Blob::new(OCI_CONFIG, config.to_string());
+        layers.push(locked);
+        let manifest = manifest_blob(&config, layers.iter().map(Blob::descriptor).collect());
+        Ok(Self { manifest, config, layers, interfaces, app: Some(app) })
+    }
+}
+
+/// Returns the Spin manifest that `path` is or contains.
+pub fn spin_manifest(path: &Path) -> Option<PathBuf> {
+    if path.is_dir() {
+        return Some(path.join(spin::MANIFEST)).filter(|manifest| manifest.exists());
+    }
+    path.extension().is_some_and(|extension| extension == "toml").then(|| path.to_owned())
+}
+
+/// Returns the config and manifest of the artifact whose only layer is a Wasm binary.
+pub(crate) fn wrap_binary(format: Format, layer: Descriptor) -> (Blob, Blob) {
+    let config = serde_json::json!({
+        "architecture": "wasm",
+        "os": match format { Format::Module => "wasip1", Format::Component => "wasip2" },
+        "layerDigests": [layer.digest],
+    });
+    let config = Blob::new(WASM_CONFIG, config.to_string());
+    let manifest = manifest_blob(&config, vec![layer]);
+    (config, manifest)
+}
+
+fn manifest_blob(config: &Blob, layers: Vec<Descriptor>) -> Blob {
+    let manifest = Manifest {
+        schema_version: 2,
+        media_type: Some(OCI_MANIFEST.to_owned()),
+        config: Some(config.descriptor()),
+        layers,
+        ..Manifest::default()
+    };
+    Blob::new(OCI_MANIFEST, serde_json::to_vec(&manifest).expect("serialization is infallible"))
+}
+
+fn read_binary(path: &Path, media_type: &'static str) -> Result<(Blob, Interface), String> {
+    let content = read_bounded(path, PROGRAM_BYTES_MAX).map_err(|error| error.to_string())?;
+    if detect_format(&content).is_none() {
+        return Err(format!("not a WebAssembly binary or a {}", spin::MANIFEST));
+    }
+    let interface = inspect(&content).map_err(|error| error.to_string())?;
+    Ok((Blob::new(media_type, content), interface))
+}
+
+/// Packs one component's files, given by guest and host path, into a layer. There is no layer without files.
+fn bundle(files: BTreeMap<PathBuf, PathBuf>) -> Result<(Vec<FileMount>, Option<Blob>), String> {
+    if files.is_empty() {
+        return Ok((Vec::new(), None));
+    }
+
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+    let mut mounts = Vec::new();
+    for (guest, host) in files {
+        let failed = |error: io::Error| format!("failed to pack {}: {error}", host.display());
+        let path = guest.to_str().ok_or_else(|| format!("file name {guest:?} is not UTF-8"))?.to_owned();
+        let content = read_bounded(&host, PROGRAM_BYTES_MAX).map_err(failed)?;
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o644);
+        header.set_uid(0);
+        header.set_gid(0);
+        archive.append_data(&mut header, &guest, content.as_slice()).map_err(failed)?;
+        mounts.push(FileMount::Blob { path, digest: Digest::of(&content).to_string() });
+
+        if archive.get_ref().get_ref().len() as u64 > PROGRAM_BYTES_MAX {
+            return Err(format!("its compressed files are larger than {PROGRAM_BYTES_MAX} bytes"));
+        }
+    }
+
+    let content = archive.into_inner().and_then(GzEncoder::finish).map_err(|error| error.to_string())?;
+    Ok((mounts, Some(Blob::new(SPIN_BUNDLE, content))))
+}

@@ -1,0 +1,246 @@
+//! Pulls images from a registry.
+//!
+//! The manifest and config are fetched first, and the layers only if this node can run the image. Every download is
+//! verified against its digest. A request is retried after a 429 or 5xx response, and an interrupted download is resumed.
+//! A pull fails if the registry is unreachable or sends nothing within the idle timeout; the kubelet then decides when to
+//! retry.
+
+mod client;
+mod download;
+mod failure;
+mod layer;
+mod progress;
+mod remote;
+mod source;
+mod token;
+
+use std::{future::Future, sync::Arc, time::Duration};
+
+use http::StatusCode;
+use image_reference::Reference;
+
+use self::{
+    client::Client,
+    download::Download,
+    failure::{RequestError, is_timeout},
+    source::is_interruption,
+};
+use crate::{
+    ImageError, ImageRecord, Store,
+    blobs::Digest,
+    cluster,
+    layout::{self, ImagePlan},
+    manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
+    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX},
+};
+
+pub use progress::Phase;
+pub(crate) use progress::Progress;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// The delays before the retries of a request, unless `Retry-After` is longer.
+const RETRY_DELAYS_MS: [u64; 4] = [250, 500, 1_000, 2_000];
+/// A longer `Retry-After` fails the pull, so that the Pod's status shows the cause.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+
+/// An attempt to pull an image from one registry.
+struct Pull<'a> {
+    store: &'a Store,
+    reference: &'a Reference,
+    client: Client,
+    progress: Arc<Progress>,
+}
+
+impl Pull<'_> {
+    async fn run(self, lease: &mut Lease<'_>) -> Result<ImageRecord, ImageError> {
+        let image = self.reference.to_string();
+        let (digest, mut bytes) = match self.resolve_to_stored(lease).await? {
+            Some(stored) => stored,
+            None => {
+                let bytes = self.manifest(self.reference.digest_or_tag()).await?;
+                (Digest::of(&bytes), bytes)
+            }
+        };
+        let mut manifest = self.parse_manifest(&bytes)?;
+        let mut names = Names::new(self.reference, &digest);
+        if let Client::Cluster(client) = &self.client {
+            // This name records that a mirror served the image.
+            names.digests.insert(format!("{}/{}@{digest}", cluster::HOST, client.repository));
+        }
+
+        for _ in 0..INDEX_DEPTH_MAX {
+            if !manifest.is_index() {
+                break;
+            }
+            bytes = self.manifest(manifest.select_digest(&image)?.as_str()).await?;
+            manifest = self.parse_manifest(&bytes)?;
+        }
+
+        let config = match &manifest.config {
+            Some(config) => {
+                let digest = self.blob(config, MANIFEST_BYTES_MAX as u64, &Progress::default(), lease).await?;
+                self.store.blobs.read(&digest)?
+            }
+            None => Vec::new(),
+        };
+        let planned = layout::plan(&image, &manifest, &config)?;
+        let new_image = NewImage { image: &image, manifest: &manifest, bytes: &bytes, names };
+        let plan = match planned {
+            ImagePlan::Linux(plan) => return self.store.add_linux(new_image, plan, &self, lease).await,
+            ImagePlan::Wasm(plan) => plan,
+        };
+        plan.layers.iter().for_each(|layer| lease.add(layer));
+
+        let is_missing = |layer: &&Descriptor| {
+            plan.layers.iter().any(|needed| needed.as_str() == layer.digest && !self.store.blobs.has(needed))
+        };
+        let missing: Vec<&Descriptor> = manifest.layers.iter().filter(is_missing).collect();
+        missing.iter().for_each(|layer| self.progress.expect(layer.size));
+        for layer in missing {
+            self.blob(layer, PROGRAM_BYTES_MAX, &self.progress, lease).await?;
+        }
+        self.store.add_wasm(new_image, plan, lease, &self.progress).await
+    }
+
+    /// Returns the digest and the manifest if a `HEAD` request resolves the reference to a stored image.
+    ///
+    /// Only images of the same repository count. Any registry could otherwise claim the digest of a private image, and so
+    /// give a Pod access to it.
+    async fn resolve_to_stored(&self, lease: &mut Lease<'_>) -> Result<Option<(Digest, Vec<u8>)>, ImageError> {
+        let Client::Remote(client) = &self.client else { return Ok(None) };
+        let prefix = format!("{}@", self.reference.name());
+        let in_repository = |image: &ImageRecord| image.digests.iter().any(|name| name.starts_with(&prefix));
+        if !self.store.index.lock().images.values().any(in_repository) {
+            return Ok(None);
+        }
+
+        let digest = match self.with_retries(|| client.resolve(self.reference.digest_or_tag())).await {
+            Ok(digest) => digest,
+            // Some registries do not implement `HEAD`, and only the response to a `GET` has a message.
+            Err(error @ RequestError::Status(_)) if !error.is_transient() => None,
+            Err(error) => return Err(self.image_error(error)),
+        };
+        Ok(digest.and_then(|digest| {
+            let id = self.store.status(&format!("{prefix}{digest}"))?.id;
+            lease.add(&id);
+            Some((digest, self.store.blobs.read(&id).ok()?))
+        }))
+    }
+
+    /// Fetches the manifest that has the tag or digest `reference`.
+    async fn manifest(&self, reference: &str) -> Result<Vec<u8>, ImageError> {
+        let bytes = self.with_retries(|| self.client.manifest(reference)).await;
+        let bytes = bytes.map_err(|error| self.image_error(error))?;
+        let subject = format!("manifest of {}", self.reference);
+        if bytes.len() > MANIFEST_BYTES_MAX {
+            return Err(ImageError::TooLarge { subject, limit: MANIFEST_BYTES_MAX as u64 });
+        }
+
+        let (actual, is_digest) = (Digest::of(&bytes), reference.contains(':'));
+        if is_digest && actual.as_str() != reference {
+            return Err(ImageError::WrongDigest { subject, expected: reference.to_owned(), actual: actual.into() });
+        }
+        Ok(bytes.into())
+    }
+
+    fn parse_manifest(&self, bytes: &[u8]) -> Result<Manifest, ImageError> {
+        serde_json::from_slice(bytes).map_err(|error| self.registry_error(format!("invalid manifest: {error}")))
+    }
+
+    /// Downloads a blob unless it is already stored. After an interruption, `lease` keeps the part that has arrived.
+    async fn blob(
+        &self,
+        descriptor: &Descriptor,
+        limit: u64,
+        progress: &Progress,
+        lease: &mut Lease<'_>,
+    ) -> Result<Digest, ImageError> {
+        let digest = Digest::parse(&descriptor.digest)?;
+        lease.add(&digest);
+        if self.store.blobs.has(&digest) {
+            return Ok(digest);
+        }
+
+        let mut writer = match lease.partial_blob.take_if(|(partial, _)| *partial == digest) {
+            Some((_, writer)) => writer,
+            None => self.store.blobs.writer(limit)?,
+        };
+        progress.receive(writer.written());
+        let mut download = Download::new(self, descriptor, writer.written());
+        loop {
+            match download.next().await {
+                Ok(Some(chunk)) => {
+                    writer.write(&chunk)?;
+                    progress.receive(chunk.len() as u64);
+                }
+                Ok(None) => break,
+                Err(error) => {
+                    if is_interruption(&error) && writer.written() > 0 {
+                        lease.partial_blob = Some((digest, writer));
+                    }
+                    return Err(error);
+                }
+            }
+        }
+
+        writer.finish(Some(&digest)).map_err(|error| match error {
+            ImageError::WrongDigest { expected, actual, .. } => {
+                ImageError::WrongDigest { subject: format!("layer of {}", self.reference), expected, actual }
+            }
+            other => other,
+        })
+    }
+
+    /// Sends a request with a timeout, and again after a transient error response.
+    async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        let mut backoff = RETRY_DELAYS_MS.map(Duration::from_millis).into_iter();
+        loop {
+            let error = match tokio::time::timeout(self.store.config.idle_timeout + CONNECT_TIMEOUT, request()).await {
+                Ok(Ok(value)) => return Ok(value),
+                Ok(Err(error)) => error,
+                Err(_) => return Err(RequestError::timeout()),
+            };
+
+            let retry = error.transient_response().zip(backoff.next());
+            let delay = retry.map(|(response, delay)| response.retry_after.unwrap_or_default().max(delay));
+            let Some(delay) = delay.filter(|delay| *delay <= RETRY_AFTER_MAX) else { return Err(error) };
+            tracing::debug!(image = %self.reference, %error, ?delay, "retrying registry request");
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    fn registry_error(&self, message: String) -> ImageError {
+        ImageError::Registry { image: self.reference.to_string(), message }
+    }
+
+    fn image_error(&self, error: RequestError) -> ImageError {
+        let image = self.reference.to_string();
+        let is_denial = |error: &RequestError| match error {
+            RequestError::Status(response) => matches!(response.status.as_u16(), 401 | 403),
+            _ => false,
+        };
+        let denied = "pull access denied: the repository does not exist or requires other credentials";
+
+        let message = match &error {
+            RequestError::Transport(cause) if is_timeout(&**cause) => {
+                let (registry, waited) = (self.client.host().to_owned(), self.store.config.idle_timeout);
+                return ImageError::Stalled { image, registry, waited };
+            }
+            RequestError::Status(response) if response.status == StatusCode::NOT_FOUND => {
+                return ImageError::Absent { image };
+            }
+            RequestError::Status(_) if is_denial(&error) => format!("{denied}: {error}"),
+            RequestError::Status(_) => format!("the registry responded with {error}"),
+            RequestError::TokenService { cause, .. } if is_denial(cause) => format!("pull access denied: {error}"),
+            _ => error.to_string(),
+        };
+        if error.is_transient() { ImageError::Connection { image, message } } else { self.registry_error(message) }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,156 @@
+//! A client for one repository of a remote registry.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use parking_lot::Mutex;
+use reqwest::Response;
+use url::Url;
+
+use super::{
+    CONNECT_TIMEOUT, MANIFEST_BYTES_MAX,
+    failure::{ErrorResponse, RequestError, may_lack_tls},
+    token,
+};
+use crate::{
+    Credentials,
+    blobs::Digest,
+    manifest::{DOCKER_INDEX, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST},
+    registries::{Endpoint, Scheme},
+};
+
+/// The limit on the body of an error or token response.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+
+pub struct RemoteClient {
+    http: reqwest::Client,
+    pub endpoint: Endpoint,
+    plain_http: AtomicBool,
+    /// The response to the most recent challenge.
+    authorization: Mutex<Option<HeaderValue>>,
+}
+
+impl RemoteClient {
+    pub fn new(endpoint: Endpoint, tls: rustls::ClientConfig, idle_timeout: Duration) -> Result<Self, RequestError> {
+        let builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(idle_timeout)
+            .user_agent(concat!("coracle/", env!("CARGO_PKG_VERSION")));
+        // A proxy's loopback is not this host's.
+        let http = if endpoint.is_loopback() { builder.no_proxy() } else { builder }.build()?;
+
+        let authorization = match &endpoint.credentials {
+            Some(Credentials::Bearer(token)) => Some(token::authorization("Bearer", token)?),
+            _ => None,
+        };
+        let plain_http = AtomicBool::new(endpoint.scheme == Scheme::Http);
+        Ok(Self { http, endpoint, plain_http, authorization: Mutex::new(authorization) })
+    }
+
+    /// Resolves a tag or digest with a `HEAD` request, which does not count against Docker Hub's quota. Returns `None` if
+    /// the registry does not report the digest.
+    pub async fn resolve(&self, reference: &str) -> Result<Option<Digest>, RequestError> {
+        let response = self.send(Method::HEAD, &format!("manifests/{reference}"), accept_manifests()).await?;
+        let reported = response.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
+        Ok(Digest::parse(reference).ok().or_else(|| Digest::parse(reported?).ok()))
+    }
+
+    /// Fetches a manifest. Stops reading once it exceeds the size limit, which the caller reports.
+    pub async fn manifest(&self, reference: &str) -> Result<Bytes, RequestError> {
+        let mut response = self.send(Method::GET, &format!("manifests/{reference}"), accept_manifests()).await?;
+
+        let mut body = Vec::new();
+        while body.len() <= MANIFEST_BYTES_MAX
+            && let Some(chunk) = response.chunk().await?
+        {
+            body.extend_from_slice(&chunk);
+        }
+        Ok(body.into())
+    }
+
+    /// Requests a blob from `offset` on. The status is 200 instead of 206 if the registry ignores the range.
+    pub async fn blob(&self, digest: &str, offset: u64) -> Result<Response, RequestError> {
+        let range = HeaderValue::try_from(format!("bytes={offset}-")).expect("it is ASCII");
+        let headers = HeaderMap::from_iter((offset > 0).then_some((header::RANGE, range)));
+        self.send(Method::GET, &format!("blobs/{digest}"), headers).await
+    }
+
+    /// Sends a request, and once more after an authentication challenge. That also replaces an expired token.
+    async fn send(&self, method: Method, path: &str, headers: HeaderMap) -> Result<Response, RequestError> {
+        let request = |url: Url| {
+            let mut headers = headers.clone();
+            headers.extend(self.authorization.lock().clone().map(|value| (header::AUTHORIZATION, value)));
+            self.http.request(method.clone(), url).headers(headers).send()
+        };
+
+        let mut url = self.url(path)?;
+        let may_fall_back = self.endpoint.scheme == Scheme::HttpsThenHttp && url.scheme() == "https";
+        let mut response = match request(url.clone()).await {
+            Err(error) if may_fall_back && may_lack_tls(&error) && error.url() == Some(&url) => {
+                self.plain_http.store(true, Ordering::Relaxed);
+                url = self.url(path)?;
+                request(url.clone()).await?
+            }
+            response => response?,
+        };
+
+        // The target of a redirect must not obtain the registry's credentials.
+        if response.status() == StatusCode::UNAUTHORIZED
+            && response.url().origin() == url.origin()
+            && let Some(challenges) = challenges(response.headers())
+            && let Some(authorization) = token::authenticate(&self.http, &self.endpoint, &challenges).await?
+        {
+            *self.authorization.lock() = Some(authorization);
+            response = request(url).await?;
+        }
+        check(response).await
+    }
+
+    fn url(&self, resource: &str) -> Result<Url, RequestError> {
+        let Endpoint { host, path, repository, mirrored, .. } = &self.endpoint;
+        let scheme = if self.plain_http.load(Ordering::Relaxed) { "http" } else { "https" };
+        let mut url = Url::parse(&format!("{scheme}://{host}{path}/{repository}/{resource}"))
+            .map_err(|error| RequestError::Other(format!("invalid registry {host}: {error}")))?;
+        if let Some(registry) = mirrored {
+            url.query_pairs_mut().append_pair("ns", registry);
+        }
+        Ok(url)
+    }
+}
+
+fn accept_manifests() -> HeaderMap {
+    let types = [OCI_MANIFEST, OCI_INDEX, DOCKER_MANIFEST, DOCKER_INDEX].join(", ");
+    HeaderMap::from_iter([(header::ACCEPT, HeaderValue::try_from(types).expect("it is ASCII"))])
+}
+
+/// Joins the `WWW-Authenticate` headers, if there are any.
+fn challenges(headers: &HeaderMap) -> Option<String> {
+    let all: Vec<&str> = headers.get_all(header::WWW_AUTHENTICATE).iter().flat_map(HeaderValue::to_str).collect();
+    (!all.is_empty()).then(|| all.join(", "))
+}
+
+/// Converts an error response to an error.
+pub async fn check(response: Response) -> Result<Response, RequestError> {
+    if response.status().is_success() {
+        return Ok(response);
+    }
+
+    let (status, headers) = (response.status(), response.headers().clone());
+    let body = read_message(response).await.unwrap_or_default();
+    Err(RequestError::Status(ErrorResponse::new(status, &headers, &body)))
+}
+
+/// Reads the body of an error or token response.
+pub async fn read_message(response: Response) -> Result<Bytes, RequestError> {
+    match Limited::new(reqwest::Body::from(response), MESSAGE_BYTES_MAX).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(RequestError::Other("the response is too long".to_owned())),
+        Err(error) => Err(RequestError::Transport(error)),
+    }
+}

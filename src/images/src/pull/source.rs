@@ -1,0 +1,185 @@
+//! Selects the sources of an image, and tries them in order.
+
+use std::path::PathBuf;
+
+use image_reference::Reference;
+
+use super::{
+    CONNECT_TIMEOUT, Pull,
+    client::{Client, ClusterClient},
+    failure::RequestError,
+    remote::RemoteClient,
+};
+use crate::{
+    Credentials, ImageError, ImageRecord, Registries, Store,
+    cluster::{HOST, Location},
+    registries::Endpoint,
+    store::Lease,
+};
+
+enum Source {
+    Cluster(ClusterClient),
+    /// The registry that the image names, after its mirrors.
+    Endpoints(Vec<Endpoint>),
+    /// The image on this node must not be replaced.
+    Local(Box<ImageRecord>),
+}
+
+impl Store {
+    /// Pulls `reference` and compiles or unpacks it. Content that is already stored is not fetched again.
+    ///
+    /// # Errors
+    /// Fails if no registry serves the image, a digest does not match, or this node cannot run the image.
+    pub async fn pull(
+        &self,
+        reference: &str,
+        credentials: Option<Credentials>,
+        registries: &Registries,
+    ) -> Result<ImageRecord, ImageError> {
+        let image: Reference = reference.parse()?;
+        let name = image.to_string();
+        let lock = self.lock_for(&name);
+        let _pulling = lock.lock().await;
+
+        let source = self.select_source(&image, credentials.as_ref(), registries).await?;
+        let mut lease = self.lease_for(&name);
+        let pulled = match source {
+            Source::Local(record) => Ok(*record),
+            Source::Cluster(client) => self.pull_with(Client::Cluster(client), &image, &mut lease).await,
+            Source::Endpoints(endpoints) => self.pull_from_any(endpoints, &image, &mut lease).await,
+        };
+        if pulled.as_ref().is_err_and(is_interruption) {
+            self.retain_partial_pull(&name, lease);
+        }
+        pulled
+    }
+
+    /// Selects the cluster registry for its own host name and for the images that it mirrors, and otherwise the registry
+    /// that `image` names.
+    async fn select_source(
+        &self,
+        image: &Reference,
+        credentials: Option<&Credentials>,
+        registries: &Registries,
+    ) -> Result<Source, ImageError> {
+        let name = image.to_string();
+        let failed = |message| ImageError::Registry { image: name.clone(), message };
+        if image.registry().eq_ignore_ascii_case(HOST) {
+            let socket = registries.cluster_socket.clone();
+            let socket = socket.ok_or_else(|| failed("this runtime was not started by an agent".to_owned()))?;
+            // A node that starts without a quorum must run its Pods, also those that pull on every start.
+            if let Some(record) = self.status(&name)
+                && let Err(error) = look_up(socket.clone(), image).await
+            {
+                tracing::warn!(%image, %error, "the cluster registry is unavailable; using the image on this node");
+                return Ok(Source::Local(Box::new(record)));
+            }
+            let client = ClusterClient::connect(socket, image).await.map_err(|error| failed(error.to_string()))?;
+            return Ok(Source::Cluster(client));
+        }
+
+        if let Some(socket) = registries.cluster_socket.clone() {
+            match look_up(socket, image).await {
+                Ok(Some(client)) => return Ok(Source::Cluster(client)),
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!(%image, %error, "failed to look the image up in the cluster registry");
+                    // The name may belong to a stranger in the public registry.
+                    let prefix = format!("{HOST}/{}@", Location::of_parsed(image).repository);
+                    let was_mirrored =
+                        |record: &ImageRecord| record.digests.iter().any(|name| name.starts_with(&prefix));
+                    if let Some(record) = self.status(&name).filter(was_mirrored) {
+                        return Ok(Source::Local(Box::new(record)));
+                    }
+                }
+            }
+        }
+
+        // For `latest`, the pull policy defaults to `Always`, but no registry may have an imported image.
+        let is_imported = |record: &ImageRecord| name.ends_with(":latest") && record.imported_tags.contains(&name);
+        if let Some(record) = self.status(&name).filter(is_imported) {
+            return Ok(Source::Local(Box::new(record)));
+        }
+
+        registries.endpoints(image, credentials).map(Source::Endpoints)
+    }
+
+    /// Pulls from the first endpoint that serves the whole image. If there are several, the error has the cause for each.
+    async fn pull_from_any(
+        &self,
+        endpoints: Vec<Endpoint>,
+        image: &Reference,
+        lease: &mut Lease<'_>,
+    ) -> Result<ImageRecord, ImageError> {
+        let mut failures = Vec::new();
+        for endpoint in endpoints {
+            let host = endpoint.host.clone();
+            let pulled = match self.connect(endpoint, image) {
+                Ok(client) => self.pull_with(client, image, lease).await,
+                Err(error) => Err(error),
+            };
+            match pulled {
+                Err(error) if endpoint_cause(&error).is_some() => failures.push((host, error)),
+                Err(error) => return Err(error),
+                Ok(record) => {
+                    for (host, error) in failures {
+                        tracing::warn!(host, %error, "pulled from a later endpoint");
+                    }
+                    return Ok(record);
+                }
+            }
+        }
+        if failures.len() == 1 {
+            return Err(failures.remove(0).1);
+        }
+
+        let causes = failures.iter().filter_map(|(host, error)| Some(format!("{host}: {}", endpoint_cause(error)?)));
+        let (image, message) = (image.to_string(), causes.collect::<Vec<_>>().join("; "));
+        Err(if failures.iter().any(|(_, error)| is_interruption(error)) {
+            ImageError::Connection { image, message }
+        } else {
+            ImageError::Registry { image, message }
+        })
+    }
+
+    fn connect(&self, endpoint: Endpoint, image: &Reference) -> Result<Client, ImageError> {
+        let tls = endpoint.tls.client_config()?;
+        let client = RemoteClient::new(endpoint, tls, self.config.idle_timeout).map_err(|error| {
+            let message = format!("failed to create the registry client: {error}");
+            ImageError::Registry { image: image.to_string(), message }
+        })?;
+        Ok(Client::Remote(Box::new(client)))
+    }
+
+    async fn pull_with(
+        &self,
+        client: Client,
+        image: &Reference,
+        lease: &mut Lease<'_>,
+    ) -> Result<ImageRecord, ImageError> {
+        let tracker = self.track_progress(&image.to_string());
+        Pull { store: self, reference: image, client, progress: tracker.progress() }.run(lease).await
+    }
+}
+
+/// Returns a client for `image` if the cluster registry has a record of it.
+async fn look_up(socket: PathBuf, image: &Reference) -> Result<Option<ClusterClient>, RequestError> {
+    let lookup = tokio::time::timeout(CONNECT_TIMEOUT, ClusterClient::find_mirror(socket, image)).await;
+    lookup.map_err(RequestError::transport)?
+}
+
+/// Returns whether a retry is likely to need the content that has been downloaded.
+pub(super) fn is_interruption(error: &ImageError) -> bool {
+    matches!(error, ImageError::Stalled { .. } | ImageError::Connection { .. })
+}
+
+/// Describes a failure that another endpoint may not have. Returns `None` for a fault of the image or of this node.
+fn endpoint_cause(error: &ImageError) -> Option<String> {
+    match error {
+        ImageError::Absent { .. } => Some("not found".to_owned()),
+        ImageError::Registry { message, .. } | ImageError::Connection { message, .. } => Some(message.clone()),
+        ImageError::Stalled { waited, .. } => Some(format!("sent nothing for {} s", waited.as_secs())),
+        ImageError::WrongDigest { .. } => Some(error.to_string()),
+        _ => None,
+    }
+}

@@ -1,0 +1,381 @@
+//! The node's image store.
+//!
+//! ```text
+//!   ROOT/blobs/sha256/HEX      verified blobs
+//!   ROOT/files/HEX/            files of Wasm images, by image ID
+//!   ROOT/components/HEX/ID/    files of Spin components, by image ID and component ID
+//!   ROOT/compiled/KEY/HEX      machine code, by engine key and binary digest
+//!   ROOT/layers/HEX/           unpacked layers of Linux images, by chain ID
+//!   ROOT/roots/                symlinks to the layer lists of containers
+//!   ROOT/empty/                the lower directory for images without layers
+//!   ROOT/images.json           the index of images and their names
+//!   ROOT/tmp/                  incomplete files
+//! ```
+//!
+//! **Guarantees.** An image enters `images.json` only after all its content is durable. A failed pull or import leaves
+//! nothing behind, except that a pull that stalled or lost its connection keeps its content for a while for the retry.
+//! A crash leaves at most unreferenced content, which [`Store::open`] removes. A layer that a container uses is never
+//! removed. Machine code is loaded only from `compiled/`, which only the store's user can write and which contains only
+//! complete files.
+
+mod code;
+mod extract;
+mod index;
+mod lease;
+mod linux;
+mod wasm;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ffi::OsStr,
+    fs, io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use component_base::SharedClock;
+use fs_utils::{DiskUsage, disk_budget::DiskBudget};
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use self::index::Index;
+pub(crate) use self::{
+    index::Names,
+    lease::Lease,
+    linux::{LayerFeed, LayerSource},
+};
+use crate::{
+    Compiler, ImageError, ImageRecord, WasmImage,
+    blobs::{Blobs, Digest, sync_dir},
+    compile::engine_key,
+    layers::Layers,
+    linux::{LinuxConfig, LinuxImage},
+    manifest::Manifest,
+    pull::Progress,
+    root::Roots,
+};
+
+/// Maximum size of a Wasm binary.
+pub(crate) const PROGRAM_BYTES_MAX: u64 = 512 << 20;
+
+/// Configuration of a [`Store`].
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The store's root directory.
+    pub root: PathBuf,
+    /// How Wasm binaries are compiled.
+    pub compiler: Compiler,
+    /// The largest linear memory that machine code supports, in bytes. Images are compiled again when it changes.
+    pub memory_reservation: u64,
+    /// The clock for image timestamps.
+    pub clock: SharedClock,
+    /// A pull fails if the registry sends nothing for this long.
+    pub idle_timeout: Duration,
+    /// Whether this node runs Linux containers. If not, Linux images are rejected before their layers are downloaded.
+    /// Unpacking them requires root.
+    pub linux: bool,
+    /// The free space that new images must leave.
+    pub disk_budget: DiskBudget,
+}
+
+impl Config {
+    /// Returns the defaults: a 30 s idle timeout, and Linux images only when running as root.
+    pub fn new(root: PathBuf, compiler: Compiler, clock: SharedClock) -> Self {
+        let linux = rustix::process::geteuid().is_root();
+        Self {
+            root,
+            compiler,
+            memory_reservation: crate::MEMORY_RESERVATION_MAX,
+            clock,
+            idle_timeout: Duration::from_secs(30),
+            linux,
+            disk_budget: DiskBudget::default(),
+        }
+    }
+}
+
+/// The node's image store: an index of images, their blobs, unpacked layers and compiled code.
+#[derive(Debug)]
+pub struct Store {
+    pub(crate) config: Config,
+    pub(crate) blobs: Blobs,
+    compiled: PathBuf,
+    pub(crate) layers: Layers,
+    /// Tracks the layers that containers use.
+    pub(crate) roots: Roots,
+    /// Lock order: `index` before `leased`.
+    pub(crate) index: Mutex<Index>,
+    /// The number of leases on each blob or layer.
+    leased: Mutex<BTreeMap<Digest, usize>>,
+    /// The content of interrupted pulls, by full image reference.
+    partial_pulls: Mutex<HashMap<String, lease::PartialPull>>,
+    /// One lock per image being pulled, layer being unpacked or binary being compiled, to avoid duplicate work.
+    locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// The progress of running pulls, by full image reference.
+    pub(crate) pulling: Mutex<HashMap<String, Arc<Progress>>>,
+}
+
+/// An image that is ready for its runtime.
+#[derive(Debug, Clone)]
+pub enum ResolvedImage {
+    /// A compiled Wasm image.
+    Wasm(WasmImage),
+    /// An unpacked Linux image.
+    Linux(LinuxImage),
+}
+
+impl ResolvedImage {
+    /// Returns the image's entry in the index.
+    pub fn record(&self) -> &ImageRecord {
+        match self {
+            Self::Wasm(image) => &image.record,
+            Self::Linux(image) => &image.record,
+        }
+    }
+}
+
+/// An image that is being added to the store.
+pub(crate) struct NewImage<'a> {
+    /// The reference that was requested.
+    pub image: &'a str,
+    pub manifest: &'a Manifest,
+    /// The raw manifest, whose digest is the image ID.
+    pub bytes: &'a [u8],
+    pub names: Names,
+}
+
+impl Store {
+    /// Opens the store and removes anything that a previous process left incomplete.
+    ///
+    /// # Errors
+    /// Fails if the root directory is unusable or the index cannot be read.
+    pub fn open(config: Config) -> Result<Self, ImageError> {
+        let root = &config.root;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(ImageError::io("create", root))?;
+
+        let blobs = Blobs::open(root)?.with_budget(config.disk_budget);
+        let key = engine_key(config.memory_reservation)
+            .map_err(|error| ImageError::Compile { image: "any".to_owned(), problem: error.to_string() })?;
+        let compiled = root.join("compiled").join(&key);
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&compiled)
+            .map_err(ImageError::io("create", &compiled))?;
+
+        let store = Self {
+            layers: Layers::open(root.join("layers"))?,
+            roots: Roots::open(root.join("roots"))?,
+            index: Mutex::new(Index::read(&root.join("images.json"))?),
+            leased: Mutex::default(),
+            partial_pulls: Mutex::default(),
+            locks: Mutex::default(),
+            pulling: Mutex::default(),
+            blobs,
+            compiled,
+            config,
+        };
+        store.drop_incomplete_images()?;
+        store.remove_unreferenced(&key)?;
+        Ok(store)
+    }
+
+    /// Lists all images.
+    pub fn list(&self) -> Vec<ImageRecord> {
+        self.index.lock().images.values().cloned().collect()
+    }
+
+    /// Looks up an image by tag, digest or ID.
+    pub fn status(&self, reference: &str) -> Option<ImageRecord> {
+        self.index.lock().find(reference).cloned()
+    }
+
+    /// Looks up an image and prepares it for its runtime, compiling Wasm binaries that have no cached code.
+    ///
+    /// # Errors
+    /// Fails if the image is not stored or does not compile.
+    pub async fn resolve(&self, reference: &str) -> Result<ResolvedImage, ImageError> {
+        let record = self.status(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
+        if let Some(image) = self.linux_image(&record) {
+            return Ok(ResolvedImage::Linux(image));
+        }
+        self.resolve_wasm(reference, record).await.map(ResolvedImage::Wasm)
+    }
+
+    /// Resolves the layer paths of a Linux image. Returns `None` for a Wasm image.
+    pub(crate) fn linux_image(&self, record: &ImageRecord) -> Option<LinuxImage> {
+        let linux = record.linux.as_ref()?;
+        let layers = self.layers.stack(linux.layers.iter().map(|layer| &layer.chain));
+        Some(LinuxImage { config: LinuxConfig::from_record(record, linux), layers, record: record.clone() })
+    }
+
+    /// Removes a tag or digest reference, or all of an image's references if given its ID. An unknown reference is not
+    /// an error.
+    ///
+    /// An image without references is deleted along with the content that no other image needs, which can be slow.
+    /// `used_by` returns a container that uses the image. It runs under the index lock, so a later lookup cannot find
+    /// the removed image.
+    ///
+    /// # Errors
+    /// Fails if the image is in use or the index cannot be written.
+    pub fn remove(
+        &self,
+        reference: &str,
+        used_by: impl FnOnce(&ImageRecord) -> Option<String>,
+    ) -> Result<(), ImageError> {
+        // The caller wants disk space, so drop partial pulls too.
+        self.expire_partial_pulls(Duration::ZERO);
+        self.change(|index| {
+            if let Some(user) = index.find(reference).and_then(used_by) {
+                return Err(ImageError::Used { image: reference.to_owned(), user });
+            }
+            index.remove_reference(reference);
+            Ok(())
+        })?
+    }
+
+    /// Returns the store's disk usage. The kubelet polls this, so it also expires the content of interrupted pulls.
+    pub fn usage(&self) -> DiskUsage {
+        self.expire_partial_pulls(lease::PARTIAL_PULL_TTL);
+        let mut usage = DiskUsage::default();
+        for entry in fs::read_dir(&self.config.root).into_iter().flatten().flatten() {
+            // Layers are large and immutable, so their recorded usage is used instead of a walk.
+            if entry.file_name() != "layers" {
+                usage += DiskUsage::measure(&entry.path());
+            }
+        }
+
+        let index = self.index.lock();
+        let layers = index.images.values().filter_map(|image| image.linux.as_ref()).flat_map(|linux| &linux.layers);
+        let layers: BTreeMap<_, _> = layers.map(|layer| (&layer.chain, layer.usage)).collect();
+        layers.into_values().for_each(|layer| usage += layer);
+        usage
+    }
+
+    /// Returns the store's root directory.
+    pub fn root(&self) -> &Path {
+        &self.config.root
+    }
+
+    pub(crate) fn files_dir(&self, id: &Digest) -> PathBuf {
+        self.config.root.join("files").join(id.hex())
+    }
+
+    fn components_dir(&self, id: &Digest) -> PathBuf {
+        self.config.root.join("components").join(id.hex())
+    }
+
+    /// Returns the lock that serializes work on `key`.
+    pub(crate) fn lock_for(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.locks.lock();
+        // Drop locks that only the map references.
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        locks.entry(key.to_owned()).or_default().clone()
+    }
+
+    /// Updates the index, on disk first, and removes content that is no longer referenced.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Index) -> T) -> Result<T, ImageError> {
+        let mut index = self.index.lock();
+        let mut next = index.clone();
+        let outcome = change(&mut next);
+        if next == *index {
+            return Ok(outcome);
+        }
+
+        next.index_names();
+        let discard_removed = || {
+            let removed = index.images.values().filter(|image| !next.images.contains_key(&image.id));
+            self.discard(removed.flat_map(ImageRecord::content), &next)
+        };
+        let removes_image = index.images.keys().any(|id| !next.images.contains_key(id));
+        let adds_image = next.images.keys().any(|id| !index.images.contains_key(id));
+
+        let trash = match self.write_index(&next) {
+            Ok(()) => discard_removed(),
+            // On a full disk the content goes first. If the index still cannot be written, the next start drops the
+            // incomplete images from it.
+            Err(ImageError::Io { source, .. })
+                if source.kind() == io::ErrorKind::StorageFull && removes_image && !adds_image =>
+            {
+                drop(discard_removed());
+                if let Err(error) = self.write_index(&next) {
+                    tracing::warn!(%error, "failed to record the removal of an image");
+                }
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        };
+        *index = next;
+        drop(index);
+
+        // Deleting layers is slow, so it happens outside the lock.
+        drop(trash);
+        Ok(outcome)
+    }
+
+    /// Drops images whose content was deleted, so that they are pulled again.
+    fn drop_incomplete_images(&self) -> Result<(), ImageError> {
+        self.change(|index| {
+            index.images.retain(|id, image| {
+                let mut layers = image.linux.iter().flat_map(|linux| &linux.layers);
+                let complete = self.blobs.has(id) && layers.all(|layer| self.layers.has(&layer.chain));
+                if !complete {
+                    tracing::warn!(image = %id, tags = ?image.tags, "dropping image with a missing layer");
+                }
+                complete
+            });
+        })
+    }
+
+    /// Removes unreferenced content and code compiled by other engine versions.
+    fn remove_unreferenced(&self, key: &str) -> Result<(), ImageError> {
+        let index = self.index.lock();
+        let needed: BTreeSet<&str> = index.needed().into_iter().map(Digest::hex).collect();
+        let images: BTreeSet<&str> = index.images.keys().map(Digest::hex).collect();
+        let root = &self.config.root;
+        remove_others(&root.join("blobs/sha256"), |name| needed.contains(name))?;
+        remove_others(&self.compiled, |name| needed.contains(name))?;
+        remove_others(&root.join("compiled"), |name| name == key)?;
+        remove_others(&root.join("files"), |name| images.contains(name))?;
+        remove_others(&root.join("components"), |name| images.contains(name))?;
+        drop(self.discard(std::iter::empty(), &index));
+        Ok(())
+    }
+
+    fn write_index(&self, index: &Index) -> Result<(), ImageError> {
+        let (scratch, destination) = (self.blobs.scratch(), self.config.root.join("images.json"));
+        let temporary = scratch.path();
+        let text = serde_json::to_vec_pretty(index).expect("serialization is infallible");
+        fs::write(temporary, text)
+            .and_then(|()| fs::File::open(temporary)?.sync_all())
+            .map_err(ImageError::io("write", temporary))?;
+        fs::rename(temporary, &destination).map_err(ImageError::io("rename to", &destination))?;
+        sync_dir(&self.config.root)
+    }
+}
+
+/// Runs blocking work that borrows its input. On a multi-threaded runtime, other tasks move to another worker
+/// meanwhile.
+pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _current_thread => work(),
+    }
+}
+
+fn remove_others(dir: &Path, keep: impl Fn(&str) -> bool) -> Result<(), ImageError> {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path.file_name().and_then(OsStr::to_str).is_some_and(&keep) {
+            continue;
+        }
+        let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        removed.map_err(ImageError::io("remove", path))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

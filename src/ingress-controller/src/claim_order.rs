@@ -1,0 +1,159 @@
+//! The order in which hosts were claimed, and its persistence.
+//!
+//! An object's age says nothing about the age of its claims, because it can be edited. So the controller numbers each claim
+//! when it first appears. Claims that appear together, such as all those of an upgraded cluster, are numbered by the age of
+//! their objects. The numbers are stored in ConfigMaps in `coracle-system`, where a namespace's editors cannot forge them.
+//!
+//! Each ConfigMap holds one range of numbers, so a change rewrites little. They are written in ascending order: after a
+//! crash, every stored claim is still older than every claim that was not stored.
+
+use std::collections::BTreeMap;
+
+use ingress_config::{Host, Protocol, secret::NAMESPACE};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::ResourceExt;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{
+    snapshot::{Key, Store, trimmed},
+    writes::Write,
+};
+
+const NAME_PREFIX: &str = "ingress-claims-";
+const KEY_V1: &str = "v1.json";
+const CLAIMS_PER_CONFIG_MAP: u64 = 128;
+
+/// The identity of a claim.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClaimKey {
+    pub port: u16,
+    pub protocol: Protocol,
+    pub host: Host,
+    /// `Ingress` or `Gateway`.
+    pub owner_kind: String,
+    pub owner_namespace: String,
+    /// The owner, or a route of it, as `Kind namespace/name`.
+    pub object: String,
+}
+
+/// The age of a claim. The lesser one is older.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Seniority {
+    /// The number with which the namespace's uninterrupted claim began. A namespace therefore keeps a host while it
+    /// replaces one object with another.
+    pub namespace: u64,
+    /// The claim's own number.
+    pub object: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    claim: ClaimKey,
+    seniority: Seniority,
+}
+
+/// The seniority of all current claims, granted or not.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClaimOrder(BTreeMap<ClaimKey, Seniority>);
+
+impl ClaimOrder {
+    /// Returns the order of exactly `claims`. The new ones follow the known ones, in the given order.
+    pub fn updated(&self, claims: impl IntoIterator<Item = ClaimKey>) -> Self {
+        let without_object = |claim: &ClaimKey| ClaimKey { object: String::new(), ..claim.clone() };
+        let mut namespaces: BTreeMap<ClaimKey, u64> =
+            self.0.iter().map(|(claim, seniority)| (without_object(claim), seniority.namespace)).collect();
+        let mut last = self.0.values().map(|seniority| seniority.object).max().unwrap_or_default();
+
+        let mut updated = BTreeMap::new();
+        for claim in claims {
+            updated.entry(claim).or_insert_with_key(|claim| {
+                self.get(claim).unwrap_or_else(|| {
+                    last = last.saturating_add(1);
+                    Seniority { namespace: *namespaces.entry(without_object(claim)).or_insert(last), object: last }
+                })
+            });
+        }
+        Self(updated)
+    }
+
+    pub fn get(&self, claim: &ClaimKey) -> Option<Seniority> {
+        self.0.get(claim).copied()
+    }
+
+    /// Reads the stored order. The claims of a malformed ConfigMap count as new.
+    pub fn load(stored: &Store<ConfigMap>) -> Self {
+        let mut order = BTreeMap::new();
+        for (key, config_map) in stored.iter() {
+            match serde_json::from_str::<Vec<Record>>(content(config_map)) {
+                Ok(records) => order.extend(records.into_iter().map(|record| (record.claim, record.seniority))),
+                Err(error) => tracing::warn!(%error, "failed to decode the host claims in ConfigMap {key}"),
+            }
+        }
+        Self(order)
+    }
+
+    /// Returns the writes that store this order. They must be sent one after another, up to the first failure.
+    pub fn diff(&self, stored: &Store<ConfigMap>) -> Vec<Write> {
+        let mut ranges = BTreeMap::<u64, Vec<Record>>::new();
+        for (claim, &seniority) in &self.0 {
+            let record = Record { claim: claim.clone(), seniority };
+            ranges.entry(seniority.object / CLAIMS_PER_CONFIG_MAP).or_default().push(record);
+        }
+
+        let mut writes = Vec::new();
+        let mut obsolete = (**stored).clone();
+        for (index, records) in ranges {
+            let name = format!("{NAME_PREFIX}{index}");
+            let json = serde_json::to_string(&records).expect("a record has no map or fallible field");
+            match obsolete.remove(&Key::new(NAMESPACE, &name)) {
+                Some(current) if content(&current) == json => {}
+                Some(current) => {
+                    let data = Some([(KEY_V1.to_owned(), json)].into());
+                    writes.push(Write::replace(&ConfigMap { data, ..(*current).clone() }));
+                }
+                None => {
+                    let metadata = json!({"namespace": NAMESPACE, "name": name});
+                    writes.push(Write::create::<ConfigMap>(json!({"metadata": metadata, "data": {KEY_V1: json}})));
+                }
+            }
+        }
+        writes.extend(obsolete.values().map(|config_map| Write::delete(&**config_map)));
+        writes
+    }
+}
+
+/// Selects the ConfigMaps that hold claims among those of their namespace.
+pub fn select(config_map: ConfigMap) -> Option<ConfigMap> {
+    trimmed(config_map).filter(|config_map| config_map.name_any().starts_with(NAME_PREFIX))
+}
+
+fn content(config_map: &ConfigMap) -> &str {
+    config_map.data.as_ref().and_then(|data| data.get(KEY_V1)).map_or("", String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::Value;
+
+    use super::*;
+    use crate::writes::Action;
+
+    const SAMPLE_V1: &str = include_str!("../samples/claims-v1.json");
+
+    #[test]
+    fn version_1_sample_round_trips() {
+        let config_map = ConfigMap { data: Some([(KEY_V1.into(), SAMPLE_V1.into())].into()), ..ConfigMap::default() };
+        let stored = Arc::new([(Key::new(NAMESPACE, "ingress-claims-0"), Arc::new(config_map))].into());
+
+        let writes = ClaimOrder::load(&stored).diff(&Store::default());
+
+        let [Write { key, action: Action::Create(created), .. }] = &writes[..] else { panic!("expected one create") };
+        let parse = |json: &str| serde_json::from_str::<Value>(json).expect("JSON");
+        assert_eq!(key.to_string(), "coracle-system/ingress-claims-0");
+        assert_eq!(parse(created["data"]["v1.json"].as_str().expect("a string")), parse(SAMPLE_V1));
+    }
+}

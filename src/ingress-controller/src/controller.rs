@@ -1,0 +1,143 @@
+//! The reconcile loop.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use event_recorder::{Recorder, Severity};
+use futures::{StreamExt, stream};
+use tokio::task::{JoinError, spawn_blocking};
+
+use crate::{
+    Config,
+    claim_order::ClaimOrder,
+    snapshot::Snapshot,
+    translate::{Translation, Warning, translate},
+    watches::Watches,
+    writes::{self, Write},
+};
+
+/// Bounds of the exponential backoff after a failed write.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const MAX_CONCURRENT_WRITES: usize = 16;
+
+struct Controller {
+    config: Config,
+    recorder: Recorder,
+    watches: Watches,
+    /// Loaded once. Afterwards this copy is authoritative, because the cached ConfigMaps lag behind the writes.
+    claim_order: Option<Arc<ClaimOrder>>,
+    /// The warnings of the previous reconcile, which are not recorded again.
+    warnings: BTreeSet<Warning>,
+}
+
+enum Outcome {
+    /// Nothing had to be written.
+    Converged,
+    /// A watch is about to sync or to deliver a write, which triggers the next reconcile.
+    Pending,
+    Failed,
+}
+
+pub async fn run(config: Config, recorder: Recorder) {
+    let watches = Watches::start(config.client.clone());
+    let mut controller = Controller { config, recorder, watches, claim_order: None, warnings: BTreeSet::new() };
+    let mut backoff = INITIAL_BACKOFF;
+    loop {
+        match controller.reconcile().await {
+            Outcome::Converged if !controller.config.enabled => return,
+            Outcome::Converged | Outcome::Pending => {
+                backoff = INITIAL_BACKOFF;
+                controller.watches.changed().await;
+            }
+            Outcome::Failed => {
+                // A change ends the wait, so an object that cannot be written does not delay the others.
+                let _ = tokio::time::timeout(backoff, controller.watches.changed()).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
+            }
+        }
+    }
+}
+
+impl Controller {
+    async fn reconcile(&mut self) -> Outcome {
+        let Some(snapshot) = self.watches.snapshot() else { return Outcome::Pending };
+        let Some(published) = self.watches.published() else { return Outcome::Pending };
+        let Some(stored_claims) = self.watches.stored_claims() else { return Outcome::Pending };
+        let claim_order = self.claim_order.get_or_insert_with(|| Arc::new(ClaimOrder::load(&stored_claims))).clone();
+
+        let translation = match self.translate(snapshot, claim_order).await {
+            Ok(translation) => translation,
+            Err(error) => {
+                tracing::error!(%error, "failed to translate Ingresses and Gateways");
+                return Outcome::Failed;
+            }
+        };
+        self.record(translation.warnings);
+
+        // Claims are stored before their hosts are served. A failure does not hold back the routes, which may carry a new
+        // restriction.
+        let mut outcome = self.execute_in_order(translation.claim_order.diff(&stored_claims)).await;
+        self.claim_order = Some(Arc::new(translation.claim_order));
+
+        // Additions precede deletions, so that requests do not fall to a less specific host in between. Statuses come
+        // last, because clients take them as the signal to connect.
+        let (upserts, deletions) = writes::diff(&translation.virtual_hosts, &published);
+        for batch in [upserts, deletions, translation.writes] {
+            if batch.is_empty() {
+                continue;
+            }
+            let has_failed = !self.execute(batch).await || matches!(outcome, Outcome::Failed);
+            outcome = if has_failed { Outcome::Failed } else { Outcome::Pending };
+        }
+        outcome
+    }
+
+    /// Translates off the async runtime. If the objects refer to new Secrets, it translates the same objects again
+    /// with those. Starting over from a new snapshot would publish nothing for as long as new references keep arriving.
+    async fn translate(
+        &mut self,
+        mut snapshot: Snapshot,
+        claim_order: Arc<ClaimOrder>,
+    ) -> Result<Translation, JoinError> {
+        loop {
+            let (input, enabled, now) = (snapshot.clone(), self.config.enabled, self.config.clock.now());
+            let claim_order = claim_order.clone();
+            let translation = spawn_blocking(move || translate(&input, &claim_order, enabled, now)).await?;
+            if !self.watches.set_secrets(&translation.secrets) {
+                return Ok(translation);
+            }
+            snapshot.certificates = self.watches.synced_certificates().await;
+        }
+    }
+
+    fn record(&mut self, warnings: BTreeSet<Warning>) {
+        for Warning { source, reason, message } in warnings.difference(&self.warnings) {
+            self.recorder.record(source.reference(), Severity::Warning, *reason, message);
+        }
+        self.warnings = warnings;
+    }
+
+    /// Stops at the first write that fails.
+    async fn execute_in_order(&self, writes: Vec<Write>) -> Outcome {
+        let mut outcome = Outcome::Converged;
+        for write in writes {
+            if !self.execute(vec![write]).await {
+                return Outcome::Failed;
+            }
+            outcome = Outcome::Pending;
+        }
+        outcome
+    }
+
+    /// Attempts all writes, and returns whether they succeeded.
+    async fn execute(&self, batch: Vec<Write>) -> bool {
+        let client = self.config.client.clone();
+        let results = stream::iter(batch).map(move |write| write.execute(client.clone()));
+        let results: Vec<_> = results.buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
+
+        for error in results.iter().filter_map(|result| result.as_ref().err()) {
+            tracing::warn!("{error}; retrying");
+        }
+        results.iter().all(Result::is_ok)
+    }
+}

@@ -1,0 +1,49 @@
+//! The control plane of the built-in Ingress and Gateway API implementation.
+//!
+//! ```text
+//!   watches ──▶ Snapshot ──▶ translate ──▶ Translation ──▶ writes ──▶ claim order, virtual hosts, classes, statuses, Events
+//! ```
+//!
+//! All objects compete for the same ports and hosts, so any change translates all of them together. The translation is
+//! a pure function, and only its difference from the cluster is written. There is no periodic resync.
+
+mod annotations;
+mod api;
+mod claim_order;
+mod controller;
+mod reflector;
+mod snapshot;
+mod translate;
+mod watches;
+mod writes;
+
+use component_base::{SharedClock, Tasks};
+use event_recorder::{Broadcaster, Source};
+
+/// The user that the controller must authenticate as. The ClusterRole `coracle:ingress-controller` is bound to it.
+pub const USER: &str = "system:coracle:ingress-controller";
+
+/// An IngressClass or GatewayClass selects this controller by this name.
+const CONTROLLER_NAME: &str = "coracle.dev/ingress-controller";
+/// The name of the built-in IngressClass and GatewayClass.
+const CLASS_NAME: &str = "coracle";
+/// The field manager of all writes, and the source of Events.
+const COMPONENT: &str = "coracle-ingress-controller";
+
+/// Configuration of the ingress controller.
+pub struct Config {
+    /// A client that authenticates as [`USER`].
+    pub client: kube::Client,
+    /// Source of the timestamps of conditions and Events.
+    pub clock: SharedClock,
+    /// If `false`, the controller withdraws its virtual hosts, classes and statuses, and then exits.
+    pub enabled: bool,
+}
+
+/// Starts the controller, which runs until `tasks` is stopped. Only one may run in a cluster.
+pub fn start(config: Config, tasks: &Tasks) {
+    let (events, event_writer) = Broadcaster::new(config.clock.clone());
+    let recorder = events.recorder(config.client.clone(), Source { component: COMPONENT, host: None });
+    tasks.spawn("ingress-events", event_writer);
+    tasks.spawn("ingress-controller", controller::run(config, recorder));
+}

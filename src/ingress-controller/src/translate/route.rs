@@ -1,0 +1,192 @@
+//! Validates an HTTPRoute or a GRPCRoute, and computes its status.
+
+use std::{rc::Rc, sync::Arc};
+
+use ingress_config::{Match, Route as ProxyRoute};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::{
+    Problem, Translation, UNSUPPORTED_RESTRICTION, actions,
+    attachment::{self, Parent},
+    claims::{Claim, Claims},
+    conditions::{self, Condition},
+    gateway::Gateways,
+    matches::RuleMatch,
+    references::References,
+    source::Source,
+    table::{Candidate, PathRank, Tier},
+};
+use crate::{
+    CONTROLLER_NAME,
+    api::{
+        Object, Spec, items,
+        route::{RouteSpec, Rule},
+    },
+    snapshot::Store,
+    writes::Write,
+};
+
+/// The CRD's limit on `status.parents`.
+const MAX_PARENTS: usize = 32;
+
+pub struct Route<'a> {
+    pub source: Arc<Source>,
+    /// The `parentRefs` that refer to this controller's Gateways.
+    pub parents: Vec<Parent<'a>>,
+    pub candidates: Vec<Rc<Candidate>>,
+    /// The reason that no parent accepts the route.
+    rejection: Option<Problem>,
+    /// Whether a filter, an annotation or a policy restricts access. The route then keeps its matches even if it is
+    /// rejected, so that its requests do not reach a broader route.
+    is_restricted: bool,
+    invalid_rules: Vec<Problem>,
+    unresolved: Vec<Problem>,
+    current_status: &'a Value,
+    patch_status: Box<dyn Fn(Value) -> Write + 'a>,
+}
+
+/// Compiles every route of a kind. One without a parent here is included, since it may have a status to withdraw.
+pub fn compile_all<'a, M: RuleMatch>(
+    objects: &'a Store<Object<RouteSpec<M>>>,
+    gateways: &'a Gateways<'a>,
+    references: &References<'_>,
+    output: &mut Translation,
+) -> Vec<Route<'a>>
+where
+    RouteSpec<M>: Spec,
+{
+    let mut compile = |object: &'a Object<RouteSpec<M>>| {
+        let (source, spec) = (Source::of(object), &object.spec);
+        let mut route = Route {
+            parents: attachment::parents(&source, &spec.parent_refs, &spec.hostnames, gateways, references),
+            source,
+            candidates: Vec::new(),
+            rejection: None,
+            is_restricted: false,
+            invalid_rules: Vec::new(),
+            unresolved: Vec::new(),
+            current_status: &object.status,
+            patch_status: Box::new(move |status| Write::patch_status(object, status)),
+        };
+        if !route.parents.is_empty() {
+            route.add_rules(spec, references.restriction(object), references, output);
+        }
+        route
+    };
+    objects.values().map(|object| compile(object)).collect()
+}
+
+impl<'a> Route<'a> {
+    /// `restriction` applies to the whole route.
+    fn add_rules<M: RuleMatch>(
+        &mut self,
+        spec: &RouteSpec<M>,
+        restriction: Option<Problem>,
+        references: &References<'_>,
+        output: &mut Translation,
+    ) {
+        for problem in spec.rules.iter().filter_map(actions::restriction).chain(restriction.clone()) {
+            self.is_restricted = true;
+            output.warn(&self.source, problem);
+        }
+
+        for (index, rule) in spec.rules.iter().enumerate() {
+            if let Err(Problem { reason, message }) = self.add_rule(rule, references) {
+                let name = rule.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
+                self.invalid_rules.push(Problem::new(reason, format!("spec.rules[{index}]{name}: {message}")));
+            }
+        }
+
+        for problem in self.unresolved.iter().filter(|problem| problem.reason == UNSUPPORTED_RESTRICTION) {
+            output.warn(&self.source, problem.clone());
+        }
+
+        let unsupported = spec.unsupported.check("spec").err().or(restriction.map(|problem| problem.message));
+        self.rejection = unsupported.map(Problem::unsupported);
+        if self.rejection.is_none() && self.invalid_rules.len() == spec.rules.len() {
+            self.rejection = summarize(&self.invalid_rules);
+        }
+    }
+
+    /// Adds a route for each valid match. If the action is invalid, those routes respond with 500: without them,
+    /// requests would reach a broader rule that lacks this rule's filters.
+    fn add_rule<M: RuleMatch>(&mut self, rule: &Rule<M>, references: &References<'_>) -> Result<(), Problem> {
+        let match_all = [M::default()];
+        let entries = if rule.matches.is_empty() { &match_all[..] } else { &rule.matches };
+        let matches: Vec<_> = entries.iter().map(M::compile).collect();
+
+        let action = actions::compile(&self.source, rule, references, &mut self.unresolved).and_then(|mut action| {
+            for entry in &matches {
+                action.matches = entry.clone()?.0;
+                action.validate().map_err(Problem::unsupported)?;
+            }
+            Ok(action)
+        });
+
+        // The requests of an invalid match are unknown, so a restricted route takes them all.
+        let fallback = self.is_restricted.then(|| (Match::default(), PathRank::Regex));
+        for (matches, rank) in matches.into_iter().filter_map(|entry| entry.ok().or_else(|| fallback.clone())) {
+            let route = ProxyRoute { matches, ..action.clone().unwrap_or_default() };
+            self.candidates.push(Candidate::new(&self.source, route, Tier::Rule, rank, self.candidates.len()));
+        }
+        action.map(drop)
+    }
+
+    pub fn is_rejected(&self) -> bool {
+        self.rejection.is_some()
+    }
+
+    /// Returns the parents on which the route takes requests. It may still lose its hosts to older claims.
+    pub fn active_parents(&self) -> impl Iterator<Item = &Parent<'a>> {
+        self.parents.iter().filter(|_| !self.is_rejected() || self.is_restricted)
+    }
+
+    pub fn claims(&self) -> impl Iterator<Item = Claim<'_>> {
+        self.active_parents().flat_map(|parent| parent.claims(self))
+    }
+
+    /// Replaces this controller's entries in `status.parents`.
+    pub fn update_status(&self, claims: &Claims<'_>, now: Timestamp) -> Option<Write> {
+        let current = items(&self.current_status["parents"]);
+        let is_own = |entry: &Value| entry["controllerName"] == CONTROLLER_NAME;
+        let capacity = MAX_PARENTS.saturating_sub(current.iter().filter(|entry| !is_own(entry)).count());
+
+        let desired = self.parents.iter().take(capacity).map(|parent| {
+            let reference = json!(parent.reference);
+            let old = current.iter().find(|entry| is_own(entry) && entry["parentRef"] == reference);
+            let old = old.map_or(&Value::Null, |entry| &entry["conditions"]);
+            let conditions = conditions::merge(old, self.conditions(parent, claims), self.source.generation, now);
+            json!({"parentRef": reference, "controllerName": CONTROLLER_NAME, "conditions": conditions})
+        });
+
+        let parents = conditions::replace_own(current, desired.collect(), is_own, "parentRef");
+        (parents != current).then(|| (self.patch_status)(json!({"parents": parents})))
+    }
+
+    fn conditions(&self, parent: &Parent<'_>, claims: &Claims<'_>) -> Vec<Condition> {
+        let rejection = parent.rejection(claims).or(self.rejection.as_ref());
+        let mut conditions = vec![
+            Condition::unless("Accepted", rejection),
+            Condition::unless("ResolvedRefs", summarize(&self.unresolved).as_ref()),
+        ];
+
+        if let Some(Problem { message, .. }) = summarize(&self.invalid_rules).filter(|_| rejection.is_none()) {
+            // The specification prescribes the prefix.
+            let message = format!("Dropped Rule {message}");
+            conditions.push(Condition::new("PartiallyInvalid", true, "UnsupportedValue", message));
+        }
+        conditions
+    }
+}
+
+/// Combines the first reason with all distinct messages.
+fn summarize(problems: &[Problem]) -> Option<Problem> {
+    let mut messages = Vec::new();
+    for problem in problems {
+        if !messages.contains(&problem.message.as_str()) {
+            messages.push(problem.message.as_str());
+        }
+    }
+    Some(Problem::new(problems.first()?.reason, messages.join("; ")))
+}

@@ -1,0 +1,249 @@
+//! Collects the routes and certificates of each virtual host, and puts them in precedence order.
+
+use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::{BTreeMap, HashMap},
+    rc::Rc,
+    sync::Arc,
+};
+
+use ingress_config::{Certificate, Host, Match, PathMatch, Protocol, Route, SourceFilter, VirtualHost, normalize_path};
+use serde::Serialize;
+
+use super::{Problem, Translation, hosts, source::Source};
+
+/// The limit on a virtual host's routes and certificates in JSON. It leaves 4 KiB of a Secret for the other fields.
+const MAX_BYTES: usize = 1020 * 1024;
+
+/// The precedence of a path or gRPC method match. The greater one wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PathRank {
+    /// With the length of the prefix.
+    Prefix(usize),
+    Regex,
+    /// With the lengths of the service and the method.
+    Grpc(usize, usize),
+    Exact,
+}
+
+impl PathRank {
+    pub fn of(path: &PathMatch) -> Self {
+        match path {
+            PathMatch::Exact(_) => Self::Exact,
+            PathMatch::Regex(_) => Self::Regex,
+            PathMatch::Prefix(prefix) => Self::Prefix(prefix.len()),
+        }
+    }
+}
+
+/// Normalizes a path as the proxy does, so that equivalent paths have the same rank. An invalid one is left for
+/// [`Route::validate`] to report.
+fn normalized(path: &str) -> Cow<'_, str> {
+    normalize_path(path).unwrap_or(Cow::Borrowed(path))
+}
+
+pub fn exact(path: &str) -> PathMatch {
+    PathMatch::Exact(normalized(path).into_owned())
+}
+
+/// Returns a prefix match without trailing slashes, which are not significant.
+pub fn prefix(path: &str) -> PathMatch {
+    match normalized(path).trim_end_matches('/') {
+        "" => PathMatch::default(),
+        trimmed => PathMatch::Prefix(trimmed.to_owned()),
+    }
+}
+
+/// The first criterion of precedence. The lesser one wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tier {
+    /// Rejects all requests for a host with a restriction that cannot be enforced.
+    BlockedHost,
+    Rule,
+    /// An Ingress's default backend, for the hosts of that Ingress.
+    DefaultBackend,
+    /// The default backend of an Ingress with named hosts, for unknown hosts.
+    LastResort,
+}
+
+/// A route with the facts that decide its precedence. One is shared by all virtual hosts that contain the route.
+#[derive(Debug)]
+pub struct Candidate {
+    source: Arc<Source>,
+    route: Route,
+    tier: Tier,
+    rank: PathRank,
+    /// The position within the source.
+    index: usize,
+    /// Whether the route only stands in for one that is not served on this port.
+    is_placeholder: bool,
+    /// Equal for routes that match the same requests.
+    match_json: String,
+    bytes: usize,
+}
+
+impl Candidate {
+    pub fn new(source: &Arc<Source>, route: Route, tier: Tier, rank: PathRank, index: usize) -> Rc<Self> {
+        let (match_json, bytes) = (to_json(&route.matches), list_item_bytes(&route));
+        Rc::new(Self { source: source.clone(), route, tier, rank, index, is_placeholder: false, match_json, bytes })
+    }
+
+    /// Returns a candidate of the same precedence whose requests get 500.
+    pub fn closed(&self) -> Rc<Self> {
+        Rc::new(self.with_route(self.route.closed()))
+    }
+
+    /// Returns a candidate whose requests get 403, unless another route has the same match.
+    pub fn placeholder(&self) -> Rc<Self> {
+        Rc::new(Self { is_placeholder: true, ..self.with_route(forbidden(self.route.matches.clone())) })
+    }
+
+    fn with_route(&self, route: Route) -> Self {
+        let bytes = list_item_bytes(&route);
+        Self { source: self.source.clone(), route, match_json: self.match_json.clone(), bytes, ..*self }
+    }
+}
+
+/// Returns a route that responds with 403.
+pub fn forbidden(matches: Match) -> Route {
+    Route { matches, source_filters: vec![SourceFilter::DENY_ALL], ..Route::default() }
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("the configuration has no map or fallible field")
+}
+
+fn list_item_bytes(value: &impl Serialize) -> usize {
+    to_json(value).len() + ",".len()
+}
+
+#[derive(Default)]
+pub struct Table(BTreeMap<(u16, Host), Entry>);
+
+/// A virtual host under construction.
+pub struct Entry {
+    protocol: Protocol,
+    certificates: Vec<(Arc<Source>, Certificate)>,
+    routes: Vec<(Origin, Rc<Candidate>)>,
+}
+
+/// The host for which a route was written.
+#[derive(Clone, Copy)]
+pub struct Origin {
+    /// Its position in [`hosts::covering`] of the virtual host.
+    pub distance: usize,
+    /// The [number](super::claims::Claims::number) of the route's claim to it.
+    pub claim: u64,
+}
+
+impl Table {
+    pub fn entry(&mut self, port: u16, protocol: Protocol, host: &Host) -> &mut Entry {
+        let empty = || Entry { protocol, certificates: Vec::new(), routes: Vec::new() };
+        self.0.entry((port, host.clone())).or_insert_with(empty)
+    }
+
+    /// A `reserved` host that is not served, such as one without a certificate, gets an empty virtual host. Otherwise its
+    /// requests would reach the routes of a wildcard, which may be unrestricted or belong to another namespace.
+    pub fn finish<'h>(mut self, reserved: impl Iterator<Item = (u16, &'h Host)>, output: &mut Translation) {
+        for (port, host) in reserved {
+            let served = hosts::covering(host).find_map(|pattern| self.0.get(&(port, pattern)));
+            if let Some(protocol) = served.map(|entry| entry.protocol) {
+                self.entry(port, protocol, host);
+            }
+        }
+
+        for ((port, host), mut entry) in self.0 {
+            entry.enforce_size_limit(&host, output);
+            let (certificates, routes) = (entry.sorted_certificates(), entry.sorted_routes(&host, output));
+            output.virtual_hosts.push(VirtualHost { port, protocol: entry.protocol, host, certificates, routes });
+        }
+    }
+}
+
+impl Entry {
+    pub fn add_route(&mut self, origin: Origin, candidate: &Rc<Candidate>) {
+        // A blocked wildcard does not block the more specific hosts.
+        if candidate.tier != Tier::BlockedHost || origin.distance == 0 {
+            self.routes.push((origin, candidate.clone()));
+        }
+    }
+
+    pub fn add_certificate(&mut self, source: &Arc<Source>, certificate: &Certificate) {
+        if self.certificates.iter().all(|(_, existing)| existing != certificate) {
+            self.certificates.push((source.clone(), certificate.clone()));
+        }
+    }
+
+    /// Removes the largest objects until the rest fits, so that an oversized object does not displace the others. An
+    /// object with a restricted route takes all routes with it, because its requests would reach the remaining ones.
+    fn enforce_size_limit(&mut self, host: &Host, output: &mut Translation) {
+        // A Secret with source filters holds two format versions.
+        let has_filters = self.routes.iter().any(|(_, candidate)| !candidate.route.source_filters.is_empty());
+        let limit = if has_filters { MAX_BYTES / 2 } else { MAX_BYTES };
+
+        let routes = self.routes.iter().map(|(_, candidate)| (&candidate.source, candidate.bytes));
+        let certificates = self.certificates.iter().map(|(source, certificate)| (source, list_item_bytes(certificate)));
+        let mut sizes = BTreeMap::<Arc<Source>, usize>::new();
+        for (source, bytes) in routes.chain(certificates) {
+            *sizes.entry(source.clone()).or_default() += bytes;
+        }
+
+        let mut total: usize = sizes.values().sum();
+        let mut sizes: Vec<_> = sizes.into_iter().collect();
+        sizes.sort_by_key(|(_, bytes)| *bytes);
+        while total > limit
+            && let Some((largest, bytes)) = sizes.pop()
+        {
+            total -= bytes;
+            let is_restricted =
+                self.routes.iter().any(|(_, candidate)| candidate.source == largest && candidate.route.is_restricted());
+            self.routes.retain(|(_, candidate)| !is_restricted && candidate.source != largest);
+            self.certificates.retain(|(source, _)| *source != largest);
+
+            let effect = if is_restricted { "restricts access, so the host is not served" } else { "is not served" };
+            let message = format!(
+                "the configuration of {} exceeds {limit} bytes; this object is its largest part and {effect}",
+                hosts::describe(host)
+            );
+            output.warn(&largest, Problem::new("ConfigurationTooLarge", message));
+        }
+    }
+
+    fn sorted_certificates(&mut self) -> Vec<Certificate> {
+        self.certificates.sort_by(|(one, _), (other, _)| one.cmp(other));
+        self.certificates.drain(..).map(|(_, certificate)| certificate).collect()
+    }
+
+    /// Sorts by the Gateway API's precedence, of which Ingress's is a special case, and omits duplicate matches.
+    fn sorted_routes(&mut self, host: &Host, output: &mut Translation) -> Vec<Route> {
+        self.routes.sort_by_cached_key(|(origin, candidate)| {
+            let matches = &candidate.route.matches;
+            let specificity = (candidate.rank, matches.method.is_some(), matches.headers.len(), matches.query.len());
+            let age = (origin.claim, candidate.source.clone(), candidate.index);
+            (candidate.tier, origin.distance, Reverse(specificity), candidate.is_placeholder, age)
+        });
+
+        let mut winners = HashMap::<&str, &Candidate>::new();
+        let mut routes = Vec::new();
+        for (origin, candidate) in &self.routes {
+            let Some(winner) = winners.get(candidate.match_json.as_str()) else {
+                winners.insert(&candidate.match_json, candidate);
+                routes.push(candidate.route.clone());
+                continue;
+            };
+
+            let is_conflict =
+                origin.distance == 0 && winner.tier == candidate.tier && winner.source != candidate.source;
+            if is_conflict && !candidate.is_placeholder && matches!(candidate.tier, Tier::Rule | Tier::DefaultBackend) {
+                let (PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::Regex(path)) =
+                    &candidate.route.matches.path;
+                let subject =
+                    if candidate.tier == Tier::Rule { &format!("path {path}") } else { "the default backend" };
+                let message = format!("{subject} of {} is already served by {}", hosts::describe(host), winner.source);
+                output.warn(&candidate.source, Problem::new("RouteConflict", message));
+            }
+        }
+        routes
+    }
+}

@@ -1,0 +1,210 @@
+//! The proxy between real clients and servers on loopback. Channels replace the API server.
+
+mod activation;
+mod backends;
+mod balancing;
+mod clients;
+mod control;
+mod forwarding;
+mod limits;
+mod protocols;
+mod source_filters;
+mod tls;
+
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    num::NonZeroUsize,
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster_network::Problems;
+use component_base::metrics::Metrics;
+use futures::{
+    FutureExt, StreamExt,
+    channel::mpsc::{self, UnboundedSender},
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
+use ingress_config::{ProxyStatus, VirtualHost, secret};
+use k8s_openapi::api::core::v1::Secret;
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::{net::TcpStream, sync::watch, task::JoinHandle, time::timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Config, Connector, Limits, Stream,
+    control::{Change, Source, reconcile},
+};
+
+/// Only a hang reaches this.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const HOST: &str = "app.test";
+
+struct Loopback;
+
+impl Connector for Loopback {
+    fn connect(&self, endpoint: SocketAddr) -> BoxFuture<'_, io::Result<Stream>> {
+        async move {
+            let socket = TcpStream::connect(endpoint).await?;
+            socket.set_nodelay(true)?;
+            Ok(Stream::Tcp(socket))
+        }
+        .boxed()
+    }
+}
+
+/// The open watches. Each starts with an empty list.
+#[derive(Clone, Default)]
+struct Watches {
+    secrets: Arc<Mutex<Option<UnboundedSender<Change>>>>,
+    services: Arc<Mutex<Option<UnboundedSender<Change>>>>,
+}
+
+impl Source for Watches {
+    fn secrets(&self) -> BoxStream<'static, Change> {
+        let (sender, changes) = mpsc::unbounded();
+        *self.secrets.lock() = Some(sender);
+        changes.boxed()
+    }
+
+    fn services(&self) -> BoxStream<'static, Change> {
+        let (sender, changes) = mpsc::unbounded();
+        *self.services.lock() = Some(sender);
+        stream::iter([Change::Service(Event::InitDone), Change::Slice(Event::InitDone)]).chain(changes).boxed()
+    }
+}
+
+/// The control loop runs on the test's single thread. So when a channel is empty, its changes have been applied.
+struct Proxy {
+    watches: Watches,
+    status: watch::Receiver<ProxyStatus>,
+    problems: Problems,
+    metrics: Metrics,
+    traffic: service_traffic::Registry,
+    demand: Mutex<tokio::sync::mpsc::Receiver<service_traffic::ServiceName>>,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl Proxy {
+    async fn start(limits: Limits, http_port: u16) -> Self {
+        let (watches, problems, metrics, stop) = <(Watches, Problems, Metrics, CancellationToken)>::default();
+        let (sender, status) = watch::channel(ProxyStatus::default());
+        let (traffic, demand) = service_traffic::Registry::new();
+        let config = Config {
+            listen_ip: Ipv4Addr::LOCALHOST.into(),
+            http_port,
+            https_port: 0,
+            threads: NonZeroUsize::new(2).expect("positive"),
+            limits,
+            connector: Arc::new(Loopback),
+            status: sender,
+            problems: problems.clone(),
+            metrics: metrics.clone(),
+            traffic: traffic.clone(),
+        };
+        let task = tokio::spawn(reconcile(watches.clone(), config, stop.clone()));
+        until(|| watches.secrets.lock().is_some()).await;
+        Self { watches, status, problems, metrics, traffic, demand: demand.into(), stop, task }
+    }
+
+    /// Serves `HOST` on port 80 with one route, to a Service `web` with these ready endpoints.
+    async fn serving(limits: Limits, route: Value, endpoints: &[SocketAddr]) -> Self {
+        let proxy = Self::start(limits, 0).await;
+        proxy.apply(http_host(json!([route]))).await;
+        proxy.address(80).await;
+        proxy.set_endpoints(&endpoints.iter().map(|address| (*address, json!({}))).collect::<Vec<_>>()).await;
+        proxy
+    }
+
+    async fn to(endpoints: &[SocketAddr]) -> Self {
+        Self::serving(Limits::default(), web_route(), endpoints).await
+    }
+
+    async fn apply(&self, secret: Secret) {
+        self.send_secret(Event::Apply(secret.into())).await;
+    }
+
+    async fn send_secret(&self, event: Event<Arc<Secret>>) {
+        send(&self.watches.secrets, [Change::Secret(event)]).await;
+    }
+
+    /// Relists the Service `web`, with one EndpointSlice for each address and its conditions.
+    async fn set_endpoints(&self, endpoints: &[(SocketAddr, Value)]) {
+        let slices = endpoints.iter().map(|(address, conditions)| Event::InitApply(slice(*address, conditions).into()));
+        let slices = [Event::Init].into_iter().chain(slices).chain([Event::InitDone]).map(Change::Slice);
+        let ports = json!([{"name": "other", "port": 81}, {"name": "http", "port": 80}]);
+        let service = from_json(json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": {"ports": ports}}));
+        send(&self.watches.services, slices.chain([Change::Service(Event::Apply(service))])).await;
+    }
+
+    /// Waits until a listener port is served.
+    async fn address(&self, port: u16) -> SocketAddr {
+        let host_port = || self.status.borrow().host_port(port);
+        until(|| host_port().is_some() && self.watches.services.lock().is_some()).await;
+        (Ipv4Addr::LOCALHOST, host_port().expect("served")).into()
+    }
+
+    async fn connect(&self) -> TcpStream {
+        let socket = TcpStream::connect(self.address(80).await).await.expect("connect");
+        socket.set_nodelay(true).expect("set option");
+        socket
+    }
+
+    fn problems(&self) -> Vec<cluster_network::Problem> {
+        self.problems.subscribe().borrow().values().cloned().collect()
+    }
+}
+
+async fn send(watch: &Mutex<Option<UnboundedSender<Change>>>, changes: impl IntoIterator<Item = Change>) {
+    let sender = watch.lock().clone().expect("the watch has started");
+    changes.into_iter().for_each(|change| sender.unbounded_send(change).expect("the watch is open"));
+    until(|| sender.is_empty()).await;
+}
+
+async fn until(mut condition: impl FnMut() -> bool) {
+    within(async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    })
+    .await;
+}
+
+async fn within<T>(future: impl Future<Output = T>) -> T {
+    timeout(TIMEOUT, future).await.expect("timed out")
+}
+
+fn from_json<T: DeserializeOwned>(value: Value) -> T {
+    serde_json::from_value(value).expect("a valid object")
+}
+
+fn encode(virtual_host: Value) -> Secret {
+    secret::encode(&from_json::<VirtualHost>(virtual_host)).expect("fits")
+}
+
+fn http_host(routes: Value) -> Secret {
+    encode(json!({"port": 80, "protocol": "HTTP", "host": {"exact": HOST}, "routes": routes}))
+}
+
+fn web_route() -> Value {
+    route_with_protocol("http")
+}
+
+fn route_with_protocol(protocol: &str) -> Value {
+    json!({"backends": [{"weight": 1, "service": {"namespace": "ns", "name": "web", "port": 80, "protocol": protocol}}]})
+}
+
+fn slice(address: SocketAddr, conditions: &Value) -> k8s_openapi::api::discovery::v1::EndpointSlice {
+    from_json(json!({
+        "metadata": {"namespace": "ns", "name": format!("web-{}", address.port()), "labels": {"kubernetes.io/service-name": "web"}},
+        "addressType": "IPv4",
+        "ports": [{"name": "other", "port": 1}, {"name": "http", "port": address.port()}],
+        "endpoints": [{"addresses": [address.ip()], "conditions": conditions}],
+    }))
+}

@@ -1,0 +1,73 @@
+//! The service's Prometheus metrics. Namespaces are not labels, because their number is unbounded.
+
+use component_base::metrics::Metrics;
+use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
+use runtime_ipc::keyvalue::{Output, Reason, Reply};
+
+use crate::layout::Usage;
+
+type Counters = Family<[(&'static str, &'static str); 1], Counter>;
+
+#[derive(Default)]
+pub(crate) struct ServiceMetrics {
+    requests: Counters,
+    operations: Counters,
+    rejections: Counters,
+    pub commits: Counter,
+    bytes: Gauge,
+    keys: Gauge,
+}
+
+impl ServiceMetrics {
+    pub fn register(metrics: &Metrics) -> Self {
+        let this = Self::default();
+        metrics.register("keyvalue", |registry| {
+            registry.register("requests", "Batches received from nodes, including retries", this.requests.clone());
+            registry.register("operations", "Guest operations in completed batches", this.operations.clone());
+            registry.register("rejections", "Rejected batches and operations", this.rejections.clone());
+            registry.register("commits", "Store transactions committed as the leader", this.commits.clone());
+            registry.register("stored_bytes", "Bytes in all namespaces; 0 on followers", this.bytes.clone());
+            registry.register("stored_keys", "Keys in all namespaces; 0 on followers", this.keys.clone());
+        });
+        this
+    }
+
+    pub fn observe(&self, is_write: bool, reply: &Reply) {
+        let kind = [("type", if is_write { "write" } else { "read" })];
+        self.requests.get_or_create(&kind).inc();
+
+        let reject = |reason| {
+            self.rejections.get_or_create(&[("reason", reason)]).inc();
+        };
+        match reply {
+            Reply::Results(results) => {
+                self.operations.get_or_create(&kind).inc_by(results.outcomes.len() as u64);
+                for outcome in &results.outcomes {
+                    if let Some(Output::Failed(failure)) = outcome.output {
+                        reject(label(failure.reason()));
+                    }
+                }
+            }
+            Reply::NewSession(_) => {}
+            Reply::Throttled(_) => reject("throttled"),
+            Reply::Unavailable(_) => reject("unavailable"),
+            Reply::Forbidden(_) => reject("forbidden"),
+            Reply::Invalid(_) => reject("invalid"),
+        }
+    }
+
+    pub fn set_usage(&self, usage: Usage) {
+        self.bytes.set(i64::try_from(usage.bytes).unwrap_or(i64::MAX));
+        self.keys.set(i64::try_from(usage.keys).unwrap_or(i64::MAX));
+    }
+}
+
+fn label(reason: Reason) -> &'static str {
+    match reason {
+        Reason::ByteQuota => "byte_quota",
+        Reason::KeyQuota => "key_quota",
+        Reason::TotalQuota => "total_quota",
+        Reason::StoreFull => "store_full",
+        Reason::NotACounter | Reason::Overflow | Reason::Unknown => "invalid",
+    }
+}

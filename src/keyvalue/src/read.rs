@@ -1,0 +1,79 @@
+//! Linearizable reads from the local replica.
+
+use std::sync::Arc;
+
+use runtime_ipc::keyvalue::{Action, KeyPage, List, Operation, Output, Reply, Request, Results};
+use storage::{KeyRange, StoreError};
+
+use crate::{Service, blocking, layout, rate_limit::KEY_COST, view::View};
+
+/// Maximum number of keys in a page.
+const PAGE_KEYS: usize = 1000;
+/// A batch is cut short once it has cost this much, which bounds the response and the time that it holds a slot.
+const BATCH_COST_MAX: u64 = 1 << 20;
+/// The cost of a request and its read barrier, in bytes.
+const REQUEST_COST: u64 = 4096;
+/// The cost of a key that a listing scans.
+const SCAN_COST: u64 = 16;
+
+/// Runs a batch of reads.
+pub(crate) async fn execute(service: &Arc<Service>, request: Request) -> Result<Reply, StoreError> {
+    if let Some(throttled) = service.read_limiter.throttle(&request.namespace) {
+        return Ok(throttled);
+    }
+
+    service.store.current_revision().await?;
+    let slot = service.read_slots.clone().acquire_owned().await;
+    let service = service.clone();
+    blocking(move || {
+        let _slot = slot;
+        read_batch(&service, &request)
+    })
+    .await
+}
+
+fn read_batch(service: &Service, request: &Request) -> Result<Reply, StoreError> {
+    let (mut outcomes, mut cost) = (Vec::new(), REQUEST_COST);
+    for operation in &request.operations {
+        let (output, bytes) = read(&service.view, &request.namespace_uid, operation)?;
+        outcomes.push(output.into());
+        cost += KEY_COST + bytes;
+        if cost >= BATCH_COST_MAX {
+            break;
+        }
+    }
+    service.read_limiter.charge(&request.namespace, cost);
+
+    // Checked last, so that the results never show partly deleted data.
+    if service.view.is_deleted(&request.namespace, &request.namespace_uid)? {
+        return Ok(crate::plan::namespace_deleted(request));
+    }
+    Ok(Reply::Results(Results { outcomes, revision: 0 }))
+}
+
+/// Runs one read, and returns its output and its cost in bytes.
+fn read(view: &View, uid: &str, operation: &Operation) -> Result<(Output, u64), StoreError> {
+    let key = || layout::entry(uid, &operation.bucket, &operation.key);
+    match &operation.action {
+        Some(Action::Get(())) => Ok(match view.get(&key())? {
+            Some(value) => (Output::Value(value.clone()), value.len() as u64),
+            None => (Output::Empty(()), 0),
+        }),
+        Some(Action::Exists(())) => Ok((Output::Boolean(view.keys(KeyRange::key(key()), 1)?.count > 0), 0)),
+        Some(Action::List(list)) => list_keys(view, &layout::bucket(uid, &operation.bucket), list),
+        _ => Err(StoreError::Invalid("the operation is not a read".to_owned())),
+    }
+}
+
+fn list_keys(view: &View, prefix: &str, list: &List) -> Result<(Output, u64), StoreError> {
+    let mut range = KeyRange::prefix(prefix.to_owned());
+    if let Some(after) = &list.after {
+        range.start = format!("{prefix}{after}\0").into();
+    }
+
+    let found = view.keys(range, PAGE_KEYS)?;
+    let keys: Vec<_> =
+        found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned()).collect();
+    let cost = found.count * SCAN_COST + keys.iter().map(|key| key.len() as u64).sum::<u64>();
+    Ok((Output::Keys(KeyPage { keys, more: found.more }), cost))
+}

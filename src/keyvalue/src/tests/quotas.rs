@@ -1,0 +1,103 @@
+//! Quotas, rate limits and a full store.
+
+use futures::future::join_all;
+
+use super::*;
+use crate::{layout::Usage, plan::Planner};
+
+/// Returns the quota that [`Guest::fill`] uses per key.
+fn entry_size(value: &str) -> u64 {
+    layout::entry_size(&layout::entry("uid-a", BUCKET, "0000"), value.as_bytes())
+}
+
+#[tokio::test]
+async fn byte_quota_is_exact_under_concurrency_and_loses_no_data() {
+    let limits = Limits { namespace_bytes: 100 * entry_size("value"), ..Limits::default() };
+    let fixture = Fixture::with_limits(limits, 0).await;
+    let nodes = [fixture.guest("a"), fixture.guest("a"), fixture.guest("a")];
+    let fills = nodes.iter().zip([0, 80, 160]).map(|(node, first)| node.fill(first..first + 80, "value"));
+    let results = join_all(fills).await.concat();
+    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 100);
+
+    for (key, result) in results.iter().enumerate() {
+        let (key, guest) = (format!("{key:04}"), &nodes[0]);
+        match result {
+            Ok(()) => {
+                assert_eq!(guest.set(&key, "longer").await, Err(Reason::ByteQuota));
+                assert_eq!(guest.get(&key).await.unwrap(), "value");
+            }
+            Err(reason) => assert_eq!((*reason, guest.get(&key).await), (Reason::ByteQuota, None)),
+        }
+    }
+    assert_eq!(fixture.guest("b").set("other", "namespace").await, Ok(()));
+    assert!(fixture.metrics.render().contains(r#"keyvalue_rejections_total{reason="byte_quota"} 240"#));
+}
+
+#[tokio::test]
+async fn lowered_quota_rejects_only_growth() {
+    let mut fixture = Fixture::start().await;
+    let guest = fixture.guest("a");
+    guest.fill(0..3, "value").await;
+
+    fixture.restart_with_limits(Limits { namespace_bytes: 1, namespace_keys: 1, ..Limits::default() }).await;
+    assert_eq!(guest.set("new", "").await, Err(Reason::KeyQuota));
+    assert_eq!(guest.set("0000", "longer").await, Err(Reason::ByteQuota));
+    assert_eq!(guest.set("0000", "other").await, Ok(()));
+    guest.delete("0001").await;
+    assert_eq!(guest.get("0001").await, None);
+}
+
+#[tokio::test]
+async fn deletes_work_during_a_nospace_alarm_and_usage_stays_exact() {
+    let mut fixture = Fixture::with_limits(Limits::default(), 100_000).await;
+    let guest = fixture.guest("a");
+    guest.fill(0..3, "value").await;
+
+    fixture.write(Op::Put { key: "filler".into(), value: vec![0; 200_000].into(), lease: 0 }).await;
+    fixture.store.keyspace().alarm_changes().wait_for(|alarms| !alarms.is_empty()).await.unwrap();
+    let (set, ()) = tokio::join!(guest.set("0000", "other"), guest.delete("0001"));
+    assert_eq!(set, Err(Reason::StoreFull));
+    fixture.restart().await;
+    guest.delete("0002").await;
+
+    assert_eq!(guest.get("0000").await.unwrap(), "value");
+    let usage = Planner::load(fixture.service.clone()).unwrap().total();
+    assert_eq!(usage, Usage { bytes: entry_size("value"), keys: 1 });
+}
+
+#[tokio::test]
+async fn history_of_guest_writes_leaves_a_quarter_of_the_store_quota() {
+    let fixture = Fixture::with_limits(Limits::default(), 1 << 20).await;
+    let guest = fixture.guest("a");
+    let mut results = Vec::new();
+    for _ in 0..16 {
+        results.push(guest.set("same", vec![0; 100 << 10]).await);
+    }
+
+    assert_eq!(results, [[Ok(()); 8], [Err(Reason::StoreFull); 8]].concat());
+    guest.delete("same").await;
+}
+
+#[tokio::test]
+async fn write_rate_throttles_new_batches_but_not_retries_or_other_namespaces() {
+    let fixture = Fixture::with_limits(Limits { write_rate: 1000, ..Limits::default() }, 0).await;
+    let session = Session { id: 1, sequence: 1, since: 0 };
+    let large = || vec![Operation::new(BUCKET, "k", Action::Set(vec![0; 30_000].into()))];
+    assert_eq!(outputs(fixture.send(session, large()).await), [Output::Empty(())]);
+
+    assert!(matches!(fixture.send(Session { sequence: 2, ..session }, increment()).await, Reply::Throttled(_)));
+    assert_eq!(outputs(fixture.send(session, large()).await), [Output::Empty(())]);
+    assert_eq!(fixture.guest("b").set("k", "value").await, Ok(()));
+    assert_eq!(fixture.guest("a").get("n").await, None);
+}
+
+#[tokio::test]
+async fn read_rate_throttles_reads() {
+    let fixture = Fixture::with_limits(Limits { read_rate: 1000, ..Limits::default() }, 0).await;
+    let guest = fixture.guest("a");
+    guest.set("k", vec![0; 100_000]).await.unwrap();
+    guest.get("k").await;
+
+    let get = vec![Operation::new(BUCKET, "k", Action::Get(()))];
+    assert!(matches!(fixture.send(Session::default(), get).await, Reply::Throttled(_)));
+}

@@ -1,0 +1,114 @@
+//! The Service proxy: one model of Services, with a backend for each datapath.
+//!
+//! ```text
+//!   Services, EndpointSlices ─► model ─► changed frontends ─┬─► listeners ─► relay     userspace datapath; ports of the node
+//!                                                           └─► kernel ─► nftables     kernel datapath
+//!                                                                  └─► activator ─► relay
+//! ```
+//!
+//! A *frontend* is one address of a Service port: a cluster IP, a node port, a load balancer IP or an external IP. The model
+//! follows kube-proxy's nftables mode, with one addition: while a Service has no usable endpoint but one is starting, TCP
+//! connections are held instead of rejected. So are those of a Service that is [scaled to zero](service_traffic).
+
+mod activations;
+mod connections;
+mod health_check;
+mod host_ports;
+mod kernel;
+mod listeners;
+mod mesh;
+mod metrics;
+mod model;
+mod nodes;
+mod proxy;
+mod relay;
+#[cfg(test)]
+mod tests;
+
+use std::{future::ready, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use apimachinery::load_balancer::Offer;
+use cluster_network::{ClusterNetwork, Datapath, Problems};
+use component_base::{Tasks, metrics::Metrics};
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
+use kube::{
+    Api, Client,
+    runtime::{
+        WatchStreamExt,
+        watcher::{self, Event},
+    },
+};
+use tokio::sync::watch;
+
+use crate::proxy::{Proxy, WatchEvent};
+pub use crate::{
+    mesh::{DatagramSink, Forwarded, Mesh, UdpFlow},
+    model::{NodeLocalEndpoint, Protocol},
+};
+
+/// The configuration of one node's proxy.
+#[derive(Clone)]
+pub struct Config {
+    /// Endpoints with this `nodeName` are local.
+    pub node_name: String,
+    /// The address of the built-in load balancer and, in the userspace datapath, of node ports.
+    pub node_ip: IpAddr,
+    /// Selects the backend, and identifies Pod clients.
+    pub network: ClusterNetwork,
+    /// The cluster IP addresses that listeners on this node serve.
+    pub node_local: Vec<NodeLocalEndpoint>,
+    /// The ports on which the node can be a load balancer. The proxy excludes those that it fails to bind.
+    pub offer: watch::Sender<Offer>,
+    /// Receives port conflicts and failed commits.
+    pub problems: Problems,
+    /// Whether the cluster has any NetworkPolicy. The activator would bypass it, and is disabled then.
+    pub has_policies: watch::Receiver<bool>,
+    /// The userspace datapath's socket for handing connections to the runtime. Without it, every connection is copied.
+    pub handoff_socket: Option<PathBuf>,
+    /// The userspace datapath's transport to Pods on other hosts.
+    pub mesh: Option<Arc<dyn Mesh>>,
+    /// How long a connection waits for a starting endpoint.
+    pub hold_timeout: Duration,
+    /// Receives the activation of Services, demand for them, and the source of their connection counts.
+    pub traffic: service_traffic::Registry,
+    /// The registry for the proxy's metrics.
+    pub metrics: Metrics,
+}
+
+/// Runs the proxy until `tasks` stops. Its nftables table, `coracle-proxy`, stays in place afterwards.
+pub fn spawn(config: &Config, client: &Client, tasks: &Tasks) {
+    let all = watcher::Config::default;
+    // Only agents of the userspace datapath can share a host, so only they need the other Nodes.
+    let nodes = match config.network.datapath() {
+        Datapath::Kernel => all().fields(&format!("metadata.name={}", config.node_name)),
+        Datapath::Userspace => all(),
+    };
+
+    let events = stream::select_all([
+        watch_all(client, all(), WatchEvent::Service),
+        watch_all(client, all(), WatchEvent::Slice),
+        watch_all(client, nodes, WatchEvent::Node),
+    ]);
+    // Ending the stream lets a commit finish, so that it cannot race with a teardown.
+    let events = events.take_until(tasks.stopping().cancelled_owned()).boxed();
+    tasks.spawn_graceful("kube-proxy", Proxy::new(config).run(events));
+}
+
+fn watch_all<K>(
+    client: &Client,
+    selector: watcher::Config,
+    wrap: fn(Event<Arc<K>>) -> WatchEvent,
+) -> BoxStream<'static, WatchEvent>
+where
+    K: api_client::Object,
+{
+    let events = api_client::watcher(Api::<K>::all(client.clone()), selector).default_backoff();
+    let events = events.filter_map(move |event| {
+        let event = event.inspect_err(|error| tracing::warn!(%error, kind = %K::kind(&()), "watch failed; retrying"));
+        ready(event.ok().map(wrap))
+    });
+    events.boxed()
+}

@@ -1,0 +1,397 @@
+//! The image manager: pull policy, credential verification and pull backoff.
+
+use std::{
+    collections::HashMap,
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use component_base::SharedClock;
+use cri::{labels, v1};
+use image_reference::Reference;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Container, Pod};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::{
+    Config,
+    backoff::Backoff,
+    credentials::{Credential, CredentialProviders, PullSecrets},
+    events::{Recorder, Severity},
+    pod::{objects::PodObjects, traits::PodExt},
+    pull_records::PullRecords,
+    pulls::Pulls,
+    single_flight::SingleFlight,
+    volumes::image_volumes,
+    wasm_image,
+};
+
+/// The delay before the first pull progress event. It doubles for each later one.
+const PROGRESS_AFTER: Duration = Duration::from_secs(5);
+/// How long a pull waits for the import of image archives, which may provide the image.
+const IMPORT_WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// An image failure, reported as the container's waiting reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImageError {
+    /// `ErrImagePull`, `ImagePullBackOff`, `ErrImageNeverPull`, `InvalidImageName`, `ImageInspectError`.
+    pub reason: &'static str,
+    /// The message of the waiting state.
+    pub message: String,
+    /// The delay before a retry, or `None` if retrying is pointless until something changes.
+    pub retry_in: Option<Duration>,
+}
+
+type BackoffKey = (String, String);
+type Lookup = Result<Option<Arc<v1::Image>>, tonic::Status>;
+/// Builds the sandbox config, which only a pull needs.
+type SandboxConfig<'a> = &'a (dyn Fn() -> v1::PodSandboxConfig + Sync);
+
+/// Pulls images for containers.
+#[derive(Clone)]
+pub struct Images {
+    client: cri::Clients,
+    recorder: Recorder,
+    clock: SharedClock,
+    pulls: Pulls,
+    records: Arc<PullRecords>,
+    providers: CredentialProviders,
+    /// Whether image archives are being imported.
+    importing: watch::Sender<bool>,
+    /// `ImageStatus` calls, by image. Replicas that start together share them.
+    lookups: Arc<SingleFlight<Lookup>>,
+    backoff: Arc<Mutex<Failures>>,
+}
+
+#[derive(Default)]
+struct Failures {
+    backoff: Backoff<BackoffKey>,
+    last: HashMap<BackoffKey, (Timestamp, String)>,
+}
+
+impl Images {
+    /// Creates a manager that uses the CRI image service, and keeps its pull records in the kubelet's directory.
+    pub fn new(client: cri::Clients, recorder: Recorder, config: &Config) -> Self {
+        let records = Arc::new(PullRecords::open(client.clone(), &config.root_dir));
+        Self {
+            pulls: Pulls::new(client.clone(), records.clone()),
+            records,
+            client,
+            recorder,
+            clock: config.clock.clone(),
+            providers: config.credential_providers.clone(),
+            importing: watch::Sender::default(),
+            lookups: Arc::default(),
+            backoff: Arc::default(),
+        }
+    }
+
+    /// Resolves once an image has been pulled since the previous call. Supports only one waiter at a time.
+    pub async fn pulled(&self) {
+        self.pulls.pulled().await;
+    }
+
+    /// Sets whether image archives are being imported, which delays pulls.
+    pub fn set_importing(&self, importing: bool) {
+        self.importing.send_replace(importing);
+    }
+
+    /// Drops the pull records of images that have been removed.
+    pub async fn prune_records(&self) {
+        self.records.prune().await;
+    }
+
+    /// Ensures that the container's image is present, according to its pull policy, and that the Pod may use it. Returns
+    /// the runtime's image reference.
+    pub async fn ensure(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        objects: &PodObjects,
+        sandbox: SandboxConfig<'_>,
+    ) -> Result<String, ImageError> {
+        let requested = container.image.clone().unwrap_or_default();
+        let (image, reference) = parse(&requested).map_err(|cause| {
+            let message = format!("Failed to apply default image tag \"{requested}\": {cause}");
+            self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
+            ImageError { reason: "InvalidImageName", message, retry_in: None }
+        })?;
+        let policy = container.image_pull_policy.as_deref().unwrap_or(default_policy(&image));
+        if *self.importing.borrow() {
+            Box::pin(self.wait_for_imports(&image, policy)).await;
+        }
+
+        if policy != "Always" {
+            let present = self.present(&image).await.map_err(|status| {
+                let message = format!("Failed to inspect image \"{requested}\": {}", crate::rpc_error(&status));
+                self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
+                ImageError { reason: "ImageInspectError", message, retry_in: Some(Duration::from_secs(1)) }
+            })?;
+
+            let own_credentials =
+                || PullSecrets::of(pod, objects).lookup(&reference).iter().filter_map(Credential::id).collect();
+            if let Some(present) = present
+                && self.records.allows(&present, own_credentials).await
+            {
+                let message = format!(
+                    "Container image \"{requested}\" already present on machine and can be accessed by the pod"
+                );
+                self.recorder.container(pod, &container.name, Severity::Normal, "Pulled", message);
+                return Ok(present.id.clone());
+            }
+
+            if policy == "Never" {
+                let message = format!("Container image \"{requested}\" is not present with pull policy of Never");
+                self.recorder.container(pod, &container.name, Severity::Warning, "ErrImageNeverPull", &*message);
+                return Err(ImageError {
+                    reason: "ErrImageNeverPull",
+                    message,
+                    // `coracle image import` may add the image later.
+                    retry_in: Some(Duration::from_secs(10)),
+                });
+            }
+        }
+
+        Box::pin(self.pull_or_back_off(pod, container, &image, &reference, objects, sandbox())).await
+    }
+
+    /// Ensures that the images of the container's image volumes are present.
+    pub async fn ensure_volumes(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        objects: &PodObjects,
+        sandbox: SandboxConfig<'_>,
+    ) -> Result<(), ImageError> {
+        for image in image_volumes(pod, container) {
+            let (image, image_pull_policy) = (image.reference.clone(), image.pull_policy.clone());
+            // Events for a container without a name are recorded on the Pod.
+            let unnamed = Container { image, image_pull_policy, ..Default::default() };
+            Box::pin(self.ensure(pod, &unnamed, objects, sandbox)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the runtime's ID for an image that is present.
+    pub async fn id_of(&self, requested: &str) -> Result<String, String> {
+        let found = self.present(&parse(requested)?.0).await.map_err(|status| crate::rpc_error(&status))?;
+        found
+            .map(|image| image.id.clone())
+            .ok_or_else(|| format!("image \"{requested}\" is no longer present on the node"))
+    }
+
+    /// Waits until no archive is being imported, unless the image can be used already.
+    async fn wait_for_imports(&self, image: &str, policy: &str) {
+        if policy == "Always" || !matches!(self.present(image).await, Ok(Some(_))) {
+            let mut importing = self.importing.subscribe();
+            let _ = tokio::time::timeout(IMPORT_WAIT_MAX, importing.wait_for(|importing| !importing)).await;
+        }
+    }
+
+    async fn present(&self, image: &str) -> Lookup {
+        self.lookups.run(image, Box::pin(self.look_up(image))).await
+    }
+
+    async fn look_up(&self, image: &str) -> Lookup {
+        let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
+        let request = v1::ImageStatusRequest { image, verbose: false };
+        let found = self.client.images.clone().image_status(request).await?.into_inner().image;
+        Ok(found.filter(|image| !image.id.is_empty()).map(Arc::new))
+    }
+
+    async fn pull_or_back_off(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        image: &str,
+        reference: &Reference,
+        objects: &PodObjects,
+        sandbox: v1::PodSandboxConfig,
+    ) -> Result<String, ImageError> {
+        let requested = container.image.as_deref().unwrap_or_default();
+        let key = (pod.uid().to_owned(), requested.to_owned());
+        let waiting = {
+            let failures = self.backoff.lock();
+            failures.last.get(&key).and_then(|(failed, cause)| {
+                let rest = failures.backoff.remaining(&key, *failed, self.clock.now())?;
+                Some((rest, cause.clone()))
+            })
+        };
+
+        if let Some((rest, cause)) = waiting {
+            let message = format!("Back-off pulling image \"{requested}\"");
+            self.recorder.container(pod, &container.name, Severity::Normal, "BackOff", &*message);
+            let message = format!("{message}: ErrImagePull: {cause}");
+            return Err(ImageError { reason: "ImagePullBackOff", message, retry_in: Some(rest) });
+        }
+
+        self.recorder.container(
+            pod,
+            &container.name,
+            Severity::Normal,
+            "Pulling",
+            format!("Pulling image \"{requested}\""),
+        );
+
+        let start = Instant::now();
+        let credentials = self.credentials(pod, objects, reference).await;
+        let pulled = tokio::select! {
+            pulled = self.pulls.pull(image, requested, credentials, sandbox) => pulled,
+            never = self.report_progress(pod, container, requested, image) => match never {},
+        };
+
+        match pulled {
+            Ok((reference, pulling)) => {
+                self.forget(&key);
+                let size = self.size(&reference).await;
+                let message = format!(
+                    "Successfully pulled image \"{requested}\" in {} ({} including waiting). Image size: {size} bytes.",
+                    go_duration(pulling),
+                    go_duration(start.elapsed()),
+                );
+                self.recorder.container(pod, &container.name, Severity::Normal, "Pulled", message);
+                Ok(reference)
+            }
+            Err(cause) => {
+                let cause = wasm_image::explain(&self.client, image, cause).await;
+                let now = self.clock.now();
+                let mut failures = self.backoff.lock();
+                failures.backoff.next(key.clone(), now, now);
+                failures.last.insert(key, (now, cause.clone()));
+                drop(failures);
+                let message = format!("Failed to pull image \"{requested}\": {cause}");
+                self.recorder.container(pod, &container.name, Severity::Warning, "Failed", message);
+                // Retry soon so that the status changes to `ImagePullBackOff`, as on upstream's next sync.
+                Err(ImageError { reason: "ErrImagePull", message: cause, retry_in: Some(Duration::from_secs(2)) })
+            }
+        }
+    }
+
+    /// Returns the credentials to try: the Pod's, then the node's. Sources that fail are reported in events.
+    async fn credentials(&self, pod: &Pod, objects: &PodObjects, image: &Reference) -> Vec<Credential> {
+        let secrets = PullSecrets::of(pod, objects);
+        if !secrets.unusable.is_empty() {
+            let message = format!(
+                "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+                secrets.unusable.join(", ")
+            );
+            self.recorder.pod(pod, Severity::Warning, "FailedToRetrieveImagePullSecret", message);
+        }
+
+        let (provided, failures) = self.providers.lookup(image, &*self.clock).await;
+        for message in failures {
+            self.recorder.pod(pod, Severity::Warning, "CredentialProviderFailed", message);
+        }
+        [secrets.lookup(image), provided].concat()
+    }
+
+    /// Records progress events for a long pull, if the runtime reports progress. The interval grows because each event
+    /// is a write to storage.
+    async fn report_progress(&self, pod: &Pod, container: &Container, requested: &str, image: &str) -> Infallible {
+        let mut delay = PROGRESS_AFTER;
+        loop {
+            tokio::time::sleep(delay).await;
+            delay *= 2;
+
+            let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
+            let request = v1::ImageStatusRequest { image, verbose: true };
+            let Ok(response) = self.client.images.clone().image_status(request).await else { continue };
+            let Some(progress) = response
+                .into_inner()
+                .info
+                .get(labels::PULL_PROGRESS)
+                .and_then(|value| cri::PullProgress::decode(value))
+            else {
+                continue;
+            };
+            let message = format!("Pulling image \"{requested}\": {progress}");
+            self.recorder.container(pod, &container.name, Severity::Normal, "Pulling", message);
+        }
+    }
+
+    /// Resets the pull backoff of one Pod and image.
+    fn forget(&self, key: &BackoffKey) {
+        let mut failures = self.backoff.lock();
+        failures.backoff.forget(key);
+        failures.last.remove(key);
+    }
+
+    /// Resets the pull backoff of all images of a deleted Pod.
+    pub fn forget_pod(&self, pod: &Pod) {
+        let images = pod.containers().iter().chain(pod.init_containers()).map(|container| &container.image);
+        let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+        let volumes = volumes.iter().filter_map(|volume| volume.image.as_ref()).map(|image| &image.reference);
+        let images = images.chain(pod.ephemeral_containers().iter().map(|container| &container.image));
+        for image in images.chain(volumes) {
+            self.forget(&(pod.uid().to_owned(), image.clone().unwrap_or_default()));
+        }
+    }
+
+    async fn size(&self, reference: &str) -> u64 {
+        let image = Some(v1::ImageSpec { image: reference.to_owned(), ..Default::default() });
+        let request = v1::ImageStatusRequest { image, verbose: false };
+        let response = self.client.images.clone().image_status(request).await;
+        response.ok().and_then(|response| response.into_inner().image).map_or(0, |image| image.size)
+    }
+}
+
+/// Returns the default pull policy: `Always` for the mutable `latest` tag.
+fn default_policy(image: &str) -> &'static str {
+    if image.ends_with(":latest") { "Always" } else { "IfNotPresent" }
+}
+
+/// Parses an image reference. Also returns it as written, with `:latest` appended if it has neither tag nor digest.
+fn parse(image: &str) -> Result<(String, Reference), String> {
+    let reference: Reference = image.parse().map_err(|_| {
+        let is_uppercase = image.to_ascii_lowercase().parse::<Reference>().is_ok();
+        let hint = if is_uppercase { ": repository name must be lowercase" } else { "" };
+        format!("couldn't parse image name \"{image}\": invalid reference format{hint}")
+    })?;
+
+    let has_version = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    Ok((if has_version { image.to_owned() } else { format!("{image}:latest") }, reference))
+}
+
+/// Formats a duration in Go syntax with millisecond precision.
+fn go_duration(duration: Duration) -> String {
+    let milliseconds = duration.as_millis();
+    if milliseconds < 1_000 {
+        return format!("{milliseconds}ms");
+    }
+    let trimmed = |text: String| {
+        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
+    };
+    let seconds = duration.as_secs();
+    let rest = trimmed(format!("{:.3}", (milliseconds % 60_000) as f64 / 1_000.0));
+    if seconds < 60 { format!("{rest}s") } else { format!("{}m{rest}s", seconds / 60) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn untagged_image_defaults_to_latest() {
+        let by_digest = format!("Registry.example/hello@sha256:{}", "0".repeat(64));
+        for (image, expected) in [
+            ("hello", "hello:latest"),
+            ("localhost:5000/hello", "localhost:5000/hello:latest"),
+            ("localhost:5000/hello:1", "localhost:5000/hello:1"),
+            (&by_digest, &by_digest),
+        ] {
+            assert_eq!(parse(image).map(|(image, _)| image).as_deref(), Ok(expected));
+        }
+        for image in ["", "Hello", "a b", "a//b", "hello:", "a@b", "a@sha256:00"] {
+            assert!(parse(image).is_err(), "{image}");
+        }
+    }
+
+    #[test]
+    fn durations_are_formatted_like_go() {
+        for (milliseconds, expected) in [(5, "5ms"), (1_250, "1.25s"), (2_000, "2s"), (61_500, "1m1.5s")] {
+            assert_eq!(go_duration(Duration::from_millis(milliseconds)), expected);
+        }
+    }
+}

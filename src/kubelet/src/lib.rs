@@ -1,0 +1,334 @@
+//! The kubelet: runs the Pods assigned to this node on any CRI runtime.
+//!
+//! ```text
+//!   API server ── pods ──► pods.rs ──► pod/worker ── CRI ──► runtime
+//!        ▲                                │  ▲                  │
+//!        └── status, events ◄─────────────┘  └── events ◄───────┘
+//! ```
+//!
+//! [`start`] registers the node, maintains its Lease and status, and runs one worker per Pod (`pod/worker`). Pure
+//! functions compute a Pod's actions (`pod/actions.rs`) and its status (`status/generate.rs`). After a restart, the
+//! kubelet recovers its state from the runtime.
+//!
+//! The kubelet is event-driven. It watches Pods, ConfigMaps, Secrets, Services and its Node, streams container events,
+//! and uses inotify for log files and the runtime socket. Timers drive only time-based work (probes, backoff, tokens,
+//! the Lease) and the relisting of runtimes that have no event stream (`runtime_events`).
+
+mod allocations;
+mod backoff;
+pub mod config;
+mod context;
+mod credentials;
+mod events;
+mod eviction;
+mod expansion;
+mod image_archives;
+mod image_gc;
+mod images;
+mod logs;
+mod metrics;
+mod network_policy;
+mod node;
+mod object_cache;
+mod pod;
+mod pods;
+mod probes;
+mod pull_records;
+mod pulls;
+mod quantity;
+mod retry;
+mod runtime_events;
+mod runtime_state;
+mod server;
+mod services;
+mod single_flight;
+mod static_pods;
+mod status;
+mod throttle;
+mod volumes;
+mod wasm_image;
+
+use std::{net::Ipv4Addr, sync::Arc};
+
+use arc_swap::ArcSwap;
+use component_base::Tasks;
+use fs_utils::watch::FsWatch;
+use net_utils::{ListenError, listen};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+pub use config::{Config, ConfigError, TlsFiles, TunnelHandler};
+pub use credentials::CredentialProviders;
+pub use eviction::{EvictionSettings, FileSystem, Signal, parse_duration};
+pub use image_gc::ImageGcPolicy;
+pub use network_policy::NetworkPolicyHook;
+pub use node::{memory_capacity, stop_all_pods};
+pub use pod::{
+    dns::{HostDns, HostDnsSource},
+    objects::required_objects,
+};
+pub use server::{ServingCertificate, TlsError};
+
+use crate::{
+    allocations::Allocations,
+    context::Context,
+    events::Recorder,
+    eviction::SignalObserver,
+    image_gc::ImageGc,
+    images::Images,
+    logs::rotation::Rotation,
+    metrics::KubeletMetrics,
+    node::{Capacity, NodeLimits, NodeManager, RuntimeLink, node_labels},
+    object_cache::ObjectCache,
+    pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo, predicates::NodeView},
+    pods::Pods,
+    probes::Prober,
+    server::{Api, Usage},
+    services::Services,
+    static_pods::Mirrors,
+    throttle::Throttles,
+    volumes::{Deferrals, LocalVolumes, Tokens},
+};
+
+/// An error that prevents the kubelet from starting.
+#[derive(Debug, thiserror::Error)]
+pub enum KubeletError {
+    /// A kubelet directory could not be created.
+    #[error("failed to create kubelet directory {path}: {source}")]
+    Directory {
+        /// The directory.
+        path: std::path::PathBuf,
+        /// The underlying I/O error.
+        source: std::io::Error,
+    },
+    /// The kubelet API port could not be bound.
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    /// An inotify instance could not be created.
+    #[error("failed to initialize inotify: {0}")]
+    Files(std::io::Error),
+    /// An allowed unsafe sysctl is not namespaced, so Pods could change it for the whole node.
+    #[error("invalid allowed unsafe sysctls: {0}")]
+    Sysctls(String),
+    /// The TLS configuration is invalid.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// A handle to a running kubelet.
+#[derive(Debug)]
+pub struct Kubelet {
+    /// Its receivers are held by everything that may still have to correct a status.
+    stale_statuses: watch::Sender<()>,
+}
+
+impl Kubelet {
+    /// Waits until no Pod is shown as ready merely because it was ready before the kubelet started. A Pod whose status cannot be
+    /// written is skipped. It does not resolve before the API server and the runtime have listed the node's Pods.
+    pub async fn readiness_reported(&self) {
+        self.stale_statuses.closed().await;
+    }
+}
+
+/// Starts a kubelet whose components run in `tasks`. Containers keep running when the tasks stop, and the next kubelet
+/// adopts them.
+///
+/// # Errors
+/// Fails if the root directory, the listener or the certificates cannot be set up.
+pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletError> {
+    let root = config.root_dir.clone();
+    let failed = |source| KubeletError::Directory { path: root.clone(), source };
+    std::fs::create_dir_all(root.join("pods")).map_err(failed)?;
+
+    // Volumes contain Secrets.
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    std::fs::set_permissions(&root, private).map_err(failed)?;
+    let volumes = config.volumes_dir.clone();
+    let local_volumes = LocalVolumes::open(&volumes, config.local_volumes, &*config.entropy)
+        .map_err(|source| KubeletError::Directory { path: volumes, source })?;
+    let acceptor = server::acceptor(&config.tls);
+    let (listener, address) = listen(config.listen, "the kubelet's API", "--kubelet-listen").await?;
+    let port = address.port();
+    let mut listeners = vec![listener];
+    if config.listen_on_localhost {
+        listeners.push(listen((Ipv4Addr::LOCALHOST, port).into(), "the kubelet's API", "--kubelet-listen").await?.0);
+    }
+    let files = FsWatch::new().map_err(KubeletError::Files)?;
+
+    let admission = Admission::new(&config.allowed_unsafe_sysctls).map_err(KubeletError::Sysctls)?;
+    let extended = config.extended_resources.clone();
+    let capacity = Capacity { extended, ..Capacity::read(&root, config.max_pods, &config.eviction) };
+    let (recorder, writing) = Recorder::new(config.client.clone(), config.clock.clone(), &config.node_name);
+    let context =
+        Arc::new(build_context(config, &capacity, recorder, admission, local_volumes).map_err(KubeletError::Files)?);
+    let (stale_statuses, stale_status) = watch::channel(());
+    let pods = Pods::new(context.clone(), tasks.clone(), stale_status);
+    metrics::register_collector(&context, &pods);
+
+    let (link, link_receiver) = watch::channel(RuntimeLink::default());
+    tasks.spawn("node-limits", NodeLimits::follow(context.clone(), link_receiver.clone()));
+    if let Some(dir) = context.config.image_archive_dir.clone() {
+        context.images.set_importing(true);
+        let importer = image_archives::follow(dir, context.clone(), files.clone(), pods.clone(), link_receiver.clone());
+        tasks.spawn("image-archives", importer);
+    }
+    let manager = NodeManager::new(context.clone(), capacity, port, link_receiver);
+    let usage = Usage::new(context.config.clock.now());
+    let api = Arc::new(Api {
+        context: context.clone(),
+        pods: pods.clone(),
+        files: files.clone(),
+        usage,
+        health_checks: 0.into(),
+    });
+    let sampler = api.clone();
+    let observer = Arc::new(SignalObserver::new(root, context.cri.clone()));
+    let image_gc = Arc::new(ImageGc::new(context.clone(), pods.clone(), observer.clone()));
+    let eviction = eviction::Manager::new(context.clone(), pods.clone(), observer, image_gc.clone());
+    tasks.spawn("image-gc", image_gc.run());
+    tasks.spawn("eviction", eviction.run());
+    tasks.spawn("usage", async move { sampler.usage.count(&sampler.context).await });
+    tasks.spawn("event-writer", writing);
+    tasks.spawn("file-changes", files.clone().run());
+    tasks.spawn("log-rotation", context.rotation.clone().run());
+    let shared = context.clone();
+    tasks.spawn("services", async move { shared.services.follow(shared.config.client.clone()).await });
+    let shared = context.clone();
+    tasks.spawn("probe-socket", async move { shared.prober.run().await });
+    volumes::serve_requests(&context, &pods, tasks);
+    for listener in listeners {
+        tasks.spawn("kubelet-server", server::serve(listener, acceptor.clone(), api.clone()));
+    }
+    tasks.spawn("node", manager.run(tasks.clone()));
+    tasks.spawn("runtime-events", follow_runtime(context.clone(), files.clone(), pods.clone(), link));
+    tasks.spawn("clock", pods.clone().follow_clock());
+    match context.config.static_pod_path.clone() {
+        Some(path) => tasks.spawn("static-pods", static_pods::follow(path, context.clone(), files, pods.clone())),
+        None => pods.replace_static_pods(Vec::new()),
+    }
+
+    tasks.spawn("mirror-pods", Mirrors::reconcile(context.clone()));
+    tasks.spawn("pods", pods.follow());
+    tracing::info!(node = context.config.node_name, port, "kubelet started");
+    Ok(Kubelet { stale_statuses })
+}
+
+fn build_context(
+    config: Config,
+    capacity: &Capacity,
+    recorder: Recorder,
+    admission: Admission,
+    local_volumes: LocalVolumes,
+) -> std::io::Result<Context> {
+    let metrics = Arc::new(KubeletMetrics::new(&config.metrics));
+    let cri = cri::client::connect_observed(&config.cri_socket, Some(metrics.clone()));
+    let clock = config.clock.clone();
+    let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)?;
+    let node = NodeInfo { name: config.node_name.clone(), ips: config.node_ips(), allocatable: capacity.allocatable() };
+
+    let as_registered = NodeView {
+        name: config.node_name.clone(),
+        labels: node_labels(&config),
+        taints: config.taints.clone(),
+        ..NodeView::default()
+    };
+
+    let mut epoch = [0; 8];
+    config.entropy.fill(&mut epoch);
+
+    Ok(Context {
+        extensions: Mutex::default(),
+        runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
+        images: Images::new(cri.clone(), recorder.clone(), &config),
+        tokens: Tokens::new(config.client.clone(), clock.clone()),
+        deferrals: Deferrals::default(),
+        local_volumes,
+        config_maps: ObjectCache::new(config.client.clone()),
+        secrets: ObjectCache::new(config.client.clone()),
+        services: Services::new(hex::encode(epoch)),
+        prober: Prober::new(cri.clone(), &config.cri_socket, config.listen_port),
+        throttles: Throttles::default(),
+        allocations: Allocations::new(&capacity.allocatable(), as_registered),
+        limits: NodeLimits::new(capacity),
+        mirrors: Mirrors::default(),
+        pressures: watch::Sender::default(),
+        volume_baselines: Default::default(),
+        node: ArcSwap::from_pointee(node),
+        dns: DnsSettings {
+            servers: config.cluster_dns.clone(),
+            domain: config.cluster_domain.clone(),
+            host: config.host_dns.clone(),
+        },
+        cpu_capacity: capacity.cpus,
+        memory_capacity: i64::try_from(capacity.memory).unwrap_or(i64::MAX),
+        oom_group: pod::config::supports_oom_group(),
+        has_selinux: pod::security_modules::has_selinux(),
+        admission,
+        rotation,
+        recorder,
+        metrics,
+        cri,
+        config,
+    })
+}
+
+/// Forwards runtime events to the Pod workers and publishes whether the runtime is connected.
+async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link: watch::Sender<RuntimeLink>) {
+    let listed = |runtime_name, extensions, list| {
+        // Store the name first, because it prefixes the container IDs that the workers will report.
+        context.runtime_name.store(Arc::new(runtime_name));
+        *context.extensions.lock() = extensions;
+        pods.runtime_listed(list);
+        link.send_modify(|link| *link = RuntimeLink { up: true, generation: link.generation + 1 });
+    };
+
+    let lost = |status: &tonic::Status| {
+        if link.borrow().up {
+            tracing::warn!(%status, "lost connection to the container runtime");
+        }
+        link.send_if_modified(|link| std::mem::replace(&mut link.up, false));
+    };
+    runtime_state::follow(&context, &files, listed, |event| pods.event(event), lost).await;
+}
+
+/// Frees most of a map's memory once most of its entries have been removed.
+fn shrink_if_sparse<K: Eq + std::hash::Hash, V>(map: &mut std::collections::HashMap<K, V>) {
+    if map.capacity() > 64 && map.len() < map.capacity() / 8 {
+        map.shrink_to(map.len() * 2);
+    }
+}
+
+/// Formats a gRPC error like grpc-go, which is the form that users search for.
+fn rpc_error(status: &tonic::Status) -> String {
+    let code = match status.code() {
+        tonic::Code::Ok => "OK",
+        tonic::Code::Cancelled => "Canceled",
+        tonic::Code::Unknown => "Unknown",
+        tonic::Code::InvalidArgument => "InvalidArgument",
+        tonic::Code::DeadlineExceeded => "DeadlineExceeded",
+        tonic::Code::NotFound => "NotFound",
+        tonic::Code::AlreadyExists => "AlreadyExists",
+        tonic::Code::PermissionDenied => "PermissionDenied",
+        tonic::Code::ResourceExhausted => "ResourceExhausted",
+        tonic::Code::FailedPrecondition => "FailedPrecondition",
+        tonic::Code::Aborted => "Aborted",
+        tonic::Code::OutOfRange => "OutOfRange",
+        tonic::Code::Unimplemented => "Unimplemented",
+        tonic::Code::Internal => "Internal",
+        tonic::Code::Unavailable => "Unavailable",
+        tonic::Code::DataLoss => "DataLoss",
+        tonic::Code::Unauthenticated => "Unauthenticated",
+    };
+    format!("rpc error: code = {code} desc = {}", status.message())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rpc_errors_are_formatted_like_grpc_go() {
+        let status = tonic::Status::failed_precondition("privileged is not possible");
+        assert_eq!(rpc_error(&status), "rpc error: code = FailedPrecondition desc = privileged is not possible");
+    }
+}

@@ -1,0 +1,449 @@
+//! Registers the node and reports its status when it changes.
+
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+
+use apimachinery::load_balancer;
+use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
+use component_base::Tasks;
+use component_helpers::{local_volumes, taints};
+use cri::v1;
+use futures::{StreamExt, stream::BoxStream};
+use ingress_config::ProxyStatus;
+use k8s_openapi::{
+    api::core::v1::{ContainerImage, Node, NodeSpec, NodeStatus, NodeSystemInfo},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
+use kube::{
+    Api,
+    api::{Patch, PatchParams, PostParams},
+    runtime::{WatchStreamExt, watcher},
+};
+use serde_json::json;
+use tokio::{sync::watch, time::Instant};
+
+use super::{
+    capacity::{self, Capacity},
+    images, lease, limits, status,
+};
+use crate::{Config, context::Context, events::Severity, retry::RetryBackoff};
+
+/// The interval at which the status is reported even if it has not changed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(300);
+/// How long the runtime may be unreachable before the node becomes NotReady.
+const RUNTIME_DOWN_GRACE: Duration = Duration::from_secs(10);
+
+/// For each node condition, the event reasons for becoming true and for becoming false.
+const CONDITION_EVENTS: [(&str, &str, &str); 5] = [
+    ("Ready", "NodeReady", "NodeNotReady"),
+    ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
+    ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
+    ("PIDPressure", "NodeHasInsufficientPID", "NodeHasSufficientPID"),
+    (limits::CONDITION, "NodeOutOfCapacity", "NodeHasCapacity"),
+];
+
+/// The delay that batches the pulls of Pods started together into one status update.
+const IMAGES_DEBOUNCE: Duration = Duration::from_secs(10);
+
+/// The state of the connection to the container runtime.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct RuntimeLink {
+    /// Whether the runtime is connected.
+    pub up: bool,
+    /// Counts connections. Each one may be to a restarted or different runtime.
+    pub generation: u64,
+}
+
+/// Registers the Node and keeps its annotations and status up to date.
+pub struct NodeManager {
+    context: Arc<Context>,
+    capacity: Capacity,
+    port: u16,
+    link: watch::Receiver<RuntimeLink>,
+    node: Option<Node>,
+    info: NodeSystemInfo,
+    images: Option<Vec<ContainerImage>>,
+    /// The runtime's latest status, including its handlers and features.
+    runtime: v1::StatusResponse,
+    /// The reason that the runtime is not ready, if any.
+    runtime_error: Option<String>,
+    synced_generation: u64,
+    pod_cidr: Option<String>,
+    down_since: Option<Instant>,
+}
+
+impl NodeManager {
+    /// Creates a manager. `port` is the kubelet API port and `link` reports the runtime connection.
+    pub fn new(context: Arc<Context>, capacity: Capacity, port: u16, link: watch::Receiver<RuntimeLink>) -> Self {
+        let info = capacity::system_info(&context.config.version, "");
+        let down_since = Some(Instant::now());
+        let runtime_error = Some("container runtime status check may not have completed yet".to_owned());
+        Self {
+            context,
+            capacity,
+            port,
+            link,
+            node: None,
+            info,
+            images: None,
+            runtime: v1::StatusResponse::default(),
+            runtime_error,
+            synced_generation: 0,
+            pod_cidr: None,
+            down_since,
+        }
+    }
+
+    /// Maintains the Node until the task is cancelled.
+    pub async fn run(mut self, tasks: Tasks) {
+        self.query_runtime().await;
+        let config = &self.context.config;
+        let api: Api<Node> = Api::all(config.client.clone());
+        let own_node = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
+        let mut events = api_client::watcher(api, own_node).backoff(RetryBackoff::default()).boxed();
+        self.register_with_retry(&mut events).await;
+        let config = &self.context.config;
+        tasks.spawn(
+            "node-lease",
+            lease::renew_forever(config.client.clone(), config.clock.clone(), config.node_name.clone()),
+        );
+
+        self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
+        let mut pressures = self.context.pressures.subscribe();
+        let mut shortages = self.context.limits.subscribe();
+        let mut load_balancer = self.context.config.load_balancer.clone();
+        let mut ingress = self.context.config.ingress.clone();
+        let mut report_at = Instant::now() + REPORT_INTERVAL;
+        let mut images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
+        let mut seen_in_list = true;
+        loop {
+            let heartbeat = report_at <= Instant::now();
+            if heartbeat || images_at.is_some_and(|deadline| deadline <= Instant::now()) {
+                images_at = None;
+                self.list_images().await;
+            }
+
+            self.sync_runtime().await;
+            let mut next_sync = report_at;
+            match self.sync_node(heartbeat).await {
+                Ok(()) if heartbeat => {
+                    report_at = Instant::now() + REPORT_INTERVAL;
+                    next_sync = report_at;
+                }
+                Ok(()) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "failed to update node");
+                    next_sync = Instant::now() + Duration::from_secs(1);
+                }
+            }
+
+            if let Some(since) = self.down_since {
+                let grace_expiry = since + RUNTIME_DOWN_GRACE;
+                if grace_expiry > Instant::now() {
+                    next_sync = next_sync.min(grace_expiry);
+                }
+            }
+
+            next_sync = images_at.map_or(next_sync, |deadline| next_sync.min(deadline));
+            tokio::select! {
+                Some(event) = events.next() => match event {
+                    Ok(watcher::Event::Init) => seen_in_list = false,
+                    Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => {
+                        seen_in_list = true;
+                        self.set_node(Arc::unwrap_or_clone(node));
+                    }
+                    Ok(watcher::Event::InitDone) if seen_in_list => {}
+                    Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => self.node = None,
+                    Err(error) => tracing::debug!(%error, "failed to watch node"),
+                },
+                Ok(()) = self.link.changed() => self.on_link_change(),
+                Ok(()) = pressures.changed() => {}
+                Ok(()) = shortages.changed() => {}
+                Some(()) = changed(load_balancer.as_mut()) => {}
+                Some(()) = changed(ingress.as_mut()) => {}
+                () = self.context.images.pulled(), if images_at.is_none() => {
+                    images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
+                }
+                () = tokio::time::sleep_until(next_sync) => {}
+            }
+        }
+    }
+
+    /// Registers the node, retrying until it succeeds. Meanwhile, a previously registered Node lets Pods start.
+    async fn register_with_retry(
+        &mut self,
+        events: &mut BoxStream<'static, Result<watcher::Event<Arc<Node>>, watcher::Error>>,
+    ) {
+        let mut backoff = RetryBackoff::default();
+        let mut delay = Duration::ZERO;
+        loop {
+            let registering = register(self.context.clone(), self.current_status());
+            let mut registering = pin!(async move {
+                tokio::time::sleep(delay).await;
+                registering.await
+            });
+
+            let registered = loop {
+                self.sync_runtime().await;
+                tokio::select! {
+                    registered = &mut registering => break registered,
+                    Some(event) = events.next() => {
+                        if let Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) = event {
+                            self.set_node(Arc::unwrap_or_clone(node));
+                        }
+                    }
+                    Ok(()) = self.link.changed() => self.on_link_change(),
+                }
+            };
+            match registered {
+                Ok(node) => return self.set_node(node),
+                Err(error) => tracing::warn!(%error, "failed to register node"),
+            }
+            delay = backoff.next().unwrap_or(REPORT_INTERVAL);
+        }
+    }
+
+    fn on_link_change(&mut self) {
+        let up = self.link.borrow_and_update().up;
+        self.down_since = if up { None } else { self.down_since.or(Some(Instant::now())) };
+    }
+
+    async fn sync_runtime(&mut self) {
+        self.update_pod_cidr().await;
+        if self.synced_generation != self.link.borrow().generation {
+            self.query_runtime().await;
+        }
+    }
+
+    fn set_node(&mut self, node: Node) {
+        self.context.allocations.update_node(&node);
+        self.node = Some(node);
+    }
+
+    fn current_status(&self) -> NodeStatus {
+        let config = &self.context.config;
+        let down = self.down_since.is_some_and(|since| since.elapsed() >= RUNTIME_DOWN_GRACE);
+        let not_ready = if down { Some("container runtime is down".to_owned()) } else { self.runtime_error.clone() };
+        status::generate(
+            self.node.as_ref(),
+            &status::StatusInputs {
+                capacity: &self.capacity,
+                info: &self.info,
+                ips: config.node_ips(),
+                hostname: &config.node_name,
+                port: self.port,
+                images: self.images.as_deref(),
+                pressures: self.context.pressures.borrow().clone(),
+                shortage: self.context.limits.shortage(),
+                runtime: &self.runtime,
+                not_ready,
+                now: config.clock.now(),
+            },
+        )
+    }
+
+    /// Reconciles the Node object, and re-registers it if it was deleted.
+    async fn sync_node(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
+        if self.node.is_none() {
+            let node = register(self.context.clone(), self.current_status()).await?;
+            self.set_node(node);
+        }
+        let annotated = self.annotate().await;
+        self.report(heartbeat).await.and(annotated)
+    }
+
+    /// Patches the kubelet's own annotations if they differ.
+    async fn annotate(&mut self) -> Result<(), kube::Error> {
+        let Some(node) = &self.node else { return Ok(()) };
+        let current = node.metadata.annotations.as_ref();
+        let mut desired = node_annotations(&self.context);
+        desired.retain(|name, value| current.and_then(|current| current.get(*name)) != value.as_ref());
+        if desired.is_empty() {
+            return Ok(());
+        }
+
+        let api: Api<Node> = Api::all(self.context.config.client.clone());
+        let patch = json!({"metadata": {"annotations": desired}});
+        let node = api.patch(&self.context.config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
+        self.set_node(node);
+        Ok(())
+    }
+
+    async fn report(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
+        let Some(node) = &self.node else { return Ok(()) };
+        let desired = self.current_status();
+        let Some(patch) = status::patch(node, &desired, heartbeat) else { return Ok(()) };
+        let before = node.status.clone();
+        let api: Api<Node> = Api::all(self.context.config.client.clone());
+        let name = &self.context.config.node_name;
+        let node = api.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)).await?;
+        for (condition, if_true, if_false) in CONDITION_EVENTS {
+            let is_true = is_true(node.status.as_ref(), condition);
+            if is_true != self::is_true(before.as_ref(), condition) {
+                let reason = if is_true { if_true } else { if_false };
+                let message = format!("Node {name} status is now: {reason}");
+                self.context.recorder.node(Some(&node), Severity::Normal, reason, message);
+            }
+        }
+
+        self.set_node(node);
+        Ok(())
+    }
+
+    /// Queries the runtime's version and status.
+    async fn query_runtime(&mut self) {
+        let link = *self.link.borrow();
+        if !link.up {
+            return;
+        }
+
+        self.synced_generation = link.generation;
+        let mut runtime = self.context.cri.runtime.clone();
+        let version = runtime.version(v1::VersionRequest { version: "v1".to_owned() }).await;
+        if let Ok(version) = version {
+            let version = version.into_inner();
+            self.info.container_runtime_version = format!("{}://{}", version.runtime_name, version.runtime_version);
+        }
+
+        // Send the Pod CIDR first, because network readiness depends on it.
+        self.pod_cidr = None;
+        self.update_pod_cidr().await;
+        self.query_runtime_status().await;
+        self.down_since = None;
+    }
+
+    async fn list_images(&mut self) {
+        match images::list(&self.context.cri).await {
+            Ok(images) => self.images = Some(images),
+            Err(status) => tracing::debug!(%status, "failed to list images"),
+        }
+    }
+
+    async fn query_runtime_status(&mut self) {
+        let status = self.context.cri.runtime.clone().status(v1::StatusRequest { verbose: false }).await;
+        self.runtime_error = match status {
+            Ok(status) => {
+                self.runtime = status.into_inner();
+                not_ready_message(&self.runtime.status.clone().unwrap_or_default())
+            }
+            Err(status) => Some(format!("container runtime status check failed: {}", status.message())),
+        };
+    }
+
+    /// Sends the node's blocks to the runtime if they have changed. Other runtimes expect one block per IP family.
+    async fn update_pod_cidr(&mut self) {
+        let is_built_in = self.context.runtime_name.load().as_str() == cri::RUNTIME_NAME;
+        let blocks = self.node.iter().flat_map(if is_built_in { blocks::all } else { blocks::primary });
+        let blocks: Vec<String> = blocks.map(|block| block.to_string()).collect();
+        let cidr = Some(blocks.join(",")).filter(|cidr| !cidr.is_empty());
+        if cidr.is_none() || cidr == self.pod_cidr || !self.link.borrow().up {
+            return;
+        }
+
+        let network_config = v1::NetworkConfig { pod_cidr: cidr.clone().unwrap_or_default() };
+        let runtime_config = Some(v1::RuntimeConfig { network_config: Some(network_config) });
+        let request = v1::UpdateRuntimeConfigRequest { runtime_config };
+        match self.context.cri.runtime.clone().update_runtime_config(request).await {
+            Ok(_) => {
+                self.pod_cidr = cidr;
+                self.query_runtime_status().await;
+            }
+            Err(status) => tracing::warn!(%status, "failed to send pod CIDR to the runtime"),
+        }
+    }
+}
+
+/// Creates the Node, or updates the labels and annotations of an existing one.
+async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kube::Error> {
+    let config = &context.config;
+    let api: Api<Node> = Api::all(config.client.clone());
+    let labels = node_labels(config);
+    let annotations = node_annotations(&context);
+    let present = annotations.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?)));
+    let present = present.chain(config.initial_annotations.clone()).collect();
+    let taints = Some(config.taints.clone()).filter(|taints| !taints.is_empty());
+    let desired = Node {
+        metadata: ObjectMeta {
+            name: Some(config.node_name.clone()),
+            labels: Some(labels.clone()),
+            annotations: Some(present).filter(|present: &BTreeMap<_, _>| !present.is_empty()),
+            ..Default::default()
+        },
+        spec: Some(NodeSpec { taints, ..Default::default() }),
+        status: Some(status),
+    };
+
+    match api.create(&PostParams::default(), &desired).await {
+        Ok(node) => {
+            tracing::info!(node = config.node_name, "registered node");
+            Ok(node)
+        }
+        Err(kube::Error::Api(status)) if status.code == 409 => {
+            let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
+            api.patch(&config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the well-known and configured labels that the kubelet sets on its Node.
+pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
+    let arch = capacity::architecture();
+    let own = [
+        ("beta.kubernetes.io/arch", arch),
+        ("beta.kubernetes.io/os", "linux"),
+        ("kubernetes.io/arch", arch),
+        ("kubernetes.io/hostname", &config.node_name),
+        ("kubernetes.io/os", "linux"),
+    ];
+    let own = own.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    own.into_iter().chain(config.labels.clone()).collect()
+}
+
+/// Returns the annotations that advertise Coracle-specific capabilities. `None` removes an annotation.
+fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
+    let load_balancer_ports = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
+    let volumes = context.local_volumes.provisioning_dir().map(str::to_owned);
+    let ingress = context.config.ingress.as_ref().map(|status| status.borrow().to_string());
+    let listen_ip = context.config.listen.ip();
+    let kubelet_ip = (listen_ip.is_loopback() && !context.config.node_ip.is_loopback()).then(|| listen_ip.to_string());
+    [
+        (load_balancer::OFFER, load_balancer_ports),
+        (ProxyStatus::ANNOTATION, ingress),
+        (local_volumes::DIRECTORY, volumes),
+        (taints::AUTONOMOUS, context.config.autonomous.then(|| "true".to_owned())),
+        (KUBELET_IP_ANNOTATION, kubelet_ip),
+    ]
+    .into()
+}
+
+/// Waits for a change. Returns `None` if there is no receiver or the channel is closed.
+async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) -> Option<()> {
+    receiver?.changed().await.ok()
+}
+
+fn is_true(status: Option<&NodeStatus>, name: &str) -> bool {
+    let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    conditions.iter().any(|condition| condition.type_ == name && condition.status == "True")
+}
+
+/// Returns the upstream message for a runtime that is not ready.
+fn not_ready_message(status: &v1::RuntimeStatus) -> Option<String> {
+    let mut errors = Vec::new();
+    for (name, reason) in
+        [("RuntimeReady", "container runtime not ready"), ("NetworkReady", "container runtime network not ready")]
+    {
+        match status.conditions.iter().find(|condition| condition.r#type == name) {
+            Some(condition) if condition.status => {}
+            Some(condition) => {
+                errors.push(format!("{reason}: {name}=false reason:{} message:{}", condition.reason, condition.message))
+            }
+            None => errors.push(format!("{reason}: {name} is not set")),
+        }
+    }
+
+    match errors.as_slice() {
+        [] => None,
+        [one] => Some(one.clone()),
+        many => Some(format!("[{}]", many.join(", "))),
+    }
+}

@@ -1,0 +1,98 @@
+//! The files that the kubelet adds to every container: its log, its termination log and `/etc/hosts`.
+//!
+//! They are left to a runtime that creates them on first use. See [`runtime_ipc::deferred_files`].
+
+use std::path::{Path, PathBuf};
+
+use cri::v1;
+use k8s_openapi::api::core::v1::{Container, Pod};
+use runtime_ipc::deferred_files::{DeferredFiles, MANAGED_LOG, create_file};
+
+use super::{
+    config::{TERMINATION_MESSAGE_PATH, log_directory, pod_directory},
+    hosts::{self, HOSTS_PATH},
+    traits::PodExt,
+};
+use crate::{context::Context, eviction::Limits, volumes::PodVolumes};
+
+/// A larger file, such as the hosts file of a node with a block list, is written instead of being held in the runtime's memory.
+const DEFERRED_BYTES_MAX: usize = 4096;
+
+/// Adds the termination log and the hosts file to `config`, and creates whatever the runtime does not.
+pub(super) async fn add(
+    context: &Context,
+    pod: &Pod,
+    container: &Container,
+    volumes: &PodVolumes,
+    ips: &[String],
+    config: &mut v1::ContainerConfig,
+) -> Result<(), String> {
+    let root = &context.config.root_dir;
+    let dir = pod_directory(root, pod.uid());
+    let mut files: Vec<(&str, PathBuf, String)> = Vec::new();
+
+    let message_path = container.termination_message_path.as_deref().unwrap_or(TERMINATION_MESSAGE_PATH);
+    if !message_path.is_empty() {
+        let mut random = [0; 4];
+        context.config.entropy.fill(&mut random);
+        files.push((message_path, dir.join("containers").join(&container.name).join(hex::encode(random)), "".into()));
+    }
+
+    if needs_hosts_file(&config.mounts, message_path) {
+        let content = hosts::content(pod, ips, &context.config.cluster_domain)
+            .map_err(|error| format!("failed to read the node's hosts file: {error}"))?;
+        files.push((HOSTS_PATH, dir.join("etc-hosts"), content));
+    }
+
+    let is_offered = context.extensions.lock().deferred_files;
+    let mut deferred = DeferredFiles::default();
+    for (container_path, host_path, content) in files {
+        let is_in_volume =
+            config.mounts.iter().any(|mount| Path::new(container_path).starts_with(&mount.container_path));
+        if is_offered && !is_in_volume && content.len() <= DEFERRED_BYTES_MAX {
+            deferred.files.push((container_path.into(), content));
+        } else {
+            create_file(&host_path, &content).map_err(failed(&host_path))?;
+        }
+
+        let (container_path, host_path) = (container_path.to_owned(), host_path.to_string_lossy().into_owned());
+        config.mounts.push(v1::Mount { container_path, host_path, ..Default::default() });
+    }
+
+    if !is_offered {
+        let logs = log_directory(root, pod).join(&container.name);
+        return std::fs::create_dir_all(&logs).map_err(failed(&logs));
+    }
+
+    if let Some(deferral) = &volumes.deferral {
+        deferred.volumes = deferral.of_container(context, pod, container).await;
+    }
+    deferred.annotate(&mut config.annotations);
+    if let Some(limits) = Limits::of(pod, volumes) {
+        limits.of_container(&container.name, dir.join("volumes")).annotate(&mut config.annotations);
+    }
+    let limits = format!("{},{}", context.config.log_bytes_max, context.config.log_files_max);
+    config.annotations.insert(MANAGED_LOG.to_owned(), limits);
+    Ok(())
+}
+
+fn needs_hosts_file(mounts: &[v1::Mount], message_path: &str) -> bool {
+    let mut mount_points = mounts.iter().map(|mount| mount.container_path.as_str()).chain([message_path]);
+    !mount_points.any(|path| Path::new(path) == Path::new(HOSTS_PATH))
+}
+
+fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> String {
+    move |error| format!("failed to create {}: {error}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn existing_mount_at_etc_hosts_is_kept() {
+        let mount = |path: &str| [v1::Mount { container_path: path.to_owned(), ..Default::default() }];
+        assert!(needs_hosts_file(&mount("/etc"), TERMINATION_MESSAGE_PATH));
+        assert!(!needs_hosts_file(&mount("/etc/hosts"), TERMINATION_MESSAGE_PATH));
+    }
+}

@@ -1,0 +1,129 @@
+//! Stops containers: runs the preStop hook, then calls `StopContainer` with the remaining grace period.
+
+use std::{collections::HashSet, time::Duration};
+
+use cri::v1;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    observed_pod::{ObservedContainer, ObservedPod},
+    operations::ignore_not_found,
+    traits::{PodExt, is_sidecar},
+};
+use crate::{context::Context, events::Severity, probes::Target};
+
+/// The minimum grace period after a preStop hook, and for a sidecar.
+const GRACE_SECONDS_MIN: i64 = 2;
+
+/// Stops one container and records a `Killing` event with `cause`.
+pub async fn stop_container(
+    context: &Context,
+    pod: &Pod,
+    name: &str,
+    id: &str,
+    grace_seconds: i64,
+    cause: &str,
+) -> Result<(), tonic::Status> {
+    context.recorder.container(pod, name, Severity::Normal, "Killing", cause);
+    let start = Instant::now();
+    let mut remaining = grace_seconds;
+    if grace_seconds > 0
+        && let Some((container, _)) = pod.find_container(name)
+        && let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref())
+    {
+        let limit = Duration::from_secs(u64::try_from(grace_seconds).unwrap_or(0));
+        let ip = pod.status.as_ref().and_then(|status| status.pod_ip.clone()).unwrap_or_default();
+        if let Err(cause) = Box::pin(run_hook(context, &container, hook, Target::over_network(id, ip), limit)).await {
+            // The hook's output may contain secrets, so it stays out of the event.
+            tracing::debug!(cause, pod = pod.display(), container = name, "preStop hook failed");
+            context.recorder.container(pod, name, Severity::Warning, "FailedPreStopHook", "PreStopHook failed");
+        }
+        remaining -= i64::try_from(start.elapsed().as_secs()).unwrap_or(0);
+        remaining = remaining.max(GRACE_SECONDS_MIN);
+    }
+
+    let request = v1::StopContainerRequest { container_id: id.to_owned(), timeout: remaining };
+    ignore_not_found(context.cri.runtime.clone().stop_container(request).await)
+}
+
+/// Runs a lifecycle hook.
+pub async fn run_hook(
+    context: &Context,
+    container: &Container,
+    hook: &LifecycleHandler,
+    mut target: Target,
+    limit: Duration,
+) -> Result<(), String> {
+    let outcome = if let Some(action) = &hook.sleep {
+        let seconds = Duration::from_secs(u64::try_from(action.seconds).unwrap_or(0));
+        // Reaching the timeout is not a failure of a sleep hook.
+        let _ = timeout(limit, sleep(seconds)).await;
+        Ok(Ok(()))
+    } else if let Some(action) = &hook.http_get {
+        context.prober.http_get(action, container, &mut target, limit).await
+    } else if let Some(action) = &hook.exec {
+        context.prober.exec(&target.container_id, action.command.clone().unwrap_or_default(), limit).await
+    } else {
+        Err("a tcpSocket hook is not supported".to_owned())
+    };
+    outcome.and_then(|result| result)
+}
+
+/// Stops a Pod: its regular containers in parallel, its sidecars in reverse order, and then every sandbox that the
+/// runtime lists for it. Returns the resulting state.
+pub async fn kill_pod(
+    context: &Context,
+    pod: &Pod,
+    observed: &ObservedPod,
+    grace_seconds: i64,
+    already_stopping: &HashSet<String>,
+) -> Result<ObservedPod, tonic::Status> {
+    let sidecar = |container: &&ObservedContainer| {
+        pod.find_container(&container.name)
+            .is_some_and(|(container, path)| is_sidecar(&container) && path.starts_with("spec.initContainers"))
+    };
+
+    let start = Instant::now();
+    let cause = |name: &str| format!("Stopping container {name}");
+    let stop = async |container: &ObservedContainer, grace: i64| {
+        if already_stopping.contains(&container.id) {
+            let request = v1::StopContainerRequest { container_id: container.id.clone(), timeout: grace };
+            return ignore_not_found(context.cri.runtime.clone().stop_container(request).await);
+        }
+        stop_container(context, pod, &container.name, &container.id, grace, &cause(&container.name)).await
+    };
+
+    let main = observed.alive().filter(|container| !sidecar(container));
+    for outcome in join_all(main.map(|container| stop(container, grace_seconds))).await {
+        outcome?;
+    }
+
+    let order = |container: &ObservedContainer| {
+        pod.init_containers().iter().position(|init| init.name == container.name).unwrap_or(usize::MAX)
+    };
+    let mut sidecars: Vec<&ObservedContainer> = observed.alive().filter(sidecar).collect();
+    sidecars.sort_by_key(|container| std::cmp::Reverse(order(container)));
+    for container in sidecars {
+        let elapsed = i64::try_from(start.elapsed().as_secs()).unwrap_or(i64::MAX);
+        stop(container, grace_seconds.saturating_sub(elapsed).max(GRACE_SECONDS_MIN)).await?;
+    }
+
+    let uid = pod.uid();
+    let mut after = crate::runtime_state::observe(&context.cri, Some(uid)).await?.remove(uid).unwrap_or_default();
+    let ready: Vec<String> =
+        after.sandboxes.iter().filter(|sandbox| sandbox.ready).map(|sandbox| sandbox.id.clone()).collect();
+    let alive = after.alive().next().is_some();
+    for id in &ready {
+        let request = v1::StopPodSandboxRequest { pod_sandbox_id: id.clone() };
+        ignore_not_found(context.cri.runtime.clone().stop_pod_sandbox(request).await)?;
+        after.mark_stopped(id);
+    }
+
+    if alive {
+        // Stopping the sandbox also killed containers that had started in the meantime.
+        after = crate::runtime_state::observe(&context.cri, Some(uid)).await?.remove(uid).unwrap_or_default();
+    }
+    Ok(after)
+}

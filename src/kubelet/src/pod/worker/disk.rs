@@ -1,0 +1,51 @@
+//! Evicts a Pod that exceeds its local storage limits.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{NextSync, Worker};
+use crate::{
+    events::Severity,
+    eviction::{EVICTED, Limits},
+    pod::{operations::OperationResult, traits::PodExt},
+};
+
+/// The upstream eviction monitoring period.
+const CHECK_PERIOD: Duration = Duration::from_secs(10);
+/// The next check waits at least this many times the duration of the last, so measuring takes at most 1 % of the time.
+const IDLE_FACTOR: u32 = 100;
+
+#[derive(Default)]
+pub(super) struct Disk {
+    busy: bool,
+    not_before: Option<Instant>,
+}
+
+impl Worker {
+    /// Periodically measures the disk usage of a Pod that has storage limits.
+    pub(super) fn check_disk_limits(&mut self, next_sync: &mut NextSync) {
+        let limits = self.volumes.ready.as_ref().and_then(|volumes| Limits::of(&self.pod, volumes));
+        let Some(limits) = limits.filter(|_| !self.disk.busy && !self.pod.is_critical()) else { return };
+        if let Some(deadline) = self.disk.not_before.filter(|deadline| *deadline > Instant::now()) {
+            return next_sync.at(deadline);
+        }
+
+        self.disk.busy = true;
+        let (context, pod, observed) = (self.context.clone(), self.pod.clone(), self.observed.clone());
+        self.spawn(async move {
+            let start = Instant::now();
+            let exceeded = limits.exceeded_message(&context, &pod, &observed).await;
+            OperationResult::DiskMeasured(exceeded, start.elapsed())
+        });
+    }
+
+    pub(super) fn on_disk_measured(&mut self, exceeded: Option<String>, elapsed: Duration) {
+        let delay = CHECK_PERIOD.max(elapsed.saturating_mul(IDLE_FACTOR));
+        self.disk = Disk { busy: false, not_before: Some(Instant::now() + delay) };
+        if let Some(message) = exceeded.filter(|_| self.failure.is_none()) {
+            self.context.recorder.pod(&self.pod, Severity::Warning, EVICTED, &*message);
+            self.failure = Some((EVICTED.into(), message));
+        }
+    }
+}

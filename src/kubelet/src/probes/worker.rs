@@ -1,0 +1,177 @@
+//! Runs one probe of one container periodically.
+//!
+//! For the first period, and until its first success, a failed readiness or startup probe is retried after 5 ms, 10 ms,
+//! 20 ms and so on. These fast retries neither count as failures nor record events. A Pod thus becomes ready promptly
+//! instead of up to a period late.
+//!
+//! Later probes are aligned to the node's ticks, so that 10,000 of them cause only ten wake-ups per second.
+
+use std::{sync::Arc, time::Duration};
+
+use k8s_openapi::api::core::v1::{Container, Pod, Probe};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
+
+use super::{
+    Outcome, ProbeKind, Results,
+    prober::{ProbeResult, Target},
+};
+use crate::{
+    context::Context,
+    events::Severity,
+    pod::{
+        traits::PodExt,
+        worker::{Mailbox, Snapshot},
+    },
+};
+
+const FAST_RETRY_INITIAL: Duration = Duration::from_millis(5);
+
+/// The task of one probe.
+pub struct ProbeWorker {
+    /// The node's prober and event recorder.
+    pub context: Arc<Context>,
+    /// The source of the probe's spec, which is immutable. Holding the Pod itself would keep an outdated version alive.
+    pub snapshots: watch::Receiver<Snapshot>,
+    /// Woken when the result changes, and after the first attempt.
+    pub mailbox: Arc<Mailbox>,
+    /// The Pod's probe results.
+    pub results: Results,
+    /// The container name.
+    pub container: String,
+    /// The probe type.
+    pub kind: ProbeKind,
+    /// The container and its IP.
+    pub target: Target,
+    /// The probe's timing and thresholds.
+    pub schedule: Schedule,
+    /// Dropped after the first attempt, which the Pod worker observes through a weak reference.
+    pub first_attempt: Option<Arc<()>>,
+}
+
+/// When a probe runs, and how many equal results in a row count.
+pub struct Schedule {
+    delay: Duration,
+    period: Duration,
+    success_threshold: u32,
+    failure_threshold: u32,
+    is_jittered: bool,
+}
+
+impl Schedule {
+    /// `jitter` delays the first probe by that fraction of the period, so that a restarted kubelet does not probe all Pods at
+    /// once.
+    pub fn new(probe: &Probe, running_for: Duration, jitter: Option<f64>) -> Self {
+        let number = |value: Option<i32>, default| value.and_then(|value| u32::try_from(value).ok()).unwrap_or(default);
+        let period = Duration::from_secs(number(probe.period_seconds, 10).max(1).into());
+        let delay = Duration::from_secs(number(probe.initial_delay_seconds, 0).into()).saturating_sub(running_for);
+        Self {
+            delay: delay + period.mul_f64(jitter.unwrap_or(0.0)),
+            period,
+            success_threshold: number(probe.success_threshold, 1).max(1),
+            failure_threshold: number(probe.failure_threshold, 3).max(1),
+            is_jittered: jitter.is_some(),
+        }
+    }
+
+    /// Returns whether the first attempt runs at once.
+    pub fn is_immediate(&self) -> bool {
+        self.delay.is_zero()
+    }
+
+    fn threshold(&self, outcome: Outcome) -> u32 {
+        match outcome {
+            Outcome::Success => self.success_threshold,
+            Outcome::Failure => self.failure_threshold,
+        }
+    }
+}
+
+impl ProbeWorker {
+    /// Probes until the future is dropped or the result is final.
+    pub async fn run(mut self: Box<Self>) {
+        if !self.schedule.is_immediate() {
+            sleep(self.schedule.delay).await;
+        }
+        if self.kind != ProbeKind::Startup && self.has_startup_probe() {
+            self.results.wait_for(&self.target.container_id, ProbeKind::Startup, Outcome::Success).await;
+        }
+
+        let mut due = Instant::now();
+        let mut has_fast_retries = !self.schedule.is_jittered && self.kind != ProbeKind::Liveness;
+        let mut retry_delay = has_fast_retries.then_some(FAST_RETRY_INITIAL);
+        let mut streak = (Outcome::Success, 0_u32);
+        loop {
+            // Boxed, so that the task is small while it sleeps.
+            let result = Box::pin(self.attempt()).await;
+            let outcome = if matches!(result, Ok(Ok(()))) { Outcome::Success } else { Outcome::Failure };
+
+            retry_delay = retry_delay
+                .filter(|delay| outcome == Outcome::Failure && Instant::now() + *delay < due + self.schedule.period);
+            if let Some(delay) = retry_delay {
+                self.finish_attempt(false);
+                retry_delay = Some(delay * 2);
+                sleep(delay).await;
+                continue;
+            }
+
+            self.results.count(&self.container, self.kind, &result);
+            self.record_event(result);
+            streak = (outcome, if streak.0 == outcome { streak.1.saturating_add(1) } else { 1 });
+            let is_settled = streak.1 >= self.schedule.threshold(outcome);
+            let has_changed = is_settled && self.results.set(&self.target.container_id, self.kind, outcome);
+            self.finish_attempt(has_changed);
+
+            // The container has either finished starting or is about to be restarted.
+            let is_final =
+                matches!((self.kind, outcome), (ProbeKind::Startup, _) | (ProbeKind::Liveness, Outcome::Failure));
+            if is_settled && is_final {
+                return;
+            }
+
+            if std::mem::take(&mut has_fast_retries) {
+                due = Instant::now();
+            }
+            due = self.context.prober.next_tick((due + self.schedule.period).max(Instant::now()));
+            sleep_until(due).await;
+        }
+    }
+
+    async fn attempt(&mut self) -> ProbeResult {
+        let pod = self.pod();
+        let container = find_container(&pod, &self.container);
+        let spec = container.and_then(|container| Some((container, self.kind.spec(container)?)));
+        let (container, probe) = spec.ok_or_else(|| format!("container {} is not in the pod", self.container))?;
+        self.context.prober.probe(probe, container, &mut self.target).await
+    }
+
+    fn finish_attempt(&mut self, has_changed: bool) {
+        if self.first_attempt.take().is_some() || has_changed {
+            self.mailbox.wake();
+        }
+    }
+
+    fn record_event(&self, result: ProbeResult) {
+        let kind = self.kind.as_str();
+        let message = match result {
+            Ok(Ok(())) => return,
+            Ok(Err(cause)) => format!("{kind} probe failed: {cause}"),
+            Err(cause) => format!("{kind} probe errored and resulted in unknown state: {cause}"),
+        };
+        self.context.recorder.container(&self.pod(), &self.container, Severity::Warning, "Unhealthy", message);
+    }
+
+    fn has_startup_probe(&self) -> bool {
+        find_container(&self.pod(), &self.container).is_some_and(|container| container.startup_probe.is_some())
+    }
+
+    fn pod(&self) -> Arc<Pod> {
+        self.snapshots.borrow().pod.clone()
+    }
+}
+
+fn find_container<'p>(pod: &'p Pod, name: &str) -> Option<&'p Container> {
+    pod.containers().iter().chain(pod.init_containers()).find(|container| container.name == name)
+}

@@ -1,0 +1,137 @@
+//! Writes a blob atomically.
+
+use std::{
+    fs, io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use axum::body::Body;
+use fs_utils::files::create_private_dir;
+use futures::StreamExt;
+use sha2::{Digest as _, Sha256};
+use tokio::io::{AsyncWriteExt, BufWriter};
+
+use super::{BlobStore, charged_bytes};
+use crate::{error::Error, names::Digest, repository::Blob};
+
+/// The maximum size of one blob.
+pub const BLOB_BYTES_MAX: u64 = 4 << 30;
+/// A body that sends nothing for this long has failed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// An incomplete blob. Dropping it deletes the file and releases its share of the quota.
+pub struct BlobWriter {
+    file: BufWriter<tokio::fs::File>,
+    hasher: Sha256,
+    size: u64,
+    partial: PartialFile,
+}
+
+struct PartialFile {
+    store: Arc<BlobStore>,
+    path: PathBuf,
+    charged: u64,
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        // After a commit the file no longer exists. Any other leftover is removed at the next start-up.
+        let _ = fs::remove_file(&self.path);
+        self.store.state.lock().used -= self.charged;
+    }
+}
+
+impl BlobStore {
+    pub async fn writer(self: &Arc<Self>) -> Result<BlobWriter, Error> {
+        let store = self.clone();
+        let create = move || {
+            for dir in [&store.blobs_dir, &store.uploads_dir].into_iter().filter(|dir| !dir.is_dir()) {
+                create_private_dir(dir)?;
+            }
+            let path = store.uploads_dir.join(store.next_upload.fetch_add(1, Ordering::Relaxed).to_string());
+            Ok((fs::File::create(&path)?, PartialFile { store, path, charged: 0 }))
+        };
+        let (file, mut partial) = blocking(create).await.map_err(Error::io("create a file in", &self.uploads_dir))?;
+
+        partial.grow_to(0)?;
+        let file = BufWriter::with_capacity(BUFFER_BYTES, file.into());
+        Ok(BlobWriter { file, hasher: Sha256::new(), size: 0, partial })
+    }
+}
+
+impl BlobWriter {
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Appends `body`, as long as the blob stays within `limit` bytes.
+    ///
+    /// # Errors
+    /// After [`Error::Body`] the writer holds what was received. After any other error it must be dropped.
+    pub async fn append(&mut self, body: Body, limit: u64) -> Result<(), Error> {
+        let too_large = || Error::TooLarge { subject: "blob", limit };
+        if self.size.saturating_add(axum::body::HttpBody::size_hint(&body).lower()) > limit {
+            return Err(too_large());
+        }
+
+        let mut chunks = body.into_data_stream();
+        let timed_out = |_| Error::Body(format!("nothing was received for {} s", IDLE_TIMEOUT.as_secs()));
+        while let Some(chunk) = tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await.map_err(timed_out)? {
+            let chunk = chunk.map_err(|error| Error::Body(error.to_string()))?;
+            let size = self.size + chunk.len() as u64;
+            if size > limit {
+                return Err(too_large());
+            }
+
+            self.partial.grow_to(size)?;
+            self.file.write_all(&chunk).await.map_err(Error::io("write", &self.partial.path))?;
+            self.hasher.update(&chunk);
+            self.size = size;
+        }
+        Ok(())
+    }
+
+    /// Verifies the content and makes it durable under its digest. The caller must have a hold on `expected`.
+    pub async fn commit(self, expected: Digest) -> Result<Blob, Error> {
+        let Self { mut file, hasher, size, partial } = self;
+        let actual = Digest::from_hasher(hasher);
+        if actual != expected {
+            return Err(Error::WrongDigest { expected, actual });
+        }
+
+        file.flush().await.map_err(Error::io("write", &partial.path))?;
+        let file = file.into_inner().into_std().await;
+        let (blob, path) = (Blob { digest: actual, size }, partial.store.path(actual));
+        blocking(move || partial.persist(&file, blob)).await.map_err(Error::io("write", &path))?;
+        Ok(blob)
+    }
+}
+
+impl PartialFile {
+    fn grow_to(&mut self, size: u64) -> Result<(), Error> {
+        let more = charged_bytes(size) - self.charged;
+        if more > 0 {
+            self.store.charge(more)?;
+            self.charged += more;
+        }
+        Ok(())
+    }
+
+    fn persist(mut self, file: &fs::File, blob: Blob) -> io::Result<()> {
+        file.sync_all()?;
+        fs::rename(&self.path, self.store.path(blob.digest))?;
+        fs::File::open(&self.store.blobs_dir)?.sync_all()?;
+
+        // The charge passes to the complete file, and that of a replaced file is released on drop.
+        self.charged = self.store.state.lock().files.insert(blob.digest, blob.size).map_or(0, charged_bytes);
+        Ok(())
+    }
+}
+
+/// Runs `work` to completion on a blocking thread, even if the caller is cancelled.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

@@ -1,0 +1,76 @@
+//! Validates a pushed manifest and extracts what it refers to.
+
+use serde::Deserialize;
+
+use crate::{
+    error::Error,
+    names::Digest,
+    repository::{Blob, ManifestRecord},
+};
+
+/// The size that the distribution specification expects every registry to accept.
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// Keeps a manifest's record, and the transaction that writes it, within the store's limits.
+const DESCRIPTORS_MAX: usize = 2000;
+
+const IMAGE_TYPES: [&str; 2] =
+    ["application/vnd.oci.image.manifest.v1+json", "application/vnd.docker.distribution.manifest.v2+json"];
+const INDEX_TYPES: [&str; 2] =
+    ["application/vnd.oci.image.index.v1+json", "application/vnd.docker.distribution.manifest.list.v2+json"];
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Manifest {
+    schema_version: u32,
+    media_type: Option<String>,
+    config: Option<Descriptor>,
+    layers: Option<Vec<Descriptor>>,
+    manifests: Option<Vec<Descriptor>>,
+}
+
+#[derive(Deserialize)]
+struct Descriptor {
+    digest: Digest,
+    size: u64,
+}
+
+/// Builds the record of a manifest that was pushed with `content_type` at the Unix time `pushed`.
+///
+/// # Errors
+/// Fails unless it is an OCI or Docker image manifest or index. A document that could be read as both is rejected.
+pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<ManifestRecord, Error> {
+    let invalid = |problem: &str| Error::InvalidManifest(problem.to_owned());
+    let manifest: Manifest = serde_json::from_slice(bytes).map_err(|error| invalid(&error.to_string()))?;
+    if manifest.schema_version != 2 {
+        return Err(invalid("schemaVersion must be 2"));
+    }
+
+    let content_type = content_type.and_then(|value| value.split(';').next()).map(str::trim);
+    let media_type = match (content_type, manifest.media_type.as_deref()) {
+        (Some(sent), Some(stated)) if sent != stated => return Err(invalid("mediaType differs from Content-Type")),
+        (sent, stated) => sent.or(stated).unwrap_or_default(),
+    };
+
+    let (layers, manifests) = (manifest.layers.unwrap_or_default(), manifest.manifests.unwrap_or_default());
+    if IMAGE_TYPES.contains(&media_type) {
+        if manifest.config.is_none() || !manifests.is_empty() {
+            return Err(invalid("an image manifest must have a config and no manifests"));
+        }
+    } else if !INDEX_TYPES.contains(&media_type) {
+        return Err(invalid("the media type is not that of an OCI or Docker image manifest or index"));
+    } else if manifest.config.is_some() || !layers.is_empty() {
+        return Err(invalid("an index must have no config and no layers"));
+    }
+    if layers.len() + manifests.len() > DESCRIPTORS_MAX {
+        return Err(invalid(&format!("it has more than {DESCRIPTORS_MAX} layers or manifests")));
+    }
+
+    let blob = |Descriptor { digest, size }| Blob { digest, size };
+    Ok(ManifestRecord {
+        media_type: media_type.to_owned(),
+        size: bytes.len() as u64,
+        blobs: manifest.config.into_iter().chain(layers).map(blob).collect(),
+        manifests: manifests.into_iter().map(blob).collect(),
+        pushed,
+    })
+}

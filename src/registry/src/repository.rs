@@ -1,0 +1,222 @@
+//! The metadata of one repository, and the rules for changing it. Everything here is pure.
+//!
+//! Invariant: every tag and every index entry refers to a manifest of the repository.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    error::Error,
+    names::{Digest, Reference},
+};
+
+/// Deleting a manifest deletes its tags in the same transaction, which the store limits to 4,096 operations.
+const TAGS_MAX: usize = 4000;
+/// The number of uploads, and of manifests, that one garbage collection removes, for the same reason.
+const REMOVALS_MAX: usize = 2000;
+
+/// The digest and size of a file: a config, a layer or a manifest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Blob {
+    /// The digest of the content.
+    pub digest: Digest,
+    /// The size in bytes.
+    pub size: u64,
+}
+
+/// The stored summary of a manifest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ManifestRecord {
+    pub media_type: String,
+    pub size: u64,
+    /// The config and layers of an image.
+    pub blobs: Vec<Blob>,
+    /// The entries of an index.
+    pub manifests: Vec<Blob>,
+    /// The time of the last push, in Unix seconds.
+    pub pushed: i64,
+}
+
+/// A blob that was uploaded or mounted, and that no manifest has referred to since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadRecord {
+    pub size: u64,
+    /// The time of the upload, in Unix seconds.
+    pub pushed: i64,
+}
+
+/// The age at which garbage is removed, as the newest Unix time that qualifies.
+#[derive(Debug, Clone, Copy)]
+pub struct Cutoffs {
+    pub uploads: i64,
+    pub manifests: i64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Repository {
+    pub tags: BTreeMap<String, Digest>,
+    pub manifests: BTreeMap<Digest, ManifestRecord>,
+    pub uploads: BTreeMap<Digest, UploadRecord>,
+}
+
+impl Repository {
+    pub fn is_empty(&self) -> bool {
+        self.manifests.is_empty() && self.uploads.is_empty()
+    }
+
+    /// Iterates over the configs and layers that can be pulled from the repository, with duplicates.
+    fn blobs(&self) -> impl Iterator<Item = Blob> {
+        let uploads = self.uploads.iter().map(|(digest, upload)| Blob { digest: *digest, size: upload.size });
+        uploads.chain(self.manifests.values().flat_map(|manifest| manifest.blobs.iter().copied()))
+    }
+
+    /// Iterates over all files that the repository needs, with duplicates.
+    pub fn files(&self) -> impl Iterator<Item = Blob> {
+        let manifests = self.manifests.iter().map(|(digest, manifest)| Blob { digest: *digest, size: manifest.size });
+        manifests.chain(self.blobs())
+    }
+
+    pub fn blob(&self, digest: Digest) -> Result<Blob, Error> {
+        self.blobs().find(|blob| blob.digest == digest).ok_or(Error::UnknownBlob(digest))
+    }
+
+    pub fn manifest(&self, reference: &Reference) -> Result<(Digest, &ManifestRecord), Error> {
+        let digest = match reference {
+            Reference::Tag(tag) => self.tags.get(tag).ok_or(Error::UnknownManifest)?,
+            Reference::Digest(digest) => digest,
+        };
+        Ok((*digest, self.manifests.get(digest).ok_or(Error::UnknownManifest)?))
+    }
+
+    pub fn add_blob(&mut self, blob: Blob, pushed: i64) {
+        self.uploads.insert(blob.digest, UploadRecord { size: blob.size, pushed });
+    }
+
+    /// Adds a manifest, and points `tag` at it. Returns whether that moved the tag from another manifest.
+    pub fn add_manifest(&mut self, digest: Digest, record: ManifestRecord, tag: Option<&str>) -> Result<bool, Error> {
+        let sizes: BTreeMap<Digest, u64> = self.blobs().map(|blob| (blob.digest, blob.size)).collect();
+        let blobs = record.blobs.iter().map(|blob| (blob, sizes.get(&blob.digest).copied()));
+        let entries = record.manifests.iter().map(|entry| (entry, self.manifests.get(&entry.digest).map(|m| m.size)));
+        for (&Blob { digest, size: stated }, actual) in blobs.chain(entries) {
+            let actual = actual.ok_or(Error::UnknownReference(digest))?;
+            if actual != stated {
+                return Err(Error::WrongSize { digest, stated, actual });
+            }
+        }
+        if tag.is_some_and(|tag| !self.tags.contains_key(tag)) && self.tags.len() >= TAGS_MAX {
+            return Err(Error::Full(format!("the repository has {TAGS_MAX} tags; delete some")));
+        }
+        // Without `mediaType` in the document, only the header gives the type. It must not change under existing tags.
+        if self.manifests.get(&digest).is_some_and(|existing| existing.media_type != record.media_type) {
+            return Err(Error::InvalidManifest("it already exists with another media type".to_owned()));
+        }
+
+        for blob in &record.blobs {
+            self.uploads.remove(&blob.digest);
+        }
+        self.manifests.insert(digest, record);
+        let previous = tag.and_then(|tag| self.tags.insert(tag.to_owned(), digest));
+        Ok(previous.is_some_and(|previous| previous != digest))
+    }
+
+    /// Deletes a tag, or a manifest with all its tags.
+    pub fn delete_manifest(&mut self, reference: &Reference) -> Result<(), Error> {
+        let (digest, _) = self.manifest(reference)?;
+        if let Reference::Tag(tag) = reference {
+            self.tags.remove(tag);
+            return Ok(());
+        }
+
+        self.check_unused(digest, |record| &record.manifests)?;
+        self.manifests.remove(&digest);
+        self.tags.retain(|_, tagged| *tagged != digest);
+        Ok(())
+    }
+
+    pub fn delete_blob(&mut self, digest: Digest) -> Result<(), Error> {
+        self.check_unused(digest, |record| &record.blobs)?;
+        self.uploads.remove(&digest).map(drop).ok_or(Error::UnknownBlob(digest))
+    }
+
+    fn check_unused(&self, digest: Digest, references: impl Fn(&ManifestRecord) -> &[Blob]) -> Result<(), Error> {
+        let user =
+            self.manifests.iter().find(|(_, record)| references(record).iter().any(|blob| blob.digest == digest));
+        user.map_or(Ok(()), |(manifest, _)| Err(Error::InUse { digest, manifest: *manifest }))
+    }
+
+    /// Removes old uploads, and old manifests that are not reachable from a tag, a recent manifest or `in_use`.
+    pub fn collect_garbage(&mut self, cutoffs: Cutoffs, in_use: &HashSet<Digest>) {
+        let expired = self.uploads.iter().filter(|(_, upload)| upload.pushed <= cutoffs.uploads);
+        for digest in expired.map(|(digest, _)| *digest).take(REMOVALS_MAX).collect::<Vec<_>>() {
+            self.uploads.remove(&digest);
+        }
+
+        // Indexes are removed before their entries, so the invariant holds wherever the limit stops this.
+        let mut budget = REMOVALS_MAX;
+        loop {
+            let entries = self.manifests.values().flat_map(|record| &record.manifests).map(|entry| &entry.digest);
+            let referenced: BTreeSet<&Digest> = self.tags.values().chain(entries).collect();
+            let unused = self.manifests.iter().filter(|(digest, record)| {
+                record.pushed <= cutoffs.manifests && !referenced.contains(digest) && !in_use.contains(digest)
+            });
+            let unused: Vec<Digest> = unused.map(|(digest, _)| *digest).take(budget).collect();
+            if unused.is_empty() {
+                return;
+            }
+
+            budget -= unused.len();
+            for digest in &unused {
+                self.manifests.remove(digest);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
+    use super::*;
+
+    fn digest(number: usize) -> Digest {
+        Digest::of(&number.to_le_bytes())
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        /// Each manifest is (entries among the earlier ones, is tagged, is recent, is in use).
+        #[test]
+        fn garbage_collection_keeps_exactly_the_reachable_manifests(
+            manifests in vec((vec(0..100usize, 0..3), 0..5u8, 0..5u8, 0..5u8), 1..20),
+        ) {
+            let (mut repository, mut in_use, mut roots) = (Repository::default(), HashSet::new(), Vec::new());
+            for (number, (entries, tagged, recent, used)) in manifests.into_iter().enumerate() {
+                let entries = entries.iter().filter_map(|entry| entry.checked_rem(number));
+                let record = ManifestRecord {
+                    media_type: String::new(),
+                    size: 1,
+                    blobs: Vec::new(),
+                    manifests: entries.map(|entry| Blob { digest: digest(entry), size: 1 }).collect(),
+                    pushed: i64::from(recent == 0),
+                };
+                let tag = (tagged == 0).then(|| number.to_string());
+                repository.add_manifest(digest(number), record, tag.as_deref()).unwrap();
+                in_use.extend((used == 0).then(|| digest(number)));
+                roots.extend([tagged, recent, used].contains(&0).then(|| digest(number)));
+            }
+
+            let mut reachable = BTreeSet::new();
+            while let Some(digest) = roots.pop() {
+                if reachable.insert(digest) {
+                    roots.extend(repository.manifests[&digest].manifests.iter().map(|entry| entry.digest));
+                }
+            }
+
+            repository.collect_garbage(Cutoffs { uploads: 0, manifests: 0 }, &in_use);
+            prop_assert_eq!(repository.manifests.into_keys().collect::<BTreeSet<_>>(), reachable);
+        }
+    }
+}

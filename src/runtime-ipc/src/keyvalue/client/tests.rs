@@ -1,0 +1,108 @@
+//! The client against a scripted agent. The `keyvalue` crate tests it against the real service.
+
+use bytes::Bytes;
+
+use super::*;
+use crate::keyvalue::{Action, Results, SOCKET, VALUE_BYTES_MAX, serve};
+
+const SESSION: Session = Session { id: 7, sequence: 1, since: 3 };
+
+struct Fixture {
+    client: Client,
+    requests: Arc<Mutex<Vec<Request>>>,
+    _dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    /// Starts an agent that sends `replies` in order, and then repeats the last.
+    fn new(replies: &[Reply]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, requests) = (dir.path().join(SOCKET), Arc::new(Mutex::new(Vec::new())));
+        let (replies, log) = (replies.to_vec(), requests.clone());
+        let relay = move |request: Bytes| {
+            let mut log = log.lock();
+            let reply = replies[log.len().min(replies.len() - 1)].clone();
+            log.push(Request::decode(request).unwrap());
+            std::future::ready(reply.into_response())
+        };
+        tokio::spawn(serve(&path, relay).unwrap());
+        Self { client: Client::new(&path, "team"), requests, _dir: dir }
+    }
+
+    async fn increment(&self) -> Result<Output, Error> {
+        self.client.execute(Operation::new("default", "n", Action::Increment(1))).await
+    }
+
+    fn sessions(&self) -> Vec<Option<Session>> {
+        self.requests.lock().iter().map(|request| request.session).collect()
+    }
+}
+
+fn results(numbers: &[i64]) -> Reply {
+    let outcomes = numbers.iter().map(|number| Output::Number(*number).into()).collect();
+    Reply::Results(Results { outcomes, revision: 9 })
+}
+
+fn unavailable() -> Reply {
+    Reply::Unavailable("no leader".to_owned())
+}
+
+#[tokio::test]
+async fn retry_keeps_the_sequence_number_and_the_next_batch_advances_it() {
+    let fixture = Fixture::new(&[Reply::NewSession(SESSION), unavailable(), Reply::Throttled(1), results(&[1])]);
+    assert_eq!(fixture.increment().await, Ok(Output::Number(1)));
+    fixture.increment().await.unwrap();
+
+    let next = Session { id: 7, sequence: 2, since: 9 };
+    assert_eq!(fixture.sessions(), [None, Some(SESSION), Some(SESSION), Some(SESSION), Some(next)]);
+}
+
+#[tokio::test]
+async fn concurrent_operations_share_a_batch() {
+    let fixture = Fixture::new(&[results(&[1, 2, 3])]);
+    let outputs = tokio::join!(fixture.increment(), fixture.increment(), fixture.increment());
+    assert_eq!(outputs, (Ok(Output::Number(1)), Ok(Output::Number(2)), Ok(Output::Number(3))));
+    assert_eq!(fixture.requests.lock().len(), 1);
+}
+
+#[tokio::test]
+async fn write_in_doubt_is_not_repeated_in_a_new_session() {
+    let renewed = Reply::NewSession(Session { id: 8, ..SESSION });
+    let fixture = Fixture::new(&[Reply::NewSession(SESSION), unavailable(), renewed, results(&[1])]);
+    assert!(matches!(fixture.increment().await, Err(Error::UnknownOutcome(_))));
+    assert_eq!(fixture.requests.lock().len(), 3);
+}
+
+#[tokio::test]
+async fn oversized_value_is_rejected_without_a_request() {
+    let fixture = Fixture::new(&[unavailable()]);
+    let set = Operation::new("default", "k", Action::Set(vec![0; VALUE_BYTES_MAX + 1].into()));
+    let error = fixture.client.execute(set).await.unwrap_err();
+    assert_eq!(error.to_string(), "the value has 1048577 bytes, the limit is 1048576");
+    assert!(fixture.requests.lock().is_empty());
+}
+
+#[tokio::test]
+async fn throttled_write_waits_for_the_timeout_and_then_fails() {
+    let fixture = Fixture::new(&[Reply::Throttled(60_000)]);
+    let started = Instant::now();
+    // A paused clock jumps to the next timer while I/O is pending, so pause it only after the reply.
+    let pause = async {
+        while fixture.requests.lock().is_empty() || fixture.client.writes.state.lock().outage.is_some() {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::pause();
+    };
+    fixture.client.writes.state.lock().outage = Some("cleared by the reply".to_owned());
+
+    assert_eq!(tokio::join!(fixture.increment(), pause).0, Err(Error::RateLimited));
+    assert!(started.elapsed() >= TIMEOUT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_agent_is_reported_as_unavailable() {
+    let dir = tempfile::tempdir().unwrap();
+    let client = Client::new(&dir.path().join(SOCKET), "team");
+    let error = client.execute(Operation::new("default", "n", Action::Increment(1))).await.unwrap_err();
+    assert!(matches!(&error, Error::Unavailable(cause) if cause.contains("connect to the agent")), "{error}");
+}

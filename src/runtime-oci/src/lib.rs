@@ -1,0 +1,53 @@
+//! Runs Linux containers with libcontainer.
+//!
+//! ```text
+//!   runtime                                          per-Pod shim (same binary, single-threaded)
+//!   LinuxRuntime ─► Pod ── spawn, reconnect ───────► shim ────────┬─ fork ─► libcontainer ─► container
+//!                    └► Container ── Connection ─── pod/socket ───┤
+//!                         start, stop, exec, usage                └─ logs, exit statuses, reaping
+//! ```
+//!
+//! A [`Pod`] holds what its containers share: a directory, a cgroup and namespaces. Its shim is the parent of its
+//! containers.
+//!
+//! **Guarantees.** Containers outlive the runtime, which reconnects through the socket in the Pod's directory. Crashes
+//! leak nothing: containers are killed if their shim dies, and processes of unknown Pods are killed at the next
+//! startup. A container's output is in its log before its exit is reported. A container cannot write to the `coracle`
+//! binary, and has no descriptor, environment variable or privilege that is not in its OCI spec. Unsupported settings
+//! are rejected with the name of the Pod field.
+//!
+//! **Assumption.** The Pod's directory is below a directory that only its owner can access.
+//!
+//! The `images` crate provides root file systems, `runtime` tracks sandboxes, and the kubelet prepares volumes.
+
+mod cgroup;
+mod connection;
+mod container;
+mod exec;
+mod executable;
+mod message;
+mod mount_fixups;
+mod mount_points;
+mod pod;
+mod pod_files;
+mod seqpacket;
+mod service;
+mod shim;
+mod shim_spawner;
+mod spec;
+mod staged_mounts;
+mod streams;
+mod terminal;
+#[cfg(test)]
+mod tests;
+mod validation;
+
+pub use cgroup::{CgroupError, Counters, DiskIo, Usage, check_cgroups};
+pub use container::{Container, Exit};
+pub use exec::Output;
+use mount_utils::mounts;
+pub use pod::{ContainerSpec, Pod, SHARED_DIR};
+pub use service::{Config, LinuxError, LinuxRuntime, cgroup_in_use, remove_cgroup};
+pub use shim::{ShimError, run as run_zygote};
+pub use spec::Image;
+pub use validation::{UnsupportedField, user_range};

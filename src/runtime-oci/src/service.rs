@@ -1,0 +1,206 @@
+//! Node-wide state of the Linux container runtime.
+
+use std::{
+    ffi::OsString,
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+};
+
+use component_base::SharedClock;
+use cri::v1;
+
+use crate::{
+    cgroup::Cgroup,
+    executable::Executable,
+    pod::Pod,
+    pod_files,
+    shim_spawner::ShimSpawner,
+    spec::{capabilities, process::Bounds},
+    validation::UnsupportedField,
+};
+
+/// The parent cgroup of all runtimes on this host.
+const ROOT_CGROUP: &str = "coracle";
+/// The shim's cgroup, a sibling of its containers' cgroups. Shims of older versions use the same name.
+pub(crate) const SHIM_CGROUP: &str = "helper";
+
+/// Configuration of a [`LinuxRuntime`].
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The runtime's root directory.
+    pub root: PathBuf,
+    /// The binary that calls [`crate::run_zygote`] when started with `arguments`.
+    pub shim: PathBuf,
+    /// The zygote's arguments: `runtime pods` for the `coracle` binary.
+    pub arguments: Vec<OsString>,
+    /// The clock for exit timestamps.
+    pub clock: SharedClock,
+}
+
+/// A failed operation on a Linux container or Pod.
+#[derive(Debug, thiserror::Error)]
+pub enum LinuxError {
+    /// The host or the runtime's user cannot run Linux containers.
+    #[error("this node cannot run Linux containers: {0}")]
+    Unavailable(String),
+    /// The Pod or container uses an unsupported field.
+    #[error(transparent)]
+    UnsupportedField(#[from] UnsupportedField),
+    /// The request is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// A container or command failed to start, or a container failed to stop.
+    #[error("{0}")]
+    Start(String),
+    /// The shim exited during the request.
+    #[error("the Pod's shim exited")]
+    ShimExited,
+    /// The container is not running.
+    #[error("the container is not running")]
+    NotRunning,
+    /// An exec timed out.
+    #[error("the command timed out after {seconds} s and was killed")]
+    Timeout {
+        /// The timeout.
+        seconds: u64,
+    },
+    /// A syscall failed.
+    #[error("failed to {action}: {source}")]
+    System {
+        /// The operation, as a verb phrase.
+        action: String,
+        /// The underlying error.
+        source: io::Error,
+    },
+}
+
+/// Returns a `map_err` closure for a syscall that failed during `action`.
+pub(crate) fn syscall_error<E: Into<io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> LinuxError {
+    let action = action.into();
+    move |source| LinuxError::System { action, source: source.into() }
+}
+
+/// The Linux container runtime. It allocates no host resources until the first container is created.
+#[derive(Debug, Clone)]
+pub struct LinuxRuntime(Arc<RuntimeInner>);
+
+#[derive(Debug)]
+pub(crate) struct RuntimeInner {
+    pub config: Config,
+    pub shims: ShimSpawner,
+    host: OnceLock<Result<Host, String>>,
+}
+
+/// Host properties, detected once.
+#[derive(Debug)]
+pub(crate) struct Host {
+    /// The read-only binary that the zygote runs.
+    pub executable: Executable,
+    /// The default parent cgroup of this runtime's Pods.
+    pub cgroup: Cgroup,
+    /// The runtime's capability bounding set, as a bit mask.
+    pub capabilities: u64,
+    /// The rlimit and OOM score that the runtime can grant.
+    pub bounds: Bounds,
+    /// The node's hostname.
+    pub name: String,
+}
+
+impl LinuxRuntime {
+    /// Creates the runtime without touching the host.
+    pub fn new(config: Config) -> Self {
+        Self(Arc::new(RuntimeInner { config, shims: ShimSpawner::default(), host: OnceLock::new() }))
+    }
+
+    /// Returns a handle to the Pod of sandbox `id`, whose directory is `dir`. Starts nothing.
+    pub fn pod(&self, id: &str, dir: PathBuf, config: &v1::PodSandboxConfig) -> Arc<Pod> {
+        Arc::new(Pod::new(self.0.clone(), id, dir, config))
+    }
+
+    /// Kills the processes and removes the cgroups of Pods that an earlier runtime left and that are not `known`.
+    pub fn remove_orphans(&self, known: &dyn Fn(&str) -> bool) {
+        let Ok(cgroup) = runtime_cgroup(&self.0.config.root) else { return };
+        for id in cgroup.children().iter().filter(|id| !known(id)) {
+            tracing::warn!(pod = id, "killing the processes of an unknown Pod");
+            if let Err(error) = cgroup.child(id).remove() {
+                tracing::warn!(%error, "failed to remove cgroup");
+            }
+        }
+    }
+}
+
+/// Returns the cgroup of the runtime in `root`, if it exists, and the number of processes in it.
+pub fn cgroup_in_use(root: &Path) -> Option<(PathBuf, usize)> {
+    let cgroup = runtime_cgroup(root).ok().filter(Cgroup::exists)?;
+    Some((cgroup.name().to_owned(), cgroup.processes().len()))
+}
+
+/// Kills every process in the cgroup of the stopped runtime in `root`, and removes that cgroup.
+///
+/// # Errors
+/// Fails if the cgroup is still busy.
+pub fn remove_cgroup(root: &Path) -> Result<(), LinuxError> {
+    let (Ok(host), Ok(cgroup)) = (Cgroup::root(), runtime_cgroup(root)) else { return Ok(()) };
+    if cgroup.exists() {
+        cgroup.remove().map_err(|error| syscall_error("kill the remaining processes")(io::Error::other(error)))?;
+    }
+
+    host.child(ROOT_CGROUP).remove_if_empty();
+    Ok(())
+}
+
+impl RuntimeInner {
+    /// Returns the host properties, detecting them on first use.
+    pub fn host(&self) -> Result<&Host, LinuxError> {
+        let host = self.host.get_or_init(|| Host::detect(&self.config));
+        host.as_ref().map_err(|reason| LinuxError::Unavailable(reason.clone()))
+    }
+
+    /// Returns a Pod's cgroup: under the kubelet's cgroup `parent`, or under this runtime's cgroup if that is empty.
+    pub fn cgroup(&self, parent: &str, id: &str) -> Result<Cgroup, LinuxError> {
+        let own = || runtime_cgroup(&self.config.root).map(|cgroup| cgroup.child(id));
+        let cgroup = if parent.is_empty() { own() } else { Cgroup::root().map(|root| root.child(parent).child(id)) };
+        cgroup.map_err(|error| LinuxError::Unavailable(error.to_string()))
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        // The cgroup stays while it contains Pods.
+        self.cgroup.remove_if_empty();
+    }
+}
+
+impl Host {
+    fn detect(config: &Config) -> Result<Self, String> {
+        let user = rustix::process::geteuid();
+        if !user.is_root() {
+            return Err(format!("the runtime runs as user {}, but root is required", user.as_raw()));
+        }
+
+        let cgroup = runtime_cgroup(&config.root).map_err(|error| error.to_string())?;
+        cgroup.create().map_err(|error| error.to_string())?;
+        let empty = config.root.join("empty");
+        let context = |error: io::Error| format!("failed to prepare {}: {error}", config.shim.display());
+        fs::create_dir_all(&empty).map_err(context)?;
+
+        let executable = Executable::new(&config.shim, &empty).map_err(context)?;
+        let capabilities = capabilities::available();
+        Ok(Self {
+            executable,
+            cgroup,
+            capabilities,
+            bounds: Bounds::detect(capabilities),
+            name: pod_files::host_name(),
+        })
+    }
+}
+
+/// Returns this runtime's cgroup. Several runtimes may share a host, so it is named by the root directory's inode,
+/// which survives a rename, and by its device, because new file systems reuse the same inode numbers.
+fn runtime_cgroup(root: &Path) -> Result<Cgroup, crate::cgroup::CgroupError> {
+    let [device, inode] = fs::metadata(root).map_or([0; 2], |data| [data.dev(), data.ino()]);
+    Cgroup::root().map(|root| root.child(ROOT_CGROUP).child(format!("{device}-{inode}")))
+}

@@ -1,0 +1,165 @@
+//! Executes a command in a running container.
+//!
+//! libcontainer 0.7.0 applies no seccomp filter to exec'd processes, so this module enters the container itself and
+//! confines the command exactly like the container's init process. It reuses only libcontainer's final
+//! privilege-dropping steps.
+
+use std::{fs, path::Path};
+
+use libcontainer::{
+    apparmor::apply_profile,
+    capabilities::{drop_privileges, reset_effective},
+    oci_spec::runtime::{LinuxNamespaceType, Process, Spec},
+    seccomp::initialize_seccomp,
+    syscall::{Syscall, syscall::create_syscall},
+};
+use nix::{
+    sched::{CloneFlags, setns},
+    sys::{prctl, stat::Mode},
+    unistd::{ForkResult, Gid, chdir, dup2_stderr, dup2_stdin, dup2_stdout, fork, getpid, setgroups, setsid},
+};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use super::{executor, report::Reporter, stdio::Stdio};
+use crate::{cgroup::Cgroup, terminal::TERM};
+
+/// Runs `command` with the process settings of the container in `dir`. `init_pid` is the container's init process, and
+/// `root` is the host UID of its root user. The calling process enters the container, so it must be a throwaway child.
+///
+/// # Errors
+/// Returns failures that occur before the command's process is forked.
+pub fn exec_in_container(
+    dir: &Path,
+    (init_pid, root): (i32, u32),
+    cgroup: &Cgroup,
+    command: Vec<String>,
+    stdio: Stdio,
+    reporter: Reporter,
+) -> Result<(), String> {
+    let spec = Spec::load(dir.join("config.json")).map_err(|error| error.to_string())?;
+    let mut process = spec.process().clone().ok_or("the container has no process")?;
+    process.set_args(Some(command));
+    let ([stdin, stdout, stderr], console) = stdio.split(root + process.user().uid())?;
+    let environment = process.env().clone().unwrap_or_default();
+    if console.is_some() && !environment.iter().any(|pair| pair.starts_with("TERM=")) {
+        process.set_env(Some([environment, vec![TERM.to_owned()]].concat()));
+    }
+
+    let context = |action: &'static str| move |errno: nix::Error| format!("failed to {action}: {}", errno.desc());
+    // Keep the container from inspecting this process while it still holds host descriptors.
+    prctl::set_dumpable(false).map_err(context("clear the dumpable flag"))?;
+    if let Some(score) = process.oom_score_adj() {
+        fs::write("/proc/self/oom_score_adj", score.to_string())
+            .map_err(|error| format!("failed to set oom_score_adj: {error}"))?;
+    }
+
+    // The shim has not reaped the init process, so its PID cannot have been reused.
+    let init_pid = Pid::from_raw(init_pid).ok_or("the container has no process")?;
+    let container = pidfd_open(init_pid, PidfdFlags::empty())
+        .map_err(|errno| format!("failed to open the container's pidfd: {errno}"))?;
+    cgroup.enter(getpid().as_raw()).map_err(|error| error.to_string())?;
+
+    // A process in the user namespace cannot raise its own rlimits.
+    set_rlimits(&process)?;
+    setns(&container, namespaces(&spec)).map_err(context("enter the container's namespaces"))?;
+
+    // SAFETY: this process is single-threaded.
+    match unsafe { fork() }.map_err(context("fork"))? {
+        ForkResult::Parent { child } => {
+            reporter.process(child.as_raw());
+            Ok(())
+        }
+        ForkResult::Child => super::child(reporter, |_| {
+            setsid().map_err(context("create a session"))?;
+            dup2_stdin(&stdin).map_err(context("set standard input"))?;
+            dup2_stdout(&stdout).map_err(context("set standard output"))?;
+            dup2_stderr(&stderr).map_err(context("set standard error"))?;
+            drop((stdin, stdout, stderr, container));
+            confine(&spec, &process)?;
+            Err(executor::run(&process, console))
+        }),
+    }
+}
+
+/// Returns the namespaces in the container's spec. This process inherits the others from the shim.
+fn namespaces(spec: &Spec) -> CloneFlags {
+    let own = spec.linux().as_ref().and_then(|linux| linux.namespaces().clone()).unwrap_or_default();
+    own.iter().fold(CloneFlags::empty(), |all, namespace| {
+        all | match namespace.typ() {
+            LinuxNamespaceType::Mount => CloneFlags::CLONE_NEWNS,
+            LinuxNamespaceType::Cgroup => CloneFlags::CLONE_NEWCGROUP,
+            LinuxNamespaceType::Uts => CloneFlags::CLONE_NEWUTS,
+            LinuxNamespaceType::Ipc => CloneFlags::CLONE_NEWIPC,
+            LinuxNamespaceType::User => CloneFlags::CLONE_NEWUSER,
+            LinuxNamespaceType::Pid => CloneFlags::CLONE_NEWPID,
+            LinuxNamespaceType::Network => CloneFlags::CLONE_NEWNET,
+            LinuxNamespaceType::Time => CloneFlags::empty(),
+        }
+    })
+}
+
+/// Applies the container's rlimits to this process and its future children.
+pub fn set_rlimits(process: &Process) -> Result<(), String> {
+    let syscalls = create_syscall();
+    let mut limits = process.rlimits().iter().flatten();
+    limits
+        .try_for_each(|set_rlimits| syscalls.set_rlimit(set_rlimits))
+        .map_err(|error| format!("failed to set rlimits: {error}"))
+}
+
+/// Applies the container's user, capabilities, AppArmor profile and seccomp filter, in libcontainer's order.
+fn confine(spec: &Spec, process: &Process) -> Result<(), String> {
+    let syscalls = create_syscall();
+    let syscalls: &dyn Syscall = syscalls.as_ref();
+    let context = |action: &'static str| move |error: &dyn std::fmt::Display| format!("failed to {action}: {error}");
+    nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
+    chdir(process.cwd())
+        .map_err(|errno| format!("failed to chdir to {}: {}", process.cwd().display(), errno.desc()))?;
+
+    // The container may have replaced the directory with a symlink through /proc to a host directory (CVE-2024-21626).
+    // Such a directory has no absolute path here.
+    if !std::env::current_dir().is_ok_and(|dir| dir.is_absolute()) {
+        return Err(format!("failed to chdir to {}: it is outside the container", process.cwd().display()));
+    }
+    if let Some(profile) = process.apparmor_profile() {
+        apply_profile(profile).map_err(|error| context("apply the AppArmor profile")(&error))?;
+    }
+
+    let user = process.user();
+    let groups: Vec<Gid> = user.additional_gids().iter().flatten().map(|group| Gid::from_raw(*group)).collect();
+    setgroups(&groups).map_err(|errno| context("set supplementary groups")(&errno))?;
+    syscalls.set_id(user.uid().into(), user.gid().into()).map_err(|error| context("set the user")(&error))?;
+    close_on_exec();
+    let filter = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
+    let no_new_privileges = process.no_new_privileges() == Some(true);
+
+    let load = || match filter {
+        Some(filter) => {
+            initialize_seccomp(filter).map(|_| ()).map_err(|error| context("load the seccomp filter")(&error))
+        }
+        None => Ok(()),
+    };
+
+    // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN, so it must precede dropping capabilities.
+    if !no_new_privileges {
+        load()?;
+    }
+
+    reset_effective(syscalls).map_err(|error| context("reset capabilities")(&error))?;
+    if let Some(capabilities) = process.capabilities() {
+        drop_privileges(capabilities, syscalls).map_err(|error| context("drop capabilities")(&error))?;
+    }
+
+    if no_new_privileges {
+        prctl::set_no_new_privs().map_err(|errno| context("set no_new_privs")(&errno))?;
+        load()?;
+    }
+    Ok(())
+}
+
+/// Marks all inherited descriptors close-on-exec, so that none leaks into the container.
+fn close_on_exec() {
+    const CLOSE_RANGE_CLOEXEC: u32 = 4;
+    // SAFETY: this only sets a flag. No descriptor is closed before exec.
+    unsafe { nix::libc::syscall(nix::libc::SYS_close_range, 3, u32::MAX, CLOSE_RANGE_CLOEXEC) };
+}

@@ -1,0 +1,219 @@
+//! The state that instances share: per container, and per component within it.
+
+use std::{path::Path, sync::Arc};
+
+use cri::log::{CriLog, Stream};
+use runtime_ipc::service_env::ServiceEnv;
+use spin_app::AllowedHosts;
+use wasm_capabilities::{Capabilities, ContainerContext, SpinContext, Volume};
+
+use crate::{
+    capability_host::CapabilityHost,
+    cpu::CpuMeter,
+    error::RuntimeError,
+    filesystem::{Filesystem, FilesystemSpec, check_host_access},
+    loader::LinkedProgram,
+    memory::MemoryBudget,
+    network::{NetworkSpec, PodNetwork},
+    runtime::RuntimeState,
+    spec::ContainerSpec,
+    stdio::Console,
+};
+
+/// Sets Spin variables. A component sees only the variables that its manifest grants it, so these are not passed on.
+const SPIN_VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
+
+/// The resources that all instances of a container share.
+pub(crate) struct ContainerResources {
+    pub runtime: Arc<RuntimeState>,
+    pub log: Arc<CriLog>,
+    pub console: Arc<Console>,
+    pub network: Arc<PodNetwork>,
+    pub memory: Arc<MemoryBudget>,
+    pub cpu: CpuMeter,
+}
+
+impl ContainerResources {
+    fn new(
+        runtime: Arc<RuntimeState>,
+        spec: &ContainerSpec,
+        filesystem: Arc<Filesystem>,
+    ) -> Result<Self, RuntimeError> {
+        let log = CriLog::on_demand(spec.log_path.as_deref(), spec.log_limits, runtime.config.clock.clone())
+            .map_err(|source| RuntimeError::Log { path: spec.log_path.clone().unwrap_or_default(), source })?;
+        let log = Arc::new(log);
+
+        let memory = MemoryBudget::new(spec.limits.memory_bytes);
+        let cpu = CpuMeter::new(runtime.ticker.clone());
+        cpu.set_quota(spec.limits.cpu);
+
+        let network = PodNetwork::new(NetworkSpec {
+            pod: &spec.pod,
+            env: &spec.env,
+            filesystem,
+            budget: memory.clone(),
+            mesh_socket: runtime.mesh_socket.clone(),
+            entropy: runtime.config.entropy.clone(),
+            local_calls: spec.http.local_calls.then(|| runtime.local_calls.clone()),
+        });
+
+        let console = Arc::new(Console::new(log.clone(), spec.stdin, spec.stdin_once));
+        Ok(Self { runtime, log, console, network, memory, cpu })
+    }
+
+    /// Writes a message of the runtime to the container's log.
+    pub fn report(&self, message: impl std::fmt::Display) {
+        self.log.write(Stream::Stderr, format!("coracle: {message}\n").as_bytes());
+    }
+}
+
+/// Everything that the instances of one program see of the host.
+pub(crate) struct Environment {
+    pub container: Arc<ContainerResources>,
+    pub args: Vec<String>,
+    pub env: Vec<(String, String)>,
+    pub service_env: ServiceEnv,
+    pub filesystem: Arc<Filesystem>,
+    pub capabilities: Capabilities,
+    /// Restricts a Spin component's outbound connections.
+    pub allowed_hosts: Option<Arc<AllowedHosts>>,
+}
+
+impl Environment {
+    /// Creates the container's own environment. `program` is its entrypoint, unless that is a Spin application.
+    pub fn new(
+        runtime: Arc<RuntimeState>,
+        spec: &ContainerSpec,
+        program: Option<&LinkedProgram>,
+    ) -> Result<Self, RuntimeError> {
+        check_host_access(spec, program)?;
+        let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
+            dir: &spec.dir,
+            quota: &runtime.config.disks.quota(spec.size_limits.clone()),
+            image_files: spec.image_files.as_deref(),
+            read_only_root: spec.read_only_root,
+            mounts: &spec.mounts,
+            deferred: &spec.deferred,
+            working_dir: &spec.working_dir,
+            eager: program.is_some_and(|program| program.uses_files() || spec.image_files.is_some()),
+        })?);
+        let container = Arc::new(ContainerResources::new(runtime, spec, filesystem.clone())?);
+
+        let imports = program.map_or(&[][..], |program| &program.imports);
+        let host = Arc::new(CapabilityHost::new(container.clone(), filesystem.clone(), None));
+        let capabilities =
+            with_context(&container, spec, None, |context| Capabilities::configure(imports, context, host))?;
+
+        Ok(Self {
+            container,
+            args: spec.args.clone(),
+            env: spec.env.clone(),
+            service_env: spec.service_env.clone(),
+            filesystem,
+            capabilities,
+            allowed_hosts: None,
+        })
+    }
+
+    /// Derives the environment of a program that exec runs.
+    pub fn for_exec(
+        &self,
+        spec: &ContainerSpec,
+        program: &LinkedProgram,
+        command: &wasm_shell::Command,
+    ) -> Result<Self, RuntimeError> {
+        let container = self.container.clone();
+        let host = Arc::new(CapabilityHost::new(container.clone(), self.filesystem.clone(), None));
+        let capabilities =
+            with_context(&container, spec, None, |context| Capabilities::configure(&program.imports, context, host))?;
+
+        let filesystem = Arc::new(self.filesystem.with_working_dir(&command.working_dir)?);
+        let (args, env) = (command.args.clone(), command.env.clone());
+        // The command's environment includes the Service variables that the shell has not removed.
+        Ok(Self {
+            container,
+            args,
+            env,
+            service_env: ServiceEnv::default(),
+            filesystem,
+            capabilities,
+            allowed_hosts: None,
+        })
+    }
+
+    /// Derives the environment of one component of a Spin application. `dir` is private to the component.
+    pub fn for_spin_component(
+        &self,
+        spec: &ContainerSpec,
+        app: &spin_app::App,
+        component: &spin_app::Component,
+        program: &LinkedProgram,
+        files: Option<&Path>,
+        dir: &Path,
+    ) -> Result<Self, Box<dyn std::error::Error>> {
+        let container = self.container.clone();
+        let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
+            dir,
+            quota: self.filesystem.quota(),
+            image_files: files,
+            read_only_root: true,
+            mounts: &spec.mounts,
+            deferred: &spec.deferred,
+            working_dir: "",
+            eager: program.uses_files(),
+        })?);
+
+        let spin = SpinContext {
+            app_variables: app.variables.iter().map(|(name, it)| (name.clone(), it.default.clone())).collect(),
+            variables: component.variables.clone(),
+            key_value_stores: component.key_value_stores.clone(),
+            sqlite_databases: component.sqlite_databases.clone(),
+        };
+        let host =
+            |allowed_hosts| Arc::new(CapabilityHost::new(container.clone(), self.filesystem.clone(), allowed_hosts));
+        let (capabilities, allowed_hosts) = with_context(&container, spec, Some(&spin), |context| {
+            let resolve = |template: &String| wasm_capabilities::resolve_template(template, context, host(None));
+            let patterns: Vec<_> = component.allowed_outbound_hosts.iter().map(resolve).collect::<Result<_, _>>()?;
+            let allowed_hosts = Some(Arc::new(AllowedHosts::parse(&patterns)?));
+
+            let capabilities = Capabilities::configure(&program.imports, context, host(allowed_hosts.clone()))?;
+            Ok::<_, Box<dyn std::error::Error>>((capabilities, allowed_hosts))
+        })?;
+
+        let mut env = component.environment.clone();
+        env.retain(|name, _| spec.service_env.get(name).is_none());
+        env.extend(spec.env.iter().filter(|(name, _)| !name.starts_with(SPIN_VARIABLE_PREFIX)).cloned());
+
+        let args = vec![component.id.clone()];
+        Ok(Self {
+            container,
+            args,
+            env: env.into_iter().collect(),
+            service_env: spec.service_env.clone(),
+            filesystem,
+            capabilities,
+            allowed_hosts,
+        })
+    }
+}
+
+/// Calls `configure` with the capabilities' view of `spec`.
+fn with_context<T>(
+    container: &ContainerResources,
+    spec: &ContainerSpec,
+    spin: Option<&SpinContext>,
+    configure: impl FnOnce(&ContainerContext<'_>) -> T,
+) -> T {
+    let volume = |mount: &crate::Mount| Volume { path: mount.container.clone().into(), read_only: mount.read_only };
+    configure(&ContainerContext {
+        namespace: &spec.pod.namespace,
+        pod_name: &spec.pod.name,
+        annotations: &spec.pod.annotations,
+        env: &spec.env,
+        service_env: &spec.service_env,
+        volumes: &spec.mounts.iter().map(volume).collect::<Vec<_>>(),
+        scratch_dir: &spec.dir.join("capabilities"),
+        socket_dir: &container.runtime.config.socket_dir,
+        spin,
+    })
+}

@@ -1,0 +1,88 @@
+//! Errors of the Wasm runtime.
+
+use std::{io, path::PathBuf};
+
+use crate::filesystem::MountError;
+
+/// A failure to start the runtime, or to create or start a container.
+#[derive(Debug, thiserror::Error)]
+pub enum RuntimeError {
+    /// wasmtime rejected the engine's configuration or could not reserve its pools.
+    #[error("failed to start the WebAssembly engine: {0:#}")]
+    Engine(wasmtime::Error),
+    /// The host refused a new thread.
+    #[error("failed to start a thread: {0}")]
+    Thread(io::Error),
+    /// The program cannot run on this host.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// The container's file system could not be prepared.
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    /// A capability's configuration is invalid.
+    #[error(transparent)]
+    Capability(#[from] wasm_capabilities::ConfigError),
+    /// A component of a Spin application cannot run.
+    #[error("Spin component {id:?}: {message}")]
+    SpinComponent {
+        /// The component's ID in the manifest.
+        id: String,
+        /// The cause.
+        message: String,
+    },
+    /// The selection of a Spin application's components is invalid.
+    #[error("failed to apply SPIN_COMPONENTS_TO_RETAIN: {0}")]
+    SpinSelection(spin_app::AppError),
+    /// The log file could not be opened.
+    #[error("failed to open log {path}: {source}")]
+    Log {
+        /// The log file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The HTTP listener could not be bound. The error names the address.
+    #[error(transparent)]
+    Listen(io::Error),
+    /// The node runs its maximum number of instances.
+    #[error("none of the node's {slots} WebAssembly instance slots is free for a command")]
+    NoSlot {
+        /// The maximum.
+        slots: u32,
+    },
+    /// A container starts only once.
+    #[error("the container has already been started")]
+    AlreadyStarted,
+}
+
+/// The reason why a program cannot run.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The compiled code is unreadable or corrupt.
+    #[error("failed to load {path}: {cause:#}")]
+    Code {
+        /// The file with the compiled code.
+        path: PathBuf,
+        /// The cause.
+        cause: wasmtime::Error,
+    },
+    /// An import or export does not have the type that the host expects.
+    #[error("failed to link the program: {0:#}")]
+    Link(wasmtime::Error),
+    /// The program exports no entry point.
+    #[error(
+        "the program exports none of _start, wasi:cli/run, wasi:http/incoming-handler and wasi:http/handler; it exports {0}"
+    )]
+    NoEntrypoint(String),
+    /// The entry point is from an interface version that was never stable.
+    #[error("the program exports {export}, which is not supported; rebuild it with {toolchain}")]
+    Obsolete {
+        /// The export's name.
+        export: String,
+        /// Toolchain versions that target a supported interface.
+        toolchain: &'static str,
+    },
+    /// A command was required.
+    #[error("the program is an HTTP component, not a command")]
+    NotACommand,
+}

@@ -1,0 +1,215 @@
+//! Exec in a Wasm container. `wasm_shell` runs the command, and this module is its view of the container.
+
+use std::{io, path::Path, rc::Rc, sync::Arc, time::Duration};
+
+use cri_streaming::Streams;
+use disk_quota::DiskQuota;
+use futures::{FutureExt, future::LocalBoxFuture};
+use images::Program;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex},
+    sync::{Semaphore, oneshot},
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use wasm_shell::{Command, Host, Input, LookupError, Output, ResolvedPath, Stdio};
+
+use crate::{
+    container::Container,
+    error::RuntimeError,
+    exit::{self, ExitStatus},
+    instance::ConfigureWasi,
+    runtime::{COMMAND_NICE, lower_thread_priority},
+    spec::{ContainerSpec, Entrypoint},
+    stdio::connect_session,
+};
+
+/// Maximum concurrent sessions of one container. Each has a thread.
+const SESSIONS_MAX: usize = 32;
+/// Enough for the shell's deepest nesting in an unoptimized build. Only the used part is resident.
+const STACK_BYTES: usize = 4 << 20;
+/// Maximum bytes that [`Container::exec_sync`] keeps of each stream.
+const CAPTURED_BYTES_MAX: u64 = 1 << 20;
+const CAPTURE_BUFFER_BYTES: usize = 64 * 1024;
+
+/// The reason why a command has no exit code.
+#[derive(Debug, thiserror::Error)]
+pub enum ExecError {
+    /// The command does not exist or is not executable.
+    #[error(transparent)]
+    Lookup(#[from] LookupError),
+    /// The container has its maximum number of sessions.
+    #[error("the container already runs {SESSIONS_MAX} exec sessions")]
+    TooManySessions,
+    /// The host refused a new thread.
+    #[error("failed to start a thread: {0}")]
+    Thread(io::Error),
+    /// The command was killed at its timeout.
+    #[error("command timed out after {0:?}")]
+    Timeout(Duration),
+}
+
+/// The result of [`Container::exec_sync`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExecOutput {
+    /// The beginning of standard output.
+    pub stdout: Vec<u8>,
+    /// The beginning of standard error.
+    pub stderr: Vec<u8>,
+    /// The exit code.
+    pub code: i32,
+}
+
+/// The part of a container that only exec uses.
+pub(crate) struct ExecState {
+    sessions: Arc<Semaphore>,
+    /// Configures the programs that exec runs. It is not retained if the container has none.
+    spec: Option<Box<ContainerSpec>>,
+}
+
+impl ExecState {
+    pub fn new(spec: &ContainerSpec, is_command: bool) -> Self {
+        let has_programs = is_command || !spec.modules.paths().is_empty();
+        Self { sessions: Arc::new(Semaphore::new(SESSIONS_MAX)), spec: has_programs.then(|| Box::new(spec.clone())) }
+    }
+}
+
+impl Container {
+    /// Runs a command with a client's streams and returns its exit code. It is killed when the future is dropped or the
+    /// container exits.
+    ///
+    /// # Errors
+    /// Fails if the command cannot be started.
+    pub async fn exec(self: &Arc<Self>, args: Vec<String>, tty: bool, streams: Streams) -> Result<i32, ExecError> {
+        let permit = self.exec.sessions.clone().try_acquire_owned().map_err(|_| ExecError::TooManySessions)?;
+        let stdio = Stdio {
+            stdin: streams.stdin.map_or_else(Input::null, Input::new),
+            stdout: streams.stdout.map_or_else(Output::null, Output::new),
+            stderr: streams.stderr.map_or_else(Output::null, Output::new),
+        };
+        // Nothing depends on the terminal's size, and unread events would stall the connection.
+        drop(streams.sizes);
+
+        let environment = &self.environment;
+        let (env, working_dir) =
+            (environment.service_env.merged(&environment.env), environment.filesystem.working_dir().to_owned());
+        let command = Command { args, env, working_dir, stdio };
+        let (container, handle) = (self.clone(), environment.container.runtime.command_executor.clone());
+        let (mut sender, receiver) = oneshot::channel();
+
+        let session = move || {
+            let _permit = permit;
+            lower_thread_priority(COMMAND_NICE);
+            let run = wasm_shell::run(Rc::new(ExecHost(container.clone())), command, tty);
+            let result = handle.block_on(async {
+                tokio::select! {
+                    () = sender.closed() => None,
+                    () = container.wait() => None,
+                    result = container.environment.container.cpu.run(run) => Some(result),
+                }
+            });
+            // The caller may have stopped waiting.
+            let _ = sender.send(result);
+        };
+        let thread = std::thread::Builder::new().name("wasm-exec".to_owned()).stack_size(STACK_BYTES);
+        thread.spawn(session).map_err(ExecError::Thread)?;
+
+        Ok(receiver.await.ok().flatten().unwrap_or(Ok(exit::KILLED))?)
+    }
+
+    /// Runs a command without input and captures its output, for a probe or hook.
+    ///
+    /// # Errors
+    /// Fails if the command cannot be started or exceeds `timeout`.
+    pub async fn exec_sync(
+        self: &Arc<Self>,
+        args: Vec<String>,
+        timeout: Option<Duration>,
+    ) -> Result<ExecOutput, ExecError> {
+        let ((stdout_reader, stdout), (stderr_reader, stderr)) =
+            (duplex(CAPTURE_BUFFER_BYTES), duplex(CAPTURE_BUFFER_BYTES));
+        let streams =
+            Streams { stdin: None, stdout: Some(Box::new(stdout)), stderr: Some(Box::new(stderr)), sizes: None };
+        let run =
+            async { tokio::join!(self.exec(args, false, streams), capture(stdout_reader), capture(stderr_reader)) };
+
+        let timeout = timeout.unwrap_or(Duration::MAX);
+        let (code, stdout, stderr) =
+            tokio::time::timeout(timeout, run).await.map_err(|_| ExecError::Timeout(timeout))?;
+        Ok(ExecOutput { stdout, stderr, code: code? })
+    }
+}
+
+async fn capture(mut stream: DuplexStream) -> Vec<u8> {
+    let mut captured = Vec::new();
+    // Reading an in-memory pipe cannot fail.
+    let _ = (&mut stream).take(CAPTURED_BYTES_MAX).read_to_end(&mut captured).await;
+    let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+    captured
+}
+
+struct ExecHost(Arc<Container>);
+
+impl ExecHost {
+    fn find_program(&self, command: &Command) -> Option<(Program, &ContainerSpec)> {
+        let spec = self.0.exec.spec.as_deref()?;
+        let module = spec.modules.find(command.name(), &command.working_dir.to_string_lossy(), command.var("PATH"));
+        let program = match (module, &spec.entrypoint) {
+            (Some(module), _) => module,
+            // An image that is a single binary has no path for it.
+            (None, Entrypoint::Program(program)) if spec.args.first()? == command.name() => program.clone(),
+            (None, _) => return None,
+        };
+        Some((program, spec))
+    }
+
+    fn spawn(
+        &self,
+        program: &Program,
+        spec: &ContainerSpec,
+        command: Command,
+    ) -> Result<AbortOnDropHandle<ExitStatus>, RuntimeError> {
+        let runtime = &self.0.environment.container.runtime;
+        let program = runtime.loader.load(program)?;
+        let environment = Arc::new(self.0.environment.for_exec(spec, &program, &command)?);
+
+        let broken_pipe = CancellationToken::new();
+        let configure_wasi: ConfigureWasi = {
+            let broken_pipe = broken_pipe.clone();
+            Box::new(move |wasi| connect_session(wasi, command.stdio, &broken_pipe))
+        };
+        let run = self.0.command(program, environment, Some(configure_wasi))?;
+        let run =
+            async move { broken_pipe.run_until_cancelled(run).await.unwrap_or(ExitStatus::new(exit::BROKEN_PIPE, "")) };
+        Ok(AbortOnDropHandle::new(runtime.command_executor.spawn(run)))
+    }
+}
+
+impl Host for ExecHost {
+    fn resolve(&self, path: &Path) -> io::Result<ResolvedPath> {
+        self.0.environment.filesystem.resolve(path)
+    }
+
+    fn disk_quota(&self) -> &Arc<DiskQuota> {
+        self.0.environment.filesystem.quota()
+    }
+
+    fn has_program(&self, command: &Command) -> bool {
+        self.find_program(command).is_some()
+    }
+
+    fn run_program(&self, command: Command) -> LocalBoxFuture<'_, io::Result<i32>> {
+        async move {
+            let (program, spec) = self.find_program(&command).ok_or(io::ErrorKind::NotFound)?;
+            let (name, mut stderr) = (command.name().to_owned(), command.stdio.stderr.clone());
+            let status = self.spawn(&program, spec, command).map_err(io::Error::other)?.await?;
+
+            if !status.message.is_empty() {
+                // There is nowhere to report a failure of stderr.
+                let _ = stderr.write_all(format!("{name}: {}\n", status.message).as_bytes()).await;
+                let _ = stderr.flush().await;
+            }
+            Ok(status.code)
+        }
+        .boxed_local()
+    }
+}

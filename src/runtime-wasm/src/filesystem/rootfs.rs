@@ -1,0 +1,150 @@
+//! Populates a container's private directories with the image's files, mount points and mounted files.
+//!
+//! This happens before any guest has access to them, so the only untrusted symlinks are those of the image.
+
+use std::{
+    fs, io,
+    os::unix::fs::{PermissionsExt, symlink},
+    path::{Path, PathBuf},
+};
+
+use disk_quota::{DiskQuota, Position, Purpose};
+use fs_utils::confined_dir::Symlinks;
+use runtime_ipc::deferred_files::create_file;
+use rustix::fs::{AtFlags, CWD};
+
+use super::{Filesystem, HOSTS, Mount, MountError, TMP, with_source};
+
+pub(super) fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
+    for preopen in filesystem.preopens.iter().filter(|preopen| preopen.private) {
+        let dir = &preopen.mount.host;
+        // An earlier attempt may have failed halfway.
+        ignore_not_found(fs::remove_dir_all(dir)).map_err(prepare_error("remove", dir))?;
+        fs::create_dir_all(dir).map_err(prepare_error("create", dir))?;
+    }
+
+    let root = &filesystem.preopens[0];
+    if let Some(image) = filesystem.image_files.as_deref().filter(|_| root.private) {
+        copy_tree(image, &root.mount.host, &filesystem.quota)?;
+    }
+
+    // A mount point makes the mount appear in a listing of its parent.
+    for mount_point in filesystem.preopens.iter().map(super::Preopen::name) {
+        let Some((parent, name)) = mount_point.parent().zip(mount_point.file_name()) else { continue };
+        if let (preopen, relative) = filesystem.preopen_of(parent)
+            && preopen.private
+        {
+            create_dirs(&preopen.mount.host, &relative.join(name))?;
+        }
+    }
+
+    if let (preopen, relative) = filesystem.preopen_of(Path::new(TMP))
+        && preopen.private
+    {
+        let tmp = create_dirs(&preopen.mount.host, relative)?;
+        fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777)).map_err(prepare_error("chmod", &tmp))?;
+    }
+
+    for mount in &filesystem.file_mounts {
+        if let Some(content) = filesystem.deferred.file(Path::new(&mount.container)) {
+            create_file(&mount.host, content).map_err(prepare_error("create", &mount.host))?;
+        }
+        mount_file(filesystem, mount)?;
+    }
+
+    let (preopen, relative) = filesystem.preopen_of(&filesystem.working_dir);
+    if preopen.private || !preopen.mount.read_only {
+        // Most guests run without their working directory, and the others report the missing files themselves.
+        let dir = filesystem.request_volume(preopen).and_then(|()| preopen.open(Symlinks::InRoot));
+        let _ = dir.and_then(|dir| dir.create_dir_all(relative, 0o755));
+    }
+    Ok(())
+}
+
+fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> {
+    let (preopen, relative) = filesystem.preopen_of(Path::new(&mount.container));
+    if !preopen.private {
+        // The resolver reads this file from its source, so the guest does not need it.
+        if mount.container == HOSTS {
+            return Ok(());
+        }
+        let (container, parent) = (mount.container.clone(), preopen.mount.container.clone());
+        return Err(MountError::FileInMount { container, parent });
+    }
+
+    let Some((parent, name)) = relative.parent().zip(relative.file_name()) else {
+        let (host, container) = (mount.host.clone(), mount.container.clone());
+        return Err(MountError::Source { host, container, source: io::ErrorKind::NotADirectory.into() });
+    };
+    let target = create_dirs(&preopen.mount.host, parent)?.join(name);
+    ignore_not_found(fs::remove_file(&target))
+        .and_then(|()| {
+            with_source(&mount.host, |source| link_or_copy(source, &target, mount.read_only, &filesystem.quota))
+        })
+        .map_err(prepare_error("mount a file at", &target))
+}
+
+/// A hard link lets the host see the guest's writes. WASI has no per-file permissions, so a read-only file is copied,
+/// and so is a file on another file system.
+fn link_or_copy(source: &Path, target: &Path, read_only: bool, quota: &DiskQuota) -> io::Result<()> {
+    // Opening a FIFO would block.
+    if !fs::metadata(source)?.is_file() {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the source is not a regular file or directory"));
+    }
+
+    if read_only || rustix::fs::linkat(CWD, source, CWD, target, AtFlags::SYMLINK_FOLLOW).is_err() {
+        copy_file(source, target, quota)?;
+    }
+    Ok(())
+}
+
+/// Creates `relative` below `root`. Symlinks on the way are replaced, since they could lead to the host's files.
+fn create_dirs(root: &Path, relative: &Path) -> Result<PathBuf, MountError> {
+    let mut dir = root.to_owned();
+    for name in relative {
+        dir.push(name);
+        if fs::symlink_metadata(&dir).is_ok_and(|metadata| !metadata.is_dir()) {
+            fs::remove_file(&dir).map_err(prepare_error("replace", &dir))?;
+        }
+    }
+
+    fs::create_dir_all(&dir).map_err(prepare_error("create", &dir))?;
+    Ok(dir)
+}
+
+/// Copies a tree into an empty directory, without following symlinks.
+fn copy_tree(from: &Path, to: &Path, quota: &DiskQuota) -> Result<(), MountError> {
+    let mut pending = vec![(from.to_owned(), to.to_owned())];
+    while let Some((from, to)) = pending.pop() {
+        for entry in fs::read_dir(&from).map_err(prepare_error("read", &from))? {
+            let entry = entry.map_err(prepare_error("read", &from))?;
+            let (source, target) = (entry.path(), to.join(entry.file_name()));
+            let kind = entry.file_type().map_err(prepare_error("read", &source))?;
+
+            if kind.is_dir() {
+                fs::create_dir(&target).map_err(prepare_error("create", &target))?;
+                pending.push((source, target));
+            } else if kind.is_symlink() {
+                let copied = fs::read_link(&source).and_then(|link| symlink(link, &target));
+                copied.map_err(prepare_error("copy", &source))?;
+            } else if kind.is_file() {
+                copy_file(&source, &target, quota).map_err(prepare_error("copy", &source))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn copy_file(source: &Path, target: &Path, quota: &DiskQuota) -> io::Result<()> {
+    let length = usize::try_from(fs::metadata(source)?.len()).unwrap_or(usize::MAX);
+    let _reservation = quota.reserve_write(fs::File::create(target)?, Position::End, length, Purpose::Essential)?;
+    fs::copy(source, target).map(drop)
+}
+
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+fn prepare_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> MountError {
+    move |source| MountError::Prepare { action, path: path.to_owned(), source }
+}

@@ -1,0 +1,120 @@
+//! Calls the handler export of an instance, for WASI 0.2 and 0.3.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use wasmtime::component::Accessor;
+use wasmtime_wasi_http::{
+    WasiHttpView,
+    handler::Proxy,
+    p2::{
+        self,
+        body::{HostOutgoingBody, StreamContext},
+    },
+    p3,
+};
+
+use super::{Request, Response, context::InFlight};
+use crate::{instance::InstanceState, memory::Evictable};
+
+/// The guest's response, or a description of what it returned instead.
+pub(super) type GuestResult = Result<Response, String>;
+
+/// A request on its way to an instance.
+pub(super) struct Job {
+    pub request: Request,
+    pub responder: Responder,
+    /// Resolves when the request's lease is dropped.
+    pub released: oneshot::Receiver<()>,
+    pub in_flight: InFlight,
+    pub permit: Arc<OwnedSemaphorePermit>,
+}
+
+/// Delivers the first result of a request. If all clones are dropped without one, the instance has failed.
+#[derive(Clone)]
+pub(super) struct Responder {
+    sender: Arc<Mutex<Option<oneshot::Sender<GuestResult>>>>,
+    evictable: Evictable,
+}
+
+impl Responder {
+    pub fn new(evictable: Evictable) -> (Self, oneshot::Receiver<GuestResult>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self { sender: Arc::new(Mutex::new(Some(sender))), evictable }, receiver)
+    }
+
+    fn send(&self, result: GuestResult) {
+        self.evictable.set(false);
+        if let Some(sender) = self.sender.lock().take() {
+            // The client may have disconnected.
+            let _ = sender.send(result);
+        }
+    }
+}
+
+/// Handles one request, and returns its in-flight marker for work that the guest continues in the background.
+pub(super) async fn call(accessor: &Accessor<InstanceState>, proxy: &Proxy, job: Job) -> wasmtime::Result<InFlight> {
+    let Job { request, responder, released, in_flight, permit: _permit } = job;
+    accessor.with(|mut store| store.get().http_hooks.begin_request());
+
+    match proxy {
+        Proxy::P2(proxy) => call_p2(accessor, proxy, request, responder).await?,
+        Proxy::P3(service) => {
+            responder.send(call_p3(accessor, service, request).await?);
+            // The store's event loop pumps the body, even after the guest's task has exited.
+            let _ = released.await;
+        }
+    }
+    Ok(in_flight)
+}
+
+async fn call_p2(
+    accessor: &Accessor<InstanceState>,
+    proxy: &p2::bindings::Proxy,
+    request: Request,
+    responder: Responder,
+) -> wasmtime::Result<()> {
+    let arguments = accessor.with(|mut store| {
+        let mut http = store.get().http();
+        let request = http.new_incoming_request(p2::bindings::http::types::Scheme::Http, request)?;
+
+        let responder = responder.clone();
+        let response =
+            http.new_response_outparam_from_callback(move |result| responder.send(result.map_err(describe)))?;
+        wasmtime::error::Ok((request, response))
+    })?;
+
+    proxy.wasi_http_incoming_handler().func_handle().call_concurrent(accessor, arguments).await?;
+    responder.send(Err("the guest returned without setting a response".to_owned()));
+    Ok(())
+}
+
+async fn call_p3(
+    accessor: &Accessor<InstanceState>,
+    service: &p3::bindings::Service,
+    request: Request,
+) -> wasmtime::Result<GuestResult> {
+    let (request, body_result) = accessor.with(|mut store| {
+        let (request, body_result) = p3::Request::from_http(&mut store.get().http_hooks, request);
+        (request, body_result.boxed())
+    });
+
+    match service.handle(accessor, request).await? {
+        Ok(response) => accessor.with(|store| response.into_http(store, body_result)).map(Ok),
+        Err(code) => Ok(Err(describe(code))),
+    }
+}
+
+fn describe(code: impl std::fmt::Debug) -> String {
+    format!("the guest returned an error: {code:?}")
+}
+
+/// Makes every unfinished WASI 0.2 body end in an error. Merely dropping one would make a truncated body look complete.
+pub(super) fn abort_outgoing_bodies(state: &mut InstanceState) {
+    for body in state.table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
+        let (placeholder, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
+        std::mem::replace(body, placeholder).abort();
+    }
+}

@@ -1,0 +1,148 @@
+//! One client connection, over HTTP/1 or HTTP/2.
+
+use std::{
+    convert::Infallible,
+    net::{Ipv4Addr, SocketAddr},
+    pin::pin,
+    sync::{Arc, OnceLock, atomic::Ordering},
+    time::Duration,
+};
+
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use http::{Method, StatusCode, Uri, header};
+use http_body_util::BodyExt;
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+
+use super::{Request, Response, full_body, probe::is_probe, server::HttpServer, text_response};
+use crate::network::local_calls::{Offer, Socket, SocketIo};
+
+/// How long a connection stays open for its last bytes after the container has exited.
+const LINGER: Duration = Duration::from_secs(5);
+/// A FIN means either that the client is gone or that it has finished sending. It gets this long to receive its response.
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the body that a guest writes in response to `HEAD` is read and discarded.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An accepted connection.
+struct Connection {
+    server: Arc<HttpServer>,
+    socket: Arc<Socket>,
+    local: SocketAddr,
+    client: SocketAddr,
+    /// Decided at the first request.
+    offer: OnceLock<Option<Offer>>,
+}
+
+enum Event {
+    Drain,
+    Close,
+}
+
+/// Serves `stream` until it closes. Dropping the connection cancels its requests.
+pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
+    let _ = stream.set_nodelay(true);
+    let unspecified = |_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    let (local, client) =
+        (stream.local_addr().unwrap_or_else(unspecified), stream.peer_addr().unwrap_or_else(unspecified));
+    let connection =
+        Arc::new(Connection { server, socket: Socket::new(stream), local, client, offer: OnceLock::new() });
+
+    let service = service_fn(|request| connection.clone().handle(request));
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).half_close(true);
+    builder.http2().timer(TokioTimer::new());
+    let mut http = pin!(builder.serve_connection(TokioIo::new(SocketIo(connection.socket.clone())), service));
+
+    // The set polls its futures only when they are woken, instead of on every request.
+    let mut events = FuturesUnordered::from_iter([
+        connection.server.context.drain.cancelled().map(|()| Event::Drain).boxed(),
+        connection.abandoned().map(|()| Event::Close).boxed(),
+    ]);
+    loop {
+        tokio::select! {
+            biased;
+            Some(event) = events.next() => match event {
+                Event::Drain => http.as_mut().graceful_shutdown(),
+                Event::Close => return,
+            },
+            result = &mut http => return result.unwrap_or_else(|error| tracing::debug!(%error, "connection failed")),
+        }
+    }
+}
+
+impl Connection {
+    async fn handle(self: Arc<Self>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
+        let context = &self.server.context;
+        let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+
+        let offer = self.offer.get_or_init(|| context.container.runtime.local_calls.offer(&self.socket, self.client));
+        let is_local = offer.is_some() && self.socket.is_spliced();
+        if is_local && !is_probe(&request) {
+            context.local_requests.fetch_add(1, Ordering::Relaxed);
+        }
+
+        let mut response = respond(&self.server, request, self.local, self.client).await;
+        if let Some(offer) = offer.as_ref().filter(|_| !is_local) {
+            offer.add_to(response.headers_mut());
+        }
+        Ok(response)
+    }
+
+    /// Resolves some time after the client has disconnected or the container has exited.
+    async fn abandoned(&self) {
+        tokio::select! {
+            () = self.socket.read_closed().then(|()| sleep(HALF_CLOSE_TIMEOUT)) => {}
+            () = self.server.context.kill.cancelled().then(|()| sleep(LINGER)) => {}
+        }
+    }
+}
+
+/// Handles a request that `client` sent to `local`.
+pub(super) async fn respond(
+    server: &HttpServer,
+    mut request: Request,
+    local: SocketAddr,
+    client: SocketAddr,
+) -> Response {
+    let received_at = (!is_probe(&request)).then(|| server.context.count_request());
+
+    let Some(uri) = absolute_uri(&request, local) else {
+        return text_response(StatusCode::BAD_REQUEST, "invalid Host header\n");
+    };
+    *request.uri_mut() = uri;
+
+    let is_head = request.method() == Method::HEAD;
+    let response = server.handle(request, client).await;
+    if let Some(received_at) = received_at {
+        server.context.latency.observe(received_at.elapsed());
+    }
+    if !is_head {
+        return response;
+    }
+
+    // hyper would drop the body, and many frameworks trap when a write fails.
+    response.map(|mut body| {
+        tokio::spawn(timeout(DISCARD_TIMEOUT, async move { while let Some(Ok(_)) = body.frame().await {} }));
+        full_body("")
+    })
+}
+
+/// Completes the request's target with a scheme and an authority. WASI hides the `Host` header from the guest.
+fn absolute_uri<B>(request: &http::Request<B>, local: SocketAddr) -> Option<Uri> {
+    let authority = match (request.uri().authority(), request.headers().get(header::HOST)) {
+        (Some(authority), _) => authority.clone(),
+        (None, Some(host)) if !host.is_empty() => host.as_bytes().try_into().ok()?,
+        (None, _) => local.to_string().parse().ok()?,
+    };
+
+    let path = request.uri().path_and_query().cloned().unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
+    Uri::builder().scheme(http::uri::Scheme::HTTP).authority(authority).path_and_query(path).build().ok()
+}

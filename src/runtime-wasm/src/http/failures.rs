@@ -1,0 +1,165 @@
+//! Classifies and counts failed requests, and logs them at a bounded rate.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use http::{HeaderValue, StatusCode, header};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use wasm_capabilities::OutOfMemory;
+use wasmtime::PoolConcurrencyLimitError;
+use wasmtime_wasi::I32Exit;
+
+use super::{Response, text_response};
+use crate::{environment::ContainerResources, memory::GrowError};
+
+/// Any client can cause a failure, so at most this many of each reason are logged per [`LOG_WINDOW`].
+const LOG_BURST: u32 = 5;
+const LOG_WINDOW: Duration = Duration::from_secs(60);
+const REASONS: usize = FailureReason::ALL.len();
+
+/// Why a request failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureReason {
+    /// The guest trapped, or the host failed to run it.
+    Trap,
+    /// The guest called `exit`.
+    Exit,
+    /// The guest exceeded the container's memory limit.
+    OutOfMemory,
+    /// The guest returned an error, or nothing, instead of a response.
+    NoResponse,
+    /// The guest exceeded the request timeout.
+    Timeout,
+    /// The client disconnected and the guest kept running.
+    Cancelled,
+    /// The queue was full, or the request waited too long for memory or an instance.
+    Overloaded,
+}
+
+impl FailureReason {
+    /// Every reason, in the order of declaration.
+    pub const ALL: [Self; 7] =
+        [Self::Trap, Self::Exit, Self::OutOfMemory, Self::NoResponse, Self::Timeout, Self::Cancelled, Self::Overloaded];
+
+    /// Returns the value of the metric's `reason` label.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Trap => "trap",
+            Self::Exit => "exit",
+            Self::OutOfMemory => "out_of_memory",
+            Self::NoResponse => "no_response",
+            Self::Timeout => "timeout",
+            Self::Cancelled => "cancelled",
+            Self::Overloaded => "overloaded",
+        }
+    }
+
+    /// Classifies an error that terminated an instance.
+    pub(super) fn of(error: &wasmtime::Error) -> Self {
+        if error.is::<I32Exit>() {
+            Self::Exit
+        } else if error.is::<OutOfMemory>() {
+            Self::OutOfMemory
+        } else if error.is::<GrowError>() || error.is::<PoolConcurrencyLimitError>() {
+            Self::Overloaded
+        } else {
+            Self::Trap
+        }
+    }
+
+    /// Returns the client's response. The cause is only in the log, since it may reveal the guest's internals.
+    pub(super) fn response(self) -> Response {
+        match self {
+            Self::Timeout => text_response(StatusCode::GATEWAY_TIMEOUT, "the request timed out\n"),
+            Self::Overloaded => {
+                let mut response = text_response(StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting\n");
+                response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+                response
+            }
+            _ => text_response(StatusCode::INTERNAL_SERVER_ERROR, "the guest failed to handle the request\n"),
+        }
+    }
+}
+
+/// The failed requests of one container.
+pub(super) struct Failures {
+    container: Arc<ContainerResources>,
+    counts: [AtomicU64; REASONS],
+    limiters: Mutex<[LogLimiter; REASONS]>,
+}
+
+impl Failures {
+    pub fn new(container: Arc<ContainerResources>) -> Self {
+        Self { container, counts: Default::default(), limiters: Mutex::default() }
+    }
+
+    /// Counts a failure and logs `cause`, unless the rate limit is exceeded. Returns `reason`.
+    pub fn record(&self, reason: FailureReason, cause: impl std::fmt::Display) -> FailureReason {
+        self.counts[reason as usize].fetch_add(1, Ordering::Relaxed);
+
+        let admitted = self.limiters.lock()[reason as usize].admit(Instant::now());
+        if let Some(suppressed @ 1..) = admitted {
+            self.container.report(format_args!("{suppressed} failed requests were not logged"));
+        }
+        if admitted.is_some() {
+            self.container.report(format_args!("request failed: {cause}"));
+        }
+        reason
+    }
+
+    /// Records an error that terminated an instance, with the guest's backtrace.
+    pub fn record_error(&self, error: &wasmtime::Error) -> FailureReason {
+        self.record(FailureReason::of(error), format_args!("{error:?}"))
+    }
+
+    pub fn counts(&self) -> [(FailureReason, u64); REASONS] {
+        FailureReason::ALL.map(|reason| (reason, self.counts[reason as usize].load(Ordering::Relaxed)))
+    }
+}
+
+/// A fixed-window rate limiter.
+#[derive(Debug, Default)]
+struct LogLimiter {
+    window_end: Option<Instant>,
+    admitted: u32,
+    suppressed: u64,
+}
+
+impl LogLimiter {
+    /// If a message may be logged at `now`, returns how many were suppressed since the last one.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        if self.window_end.is_none_or(|end| now >= end) {
+            (self.window_end, self.admitted) = (Some(now + LOG_WINDOW), 0);
+        }
+        if self.admitted == LOG_BURST {
+            self.suppressed += 1;
+            return None;
+        }
+
+        self.admitted += 1;
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_window_reports_how_many_messages_were_suppressed() {
+        let (mut limiter, start) = (LogLimiter::default(), Instant::now());
+
+        let burst: Vec<_> = (0..7).map(|_| limiter.admit(start)).collect();
+
+        assert_eq!(burst, [Some(0), Some(0), Some(0), Some(0), Some(0), None, None]);
+        assert_eq!(limiter.admit(start + LOG_WINDOW / 2), None);
+        assert_eq!(limiter.admit(start + LOG_WINDOW), Some(3));
+        assert_eq!(limiter.admit(start + LOG_WINDOW), Some(0));
+    }
+}

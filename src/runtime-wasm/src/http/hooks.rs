@@ -1,0 +1,97 @@
+//! Routes the outgoing HTTP requests of an instance.
+
+use std::sync::Arc;
+
+use http::uri::Scheme;
+use spin_app::AllowedHosts;
+use wasmtime_wasi_http::{Error, RequestOptions, WasiHttpHooks, p2, p3};
+
+use super::{Chain, Request, Response, spin::LocalTarget};
+use crate::{
+    environment::{ContainerResources, Environment},
+    host_resources::SMALL_BODY_CHUNK_BYTES,
+};
+
+/// The number of bodies per request that get wasmtime's 1 MiB write size. They are not charged to the memory limit.
+const LARGE_BODIES_MAX: usize = 4;
+
+type IoResult = Box<dyn Future<Output = Result<(), Error>> + Send>;
+
+/// The `wasi:http` hooks of one instance.
+pub(crate) struct HttpHooks {
+    container: Arc<ContainerResources>,
+    allowed_hosts: Option<Arc<AllowedHosts>>,
+    chain: Option<Chain>,
+    bodies: usize,
+}
+
+impl HttpHooks {
+    pub fn new(environment: &Environment, chain: Option<Chain>) -> Self {
+        Self {
+            container: environment.container.clone(),
+            allowed_hosts: environment.allowed_hosts.clone(),
+            chain,
+            bodies: 0,
+        }
+    }
+
+    pub(super) fn is_spin(&self) -> bool {
+        self.chain.is_some()
+    }
+
+    pub(super) fn begin_request(&mut self) {
+        self.bodies = 0;
+    }
+
+    fn body_chunk_size(&mut self, large: usize) -> usize {
+        self.bodies += 1;
+        if self.bodies <= LARGE_BODIES_MAX { large } else { SMALL_BODY_CHUNK_BYTES }
+    }
+
+    /// Checks a Spin component's `allowed_outbound_hosts`.
+    fn is_allowed(&self, request: &Request, target: Option<&LocalTarget>) -> bool {
+        let Some(allowed) = &self.allowed_hosts else { return true };
+        let uri = request.uri();
+        let (scheme, host) = (uri.scheme_str().unwrap_or("http"), uri.host().unwrap_or_default());
+        let port = uri.port_u16().unwrap_or(if uri.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 });
+
+        let is_allowed = match target {
+            Some(LocalTarget::Router) => allowed.allows_self(),
+            _ => allowed.allows_url(scheme, host, port),
+        };
+        if !is_allowed && let Some(chain) = &self.chain {
+            chain.report_denied(&format!("{scheme}://{host}:{port}"));
+        }
+        is_allowed
+    }
+}
+
+impl WasiHttpHooks for HttpHooks {
+    fn send_request(
+        &mut self,
+        request: Request,
+        options: Option<RequestOptions>,
+        _response_result: IoResult,
+    ) -> Box<dyn Future<Output = Result<(Response, IoResult), Error>> + Send> {
+        let target = self.chain.as_ref().and_then(|_| LocalTarget::of(request.uri()));
+        if !self.is_allowed(&request, target.as_ref()) {
+            return Box::new(std::future::ready(Err(Error::HttpRequestDenied)));
+        }
+
+        match self.chain.clone().zip(target) {
+            Some((chain, target)) => Box::new(async move {
+                let response = chain.call(target, request).await?;
+                Ok((response, Box::new(std::future::ready(Ok(()))) as IoResult))
+            }),
+            None => Box::new(self.container.network.clone().send_request(request, options.unwrap_or_default())),
+        }
+    }
+
+    fn p2_outgoing_body_chunk_size(&mut self) -> usize {
+        self.body_chunk_size(p2::DEFAULT_OUTGOING_BODY_CHUNK_SIZE)
+    }
+
+    fn p3_outgoing_body_chunk_size(&mut self) -> usize {
+        self.body_chunk_size(p3::DEFAULT_OUTGOING_BODY_CHUNK_SIZE)
+    }
+}

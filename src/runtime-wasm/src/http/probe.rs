@@ -1,0 +1,51 @@
+//! Kubelet probes. A probe runs the guest's handler like any request, but is not traffic: it is not counted, does not delay a
+//! drain, and gets an instance of its own that is dropped with the response.
+
+use std::{io, net::SocketAddr, sync::Arc};
+
+use http::header::USER_AGENT;
+use http_body_util::BodyExt;
+use tokio_util::task::AbortOnDropHandle;
+use wasmtime_wasi_http::WasiBody;
+
+use super::{HttpServer, Request, connection};
+
+/// The kubelet reads this much of a response's body.
+const BODY_BYTES_MAX: usize = 10 << 10;
+
+/// The request extension that marks a probe from within this process.
+#[derive(Clone, Copy)]
+struct Probe;
+
+/// Returns whether `request` is a probe. One that arrives over TCP is recognized by the kubelet's default `User-Agent`.
+pub(super) fn is_probe(request: &Request) -> bool {
+    let has_user_agent = |prefix| request.headers().get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(prefix));
+    request.extensions().get::<Probe>().is_some() || has_user_agent(b"kube-probe/")
+}
+
+impl HttpServer {
+    /// Runs a probe on the guests' threads, as if it had arrived at `local` from the same IP. Dropping the future cancels it.
+    pub async fn probe(
+        self: Arc<Self>,
+        request: http::Request<()>,
+        local: SocketAddr,
+    ) -> io::Result<http::Response<()>> {
+        let mut request = request.map(|()| WasiBody::default());
+        request.extensions_mut().insert(Probe);
+
+        let executor = self.context.container.runtime.http_executor.clone();
+        let exchange = executor.spawn(async move {
+            let (head, mut body) =
+                connection::respond(&self, request, local, SocketAddr::new(local.ip(), 0)).await.into_parts();
+
+            let mut length = 0;
+            while length < BODY_BYTES_MAX
+                && let Some(frame) = body.frame().await
+            {
+                length += frame.map_err(|_| io::ErrorKind::UnexpectedEof)?.data_ref().map_or(0, |data| data.len());
+            }
+            Ok(http::Response::from_parts(head, ()))
+        });
+        AbortOnDropHandle::new(exchange).await?
+    }
+}

@@ -1,0 +1,176 @@
+//! Runs one instance of an HTTP component for as long as it has requests.
+//!
+//! Most requests finish within their first time slice. That slice runs in the task that received the request, so such a
+//! request needs no other task, timer or wake-up.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Waker},
+};
+
+use futures::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use wasmtime::{Store, component::Accessor};
+use wasmtime_wasi_http::handler::Proxy;
+
+use super::{
+    FailureReason,
+    call::{Job, abort_outgoing_bodies, call},
+    context::InFlight,
+    handler::Handler,
+    lease::{Leases, Outcome, Termination},
+};
+use crate::{instance::InstanceState, memory::GrowError};
+
+/// An instance of an HTTP component. Between requests it has no task.
+pub(super) struct Instance {
+    store: Store<InstanceState>,
+    /// `None` until the component has been instantiated.
+    proxy: Option<Proxy>,
+    pub leases: Leases,
+    /// The number of requests that it may still take.
+    remaining: u32,
+    /// Released after `store` has been dropped.
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Instance {
+    pub fn new(store: Store<InstanceState>, slot: OwnedSemaphorePermit, requests: u32) -> Self {
+        Self { store, proxy: None, leases: Leases::new(), remaining: requests, _slot: slot }
+    }
+}
+
+/// Serves `job`, starting in the current task.
+///
+/// A guest's own task cannot do that, so `is_nested` spawns at once: wasmtime's event loops do not nest, and the caller would be
+/// charged for the CPU time too.
+pub(super) fn start(handler: Arc<Handler>, instance: Instance, job: Job, is_nested: bool) {
+    let mut work = Box::pin(run(handler, instance, job));
+    if is_nested || work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        tokio::spawn(work);
+    }
+}
+
+async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
+    let (context, leases) = (&handler.context, instance.leases.clone());
+    let result = {
+        let serving = pin!(serve(&handler, &mut instance, job));
+        tokio::select! {
+            biased;
+            result = context.container.cpu.run(serving) => result.map_err(|error| classify(&handler, &error)),
+            reason = interrupted(&handler, &leases) => Err(Termination::Failed(reason)),
+        }
+    };
+
+    match result {
+        Ok(_in_flight) => {
+            // A request that never crosses an epoch tick must not be able to leak handles for free.
+            if instance.remaining > 0 && instance.store.data_mut().charge_host_resources().is_ok() {
+                handler.reuse.release(instance, context);
+            } else {
+                leases.terminate(Termination::Retired);
+                drop(instance);
+            }
+        }
+        Err(termination) => {
+            leases.terminate(termination);
+            abort_outgoing_bodies(instance.store.data_mut());
+            handler.reuse.prune_offers();
+        }
+    }
+}
+
+/// Resolves when a running instance must be discarded, because its container was killed or no client waits for it.
+async fn interrupted(handler: &Handler, leases: &Leases) -> FailureReason {
+    let context = &handler.context;
+    match context.kill.run_until_cancelled(leases.expired(context.options.request_timeout)).await {
+        Some(Outcome::Completed) => {
+            context.failures.record(FailureReason::Timeout, "the guest kept running after its response")
+        }
+        Some(Outcome::Abandoned) => context.failures.record(FailureReason::Cancelled, "the client disconnected"),
+        Some(Outcome::Failed) | None => FailureReason::Cancelled,
+    }
+}
+
+fn classify(handler: &Handler, error: &wasmtime::Error) -> Termination {
+    if error.downcast_ref() == Some(&GrowError::Evicted) {
+        return Termination::Evicted;
+    }
+    Termination::Failed(handler.record_error(error))
+}
+
+/// Serves requests until the instance is idle, and returns the in-flight marker of the last one.
+async fn serve(handler: &Handler, instance: &mut Instance, first: Job) -> wasmtime::Result<InFlight> {
+    let Instance { store, proxy, leases, remaining, .. } = instance;
+    *remaining -= 1;
+    // The deadline of an instance that has been idle has passed.
+    store.set_epoch_deadline(1);
+
+    let proxy = &*match proxy {
+        Some(proxy) => proxy,
+        None => {
+            let pre = handler.context.container.runtime.loader.http_pre(&handler.pre)?;
+            let instantiated = pre.instantiate_async(&mut *store).await?;
+            handler.mark_instantiated();
+            proxy.insert(instantiated)
+        }
+    };
+
+    let calls = async |accessor: &Accessor<InstanceState>| {
+        if *remaining > 0 && matches!(proxy, Proxy::P3(_)) {
+            return serve_concurrently(handler, accessor, proxy, leases, remaining, first).await;
+        }
+
+        let in_flight = call(accessor, proxy, first).await?;
+        background_tasks(accessor).await;
+        Ok(in_flight)
+    };
+    store.run_concurrent(calls).await?
+}
+
+/// Serves `first`, and offers the instance to further requests while it is busy.
+async fn serve_concurrently(
+    handler: &Handler,
+    accessor: &Accessor<InstanceState>,
+    proxy: &Proxy,
+    leases: &Leases,
+    remaining: &mut u32,
+    first: Job,
+) -> wasmtime::Result<InFlight> {
+    let concurrency = handler.context.options.concurrent_requests_per_instance.get() as usize;
+    // Keeps the last request in flight while tasks that the guest spawned are running.
+    let mut in_flight = first.in_flight.clone();
+    let mut calls = FuturesUnordered::from_iter([call(accessor, proxy, first)]);
+    let mut offer: Option<oneshot::Receiver<Job>> = None;
+
+    loop {
+        if offer.is_none() && *remaining > 0 && calls.len() < concurrency {
+            offer = handler.reuse.offer(leases);
+        }
+
+        let is_serving = !calls.is_empty();
+        let job = tokio::select! {
+            biased;
+            Some(finished) = calls.next() => {
+                in_flight = finished?;
+                continue;
+            }
+            Some(job) = OptionFuture::from(offer.as_mut()) => job.ok(),
+            () = background_tasks(accessor), if !is_serving => match offer.take().and_then(|offer| handler.reuse.withdraw(offer)) {
+                None => return Ok(in_flight),
+                job => job,
+            },
+        };
+
+        // An offer that has become unusable is dropped without a job.
+        (offer, *remaining) = (None, if job.is_some() { *remaining - 1 } else { 0 });
+        calls.extend(job.map(|job| call(accessor, proxy, job)));
+    }
+}
+
+/// Resolves when all tasks that the guest spawned have finished.
+async fn background_tasks(accessor: &Accessor<InstanceState>) {
+    poll_fn(|context| accessor.poll_no_interesting_tasks(context)).await;
+}

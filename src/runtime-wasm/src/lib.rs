@@ -1,0 +1,67 @@
+//! Runs WebAssembly containers with wasmtime.
+//!
+//! ```text
+//!   WasmRuntime ── create(ContainerSpec) ──► Container ── start, stop, stats, exec
+//!       ├ one pooling engine and epoch ticker    ├ command: one instance for the container's lifetime
+//!       ├ a loader that links each program once  └ HTTP: a listener, and an instance per request
+//!       └ two low-priority tokio runtimes
+//! ```
+//!
+//! WASI preview 1, 0.2 and 0.3 guests share the same limits, network and file system:
+//!
+//! - **CPU.** A guest yields at every epoch tick, so it holds no thread, and is throttled to `limits.cpu` (`cpu`).
+//! - **Memory.** All instances of a container, and the host resources that they hold, share `limits.memory` (`memory`).
+//! - **Disk.** Space is reserved from the container's quota before each write (`filesystem::quota`).
+//! - **Network.** A guest is confined to its Pod IP and uses the Pod's DNS configuration (`network`).
+//!
+//! The `images` crate compiles programs, `wasm-capabilities` implements the host interfaces beyond WASI, and `runtime`
+//! keeps the state that survives a restart.
+
+mod capability_host;
+mod capacity;
+mod code_cache;
+mod command;
+mod container;
+mod cpu;
+mod engine;
+mod environment;
+mod epoch;
+mod error;
+mod exec;
+mod exit;
+mod filesystem;
+mod host_resources;
+mod http;
+mod instance;
+mod interfaces;
+mod linker;
+mod listener;
+mod loader;
+mod memory;
+mod network;
+mod pool_size;
+mod resident_code;
+mod runtime;
+mod service_env;
+mod slice_clock;
+mod spec;
+mod stdio;
+mod throttling;
+
+pub use self::{
+    capacity::EngineUsage,
+    container::{Container, Stats},
+    error::{LoadError, RuntimeError},
+    exec::{ExecError, ExecOutput},
+    exit::{Exit, ExitStatus},
+    filesystem::{Mount, MountError},
+    http::{FailureReason, HttpStats, LatencyBucket},
+    interfaces::{check_exports, unsupported_imports},
+    listener::SharedNamespace,
+    network::{DnsConfig, NetworkNamespace},
+    pool_size::{HostLimits, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, max_map_count},
+    runtime::{Config, WasmRuntime},
+    spec::{ContainerSpec, Entrypoint, HttpOptions, Limits, PodInfo},
+    stdio::AttachError,
+    throttling::Throttling,
+};

@@ -1,0 +1,85 @@
+//! Reads the settings of a Wasm container's HTTP server and client from its ports and its Pod's annotations.
+
+use std::{collections::HashMap, num::NonZeroU32, str::FromStr, time::Duration};
+
+use cri::{labels, v1};
+use runtime_wasm::HttpOptions;
+use serde::Deserialize;
+
+/// The Pod annotation that keeps a Pod's outgoing requests on TCP if it is `false`.
+pub const LOCAL_CALLS: &str = "coracle.dev/local-calls";
+
+/// The port of an HTTP component whose container declares none, as in `wasmtime serve`.
+const PORT_DEFAULT: u16 = 8080;
+/// The same for a Spin application, as in SpinKube.
+const SPIN_PORT_DEFAULT: u16 = 80;
+const CONCURRENT_REQUESTS_DEFAULT: NonZeroU32 = NonZeroU32::new(16).expect("not zero");
+const REQUEST_TIMEOUT_SECONDS_DEFAULT: u32 = 60;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Port {
+    #[serde(default)]
+    name: String,
+    container_port: u16,
+    #[serde(default)]
+    protocol: String,
+}
+
+/// Returns the HTTP settings of a container in a Pod with `annotations`.
+///
+/// # Errors
+/// Fails if an annotation is invalid.
+pub fn http_options(
+    config: &v1::ContainerConfig,
+    annotations: &HashMap<String, String>,
+    is_spin: bool,
+) -> Result<HttpOptions, String> {
+    let count = |key| parse::<NonZeroU32>(annotations, key, "a positive integer");
+    let seconds = parse(annotations, labels::REQUEST_TIMEOUT_SECONDS, "a number of seconds")?;
+    let seconds = seconds.unwrap_or(REQUEST_TIMEOUT_SECONDS_DEFAULT);
+
+    Ok(HttpOptions {
+        port: declared_port(config)?.unwrap_or(if is_spin { SPIN_PORT_DEFAULT } else { PORT_DEFAULT }),
+        requests_per_instance: count(labels::REQUESTS_PER_INSTANCE)?.unwrap_or(NonZeroU32::MIN),
+        concurrent_requests_per_instance: count(labels::CONCURRENT_REQUESTS_PER_INSTANCE)?
+            .unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
+        request_timeout: (seconds > 0).then(|| Duration::from_secs(seconds.into())),
+        local_calls: parse(annotations, LOCAL_CALLS, "true or false")?.unwrap_or(true),
+    })
+}
+
+fn parse<T: FromStr>(annotations: &HashMap<String, String>, key: &str, expected: &str) -> Result<Option<T>, String> {
+    let parse = |text: &String| text.parse().map_err(|_| format!("annotation {key}: {text:?} is not {expected}"));
+    annotations.get(key).map(parse).transpose()
+}
+
+/// Returns the container's port named `http`, or else its first TCP port.
+fn declared_port(config: &v1::ContainerConfig) -> Result<Option<u16>, String> {
+    let Some(text) = config.annotations.get(labels::CONTAINER_PORTS) else { return Ok(None) };
+    let ports: Vec<Port> =
+        serde_json::from_str(text).map_err(|error| format!("annotation {}: {error}", labels::CONTAINER_PORTS))?;
+
+    let mut tcp = ports.iter().filter(|port| port.protocol.is_empty() || port.protocol == "TCP");
+    let named = tcp.clone().find(|port| port.name == "http");
+    Ok(named.or_else(|| tcp.next()).map(|port| port.container_port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn http_port_is_named_port_or_first_tcp_port() {
+        let port = |ports: Option<&str>| {
+            let annotations = ports.map(|ports| (labels::CONTAINER_PORTS.to_owned(), ports.to_owned()));
+            let config = v1::ContainerConfig { annotations: annotations.into_iter().collect(), ..Default::default() };
+            http_options(&config, &HashMap::new(), false).map(|options| options.port)
+        };
+        assert_eq!(port(None), Ok(8080));
+        assert_eq!(port(Some(r#"[{"containerPort":53,"protocol":"UDP"},{"containerPort":80}]"#)), Ok(80));
+        let named = r#"[{"containerPort":9000,"name":"metrics"},{"containerPort":80,"name":"http","protocol":"TCP"}]"#;
+        assert_eq!(port(Some(named)), Ok(80));
+        assert!(port(Some("nonsense")).is_err());
+    }
+}

@@ -1,0 +1,43 @@
+//! The container runtime: images, WebAssembly containers and Linux containers behind one CRI socket.
+//!
+//! ```text
+//!   kubelet ──── CRI ────► cri_runtime ─► pods ─┬─► runtime_wasm (instances)
+//!                                               ├─► runtime_oci  (processes)
+//!                          cri_images ──────────┼─► images      (store, compiler)
+//!   kube-proxy ─ fd ─────► handoff ─────────────┘   cni         (Pod IPs, links)
+//!                                               └─► records     (on-disk state)
+//! ```
+//!
+//! As in CRI, a sandbox holds a Pod's IP and whatever its containers share. A container's image decides whether it runs
+//! as WebAssembly or as Linux processes (`workload`).
+//!
+//! **Guarantees.** A sandbox keeps its IP until it is stopped, even across a restart of the runtime. Linux containers
+//! survive a restart too. A Wasm container that was running is reported as exited by the next runtime, so that the
+//! kubelet restarts it. A container that was never started is discarded. No on-disk state outlives its sandbox.
+//! Unsupported settings are rejected with the name of the Pod field (`validation`), never ignored.
+//!
+//! Restarts, probes and volumes are the kubelet's job. Services and DNS belong to `kube-proxy` and `dns`.
+
+mod cri_images;
+mod cri_runtime;
+mod deferred_files;
+mod events;
+mod http_options;
+mod pods;
+mod records;
+mod service;
+mod spec;
+mod state_dir;
+#[cfg(test)]
+mod tests;
+mod validation;
+mod workload;
+
+pub use cni::plugins::Plugins;
+pub use pods::{NetworkConfig, TeardownError, mount_dirs, stored_blocks, teardown};
+pub use runtime_oci::{CgroupError, ShimError, cgroup_in_use, check_cgroups, run_zygote as run_shim_zygote};
+pub use runtime_wasm::{
+    HostLimits, LoadError, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, check_exports, unsupported_imports,
+};
+pub use service::{Config, Error, Runtime};
+pub use state_dir::discard_pod_ips;

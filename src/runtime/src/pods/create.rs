@@ -1,0 +1,288 @@
+//! Container creation. The image decides which runtime runs the container.
+
+use std::{
+    os::fd::{AsFd, OwnedFd},
+    path::PathBuf,
+    sync::Arc,
+};
+
+use cni::Namespace;
+use cri::{
+    namespaces::pid_target,
+    v1::{self, ContainerEventType as Event},
+};
+use images::{Entry, IdMapping, ImageError, LinuxImage, ResolvedImage, WasmImage};
+use runtime_ipc::deferred_files::{DeferredFiles, MANAGED_LOG};
+use runtime_ipc::service_env::ServiceEnv;
+use runtime_oci::ContainerSpec;
+use tonic::Status;
+
+use super::{
+    Container, Lifecycle, Pods, Sandbox,
+    containers::{failed, running},
+    network::user_range,
+    reserved,
+};
+use crate::{
+    deferred_files,
+    records::ContainerRecord,
+    spec::{SandboxContext, linux_image, wasm_spec, with_service_env},
+    validation::check_container,
+    workload::{Workload, linux_status, wasm_status},
+};
+
+impl Pods {
+    /// Creates a container: loads or mounts its image, prepares its files and records it. Returns its ID.
+    ///
+    /// # Errors
+    /// Fails if the sandbox or image does not exist, or the config is unsupported.
+    pub async fn create_container(
+        self: &Arc<Self>,
+        sandbox_id: &str,
+        mut config: v1::ContainerConfig,
+    ) -> Result<String, Status> {
+        self.check_serving()?;
+        let sandbox = self.sandbox(sandbox_id)?;
+        if !sandbox.is_ready() {
+            return Err(Status::failed_precondition(format!("sandbox {} is stopped", sandbox.id())));
+        }
+
+        let Some(metadata) = config.metadata.clone() else {
+            return Err(Status::invalid_argument("the container has no metadata"));
+        };
+        let requested = config.image.clone().unwrap_or_default();
+
+        if let Some(existing) =
+            self.containers_in(&sandbox).iter().find(|existing| existing.record.metadata == metadata)
+        {
+            let v1::ContainerMetadata { name, attempt } = metadata;
+            let pod = &sandbox.record.metadata;
+            let name = format!("{name}_{}_{}_{}_{attempt}", pod.name, pod.namespace, pod.uid);
+            return Err(reserved("container", &name, existing.id()));
+        }
+
+        let service_env = self.service_envs.resolve(&mut config.annotations);
+        let service_env = service_env.map_err(|error| Status::failed_precondition(error.to_string()))?;
+
+        let id = self.generate_id();
+        let image_guard = self.protect_images(&id, &config);
+        let image = self.images.resolve(&requested.image).await.map_err(image_status_error)?;
+        let deferred = deferred_files::take(&mut config, sandbox.uid(), matches!(image, ResolvedImage::Linux(_)))?;
+        if matches!(image, ResolvedImage::Linux(_)) && !self.linux_pod(&sandbox).limits_logs() {
+            // Without the annotation, the kubelet rotates the log.
+            config.annotations.remove(MANAGED_LOG);
+        }
+
+        let sandbox_config = sandbox.record.config();
+        let log_path = log_path(&sandbox_config, &config.log_path);
+        let image_record = image.record();
+        let record = ContainerRecord {
+            id: id.clone(),
+            metadata,
+            image: v1::ImageSpec {
+                image: image_record.tags.first().cloned().unwrap_or_else(|| requested.image.clone()),
+                ..requested
+            },
+            image_ref: image_record.digests.first().cloned().unwrap_or_else(|| image_record.id.to_string()),
+            image_id: image_record.id.to_string(),
+            labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
+            mounts: config.mounts.clone(),
+            log_path: log_path.as_ref().map(|path| path.to_string_lossy().into_owned()).unwrap_or_default(),
+            resources: config.linux.as_ref().and_then(|linux| linux.resources.clone()),
+            created_at: self.now(),
+        };
+
+        let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
+        let is_quick = self.is_quick_to_create(&image, &config);
+        let pods = self.clone();
+        let create = move || {
+            let _image_guard = image_guard;
+            let mut config = config;
+            let dir = pods.records.container_dir(sandbox.id(), &id);
+            let userns = open_user_namespace(&sandbox_config, network.as_deref());
+            let images = userns.and_then(|userns| {
+                pods.mount_images(&dir, &mut config, userns.as_ref().map(PodUserNamespace::id_mapping))
+            });
+            let workload = images.and_then(|()| match image {
+                ResolvedImage::Linux(image) => {
+                    config.envs = with_service_env(std::mem::take(&mut config.envs), &service_env);
+                    pods.create_linux(&sandbox, &id, &config, &image, network, log_path)
+                }
+                ResolvedImage::Wasm(image) => {
+                    pods.create_wasm(&sandbox, &id, (config, service_env, deferred), image, network, log_path)
+                }
+            });
+            let container_result = workload.and_then(|workload| {
+                pods.records.create_container(sandbox.id(), &record).map_err(failed)?;
+                Ok(Container::new(record, sandbox.clone(), Lifecycle::Created(Arc::new(workload))))
+            });
+
+            match container_result {
+                Ok(container) => pods.register(container),
+                Err(status) => {
+                    pods.discard(sandbox.id(), &id);
+                    Err(status)
+                }
+            }
+        };
+
+        if is_quick {
+            return create();
+        }
+        let created = tokio::task::spawn_blocking(create).await;
+        created.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
+    }
+
+    /// Returns whether there is nothing to mount, copy or link. A blocking thread would then cost more than the work.
+    fn is_quick_to_create(&self, image: &ResolvedImage, config: &v1::ContainerConfig) -> bool {
+        let ResolvedImage::Wasm(WasmImage { entry: Entry::Program(program), files: None, .. }) = image else {
+            return false;
+        };
+        self.wasm.is_linked(program) && config.mounts.iter().all(|mount| mount.image.is_none())
+    }
+
+    fn create_wasm(
+        &self,
+        sandbox: &Sandbox,
+        id: &str,
+        (config, service_env, deferred): (v1::ContainerConfig, ServiceEnv, DeferredFiles),
+        image: WasmImage,
+        network: Option<Arc<Namespace>>,
+        log_path: Option<PathBuf>,
+    ) -> Result<Workload, Status> {
+        let sandbox_config = sandbox.record.config();
+        check_container(&config, &sandbox_config).map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let context = SandboxContext {
+            sandbox: &sandbox_config,
+            runtime_handler: &sandbox.record.runtime_handler,
+            pod_ip: sandbox.record.ip,
+            pod_ipv6: sandbox.record.ipv6,
+            network: self.guest_namespace(sandbox, network),
+            dir: self.records.container_dir(sandbox.id(), id),
+            log_path,
+            service_env,
+            deferred,
+        };
+        let spec = wasm_spec(id, config, image, context).map_err(Status::invalid_argument)?;
+        self.wasm.create(spec).map(|container| Workload::Wasm(container.into())).map_err(wasm_status)
+    }
+
+    fn create_linux(
+        &self,
+        sandbox: &Sandbox,
+        id: &str,
+        config: &v1::ContainerConfig,
+        image: &LinuxImage,
+        network: Option<Arc<Namespace>>,
+        log_path: Option<PathBuf>,
+    ) -> Result<Workload, Status> {
+        self.check_target(sandbox, config)?;
+        let pod = self.linux_pod(sandbox);
+        if let Some(network) = &network {
+            pod.set_network(network.clone(), sandbox.record.ip);
+        }
+
+        // Validate before mounting anything.
+        pod.check(config).map_err(linux_status)?;
+        let log_limits = deferred_files::log_limits(&config.annotations).map_err(Status::invalid_argument)?;
+        let dir = self.records.container_dir(sandbox.id(), id);
+        let user_namespace = open_user_namespace(&sandbox.record.config(), network.as_deref())?;
+        let owners = user_namespace.as_ref().map(PodUserNamespace::id_mapping);
+        let root = self.images.mount_root(image, &dir, owners).map_err(image_status_error)?;
+        let spec = ContainerSpec { id, root: &root, image: &linux_image(&image.config), config, log_path, log_limits };
+        pod.create(&spec).map(Workload::Linux).map_err(linux_status)
+    }
+
+    /// Checks that the target of an ephemeral container is a running Linux container of the same Pod.
+    fn check_target(&self, sandbox: &Sandbox, config: &v1::ContainerConfig) -> Result<(), Status> {
+        let Some(target) = pid_target(config) else { return Ok(()) };
+        let target = self.container(target).ok().filter(|target| target.sandbox.id() == sandbox.id());
+        let target = target.ok_or_else(|| Status::not_found("the target container is not in this pod"))?;
+        match &*running(&target)? {
+            Workload::Linux(_) => Ok(()),
+            Workload::Wasm(_) => Err(Status::failed_precondition(format!(
+                "ephemeralContainers[].targetContainerName is not available here: {} is a WebAssembly container, which has no \
+                 PID namespace to join",
+                target.record.metadata.name
+            ))),
+        }
+    }
+
+    /// Adds a created container to the table, unless its sandbox was stopped meanwhile.
+    fn register(&self, container: Arc<Container>) -> Result<String, Status> {
+        let id = container.id().to_owned();
+        let registered = {
+            let mut table = self.table.lock();
+            let is_live = container.sandbox.is_ready() && table.pods.contains_key(container.sandbox.id());
+            if is_live {
+                table.insert_container(container.clone());
+            }
+            is_live
+        };
+        if !registered {
+            self.discard(container.sandbox.id(), &id);
+            return Err(Status::failed_precondition(format!("sandbox {} was stopped", container.sandbox.id())));
+        }
+
+        self.publish(&id, &container.sandbox, Event::ContainerCreatedEvent);
+        Ok(id)
+    }
+
+    fn discard(&self, sandbox: &str, id: &str) {
+        if let Err(error) = self.records.remove_container_files(sandbox, id) {
+            tracing::warn!(%error, container = id, "failed to remove container files; retrying at next startup");
+        }
+    }
+}
+
+/// A Pod's user namespace and the host UID of its root.
+struct PodUserNamespace {
+    users: OwnedFd,
+    root: u32,
+}
+
+impl PodUserNamespace {
+    fn id_mapping(&self) -> IdMapping<'_> {
+        IdMapping { users: self.users.as_fd(), root: self.root }
+    }
+}
+
+/// Opens the Pod's user namespace through its network namespace, if it has both. Wasm guests in the node's network
+/// namespace have none, and their files are owned by host root.
+fn open_user_namespace(
+    config: &v1::PodSandboxConfig,
+    network: Option<&Namespace>,
+) -> Result<Option<PodUserNamespace>, Status> {
+    let (Some(range), Some(network)) = (user_range(config)?, network) else { return Ok(None) };
+    let users = network
+        .user_namespace()
+        .map_err(|error| Status::internal(format!("failed to open the Pod's user namespace: {error}")))?;
+    Ok(Some(PodUserNamespace { users, root: range.start }))
+}
+
+fn log_path(sandbox: &v1::PodSandboxConfig, path: &str) -> Option<PathBuf> {
+    let dir = &sandbox.log_directory;
+    (!dir.is_empty() && !path.is_empty()).then(|| PathBuf::from(dir).join(path))
+}
+
+/// Converts an image error to a gRPC status.
+pub(crate) fn image_status_error(error: ImageError) -> Status {
+    let message = error.to_string();
+    match error {
+        ImageError::InvalidReference { .. } | ImageError::UnsupportedDigest { .. } => Status::invalid_argument(message),
+        ImageError::NotFound { .. } | ImageError::Absent { .. } => Status::not_found(message),
+        ImageError::Stalled { .. } => Status::deadline_exceeded(message),
+        ImageError::WrongDigest { .. } => Status::data_loss(message),
+        ImageError::TooLarge { .. } => Status::resource_exhausted(message),
+        ImageError::Layout { .. }
+        | ImageError::NeedsLinux { .. }
+        | ImageError::Used { .. }
+        | ImageError::InvalidWasm { .. }
+        | ImageError::Spin { .. }
+        | ImageError::Package { .. }
+        | ImageError::Archive { .. } => Status::failed_precondition(message),
+        ImageError::Registry { .. } | ImageError::Connection { .. } => Status::unknown(message),
+        ImageError::Compile { .. } | ImageError::Io { .. } => Status::internal(message),
+    }
+}

@@ -1,0 +1,113 @@
+//! CRI's `ListPodSandboxMetrics`: the metrics of Wasm containers, and the metrics of [`cadvisor`].
+
+use std::collections::BTreeMap;
+
+use cri::v1::{self, MetricType};
+
+use super::{Container, Pods, cadvisor, containers::running};
+use crate::workload::Workload;
+
+const FAILURES: &str = "container_wasm_http_request_failures_total";
+const IN_FLIGHT: &str = "container_wasm_http_requests_in_flight";
+const REQUESTS: &str = "container_wasm_http_requests_total";
+const LOCAL_REQUESTS: &str = "container_wasm_http_local_requests_total";
+const LATENCY: &str = "container_wasm_http_request_duration_seconds_bucket";
+const INSTANCES: &str = "container_wasm_instances";
+const IMPORTS: &str = "container_wasm_import_info";
+const LABELS: [&str; 3] = ["container", "namespace", "pod"];
+
+/// Describes the metrics of [`Pods::list_metrics`].
+pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
+    let descriptor = |name: &str, help: &str, extra_labels: &[&str]| v1::MetricDescriptor {
+        name: name.to_owned(),
+        help: help.to_owned(),
+        label_keys: LABELS.iter().chain(extra_labels).map(|key| (*key).to_owned()).collect(),
+    };
+
+    let wasm = [
+        descriptor(FAILURES, "Requests that failed, by reason.", &["reason"]),
+        descriptor(IN_FLIGHT, "Requests that are queued or running.", &[]),
+        descriptor(REQUESTS, "Requests received, without the kubelet's probes.", &[]),
+        descriptor(LOCAL_REQUESTS, "Requests received through memory from Wasm guests on the same node.", &[]),
+        descriptor(LATENCY, "Requests by the time until the head of their response.", &["le"]),
+        descriptor(INSTANCES, "Live instances.", &[]),
+        descriptor(IMPORTS, "Imports, and whether the host provides them.", &["import", "provided"]),
+    ];
+    wasm.into_iter().chain(cadvisor::descriptors()).collect()
+}
+
+impl Pods {
+    /// Returns the metrics of all running containers, grouped by sandbox. `pod_uids` is a comma-separated filter. Unless
+    /// `only_http` is set, this blocks on reading cgroups.
+    pub fn list_metrics(&self, pod_uids: Option<&str>, only_http: bool) -> Vec<v1::PodSandboxMetrics> {
+        let containers: Vec<_> = {
+            let table = self.table.lock();
+            match pod_uids {
+                Some(uids) => {
+                    uids.split(',').flat_map(|uid| table.with_uid(uid)).flat_map(|pod| pod.containers.clone()).collect()
+                }
+                None => table.containers.values().cloned().collect(),
+            }
+        };
+
+        let (mut by_sandbox, now) = (BTreeMap::new(), self.now());
+        for container in &containers {
+            let Ok(workload) = running(container) else { continue };
+            let mut metrics =
+                workload.http_stats().map(|stats| http_metrics(container, stats, now)).unwrap_or_default();
+            if !only_http {
+                metrics.extend(cadvisor::container_metrics(container, &workload, now));
+                if let (Some(_), Workload::Wasm(wasm)) = (pod_uids, &*workload) {
+                    metrics.extend(detailed_metrics(container, wasm, now));
+                }
+            }
+            if metrics.is_empty() {
+                continue;
+            }
+
+            let sandbox = &container.sandbox;
+            let of_sandbox = by_sandbox.entry(sandbox.id()).or_insert_with(|| v1::PodSandboxMetrics {
+                pod_sandbox_id: sandbox.id().to_owned(),
+                metrics: if only_http { Vec::new() } else { cadvisor::network_metrics(sandbox, now) },
+                container_metrics: Vec::new(),
+            });
+            of_sandbox
+                .container_metrics
+                .push(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics });
+        }
+        by_sandbox.into_values().collect()
+    }
+}
+
+/// Builds a series of `container`. As in Prometheus, the names of counters end in `_total` or `_bucket`.
+fn metric(container: &Container, name: &str, extra_labels: &[&str], value: u64, timestamp: i64) -> v1::Metric {
+    let pod = &container.sandbox.record.metadata;
+    let labels = [container.record.metadata.name.as_str(), &pod.namespace, &pod.name];
+    let is_counter = name.ends_with("_total") || name.ends_with("_bucket");
+    v1::Metric {
+        name: name.to_owned(),
+        timestamp,
+        metric_type: if is_counter { MetricType::Counter } else { MetricType::Gauge }.into(),
+        label_values: labels.iter().chain(extra_labels).map(|label| (*label).to_owned()).collect(),
+        value: Some(v1::UInt64Value { value }),
+    }
+}
+
+fn http_metrics(container: &Container, stats: runtime_wasm::HttpStats, now: i64) -> Vec<v1::Metric> {
+    let failures = stats.failures.map(|(reason, count)| metric(container, FAILURES, &[reason.label()], count, now));
+    let requests = [(IN_FLIGHT, stats.in_flight), (REQUESTS, stats.requests), (LOCAL_REQUESTS, stats.local_requests)];
+    failures.into_iter().chain(requests.map(|(name, value)| metric(container, name, &[], value, now))).collect()
+}
+
+/// Returns about 50 series per container, which is too many for a scrape of the whole node.
+fn detailed_metrics(container: &Container, wasm: &runtime_wasm::Container, now: i64) -> Vec<v1::Metric> {
+    let latency = wasm.http_latency().into_iter().map(|bucket| {
+        let bound = bucket.bound.map_or_else(|| "+Inf".to_owned(), |bound| bound.as_secs_f64().to_string());
+        metric(container, LATENCY, &[&bound], bucket.count, now)
+    });
+    let imports = wasm.imports().into_iter();
+    let imports = imports.map(|(name, provided)| metric(container, IMPORTS, &[name, &provided.to_string()], 1, now));
+
+    let instances = metric(container, INSTANCES, &[], wasm.instances() as u64, now);
+    latency.chain(imports).chain([instances]).collect()
+}

@@ -1,0 +1,338 @@
+//! The node's sandboxes and containers: the state behind all CRI calls.
+//!
+//! A container moves from created to running to exited and never back, whichever [`Workload`] it has. Each transition is
+//! written to disk before it is reported, so responses stay true across a restart. The table lock is held only for
+//! lookups, and a transition locks just its container.
+
+mod cadvisor;
+mod capacity;
+mod compact;
+mod containers;
+mod create;
+mod image_usage;
+mod image_volumes;
+mod metrics;
+mod network;
+mod probes;
+mod recovery;
+mod sandboxes;
+mod stats;
+mod streams;
+mod table;
+mod teardown;
+mod views;
+
+pub(crate) use create::image_status_error;
+pub(crate) use metrics::metric_descriptors;
+pub use network::NetworkConfig;
+pub use teardown::{TeardownError, mount_dirs, stored_blocks, teardown};
+
+use std::{
+    collections::HashMap,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use compact::{CompactContainer, CompactSandbox};
+use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
+use cri::v1;
+use network::{Datapath, HostPortListeners, IpAllocator, NetworkMode};
+use parking_lot::Mutex;
+use runtime_ipc::service_env;
+use runtime_oci::LinuxRuntime;
+use runtime_wasm::WasmRuntime;
+use table::Table;
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::Status;
+
+use crate::{
+    events::Events,
+    records::{ContainerRecord, ExitRecord, Records, SandboxRecord},
+    state_dir::StateDirError,
+    workload::Workload,
+};
+
+/// The exit code of a process killed by SIGKILL.
+const EXIT_KILLED: i32 = 137;
+
+/// The configuration and dependencies of [`Pods`].
+#[derive(Debug)]
+pub struct PodsConfig {
+    /// The runtime's root directory.
+    pub root: PathBuf,
+    /// The Pod CIDR to use until the kubelet sends one.
+    pub pod_cidr: Option<String>,
+    /// The image store.
+    pub images: Arc<images::Store>,
+    /// The WebAssembly runtime.
+    pub wasm: WasmRuntime,
+    /// The Linux container runtime.
+    pub linux: LinuxRuntime,
+    /// How Pods are connected.
+    pub network: NetworkConfig,
+    /// Whether to stop Linux containers when the runtime shuts down.
+    pub end_containers: bool,
+    /// The clock for timestamps.
+    pub clock: SharedClock,
+    /// The source of sandbox and container IDs.
+    pub entropy: SharedEntropy,
+}
+
+/// All sandboxes and containers of the node.
+pub struct Pods {
+    root: PathBuf,
+    pub(crate) images: Arc<images::Store>,
+    wasm: WasmRuntime,
+    linux: LinuxRuntime,
+    datapath: Datapath,
+    end_containers: bool,
+    clock: SharedClock,
+    entropy: SharedEntropy,
+    records: Records,
+    ips: IpAllocator,
+    table: Mutex<Table>,
+    /// The image IDs of containers that are being created and are not in the table yet.
+    creating: Mutex<HashMap<String, Vec<String>>>,
+    service_envs: service_env::Versions,
+    pub(crate) events: Events,
+    /// The result of the last [`Self::check_capacity`]. Empty if there was no shortage.
+    shortage_reason: watch::Sender<&'static str>,
+    /// Cancelled at shutdown, after which nothing new is started.
+    pub(crate) shutdown: CancellationToken,
+    tasks: TaskTracker,
+}
+
+struct Sandbox {
+    record: CompactSandbox,
+    stopped: AtomicBool,
+    /// Whether the Pod has yet to run a container, and is therefore subject to admission.
+    is_new: AtomicBool,
+    /// The Linux Pod handle, created on first use.
+    linux: OnceLock<Arc<runtime_oci::Pod>>,
+    network: tokio::sync::Mutex<NetworkMode>,
+    /// The host port listeners, closed when the sandbox stops.
+    host_ports: Mutex<HostPortListeners>,
+}
+
+struct Container {
+    record: CompactContainer,
+    sandbox: Arc<Sandbox>,
+    state: Mutex<Lifecycle>,
+    /// Held while the container is starting, which can be slow.
+    starting: tokio::sync::Mutex<()>,
+    resources: Mutex<Option<v1::LinuxContainerResources>>,
+    /// CPU usage samples. For an adopted container, sampling starts at the first reading.
+    cpu_samples: Mutex<Option<RateWindow>>,
+}
+
+#[derive(Clone)]
+enum Lifecycle {
+    Created(Arc<Workload>),
+    Running {
+        workload: Arc<Workload>,
+        started_at: i64,
+    },
+    /// `started_at` is 0 when it never ran.
+    Exited {
+        started_at: i64,
+        exit: ExitRecord,
+    },
+}
+
+impl Lifecycle {
+    /// Returns containerd's message for a call that is invalid in this state.
+    fn state_error(&self) -> String {
+        let state = match self {
+            Self::Created(_) => v1::ContainerState::ContainerCreated,
+            Self::Running { .. } => v1::ContainerState::ContainerRunning,
+            Self::Exited { .. } => v1::ContainerState::ContainerExited,
+        };
+        format!("container is in {} state", state.as_str_name())
+    }
+}
+
+impl Sandbox {
+    fn new(record: &SandboxRecord, stopped: bool) -> Arc<Self> {
+        let record = CompactSandbox::new(record);
+        Arc::new(Self {
+            is_new: AtomicBool::new(record.metadata.attempt == 0),
+            record,
+            stopped: AtomicBool::new(stopped),
+            linux: OnceLock::new(),
+            network: Default::default(),
+            host_ports: Default::default(),
+        })
+    }
+
+    fn id(&self) -> &str {
+        &self.record.id
+    }
+
+    fn is_ready(&self) -> bool {
+        !self.stopped.load(Ordering::Acquire)
+    }
+
+    fn uid(&self) -> &str {
+        &self.record.metadata.uid
+    }
+}
+
+impl Container {
+    fn new(mut record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
+        let mut resources = record.resources.take();
+        if let (Some(resources), Lifecycle::Created(workload)) = (&mut resources, &state)
+            && matches!(**workload, Workload::Wasm(_))
+        {
+            // A guest has no cgroup, and the map would cost every Pod memory.
+            resources.unified = HashMap::new();
+        }
+
+        let resources = Mutex::new(resources);
+        let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| RateWindow::new(record.created_at, 0));
+        let (state, cpu_samples) = (Mutex::new(state), Mutex::new(cpu_samples));
+        let record = CompactContainer::new(record);
+        Arc::new(Self { record, sandbox, state, starting: Default::default(), resources, cpu_samples })
+    }
+
+    fn id(&self) -> &str {
+        &self.record.id
+    }
+}
+
+impl Pods {
+    /// Recovers the state that an earlier runtime left. Sandboxes keep their IPs, Linux containers keep running, and
+    /// Wasm containers that were running are marked as exited.
+    ///
+    /// # Errors
+    /// Fails if the root directory cannot be read or written, or the datapath cannot be set up.
+    pub fn open(parts: PodsConfig) -> Result<Arc<Self>, PodsError> {
+        let PodsConfig { root, pod_cidr, images, wasm, linux, network, end_containers, clock, entropy } = parts;
+        let (records, recovered) = Records::open(&root)?;
+        let pods = Self {
+            images,
+            wasm,
+            linux,
+            datapath: Datapath::open(network, &root)?,
+            end_containers,
+            clock,
+            entropy,
+            records,
+            ips: IpAllocator::default(),
+            table: Mutex::default(),
+            creating: Mutex::default(),
+            service_envs: Default::default(),
+            events: Events::default(),
+            shortage_reason: watch::Sender::default(),
+            shutdown: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+            root,
+        };
+        let lost_ips = pods.recover_ips(pod_cidr.as_deref(), &recovered)?;
+
+        pods.linux.remove_orphans(&|id| recovered.iter().any(|recovered| recovered.sandbox.id == id));
+        let pods = Arc::new(pods);
+        for recovered in recovered {
+            let has_lost_ip = lost_ips.contains(&recovered.sandbox.id);
+            pods.adopt(recovered, has_lost_ip);
+        }
+        pods.remove_orphaned_cni_networks();
+        // It exists only after a network migration.
+        let _ = std::fs::remove_file(pods.root.join(crate::state_dir::DISCARD_IPS_FILE));
+        Ok(pods)
+    }
+
+    /// Returns the sandboxes directory, which holds everything that containers write outside of volumes.
+    pub fn dir(&self) -> &Path {
+        self.records.dir()
+    }
+
+    /// Serves a connection that the service proxy accepted for `address`.
+    ///
+    /// # Errors
+    /// Fails if no HTTP component is serving `address`.
+    pub fn serve_connection(&self, address: SocketAddr, connection: std::net::TcpStream) -> Result<(), String> {
+        let container = self.table.lock().serving.get(&address).cloned();
+        let workload = container.and_then(|container| match &*container.state.lock() {
+            Lifecycle::Running { workload, .. } => Some(workload.clone()),
+            Lifecycle::Created(_) | Lifecycle::Exited { .. } => None,
+        });
+        workload.ok_or_else(|| format!("no HTTP component serves at {address}"))?.serve_connection(connection)
+    }
+
+    pub(crate) fn now(&self) -> i64 {
+        i64::try_from(self.clock.now().as_nanosecond()).unwrap_or(i64::MAX)
+    }
+
+    /// Generates an ID of 64 hex digits, like other runtimes.
+    fn generate_id(&self) -> String {
+        let mut bytes = [0; 32];
+        self.entropy.fill(&mut bytes);
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    fn sandbox(&self, id: &str) -> Result<Arc<Sandbox>, Status> {
+        let found = table::find(&self.table.lock().pods, id).map(|pod| pod.sandbox.clone());
+        found.ok_or_else(|| Status::not_found(not_found_message("sandbox", id)))
+    }
+
+    fn all_sandboxes(&self) -> Vec<Arc<Sandbox>> {
+        self.select_sandboxes("", &HashMap::new())
+    }
+
+    /// See [`Table::select_pods`].
+    fn select_sandboxes(&self, id: &str, selector: &HashMap<String, String>) -> Vec<Arc<Sandbox>> {
+        self.table.lock().select_pods(id, selector).into_iter().map(|pod| pod.sandbox.clone()).collect()
+    }
+
+    fn container(&self, id: &str) -> Result<Arc<Container>, Status> {
+        let found = table::find(&self.table.lock().containers, id).cloned();
+        found.ok_or_else(|| Status::not_found(not_found_message("container", id)))
+    }
+
+    /// Rejects calls that would start something during shutdown.
+    fn check_serving(&self) -> Result<(), Status> {
+        if self.shutdown.is_cancelled() { Err(Status::unavailable("the runtime is shutting down")) } else { Ok(()) }
+    }
+}
+
+/// A failure to recover or update the runtime's state.
+#[derive(Debug, thiserror::Error)]
+pub enum PodsError {
+    /// The root directory is unusable.
+    #[error(transparent)]
+    StateDir(#[from] StateDirError),
+    /// The Pod CIDR is invalid.
+    #[error(transparent)]
+    Ipam(#[from] cni::IpamError),
+    /// The kernel datapath was given a loopback Pod CIDR.
+    #[error("invalid Pod CIDR {0:?}: the kernel datapath cannot route loopback addresses")]
+    LoopbackCidr(String),
+    /// A link or route cannot be set up.
+    #[error(transparent)]
+    Network(#[from] cni::NetworkError),
+    /// The runtime with this root directory has the node's Pod links.
+    #[error(
+        "failed to set up the kernel datapath: the runtime in {0} uses it; stop that cluster, or use loopback CIDRs"
+    )]
+    DatapathInUse(String),
+}
+
+/// Formats containerd's not-found message verbatim.
+fn not_found_message(kind: &str, id: &str) -> String {
+    format!("an error occurred when try to find {kind} {id:?}: not found")
+}
+
+/// Builds containerd's error for a duplicate name.
+fn reserved(kind: &str, name: &str, id: &str) -> Status {
+    Status::already_exists(format!("failed to reserve {kind} name {name:?}: name {name:?} is reserved for {id:?}"))
+}
+
+/// Formats a sandbox IP for its status. A host-network sandbox reports none, and the kubelet uses the node's IP.
+fn status_ip(ip: IpAddr) -> String {
+    if ip.is_unspecified() { String::new() } else { ip.to_string() }
+}

@@ -1,0 +1,110 @@
+//! Recovers sandboxes and containers after a restart of the runtime.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use super::{Container, EXIT_KILLED, Lifecycle, Pods, Sandbox};
+use crate::{
+    records::{ExitRecord, RecoveredContainer, RecoveredSandbox},
+    workload::Workload,
+};
+
+/// The Kubernetes reason for a container whose exit was not observed.
+const REASON_UNKNOWN: &str = "ContainerStatusUnknown";
+
+impl Pods {
+    pub(super) fn adopt(self: &Arc<Self>, recovered: RecoveredSandbox, has_lost_ip: bool) {
+        let RecoveredSandbox { sandbox, stopped, containers } = recovered;
+        if has_lost_ip {
+            // The kubelet will create a new sandbox.
+            tracing::warn!(sandbox = sandbox.id, ip = %sandbox.ip, "stopping sandbox that lost its IP");
+            self.records.mark_stopped(&sandbox.id);
+        }
+
+        let sandbox = Sandbox::new(&sandbox, stopped || has_lost_ip);
+        if let (Some(cni_networks), true, false) =
+            (self.datapath.plugins(), sandbox.is_ready(), sandbox.record.uses_host_network())
+        {
+            match cni_networks.find(sandbox.id()) {
+                Some(network) => self.adopt_network(&sandbox, network),
+                // The node was rebooted. The kubelet will create a new sandbox.
+                None => drop(self.close(&sandbox)),
+            }
+        }
+        self.table.lock().insert_sandbox(sandbox.clone());
+
+        // The shim holds the Pod's network namespace, which future Wasm containers need too.
+        let shared = self.records.dir().join(sandbox.id()).join(runtime_oci::SHARED_DIR);
+        let has_linux = !stopped && shared.exists();
+        if has_linux {
+            let pod = self.linux_pod(&sandbox);
+            if let Some(network) = pod.reconnect() {
+                self.adopt_network(&sandbox, network);
+            }
+        }
+
+        if sandbox.is_ready()
+            && let Err(error) = self.open_host_ports(&sandbox)
+        {
+            tracing::warn!(sandbox = sandbox.id(), error, "failed to reopen hostPort");
+        }
+
+        for recovered in containers {
+            self.adopt_container(&sandbox, recovered);
+        }
+
+        if !sandbox.is_ready() && has_linux {
+            // Finish the interrupted stop.
+            let (pods, sandbox) = (self.clone(), sandbox.clone());
+            self.tasks.spawn(async move { pods.stop(&sandbox).await });
+        }
+    }
+
+    fn is_linux(&self, sandbox: &Sandbox, recovered: &RecoveredContainer) -> bool {
+        self.records.container_dir(sandbox.id(), &recovered.record.id).join("config.json").exists()
+    }
+
+    fn adopt_container(self: &Arc<Self>, sandbox: &Arc<Sandbox>, recovered: RecoveredContainer) {
+        sandbox.is_new.store(false, Ordering::Relaxed);
+        let started_at = recovered.started_at;
+        let is_linux = self.is_linux(sandbox, &recovered);
+        let state = match recovered.exit {
+            Some(exit) => Lifecycle::Exited { started_at, exit },
+            None => {
+                let adopted = if is_linux { self.linux_pod(sandbox).adopt(&recovered.record.id) } else { Err(None) };
+                match adopted {
+                    Ok(workload) => Lifecycle::Running { workload: Arc::new(Workload::Linux(workload)), started_at },
+                    Err(exit) => {
+                        let exit = exit.map_or_else(|| self.unknown_exit(), ExitRecord::from);
+                        self.records.mark_exited(&recovered.record.id, &exit);
+                        Lifecycle::Exited { started_at, exit }
+                    }
+                }
+            }
+        };
+        let container = Container::new(recovered.record, sandbox.clone(), state.clone());
+        self.table.lock().insert_container(container.clone());
+        if let Lifecycle::Running { workload, .. } = state {
+            self.watch_exit(container, &workload);
+        }
+    }
+
+    fn unknown_exit(&self) -> ExitRecord {
+        ExitRecord {
+            code: EXIT_KILLED,
+            reason: REASON_UNKNOWN.to_owned(),
+            message: "the container runtime exited while the container was running".to_owned(),
+            at: self.now(),
+        }
+    }
+
+    /// Returns the sandbox's Linux Pod handle, creating it on first use.
+    pub(super) fn linux_pod(&self, sandbox: &Sandbox) -> Arc<runtime_oci::Pod> {
+        let dir = self.records.dir().join(sandbox.id());
+        sandbox.linux.get_or_init(|| self.linux.pod(sandbox.id(), dir, &sandbox.record.config())).clone()
+    }
+
+    /// Marks a sandbox as stopped, so that nothing new starts in it. Returns `true` for the first caller.
+    pub(super) fn close(&self, sandbox: &Sandbox) -> bool {
+        !sandbox.stopped.swap(true, Ordering::AcqRel)
+    }
+}

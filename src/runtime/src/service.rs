@@ -1,0 +1,209 @@
+//! Startup, serving and shutdown of the runtime.
+
+use std::{
+    ffi::OsString,
+    future::Future,
+    io,
+    net::SocketAddr,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use component_base::{SharedClock, SharedEntropy};
+use cri::server::ServeError;
+use cri_streaming::StreamingServer;
+use disk_quota::NodeDisks;
+use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
+use images::{Compiler, ImageError, Registries, Store};
+use net_utils::unix::SocketError;
+use runtime_ipc::{handoff::HandoffListener, probe};
+use runtime_oci::LinuxRuntime;
+use runtime_wasm::{PoolSize, WasmRuntime};
+use tokio::net::{TcpListener, UnixListener};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    cri_images::CriImages,
+    cri_runtime::CriRuntime,
+    pods::{NetworkConfig, Pods, PodsConfig, PodsError},
+    state_dir::{StateDirError, lock_root},
+};
+
+/// How long in-flight requests may take to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Configuration of a [`Runtime`].
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The root directory for all state.
+    pub root: PathBuf,
+    /// The path of the CRI socket.
+    pub socket: PathBuf,
+    /// The socket on which the service proxy hands off accepted connections. `None` disables it.
+    pub handoff_socket: Option<PathBuf>,
+    /// The Pod CIDR (such as `127.64.0.0/18`) to use until the kubelet sends one.
+    pub pod_cidr: Option<String>,
+    /// Registry settings for pulls.
+    pub registries: Registries,
+    /// How Wasm binaries are compiled.
+    pub compiler: Compiler,
+    /// The binary and arguments that run [`crate::run_shim_zygote`].
+    pub shim_command: (PathBuf, Vec<OsString>),
+    /// How Pods are connected.
+    pub network: NetworkConfig,
+    /// Whether to stop Linux containers at shutdown. Otherwise they keep running and the next runtime adopts them.
+    pub end_containers: bool,
+    /// A pull fails if the registry sends nothing for this long. `None` selects the default.
+    pub registry_idle_timeout: Option<Duration>,
+    /// The pool of Wasm instances.
+    pub pool: PoolSize,
+    /// The free space that images and guests' files must leave.
+    pub disk_budget: DiskBudget,
+    /// The clock for timestamps.
+    pub clock: SharedClock,
+    /// The source of IDs, tokens and guest randomness.
+    pub entropy: SharedEntropy,
+}
+
+/// A fatal error of the runtime.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The root directory is unusable.
+    #[error(transparent)]
+    StateDir(#[from] StateDirError),
+    /// The image store cannot be opened.
+    #[error(transparent)]
+    Images(#[from] ImageError),
+    /// The state of an earlier runtime cannot be recovered.
+    #[error(transparent)]
+    Pods(#[from] PodsError),
+    /// A socket cannot be opened.
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    /// The CRI server failed.
+    #[error(transparent)]
+    Serve(#[from] ServeError),
+    /// The streaming server cannot bind a port.
+    #[error("failed to open a port for exec, attach and port-forward: {0}")]
+    Streams(io::Error),
+    /// The handoff socket failed.
+    #[error("failed to receive handed-off connections: {0}")]
+    Handoff(io::Error),
+}
+
+/// A runtime whose sockets are bound. Connections queue until [`Runtime::serve`] is called.
+pub struct Runtime {
+    pods: Arc<Pods>,
+    registries: Arc<Registries>,
+    listener: UnixListener,
+    handoff: Option<HandoffListener>,
+    probes: Option<probe::Listener>,
+    streams: (Arc<StreamingServer>, TcpListener),
+    _lock: PidFile,
+}
+
+impl Runtime {
+    /// Locks the root directory, recovers existing sandboxes and binds the sockets.
+    ///
+    /// # Errors
+    /// Fails if any of these steps fails.
+    pub fn open(config: Config) -> Result<Self, Error> {
+        let lock = lock_root(&config.root)?;
+        let store = images::Config::new(config.root.join("images"), config.compiler, config.clock.clone());
+        let idle_timeout = config.registry_idle_timeout.unwrap_or(store.idle_timeout);
+        let memory_reservation = config.pool.slot_bytes;
+        let store = images::Config { idle_timeout, memory_reservation, disk_budget: config.disk_budget, ..store };
+        let images = Arc::new(Store::open(store)?);
+        let wasm = WasmRuntime::new(runtime_wasm::Config {
+            clock: config.clock.clone(),
+            entropy: config.entropy.clone(),
+            pool: config.pool,
+            socket_dir: config.root.clone(),
+            disks: NodeDisks::new(config.disk_budget, data_dirs(&config.root)),
+        });
+
+        let (shim, arguments) = config.shim_command;
+        let clock = config.clock.clone();
+        let linux = LinuxRuntime::new(runtime_oci::Config { root: config.root.clone(), shim, arguments, clock });
+        let streams = StreamingServer::bind(config.entropy.clone()).map_err(Error::Streams)?;
+
+        let pods = Pods::open(PodsConfig {
+            root: config.root,
+            pod_cidr: config.pod_cidr,
+            images,
+            wasm,
+            linux,
+            network: config.network,
+            end_containers: config.end_containers,
+            clock: config.clock,
+            entropy: config.entropy,
+        })?;
+
+        let handoff = config.handoff_socket.as_deref().map(HandoffListener::bind).transpose()?;
+        let probes = probe::Listener::bind(&probe::socket_path(&config.socket))
+            .inspect_err(|error| tracing::warn!(%error, "failed to open the probe socket; probes will use TCP"))
+            .ok();
+        let listener = cri::server::bind(&config.socket)?;
+        Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, probes, streams, _lock: lock })
+    }
+
+    /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers.
+    ///
+    /// # Errors
+    /// Fails if a socket fails.
+    pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
+        let Self { pods, registries, listener, handoff, probes, streams: (streams, streaming), _lock } = self;
+        let shutdown = pods.shutdown.clone();
+        let images = CriImages { pods: pods.clone(), registries };
+        let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone(), serves_probes: probes.is_some() };
+        let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
+        let cri = tokio::spawn(cri);
+        let _network = AbortOnDropHandle::new(tokio::spawn(pods.clone().maintain_network()));
+        let _probes = probes.map(|listener| {
+            let pods = pods.clone();
+            AbortOnDropHandle::new(tokio::spawn(listener.serve(move |request| pods.clone().probe(request))))
+        });
+
+        let handoff_server = {
+            let pods = pods.clone();
+            async move {
+                match handoff {
+                    Some(listener) => listener.serve(move |address, fd| serve_handoff(pods.clone(), address, fd)).await,
+                    None => std::future::pending().await,
+                }
+            }
+        };
+
+        let outcome = tokio::select! {
+            () = stop => Ok(()),
+            failed = handoff_server => failed.map_err(Error::Handoff),
+            () = streams.serve(streaming, pods.clone()) => Ok(()),
+            never = pods.sample_cpu_usage() => match never {},
+        };
+        shutdown.cancel();
+        pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
+        pods.shut_down_network().await;
+
+        // Calls still in flight may be waiting for something that has stopped.
+        match tokio::time::timeout(DRAIN_TIMEOUT, cri).await {
+            Ok(Ok(served)) => served?,
+            Ok(Err(error)) => tracing::error!(%error, "the CRI server task failed"),
+            Err(_late) => tracing::warn!("CRI calls were still in flight at shutdown"),
+        }
+        outcome
+    }
+}
+
+async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), String> {
+    pods.serve_connection(address, connection.into())
+}
+
+/// Returns the directories whose filesystems the disk budget protects. On a node, `root` is `DATA/agent/runtime`, the kubelet's files
+/// are in `DATA/agent/kubelet`, and the store is in `DATA`.
+fn data_dirs(root: &Path) -> Vec<PathBuf> {
+    let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
+    let kubelet = root.with_file_name("kubelet");
+    root.ancestors().take(3).map(Path::to_owned).chain([kubelet]).collect()
+}

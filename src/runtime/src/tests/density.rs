@@ -1,0 +1,67 @@
+//! Many Pods on one node.
+
+use sha2::{Digest, Sha256};
+
+use super::*;
+
+const PODS: usize = 150;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_idle_pods_than_instance_slots_serve_requests() {
+    let node = Node::start_with(|config| Config { pool: PoolSize::with_slots(100), ..config }).await;
+    let image = node.image("hello-http").await;
+    let mut pods = Vec::new();
+    for number in 0..PODS {
+        let (sandbox, ip) = node.sandbox(&format!("pod-{number}")).await;
+        node.run(&sandbox, container("hello", &image, &[])).await;
+        pods.push((sandbox, ip));
+    }
+
+    // There are more Pods than instance slots, because an idle Pod holds no instance.
+    for (_, ip) in &pods {
+        let (code, text) = get(SocketAddr::new(*ip, 8080), "/").await.expect("a response");
+        assert_eq!((code, text.as_str()), (200, "Hello from a WebAssembly component\n"));
+    }
+
+    let filter = v1::ListContainerStatsRequest { filter: None };
+    let stats = node.cri.runtime.clone().list_container_stats(filter).await.expect("stats").into_inner().stats;
+    assert_eq!(stats.len(), pods.len());
+
+    let alive: u64 = stats.iter().filter_map(|stats| stats.memory?.rss_bytes).map(|bytes| bytes.value).sum();
+    assert_eq!(alive, 0, "an idle Pod holds no guest memory");
+    for (sandbox, _) in &pods {
+        node.remove_sandbox(sandbox).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_components_are_unloaded_until_their_next_request() {
+    let node = Node::start().await;
+    node.image("hello-http").await;
+    let wasm = std::fs::read(guest_file("hello-http")).expect("the guest");
+    let mut engines = std::fs::read_dir(node.path("runtime/images/compiled")).expect("the code cache");
+    let compiled = engines.next().expect("a directory").expect("an entry").path();
+    let code = |wasm: &[u8]| compiled.join(hex::encode(Sha256::digest(wasm)));
+    let open_files = || {
+        let files = std::fs::read_dir("/proc/self/fd").expect("the open files").flatten();
+        files.filter(|file| file.path().read_link().is_ok_and(|target| target.starts_with(&compiled))).count()
+    };
+
+    let mut ips = Vec::new();
+    for number in 0..40 {
+        // A custom section changes the digest but not the code, so the test does not have to compile it.
+        let (variant, name) = ([&wasm[..], &[0, 3, 1, b'n', number]].concat(), format!("variant-{number}"));
+        std::fs::copy(code(&wasm), code(&variant)).expect("copy succeeds");
+        std::fs::write(node.path("variant.wasm"), variant).expect("write succeeds");
+        let image = node.import(&node.path("variant.wasm"), &format!("test.local/{name}:v1")).await.expect("an image");
+        let (sandbox, ip) = node.sandbox(&name).await;
+        node.run(&sandbox, container("web", &image, &[])).await;
+        ips.push(ip);
+    }
+    assert_eq!(open_files(), 32);
+
+    for ip in ips {
+        assert_eq!(get(SocketAddr::new(ip, 8080), "/").await.map(|(code, _)| code), Some(200));
+    }
+    assert_eq!(open_files(), 40);
+}

@@ -1,0 +1,252 @@
+//! Writes scheduling decisions to the API server: bindings, Pod conditions, preemptions and events.
+
+use std::sync::Arc;
+
+use event_recorder::{Recorder, Severity, object_reference};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use kube::{
+    Api, Client, Resource, ResourceExt,
+    api::{DeleteParams, Patch, PatchParams, PostParams},
+    core::Request,
+};
+use serde_json::json;
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::{
+    plugins::{
+        dynamic_resources::Reservation,
+        volumes::{Step, Volumes},
+    },
+    pod::PodInfo,
+    resource_claims,
+};
+
+/// Maximum concurrent requests; more would only queue in the API server.
+const MAX_CONCURRENT_REQUESTS: usize = 128;
+
+/// A decision that could not be applied.
+#[derive(Debug)]
+pub enum BindFailure {
+    /// Binding failed, and the Pod must be retried.
+    Binding {
+        /// The Pod's UID.
+        uid: String,
+    },
+    /// A preemption victim could not be deleted.
+    Preemption {
+        /// The victim's UID.
+        uid: String,
+    },
+}
+
+/// The status of a Pod that could not be scheduled.
+#[derive(Debug)]
+pub struct UnschedulableStatus {
+    /// `Unschedulable`, or `SchedulerError`.
+    pub reason: &'static str,
+    /// The message of the `PodScheduled` condition.
+    pub message: String,
+    /// The node on which victims are being preempted for the Pod.
+    pub nominated: Option<String>,
+}
+
+/// Applies decisions asynchronously, so that the next scheduling cycle does not wait.
+pub struct Binder {
+    client: Client,
+    recorder: Recorder,
+    failures: mpsc::UnboundedSender<BindFailure>,
+    permits: Arc<Semaphore>,
+}
+
+impl Binder {
+    /// Creates a binder that reports failures to `failures`.
+    pub fn new(client: Client, recorder: Recorder, failures: mpsc::UnboundedSender<BindFailure>) -> Self {
+        Self { client, recorder, failures, permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) }
+    }
+
+    fn pods(&self, pod: &PodInfo) -> Api<Pod> {
+        Api::namespaced(self.client.clone(), &pod.namespace)
+    }
+
+    /// Reserves the Pod's ResourceClaims, then binds it to `node`.
+    pub fn bind(&self, pod: Arc<PodInfo>, node: String, devices: Vec<Reservation>) {
+        let (client, recorder, failures, permits) =
+            (self.client.clone(), self.recorder.clone(), self.failures.clone(), self.permits.clone());
+        // Thousands of these tasks may wait for a permit, so their requests are boxed.
+        tokio::spawn(async move {
+            // The semaphore is never closed.
+            let _permit = permits.acquire().await;
+            for reservation in &devices {
+                if let Err(error) = Box::pin(resource_claims::reserve(&client, &pod, reservation)).await {
+                    tracing::warn!(pod = %pod.key(), node, %error, "failed to reserve devices; retrying the Pod");
+                    // The receiver is dropped only when the scheduler stops.
+                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
+                    return;
+                }
+            }
+
+            match Box::pin(create_binding(&client, &pod, &node)).await {
+                Ok(()) => {
+                    let note = format!("Successfully assigned {} to {node}", pod.key());
+                    recorder.record_action(object_reference(&*pod.pod), Severity::Normal, "Scheduled", "Binding", note);
+                }
+                Err(error) => {
+                    tracing::warn!(pod = %pod.key(), node, %error, "failed to bind the Pod; retrying");
+                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
+                }
+            }
+        });
+    }
+
+    /// Binds the Pod's PVCs to existing PVs, or selects `node` for dynamic provisioning.
+    ///
+    /// Patches are conditional on the `cached` resource versions, because a decision for another Pod may be in flight.
+    pub fn prepare_volumes(&self, pod: Arc<PodInfo>, node: String, steps: &[Step], cached: &Volumes) {
+        for step in steps {
+            let step = step.clone();
+            let (client, pod, node, failures) = (self.client.clone(), pod.clone(), node.clone(), self.failures.clone());
+            let (Step::Bind { claim, .. } | Step::Provision { claim }) = &step;
+            let claim = cached.claims.get(&(pod.namespace.clone(), claim.clone()));
+            let claim_uid = claim.and_then(ResourceExt::uid);
+            let version = match &step {
+                Step::Provision { .. } => claim.and_then(ResourceExt::resource_version),
+                Step::Bind { volume, .. } => cached.volumes.get(volume).and_then(ResourceExt::resource_version),
+            };
+
+            tokio::spawn(async move {
+                let result = match &step {
+                    Step::Provision { claim } => {
+                        let annotations = json!({"volume.kubernetes.io/selected-node": node});
+                        let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
+                        let api: Api<PersistentVolumeClaim> = Api::namespaced(client, &pod.namespace);
+                        api.patch(claim, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
+                    }
+                    Step::Bind { volume, claim } => {
+                        let reference = json!({"kind": "PersistentVolumeClaim", "apiVersion": "v1",
+                            "namespace": pod.namespace, "name": claim, "uid": claim_uid});
+                        let annotations = json!({"pv.kubernetes.io/bound-by-controller": "yes"});
+                        let metadata = json!({"resourceVersion": version, "annotations": annotations});
+                        let patch = json!({"metadata": metadata, "spec": {"claimRef": reference}});
+                        let api: Api<PersistentVolume> = Api::all(client);
+                        api.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
+                    }
+                };
+                if let Err(error) = result {
+                    tracing::warn!(pod = %pod.key(), node, %error, "failed to bind volumes; retrying the Pod");
+                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
+                }
+            });
+        }
+    }
+
+    /// Deallocates a claim that only `pod` has reserved, and whose devices it cannot use.
+    pub fn release(&self, pod: Arc<PodInfo>, claim: String) {
+        let client = self.client.clone();
+        tokio::spawn(async move {
+            if let Err(error) = resource_claims::release(&client, &pod, &claim).await {
+                tracing::warn!(pod = %pod.key(), claim, %error, "failed to deallocate the claim");
+            }
+        });
+    }
+
+    /// Records why the Pod is unschedulable, in its `PodScheduled` condition and in an event.
+    pub fn report(&self, pod: Arc<PodInfo>, unschedulable: UnschedulableStatus) {
+        let (api, recorder, permits) = (self.pods(&pod), self.recorder.clone(), self.permits.clone());
+        let UnschedulableStatus { reason, message, nominated } = unschedulable;
+        if has_message(&pod, &message) && nominated.as_deref() == pod.nominated_node() {
+            return;
+        }
+
+        tokio::spawn(async move {
+            let _permit = permits.acquire().await;
+            let status = json!({"nominatedNodeName": nominated, "conditions": [{
+                "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
+                "lastProbeTime": null, "lastTransitionTime": transition_time(&pod),
+                "observedGeneration": pod.pod.metadata.generation,
+            }]});
+            let patch = json!({"metadata": {"uid": pod.uid}, "status": status});
+            let result = api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(patch)).await;
+            if let Err(error) = result {
+                tracing::debug!(pod = %pod.key(), %error, "failed to update the Pod condition");
+            }
+
+            recorder.record_action(
+                object_reference(&*pod.pod),
+                Severity::Warning,
+                "FailedScheduling",
+                "Scheduling",
+                message,
+            );
+        });
+    }
+
+    /// Deletes `victims` so that `pod` fits.
+    pub fn preempt(&self, pod: Arc<PodInfo>, victims: Vec<Arc<PodInfo>>) {
+        for victim in victims {
+            let (api, recorder, preemptor) = (self.pods(&victim), self.recorder.clone(), pod.clone());
+            let failures = self.failures.clone();
+            tokio::spawn(async move {
+                let preemptor_uid = preemptor.pod.metadata.uid.as_deref().unwrap_or_default();
+                let note =
+                    format!("Preempted by pod {preemptor_uid} on node {}", victim.node_name().unwrap_or_default());
+                let condition = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [{
+                    "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler",
+                    "message": "default-scheduler: preempting to accommodate a higher priority pod",
+                }]}});
+                let marked =
+                    api.patch_status(&victim.name, &PatchParams::default(), &Patch::Strategic(condition)).await;
+                if let Err(error) = marked {
+                    tracing::debug!(pod = %victim.key(), %error, "failed to mark the preemption victim");
+                }
+
+                let params = DeleteParams {
+                    preconditions: Some(kube::api::Preconditions {
+                        uid: Some(victim.uid.clone()),
+                        resource_version: None,
+                    }),
+                    ..DeleteParams::default()
+                };
+                if let Err(error) = api.delete(&victim.name, &params).await {
+                    tracing::warn!(pod = %victim.key(), %error, "failed to delete the preemption victim");
+                    let _ = failures.send(BindFailure::Preemption { uid: victim.uid.clone() });
+                }
+                recorder.record_action(
+                    object_reference(&*victim.pod),
+                    Severity::Normal,
+                    "Preempted",
+                    "Preempting",
+                    note,
+                );
+            });
+        }
+    }
+}
+
+async fn create_binding(client: &Client, pod: &PodInfo, node: &str) -> kube::Result<()> {
+    let binding = json!({
+        "apiVersion": "v1",
+        "kind": "Binding",
+        "metadata": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
+        "target": {"kind": "Node", "name": node},
+    });
+
+    let pods = Request::new(Pod::url_path(&(), Some(&pod.namespace)));
+    let request = pods.create_subresource("binding", &pod.name, &PostParams::default(), binding.to_string().into());
+    client.request_text(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
+}
+
+/// Whether the `PodScheduled` condition already has this message.
+fn has_message(pod: &PodInfo, message: &str) -> bool {
+    scheduled_condition(pod).is_some_and(|condition| condition.message.as_deref() == Some(message))
+}
+
+fn scheduled_condition(pod: &PodInfo) -> Option<&k8s_openapi::api::core::v1::PodCondition> {
+    let conditions = pod.pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == "PodScheduled")
+}
+
+/// The condition's existing transition time, or else the Pod's creation time.
+fn transition_time(pod: &PodInfo) -> serde_json::Value {
+    let since = scheduled_condition(pod).and_then(|condition| condition.last_transition_time.clone());
+    json!(since.or_else(|| pod.pod.metadata.creation_timestamp.clone()))
+}

@@ -1,0 +1,374 @@
+//! The control plane in one process: PKI, Raft store, API server, controllers and scheduler.
+//!
+//! ```text
+//!  startup           the start-up sequence
+//!  listener          the port shared by API clients and Raft peers
+//!  identity          the persisted cluster ID and member ID
+//!  network           the cluster's CIDRs, and their migration
+//!  join              the joining server's side of a join
+//!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
+//!  alarms            the routes that list and disarm store alarms
+//!  keyvalue_api      the route of the key-value service for Wasm guests
+//!  image_registry    connects the cluster registry to the API server's access control
+//!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
+//!  peer_discovery    finds servers whose address has changed
+//!  pki               the shared CAs and keys, and their rotation
+//!  certificates      renewal of leaf certificates; `kubeconfig` keeps the admin credentials on disk current
+//!  secret_encryption encryption of Secrets at rest, and key rotation
+//!  etcd_endpoint     the optional etcd API
+//!  leader            controllers and scheduler, which run on the Raft leader
+//!  local_node        the interface to the node of `coracle up`
+//!  reset             recovery from a permanent loss of quorum
+//!  snapshot          backups, their schedule, and restores
+//!  manifests         applies and prunes a directory of manifests
+//! ```
+//!
+//! The controllers and the scheduler call the API server's router in-process, each as its own user. There is no socket
+//! or TLS in between, but RBAC still applies.
+
+mod alarms;
+mod certificates;
+mod cluster_api;
+mod credentials;
+mod etcd_endpoint;
+mod identity;
+mod image_registry;
+mod join;
+mod json_lines;
+mod keyvalue_api;
+mod kubeconfig;
+mod leader;
+mod listener;
+mod local_node;
+mod manifests;
+mod network;
+mod node_role;
+mod peer_discovery;
+mod peers;
+mod pki;
+mod reachability;
+mod reset;
+mod secret_encryption;
+mod single_use_token;
+pub mod snapshot;
+mod startup;
+mod tls;
+
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use apiserver::ApiServer;
+use auth::UserInfo;
+use component_base::{SharedClock, SharedEntropy, Tasks};
+use futures::{FutureExt, future::BoxFuture};
+use net_utils::ListenError;
+use raft::RaftStore;
+use storage::DataDir;
+
+pub use alarms::Alarms;
+pub use apiserver::audit::{Config as AuditConfig, Rotation as AuditRotation};
+pub use auth::pki::SERVERS_EXTENSION;
+pub use cluster_api::Members;
+pub use credentials::{NodeCredentials, issue_node_credentials};
+pub use identity::{has_state, is_running};
+pub use join::{Join, JoinError};
+pub use keyvalue::Limits as KeyValueLimits;
+pub use kubeconfig::servers_of;
+pub use local_node::{LocalApi, NodeSetup};
+pub use network::{
+    HostNetwork, Network, NetworkError, NetworkOptions, migration::migrate_network, parse_cluster_cidr,
+    parse_service_cidr,
+};
+pub use pki::{CertificateList, KeyInfo, LeafInfo, RotateRequest};
+pub use raft::Member;
+pub use reachability::is_loopback;
+pub use reset::{ResetError, reset_members};
+pub use secret_encryption::{EncryptionError, EncryptionStatus, Phase as RotationPhase};
+
+/// The configuration of a server.
+#[derive(Clone)]
+pub struct Config {
+    /// The directory for the store and the keys.
+    pub data_dir: PathBuf,
+    /// The member name shown to operators.
+    pub name: String,
+    /// The address for API clients and Raft peers. Port 0 picks a free port.
+    pub listen: SocketAddr,
+    /// The host that clients and peers connect to, if it differs from the listen address.
+    pub advertise: Option<String>,
+    /// The address of the etcd API, or `None` to disable it.
+    pub etcd_listen: Option<SocketAddr>,
+    /// The store's size limit in bytes, including history and before compression. 0 means unlimited.
+    pub store_quota: u64,
+    /// The API server's concurrency limit, which the priority levels divide among themselves.
+    pub api_seats: u32,
+    /// The quotas and rate limits of the key-value service.
+    pub keyvalue: KeyValueLimits,
+    /// The size limit of the cluster registry's blobs on this server, in bytes. 0 means unlimited.
+    pub registry_quota: u64,
+    /// The free space that the registry and snapshots must leave.
+    pub disk_budget: fs_utils::disk_budget::DiskBudget,
+    /// The cluster to join. Without it, a server with no stored identity bootstraps a new cluster.
+    pub join: Option<Join>,
+    /// Additional subject alternative names for the serving certificate.
+    pub tls_sans: Vec<String>,
+    /// The external authenticators and authorizers.
+    pub auth: auth_plugins::Options,
+    /// The requested network configuration. An existing cluster keeps its own, and rejects options that differ.
+    pub network: NetworkOptions,
+    /// The host's privileges, routes and addresses.
+    pub host: Arc<dyn HostNetwork>,
+    /// Whether to run the ingress controller while this server is the leader.
+    pub ingress_controller: bool,
+    /// The audit policy and log, or `None` to disable audit logging.
+    pub audit: Option<AuditConfig>,
+    /// The schedule of snapshots, or `None` to take none.
+    pub snapshots: Option<snapshot::Schedule>,
+    /// The absolute path of a directory of manifests to apply.
+    pub manifests_dir: Option<PathBuf>,
+    /// The wall clock.
+    pub clock: SharedClock,
+    /// The source of randomness.
+    pub entropy: SharedEntropy,
+}
+
+/// The reason a server failed to start or stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    /// Keys or certificates could not be loaded or issued.
+    #[error(transparent)]
+    Pki(#[from] auth::PkiError),
+    /// The authentication or authorization configuration is invalid.
+    #[error(transparent)]
+    Auth(#[from] auth_plugins::ConfigError),
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] storage::StoreError),
+    /// The store's directory could not be opened or locked.
+    #[error(transparent)]
+    DataDir(#[from] storage::DataDirError),
+    /// The keys that encrypt Secrets could not be loaded.
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
+    /// An interrupted restore could not be completed.
+    #[error("failed to complete the restore of a snapshot: {0}")]
+    Restore(#[from] snapshot::SnapshotError),
+    /// No inotify instance is available for the manifests directory.
+    #[error("failed to watch --manifests-dir: {0}; raise the sysctl fs.inotify.max_user_instances")]
+    WatchManifests(#[source] std::io::Error),
+    /// The audit policy or log could not be opened.
+    #[error(transparent)]
+    Audit(#[from] apiserver::audit::AuditError),
+    /// The API server failed to start.
+    #[error("failed to start the API server: {0}")]
+    Api(#[from] apiserver::StartError),
+    /// A TLS configuration could not be built.
+    #[error(transparent)]
+    Tls(#[from] tls::TlsError),
+    /// A serving or client certificate could not be issued.
+    #[error(transparent)]
+    Certificate(#[from] certificates::RenewalError),
+    /// A CIDR is invalid, or the network configuration has changed.
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    /// A migration could not publish the new network configuration.
+    #[error("failed to publish the network configuration: {0}")]
+    ClusterInfo(#[source] Box<kube::Error>),
+    /// The API's second address, on the node IP, could not be bound.
+    #[error("failed to listen on {address} for the API: {source}; choose a single address with --listen")]
+    ListenOnNodeIp {
+        /// The node IP and the API's port.
+        address: SocketAddr,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// A port could not be bound.
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    /// The data directory could not be created or read.
+    #[error("failed to use data directory {}: {source}; choose a writable directory with --data-dir", path.display())]
+    DataDirAccess {
+        /// The data directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The server once had a store, and it is missing.
+    #[error(
+        "server {id} has lost its store: no database in {}. It must not rejoin under the same ID: run `coracle member \
+        remove {id}` on another server, then start this one with an empty data directory and --join. If it is the \
+        cluster's only server, restore its store",
+        path.display()
+    )]
+    StoreLost {
+        /// The missing database directory.
+        path: PathBuf,
+        /// The member ID.
+        id: u64,
+    },
+    /// Joining the cluster failed.
+    #[error("failed to join the cluster: {0}")]
+    Join(#[from] JoinError),
+    /// Other servers cannot reach the advertised address.
+    #[error(transparent)]
+    UnreachableAddress(#[from] reachability::UnreachableAddress),
+    /// The data directory and the join token belong to different clusters.
+    #[error(
+        "{} belongs to a different cluster than the token in --token-file; join with an empty --data-dir, or omit \
+        --join and --token-file",
+        path.display()
+    )]
+    ForeignDataDir {
+        /// The data directory.
+        path: PathBuf,
+    },
+    /// Shutdown was requested during start-up. This is not a failure.
+    #[error("start-up was cancelled")]
+    Cancelled,
+    /// A file could not be read or parsed.
+    #[error("{}: {source}", path.display())]
+    File {
+        /// The file's path.
+        path: PathBuf,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+}
+
+impl ServerError {
+    /// Whether the store has stopped because a write found no space. Starting the server again recovers from that.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Store(storage::StoreError::DiskFull(_)))
+    }
+}
+
+/// A running server.
+pub struct Server {
+    tasks: Tasks,
+    store: RaftStore,
+    api: ApiServer,
+    pki: Arc<pki::Pki>,
+    config: Config,
+    advertised: String,
+    kubeconfig: PathBuf,
+    network: Network,
+    /// Whether this start created the cluster.
+    is_new_cluster: bool,
+    // Keeps the directory locked for as long as the store is open.
+    _data_dir: Arc<DataDir>,
+}
+
+impl Server {
+    /// Starts every component and returns once the API is served. Start-up can wait for other servers indefinitely, so it
+    /// gives up when `cancel` resolves.
+    ///
+    /// # Errors
+    /// Fails if a component cannot start, or with [`ServerError::Cancelled`]. Components that already started are stopped.
+    // Boxed because an `async fn` would be compiled again in every crate that awaits it.
+    pub fn start(config: Config, cancel: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<Self, ServerError>> {
+        Self::start_with_node(config, cancel, Box::new(drop))
+    }
+
+    /// Like [`Self::start`]. A server that is one of several calls `on_waiting` before it waits for a quorum, so that the
+    /// node in its process can start without one.
+    ///
+    /// # Errors
+    /// See [`Self::start`].
+    pub fn start_with_node(
+        config: Config,
+        cancel: BoxFuture<'static, ()>,
+        on_waiting: Box<dyn FnOnce(NodeSetup) + Send>,
+    ) -> BoxFuture<'static, Result<Self, ServerError>> {
+        async move {
+            let cleanup = startup::Cleanup::default();
+            let started = tokio::select! {
+                started = startup::run(config, &cleanup, on_waiting) => started,
+                () = cancel => Err(ServerError::Cancelled),
+            };
+            if started.is_err() {
+                cleanup.shut_down().await;
+            }
+            started
+        }
+        .boxed()
+    }
+
+    /// The advertised URL of the API.
+    pub fn url(&self) -> String {
+        format!("https://{}", self.advertised)
+    }
+
+    /// The path of the admin kubeconfig.
+    pub fn admin_kubeconfig(&self) -> &Path {
+        &self.kubeconfig
+    }
+
+    /// The inputs for the node that runs in this process.
+    pub fn node_setup(&self) -> NodeSetup {
+        NodeSetup {
+            pki: self.pki.clone(),
+            servers: kubeconfig::urls(&self.advertised, &self.store.members()),
+            clock: self.config.clock.clone(),
+            network: self.network.clone(),
+            first_blocks: self.network.first_blocks().filter(|_| self.is_new_cluster),
+        }
+    }
+
+    /// In-process access to the API, for the node that runs in this process.
+    pub fn local_api(&self) -> LocalApi {
+        LocalApi { api: self.api.clone(), store: self.store.clone(), tasks: self.tasks.clone() }
+    }
+
+    /// The cluster's network configuration.
+    pub fn network(&self) -> &Network {
+        &self.network
+    }
+
+    /// Resolves with the error if the store fails permanently.
+    pub async fn failed(&self) -> ServerError {
+        self.store.failed().await.into()
+    }
+
+    /// Gives up leadership, stops every component and closes the store.
+    pub async fn stop(self) {
+        self.store.resign().await;
+        self.tasks.drain().await;
+        self.api.flush_audit_log().await;
+        self.store.close().await;
+    }
+}
+
+/// An in-process API client that acts as `system:apiserver` with full privileges.
+fn loopback_client(api: &ApiServer) -> kube::Client {
+    let user = UserInfo {
+        name: "system:apiserver".to_owned(),
+        groups: vec!["system:masters".to_owned(), "system:authenticated".to_owned()],
+        ..UserInfo::default()
+    };
+    kube::Client::new(api.client_for(user), "default")
+}
+
+/// The subject alternative names of the server's serving certificates.
+fn subject_alt_names(
+    config: &Config,
+    network: &Network,
+    addresses: impl IntoIterator<Item = SocketAddr>,
+) -> Vec<String> {
+    let mut names: Vec<String> =
+        ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(str::to_owned).to_vec();
+    names.push(format!("kubernetes.default.svc.{}", network.domain));
+    names.push("127.0.0.1".to_owned());
+    names.extend(addresses.into_iter().map(|address| address.ip().to_string()));
+    names.extend(config.advertise.clone());
+    names.push(network.api_ip().to_string());
+    names.extend(config.tls_sans.iter().cloned());
+    names.sort();
+    names.dedup();
+    names
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,148 @@
+//! The server's main port. API clients and Raft peers share it and are distinguished by ALPN.
+
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+
+use apiserver::ApiServer;
+use component_base::Tasks;
+use net_utils::{
+    accept,
+    connections::{Connection, ConnectionLimiter, Trust},
+};
+use raft::RaftStore;
+use registry::Registry;
+use rustls::{ServerConfig, server::Acceptor};
+use tokio::{
+    net::{TcpListener, TcpSocket, TcpStream},
+    sync::watch,
+};
+use tokio_rustls::LazyConfigAcceptor;
+
+use crate::{
+    peer_discovery::PeerDiscovery,
+    peers::{self, ADDRESSES_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN, REGISTRY_ALPN},
+    pki::Rotation,
+    secret_encryption::Encryption,
+};
+
+/// Time limit for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time left for handshakes in progress once shutdown begins.
+const SHUTDOWN_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+const BACKLOG: u32 = 1024;
+
+/// Listens on an address that the host may not have yet. The agent assigns the fallback node IP after the server has
+/// started.
+pub fn listen_freely(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    rustix::net::sockopt::set_ip_freebind(&socket, true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Terminates TLS and hands each connection to the API server, the Raft store or the registry.
+pub struct Dispatcher {
+    pub store: RaftStore,
+    pub registry: Arc<Registry>,
+    pub encryption: Arc<Encryption>,
+    pub rotation: Arc<Rotation>,
+    pub discovery: Arc<PeerDiscovery>,
+    /// The TLS configuration for API clients, once the network configuration is known.
+    pub api_tls: watch::Receiver<Option<Arc<ServerConfig>>>,
+    /// The TLS configuration for Raft peers.
+    pub peer_tls: Arc<ServerConfig>,
+    /// The API server, once it is ready. Peers must be able to connect before then.
+    pub api: watch::Receiver<Option<ApiServer>>,
+    pub connections: ConnectionLimiter,
+    pub tasks: Tasks,
+}
+
+impl Dispatcher {
+    /// Accepts connections until the server stops.
+    pub async fn run(self: Arc<Self>, listener: TcpListener) {
+        let stopping = self.tasks.stopping();
+
+        let on_connection = |stream, from: SocketAddr| {
+            let (handler, connection) = (self.clone(), self.connections.admit(from.ip()));
+            self.tasks.spawn_graceful("connection", async move {
+                let served = pin!(handler.serve_connection(stream, &connection));
+                if let Some(Err(error)) = connection.until_evicted(served).await {
+                    tracing::debug!(%from, %error, "connection failed");
+                }
+            });
+        };
+        tokio::select! {
+            () = accept(listener, on_connection) => {}
+            () = stopping.cancelled() => {}
+        }
+    }
+
+    async fn wait_for_api_tls(&self) -> io::Result<Arc<ServerConfig>> {
+        let mut api_tls = self.api_tls.clone();
+        let config = api_tls.wait_for(Option::is_some).await.ok().and_then(|config| config.clone());
+        config.ok_or_else(|| io::Error::other("the server failed to start"))
+    }
+
+    async fn serve_connection(&self, stream: TcpStream, connection: &Connection) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let stopping = self.tasks.stopping();
+
+        let handshake = async {
+            let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let is_peer_protocol = |offer: &[u8]| peers::PROTOCOLS.contains(&offer);
+            let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(is_peer_protocol));
+            let config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
+            Ok::<_, io::Error>((is_peer, hello.into_stream(config).await?))
+        };
+        let (is_peer, stream) = tokio::select! {
+            result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => result??,
+            // A client that has connected may already have sent a request, and must learn that it was not processed.
+            () = async { stopping.cancelled().await; tokio::time::sleep(SHUTDOWN_HANDSHAKE_TIMEOUT).await } => return Ok(()),
+        };
+
+        if !is_peer {
+            let mut api = self.api.clone();
+            let ready = tokio::select! {
+                biased;
+                ready = api.wait_for(Option::is_some) => ready.map_err(io::Error::other)?.clone(),
+                () = stopping.cancelled() => return Ok(()),
+            };
+            // `wait_for` guarantees `Some`.
+            let Some(api) = ready else { return Ok(()) };
+            return api.serve_connection(stream, connection.clone()).await;
+        }
+
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let Some(from) = certificate.and_then(|certificate| peers::member_id(certificate)) else {
+            return Err(io::Error::other("peer certificate contains no member ID"));
+        };
+        connection.promote(Trust::Member);
+
+        if stream.get_ref().1.alpn_protocol() == Some(REGISTRY_ALPN) {
+            let served = self.registry.serve_peer(Box::new(stream), from);
+            return stopping.run_until_cancelled(served).await.unwrap_or(Ok(()));
+        }
+
+        if stream.get_ref().1.alpn_protocol() == Some(ENCRYPTION_ALPN) {
+            return self.encryption.serve_peer(stream, from).await;
+        }
+
+        if stream.get_ref().1.alpn_protocol() == Some(KEYRING_ALPN) {
+            return self.rotation.serve_peer(stream, from).await;
+        }
+
+        if stream.get_ref().1.alpn_protocol() == Some(ADDRESSES_ALPN) {
+            return self.discovery.serve_peer(stream, from).await;
+        }
+
+        // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating
+        // and responding.
+        let store = self.store.clone();
+        tokio::spawn(async move {
+            if let Err(error) = store.serve_peer(stream, from).await {
+                tracing::debug!(from, %error, "peer connection failed");
+            }
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,64 @@
+//! The server's interface to the node that runs in its process, under `coracle up`.
+
+use std::sync::Arc;
+
+use apiserver::ApiServer;
+use auth::UserInfo;
+use cluster_network::DualStack;
+use component_base::{SharedClock, Tasks};
+use raft::RaftStore;
+
+use crate::{Network, NodeCredentials, ServerError, credentials, loopback_client, node_role, pki::Pki};
+
+/// The inputs that the node needs in order to start. They come from the server's disk, so they need no quorum.
+#[derive(Clone)]
+pub struct NodeSetup {
+    pub(crate) pki: Arc<Pki>,
+    /// The URLs of all servers, starting with this one.
+    pub(crate) servers: Vec<String>,
+    pub(crate) clock: SharedClock,
+    /// The cluster's network configuration.
+    pub network: Network,
+    /// The blocks of the first node if this start created the cluster, so that it need not wait for their allocation.
+    pub first_blocks: Option<DualStack>,
+}
+
+impl NodeSetup {
+    /// Issues the credentials of the node `name`.
+    ///
+    /// # Errors
+    /// Fails if `name` is not valid in a certificate.
+    pub fn credentials(&self, name: &str) -> Result<NodeCredentials, ServerError> {
+        credentials::issue(&self.pki.keyring(), &self.servers, name, self.clock.now())
+    }
+}
+
+/// In-process access to a running API server.
+#[derive(Clone)]
+pub struct LocalApi {
+    pub(crate) api: ApiServer,
+    pub(crate) store: RaftStore,
+    pub(crate) tasks: Tasks,
+}
+
+impl LocalApi {
+    /// A client with full privileges.
+    pub fn admin_client(&self) -> kube::Client {
+        loopback_client(&self.api)
+    }
+
+    /// Exempts the node `name` from the API server's flow control, and labels it as a control plane node.
+    pub fn set_local_node(&self, name: &str) {
+        self.api.set_local_node(name);
+        self.tasks.spawn("node-role", node_role::maintain(self.admin_client(), name.to_owned()));
+    }
+
+    /// Returns a source of clients for the node `name`. It yields them only while this is the cluster's only server.
+    pub fn node_client(&self, name: &str) -> impl Fn() -> Option<kube::Client> + Send + Sync + use<> {
+        let groups = vec!["system:nodes".to_owned(), "system:authenticated".to_owned()];
+        let user = UserInfo { name: format!("system:node:{name}"), groups, ..UserInfo::default() };
+        let client = kube::Client::new(self.api.client_for(user), "default");
+        let members = self.store.membership();
+        move || (members.borrow().len() == 1).then(|| client.clone())
+    }
+}

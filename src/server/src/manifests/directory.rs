@@ -1,0 +1,204 @@
+//! Reads and watches the manifests directory.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read},
+    os::{fd::AsRawFd, unix::fs::OpenOptionsExt},
+    path::{Path, PathBuf},
+};
+
+use fs_utils::watch::{FsWatch, Watch};
+use nix::libc;
+use sha2::{Digest, Sha256};
+
+use super::parse::{self, Manifest};
+
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+const FILE_BYTES_MAX: u64 = 32 << 20;
+/// The maximum depth of subdirectories, which also ends a symlink loop.
+const DEPTH_MAX: usize = 8;
+/// Linux's `fcntl` command that selects the signal of a lease. `libc` does not define it.
+const F_SETSIG: libc::c_int = 10;
+
+/// The content of the directory.
+#[derive(Default)]
+pub struct Scan {
+    /// The objects of all valid files, in the order of their paths.
+    pub manifests: Vec<Manifest>,
+    /// The files and directories that could not be read, with the reasons.
+    pub errors: Vec<(PathBuf, String)>,
+    /// Whether a file was skipped because it is being written.
+    pub is_incomplete: bool,
+    /// Changes whenever one of the fields above does.
+    pub digest: [u8; 32],
+    /// Fire on any change since the scan began.
+    pub watches: Vec<Watch>,
+}
+
+/// Reads all manifests under `dir`. Hidden files and directories are ignored.
+pub fn scan(dir: &Path, files: &FsWatch) -> Scan {
+    let mut scanner = Scanner { files, scan: Scan::default(), hasher: Sha256::new() };
+
+    // The directory may be created later, or be a symlink that is replaced. Its own watch reports a failure.
+    let ancestor = dir.ancestors().skip(1).find(|ancestor| ancestor.is_dir());
+    scanner.scan.watches.extend(ancestor.and_then(|ancestor| files.watch_entries(ancestor).ok()));
+    scanner.visit_dir(dir, 0);
+
+    let Scanner { scan, hasher, .. } = scanner;
+    let digest = hasher.chain_update(format!("{:?}{}", scan.errors, scan.is_incomplete)).finalize().into();
+    Scan { digest, ..scan }
+}
+
+struct Scanner<'a> {
+    files: &'a FsWatch,
+    scan: Scan,
+    hasher: Sha256,
+}
+
+impl Scanner<'_> {
+    fn visit_dir(&mut self, dir: &Path, depth: usize) {
+        if depth > DEPTH_MAX {
+            return self.fail(dir, format!("it is more than {DEPTH_MAX} directories deep"));
+        }
+
+        let watch = self.files.watch_entries(dir);
+        let paths: io::Result<Vec<_>> = fs::read_dir(dir).and_then(|it| it.map(|entry| Ok(entry?.path())).collect());
+        let mut paths = match paths {
+            Ok(paths) => paths,
+            Err(error) => return self.fail(dir, error.to_string()),
+        };
+        match watch {
+            Ok(watch) => self.scan.watches.push(watch),
+            Err(error) => self.fail(dir, format!("failed to watch it: {error}")),
+        }
+
+        paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
+        paths.sort();
+        for path in paths {
+            match fs::metadata(&path) {
+                Ok(metadata) if metadata.is_dir() => self.visit_dir(&path, depth + 1),
+                Ok(_) if path.extension().is_some_and(|it| EXTENSIONS.iter().any(|known| it == *known)) => {
+                    self.visit_file(&path);
+                }
+                Ok(_) => {}
+                // A broken symlink may stand for a whole directory. A plain file has just been removed.
+                Err(error) if path.is_symlink() || error.kind() != io::ErrorKind::NotFound => {
+                    self.fail(&path, error.to_string());
+                }
+                Err(_) => self.scan.is_incomplete = true,
+            }
+        }
+    }
+
+    fn visit_file(&mut self, path: &Path) {
+        let text = match read(path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return self.scan.is_incomplete = true,
+            Err(error) => return self.fail(path, error.to_string()),
+        };
+
+        self.hasher.update(format!("{path:?}{}:", text.len()));
+        self.hasher.update(&text);
+        match parse::file(path, &text) {
+            Ok(manifests) => self.scan.manifests.extend(manifests),
+            Err(reason) => self.fail(path, reason),
+        }
+    }
+
+    fn fail(&mut self, path: &Path, reason: String) {
+        self.scan.errors.push((path.to_owned(), reason));
+    }
+}
+
+/// Reads a text file. Fails with [`io::ErrorKind::WouldBlock`] if it is open for writing.
+fn read(path: &Path) -> io::Result<String> {
+    // Without the flag, opening a FIFO would block.
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("not a regular file"));
+    }
+    exclude_writers(&file)?;
+
+    let mut bytes = Vec::new();
+    if file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
+    fs_utils::text::decode(&bytes)
+}
+
+/// Takes a read lease until `file` is closed. The kernel grants it only if no process has the file open for writing,
+/// which is the only way to recognize a half-written file that is valid YAML.
+///
+/// Leases need the file's owner or `CAP_LEASE`, and a local file system. Otherwise this does nothing.
+fn exclude_writers(file: &File) -> io::Result<()> {
+    let fd = file.as_raw_fd();
+    // A writer's `open` signals the lease holder. The default, SIGIO, would terminate it, while SIGURG is ignored.
+    // SAFETY: `fd` is open, and both commands take an integer.
+    let is_leased = unsafe {
+        libc::fcntl(fd, F_SETSIG, libc::SIGURG) == 0 && libc::fcntl(fd, libc::F_SETLEASE, libc::F_RDLCK) == 0
+    };
+
+    let error = io::Error::last_os_error();
+    if !is_leased && error.kind() == io::ErrorKind::WouldBlock && !is_on_network(file) { Err(error) } else { Ok(()) }
+}
+
+/// Whether the file is on NFS or SMB, which also deny a lease if their server has not delegated the file.
+fn is_on_network(file: &File) -> bool {
+    const MAGIC_NUMBERS: [u32; 3] = [0x6969, 0xfe53_4d42, 0xff53_4d42];
+    rustix::fs::fstatfs(file).is_ok_and(|disk| MAGIC_NUMBERS.contains(&(disk.f_type as u32)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io::Write, os::unix::fs::symlink};
+
+    use super::*;
+
+    fn config_map(name: &str) -> String {
+        format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n")
+    }
+
+    fn names(scan: &Scan) -> Vec<&str> {
+        scan.manifests.iter().map(|manifest| manifest.name.as_str()).collect()
+    }
+
+    /// Rescans while a child that another test has forked still shares a descriptor.
+    fn complete_scan(dir: &Path, files: &FsWatch) -> Scan {
+        std::iter::repeat_with(|| scan(dir, files)).take(100_000).find(|scan| !scan.is_incomplete).unwrap()
+    }
+
+    #[tokio::test]
+    async fn subdirectories_are_read_and_unusable_entries_are_reported() {
+        let (dir, files) = (tempfile::tempdir().unwrap(), FsWatch::new().unwrap());
+        let path = |name: &str| dir.path().join(name);
+        for name in ["a", ".git"] {
+            fs::create_dir(path(name)).unwrap();
+        }
+        for (file, name) in [("b.yaml", "b"), ("a/z.yml", "a"), (".git/c.yaml", "hidden"), ("b.yaml.orig", "other")] {
+            fs::write(path(file), format!("\u{feff}{}", config_map(name).replace('\n', "\r\n"))).unwrap();
+        }
+        fs::write(path("empty.yaml"), "").unwrap();
+        symlink("unmounted", path("linked")).unwrap();
+        nix::unistd::mkfifo(&path("pipe.yaml"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+
+        let scan = complete_scan(dir.path(), &files);
+        assert_eq!(names(&scan), ["a", "b"]);
+        let failed: Vec<_> = scan.errors.into_iter().map(|(path, _)| path).collect();
+        assert_eq!(failed, ["empty.yaml", "linked", "pipe.yaml"].map(path));
+        assert_eq!(complete_scan(&path("missing"), &files).errors.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn file_that_is_open_for_writing_is_skipped() {
+        let (dir, files) = (tempfile::tempdir().unwrap(), FsWatch::new().unwrap());
+        let mut file = File::create(dir.path().join("a.yaml")).unwrap();
+        file.write_all(config_map("a").as_bytes()).unwrap();
+        let open = scan(dir.path(), &files);
+        assert!(open.is_incomplete && open.manifests.is_empty());
+
+        drop(file);
+        let closed = complete_scan(dir.path(), &files);
+        assert_eq!(names(&closed), ["a"]);
+        assert_ne!(open.digest, closed.digest);
+    }
+}

@@ -1,0 +1,191 @@
+//! Applies a directory of manifests at start and on change, and prunes the objects that leave it.
+//!
+//! ```text
+//!  directory   reads and watches the files; `parse` splits one into objects
+//!  inventory   the record of the objects that each server applies, and the rules between servers
+//!  sync        one pass: apply, then prune
+//! ```
+//!
+//! Every server with a directory runs this, whether or not it is the leader, because only it can read its files.
+
+mod directory;
+mod inventory;
+mod parse;
+mod sync;
+
+use std::{collections::BTreeSet, future::pending, io, path::PathBuf, sync::Arc, time::Duration};
+
+use event_recorder::{Recorder, Severity};
+use fs_utils::watch::FsWatch;
+use futures::{Stream, StreamExt, future::select_all, stream};
+use k8s_openapi::api::core::v1::Secret;
+use kube::{
+    Api, Client, ResourceExt,
+    runtime::{WatchStreamExt, watcher},
+};
+use raft::RaftStore;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep, sleep_until},
+};
+
+use self::{
+    directory::Scan,
+    inventory::Inventories,
+    sync::{Problem, Report},
+};
+
+/// Coalesces the changes of one copy or checkout.
+const SETTLE_DELAY: Duration = Duration::from_millis(50);
+/// How long the directory must be unchanged before anything is pruned. Editors and deployment tools delete files before
+/// they write them again.
+const PRUNE_DELAY: Duration = Duration::from_secs(3);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// The number of failed passes that are not reported. Many failures are transient, such as a new namespace's missing
+/// ServiceAccount.
+const UNREPORTED_RETRIES: u32 = 3;
+/// A persistent failure is reported again after this many retries, before its Event expires.
+const RETRIES_PER_REPORT: u32 = 30;
+
+/// Keeps the cluster in line with one server's directory.
+pub struct Controller {
+    dir: PathBuf,
+    files: FsWatch,
+    client: Client,
+    store: RaftStore,
+    inventories: Inventories,
+    events: Recorder,
+    /// The problems of the latest pass that have been reported.
+    reported: BTreeSet<Problem>,
+}
+
+/// The reason for a pass.
+#[derive(PartialEq, Eq)]
+enum Trigger {
+    Files,
+    Peers,
+    Timer,
+}
+
+impl Controller {
+    /// `client` must have full privileges. `cluster` is the short cluster ID.
+    pub fn new(dir: PathBuf, client: Client, store: RaftStore, cluster: &str, events: Recorder) -> io::Result<Self> {
+        let inventories = Inventories::new(client.clone(), cluster, store.id());
+        Ok(Self { dir, files: FsWatch::new()?, client, store, inventories, events, reported: BTreeSet::new() })
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(mut self) {
+        let files = self.files.clone();
+        tokio::join!(files.run(), self.follow());
+    }
+
+    async fn follow(&mut self) {
+        let mut peers = self.peer_changes().boxed();
+        let (mut digest, mut changed_at) = (None, Instant::now());
+        let (mut trigger, mut timer, mut retries) = (Trigger::Timer, None, 0);
+
+        loop {
+            // The new watches exist before the files are read, so no change is missed.
+            let Some(mut scan) = self.scan().await else { return };
+            let watches = std::mem::take(&mut scan.watches);
+            let has_changed = digest.replace(scan.digest) != Some(scan.digest);
+            if has_changed {
+                (changed_at, retries) = (Instant::now(), 0);
+            }
+
+            if has_changed || trigger != Trigger::Files {
+                let prune_at = changed_at + PRUNE_DELAY;
+                let report = self.sync(scan, Instant::now() >= prune_at).await;
+                timer = if report.needs_retry {
+                    retries += 1;
+                    Some(Instant::now() + backoff(retries))
+                } else {
+                    retries = 0;
+                    report.is_pruning_due.then_some(prune_at)
+                };
+                self.report(report.problems, retries);
+            }
+
+            let changes: Vec<_> = watches.iter().map(|watch| Box::pin(watch.changed())).collect();
+            trigger = tokio::select! {
+                _ = async { select_all(changes).await }, if !watches.is_empty() => Trigger::Files,
+                Some(()) = peers.next() => Trigger::Peers,
+                () = sleep_until_some(timer) => Trigger::Timer,
+            };
+            if trigger != Trigger::Timer {
+                sleep(SETTLE_DELAY).await;
+            }
+        }
+    }
+
+    /// Returns `None` if the runtime is shutting down.
+    async fn scan(&self) -> Option<Scan> {
+        let (dir, files) = (self.dir.clone(), self.files.clone());
+        spawn_blocking(move || directory::scan(&dir, &files)).await.ok()
+    }
+
+    async fn sync(&self, scan: Scan, may_prune: bool) -> Report {
+        let members: Vec<u64> = self.store.members().iter().map(|member| member.id).collect();
+        let report = sync::run(&self.client, &self.inventories, &members, scan, may_prune).await;
+
+        if !report.pruned.is_empty() {
+            let message = format!("Deleted objects that are no longer in a manifest: {}", report.pruned.join(", "));
+            tracing::info!("{message}");
+            self.events.record(self.inventories.reference(), Severity::Normal, "ManifestPruned", message);
+        }
+        report
+    }
+
+    /// Yields when another server's inventory or the set of servers changes.
+    fn peer_changes(&self) -> impl Stream<Item = ()> + Send + use<> {
+        let (secrets, own) = (Api::namespaced(self.client.clone(), inventory::NAMESPACE), self.inventories.own_name());
+        let events = api_client::watcher(secrets, watcher::Config::default().fields(inventory::SELECTOR));
+        let inventories = events.default_backoff().filter_map(move |event: Result<watcher::Event<Arc<Secret>>, _>| {
+            let is_foreign = match event {
+                Ok(watcher::Event::Apply(it) | watcher::Event::InitApply(it) | watcher::Event::Delete(it)) => {
+                    it.name_any() != own
+                }
+                _ => false,
+            };
+            std::future::ready(is_foreign.then_some(()))
+        });
+
+        let ids = |members: &[raft::Member]| members.iter().map(|member| member.id).collect::<Vec<_>>();
+        let membership = self.store.membership();
+        let known = ids(&membership.borrow());
+        let members = stream::unfold((membership, known), move |(mut membership, known)| async move {
+            let current = ids(&membership.wait_for(|members| ids(members) != known).await.ok()?);
+            Some(((), (membership, current)))
+        });
+        stream::select(inventories, members).ready_chunks(16).map(drop)
+    }
+
+    /// Reports the problems of a pass, unless a retry may soon resolve them.
+    fn report(&mut self, problems: Vec<Problem>, retries: u32) {
+        if retries > 0 && retries.is_multiple_of(RETRIES_PER_REPORT) {
+            self.reported.clear();
+        }
+        if (1..=UNREPORTED_RETRIES).contains(&retries) {
+            return;
+        }
+
+        for Problem { reason, message } in problems.iter().filter(|problem| !self.reported.contains(problem)) {
+            tracing::warn!(reason, "{message}");
+            self.events.record(self.inventories.reference(), Severity::Warning, *reason, message.clone());
+        }
+        self.reported = problems.into_iter().collect();
+    }
+}
+
+fn backoff(retry: u32) -> Duration {
+    BACKOFF_INITIAL.saturating_mul(2_u32.saturating_pow(retry - 1)).min(BACKOFF_MAX)
+}
+
+async fn sleep_until_some(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => pending().await,
+    }
+}

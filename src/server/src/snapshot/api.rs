@@ -1,0 +1,63 @@
+//! The route behind `coracle snapshot save`.
+
+use std::{
+    io::{self, Write},
+    sync::Arc,
+};
+
+use apiserver::{fail, respond};
+use axum::{
+    Router,
+    body::Body,
+    extract::State,
+    response::{IntoResponse, Response},
+    routing::post,
+};
+use bytes::Bytes;
+use http::header;
+use tokio::sync::mpsc;
+
+use super::{SnapshotError, Source};
+
+/// The route that streams a new snapshot. It takes `POST`, so that roles that may `get` every path do not cover it.
+pub const PATH: &str = "/coracle/v1/snapshot";
+
+/// Builds the router.
+pub fn routes(source: Arc<Source>) -> Router {
+    Router::new().route(PATH, post(save)).with_state(source)
+}
+
+async fn save(State(source): State<Arc<Source>>) -> Response {
+    let snapshot = match source.take().await {
+        Ok(snapshot) => snapshot,
+        Err(SnapshotError::Store(error)) => return respond::status(&fail::store(&error)),
+        Err(error) => return respond::status(&fail::unavailable(format!("failed to take a snapshot: {error}"))),
+    };
+
+    let (sender, mut chunks) = mpsc::channel(2);
+    tokio::task::spawn_blocking(move || {
+        let mut body = BodyWriter(sender);
+        if let Err(error) = snapshot.write_to(&mut body) {
+            tracing::warn!(%error, "failed to send a snapshot");
+            // This aborts the response, unless the client has already disconnected.
+            let _ = body.0.blocking_send(Err(io::Error::other(error)));
+        }
+    });
+
+    let body = Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context)));
+    ([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response()
+}
+
+/// Sends each write as one frame of a response body.
+struct BodyWriter(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for BodyWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! Takes a snapshot of the running server. It blocks neither reads nor writes.
+
+use std::{io::Write, path::PathBuf, sync::Arc};
+
+use component_base::{SharedClock, SharedEntropy};
+use encryption::Key;
+use futures::TryStreamExt;
+use raft::RaftStore;
+use registry::{Export, Registry};
+use storage::{Alarm, DataDir, Store, keyspace::PinnedSnapshot};
+use tokio::runtime::Handle;
+
+use super::{
+    SnapshotError,
+    format::{self, Header, Metadata},
+};
+use crate::{Network, join, secret_encryption::Encryption};
+
+/// The components whose state a snapshot contains.
+pub struct Source {
+    pub store: RaftStore,
+    pub encryption: Arc<Encryption>,
+    pub registry: Arc<Registry>,
+    pub pki_dir: PathBuf,
+    pub network: Network,
+    pub clock: SharedClock,
+    pub entropy: SharedEntropy,
+}
+
+/// The cluster's state at one revision, ready to be serialized.
+pub(super) struct Snapshot {
+    pub header: Header,
+    metadata: Metadata,
+    key: Key,
+    keyspace: PinnedSnapshot,
+    blobs: Export,
+    entropy: SharedEntropy,
+}
+
+impl Source {
+    /// Pins the current state. It includes every write that was acknowledged before the call.
+    pub(super) async fn take(&self) -> Result<Snapshot, SnapshotError> {
+        // A linearizable read, which also fails if this replica is out of service.
+        self.store.current_revision().await?;
+        if self.store.keyspace().is_alarmed(Alarm::CLUSTER_CORRUPT) {
+            return Err(SnapshotError::Unavailable("the store is corrupt; see `coracle alarm list`"));
+        }
+
+        let keyspace = self.store.keyspace().pin(Vec::new());
+        let (created, revision) = (self.clock.now(), keyspace.revision());
+        let keys = self.encryption.keys_at(revision).map_err(crate::ServerError::from)?;
+        let key = keys.keys().first().cloned().ok_or(SnapshotError::Unavailable(
+            "the cluster has no encryption key until all servers are upgraded; see `coracle encryption status`",
+        ))?;
+        let blobs = self.registry.export(revision).await?;
+
+        let (store_format, missing_blobs) = (DataDir::FORMAT, blobs.missing);
+        let header = Header { created, revision, store_format, key: key.id(), missing_blobs };
+        let metadata = Metadata {
+            pki: join::read_keys(&self.pki_dir)?,
+            encryption_keys: keys.encode(),
+            network: self.network.clone(),
+            members: self.store.members(),
+            blobs: blobs.blobs.clone(),
+        };
+        Ok(Snapshot { header, metadata, key, keyspace, blobs, entropy: self.entropy.clone() })
+    }
+}
+
+impl Snapshot {
+    /// Serializes the snapshot. This must run on one of tokio's blocking threads.
+    pub fn write_to(&self, out: &mut dyn Write) -> Result<(), SnapshotError> {
+        format::write(out, &self.header, &self.metadata, &self.key, &*self.entropy, |out| {
+            self.keyspace.write_to(&mut *out)?;
+
+            let runtime = Handle::current();
+            for blob in &self.metadata.blobs {
+                let mut chunks = runtime.block_on(self.blobs.read(*blob))?.into_data_stream();
+                while let Some(chunk) = runtime.block_on(chunks.try_next()).map_err(std::io::Error::other)? {
+                    out.write_all(&chunk)?;
+                }
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,189 @@
+//! Saves snapshots at an interval, and deletes the oldest.
+//!
+//! The directory is the only state: the next snapshot is due one interval after the newest one. A host that is rarely
+//! on for a whole interval therefore still takes snapshots, and one that restarts often takes no more than usual.
+
+use std::{
+    fs,
+    io::{self, Write},
+    num::NonZeroUsize,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use encryption::KeyId;
+use event_recorder::{Recorder, Severity};
+use fs_utils::disk_budget::DiskBudget;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ObjectReference;
+use storage::Store;
+use tokio::{task::spawn_blocking, time::sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::{Header, PartialFile, SnapshotError, Source, directory, save::Snapshot};
+
+/// The delay after the first failure. It doubles up to the interval.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The settings of scheduled snapshots.
+#[derive(Debug, Clone)]
+pub struct Schedule {
+    /// The directory for the files.
+    pub dir: PathBuf,
+    /// The time between two snapshots.
+    pub interval: Duration,
+    /// The number of this server's scheduled snapshots to retain.
+    pub retention: NonZeroUsize,
+}
+
+impl Schedule {
+    /// Saves snapshots until `stopping` is cancelled. `server` makes the file names unique to this server, so that it
+    /// never deletes another's from a shared directory.
+    pub(crate) async fn run(
+        self,
+        source: Arc<Source>,
+        server: String,
+        disk_budget: DiskBudget,
+        events: Recorder,
+        stopping: CancellationToken,
+    ) {
+        let files = Files { schedule: self, disk_budget, prefix: format!("scheduled-{server}-") };
+        let interval = files.schedule.interval;
+        let mut backoff = RETRY_DELAY.min(interval);
+
+        while stopping.run_until_cancelled(files.wait_until_due(&source)).await.is_some() {
+            match files.save(&source, &stopping).await {
+                Ok(()) => backoff = RETRY_DELAY.min(interval),
+                Err(_) if stopping.is_cancelled() => return,
+                Err(error) => {
+                    let message = format!("failed to save a snapshot in {}: {error}", files.schedule.dir.display());
+                    tracing::error!("{message}");
+                    events.record(kube_system(), Severity::Warning, "SnapshotFailed", message);
+
+                    stopping.run_until_cancelled(sleep(backoff)).await;
+                    backoff = backoff.saturating_mul(2).min(interval);
+                }
+            }
+        }
+    }
+}
+
+/// The scheduled snapshots of one server.
+#[derive(Clone)]
+struct Files {
+    schedule: Schedule,
+    disk_budget: DiskBudget,
+    prefix: String,
+}
+
+impl Files {
+    async fn wait_until_due(&self, source: &Source) {
+        loop {
+            let (jump, revision) = (source.clock.jump(), source.store.revision());
+            let files = self.clone();
+            // If the directory is unusable, saving reports it.
+            let Ok(Some((_, newest))) = spawn_blocking(move || files.list().ok()?.pop()).await else { return };
+
+            let delay = delay(&newest, source.encryption.active_key(), source.clock.now(), self.schedule.interval);
+            tokio::select! {
+                () = sleep(delay) => return,
+                () = jump => {}
+                () = source.encryption.wait_for_change(revision) => {}
+            }
+        }
+    }
+
+    async fn save(&self, source: &Source, stopping: &CancellationToken) -> Result<(), SnapshotError> {
+        let snapshot = stopping.run_until_cancelled(source.take()).await.ok_or_else(shutting_down)??;
+        let (files, stopping) = (self.clone(), stopping.clone());
+        spawn_blocking(move || files.write(&snapshot, stopping)).await.map_err(io::Error::other)?
+    }
+
+    /// Old snapshots are deleted only once the new one is durable.
+    fn write(&self, snapshot: &Snapshot, stopping: CancellationToken) -> Result<(), SnapshotError> {
+        let (Schedule { dir, retention, .. }, header) = (&self.schedule, &snapshot.header);
+        let path = dir.join(directory::file_name(&self.prefix, header.created, header.revision));
+        let mut out = CancellableFile { file: PartialFile::create(dir, &self.prefix, self.disk_budget)?, stopping };
+        snapshot.write_to(&mut out)?;
+        out.file.persist(&path)?;
+        tracing::info!(path = %path.display(), "saved a snapshot");
+
+        let mut others = self.list()?;
+        others.retain(|(other, _)| *other != path);
+        for (old, _) in others.iter().rev().skip(retention.get() - 1) {
+            fs::remove_file(old).map_err(SnapshotError::file("delete", old))?;
+        }
+        Ok(())
+    }
+
+    /// Lists the snapshots from oldest to newest.
+    fn list(&self) -> Result<Vec<(PathBuf, Header)>, SnapshotError> {
+        let mut entries = directory::list(&self.schedule.dir)?;
+        entries.retain(|entry| {
+            entry.path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(self.prefix.as_bytes()))
+        });
+        Ok(entries.into_iter().filter_map(|entry| Some((entry.path, entry.header.ok()?))).collect())
+    }
+}
+
+/// Returns the time until the snapshot after `newest` is due.
+fn delay(newest: &Header, active_key: Option<KeyId>, now: Timestamp, interval: Duration) -> Duration {
+    // A rotation erases the key of the earlier snapshots.
+    if active_key.is_some_and(|key| key != newest.key) {
+        return Duration::ZERO;
+    }
+
+    // The age is negative on a host that has booted without a clock.
+    let age = Duration::try_from(now.duration_since(newest.created)).unwrap_or_default();
+    interval.saturating_sub(age)
+}
+
+/// A server is no API object, so its Events refer to the control plane's namespace.
+fn kube_system() -> ObjectReference {
+    let name = Some("kube-system".to_owned());
+    ObjectReference {
+        api_version: Some("v1".to_owned()),
+        kind: Some("Namespace".to_owned()),
+        namespace: name.clone(),
+        name,
+        ..ObjectReference::default()
+    }
+}
+
+/// Fails once shutdown begins, so that a large snapshot does not delay it.
+struct CancellableFile {
+    file: PartialFile,
+    stopping: CancellationToken,
+}
+
+impl Write for CancellableFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.stopping.is_cancelled() { Err(shutting_down()) } else { self.file.write(bytes) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+fn shutting_down() -> io::Error {
+    io::Error::other("the server is shutting down")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_is_due_after_the_interval_or_a_key_rotation() {
+        let [key, other] = ["0000000000000001", "0000000000000002"].map(|id| id.parse::<KeyId>().unwrap());
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let newest = Header { created: at(1000), revision: 5, store_format: 3, key, missing_blobs: 0 };
+        let seconds = |key, now| delay(&newest, Some(key), at(now), Duration::from_secs(100)).as_secs();
+
+        assert_eq!([seconds(key, 1000), seconds(key, 1030), seconds(key, 9000)], [100, 70, 0]);
+        assert_eq!(seconds(other, 1030), 0);
+        assert_eq!(seconds(key, 0), 100, "a clock in the past neither stops snapshots nor takes one at each boot");
+    }
+}

@@ -1,0 +1,340 @@
+//! The locked application: the JSON that `spin registry push` publishes, in which content is named by digest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::{
+    Engine as _, alphabet,
+    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
+};
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::{Value, json};
+
+use crate::{
+    App, AppError, Component, Executor, FileMount, RouteTarget, Source, Variable,
+    trigger::{HttpSettings, HttpTrigger},
+};
+
+/// Spin writes inline content without padding.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_encode_padding(false).with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+const UNDERSTOOD: [&str; 2] = ["host_requirements", "component_host_requirements"];
+/// Middleware is composed into its component on push. If it was not, the dependency check rejects it.
+const HOST_FEATURES: [&str; 2] = ["local_service_chaining", "middleware"];
+
+#[derive(Deserialize)]
+struct LockedApp {
+    #[serde(default)]
+    spin_lock_version: u64,
+    #[serde(default)]
+    must_understand: Vec<String>,
+    #[serde(default)]
+    host_requirements: BTreeMap<String, Value>,
+    #[serde(default)]
+    metadata: AppMetadata,
+    #[serde(default)]
+    variables: BTreeMap<String, Variable>,
+    #[serde(default)]
+    triggers: Vec<LockedTrigger>,
+    components: Vec<LockedComponent>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AppMetadata {
+    name: String,
+    /// Spin 1 has only this field, and later versions only fill it if there is one trigger type.
+    trigger: HttpSettings,
+    triggers: BTreeMap<String, HttpSettings>,
+}
+
+#[derive(Deserialize)]
+struct LockedTrigger {
+    #[serde(default)]
+    id: String,
+    trigger_type: String,
+    trigger_config: Value,
+    #[serde(default)]
+    trigger_dependencies: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct LockedComponent {
+    #[serde(default)]
+    id: String,
+    #[serde(default)]
+    metadata: ComponentMetadata,
+    source: ContentRef,
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    #[serde(default)]
+    files: Vec<LockedFile>,
+    #[serde(default)]
+    config: BTreeMap<String, String>,
+    #[serde(default)]
+    dependencies: BTreeMap<String, IgnoredAny>,
+    #[serde(default)]
+    trigger_dependencies: BTreeMap<String, IgnoredAny>,
+    #[serde(default)]
+    host_requirements: BTreeMap<String, Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ComponentMetadata {
+    allowed_outbound_hosts: Option<Vec<String>>,
+    allowed_http_hosts: Option<Vec<String>>,
+    key_value_stores: Option<Vec<String>>,
+    databases: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+struct LockedFile {
+    path: String,
+    #[serde(flatten)]
+    flat: ContentRef,
+    /// Spin does not nest the reference, but earlier releases of Coracle accepted only this form.
+    content: Option<ContentRef>,
+}
+
+#[derive(Deserialize)]
+struct ContentRef {
+    digest: Option<String>,
+    inline: Option<String>,
+}
+
+impl App {
+    /// Parses a locked application of version 0 or 1.
+    ///
+    /// # Errors
+    /// Fails if the JSON is malformed or the application needs a feature that is not supported.
+    pub fn from_locked(json: &[u8]) -> Result<Self, AppError> {
+        let mut locked = LockedApp::parse(json)?;
+        let base = locked.metadata.triggers.remove("http").and_then(|http| http.base).or(locked.metadata.trigger.base);
+        let triggers = locked.triggers.into_iter().map(LockedTrigger::into_http).collect::<Result<_, _>>()?;
+        let components = locked.components.into_iter().map(LockedComponent::into_model).collect::<Result<_, _>>()?;
+        Self::assemble(locked.metadata.name, locked.variables, components, base, triggers)
+    }
+
+    /// Serializes the application in the locked format. Equal applications give equal bytes.
+    ///
+    /// # Errors
+    /// Fails if a source or file is still a path. The caller replaces those with digests first.
+    pub fn to_locked(&self) -> Result<Vec<u8>, AppError> {
+        let trigger = |(index, (route, target)): (usize, (Option<&str>, &RouteTarget))| {
+            let executor = match target {
+                RouteTarget::Component(id) => self.component(id).map(|component| component.executor.clone()),
+                RouteTarget::Static { .. } => None,
+            };
+            let config = HttpTrigger::new(route, target, executor);
+            json!({ "id": format!("trigger-{index}"), "trigger_type": "http", "trigger_config": config })
+        };
+        let triggers: Vec<Value> = self.router.triggers().enumerate().map(trigger).collect();
+        let components = self.components.iter().map(lock_component).collect::<Result<Vec<_>, _>>()?;
+
+        let base = self.router.base();
+        let locked = json!({
+            "spin_lock_version": 0,
+            "metadata": {
+                "name": self.name,
+                "trigger": { "type": "http", "base": base },
+                "triggers": { "http": { "base": base } },
+            },
+            "variables": self.variables,
+            "triggers": triggers,
+            "components": components,
+        });
+        Ok(locked.to_string().into_bytes())
+    }
+}
+
+fn lock_component(component: &Component) -> Result<Value, AppError> {
+    let unlocked = || AppError::invalid("component", &component.id, "a locked application cannot refer to local files");
+    let Source::Digest(digest) = &component.source else { return Err(unlocked()) };
+    let file = |file: &FileMount| match file {
+        FileMount::Blob { path, digest } => Ok(json!({ "path": path, "digest": digest })),
+        FileMount::Inline { path, content } => Ok(json!({ "path": path, "inline": BASE64.encode(content) })),
+        FileMount::Pattern(_) | FileMount::Placement { .. } => Err(unlocked()),
+    };
+    let files = component.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
+
+    Ok(json!({
+        "id": component.id,
+        "metadata": {
+            "allowed_outbound_hosts": component.allowed_outbound_hosts,
+            "key_value_stores": component.key_value_stores,
+            "databases": component.sqlite_databases,
+        },
+        "source": { "content_type": "application/wasm", "digest": digest },
+        "env": component.environment,
+        "files": files,
+        "config": component.variables,
+    }))
+}
+
+impl Component {
+    /// Returns the component of a locked application that is one WASI command: it has a single component, and no
+    /// trigger other than `command`. Returns `None` for any other application.
+    ///
+    /// # Errors
+    /// Fails like [`App::from_locked`].
+    pub fn from_locked_command(json: &[u8]) -> Result<Option<Self>, AppError> {
+        let mut locked = LockedApp::parse(json)?;
+        if locked.components.len() > 1 || locked.triggers.iter().any(|trigger| trigger.trigger_type != "command") {
+            return Ok(None);
+        }
+        locked.components.pop().map(LockedComponent::into_model).transpose()
+    }
+}
+
+impl LockedApp {
+    fn parse(json: &[u8]) -> Result<Self, AppError> {
+        let locked: Self = serde_json::from_slice(json).map_err(|error| AppError::Syntax(error.to_string()))?;
+        if locked.spin_lock_version > 1 {
+            return Err(AppError::Version { field: "spin_lock_version", supported: "0 or 1" });
+        }
+        locked.check_requirements()?;
+        Ok(locked)
+    }
+
+    fn check_requirements(&self) -> Result<(), AppError> {
+        let unknown = self.must_understand.iter().filter(|name| !UNDERSTOOD.contains(&name.as_str()));
+        let of_components = self.components.iter().flat_map(|component| &component.host_requirements);
+        let unmet = (self.host_requirements.iter().chain(of_components))
+            .filter(|(name, level)| level.as_str() != Some("optional") && !HOST_FEATURES.contains(&name.as_str()))
+            .map(|(name, _)| name);
+
+        let names: BTreeSet<&String> = unknown.chain(unmet).collect();
+        if names.is_empty() { Ok(()) } else { Err(AppError::HostRequirements(names.into_iter().cloned().collect())) }
+    }
+}
+
+impl LockedTrigger {
+    fn into_http(self) -> Result<HttpTrigger<String>, AppError> {
+        if self.trigger_type != "http" {
+            return Err(AppError::UnsupportedTrigger(self.trigger_type));
+        }
+        AppError::reject_dependencies("trigger", &self.id, self.trigger_dependencies.keys())?;
+        serde_json::from_value(self.trigger_config).map_err(|error| AppError::invalid("trigger", &self.id, error))
+    }
+}
+
+impl LockedComponent {
+    fn into_model(self) -> Result<Component, AppError> {
+        let Self { id, metadata, .. } = self;
+        let invalid = |problem: String| AppError::invalid("component", &id, problem);
+        let dependencies = self.dependencies.keys().chain(self.trigger_dependencies.keys());
+        AppError::reject_dependencies("component", &id, dependencies)?;
+
+        let no_digest = || invalid("the source has no digest; publish it with `spin registry push`".to_owned());
+        let source = Source::Digest(self.source.digest.ok_or_else(no_digest)?);
+        let files = self.files.into_iter().map(LockedFile::into_model).collect::<Result<_, _>>().map_err(invalid)?;
+
+        // Only Spin 1 wrote `allowed_http_hosts`, and it did not restrict database connections.
+        let is_spin_1 = metadata.allowed_http_hosts.is_some() && metadata.allowed_outbound_hosts.is_none();
+        let mut allowed_outbound_hosts = metadata.allowed_outbound_hosts.unwrap_or_default();
+        let http_hosts = metadata.allowed_http_hosts.unwrap_or_default();
+        allowed_outbound_hosts.extend(crate::manifest::convert_http_hosts(&http_hosts, is_spin_1));
+
+        Ok(Component {
+            id,
+            source,
+            files,
+            exclude_files: Vec::new(),
+            environment: self.env,
+            variables: self.config,
+            allowed_outbound_hosts,
+            key_value_stores: metadata.key_value_stores.unwrap_or_default(),
+            sqlite_databases: metadata.databases.unwrap_or_default(),
+            executor: Executor::Http,
+            build: None,
+        })
+    }
+}
+
+impl LockedFile {
+    fn into_model(self) -> Result<FileMount, String> {
+        let path = self.path;
+        let content = self.content.unwrap_or(self.flat);
+        match (content.inline, content.digest) {
+            (Some(inline), _) => match BASE64.decode(inline) {
+                Ok(content) => Ok(FileMount::Inline { path, content }),
+                Err(error) => Err(format!("file {path:?} has invalid inline content: {error}")),
+            },
+            (None, Some(digest)) => Ok(FileMount::Blob { path, digest }),
+            (None, None) => Err(format!("file {path:?} has neither a digest nor inline content")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample() -> Value {
+        json!({
+            "spin_lock_version": 1,
+            "must_understand": ["component_host_requirements"],
+            "host_requirements": { "tracing": "optional" },
+            "metadata": { "name": "shop", "trigger": { "type": "http", "base": "/v1" } },
+            "variables": { "token": { "secret": true } },
+            "triggers": [
+                { "id": "a", "trigger_type": "http", "trigger_config":
+                    { "route": "/...", "component": "web", "executor": { "type": "wagi" } } },
+                { "id": "b", "trigger_type": "http", "trigger_config":
+                    { "route": "/old", "static_response": { "status_code": 302, "headers": { "location": "/" } } } },
+            ],
+            "components": [{
+                "id": "web",
+                "metadata": { "allowed_outbound_hosts": ["http://self"], "databases": ["default"] },
+                "source": { "content_type": "application/wasm", "digest": "sha256:1" },
+                "files": [{ "path": "a", "digest": "sha256:2" }, { "path": "b", "digest": "sha256:3", "inline": "aGk" }],
+                "config": { "auth": "Bearer {{ token }}" },
+                "host_requirements": { "local_service_chaining": "required" },
+            }],
+        })
+    }
+
+    fn parse(locked: &Value) -> Result<App, AppError> {
+        App::from_locked(locked.to_string().as_bytes())
+    }
+
+    #[test]
+    fn locked_application_is_parsed() {
+        let app = parse(&sample()).expect("a valid application");
+        let web = app.component("web").expect("a component");
+        assert_eq!(web.files[0], FileMount::Blob { path: "a".into(), digest: "sha256:2".into() });
+        assert_eq!(web.files[1], FileMount::Inline { path: "b".into(), content: b"hi".to_vec() });
+        assert_eq!(web.sqlite_databases, ["default"]);
+        assert!(matches!(&web.executor, Executor::Wagi { entrypoint, .. } if entrypoint == "_start"));
+        assert!(matches!(
+            app.router.route("/v1/old").expect("a match").target(),
+            RouteTarget::Static { status: 302, .. }
+        ));
+    }
+
+    #[test]
+    fn locking_round_trips() {
+        let app = parse(&sample()).expect("a valid application");
+        assert_eq!(App::from_locked(&app.to_locked().expect("no local files")), Ok(app));
+    }
+
+    #[test]
+    fn unsupported_features_are_named() {
+        for (pointer, value, message) in [
+            ("/spin_lock_version", json!(2), "spin_lock_version must be 0 or 1"),
+            ("/must_understand/0", json!("teleport"), "not supported: teleport"),
+            ("/host_requirements/tracing", json!("required"), "not supported: tracing"),
+            ("/triggers/0/trigger_type", json!("redis"), "trigger type \"redis\" is not supported"),
+            ("/components/0/id", json!("../web"), "an ID consists of"),
+            ("/components/0/source", json!({ "source": "file:///a.wasm" }), "the source has no digest"),
+            ("/components/0/files/0", json!({ "path": "a" }), "neither a digest nor inline content"),
+        ] {
+            let mut locked = sample();
+            *locked.pointer_mut(pointer).expect("a field of the sample") = value;
+            let error = parse(&locked).expect_err(pointer).to_string();
+            assert!(error.contains(message), "{error}");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! `wasi:blobstore` on a directory.
+
+mod files;
+mod incoming;
+mod names;
+mod outgoing;
+#[cfg(test)]
+mod tests;
+mod wasi;
+
+use std::{io, sync::Arc};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use wasmtime::component::Linker;
+
+use self::{bindings::wasi::blobstore as wit, files::Files, names::FILE_NAME_BYTES_MAX};
+use crate::{
+    CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host,
+    charge::{Charge, ChargeError},
+    data_dir::DataDir,
+};
+
+mod bindings {
+    wasmtime::component::bindgen!({
+        path: "wit/blobstore",
+        world: "imports",
+        imports: { default: async | trappable },
+        with: {
+            "wasi:io/streams": wasmtime_wasi::p2::bindings::io::streams,
+            "wasi:blobstore/types.incoming-value": crate::blobstore::incoming::IncomingValue,
+            "wasi:blobstore/types.outgoing-value": crate::blobstore::outgoing::OutgoingValue,
+            "wasi:blobstore/container.container": crate::blobstore::names::Name,
+            "wasi:blobstore/container.stream-object-names": crate::blobstore::wasi::ObjectNames,
+        },
+    });
+}
+
+pub(crate) const INTERFACES: &[&str] = &[
+    "wasi:blobstore/blobstore@0.2.0-draft",
+    "wasi:blobstore/container@0.2.0-draft",
+    "wasi:blobstore/types@0.2.0-draft",
+];
+
+/// The directory of the blobstore, on a volume.
+const ANNOTATION: &str = "coracle.dev/blobstore";
+
+/// The unit in which streams read and write.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Maximum number of objects that a component reads or writes at once. Each holds file descriptors of the runtime.
+const TRANSFERS_MAX: usize = 256;
+
+pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+    // The world's own function would also define `wasi:io`.
+    wit::types::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
+    wit::container::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
+    wit::blobstore::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+}
+
+/// A failed operation. The guest receives the message.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("invalid name: expected 1 to {FILE_NAME_BYTES_MAX} bytes, counting each '/' and '%' as three")]
+    InvalidName,
+    #[error("container {0:?} does not exist")]
+    NoSuchContainer(String),
+    #[error("object {0:?} does not exist")]
+    NoSuchObject(String),
+    #[error("invalid range: start {first} is after end {last}")]
+    InvalidRange { first: u64, last: u64 },
+    #[error("the outgoing value was already written to an object")]
+    AlreadyWritten,
+    #[error("the outgoing value for object {0:?} was dropped without finish")]
+    NotFinished(String),
+    #[error("the limit of {TRANSFERS_MAX} open objects is reached")]
+    TooManyTransfers,
+    #[error(transparent)]
+    Memory(#[from] ChargeError),
+    #[error("failed to access the blobstore's directory: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl From<rustix::io::Errno> for Error {
+    fn from(errno: rustix::io::Errno) -> Self {
+        Self::Io(errno.into())
+    }
+}
+
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.to_string()
+    }
+}
+
+/// The blobstore capability of one component.
+#[derive(Clone)]
+pub(crate) struct Blobstore {
+    host: Arc<dyn Host>,
+    files: Arc<Files>,
+    transfers: Arc<Semaphore>,
+}
+
+/// Accounts for an open object and its chunk buffer.
+struct Transfer {
+    _permit: OwnedSemaphorePermit,
+    _buffer: Charge,
+}
+
+impl Blobstore {
+    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
+        let dir = match context.annotations.get(ANNOTATION) {
+            Some(path) => DataDir::on_volume(context, ANNOTATION, path)?,
+            None => DataDir::scratch(context, "blobstore"),
+        };
+        Ok(Self {
+            host: host.clone(),
+            files: Arc::new(Files::new(dir, host.clone())),
+            transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+        })
+    }
+
+    /// Runs `operation` on a blocking thread.
+    async fn run<R: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&Files) -> Result<R, Error> + Send + 'static,
+    ) -> Result<R, Error> {
+        let files = self.files.clone();
+        tokio::task::spawn_blocking(move || operation(&files)).await.map_err(io::Error::from)?
+    }
+
+    fn start_transfer(&self) -> Result<Transfer, Error> {
+        let _permit = self.transfers.clone().try_acquire_owned().map_err(|_| Error::TooManyTransfers)?;
+        Ok(Transfer { _permit, _buffer: Charge::of(&self.host, CHUNK_BYTES)? })
+    }
+}

@@ -1,0 +1,128 @@
+//! Configuration: `wasi:config` and Spin's variables, from the environment and from mounted ConfigMaps and Secrets.
+
+mod adapters;
+mod sources;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use spin_app::TemplateError;
+use wasmtime::component::Linker;
+
+use self::{sources::Sources, variables::Variables};
+use crate::{CapabilitiesView, ConfigError, ContainerContext, HasCapabilities, Host, charge::ChargeError};
+
+mod bindings {
+    wasmtime::component::bindgen!({ path: "wit/config", world: "imports", imports: { default: async | trappable } });
+}
+
+pub(crate) const INTERFACES: &[&str] = &[
+    "wasi:config/store@0.2.0-rc.1",
+    "wasi:config/store@0.2.0-draft-2024-09-27",
+    "wasi:config/store@0.2.0-draft",
+    "wasi:config/runtime@0.2.0-draft",
+    "fermyon:spin/config",
+    "fermyon:spin/variables@2.0.0",
+    "spin:variables/variables@3.0.0",
+];
+
+/// Maximum size of a value, which is also that of a ConfigMap.
+const VALUE_BYTES_MAX: usize = 1 << 20;
+
+pub(crate) fn add_to_linker<T: CapabilitiesView>(linker: &mut Linker<T>) -> wasmtime::Result<()> {
+    bindings::Imports::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+}
+
+/// Substitutes a Spin application's variables in `template`, such as an entry of `allowed_outbound_hosts`. This reads
+/// the container's mounted configuration through [`Host::open_dir`], and blocks.
+///
+/// # Errors
+/// Fails if the template is malformed, or a variable is undeclared or has no value.
+pub fn resolve_template(
+    template: &str,
+    context: &ContainerContext<'_>,
+    host: Arc<dyn Host>,
+) -> Result<String, ConfigError> {
+    let sources = Sources::new(context, host)?;
+    let variables = Variables::new(context.spin.unwrap_or(&Default::default()), &sources)?;
+    let resolved = variables.parse(template).and_then(|template| variables.resolve(&template, &sources));
+    resolved.map_err(|error| ConfigError(format!("failed to resolve {template:?}: {error}")))
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("invalid variable name {0:?}: expected lower-case letters, digits and single underscores")]
+    InvalidName(String),
+    #[error("variable {0:?} is not defined for this component")]
+    Undefined(String),
+    #[error("variable {0:?} is not declared in the application's [variables]")]
+    Undeclared(String),
+    #[error(
+        "required variable {0:?} has no value; set the environment variable SPIN_VARIABLE_{upper}",
+        upper = .0.to_ascii_uppercase()
+    )]
+    Required(String),
+    #[error("the template's variables exceed the limit of {VALUE_BYTES_MAX} bytes")]
+    TemplateTooLarge,
+    #[error(transparent)]
+    Template(#[from] TemplateError),
+    #[error("failed to read {}: {source}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Memory(#[from] ChargeError),
+}
+
+/// The config capability of one component.
+pub(crate) struct Config {
+    sources: Sources,
+    /// Set for a Spin component, which sees only its own variables through every interface.
+    spin: Option<Variables>,
+}
+
+impl Config {
+    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Arc<Self>, ConfigError> {
+        let sources = Sources::new(context, host.clone())?;
+        let spin = context.spin.map(|spin| Variables::new(spin, &sources)).transpose()?;
+        Ok(Arc::new(Self { sources, spin }))
+    }
+
+    /// Runs `lookup`, on a blocking thread if it may read files.
+    async fn read<R: Send + 'static>(
+        self: Arc<Self>,
+        lookup: impl FnOnce(&Self) -> R + Send + 'static,
+    ) -> wasmtime::Result<R> {
+        if !self.sources.has_files() {
+            return Ok(lookup(&self));
+        }
+        Ok(tokio::task::spawn_blocking(move || lookup(&self)).await?)
+    }
+
+    fn get(&self, key: &str) -> Result<Option<String>, Error> {
+        match &self.spin {
+            Some(spin) => spin.templates.get(key).map(|template| spin.resolve(template, &self.sources)).transpose(),
+            None => Ok(self.sources.file(key)?.or_else(|| self.sources.env(key))),
+        }
+    }
+
+    fn get_all(&self) -> Result<Vec<(String, String)>, Error> {
+        let Some(spin) = &self.spin else { return Ok(self.sources.all()?.into_iter().collect()) };
+
+        let mut charge = self.sources.new_charge();
+        let mut values = Vec::new();
+        for (name, template) in &spin.templates {
+            let value = spin.resolve(template, &self.sources)?;
+            charge.add_string(&value)?;
+            values.push((name.clone(), value));
+        }
+        Ok(values)
+    }
+
+    /// Returns a Spin variable. A component without a manifest reads application variables directly.
+    fn variable(&self, name: &str) -> Result<String, Error> {
+        variables::check_name(name)?;
+        let value = if self.spin.is_some() { self.get(name)? } else { variables::lookup(name, &self.sources)? };
+        value.ok_or_else(|| Error::Undefined(name.to_owned()))
+    }
+}

@@ -1,0 +1,144 @@
+//! The sources of configuration values: the environment, and directories with one file per key.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, Read},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
+use runtime_ipc::service_env::ServiceEnv;
+use rustix::{fs::OFlags, io::Errno};
+
+use super::{Error, VALUE_BYTES_MAX};
+use crate::{ConfigError, ContainerContext, Host, charge::Charge};
+
+/// Volumes that are mounted at or below this path hold configuration.
+const DEFAULT_DIR: &str = "/etc/config";
+/// Replaces the default with a comma-separated list of directories.
+const ANNOTATION: &str = "coracle.dev/config-dirs";
+/// Maximum length of a key in a ConfigMap or Secret.
+const KEY_BYTES_MAX: usize = 253;
+
+/// Files are read on every access, so updates to mounted ConfigMaps and Secrets are visible at once. Only files directly
+/// in a selected directory are keys, which leaves out other volumes such as the service account token's.
+pub(super) struct Sources {
+    host: Arc<dyn Host>,
+    env: BTreeMap<String, String>,
+    service_env: ServiceEnv,
+    /// In order of decreasing precedence.
+    dirs: Vec<PathBuf>,
+}
+
+impl Sources {
+    pub(super) fn new(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result<Self, ConfigError> {
+        let mut dirs: Vec<PathBuf> = match context.annotations.get(ANNOTATION) {
+            Some(list) => list.split(',').map(str::trim).filter(|dir| !dir.is_empty()).map(PathBuf::from).collect(),
+            None => {
+                let mounts = context.volumes.iter().map(|volume| volume.path.clone());
+                let mut dirs: Vec<_> = mounts.filter(|path| path.starts_with(DEFAULT_DIR)).collect();
+                dirs.sort();
+                dirs
+            }
+        };
+        if let Some(dir) = dirs.iter().find(|dir| context.volume_of(dir).is_none()) {
+            let reason = "is not on a volume; add it to volumeMounts";
+            return Err(ConfigError(format!("invalid annotation {ANNOTATION}: {dir:?} {reason}")));
+        }
+
+        dirs.reverse();
+        Ok(Self { host, env: context.env.iter().cloned().collect(), service_env: context.service_env.clone(), dirs })
+    }
+
+    /// Returns whether the other methods block.
+    pub(super) fn has_files(&self) -> bool {
+        !self.dirs.is_empty()
+    }
+
+    pub(super) fn new_charge(&self) -> Charge {
+        Charge::new(&self.host)
+    }
+
+    pub(super) fn env(&self, name: &str) -> Option<String> {
+        self.env.get(name).cloned().or_else(|| self.service_env.get(name).map(str::to_owned))
+    }
+
+    pub(super) fn file(&self, key: &str) -> Result<Option<String>, Error> {
+        if !is_file_key(key) {
+            return Ok(None);
+        }
+        for path in &self.dirs {
+            let failed = |source| Error::Read { path: path.join(key), source };
+            let Some(dir) = self.open(path).map_err(failed)? else { continue };
+            if let Some(value) = read_value(&dir, key).map_err(failed)? {
+                return Ok(Some(value));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns every key and value. Files that cannot be strings, such as a Secret's keystore, are left out.
+    pub(super) fn all(&self) -> Result<BTreeMap<String, String>, Error> {
+        let mut values: BTreeMap<_, _> = self.service_env.merged(&[]).into_iter().chain(self.env.clone()).collect();
+        let mut charge = self.new_charge();
+        for path in self.dirs.iter().rev() {
+            let failed = |source| Error::Read { path: path.clone(), source };
+            let Some(dir) = self.open(path).map_err(failed)? else { continue };
+            for key in file_keys(&dir).map_err(failed)? {
+                let key = key.map_err(failed)?;
+                match read_value(&dir, &key) {
+                    Ok(Some(value)) => {
+                        charge.grow(size_of::<(String, String)>() + key.len() + value.len())?;
+                        values.insert(key, value);
+                    }
+                    Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(failed(error)),
+                    Ok(None) | Err(_) => {}
+                }
+            }
+        }
+        Ok(values)
+    }
+
+    /// Returns `None` for a single file that is mounted with `subPath`, which has no keys.
+    fn open(&self, path: &Path) -> io::Result<Option<ConfinedDir>> {
+        match self.host.open_dir(path).and_then(|dir| ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)) {
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
+/// Applies Kubernetes' rules for ConfigMap keys. They exclude paths, and the kubelet's own `..data` entries.
+fn is_file_key(key: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=KEY_BYTES_MAX).contains(&key.len()) && key.bytes().all(is_allowed) && key != "." && !key.starts_with("..")
+}
+
+fn file_keys(dir: &ConfinedDir) -> io::Result<impl Iterator<Item = io::Result<String>>> {
+    let entries = fs::read_dir(proc_fd_path(&dir.open_at(Path::new("."), OFlags::PATH)?))?;
+    let key = |entry: fs::DirEntry| entry.file_name().into_string().ok().filter(|key| is_file_key(key));
+    Ok(entries.filter_map(move |entry| entry.map(key).transpose()))
+}
+
+/// Returns `None` unless `key` is a regular file inside `dir`.
+fn read_value(dir: &ConfinedDir, key: &str) -> io::Result<Option<String>> {
+    let open = || dir.open_at(Path::new(key), OFlags::RDONLY | OFlags::NONBLOCK);
+    // The kubelet switches `..data` and then deletes its old target, which can fail a lookup that is under way.
+    let file = match open().or_else(|_| open()) {
+        Err(Errno::NOENT | Errno::XDEV | Errno::LOOP) => return Ok(None),
+        result => File::from(result?),
+    };
+    if !file.metadata()?.is_file() {
+        return Ok(None);
+    }
+
+    let mut bytes = Vec::new();
+    file.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
+    if bytes.len() > VALUE_BYTES_MAX {
+        return Err(invalid(format!("it exceeds the limit of {VALUE_BYTES_MAX} bytes")));
+    }
+    String::from_utf8(bytes).map(Some).map_err(|_| invalid("it is not valid UTF-8".to_owned()))
+}

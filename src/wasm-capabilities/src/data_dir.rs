@@ -1,0 +1,90 @@
+//! The directory in which a capability stores its files.
+
+use std::{
+    io,
+    os::fd::OwnedFd,
+    path::{Component, Path, PathBuf},
+};
+
+use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
+
+use crate::{ConfigError, ContainerContext, Host};
+
+/// A directory on a writable volume or in the container's scratch directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum DataDir {
+    /// A host path that the guest cannot reach.
+    Scratch(PathBuf),
+    /// `subdir` of the volume mounted at `mount`. The guest may change anything in it at any time.
+    Volume { mount: PathBuf, subdir: PathBuf },
+}
+
+impl DataDir {
+    /// Returns the subdirectory `name` of the container's scratch directory.
+    pub(crate) fn scratch(context: &ContainerContext<'_>, name: &str) -> Self {
+        Self::Scratch(context.scratch_dir.join(name))
+    }
+
+    /// Returns the directory at `path` in the container, which must be on a writable volume. Errors name `annotation`.
+    pub(crate) fn on_volume(context: &ContainerContext<'_>, annotation: &str, path: &str) -> Result<Self, ConfigError> {
+        let invalid = |reason: &str| ConfigError(format!("invalid annotation {annotation}: {path:?} {reason}"));
+        let path = Path::new(path);
+        if !path.is_absolute() || path.components().any(|component| component == Component::ParentDir) {
+            return Err(invalid("must be an absolute path without \"..\""));
+        }
+
+        let volume = context.volume_of(path).ok_or_else(|| invalid("is not on a volume; add it to volumeMounts"))?;
+        if volume.read_only {
+            return Err(invalid("is on a read-only volume"));
+        }
+        let subdir = path.components().skip(volume.path.components().count()).collect();
+        Ok(Self::Volume { mount: volume.path.clone(), subdir })
+    }
+
+    /// Opens the directory with `O_PATH`, creating it if needed. This blocks.
+    pub(crate) fn open(&self, host: &dyn Host) -> io::Result<OwnedFd> {
+        match self {
+            Self::Scratch(path) => {
+                std::fs::create_dir_all(path)?;
+                ConfinedDir::open(path, Symlinks::Beneath)?.create_dir_all(Path::new(""), 0o755)
+            }
+            Self::Volume { mount, subdir } => {
+                let volume = host.open_dir(mount)?;
+                ConfinedDir::open(&proc_fd_path(&volume), Symlinks::Beneath)?.create_dir_all(subdir, 0o755)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestContainer;
+
+    #[test]
+    fn path_must_be_on_a_writable_volume() {
+        let container = TestContainer::new().volume("/data", false).volume("/data/ro", true);
+        for (path, reason) in [
+            ("data", "absolute"),
+            ("/data/../etc", "absolute"),
+            ("/database", "not on a volume"),
+            ("/data/ro/x", "read-only"),
+        ] {
+            let error = DataDir::on_volume(&container.context(), "a/b", path).expect_err(path).to_string();
+            assert!(error.contains("a/b") && error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn missing_directories_are_created_but_not_through_a_symlink() {
+        let container = TestContainer::new().volume("/data", false);
+        let outside = tempfile::tempdir().expect("create temp dir");
+        std::os::unix::fs::symlink(outside.path(), container.host.path("/data/link")).expect("create symlink");
+        let open = |path| DataDir::on_volume(&container.context(), "a/b", path).expect(path).open(&*container.host);
+
+        open("/data/a/b").expect("create dirs");
+        assert!(container.host.path("/data/a/b").is_dir());
+        assert!(open("/data/link/c").is_err());
+        assert!(!outside.path().join("c").exists());
+    }
+}

@@ -1,0 +1,62 @@
+//! Query results as component-model streams.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    vec,
+};
+
+use futures::{Stream, StreamExt, stream::BoxStream};
+use wasmtime::{
+    StoreContextMut,
+    component::{Destination, StreamProducer, StreamResult, VecBuffer},
+};
+
+use crate::charge::Charge;
+
+/// Rows, and the charge for their memory.
+pub(crate) struct Batch<R> {
+    pub(crate) rows: Vec<R>,
+    pub(crate) charge: Charge,
+}
+
+/// Returns a producer of the rows in `batches`. A batch stays charged until the guest has read it.
+pub(crate) fn row_stream<D, R: Send + Sync + Unpin + 'static>(
+    batches: impl Stream<Item = Batch<R>> + Send + 'static,
+) -> impl StreamProducer<D, Item = R> {
+    RowStream { batches: batches.boxed(), rows: Vec::new().into_iter(), charge: None }
+}
+
+struct RowStream<R> {
+    batches: BoxStream<'static, Batch<R>>,
+    rows: vec::IntoIter<R>,
+    charge: Option<Charge>,
+}
+
+impl<D, R: Send + Sync + Unpin + 'static> StreamProducer<D> for RowStream<R> {
+    type Item = R;
+    type Buffer = VecBuffer<R>;
+
+    fn poll_produce<'a>(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        store: StoreContextMut<'a, D>,
+        mut destination: Destination<'a, R, VecBuffer<R>>,
+        finish: bool,
+    ) -> Poll<wasmtime::Result<StreamResult>> {
+        while self.rows.as_slice().is_empty() {
+            (self.rows, self.charge) = (Vec::new().into_iter(), None);
+            match self.batches.poll_next_unpin(cx) {
+                Poll::Ready(Some(batch)) => (self.rows, self.charge) = (batch.rows.into_iter(), Some(batch.charge)),
+                Poll::Ready(None) => return Poll::Ready(Ok(StreamResult::Dropped)),
+                Poll::Pending if finish => return Poll::Ready(Ok(StreamResult::Cancelled)),
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+
+        // A read of zero rows only waits until one is available.
+        let capacity = destination.remaining(store).unwrap_or(1);
+        destination.set_buffer(self.rows.by_ref().take(capacity).collect::<Vec<_>>().into());
+        Poll::Ready(Ok(StreamResult::Completed))
+    }
+}

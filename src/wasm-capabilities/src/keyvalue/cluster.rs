@@ -1,0 +1,156 @@
+//! The default backend: the key-value service in the cluster's store, reached through the node's agent.
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Weak},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use runtime_ipc::keyvalue::{
+    Action, BATCH_OPERATIONS_MAX, Client, Error, List, Operation, Output, Reason, SOCKET, Swap,
+};
+
+use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage};
+use crate::ContainerContext;
+
+/// The clients by socket and namespace. Containers share them, so that their operations are batched together.
+static CLIENTS: Mutex<BTreeMap<(PathBuf, String), Weak<Client>>> = Mutex::new(BTreeMap::new());
+
+/// The stores of one namespace.
+pub(crate) struct ClusterBackend {
+    client: Arc<Client>,
+}
+
+impl ClusterBackend {
+    /// Creates the backend for the Pod's namespace. No later call takes a namespace, so a guest cannot name another.
+    pub(crate) fn new(context: &ContainerContext<'_>) -> Self {
+        let key = (context.socket_dir.join(SOCKET), context.namespace.to_owned());
+        let mut clients = CLIENTS.lock();
+        let client = clients.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let client = Arc::new(Client::new(&key.0, &key.1));
+            clients.retain(|_, client| client.strong_count() > 0);
+            clients.insert(key, Arc::downgrade(&client));
+            client
+        });
+        Self { client }
+    }
+
+    async fn execute(&self, store: &str, key: &str, action: Action) -> Result<Output, BackendError> {
+        Ok(self.client.execute(Operation::new(store, key, action)).await?)
+    }
+
+    /// Runs operations a batch at a time, and yields their outputs in order.
+    fn execute_all(&self, operations: Vec<Operation>) -> impl Stream<Item = Result<Output, BackendError>> {
+        stream::iter(operations)
+            .map(|operation| self.client.execute(operation))
+            .buffered(BATCH_OPERATIONS_MAX)
+            .err_into()
+    }
+
+    async fn write_all(&self, operations: Vec<Operation>) -> Result<(), BackendError> {
+        self.execute_all(operations).map_ok(drop).try_collect().await
+    }
+}
+
+#[async_trait]
+impl Backend for ClusterBackend {
+    async fn get(&self, store: &str, key: &str) -> Result<Option<Vec<u8>>, BackendError> {
+        value(self.execute(store, key, Action::Get(())).await?)
+    }
+
+    async fn set(&self, store: &str, key: &str, value: Vec<u8>) -> Result<(), BackendError> {
+        self.execute(store, key, Action::Set(value.into())).await.map(drop)
+    }
+
+    async fn delete(&self, store: &str, key: &str) -> Result<(), BackendError> {
+        self.execute(store, key, Action::Delete(())).await.map(drop)
+    }
+
+    async fn exists(&self, store: &str, key: &str) -> Result<bool, BackendError> {
+        boolean(&self.execute(store, key, Action::Exists(())).await?)
+    }
+
+    async fn list_keys(&self, store: &str, cursor: Option<&str>) -> Result<KeyPage, BackendError> {
+        if cursor.is_some_and(|cursor| cursor.len() > KEY_BYTES_MAX) {
+            return Err(BackendError::InvalidCursor);
+        }
+
+        let list = Action::List(List { after: cursor.map(str::to_owned) });
+        let Output::Keys(page) = self.execute(store, "", list).await? else { return Err(unexpected_output()) };
+        Ok(KeyPage { cursor: page.keys.last().filter(|_| page.more).cloned(), keys: page.keys })
+    }
+
+    async fn increment(&self, store: &str, key: &str, delta: i64) -> Result<i64, BackendError> {
+        match self.execute(store, key, Action::Increment(delta)).await? {
+            Output::Number(sum) => Ok(sum),
+            _ => Err(unexpected_output()),
+        }
+    }
+
+    async fn compare_and_swap(
+        &self,
+        store: &str,
+        key: &str,
+        expected: Option<&[u8]>,
+        value: Vec<u8>,
+    ) -> Result<bool, BackendError> {
+        let swap = Swap { expected: expected.map(Bytes::copy_from_slice), value: value.into() };
+        boolean(&self.execute(store, key, Action::Swap(swap)).await?)
+    }
+
+    async fn get_many(&self, store: &str, keys: &[String]) -> Result<Vec<Option<Vec<u8>>>, BackendError> {
+        let mut outputs =
+            self.execute_all(keys.iter().map(|key| Operation::new(store, key, Action::Get(()))).collect());
+        let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        while let Some(output) = outputs.try_next().await? {
+            let value = value(output)?;
+            bytes += value.as_ref().map_or(0, Vec::len);
+            if bytes > BATCH_BYTES_MAX {
+                return Err(BackendError::BatchTooLarge);
+            }
+            values.push(value);
+        }
+        Ok(values)
+    }
+
+    async fn set_many(&self, store: &str, entries: Vec<(String, Vec<u8>)>) -> Result<(), BackendError> {
+        // The sets are concurrent, so only the last value of a key may remain.
+        let entries: BTreeMap<_, _> = entries.into_iter().collect();
+        let sets = entries.into_iter().map(|(key, value)| Operation::new(store, &key, Action::Set(value.into())));
+        self.write_all(sets.collect()).await
+    }
+
+    async fn delete_many(&self, store: &str, keys: &[String]) -> Result<(), BackendError> {
+        self.write_all(keys.iter().map(|key| Operation::new(store, key, Action::Delete(()))).collect()).await
+    }
+}
+
+fn value(output: Output) -> Result<Option<Vec<u8>>, BackendError> {
+    match output {
+        Output::Value(value) => Ok(Some(value.to_vec())),
+        Output::Empty(()) => Ok(None),
+        _ => Err(unexpected_output()),
+    }
+}
+
+fn boolean(output: &Output) -> Result<bool, BackendError> {
+    if let Output::Boolean(value) = output { Ok(*value) } else { Err(unexpected_output()) }
+}
+
+fn unexpected_output() -> BackendError {
+    BackendError::Other("the server returned a result of the wrong type".to_owned())
+}
+
+impl From<Error> for BackendError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Failed(failure) if failure.reason() == Reason::NotACounter => Self::NotACounter,
+            Error::Failed(failure) if failure.reason() == Reason::Overflow => Self::Overflow,
+            other => Self::Other(other.to_string()),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Spin's outbound Redis interface.
+//!
+//! Connections are pooled per container. One that ran `execute` is not reused, because an arbitrary command can change
+//! the session (`SELECT`, `MULTI`, `AUTH`) in ways that Redis before 6.2 cannot reset.
+
+mod bindings;
+mod connection;
+#[cfg(test)]
+mod tests;
+
+use std::{path::PathBuf, sync::Arc};
+
+pub(crate) use self::bindings::{INTERFACES, add_to_linker};
+use self::connection::{Connection, Session};
+use crate::{
+    ContainerContext, Host,
+    charge::ChargeError,
+    database::{MAX_ADDRESS_BYTES, Pool, Registry, TooManyConnections},
+    redis_client::{InvalidRedisUrl, RedisAddress},
+};
+
+/// The containers' pools, by scratch directory.
+static POOLS: Registry<PathBuf, Pool<Session>> = Registry::new();
+
+/// The outbound Redis access of one component.
+#[derive(Clone)]
+pub(crate) struct OutboundRedis {
+    host: Arc<dyn Host>,
+    pool: Arc<Pool<Session>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    InvalidUrl(#[from] InvalidRedisUrl),
+    #[error("invalid Redis URL: longer than {MAX_ADDRESS_BYTES} bytes")]
+    UrlTooLong,
+    #[error("{0} is not in the component's allowed_outbound_hosts")]
+    NotAllowed(String),
+    #[error("failed to connect to {address}: {source}")]
+    Connect { address: String, source: redis::RedisError },
+    #[error("timed out waiting for a reply")]
+    Timeout,
+    #[error("the reply has an unexpected type")]
+    Type,
+    #[error(transparent)]
+    TooManyConnections(#[from] TooManyConnections),
+    #[error(transparent)]
+    Memory(#[from] ChargeError),
+    #[error(transparent)]
+    Redis(#[from] redis::RedisError),
+}
+
+impl OutboundRedis {
+    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Self {
+        Self { host: host.clone(), pool: POOLS.get(context.scratch_dir.to_owned()) }
+    }
+
+    async fn open(&self, url: String) -> Result<Connection, Error> {
+        // The guest's `invalid-address` has no message.
+        let address = self.check(&url).inspect_err(|error| self.log(error))?;
+        let lease = self.pool.acquire(&url, Session::connect(&self.host, &url, &address)).await?;
+        Ok(Connection::new(lease))
+    }
+
+    fn check(&self, url: &str) -> Result<RedisAddress, Error> {
+        if url.len() > MAX_ADDRESS_BYTES {
+            return Err(Error::UrlTooLong);
+        }
+
+        let address = RedisAddress::parse(url)?;
+        let scheme = if address.tls { "rediss" } else { "redis" };
+        match self.host.allows_outbound(scheme, &address.host, address.port) {
+            true => Ok(address),
+            false => Err(Error::NotAllowed(format!("{scheme}://{address}"))),
+        }
+    }
+
+    fn log(&self, error: &Error) {
+        self.host.log(&format!("redis: {error}"));
+    }
+}

@@ -1,0 +1,171 @@
+//! Runs a guest's statements on blocking threads, and cancels them when the call is dropped.
+//!
+//! Every guest connection is a new SQLite connection, so no session state passes between requests. A statement first runs
+//! optimistically. If it writes, is part of a transaction or finds the file locked, it queues for the file's write lock and
+//! runs again. All containers on the node share that lock, so they never see `SQLITE_BUSY` from each other, and a
+//! queued statement holds no thread.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use rusqlite::ErrorCode;
+use tokio::{
+    runtime::Handle,
+    sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit},
+    task::spawn_blocking,
+    time::timeout,
+};
+
+use super::{
+    Error, Sqlite,
+    bindings::Value,
+    schema::Schema,
+    session::{LOCK_TIMEOUT, Output, Query, Session},
+};
+use crate::database::{ACQUIRE_TIMEOUT, Registry, TooManyConnections};
+
+/// The write locks, by the device and inode of the directory and the database's name.
+static WRITE_LOCKS: Registry<(u64, u64, String), Mutex<()>> = Registry::new();
+
+/// A guest's connection. Its calls run one at a time, in order.
+#[derive(Clone)]
+pub struct Connection {
+    sqlite: Arc<Sqlite>,
+    slot: Arc<Mutex<SessionSlot>>,
+    write_lock: Arc<Mutex<()>>,
+}
+
+/// Closes the session on a blocking thread, because closing can roll back a transaction.
+struct SessionSlot {
+    session: Option<Session>,
+    runtime: Handle,
+}
+
+impl SessionSlot {
+    fn session(&mut self) -> Result<&mut Session, Error> {
+        self.session.as_mut().ok_or(Error::Closed)
+    }
+}
+
+impl Drop for SessionSlot {
+    fn drop(&mut self) {
+        let session = self.session.take();
+        self.runtime.spawn_blocking(move || drop(session));
+    }
+}
+
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Connection {
+    /// Opens or creates the database `name`. The container's first connection to it applies its schema file.
+    pub(super) async fn open(sqlite: Arc<Sqlite>, name: String) -> Result<Self, Error> {
+        sqlite.check_name(&name)?;
+        let permit = timeout(ACQUIRE_TIMEOUT, sqlite.shared.connections.clone().acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else { return Err(TooManyConnections.into()) };
+
+        let open = {
+            let (sqlite, name) = (sqlite.clone(), name.clone());
+            move || Self::open_blocking(sqlite, name, permit)
+        };
+        let (connection, schema) = spawn_blocking(open).await.map_err(|_| Error::Closed)?.map_err(explain)?;
+
+        if let Some(schema) = schema {
+            connection.apply(schema).await.inspect_err(|error| sqlite.host.log(&format!("sqlite: {error}")))?;
+            sqlite.shared.initialized.lock().insert(name);
+        }
+        Ok(connection)
+    }
+
+    fn open_blocking(
+        sqlite: Arc<Sqlite>,
+        name: String,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<(Self, Option<Schema>), Error> {
+        let initialized = sqlite.shared.initialized.lock().contains(&name);
+        let schema = match &sqlite.schema_dir {
+            Some(dir) if !initialized => Schema::read(&*sqlite.host, dir, &name)?,
+            _ => None,
+        };
+
+        let dir = sqlite.dir.open(&*sqlite.host).map_err(Error::OpenDir)?;
+        let stat = rustix::fs::fstat(&dir).map_err(|error| Error::OpenDir(error.into()))?;
+        let session = Session::open(&sqlite.host, dir, &name, permit)?;
+        let slot = Arc::new(Mutex::new(SessionSlot { session: Some(session), runtime: Handle::current() }));
+        Ok((Self { sqlite, slot, write_lock: WRITE_LOCKS.get((stat.st_dev, stat.st_ino, name)) }, schema))
+    }
+
+    async fn apply(&self, schema: Schema) -> Result<(), Error> {
+        let path = schema.path.clone();
+        let apply = async {
+            let mut slot = self.slot.clone().lock_owned().await;
+            self.lock_for_writing(slot.session()?).await?;
+            run(slot, move |session, cancelled| session.apply(&schema, cancelled)).await.map(drop)
+        };
+        apply.await.map_err(|source| Error::ApplySchema { path, source: Box::new(source) })
+    }
+
+    /// Runs one statement to completion.
+    pub(super) async fn execute(&self, sql: String, parameters: Vec<Value>) -> Result<Output, Error> {
+        let query = Arc::new(Query::new(&self.sqlite.host, sql, parameters)?);
+        let mut slot = self.slot.clone().lock_owned().await;
+        loop {
+            // The lock holder needs no permit, because long reads must not delay its commit.
+            let permit = match slot.session()?.write_lock.is_some() {
+                true => None,
+                false => self.sqlite.shared.reader_threads.clone().acquire_owned().await.ok(),
+            };
+            let query = query.clone();
+            let execute = move |session: &mut Session, cancelled| {
+                let _permit = permit;
+                session.execute(&query, cancelled)
+            };
+
+            slot = match run(slot, execute).await? {
+                (_, Some(output)) => return Ok(output),
+                (slot, None) => slot,
+            };
+            self.lock_for_writing(slot.session()?).await?;
+        }
+    }
+
+    pub(super) async fn last_insert_rowid(&self) -> i64 {
+        self.slot.lock().await.session.as_ref().map_or(0, Session::last_insert_rowid)
+    }
+
+    pub(super) async fn changes(&self) -> u64 {
+        self.slot.lock().await.session.as_ref().map_or(0, Session::changes)
+    }
+
+    async fn lock_for_writing(&self, session: &mut Session) -> Result<(), Error> {
+        let guard = timeout(LOCK_TIMEOUT, self.write_lock.clone().lock_owned()).await.map_err(|_| Error::Locked)?;
+        session.write_lock = Some(guard);
+        Ok(())
+    }
+}
+
+/// Runs `work` on a blocking thread, which owns `slot` until it is done. Dropping the future sets the flag.
+async fn run<T: Send + 'static>(
+    mut slot: OwnedMutexGuard<SessionSlot>,
+    work: impl FnOnce(&mut Session, Arc<AtomicBool>) -> Result<T, Error> + Send + 'static,
+) -> Result<(OwnedMutexGuard<SessionSlot>, T), Error> {
+    let cancelled = Arc::new(AtomicBool::new(false));
+    let _cancel = CancelOnDrop(cancelled.clone());
+    let task = spawn_blocking(move || {
+        let output = work(slot.session()?, cancelled).map_err(explain)?;
+        Ok((slot, output))
+    });
+    task.await.map_err(|_| Error::Closed)?
+}
+
+/// Replaces SQLite's "unable to open database file", which gives no cause and has a host path.
+fn explain(error: Error) -> Error {
+    if error.code() == Some(ErrorCode::CannotOpen) { Error::OpenFile } else { error }
+}

@@ -1,0 +1,160 @@
+//! Spin's SQLite interface, on database files in a volume.
+//!
+//! The guest's SQL runs in the runtime's process, outside the Wasm sandbox. [`authorizer`] restricts the statements,
+//! [`crate::sqlite_file`] the files, [`crate::sqlite_quota`] their size and [`heap`] the memory.
+//! [`connection`] schedules and cancels the work.
+
+mod authorizer;
+mod bindings;
+mod connection;
+pub(crate) mod heap;
+mod schema;
+mod session;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::HashSet,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+use rusqlite::ErrorCode;
+use tokio::sync::Semaphore;
+
+pub(crate) use self::bindings::{INTERFACES, add_to_linker};
+use crate::{
+    ConfigError, ContainerContext, Host,
+    charge::ChargeError,
+    data_dir::DataDir,
+    database::{MAX_CONNECTIONS, Registry, TooManyConnections},
+};
+
+/// Names the directory of the database files.
+const DIR_ANNOTATION: &str = "coracle.dev/sqlite";
+
+/// Names the directory of the schema files.
+const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
+
+/// Maximum threads that run one container's read-only statements.
+const MAX_READER_THREADS: usize = 4;
+
+const MAX_NAME_BYTES: usize = 128;
+const MAX_MESSAGE_BYTES: usize = 512;
+
+/// The containers' shared state, by scratch directory.
+static CONTAINERS: Registry<PathBuf, Shared> = Registry::new();
+
+/// The SQLite configuration of one component.
+pub(crate) struct Sqlite {
+    host: Arc<dyn Host>,
+    dir: DataDir,
+    schema_dir: Option<PathBuf>,
+    /// `None` outside a Spin application, where every name is allowed.
+    allowed: Option<Vec<String>>,
+    shared: Arc<Shared>,
+}
+
+/// The state that all components of a container share.
+struct Shared {
+    connections: Arc<Semaphore>,
+    reader_threads: Arc<Semaphore>,
+    /// The databases whose schema file was applied since the container started.
+    initialized: Mutex<HashSet<String>>,
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        Self {
+            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            reader_threads: Arc::new(Semaphore::new(MAX_READER_THREADS)),
+            initialized: Mutex::default(),
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("the database is not in the component's sqlite_databases")]
+    AccessDenied,
+    #[error("invalid database name")]
+    InvalidName,
+    #[error("failed to open the database directory: {0}")]
+    OpenDir(io::Error),
+    #[error("failed to open the database: it must be a regular file in a writable directory, and not in WAL mode")]
+    OpenFile,
+    #[error("failed to read {}: {source}", .path.display())]
+    ReadSchema { path: PathBuf, source: io::Error },
+    #[error("failed to apply {}: {source}", .path.display())]
+    ApplySchema { path: PathBuf, source: Box<Error> },
+    #[error("expected exactly one SQL statement")]
+    StatementCount,
+    #[error("the statement is nested too deeply")]
+    TooDeep,
+    #[error("database is locked: timed out waiting for another connection's transaction")]
+    Locked,
+    #[error("the connection is closed")]
+    Closed,
+    #[error(transparent)]
+    TooManyConnections(#[from] TooManyConnections),
+    #[error(transparent)]
+    Memory(#[from] ChargeError),
+    #[error("{}", message(.0))]
+    Sqlite(#[from] rusqlite::Error),
+}
+
+/// Formats an error without the SQL text, which can be a whole schema file. The message is truncated, because the guest
+/// controls its length and can leave it in host memory as an unread future.
+fn message(error: &rusqlite::Error) -> String {
+    let message = match error {
+        rusqlite::Error::SqlInputError { msg, .. } => msg,
+        error => &error.to_string(),
+    };
+    message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned()
+}
+
+impl Error {
+    fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Sqlite(error) => error.sqlite_error_code(),
+            _ => None,
+        }
+    }
+}
+
+impl Sqlite {
+    pub(crate) fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Arc<Self>, ConfigError> {
+        let dir = match context.annotations.get(DIR_ANNOTATION) {
+            Some(path) => DataDir::on_volume(context, DIR_ANNOTATION, path)?,
+            None => DataDir::scratch(context, "sqlite"),
+        };
+
+        let schema_dir = context.annotations.get(SCHEMA_ANNOTATION);
+        if let Some(path) = schema_dir.filter(|path| context.volume_of(Path::new(path)).is_none()) {
+            let reason = "is not on a volume; add it to volumeMounts";
+            return Err(ConfigError(format!("invalid annotation {SCHEMA_ANNOTATION}: {path:?} {reason}")));
+        }
+
+        Ok(Arc::new(Self {
+            host: host.clone(),
+            dir,
+            schema_dir: schema_dir.map(PathBuf::from),
+            allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),
+            shared: CONTAINERS.get(context.scratch_dir.to_owned()),
+        }))
+    }
+
+    /// Checks that the component may open `name`, and that it is safe as the stem of a file name.
+    fn check_name(&self, name: &str) -> Result<(), Error> {
+        if self.allowed.as_ref().is_some_and(|allowed| !allowed.iter().any(|allowed| allowed == name)) {
+            return Err(Error::AccessDenied);
+        }
+
+        let valid = name.len() <= MAX_NAME_BYTES
+            && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+        if valid { Ok(()) } else { Err(Error::InvalidName) }
+    }
+}
