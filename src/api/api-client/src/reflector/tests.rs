@@ -56,6 +56,19 @@ async fn object_that_loses_its_value_is_deleted() {
 }
 
 #[tokio::test]
+async fn applied_values_include_lists_and_omit_deletions() {
+    let events = vec![
+        Ok(Event::Init),
+        Ok(Event::InitApply(object("a", Some(1)))),
+        Ok(Event::InitDone),
+        Ok(Event::Delete(object("a", Some(2)))),
+        Ok(Event::Apply(object("b", Some(3)))),
+    ];
+    let applied: Vec<_> = reflector(stream::iter(events).boxed()).into_applied().collect().await;
+    assert_eq!(applied, [1, 3]);
+}
+
+#[tokio::test]
 async fn cancelled_call_keeps_the_partial_list() {
     let (sender, events) = mpsc::unbounded();
     let mut reflector = reflector(events.boxed());
