@@ -141,7 +141,8 @@ pub fn kubectl_cp_copies_both_ways_and_contains_hostile_archives() {
 
 /// Builds an archive of `/tmp/copied` whose entries escape to `outside`, two levels above the extraction directory.
 fn hostile_archive(outside: &std::path::Path) -> String {
-    let (outside, absolute) = (outside.to_string_lossy(), outside.join("absolute"));
+    let absolute = outside.join("absolute");
+    let outside = outside.to_string_lossy();
     let mut archive = tar::Builder::new(Vec::new());
     for (path, link) in [
         ("tmp/copied/../../../../up", ""),

@@ -274,7 +274,8 @@ fn running_node_follows_a_restore_of_pods_images_and_key_value_data() {
 
     cluster.import("probe-keyvalue.wasm", IMAGE);
     let pushed = run(&["image", "push", text(&guest("counter-cli.wasm"))]);
-    let (kept, _) = (start_pod(&cluster, "kept"), start_pod(&cluster, "deleted"));
+    let kept = start_pod(&cluster, "kept");
+    start_pod(&cluster, "deleted");
     let container = |cluster: &Cluster| cluster.field("pod/kept", ".status.containerStatuses[0].containerID");
     let before = container(&cluster);
     http::get_until_ok(kept, "/set/key/saved");
