@@ -72,8 +72,24 @@ pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Result<Addres
     Ok(Addresses { service, udp: address, tcp: address })
 }
 
+/// Makes the first attempt before it returns, so that queries are queued instead of refused once the agent is ready.
+fn bind_eventually<S>(
+    protocol: &'static str,
+    address: SocketAddr,
+    bind: fn(SocketAddr) -> io::Result<S>,
+    problems: Problems,
+) -> impl Future<Output = S> {
+    let first_attempt = bind(address);
+    async move {
+        match first_attempt {
+            Ok(socket) => socket,
+            Err(_) => retry_bind(protocol, address, bind, problems).await,
+        }
+    }
+}
+
 /// Reports a problem for as long as `bind` fails.
-async fn bind_eventually<S>(
+async fn retry_bind<S>(
     protocol: &'static str,
     address: SocketAddr,
     bind: fn(SocketAddr) -> io::Result<S>,
@@ -150,7 +166,10 @@ fn read_host_dns(resolv_conf: &Path, systemd_resolv_conf: &Path) -> HostDns {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::{
+        fs,
+        sync::atomic::{AtomicBool, Ordering},
+    };
 
     use super::*;
 
@@ -168,6 +187,18 @@ mod tests {
         fs::write(&systemd, "nameserver 192.0.2.1").expect("write file");
         assert_eq!(server("nameserver 127.0.0.53"), "192.0.2.1");
         assert_eq!(server("nameserver 127.0.0.1"), "127.0.0.1");
+    }
+
+    #[tokio::test]
+    async fn socket_is_bound_before_its_task_runs() {
+        static IS_BOUND: AtomicBool = AtomicBool::new(false);
+        let bind = |address| {
+            IS_BOUND.store(true, Ordering::Relaxed);
+            bind_udp(address)
+        };
+
+        let _unpolled = bind_eventually("UDP", (Ipv4Addr::LOCALHOST, 0).into(), bind, Problems::default());
+        assert!(IS_BOUND.load(Ordering::Relaxed));
     }
 
     #[tokio::test(start_paused = true)]
