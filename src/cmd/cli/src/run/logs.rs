@@ -67,12 +67,17 @@ impl Logs {
         while self.streams.join_next().await.is_some() {}
     }
 
-    /// Prints the end of the log of a Pod that is not ready to stderr.
+    /// Prints the end of the log of a failed container to stderr.
     pub async fn print_tail(&self, pods: &[Arc<Pod>]) {
         let is_unready = |pod: &Pod| container(pod).is_some_and(|container| !container.ready);
         let Some(pod) = pods.iter().find(|pod| attempt(pod).is_some() && is_unready(pod)) else { return };
         let parameters = LogParams { tail_lines: Some(TAIL_LINES), ..LogParams::default() };
-        if let Ok(log) = self.api.logs(&pod.name_any(), &parameters).await {
+
+        // The first restart has no backoff, so the current log may be that of a container that has not failed yet. In that
+        // case the second request finds the container that has.
+        let current = self.api.logs(&pod.name_any(), &parameters).await;
+        let previous = self.api.logs(&pod.name_any(), &LogParams { previous: true, ..parameters }).await;
+        if let Ok(log) = previous.or(current) {
             log.lines().for_each(print_hint);
         }
     }

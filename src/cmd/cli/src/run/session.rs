@@ -28,6 +28,8 @@ use crate::{
 
 /// How long a failure waits for the last log lines. The streams of healthy Pods never end.
 const FAILURE_LOGS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same with `--detach`, whose log requests end unless the node is unreachable.
+const FAILURE_TAIL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection to the cluster, and the state that outlives one rollout.
 pub struct Session<'a> {
@@ -221,7 +223,8 @@ impl<'a> Session<'a> {
                 Ok(Flow::Continue)
             }
             Status::Failed(description) => {
-                let _ = timeout(FAILURE_LOGS_TIMEOUT, self.finish_logs(&pods)).await;
+                let limit = if self.options.detach { FAILURE_TAIL_TIMEOUT } else { FAILURE_LOGS_TIMEOUT };
+                let _ = timeout(limit, self.finish_logs(&pods)).await;
                 Err(RunError::RolloutFailed { name: self.target.name.clone(), description }.into())
             }
         }
