@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use api_client::Reflector;
+use component_base::Backoff;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::{
@@ -16,16 +17,17 @@ use kube::{
 use serde_json::json;
 
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 
 /// Adds the label whenever the Node `name` exists without it.
 pub async fn maintain(client: Client, name: String) {
     let nodes = Api::all(client);
+    let mut backoff = RETRY_BACKOFF;
     loop {
         if let Err(error) = watch_and_label(&nodes, &name).await {
             tracing::debug!(%error, node = name, "failed to label the control plane node; retrying");
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        backoff.wait().await;
     }
 }
 
