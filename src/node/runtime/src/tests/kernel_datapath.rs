@@ -291,6 +291,33 @@ fn exhausted_blocks_wait_for_another_block_or_a_released_ip() {
 }
 
 #[test]
+fn ips_of_a_former_block_are_routed_only_until_their_pods_stop() {
+    test_support::require_root!();
+    in_namespace(async || {
+        let node = Node::start_with(kernel(BLOCKS)).await;
+        let linux = node.linux_server("10.32.0.2").await;
+        let (wasm, _) = node.sandbox("wasm").await;
+        node.run(&wasm, container("web", &node.image("probe-http").await, &[])).await;
+        let is_unrouted = |ipv4: &str, ipv6: &str| {
+            shell(&format!("ip -4 route show table all root {ipv4}; ip -6 route show table all root {ipv6}")).is_empty()
+        };
+
+        node.set_pod_cidr("10.32.1.0/24,fd00:1::/64").await.expect("the update succeeds");
+        assert!(!is_unrouted("10.32.0.2/32", "fd00::2/128"));
+
+        node.stop_sandbox(&linux).await;
+        until("the Linux Pod has no routes", || async { is_unrouted("10.32.0.2/32", "fd00::2/128").then_some(()) })
+            .await;
+        for running in ["10.32.0.3:8080", "[fd00::3]:8080"] {
+            assert_eq!(get(address(running), "/").await, probe_response(), "{running}");
+        }
+
+        node.stop_sandbox(&wasm).await;
+        until("the blocks have no routes", || async { is_unrouted("10.32.0.0/24", "fd00::/64").then_some(()) }).await;
+    });
+}
+
+#[test]
 fn host_ports_are_translated_relayed_on_loopback_and_checked_for_collisions() {
     test_support::require_root!();
     in_namespace(async || {

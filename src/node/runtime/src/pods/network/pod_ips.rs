@@ -177,7 +177,7 @@ impl Pods {
         }
     }
 
-    /// Deletes the conntrack entries of stopped sandboxes and then releases their IPs. Never returns.
+    /// Deletes the conntrack entries of stopped sandboxes and then releases their IPs and host routes. Never returns.
     pub(super) async fn release_lingering_ips(&self) {
         loop {
             self.ips.has_lingering.notified().await;
@@ -196,7 +196,15 @@ impl Pods {
             }
 
             let mut ipam = self.ips.ipam.lock();
+            let outside_blocks = ipam.outside_blocks();
             ids.iter().for_each(|id| ipam.release(id));
+
+            // An IP of a former block has a host route, which would shadow the route to the block's new node.
+            if ipam.outside_blocks() != outside_blocks
+                && let Err(error) = self.datapath.route(&ipam)
+            {
+                tracing::warn!(%error, "failed to delete the routes of released Pod IPs");
+            }
             self.ips.capacity_grew.notify_waiters();
         }
     }
