@@ -21,7 +21,7 @@ use kube::{
     config::{KubeConfigOptions, Kubeconfig},
     runtime::watcher::{self, Event},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Runtime;
 
@@ -53,6 +53,28 @@ impl Servers {
     /// Restores with the first server's key.
     fn restore(&self, server: usize, file: &Path) -> Output {
         self.subcommand(server, &["snapshot", "restore", text(file), "--key-file", text(&self.key_file(0))])
+    }
+
+    fn keyring(&self, server: usize) -> Value {
+        let json = fs::read(self.data(server).join("server/pki/keyring.json")).expect("read keyring");
+        serde_json::from_slice(&json).expect("valid JSON")
+    }
+
+    /// Waits until a server has saved a snapshot with its current CAs and service account keys, and returns the file.
+    fn wait_for_snapshot_of_keyring(&self, server: usize) -> PathBuf {
+        let version = self.keyring(server)["version"].as_u64().expect("a version");
+        let pki_version = |path: &Path| {
+            let bytes = fs::read(path).ok()?;
+            let header: Value = serde_json::from_slice(bytes.split(|byte| *byte == b'\n').nth(1)?).ok()?;
+            header["pkiVersion"].as_u64()
+        };
+
+        self.poll(|| {
+            let entries = fs::read_dir(self.data(server).join("snapshots")).map_err(|error| error.to_string())?;
+            let mut paths = entries.flatten().map(|entry| entry.path());
+            let found = paths.find(|path| text(path).ends_with(".snapshot") && pki_version(path) == Some(version));
+            found.ok_or_else(|| format!("server {server} has no snapshot of PKI version {version}"))
+        })
     }
 }
 
@@ -300,6 +322,44 @@ fn running_node_follows_a_restore_of_pods_images_and_key_value_data() {
 
     cluster.apply(&counter_pod("pulled", &pushed));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/pulled");
+}
+
+#[test]
+fn each_step_of_a_certificate_rotation_triggers_a_snapshot_on_every_server() {
+    let mut servers = Servers::form(0);
+    servers.arguments.push("--snapshot-interval=12h".to_owned());
+    servers.grow_to(3);
+    servers.wait_for_snapshot_of_keyring(0);
+
+    for step in ["--ca", "--service-account-key", "--finish --force"] {
+        let arguments = Vec::from_iter(["certificate", "rotate"].into_iter().chain(step.split(' ')));
+        succeeded(servers.subcommand(0, &arguments));
+        for server in 0..3 {
+            servers.wait_for_snapshot_of_keyring(server);
+        }
+    }
+}
+
+#[test]
+fn snapshot_of_a_missed_ca_rotation_is_saved_at_startup() {
+    let mut servers = Servers::form(0);
+    servers.arguments.push("--snapshot-interval=12h".to_owned());
+    servers.grow_to(1);
+    servers.wait_for_snapshot_of_keyring(0);
+    servers.kill(0);
+
+    let schedule = std::mem::take(&mut servers.arguments);
+    servers.start(0, None);
+    succeeded(servers.subcommand(0, &["certificate", "rotate", "--ca"]));
+    servers.kill(0);
+
+    servers.arguments = schedule;
+    servers.start(0, None);
+    let file = servers.wait_for_snapshot_of_keyring(0);
+    servers.kill(0);
+
+    succeeded(servers.restore(1, &file));
+    assert_eq!(servers.keyring(1), servers.keyring(0));
 }
 
 /// `scripts/sample-store.sh` wrote the sample, which must never be regenerated.

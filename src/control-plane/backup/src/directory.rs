@@ -47,9 +47,11 @@ pub fn list(path: &Path) -> Result<Vec<Entry>, SnapshotError> {
     let mut paths = paths.map_err(SnapshotError::file("list", path))?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
 
-    // Revisions increase even on a host whose clock is wrong.
+    // Revisions and PKI versions increase even on a host whose clock is wrong.
     let mut entries: Vec<Entry> = paths.into_iter().map(Entry::read).collect();
-    entries.sort_by_key(|entry| entry.header.as_ref().ok().map(|header| (header.revision, header.created)));
+    entries.sort_by_key(|entry| {
+        entry.header.as_ref().ok().map(|header| (header.revision, header.pki_version, header.created))
+    });
     Ok(entries)
 }
 

@@ -53,6 +53,9 @@ pub struct Header {
     pub store_format: u32,
     /// The key that encrypts the snapshot.
     pub key: KeyId,
+    /// The version of the CAs and service account keys, or 0 if the snapshot does not record it.
+    #[serde(default)]
+    pub pki_version: u64,
     /// The number of the registry's files that were left out, because no reachable server had them.
     pub missing_blobs: usize,
 }
@@ -262,7 +265,7 @@ mod tests {
         entropy.fill(&mut content);
 
         let created = Timestamp::UNIX_EPOCH;
-        let header = Header { created, revision: 7, store_format: 3, key: key.id(), missing_blobs: 0 };
+        let header = Header { created, revision: 7, store_format: 3, key: key.id(), pki_version: 1, missing_blobs: 0 };
         let metadata = Metadata {
             pki: BTreeMap::new(),
             encryption_keys: String::new(),

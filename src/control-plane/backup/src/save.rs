@@ -1,8 +1,8 @@
 //! Takes a snapshot of the running server. It blocks neither reads nor writes.
 
-use std::{io::Write, path::PathBuf, sync::Arc};
+use std::{io::Write, sync::Arc};
 
-use cluster_pki::key_files;
+use cluster_pki::Pki;
 use component_base::{SharedClock, SharedEntropy};
 use encryption::Key;
 use futures::TryStreamExt;
@@ -25,8 +25,8 @@ pub struct Source {
     pub encryption: Arc<Encryption>,
     /// The cluster registry, for its blobs.
     pub registry: Arc<Registry>,
-    /// The directory of the CAs.
-    pub pki_dir: PathBuf,
+    /// The CAs and service account keys.
+    pub pki: Arc<Pki>,
     /// The network configuration, which [`Restore::run`](crate::Restore::run) passes back to the server.
     pub network: serde_json::Value,
     /// The wall clock, for the time of a snapshot.
@@ -62,12 +62,13 @@ impl Source {
             "the cluster has no encryption key until all servers are upgraded; see `coracle encryption status`",
         ))?;
         let blobs = self.registry.export(revision).await?;
+        let (pki_version, pki) = self.pki.read_key_files()?;
 
         let store_format = DataDir::FORMAT;
         let missing_blobs = blobs.missing;
-        let header = Header { created, revision, store_format, key: key.id(), missing_blobs };
+        let header = Header { created, revision, store_format, key: key.id(), pki_version, missing_blobs };
         let metadata = Metadata {
-            pki: key_files::read(&self.pki_dir)?,
+            pki,
             encryption_keys: keys.encode(),
             network: self.network.clone(),
             members: self.store.members(),

@@ -1,7 +1,8 @@
-//! Saves snapshots at an interval, and deletes the oldest.
+//! Saves snapshots at an interval and after rotations, and deletes the oldest.
 //!
 //! The directory is the only state: the next snapshot is due one interval after the newest one. A host that is rarely
 //! on for a whole interval therefore still takes snapshots, and one that restarts often takes no more than usual.
+//! A snapshot is due at once if the newest one has other keys than the server, even if they changed before it started.
 
 use std::{
     fs,
@@ -84,15 +85,19 @@ impl Files {
     async fn wait_until_due(&self, source: &Source) {
         loop {
             let jump = source.clock.jump();
+            let mut pki_changes = source.pki.subscribe();
             let revision = source.store.revision();
             let files = self.clone();
             // If the directory is unusable, saving reports it.
             let Ok(Some((_, newest))) = spawn_blocking(move || files.list().ok()?.pop()).await else { return };
 
-            let delay = delay(&newest, source.encryption.active_key(), source.clock.now(), self.schedule.interval);
+            let active_key = source.encryption.active_key();
+            let pki_version = source.pki.keyring().version();
+            let delay = delay(&newest, active_key, pki_version, source.clock.now(), self.schedule.interval);
             tokio::select! {
                 () = sleep(delay) => return,
                 () = jump => {}
+                Ok(()) = pki_changes.changed() => {}
                 () = source.encryption.wait_for_change(revision) => {}
             }
         }
@@ -134,9 +139,14 @@ impl Files {
 }
 
 /// Returns the time until the snapshot after `newest` is due.
-fn delay(newest: &Header, active_key: Option<KeyId>, now: Timestamp, interval: Duration) -> Duration {
+fn delay(newest: &Header, active_key: Option<KeyId>, pki_version: u64, now: Timestamp, interval: Duration) -> Duration {
     // A rotation erases the key of the earlier snapshots.
     if active_key.is_some_and(|key| key != newest.key) {
+        return Duration::ZERO;
+    }
+
+    // Restoring earlier CAs or service account keys would invalidate the credentials that were issued since.
+    if pki_version != newest.pki_version {
         return Duration::ZERO;
     }
 
@@ -185,11 +195,12 @@ mod tests {
     fn snapshot_is_due_after_the_interval_or_a_key_rotation() {
         let [key, other] = ["0000000000000001", "0000000000000002"].map(|id| id.parse::<KeyId>().unwrap());
         let at = |second| Timestamp::from_second(second).unwrap();
-        let newest = Header { created: at(1000), revision: 5, store_format: 3, key, missing_blobs: 0 };
-        let seconds = |key, now| delay(&newest, Some(key), at(now), Duration::from_secs(100)).as_secs();
+        let newest = Header { created: at(1000), revision: 5, store_format: 3, key, pki_version: 2, missing_blobs: 0 };
+        let seconds = |key, now| delay(&newest, Some(key), 2, at(now), Duration::from_secs(100)).as_secs();
 
         assert_eq!([seconds(key, 1000), seconds(key, 1030), seconds(key, 9000)], [100, 70, 0]);
         assert_eq!(seconds(other, 1030), 0);
+        assert_eq!(delay(&newest, Some(key), 3, at(1030), Duration::from_secs(100)), Duration::ZERO);
         assert_eq!(seconds(key, 0), 100, "a clock in the past neither stops snapshots nor takes one at each boot");
     }
 }

@@ -128,6 +128,15 @@ impl Pki {
         self.keyring.read().clone()
     }
 
+    /// Returns the keyring's version and its [`key_files`]. A concurrent rotation cannot mix the files of two versions.
+    ///
+    /// # Errors
+    /// Fails if a key file cannot be read.
+    pub fn read_key_files(&self) -> Result<(u64, BTreeMap<String, String>), key_files::KeyFilesError> {
+        let _installations = self.leaves.lock();
+        Ok((self.keyring().version(), key_files::read(&self.dir)?))
+    }
+
     /// Returns a verifier that follows the CA's rotations. `ca` must be one of [`KeyName::CAS`].
     pub fn trust(&self, ca: KeyName) -> Arc<TrustBundle> {
         self.trust[&ca].clone()
