@@ -1,10 +1,12 @@
 //! Networking helpers shared by the servers and proxies: listeners, connection limits, TCP and UDP relays, TLS configuration,
-//! one-shot HTTP requests and discovery of servers on the LAN.
+//! one-shot HTTP requests, detection of dead peers, and discovery of servers on the LAN.
 
 mod accept;
 mod coalesce;
 pub mod connections;
 pub mod http1;
+pub mod inherited;
+pub mod keepalive;
 pub mod lan_discovery;
 mod listen;
 mod relay;

@@ -7,6 +7,7 @@ use std::{
     io::{self, ErrorKind},
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use apimachinery::{addresses::is_cluster_address, status::Status};
@@ -16,13 +17,14 @@ use http::{Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Node;
-use net_utils::http1;
+use net_utils::{http1, keepalive::MonitoredStream};
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
+    time::timeout,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
@@ -30,6 +32,8 @@ use crate::{cacher::Cacher, core::Core, fail, keys};
 
 /// Default kubelet port, used if the Node does not report one.
 const DEFAULT_PORT: u16 = 10250;
+/// The kernel would retry a SYN to a dead host for about two minutes.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 type KubeletStream = TlsStream<Box<dyn Stream>>;
 
@@ -113,9 +117,14 @@ impl KubeletClient {
 }
 
 async fn connect_tcp(location: &Location) -> io::Result<Box<dyn Stream>> {
-    let tcp = TcpStream::connect((location.kubelet_ip.as_deref().unwrap_or(&location.host), location.port)).await?;
+    connect_host(location.kubelet_ip.as_deref().unwrap_or(&location.host), location.port).await
+}
+
+/// Opens a connection that fails once `host` is dead.
+async fn connect_host(host: &str, port: u16) -> io::Result<Box<dyn Stream>> {
+    let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await??;
     let _ = tcp.set_nodelay(true);
-    Ok(Box::new(tcp))
+    Ok(Box::new(MonitoredStream::new(tcp)?))
 }
 
 async fn handshake(tls: &TlsConnector, transport: Box<dyn Stream>, location: &Location) -> io::Result<KubeletStream> {
@@ -175,8 +184,7 @@ pub enum DialError {
 pub async fn dial(core: &Core, backend: &Backend) -> Result<Box<dyn Stream>, DialError> {
     let Backend { host, port, node } = backend;
     let Some((node, ip)) = node.as_ref().zip(host.parse().ok()).filter(|(node, ip)| is_pod_ip(core, node, *ip)) else {
-        let stream = TcpStream::connect((host.as_str(), *port)).await?;
-        return Ok(Box::new(stream));
+        return Ok(connect_host(host, *port).await?);
     };
 
     let location = locate(core, node)?;
@@ -206,6 +214,7 @@ fn dial_error(error: &std::io::Error) -> String {
         ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
         ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
         ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
+        ErrorKind::TimedOut => "i/o timeout".to_owned(),
         _ => error.to_string(),
     }
 }
