@@ -102,6 +102,11 @@ impl Process {
         Ok(Self { pid: Pid::from_raw(pid), started, log: log.to_owned(), ready: ready_receiver, exited, exit_allowed })
     }
 
+    /// The process ID.
+    pub fn id(&self) -> u32 {
+        self.pid.as_raw().unsigned_abs()
+    }
+
     /// Sends a signal, unless the process has exited.
     pub fn signal(&self, signal: Signal) {
         if self.is_running() {
@@ -132,6 +137,20 @@ impl Process {
             // A process that has just started has no SIGTERM handler yet and dies of the signal.
             Exit::Status(status) if status.success() || status.signal() == Some(Signal::SIGTERM as i32) => Ok(()),
             exit => Err(ProcessError::UncleanExit { exit, log: self.log_end() }),
+        }
+    }
+
+    /// Sends SIGHUP and waits for the process to print its ready line again.
+    ///
+    /// # Errors
+    /// Returns the tail of the log if the process closes its stdout first or `deadline` passes.
+    pub async fn reload_within(&self, deadline: Duration) -> Result<(), ProcessError> {
+        let mut ready = self.ready.clone();
+        ready.mark_unchanged();
+        self.signal(Signal::SIGHUP);
+        match timeout(deadline, ready.changed()).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(ProcessError::NotReady { deadline, log: self.log_end() }),
         }
     }
 

@@ -5,6 +5,7 @@
 //! size-limited `tmpfs`. An `LD_PRELOAD` library (`shim.c`) shifts the clock and delays fsync, because time namespaces
 //! cover only the monotonic clocks and not every kernel has a delaying block device.
 
+mod cgroups;
 pub mod conditions;
 pub mod disk;
 pub mod namespaces;
@@ -30,7 +31,7 @@ use conditions::Conditions;
 use namespaces::Network;
 use switch::{Port, Switch};
 
-/// The switch port of the clients, which run in this process's network namespace.
+/// The switch port of the clients, which run in the network namespace of the thread that created the machines.
 pub const CLIENTS: Port = 100;
 /// The prefix of all MAC addresses. The last byte is the switch port.
 const MAC_PREFIX: [u8; 5] = [2, 0, 0, 0, 0];

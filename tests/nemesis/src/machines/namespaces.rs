@@ -66,12 +66,12 @@ fn enter<A: AsRef<OsStr>>(user_flags: &[&str], arguments: impl IntoIterator<Item
 pub struct Network(OwnedFd);
 
 impl Network {
-    /// Opens this process's network namespace.
+    /// Opens the calling thread's network namespace.
     ///
     /// # Errors
     /// Fails if `/proc` is not mounted.
     pub fn own() -> io::Result<Self> {
-        Ok(Self(File::open("/proc/self/ns/net")?.into()))
+        Ok(Self(File::open("/proc/thread-self/ns/net")?.into()))
     }
 
     /// Opens another process's network namespace.

@@ -1,6 +1,6 @@
 //! Kills processes that the nemesis did not spawn itself, such as a container runtime.
 //!
-//! A process belongs to a machine if it is in the machine's network namespace.
+//! A process belongs to a machine if it is in the machine's network namespace, or in a cgroup of its runtime.
 
 use std::{fs, io, os::unix::fs::MetadataExt, time::Duration};
 
@@ -9,7 +9,7 @@ use nix::{
     unistd::Pid,
 };
 
-use super::{Machine, conditions::Condition};
+use super::{Machine, cgroups::Cgroups, conditions::Condition};
 
 /// Polling interval for the exit of a process that is not a child.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -26,7 +26,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Kills every process on the machine, and removes the mounts that they have made on its disk.
+    /// Kills every process on the machine, and removes their cgroups and the mounts that they have made on its disk.
     ///
     /// # Errors
     /// Fails if `/proc` cannot be read or an unmount fails.
@@ -41,6 +41,7 @@ impl Machine {
             kill_and_wait(&processes).await;
         }
 
+        Cgroups::of_disk(&self.disk)?.remove();
         for entry in fs::read_dir(&self.disk)? {
             mount_utils::mounts::unmount_under(&entry?.path())?;
         }
@@ -49,12 +50,14 @@ impl Machine {
 
     fn processes(&self) -> io::Result<Vec<Pid>> {
         let network = fs::metadata(self.network.path())?.ino();
+        let cgroups = Cgroups::of_disk(&self.disk)?;
         let mut processes = Vec::new();
         for entry in fs::read_dir("/proc")? {
             let entry = entry?;
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
             // A process that has exited has no namespace.
-            if fs::metadata(entry.path().join("ns/net")).is_ok_and(|namespace| namespace.ino() == network) {
+            let Ok(namespace) = fs::metadata(entry.path().join("ns/net")) else { continue };
+            if namespace.ino() == network || cgroups.contains(pid) {
                 processes.push(Pid::from_raw(pid));
             }
         }

@@ -35,6 +35,8 @@ pub type Port = u8;
 const MAX_FRAME: usize = super::MTU + 64;
 /// The receive buffer size of a port, in bytes.
 const RECEIVE_BUFFER: usize = 4 << 20;
+const BROADCAST: [u8; 6] = [0xff; 6];
+const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 
 /// A delayed frame: delivery time, sequence number, destination and bytes.
 type DelayedFrame = (Instant, u64, Port, Vec<u8>);
@@ -100,11 +102,14 @@ pub fn socket_on(device: &str) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// The destination port, which is the last byte of the MAC address. Broadcasts are dropped, because the ARP entries are
-/// static.
-fn destination(frame: &[u8]) -> Option<Port> {
-    let address = frame.get(..6)?;
-    (address[..5] == super::MAC_PREFIX).then_some(address[5])
+/// Whether a frame goes to `port`, which is the last byte of a MAC address. The only broadcasts that pass are ARP's,
+/// which a virtual IP needs. The machines' own ARP entries are static.
+fn is_addressed_to(frame: &[u8], port: Port) -> bool {
+    let Some(header) = frame.get(..14) else { return false };
+    if header[..6] == BROADCAST {
+        return header[12..] == ETHERTYPE_ARP;
+    }
+    header[..5] == super::MAC_PREFIX && header[5] == port
 }
 
 /// Forwards the frames that arrive on one port until an error occurs, and returns the error.
@@ -126,22 +131,23 @@ fn forward(ports: &[(Port, OwnedFd)], index: usize, rules: &Rules, delayed: &Sen
         }
 
         let frame = &buffer[..length];
-        let Some(to) = destination(frame) else { continue };
-        let link = rules.between(*from, to);
-        if link.loss > 0.0 && random.random_bool(link.loss.min(1.0)) {
-            continue;
-        }
+        for to in ports.iter().map(|(port, _)| *port).filter(|port| port != from && is_addressed_to(frame, *port)) {
+            let link = rules.between(*from, to);
+            if link.loss > 0.0 && random.random_bool(link.loss.min(1.0)) {
+                continue;
+            }
 
-        if link.delay.is_zero() {
-            transmit(ports, to, frame);
-            continue;
-        }
+            if link.delay.is_zero() {
+                transmit(ports, to, frame);
+                continue;
+            }
 
-        let least = link.delay.saturating_sub(link.jitter);
-        let due = Instant::now() + random.random_range(least..=link.delay + link.jitter);
-        sequence += 1;
-        if delayed.send((due, sequence, to, frame.to_vec())).is_err() {
-            return "the thread that delivers delayed frames exited".to_owned();
+            let least = link.delay.saturating_sub(link.jitter);
+            let due = Instant::now() + random.random_range(least..=link.delay + link.jitter);
+            sequence += 1;
+            if delayed.send((due, sequence, to, frame.to_vec())).is_err() {
+                return "the thread that delivers delayed frames exited".to_owned();
+            }
         }
     }
 }
@@ -169,5 +175,23 @@ fn deliver_delayed(ports: &[(Port, OwnedFd)], arriving: &mpsc::Receiver<DelayedF
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_arp_broadcasts_are_flooded() {
+        let ipv4 = [0x08, 0x00];
+        let reached = |destination: [u8; 6], ethertype: [u8; 2]| {
+            let frame = [&destination[..], &[0; 6], &ethertype].concat();
+            [1, 2].map(|port| is_addressed_to(&frame, port))
+        };
+
+        assert_eq!(reached(BROADCAST, ETHERTYPE_ARP), [true, true]);
+        assert_eq!(reached(BROADCAST, ipv4), [false, false]);
+        assert_eq!(reached([2, 0, 0, 0, 0, 2], ipv4), [false, true]);
     }
 }
