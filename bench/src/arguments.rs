@@ -5,7 +5,7 @@ use std::{fmt, ops::RangeInclusive, path::PathBuf};
 use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum, builder::RangedU64ValueParser, parser::ValueSource};
 use tempfile::TempDir;
 
-use crate::{components::MAX_COMPONENTS, error::BenchError};
+use crate::{components::MAX_COMPONENTS, error::BenchError, healing::Scenario};
 
 /// A benchmark. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -48,6 +48,10 @@ pub enum Benchmark {
     Start,
     /// Time from killing the leader of three servers to the next acknowledged write
     Failover,
+    /// Failed requests and recovery times when one of three nodes fails, stops or is upgraded
+    Healing,
+    /// Pods that are replaced although no node fails, with CPU load, packet loss, delay and paused servers
+    FalseAlarms,
     /// The store through its etcd API, compared with etcd
     Store,
     /// Linux containers through CRI, compared with containerd and crun
@@ -114,7 +118,7 @@ pub struct Arguments {
     /// Pod counts for `pods`
     #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', value_name = "COUNT,...", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     pub pods: Vec<usize>,
-    /// Number of Pods for `density`, ten per Service
+    /// Number of Pods for `density` and the `runtime-crash` scenario, ten per Service
     #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     pub density_pods: usize,
     /// Number of components for `components`
@@ -156,6 +160,22 @@ pub struct Arguments {
     /// Manifest that `crds` applies. Defaults to 408 generated CRDs
     #[arg(long, value_name = "FILE", help_heading = "Sizes")]
     pub crd_manifest: Option<PathBuf>,
+
+    /// Scenarios of `healing`. Defaults to all
+    #[arg(long, value_delimiter = ',', value_name = "NAME,...", help_heading = "Faults")]
+    pub scenarios: Vec<Scenario>,
+    /// Output of the `plot` scenario
+    #[arg(long, default_value = "docs/reference/healing.svg", value_name = "FILE", help_heading = "Faults")]
+    pub healing_plot: PathBuf,
+    /// Duration of `false-alarms`
+    #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Faults")]
+    pub false_alarm_seconds: u64,
+    /// Delay between nodes in `false-alarms`, in each direction
+    #[arg(long, default_value_t = 300, value_name = "MILLISECONDS", help_heading = "Faults")]
+    pub delay_ms: u16,
+    /// Do not saturate the CPUs in `false-alarms`
+    #[arg(long, help_heading = "Faults")]
+    pub no_cpu_load: bool,
 
     /// The `hello-http` component. The other guests are in the same directory
     #[arg(

@@ -40,6 +40,8 @@ const KUBECTL_RUNS: usize = 3;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// After this many failed requests, a Pod's IP is read again.
 const RETRIES_PER_IP: usize = 50;
+/// The agent restarts a runtime without backoff once it has run this long.
+const STABLE_UPTIME: Duration = Duration::from_secs(10);
 
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     with_new_cluster(arguments, async |cluster| measure_on(arguments, cluster, report).await)
@@ -77,10 +79,7 @@ async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Repor
 
     cluster.processes.until_idle().await;
     progress("density: killing the runtime");
-    let runtime =
-        cluster.processes.runtime().ok_or_else(|| BenchError::Other("failed to find the runtime".to_owned()))?;
-    let killed = Instant::now();
-    command::signal(runtime, Signal::KILL)?;
+    let killed = kill_runtime(cluster)?;
     request_pods(cluster, &pods, arguments.port).await?;
     report.record(name("runtime killed to a response from every Pod"), "s", killed.elapsed().as_secs_f64());
     request_services(&services).await?;
@@ -99,6 +98,43 @@ async fn measure_on(arguments: &Arguments, cluster: &Cluster, report: &mut Repor
     report.record(name("memory after deletion, above the start, runtime only"), "MB", runtime_memory / 1e6);
     report.record(name("429 responses"), "", cluster.throttled_requests().await?);
     Ok(())
+}
+
+/// Repeats only the crash of the runtime, for `bench healing`.
+pub async fn measure_crashes(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
+    let count = arguments.density_pods;
+    let name = |what: &str| format!("runtime-crash, {count} Pods: {what}");
+    cluster.import(&arguments.guest, &arguments.image).await?;
+    tokio::try_join!(deploy(arguments, cluster), cluster.ready(APP, count))?;
+
+    let mut baselines = Vec::new();
+    let mut recoveries = Vec::new();
+    for round in 1..=arguments.rounds() {
+        tokio::time::sleep(STABLE_UPTIME).await;
+        let pods = cluster.ready(APP, count).await?;
+        let started = Instant::now();
+        request_pods(cluster, &pods, arguments.port).await?;
+        baselines.push(started.elapsed().as_secs_f64());
+
+        let killed = kill_runtime(cluster)?;
+        request_pods(cluster, &pods, arguments.port).await?;
+        let seconds = killed.elapsed().as_secs_f64();
+        progress(&format!("runtime-crash: round {round}: {seconds:.2} s"));
+        recoveries.push(seconds);
+    }
+
+    report.record_rounds(name("every Pod has responded after"), "s", &recoveries);
+    report.record_rounds(name("the same requests without a crash"), "s", &baselines);
+    Ok(())
+}
+
+/// Returns the time of the signal.
+fn kill_runtime(cluster: &Cluster) -> Result<Instant, BenchError> {
+    let runtime =
+        cluster.processes.runtime().ok_or_else(|| BenchError::Other("failed to find the runtime".to_owned()))?;
+    let killed = Instant::now();
+    command::signal(runtime, Signal::KILL)?;
+    Ok(killed)
 }
 
 /// Creates the Deployments and their Services, and returns the Services' addresses.

@@ -30,6 +30,9 @@ pub enum BenchError {
         /// The OS error.
         source: io::Error,
     },
+    /// A node's process did not start or stop as expected.
+    #[error(transparent)]
+    Process(#[from] nemesis::process::ProcessError),
     /// A response or manifest has an unexpected shape.
     #[error("failed to convert JSON: {0}")]
     Json(#[from] serde_json::Error),

@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_micros(250);
 #[derive(Debug)]
 pub struct Response {
     pub status: u16,
-    body: Bytes,
+    pub body: Bytes,
 }
 
 impl Response {
@@ -40,8 +40,8 @@ async fn connect(address: SocketAddr) -> io::Result<Connection> {
     Ok(sender)
 }
 
-async fn send(connection: &mut Connection, address: SocketAddr, path: &str) -> io::Result<Response> {
-    let request = Request::get(path).header("host", address.to_string()).body(Empty::new());
+async fn send(connection: &mut Connection, host: &str, path: &str) -> io::Result<Response> {
+    let request = Request::get(path).header("host", host).body(Empty::new());
     connection.ready().await.map_err(io::Error::other)?;
     let response = connection.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
     let status = response.status().as_u16();
@@ -50,7 +50,12 @@ async fn send(connection: &mut Connection, address: SocketAddr, path: &str) -> i
 
 /// Sends one GET on a new connection.
 pub async fn get(address: SocketAddr, path: &str) -> io::Result<Response> {
-    send(&mut connect(address).await?, address, path).await
+    get_from_host(address, &address.to_string(), path).await
+}
+
+/// Like [`get`], with `host` in the Host header.
+pub async fn get_from_host(address: SocketAddr, host: &str, path: &str) -> io::Result<Response> {
+    send(&mut connect(address).await?, host, path).await
 }
 
 /// Sends one GET, and fails unless the response is a 200 whose body contains `text`.
@@ -93,9 +98,10 @@ pub async fn run(
     let clients = (0..connections).map(|_| {
         tokio::spawn(async move {
             let mut connection = connect(address).await?;
+            let host = address.to_string();
             let mut requests = 0_u32;
             while started.elapsed() < duration {
-                let status = send(&mut connection, address, path).await?.status;
+                let status = send(&mut connection, &host, path).await?.status;
                 if status != 200 {
                     return Err(io::Error::other(format!("unexpected status {status}")));
                 }

@@ -24,6 +24,7 @@ mod density;
 mod error;
 mod failover;
 mod first_answer;
+mod healing;
 mod idle;
 mod keyvalue;
 mod load;
@@ -55,6 +56,13 @@ use crate::{
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_command_line();
+    if let Some(result) = healing::sandbox::delegate(&arguments.benchmarks) {
+        return result.unwrap_or_else(|error| {
+            progress(&format!("bench: {error}"));
+            ExitCode::FAILURE
+        });
+    }
+
     // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 
@@ -104,6 +112,8 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::ControlPlane => control_plane::measure(arguments, report),
         Benchmark::Crds => crds::measure(arguments, report),
         Benchmark::Network => network::measure(arguments, report),
+        Benchmark::Healing => healing::measure(arguments, report),
+        Benchmark::FalseAlarms => healing::false_alarms::measure(arguments, report),
         Benchmark::Size => block_on(size::measure(arguments, report)),
         Benchmark::Start => block_on(start::measure(arguments, report)),
         Benchmark::Failover => block_on(failover::measure(arguments, report)),

@@ -1,7 +1,7 @@
 //! Benchmark results, printed as a table and saved as JSON.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -20,6 +20,8 @@ struct Measurement {
     value: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     p99: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    worst: Option<f64>,
     samples: usize,
 }
 
@@ -28,6 +30,8 @@ struct Measurement {
 pub struct Report {
     machine: Value,
     dir: PathBuf,
+    /// The result file, once it exists.
+    file: Option<PathBuf>,
     figures: Vec<Measurement>,
 }
 
@@ -60,12 +64,12 @@ pub fn p99(times: &[Duration]) -> f64 {
 impl Report {
     /// Creates an empty report for the host described by `machine`, to be saved in `dir`.
     pub fn new(machine: Value, dir: &Path) -> Self {
-        Self { machine, dir: dir.to_owned(), figures: Vec::new() }
+        Self { machine, dir: dir.to_owned(), file: None, figures: Vec::new() }
     }
 
     /// Records a single value.
     pub fn record(&mut self, what: impl Into<String>, unit: &'static str, value: f64) {
-        self.figures.push(Measurement { what: what.into(), unit, value, p99: None, samples: 1 });
+        self.figures.push(Measurement { what: what.into(), unit, value, p99: None, worst: None, samples: 1 });
     }
 
     /// Records the median and p99 of latency samples, in milliseconds.
@@ -76,9 +80,17 @@ impl Report {
             unit: "ms",
             value: quantile(&sorted, 0.5),
             p99: Some(quantile(&sorted, 0.99)),
+            worst: None,
             samples: sorted.len(),
         };
         self.figures.push(figure);
+    }
+
+    /// Records the median and the maximum of one value per round.
+    pub fn record_rounds(&mut self, what: impl Into<String>, unit: &'static str, values: &[f64]) {
+        let value = median(values.iter().copied());
+        let worst = values.iter().copied().reduce(f64::max);
+        self.figures.push(Measurement { what: what.into(), unit, value, p99: None, worst, samples: values.len() });
     }
 
     /// Prints the table.
@@ -89,25 +101,38 @@ impl Report {
         }
 
         let width = self.figures.iter().map(|figure| figure.what.len()).max().unwrap_or_default();
-        println!("{:width$}  {:>12}  {:>10}  {:11}  samples", "figure", "median", "p99", "unit");
-        for Measurement { what, unit, value, p99, samples } in &self.figures {
-            let p99 = p99.map(|p99| format!("{p99:.2}")).unwrap_or_default();
-            println!("{what:width$}  {value:>12.2}  {p99:>10}  {unit:11}  {samples}");
+        println!("{:width$}  {:>12}  {:>10}  {:>10}  {:11}  samples", "figure", "median", "p99", "worst", "unit");
+        for Measurement { what, unit, value, p99, worst, samples } in &self.figures {
+            let [p99, worst] = [p99, worst].map(|cell| cell.map(|value| format!("{value:.2}")).unwrap_or_default());
+            println!("{what:width$}  {value:>12.2}  {p99:>10}  {worst:>10}  {unit:11}  {samples}");
         }
     }
 
     /// Saves the figures so far, in a file that is named by the time of the run.
-    pub fn save(&self) -> Result<(), BenchError> {
+    pub fn save(&mut self) -> Result<(), BenchError> {
         if self.figures.is_empty() {
             return Ok(());
         }
 
-        let dir = &self.dir;
-        fs::create_dir_all(dir).map_err(BenchError::file(dir))?;
-        let time = self.machine["time"].as_str().unwrap_or("unknown").replace(':', "-");
-        let path = dir.join(format!("{time}.json"));
+        let path = self.file.clone().map_or_else(|| self.create_file(), Ok).map_err(BenchError::file(&self.dir))?;
+        self.file = Some(path.clone());
         let document = json!({"machine": self.machine, "figures": self.figures});
         fs::write(&path, format!("{document:#}\n")).map_err(BenchError::file(&path))
+    }
+
+    /// Runs that start in the same second get numbered files.
+    fn create_file(&self) -> io::Result<PathBuf> {
+        fs::create_dir_all(&self.dir)?;
+        let time = self.machine["time"].as_str().unwrap_or("unknown").replace(':', "-");
+        let mut path = self.dir.join(format!("{time}.json"));
+        let mut number = 1;
+        loop {
+            match fs::File::create_new(&path) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
+                result => return result.map(|_| path),
+            }
+            path = self.dir.join(format!("{time}-{number}.json"));
+        }
     }
 }
 
@@ -120,6 +145,18 @@ pub fn progress(text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn simultaneous_runs_get_one_result_file_each() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        for _ in 0..2 {
+            let mut report = Report::new(Value::Null, dir.path());
+            report.record_rounds("t", "s", &[1.0]);
+            report.save().expect("the file is created");
+            report.save().expect("the file is updated");
+        }
+        assert_eq!(fs::read_dir(dir.path()).expect("the directory exists").count(), 2);
+    }
 
     #[test]
     fn latencies_report_median_and_p99() {

@@ -78,7 +78,7 @@ pub fn with_any_cluster(
 }
 
 /// The runtime has one thread, so that the client takes at most one core from the cluster.
-fn on_new_thread(work: impl AsyncFnOnce() -> Result<(), BenchError> + Send) -> Result<(), BenchError> {
+pub fn on_new_thread(work: impl AsyncFnOnce() -> Result<(), BenchError> + Send) -> Result<(), BenchError> {
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(BenchError::file("the async runtime"))?.block_on(work())

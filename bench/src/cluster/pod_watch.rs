@@ -22,9 +22,10 @@ pub struct PodSummary {
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Metadata {
     name: String,
+    deletion_timestamp: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -61,7 +62,20 @@ impl PodSummary {
     }
 
     pub fn is_ready(&self) -> bool {
-        self.status.conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True")
+        self.has_condition("Ready")
+    }
+
+    /// Whether an extra Pod was requested because this one's node failed.
+    pub fn is_replaced(&self) -> bool {
+        self.has_condition("coracle.dev/Replaced")
+    }
+
+    pub fn is_terminating(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+    }
+
+    fn has_condition(&self, name: &str) -> bool {
+        self.status.conditions.iter().any(|condition| condition.r#type == name && condition.status == "True")
     }
 }
 

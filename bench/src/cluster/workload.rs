@@ -53,6 +53,11 @@ impl Workload {
         self
     }
 
+    pub fn grace_period(mut self, seconds: u32) -> Self {
+        self.template["spec"]["terminationGracePeriodSeconds"] = seconds.into();
+        self
+    }
+
     /// Sets a field of the container.
     pub fn container(mut self, field: &str, value: Value) -> Self {
         self.template["spec"]["containers"][0][field] = value;

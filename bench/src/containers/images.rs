@@ -95,25 +95,46 @@ impl Content {
     }
 
     fn add_image(&mut self, image: &str, layers: &[Vec<u8>]) -> io::Result<()> {
-        let diff_ids: Vec<String> = layers.iter().map(|layer| digest(layer)).collect();
         let descriptors = layers.iter().map(|layer| {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             io::copy(&mut layer.as_slice(), &mut encoder)?;
             Ok(self.add(image, LAYER, encoder.finish()?))
         });
         let descriptors = descriptors.collect::<io::Result<Vec<Value>>>()?;
-        let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-        let config = json!({
-            "architecture": architecture, "os": "linux", "rootfs": {"type": "layers", "diff_ids": diff_ids},
-            "config": {"Entrypoint": ["/bin/sleep", "1000000"], "Env": ["PATH=/bin"]},
-        });
-        let config = self.add(image, CONFIG, config.to_string().into_bytes());
+        let config = self.add(image, CONFIG, image_config(layers));
         let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": descriptors});
         let manifest = manifest.to_string().into_bytes();
         self.0.insert(format!("/v2/{image}/manifests/v1"), (MANIFEST, manifest.clone().into()));
         self.add(image, MANIFEST, manifest);
         Ok(())
     }
+}
+
+fn image_config(layers: &[Vec<u8>]) -> Vec<u8> {
+    let diff_ids: Vec<String> = layers.iter().map(|layer| digest(layer)).collect();
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let config = json!({
+        "architecture": architecture, "os": "linux", "rootfs": {"type": "layers", "diff_ids": diff_ids},
+        "config": {"Entrypoint": ["/bin/sleep", "1000000"], "Env": ["PATH=/bin"]},
+    });
+    config.to_string().into_bytes()
+}
+
+/// Writes the busybox image to `path`, in the format of `docker save`.
+pub fn save_busybox(path: &Path, reference: &str) -> io::Result<()> {
+    let layer = busybox()?;
+    let config = image_config(std::slice::from_ref(&layer));
+    let manifest = json!([{"Config": "config.json", "RepoTags": [reference], "Layers": ["layer.tar"]}]);
+    let files = [("manifest.json", manifest.to_string().into_bytes()), ("config.json", config), ("layer.tar", layer)];
+
+    let mut archive = tar::Builder::new(File::create(path)?);
+    for (name, content) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, name, content.as_slice())?;
+    }
+    archive.finish()
 }
 
 fn build_images() -> io::Result<(Content, u64, Vec<u8>)> {
