@@ -11,9 +11,9 @@ use nix::libc::{
     RTNLGRP_IPV6_ROUTE,
 };
 
-use crate::{NodeIps, discovery, snapshot::Snapshot};
+use crate::{NodeIps, discovery, snapshot::Snapshot, virtual_ip};
 
-/// The addresses on links that Coracle did not create.
+/// The addresses on links that Coracle did not create, without the virtual IP.
 #[derive(Debug, Clone, Default)]
 pub struct HostAddresses {
     /// All of them, including loopback and link-local ones.
@@ -113,6 +113,7 @@ impl NetlinkDeserializable for Event {
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
         // `struct ifaddrmsg` has the scope at offset 3, and `struct rtmsg` the prefix length at offset 1.
         let is_relevant = match header.message_type {
+            _ if virtual_ip::is_notification(header, payload) => false,
             RTM_NEWADDR | RTM_DELADDR => payload.get(3) == Some(&RT_SCOPE_UNIVERSE),
             _ => payload.get(1) == Some(&0),
         };

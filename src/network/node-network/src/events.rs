@@ -9,6 +9,8 @@ use nix::libc::{
     RTNLGRP_IPV6_NETCONF, RTNLGRP_IPV6_ROUTE, RTNLGRP_LINK, RTNLGRP_NEIGH,
 };
 
+use crate::virtual_ip;
+
 const GROUPS: [u32; 8] = [
     RTNLGRP_LINK,
     RTNLGRP_NEIGH,
@@ -30,7 +32,8 @@ impl HostEvents {
 
     /// Waits for a change. Neighbours change all the time, so only those of the link `vxlan` count. Cancel safe.
     pub async fn changed(&mut self, vxlan: Option<u32>) {
-        let is_relevant = |event: &Event| event.neighbour_link.is_none() || event.neighbour_link == vxlan;
+        let is_relevant =
+            |event: &Event| !event.is_virtual_ip && (event.neighbour_link.is_none() || event.neighbour_link == vxlan);
         loop {
             match self.0.next().await {
                 Ok(Notification::Changes(events)) if !events.iter().any(is_relevant) => {}
@@ -52,6 +55,7 @@ impl HostEvents {
 /// A notification that is decoded no further than necessary.
 struct Event {
     neighbour_link: Option<u32>,
+    is_virtual_ip: bool,
 }
 
 impl NetlinkDeserializable for Event {
@@ -60,6 +64,9 @@ impl NetlinkDeserializable for Event {
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
         // `struct ndmsg` has the link's index at offset 4.
         let index = payload.get(4..).and_then(|rest| rest.first_chunk()).copied().map(u32::from_ne_bytes);
-        Ok(Self { neighbour_link: index.filter(|_| matches!(header.message_type, RTM_NEWNEIGH | RTM_DELNEIGH)) })
+        Ok(Self {
+            neighbour_link: index.filter(|_| matches!(header.message_type, RTM_NEWNEIGH | RTM_DELNEIGH)),
+            is_virtual_ip: virtual_ip::is_notification(header, payload),
+        })
     }
 }

@@ -25,6 +25,7 @@ mod snapshot;
 mod teardown;
 #[cfg(test)]
 mod tests;
+mod virtual_ip;
 
 use std::net::IpAddr;
 

@@ -16,6 +16,8 @@ use netlink_packet_route::{
     route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
 };
 
+use crate::virtual_ip;
+
 /// The `proto` of Coracle's routes, which distinguishes them from all others.
 pub const PROTOCOL: RouteProtocol = RouteProtocol::Other(67);
 
@@ -198,6 +200,10 @@ impl Address {
         }
 
         let header = &message.header;
+        if virtual_ip::is_address(header.family, header.prefix_len, header.flags) {
+            return None;
+        }
+
         // For IPv6, `Secondary` means temporary.
         let unstable = AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated | AddressHeaderFlags::Dadfailed;
         Some(Self {
