@@ -38,7 +38,7 @@ use component_base::SharedEntropy;
 use serde_json::Value;
 
 use self::pod_cache::PodCache;
-pub use self::resource_quota::Charge;
+pub use self::{pod_defaults::DefaultTolerationSeconds, resource_quota::Charge};
 
 /// Authorization checks that a plugin makes in addition to that of the request itself.
 pub trait Authorizer: Send + Sync {
@@ -115,12 +115,18 @@ pub struct Chain {
     reader: Arc<dyn ObjectReader>,
     entropy: SharedEntropy,
     authorizer: Arc<dyn Authorizer>,
+    toleration_seconds: DefaultTolerationSeconds,
 }
 
 impl Chain {
     /// Creates a chain of all built-in plugins.
-    pub fn new(reader: Arc<dyn ObjectReader>, entropy: SharedEntropy, authorizer: Arc<dyn Authorizer>) -> Self {
-        Self { reader, entropy, authorizer }
+    pub fn new(
+        reader: Arc<dyn ObjectReader>,
+        entropy: SharedEntropy,
+        authorizer: Arc<dyn Authorizer>,
+        toleration_seconds: DefaultTolerationSeconds,
+    ) -> Self {
+        Self { reader, entropy, authorizer, toleration_seconds }
     }
 
     /// Runs the mutating plugins.
@@ -133,7 +139,7 @@ impl Chain {
         limit_ranger::admit(request, &*self.reader);
         service_account::admit(request, &pods, &*self.reader, &self.entropy)?;
         priority::admit(request, &pods, &*self.reader)?;
-        pod_defaults::admit(request);
+        pod_defaults::admit(request, self.toleration_seconds);
         pod_topology_labels::admit(request, &*self.reader);
         storage::admit(request, &*self.reader);
         runtime_class::admit(request, &pods, &*self.reader)?;

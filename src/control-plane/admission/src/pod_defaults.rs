@@ -1,5 +1,5 @@
 //! The `DefaultTolerationSeconds` and `TaintNodesByCondition` plugins: Pods tolerate a not-ready or unreachable node
-//! for five minutes, and new Nodes are tainted as not ready.
+//! for a limited time, and new Nodes are tainted as not ready.
 
 use apimachinery::json::str_field;
 use serde_json::{Value, json};
@@ -7,10 +7,22 @@ use serde_json::{Value, json};
 use crate::Request;
 
 /// How long a Pod stays bound to a not-ready or unreachable node.
-const TOLERATION_SECONDS: i64 = 300;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DefaultTolerationSeconds {
+    /// For the taint `node.kubernetes.io/not-ready`.
+    pub not_ready: u32,
+    /// For the taint `node.kubernetes.io/unreachable`.
+    pub unreachable: u32,
+}
+
+impl Default for DefaultTolerationSeconds {
+    fn default() -> Self {
+        Self { not_ready: 300, unreachable: 300 }
+    }
+}
 
 /// Adds the default tolerations to a Pod, or the not-ready taint to a new Node.
-pub fn admit(request: &mut Request<'_>) {
+pub fn admit(request: &mut Request<'_>, defaults: DefaultTolerationSeconds) {
     if request.creates("nodes")
         && let Some(node) = request.object.as_deref_mut()
     {
@@ -23,14 +35,17 @@ pub fn admit(request: &mut Request<'_>) {
     }
 
     let Some(pod) = request.object.as_deref_mut() else { return };
-    for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+    for (key, seconds) in
+        [("node.kubernetes.io/not-ready", defaults.not_ready), ("node.kubernetes.io/unreachable", defaults.unreachable)]
+    {
         let tolerated = pod["spec"]["tolerations"].as_array().into_iter().flatten().any(|toleration| {
             let tolerated_key = str_field(toleration, "key");
             let effect = str_field(toleration, "effect");
             (tolerated_key == key || tolerated_key.is_empty()) && matches!(effect, "" | "NoExecute")
         });
         if !tolerated {
-            let toleration = json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS});
+            let toleration =
+                json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds});
             append_to_spec(pod, "tolerations", &toleration);
         }
     }

@@ -41,7 +41,7 @@ fn chain() -> Chain {
         ("serviceaccounts", account),
         ("runtimeclasses", class),
     ]));
-    Chain::new(cluster.clone(), Arc::new(SeededEntropy::new(1)), cluster)
+    Chain::new(cluster.clone(), Arc::new(SeededEntropy::new(1)), cluster, DefaultTolerationSeconds::default())
 }
 
 fn pod_request<'a>(user: &'a UserInfo, pod: &'a mut Value, old: Option<&'a Value>) -> Request<'a> {
@@ -89,6 +89,18 @@ fn mutation_accepts_an_invalid_pod_and_changes_only_the_fields_that_it_sets() {
         "overhead": {"memory": "1Ki"}, "nodeSelector": {"a": "b"}, "imagePullSecrets": [{}],
         "serviceAccountName": "default", "serviceAccount": "default", "priority": 0, "preemptionPolicy": "PreemptLowerPriority"}});
     assert_eq!(pod, expected);
+}
+
+#[test]
+fn default_tolerations_have_the_configured_seconds() {
+    let chain = Chain { toleration_seconds: DefaultTolerationSeconds { not_ready: 20, unreachable: 0 }, ..chain() };
+    let mut pod = json!({"metadata": {}, "spec": {"containers": [{"name": "c"}]}});
+    chain.admit(&mut pod_request(&UserInfo::default(), &mut pod, None)).unwrap();
+
+    let tolerations = &pod["spec"]["tolerations"];
+    assert_eq!(tolerations[0]["key"], "node.kubernetes.io/not-ready");
+    assert_eq!(tolerations[0]["tolerationSeconds"], 20);
+    assert_eq!(tolerations[1]["tolerationSeconds"], 0);
 }
 
 #[test]

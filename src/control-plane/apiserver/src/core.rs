@@ -34,6 +34,8 @@ pub struct Config {
     pub node_ports: (u16, u16),
     /// The concurrency limit that the priority levels divide among themselves.
     pub seats: u32,
+    /// The tolerations that admission adds to Pods.
+    pub default_toleration_seconds: admission::DefaultTolerationSeconds,
     /// Issuer (`iss`) of ServiceAccount tokens.
     pub issuer: String,
     /// TLS client configuration for kubelet connections. Without it, logs and streams are unavailable.

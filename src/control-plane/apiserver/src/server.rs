@@ -103,7 +103,12 @@ impl ApiServer {
                 clock.clone(),
                 config.client_cas.clone(),
             )),
-            admission: Arc::new(admission::Chain::new(reader, entropy.clone(), authorizers.clone())),
+            admission: Arc::new(admission::Chain::new(
+                reader,
+                entropy.clone(),
+                authorizers.clone(),
+                config.default_toleration_seconds,
+            )),
             authorizers,
             kubelets: KubeletClient::new(config.kubelet_tls.clone(), config.has_kubelet_relays.then(|| cacher.clone())),
             flow_control: FlowControl::new(config.seats, &metrics),

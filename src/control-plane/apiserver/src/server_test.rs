@@ -88,6 +88,7 @@ impl Cluster {
             issuer: issuer.into(),
             kubelet_tls: None,
             has_kubelet_relays: false,
+            default_toleration_seconds: Default::default(),
             plugins: Arc::default(),
             front_proxy: None,
             audit: None,
