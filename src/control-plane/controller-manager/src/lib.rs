@@ -54,7 +54,7 @@ mod ttl;
 mod ttlafterfinished;
 mod vacprotection;
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use component_base::{SharedClock, SharedEntropy, Tasks};
 
@@ -62,6 +62,7 @@ use crate::framework::{Clients, Context};
 pub use crate::{
     certificates::{CertificateSigner, SignError},
     nodeipam::PodRange,
+    nodelifecycle::NodeGracePeriods,
 };
 
 /// Configuration of the controller manager.
@@ -81,11 +82,15 @@ pub struct Config {
     pub pod_range: Option<PodRange>,
     /// Signs approved CSRs. `None` disables the CSR controllers.
     pub signer: Option<Arc<dyn CertificateSigner>>,
+    /// The timeouts after which a node counts as failed.
+    pub node_grace_periods: NodeGracePeriods,
+    /// The virtual IP for LoadBalancer Services, with the port that the API occupies on it.
+    pub virtual_ip: Option<SocketAddr>,
 }
 
 /// Starts all controllers. They run until `tasks` is stopped.
 pub async fn run(config: Config, tasks: &Tasks) {
-    let pod_range = config.pod_range;
+    let Config { pod_range, node_grace_periods, virtual_ip, .. } = config;
     let signer = config.signer.clone();
     let context = Context::new(config, tasks);
     replicaset::start(&context);
@@ -99,7 +104,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     endpoints::start(&context);
     endpointslice::start(&context);
     endpointslicemirroring::start(&context);
-    nodelifecycle::start(&context);
+    nodelifecycle::start(&context, node_grace_periods);
     tainteviction::start(&context);
 
     let inventory = inventory::Inventory::start(&context);
@@ -122,7 +127,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     podautoscaler::start(&context, &inventory);
     resourceclaim::start(&context);
     servicecidr::start(&context);
-    servicelb::start(&context);
+    servicelb::start(&context, virtual_ip);
     vacprotection::start(&context);
     if let Some(range) = pod_range {
         nodeipam::start(&context, range);

@@ -59,7 +59,7 @@ pub async fn run(config: Config, recorder: Recorder) {
 
 impl Controller {
     async fn reconcile(&mut self) -> Outcome {
-        let Some(snapshot) = self.watches.snapshot() else { return Outcome::Pending };
+        let Some(snapshot) = self.watches.snapshot(self.config.virtual_ip) else { return Outcome::Pending };
         let Some(published) = self.watches.published() else { return Outcome::Pending };
         let Some(stored_claims) = self.watches.stored_claims() else { return Outcome::Pending };
         let claim_order = self.claim_order.get_or_insert_with(|| Arc::new(ClaimOrder::load(&stored_claims))).clone();

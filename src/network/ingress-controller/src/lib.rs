@@ -21,6 +21,8 @@ mod translate;
 mod watches;
 mod writes;
 
+use std::net::IpAddr;
+
 use component_base::{SharedClock, Tasks};
 use event_recorder::{Broadcaster, Source};
 
@@ -42,6 +44,8 @@ pub struct Config {
     pub clock: SharedClock,
     /// If `false`, the controller withdraws its virtual hosts, classes and statuses, and then exits.
     pub enabled: bool,
+    /// The IP that one of the control plane nodes holds. Statuses list it first.
+    pub virtual_ip: Option<IpAddr>,
 }
 
 /// Starts the controller, which runs until `tasks` is stopped. Only one may run in a cluster.

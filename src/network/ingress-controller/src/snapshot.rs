@@ -22,6 +22,7 @@ use crate::{
 
 /// Maximum size of `tls.crt` and `tls.key` together.
 const MAX_CERTIFICATE_BYTES: usize = 64 * 1024;
+const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const EXCLUDED_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The objects of one kind.
@@ -43,6 +44,7 @@ pub struct Snapshot {
     pub namespace_labels: Store<BTreeMap<String, String>>,
     pub services: Store<ServicePorts>,
     pub nodes: Store<ProxyNode>,
+    pub virtual_ip: Option<String>,
     /// Only the Secrets that a translation has looked up.
     pub certificates: Store<Result<Certificate, SecretError>>,
 }
@@ -81,6 +83,7 @@ pub struct ProxyNode {
     /// The external IPs, or the internal IPs if there are none.
     pub ips: Vec<String>,
     pub status: ProxyStatus,
+    pub is_control_plane: bool,
 }
 
 impl ProxyNode {
@@ -99,7 +102,11 @@ impl ProxyNode {
             ips.map(|ip| ip.to_canonical().to_string()).collect()
         };
         let ips = ["ExternalIP", "InternalIP"].into_iter().map(ips_of).find(|ips| !ips.is_empty())?;
-        is_usable.then_some(Self { ips, status: proxy })
+        is_usable.then_some(Self {
+            ips,
+            status: proxy,
+            is_control_plane: node.labels().contains_key(CONTROL_PLANE_LABEL),
+        })
     }
 }
 

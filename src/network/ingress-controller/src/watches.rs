@@ -88,7 +88,7 @@ impl Watches {
     }
 
     /// Returns the cached state, or `None` while any watch is unsynced: a partial state would withdraw live routes.
-    pub fn snapshot(&mut self) -> Option<Snapshot> {
+    pub fn snapshot(&mut self, virtual_ip: Option<std::net::IpAddr>) -> Option<Snapshot> {
         let gateway_classes = self.gateway_classes.sync(&self.factory);
         let gateways = self.gateways.sync(&self.factory);
         let http_routes = self.http_routes.sync(&self.factory);
@@ -108,6 +108,7 @@ impl Watches {
             namespace_labels: self.namespace_labels.store()?,
             services: self.services.store()?,
             nodes: self.nodes.store()?,
+            virtual_ip: virtual_ip.map(|ip| ip.to_string()),
             certificates: self.certificates()?,
         })
     }

@@ -2,7 +2,7 @@
 //!
 //! Instead of creating a cloud load balancer, it writes node IPs to the Service's status, and the service proxies on
 //! those nodes then listen on the Service's ports. Only nodes that advertise support ([`apimachinery::load_balancer`])
-//! are used. If there are none, Services are left for another controller.
+//! are used. If there are none, Services are left for another controller. The virtual IP precedes the node IPs.
 //!
 //! Services compete for node ports, so any change reconciles all of them together. No
 //! `service.kubernetes.io/load-balancer-cleanup` finalizer is added: there are no external resources to clean up, so
@@ -11,7 +11,7 @@
 pub mod plan;
 mod restrictions;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use k8s_openapi::api::{
     core::v1::{Node, Service},
@@ -38,10 +38,11 @@ struct Controller {
     slices: Informer<EndpointSlice>,
     recorder: Recorder,
     context: Context,
+    virtual_ip: Option<SocketAddr>,
 }
 
 /// Starts the load balancer controller.
-pub fn start(context: &Context) {
+pub fn start(context: &Context, virtual_ip: Option<SocketAddr>) {
     let (client, recorder) = context.client_and_recorder(NAME);
     let services = context.informers.of::<Service>();
     let nodes = context.informers.of::<Node>();
@@ -53,7 +54,7 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     register_handlers(&services, &nodes, &slices, &queue);
     let services = CachedApi::new(client, services, context.clock.clone());
-    let controller = Arc::new(Controller { services, nodes, slices, recorder, context: context.clone() });
+    let controller = Arc::new(Controller { services, nodes, slices, recorder, context: context.clone(), virtual_ip });
     spawn_workers(context, NAME, 1, &queue, move |()| {
         let controller = controller.clone();
         async move { controller.sync().await }
@@ -97,11 +98,14 @@ impl Controller {
         let services = self.services.cache();
         let has_node_port =
             |port: &str| services.by_index(BY_NODE_PORT, port).first().map(|service| Key::of(&**service));
-        let planned =
-            plan::plan(services.by_index(RELEVANT, ""), &hosts, has_node_port, |key| self.nodes_with_endpoints(key));
+        let planned = plan::plan(services.by_index(RELEVANT, ""), &hosts, self.virtual_ip, has_node_port, |key| {
+            self.nodes_with_endpoints(key)
+        });
         let mut failure = None;
         for (service, assignment) in planned {
-            let Some(patch) = plan::patch(&service, assignment.as_ref(), self.context.now()) else { continue };
+            let Some(patch) = plan::patch(&service, assignment.as_ref(), self.virtual_ip, self.context.now()) else {
+                continue;
+            };
             match self.services.patch_status(&Key::of(&*service), &patch).await {
                 Ok(_) => {
                     for (severity, reason, message) in plan::events(&service, assignment.as_ref()) {

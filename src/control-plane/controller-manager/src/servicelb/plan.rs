@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
 };
 
@@ -53,7 +54,7 @@ impl CandidateNode {
 /// The nodes assigned to a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
-    /// The IPs of the nodes that serve it.
+    /// The IPs of the nodes that serve it, after the virtual IP if that does too.
     pub addresses: Vec<String>,
     /// Why some or all nodes cannot serve it. Empty if there is no problem.
     pub problem: String,
@@ -133,6 +134,7 @@ fn held_ports(service: &Service) -> impl Iterator<Item = String> {
 pub fn plan(
     mut services: Vec<Arc<Service>>,
     hosts: &[CandidateNode],
+    virtual_ip: Option<SocketAddr>,
     has_node_port: impl Fn(&str) -> Option<Key>,
     nodes_with_endpoints: impl Fn(&Key) -> BTreeSet<String>,
 ) -> Vec<(Arc<Service>, Option<Assignment>)> {
@@ -172,7 +174,7 @@ pub fn plan(
         }
 
         taken.extend(requested.into_iter().map(|port| (port, key.clone())));
-        Some(choose(service, hosts, || nodes_with_endpoints(&key)))
+        Some(choose(service, hosts, virtual_ip_for(service, virtual_ip), || nodes_with_endpoints(&key)))
     };
 
     services
@@ -184,10 +186,25 @@ pub fn plan(
         .collect()
 }
 
+/// Returns the virtual IP, unless the Service has the API's port, lacks the IP family, or is restricted to certain nodes, which
+/// may not include the holder.
+fn virtual_ip_for(service: &Service, api: Option<SocketAddr>) -> Option<String> {
+    let api = api?;
+    let spec = service.spec.as_ref()?;
+    let ip = api.ip().to_string();
+    let family = if api.is_ipv4() { "IPv4" } else { "IPv6" };
+
+    let has_family = spec.ip_families.iter().flatten().any(|own| own == family);
+    let has_api_port = ports(service).any(|port| port.port == i32::from(api.port()) && transport(port) == "TCP");
+    let requests_other_ip = spec.load_balancer_ip.as_ref().is_some_and(|own| !own.is_empty() && *own != ip);
+    (has_family && !has_api_port && !requests_other_ip && !is_local(service)).then_some(ip)
+}
+
 /// Selects the nodes for a Service that has no port conflict.
 fn choose(
     service: &Service,
     hosts: &[CandidateNode],
+    virtual_ip: Option<String>,
     nodes_with_endpoints: impl Fn() -> BTreeSet<String>,
 ) -> Assignment {
     let none = |problem: String| Assignment { addresses: Vec::new(), problem };
@@ -197,7 +214,7 @@ fn choose(
     }
 
     let requested_ip = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()).unwrap_or_default();
-    hosts.retain(|host| requested_ip.is_empty() || host.address == requested_ip);
+    hosts.retain(|host| requested_ip.is_empty() || virtual_ip.is_some() || host.address == requested_ip);
     if hosts.is_empty() {
         return none(format!("no eligible node has the address {requested_ip} (spec.loadBalancerIP)"));
     }
@@ -232,19 +249,30 @@ fn choose(
     if unnamed > 0 {
         problem += &format!("; and {unnamed} more");
     }
-    Assignment { addresses: addresses.into_iter().collect(), problem }
+
+    // A port that no node can bind may be the ingress proxy's, also on the virtual IP.
+    let virtual_ip = virtual_ip.filter(|_| !addresses.is_empty());
+    Assignment { addresses: virtual_ip.into_iter().chain(addresses).collect(), problem }
 }
 
 /// Returns the status patch for an assignment, or `None` if the status is up to date.
-pub fn patch(service: &Service, assignment: Option<&Assignment>, now: Time) -> Option<Value> {
+pub fn patch(
+    service: &Service,
+    assignment: Option<&Assignment>,
+    virtual_ip: Option<SocketAddr>,
+    now: Time,
+) -> Option<Value> {
+    let is_virtual = |ip: &str| virtual_ip.is_some_and(|address| address.ip().to_string() == ip);
+    let is_own = |entry: &LoadBalancerIngress| {
+        entry.ip_mode.as_deref() == Some("Proxy") || entry.ip.as_deref().is_some_and(is_virtual)
+    };
+
     let current = service.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let before = condition(service);
     let mut conditions: Vec<Condition> = current.iter().filter(|entry| entry.type_ != CONDITION).cloned().collect();
     let desired = match assignment {
         // Keep ingress entries that another controller has written.
-        None if before.is_some() => {
-            ingress(service).iter().filter(|entry| entry.ip_mode.as_deref() != Some("Proxy")).cloned().collect()
-        }
+        None if before.is_some() => ingress(service).iter().filter(|entry| !is_own(entry)).cloned().collect(),
         None => return None,
         Some(assignment) => {
             let (status, reason) =
@@ -260,10 +288,10 @@ pub fn patch(service: &Service, assignment: Option<&Assignment>, now: Time) -> O
                 observed_generation: None,
             });
 
-            // Not `VIP`: this is a node's own IP, so other nodes must not intercept traffic to it.
+            // All nodes intercept traffic to a `VIP`, which they must not do for another node's own IP.
             let entry = |address: &String| LoadBalancerIngress {
                 ip: Some(address.clone()),
-                ip_mode: Some("Proxy".to_owned()),
+                ip_mode: Some(if is_virtual(address) { "VIP" } else { "Proxy" }.to_owned()),
                 ports: Some(ports(service).map(port_status).collect()),
                 ..Default::default()
             };
@@ -364,7 +392,7 @@ mod tests {
     fn planned(services: &[Arc<Service>], hosts: &[CandidateNode]) -> BTreeMap<String, Option<Assignment>> {
         let node_port = |port: &str| (port == "30080/TCP").then(|| Key::new("n", "exposed"));
         let nodes_with_endpoints = |key: &Key| (&*key.name == "near").then(|| "b".to_owned()).into_iter().collect();
-        let all = plan(services.to_vec(), hosts, node_port, nodes_with_endpoints);
+        let all = plan(services.to_vec(), hosts, None, node_port, nodes_with_endpoints);
         all.into_iter().map(|(service, assignment)| (service.name_any(), assignment)).collect()
     }
 
@@ -376,7 +404,7 @@ mod tests {
     fn patched(service: &Service, assignment: Option<&Assignment>, second: i64) -> Arc<Service> {
         let now = Time(Timestamp::from_second(second).expect("a small number"));
         let mut object = serde_json::to_value(service).expect("JSON");
-        json_patch::merge(&mut object, &patch(service, assignment, now).expect("the status needs an update"));
+        json_patch::merge(&mut object, &patch(service, assignment, None, now).expect("the status needs an update"));
         Arc::new(from_value(object).expect("a Service"))
     }
 
@@ -392,6 +420,23 @@ mod tests {
         let mut excluded = node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "True");
         excluded.labels_mut().insert(EXCLUDED.to_owned(), String::new());
         assert_eq!(assign(service("web", 1, 80, json!({})), &hosts(&[excluded])).problem, NO_NODES);
+    }
+
+    #[test]
+    fn virtual_ip_is_assigned_only_if_any_holder_can_serve_it() {
+        let api = Some(SocketAddr::from(([10, 0, 0, 9], 6443)));
+        for (port, spec, expected) in [
+            (80, json!({"ipFamilies": ["IPv4"]}), "10.0.0.9 10.0.0.1 10.0.0.2"),
+            (80, json!({"ipFamilies": ["IPv4"], "loadBalancerIP": "10.0.0.9"}), "10.0.0.9 10.0.0.1 10.0.0.2"),
+            (80, json!({"ipFamilies": ["IPv4"], "loadBalancerIP": "10.0.0.2"}), "10.0.0.2"),
+            (80, json!({"ipFamilies": ["IPv4"], "externalTrafficPolicy": "Local"}), "10.0.0.2"),
+            (80, json!({"ipFamilies": ["IPv6"]}), "10.0.0.1 10.0.0.2"),
+            (6443, json!({"ipFamilies": ["IPv4"]}), "10.0.0.1 10.0.0.2"),
+        ] {
+            let web = service("web", 1, port, spec);
+            let assignment = choose(&web, &two_usable_hosts(), virtual_ip_for(&web, api), || ["b".to_owned()].into());
+            assert_eq!(assignment.addresses.join(" "), expected, "{:?}", web.spec);
+        }
     }
 
     #[test]
@@ -435,7 +480,7 @@ mod tests {
         let pending = service("web", 1, 80, json!({}));
         let none = hosts(&[node("foreign", "10.0.0.3", None, "True")]);
         assert_eq!(planned(std::slice::from_ref(&pending), &none)["web"], None);
-        assert_eq!(patch(&pending, None, Time(Timestamp::UNIX_EPOCH)), None);
+        assert_eq!(patch(&pending, None, None, Time(Timestamp::UNIX_EPOCH)), None);
     }
 
     #[test]
@@ -485,7 +530,7 @@ mod tests {
 
         assert_eq!(reasons(&new, Some(&pending_assignment)), ["EnsuringLoadBalancer", "SyncLoadBalancerFailed"]);
         let waiting = patched(&new, Some(&pending_assignment), 1);
-        assert_eq!(patch(&waiting, Some(&pending_assignment), Time(Timestamp::MAX)), None);
+        assert_eq!(patch(&waiting, Some(&pending_assignment), None, Time(Timestamp::MAX)), None);
         assert!(ingress(&waiting).is_empty());
 
         assert_eq!(reasons(&waiting, Some(&active_assignment)), ["EnsuredLoadBalancer"]);

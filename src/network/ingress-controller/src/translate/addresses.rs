@@ -5,14 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::snapshot::{ProxyNode, Snapshot};
 
 /// Returns the nodes that serve all of `ports`, by IP. A port that no node serves is disregarded, so that it does not
-/// take the other ports out of service.
-pub fn serving<'a>(snapshot: &'a Snapshot, ports: &BTreeSet<u16>) -> BTreeMap<&'a str, &'a ProxyNode> {
+/// take the other ports out of service. The virtual IP comes first, if a node that can hold it is among them.
+pub fn serving<'a>(snapshot: &'a Snapshot, ports: &BTreeSet<u16>) -> Vec<(&'a str, &'a ProxyNode)> {
     let served: Vec<u16> = ports.iter().copied().filter(|port| is_served(snapshot, *port)).collect();
     let nodes = snapshot
         .nodes
         .values()
         .filter(|node| !served.is_empty() && served.iter().all(|port| node.status.host_port(*port).is_some()));
-    nodes.flat_map(|node| node.ips.iter().map(move |ip| (ip.as_str(), &**node))).collect()
+    let by_ip: BTreeMap<&str, &ProxyNode> =
+        nodes.flat_map(|node| node.ips.iter().map(move |ip| (ip.as_str(), &**node))).collect();
+
+    let holder = by_ip.values().copied().find(|node| node.is_control_plane);
+    snapshot.virtual_ip.as_deref().zip(holder).into_iter().chain(by_ip).collect()
 }
 
 pub fn is_served(snapshot: &Snapshot, port: u16) -> bool {

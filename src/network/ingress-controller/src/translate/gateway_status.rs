@@ -56,8 +56,8 @@ pub fn update(
         }));
     }
 
-    let ips = addresses::serving(snapshot, &ports).into_keys().take(MAX_ADDRESSES);
-    let addresses: Vec<Value> = ips.map(|ip| json!({"type": "IPAddress", "value": ip})).collect();
+    let ips = addresses::serving(snapshot, &ports).into_iter().take(MAX_ADDRESSES);
+    let addresses: Vec<Value> = ips.map(|(ip, _)| json!({"type": "IPAddress", "value": ip})).collect();
 
     let accepted = match &gateway.rejection {
         None if !invalid.is_empty() => {

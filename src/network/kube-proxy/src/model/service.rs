@@ -124,6 +124,11 @@ impl ServiceFamily<'_> {
                 .iter()
                 .flatten()
                 .any(|port| port.port == i32::from(key.address.port()) && port.protocol == key.protocol.as_str());
+            // Every node has the rules for the virtual IP, so that none change when it moves.
+            let is_virtual = self.node.datapath == Datapath::Kernel && ingress.ip_mode.as_deref() == Some("VIP");
+            if is_virtual && ip != self.node.ip {
+                return (is_assigned && is_routable(ip)).then_some(FrontendKind::LoadBalancerIp);
+            }
             return (ip == self.node.ip && is_assigned).then_some(FrontendKind::BuiltInLoadBalancer);
         }
 

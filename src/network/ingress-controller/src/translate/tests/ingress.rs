@@ -249,6 +249,19 @@ fn status_lists_the_ready_nodes_that_serve_the_ports() {
 }
 
 #[test]
+fn status_starts_with_the_virtual_ip_if_a_control_plane_node_serves_the_ports() {
+    let mut cluster = Cluster::new();
+    cluster.get("Node", "n1")["metadata"]["labels"] = yaml("{node-role.kubernetes.io/control-plane: ''}");
+    cluster.ingress("a/web", &[("x.test", "/", "one")]);
+
+    cluster.reconcile();
+
+    let entries = &cluster.get("Ingress", "a/web")["status"]["loadBalancer"]["ingress"];
+    assert_eq!(entries[0], yaml("{ip: 10.0.0.200, ports: [{port: 80, protocol: TCP}]}"));
+    assert_eq!(entries[1]["ip"], "10.0.0.1");
+}
+
+#[test]
 fn status_is_withdrawn_once_when_the_class_changes() {
     let mut cluster = Cluster::new();
     cluster.ingress("a/web", &[("x.test", "/", "one")]);

@@ -142,6 +142,7 @@ impl Cluster {
             namespace_labels: self.store(|namespace: Namespace| namespace.metadata.labels),
             services: self.store(ServicePorts::of),
             nodes: self.store(ProxyNode::of),
+            virtual_ip: Some("10.0.0.200".to_owned()),
             certificates: self.store(|secret| Some(certificate_of(&secret))),
         }
     }
