@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use crate::{
-    Member,
+    Member, RaftStore,
     member::{member, members},
     outage_log::OutageLog,
     types::{DataMetrics, LeaderId, ServerMetrics},
@@ -49,6 +49,28 @@ impl Leadership {
             members: watch::Sender::default(),
             quorum_lost: watch::Sender::new(false),
         }
+    }
+}
+
+impl RaftStore {
+    /// Waits until a quorum next acknowledges this member as the leader, which happens with every heartbeat. A sole voter returns
+    /// immediately. Never returns once Raft has shut down. Cancel safe.
+    pub async fn wait_for_quorum_ack(&self) {
+        let last_ack = |data: &DataMetrics| data.borrow_watched().last_quorum_acked.map(|acked| acked.into_inner());
+        let mut own = self.leadership.own.subscribe();
+        let mut data = self.raft.data_metrics();
+        let before = last_ack(&data);
+
+        while own.wait_for(Option::is_some).await.is_ok() {
+            // A process that was paused receives old acknowledgements when it resumes.
+            if self.is_sole_voter() || (last_ack(&data) != before && !has_quorum_lapsed(&data)) {
+                return;
+            }
+            if data.changed().await.is_err() {
+                break;
+            }
+        }
+        std::future::pending().await
     }
 }
 

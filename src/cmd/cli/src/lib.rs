@@ -14,6 +14,7 @@ mod dashboard;
 mod doctor;
 mod encryption;
 mod eviction;
+mod failover;
 #[cfg(test)]
 mod generated_docs;
 mod help;

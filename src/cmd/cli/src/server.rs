@@ -7,7 +7,7 @@ use std::{
 };
 
 use ::agent::pool::{Address, Servers};
-use ::server::{Config, Join};
+use ::server::{Config, FailoverConfig, Join};
 use clap::{ArgAction, Args};
 use component_base::{OsEntropy, SystemClock};
 use futures::FutureExt;
@@ -18,6 +18,7 @@ use crate::{
     auth::AuthOptions,
     config::ConfigFile,
     context::print_line,
+    failover::FailoverOptions,
     help::heading,
     keyvalue::KeyValueOptions,
     network::{
@@ -96,6 +97,8 @@ pub struct ServerOptions {
     pub auth: Box<AuthOptions>,
     #[command(flatten)]
     pub network: NetworkOptions,
+    #[command(flatten)]
+    pub failover: Box<FailoverOptions>,
     /// Implement Ingress and the Gateway API. With false, the built-in classes and all their routes are removed. Use
     /// the same value on all servers
     #[arg(long, env = "CORACLE_INGRESS_CONTROLLER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
@@ -116,9 +119,11 @@ impl ServerOptions {
     /// Builds the server configuration. `host` describes the node that runs beside the server.
     ///
     /// # Errors
-    /// Fails if a server without state is given only one of `--join` and `--token-file`.
+    /// Fails if a server without state is given only one of `--join` and `--token-file`, or if another flag repeats
+    /// `--virtual-ip`.
     pub fn config(&self, host: Host) -> Result<Config, CliError> {
         let join = self.join_config()?;
+        let failover = self.failover_config(&host)?;
         let addresses = host.addresses.clone();
         let listen = match self.listen {
             Some(address) => addresses.configured_address("--listen", address),
@@ -154,10 +159,29 @@ impl ServerOptions {
             auth: AuthOptions::clone(&self.auth).into(),
             tls_sans: self.tls_san.clone(),
             network: (&self.network).into(),
+            runs_node: host.runs_node,
+            failover,
             host: Arc::new(Host { has_listen_address, lan_discovery: self.lan_discovery, ..host }),
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
         })
+    }
+
+    fn failover_config(&self, host: &Host) -> Result<FailoverConfig, CliError> {
+        let config = FailoverConfig::from(&*self.failover);
+        let Some(ip) = config.virtual_ip else { return Ok(config) };
+
+        let own_ips = [
+            ("--listen", self.listen.map(|address| address.ip())),
+            ("--advertise-host", self.advertise_host.as_ref().and_then(|host| host.parse().ok())),
+            ("--node-ip", host.node_ip),
+        ];
+        match own_ips.into_iter().find(|(_, own)| *own == Some(ip)) {
+            Some((flag, _)) => {
+                Err(CliError::Usage(format!("--virtual-ip {ip} moves between servers, so it must differ from {flag}")))
+            }
+            None => Ok(config),
+        }
     }
 
     /// Returns the local IP of the route to the servers of `--join`, or 127.0.0.1 if there is none.

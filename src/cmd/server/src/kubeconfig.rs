@@ -5,6 +5,7 @@
 //! ignores and Coracle's own subcommands use for failover.
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -40,6 +41,8 @@ pub struct AdminKubeconfig {
     pub path: PathBuf,
     /// This server's advertised `HOST:PORT`.
     pub advertised: String,
+    /// The API's address on the virtual IP.
+    pub virtual_address: Option<SocketAddr>,
     pub pki: Arc<Pki>,
     /// The admin client certificate.
     pub admin: Arc<RotatingCert>,
@@ -53,7 +56,16 @@ impl AdminKubeconfig {
     pub fn write(&self, members: &[Member], written: &str) -> Result<String, ServerError> {
         let servers = urls(&self.advertised, members);
         let cas = self.pki.keyring().bundle(KeyName::Cluster);
-        let text = pki::kubeconfig(&servers, &cas, "kubernetes-admin", &self.admin.certified());
+        let mut text = pki::kubeconfig(&servers, &cas, "kubernetes-admin", &self.admin.certified());
+        // Only for kubectl. Readers of the extension fail over by themselves, and their connections survive a change of leader.
+        if let Some(address) = self.virtual_address {
+            text = text.replacen(
+                &format!("server: https://{}", self.advertised),
+                &format!("server: https://{address}"),
+                1,
+            );
+        }
+
         if text != written {
             pki::write_private(&self.path, text.as_bytes())?;
         }
@@ -187,7 +199,13 @@ mod tests {
         let pki = Pki::open(dir.path(), &clock, Arc::new(component_base::OsEntropy)).unwrap();
         let admin = pki.leaf("admin", KeyName::Cluster, |ca, _, now| ca.client("kubernetes-admin", &[], now)).unwrap();
         let path = dir.path().join("admin.kubeconfig");
-        let writer = AdminKubeconfig { path: path.clone(), advertised: "10.0.0.2:6443".to_owned(), pki, admin };
+        let writer = AdminKubeconfig {
+            path: path.clone(),
+            advertised: "10.0.0.2:6443".to_owned(),
+            virtual_address: None,
+            pki,
+            admin,
+        };
         writer.write(&[], "").unwrap();
         assert_eq!(servers_in_file(&path).unwrap(), ["https://10.0.0.2:6443"]);
 

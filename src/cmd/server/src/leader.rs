@@ -183,6 +183,10 @@ async fn start_controllers(
     (workqueues, scheduling): (WorkqueueMetrics, SchedulerMetrics),
     tasks: &Tasks,
 ) {
+    // Workloads are served by the holder's node, which in the userspace datapath listens only on its own IP.
+    let serves_workloads = config.runs_node && network.cluster.datapath() == Datapath::Kernel;
+    let virtual_ip = config.failover.virtual_ip.filter(|_| serves_workloads);
+
     let server = api.clone();
     let as_user = move |name: String, groups: Vec<String>| {
         kube::Client::new(server.client_for(UserInfo { name, groups, ..UserInfo::default() }), "default")
@@ -193,6 +197,7 @@ async fn start_controllers(
         client: as_user(ingress_controller::USER.to_owned(), authenticated),
         clock: config.clock.clone(),
         enabled: config.ingress_controller,
+        virtual_ip,
     };
 
     let controllers = controller_manager::Config {
@@ -207,6 +212,8 @@ async fn start_controllers(
             on_demand: network.cluster.datapath() == Datapath::Kernel,
         }),
         signer: Some(Arc::new(Signer(pki.clone()))),
+        node_grace_periods: config.failover.node_grace_periods,
+        virtual_ip: virtual_ip.map(|ip| SocketAddr::new(ip, config.listen.port())),
     };
     controller_manager::run(controllers, tasks).await;
     scheduler::run(scheduler::Config { client, clock: config.clock.clone(), metrics: scheduling }, tasks).await;

@@ -17,6 +17,7 @@
 //!  kubeconfig        keeps the admin credentials on disk current
 //!  etcd_endpoint     the optional etcd API
 //!  leader            controllers and scheduler, which run on the Raft leader
+//!  failover          the virtual IP, which the Raft leader holds, and the fast failover setting
 //!  local_node        the interface to the node of `coracle up`
 //!  reset             recovery from a permanent loss of quorum
 //!  snapshot          the server's part of a restore
@@ -29,6 +30,7 @@ mod alarms;
 mod cluster_api;
 mod credentials;
 mod etcd_endpoint;
+mod failover;
 mod identity;
 mod image_registry;
 mod join;
@@ -47,7 +49,7 @@ pub mod snapshot;
 mod startup;
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -61,12 +63,15 @@ use net_utils::ListenError;
 use raft::RaftStore;
 use storage::DataDir;
 
+pub use admission::DefaultTolerationSeconds;
 pub use alarms::Alarms;
 pub use apiserver::audit::{Config as AuditConfig, Rotation as AuditRotation};
 pub use auth::pki::SERVERS_EXTENSION;
 pub use cluster_api::Members;
 pub use cluster_pki::{CertificateList, KeyInfo, LeafInfo, RotateRequest};
+pub use controller_manager::NodeGracePeriods;
 pub use credentials::{NodeCredentials, issue_node_credentials};
+pub use failover::FailoverConfig;
 pub use identity::{has_state, is_running};
 pub use join::{Join, JoinError};
 pub use keyvalue::Limits as KeyValueLimits;
@@ -114,6 +119,10 @@ pub struct Config {
     pub network: NetworkOptions,
     /// The host's privileges, routes and addresses.
     pub host: Arc<dyn HostNetwork>,
+    /// Whether a node runs in this process.
+    pub runs_node: bool,
+    /// The virtual IP, and the response to failed nodes.
+    pub failover: FailoverConfig,
     /// Whether to run the ingress controller while this server is the leader.
     pub ingress_controller: bool,
     /// The audit policy and log, or `None` to disable audit logging.
@@ -177,6 +186,22 @@ pub enum ServerError {
         address: SocketAddr,
         /// The underlying error.
         source: std::io::Error,
+    },
+    /// This host cannot hold the virtual IP, or listen on it.
+    #[error("failed to use --virtual-ip {ip}: {source}")]
+    VirtualIp {
+        /// The rejected IP.
+        ip: IpAddr,
+        /// The underlying error.
+        source: virtual_ip::Error,
+    },
+    /// The virtual IP is in a Pod or Service CIDR.
+    #[error("failed to use --virtual-ip {ip}: it is in the cluster's CIDR {cidr}; choose an IP outside it")]
+    VirtualIpInCidr {
+        /// The rejected IP.
+        ip: IpAddr,
+        /// The CIDR that contains it.
+        cidr: ipnet::IpNet,
     },
     /// A port could not be bound.
     #[error(transparent)]

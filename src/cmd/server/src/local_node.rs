@@ -54,6 +54,11 @@ impl LocalApi {
         self.tasks.spawn("node-role", node_role::maintain(self.admin_client(), name.to_owned()));
     }
 
+    /// Transfers leadership, and with it the virtual IP, to another server. If none can take over, this server keeps both.
+    pub async fn resign(&self) {
+        self.store.resign().await;
+    }
+
     /// Returns a source of clients for the node `name`. It yields them only while this is the cluster's only server.
     pub fn node_client(&self, name: &str) -> impl Fn() -> Option<kube::Client> + Send + Sync + use<> {
         let groups = vec!["system:nodes".to_owned(), "system:authenticated".to_owned()];

@@ -26,6 +26,10 @@ use crate::{
     Config, Network, NodeSetup, Server, ServerError, alarms,
     cluster_api::{self, Cluster},
     etcd_endpoint,
+    failover::{
+        self,
+        holder::{self, Holder},
+    },
     identity::{self, Identity},
     image_registry,
     join::{self, JoinNetworkOptions},
@@ -82,6 +86,10 @@ pub async fn run(
     backup::finish_interrupted_restore(&config.data_dir.join(identity::SERVER_DIR))?;
     let is_new_cluster = config.join.is_none() && !identity::has_state(&config.data_dir);
     let new_network = is_new_cluster.then(|| config.network.choose(&*config.host)).transpose()?;
+    if let Some(network) = &new_network {
+        holder::check_cidrs(&config, network)?;
+    }
+    let holder = config.failover.virtual_ip.map(Holder::open).transpose()?;
 
     let dirs = Directories::open(&config)?;
     let mut identity = load_or_create_identity(&config, &dirs, &addresses, new_network).await?;
@@ -127,6 +135,7 @@ pub async fn run(
     };
     let network = &record.network;
     let node_address = startup.listen_on_node_ip(network, dispatcher.clone())?;
+    startup.listen_on_virtual_ip(network, dispatcher.clone())?;
     let lan_address = node_address.unwrap_or_else(|| startup.addresses.lan());
     startup.tasks.spawn("lan-discovery", dispatcher.discovery.clone().respond_on_lan(lan_address));
     api_tls.send_replace(Some(startup.api_tls(network, node_address)?));
@@ -144,6 +153,7 @@ pub async fn run(
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
     api_ready.send_replace(Some(image_registry::mount(&api, &registry)));
     startup.tasks.spawn("registry", registry.run_maintenance());
+    startup.start_failover(&api, holder, is_new_cluster);
 
     startup.serve_etcd_api(network).await?;
     let kubeconfig = startup.write_admin_kubeconfig()?;
@@ -391,8 +401,40 @@ impl Startup {
         Ok(Some(address))
     }
 
+    /// The API's address on the virtual IP.
+    fn virtual_address(&self) -> Option<SocketAddr> {
+        self.config.failover.virtual_ip.map(|ip| SocketAddr::new(ip, self.addresses.local.port()))
+    }
+
+    /// Every server listens, whether or not it holds the IP.
+    fn listen_on_virtual_ip(&self, network: &Network, dispatcher: Arc<Dispatcher>) -> Result<(), ServerError> {
+        let Some(address) = self.virtual_address() else { return Ok(()) };
+        holder::check_cidrs(&self.config, network)?;
+
+        // A wildcard listener already covers its own family, and `[::]` covers both.
+        let local = self.addresses.local;
+        if local.ip().is_unspecified() && (local.is_ipv6() || address.is_ipv4()) {
+            return Ok(());
+        }
+
+        let listener = listen_freely(address)
+            .map_err(|error| ServerError::VirtualIp { ip: address.ip(), source: virtual_ip::Error::Io(error) })?;
+        self.tasks.spawn_graceful("listener", dispatcher.run(listener));
+        Ok(())
+    }
+
+    fn start_failover(&self, api: &ApiServer, holder: Option<Holder>, is_new_cluster: bool) {
+        if let Some(holder) = holder {
+            self.tasks.spawn_graceful("virtual-ip", holder.run(self.store.clone(), self.tasks.clone()));
+        }
+        if let Some(is_enabled) = self.config.failover.fast_failover.or(is_new_cluster.then_some(true)) {
+            self.tasks.spawn("fast-failover", failover::set_fast_failover(loopback_client(api), is_enabled));
+        }
+    }
+
     fn api_tls(&self, network: &Network, node_address: Option<SocketAddr>) -> Result<Arc<ServerConfig>, ServerError> {
-        let sans = subject_alt_names(&self.config, network, node_address.into_iter().chain([self.addresses.local]));
+        let addresses = node_address.into_iter().chain([self.addresses.local]).chain(self.virtual_address());
+        let sans = subject_alt_names(&self.config, network, addresses);
         let certificate = self.pki.leaf("apiserver", KeyName::Cluster, move |ca, keyring, now| {
             let mut leaf = ca.server("kube-apiserver", &sans, now)?;
             leaf.certificate.push_str(&keyring.joinable_cas());
@@ -490,6 +532,7 @@ impl Startup {
                 datapath: network.cluster.datapath(),
                 node_ports: NODE_PORTS,
                 seats: config.api_seats,
+                default_toleration_seconds: config.failover.default_toleration_seconds,
                 issuer: ISSUER.to_owned(),
                 kubelet_tls: Some(tls::client(kubelet_client, pki.trust(KeyName::KubeletServing), &[], &config.clock)),
                 has_kubelet_relays: network.cluster.backend == Backend::Tls,
@@ -539,6 +582,7 @@ impl Startup {
         let path = self.config.data_dir.join("admin.kubeconfig");
         let file = AdminKubeconfig {
             path: path.clone(),
+            virtual_address: self.virtual_address(),
             advertised: self.addresses.advertised.clone(),
             pki: self.pki.clone(),
             admin: self.client_certificate("admin", "kubernetes-admin", &["system:masters"])?,
@@ -550,7 +594,7 @@ impl Startup {
 
     fn run_controllers_while_leader(&self, api: ApiServer, network: &Network, node_address: Option<SocketAddr>) {
         let store = self.store.clone();
-        let config = self.config.clone();
+        let config = Config { listen: self.addresses.local, ..self.config.clone() };
         let pki = self.pki.clone();
         let raft = store.clone();
         let encryption = self.encryption.clone();

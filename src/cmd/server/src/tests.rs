@@ -45,6 +45,8 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         tls_sans: Vec::new(),
         network: network::tests::options("pods=127.80.0.0/16 services=127.112.0.0/16"),
         host: Arc::new(network::tests::TestHost::default()),
+        runs_node: false,
+        failover: FailoverConfig::default(),
         ingress_controller: true,
         audit: None,
         snapshots: None,
@@ -52,6 +54,14 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         clock,
         entropy: Arc::new(OsEntropy),
     }
+}
+
+/// A stopped server's files stay locked in this process, so each start gets a copy.
+fn copy(from: &TempDir) -> TempDir {
+    let to = tempfile::tempdir().unwrap();
+    let copied = std::process::Command::new("cp").arg("-r").arg(from.path().join("server")).arg(to.path()).status();
+    assert!(copied.unwrap().success());
+    to
 }
 
 /// Opens a TLS connection that validates the server's certificate against `clock`.
@@ -276,13 +286,6 @@ async fn server_that_missed_a_migration_does_not_start() {
     let first = config(&dir, Arc::new(SystemClock), None);
     start(first.clone()).await.unwrap().stop().await;
 
-    // A stopped server's files stay locked in this process, so each start gets a copy.
-    let copy = |from: &TempDir| {
-        let to = tempfile::tempdir().unwrap();
-        let copied = std::process::Command::new("cp").arg("-r").arg(from.path().join("server")).arg(to.path()).status();
-        assert!(copied.unwrap().success());
-        to
-    };
     let start =
         |dir: &TempDir| start(Config { data_dir: dir.path().to_owned(), network: options(""), ..first.clone() });
     let migrated = copy(&dir);
@@ -302,4 +305,33 @@ async fn server_that_missed_a_migration_does_not_start() {
     let server = start(&recovered).await.unwrap();
     assert_eq!(server.network(), &network, "a corrupt record is replaced by the cluster info");
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fast_failover_is_enabled_in_a_new_cluster_and_then_follows_the_flag() {
+    use api_client::node_liveness::{FAST_FAILOVER_ANNOTATION, LEASE_NAMESPACE};
+    use k8s_openapi::api::core::v1::Namespace;
+    use kube::ResourceExt;
+    use tokio::time::{Duration, sleep, timeout};
+
+    let mut dir = tempfile::tempdir().unwrap();
+    for (flag, expected) in [(None, "true"), (Some(false), "false"), (None, "false")] {
+        let mut config = config(&dir, Arc::new(SystemClock), None);
+        config.failover.fast_failover = flag;
+        let server = start(config).await.unwrap();
+
+        let namespaces = kube::Api::<Namespace>::all(loopback_client(&server.api));
+        let stored = async move {
+            loop {
+                let namespace = namespaces.get(LEASE_NAMESPACE).await.unwrap();
+                if namespace.annotations().get(FAST_FAILOVER_ANNOTATION).is_some_and(|value| value == expected) {
+                    break;
+                }
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), stored).await.expect("the setting is stored");
+        server.stop().await;
+        dir = copy(&dir);
+    }
 }

@@ -9,6 +9,7 @@ pub const AUTH: &str = "Authentication and authorization";
 pub const CAPACITY: &str = "Capacity";
 pub const CLUSTER_SELECTION: &str = "Cluster selection";
 pub const EVICTION: &str = "Eviction";
+pub const FAILOVER: &str = "Failover";
 pub const IMAGES: &str = "Images";
 pub const IMAGE_GC: &str = "Image garbage collection";
 pub const INGRESS: &str = "Ingress and load balancing";

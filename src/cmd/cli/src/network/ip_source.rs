@@ -45,9 +45,15 @@ impl IpSource {
                 global(&|address| address.interface == *interface && address.cidr.addr().is_ipv4() == ip.is_ipv4())
             }
             Self::RouteTo { servers, ipv4_only, any_ipv4 } => {
-                let mut sources: Vec<_> = servers.preferred().iter().filter_map(route_source).collect();
-                // A link without an address borrows one, which may belong to the Pod network.
-                sources.retain(|ip| !ip.is_loopback() && (ip.is_ipv4() || !ipv4_only) && find(host, *ip).is_some());
+                // On its holder, the virtual IP is the source of the route to itself, and stands for the host's IPs in its subnet.
+                // A link without an address may borrow one from the Pod network, which is in no such subnet.
+                let own_ips = |ip: IpAddr| match find(host, ip) {
+                    Some(_) => vec![ip],
+                    None => subnet_ips(host, ip),
+                };
+                let mut sources: Vec<_> =
+                    servers.preferred().iter().filter_map(route_source).flat_map(own_ips).collect();
+                sources.retain(|ip| !ip.is_loopback() && (ip.is_ipv4() || !ipv4_only));
                 if sources.is_empty() && *any_ipv4 { Self::AnyIpv4.candidates(host) } else { sources }
             }
             Self::AnyIpv4 => default_first(host.default.ipv4.map(IpAddr::V4)),
@@ -72,6 +78,12 @@ pub fn loopback_towards(servers: &[Address]) -> Option<IpAddr> {
 /// Looks up one of the host's IPs.
 pub fn find(host: &HostAddresses, ip: IpAddr) -> Option<&HostAddress> {
     host.all.iter().find(|address| address.cidr.addr() == ip)
+}
+
+/// Returns the host's stable IPs in the subnets that contain `ip`.
+fn subnet_ips(host: &HostAddresses, ip: IpAddr) -> Vec<IpAddr> {
+    let in_subnet = host.all.iter().filter(|address| address.is_stable && address.cidr.contains(&ip));
+    in_subnet.map(|address| address.cidr.addr()).collect()
 }
 
 /// Returns the local IP of the route to `server`. No packet is sent to it.
