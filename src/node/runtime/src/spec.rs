@@ -22,6 +22,9 @@ use crate::{
     http_options::{HttpOptionsError, http_options},
 };
 
+/// The kernel's maximum for `cpu.shares`.
+const CPU_SHARES_MAX: i64 = 1 << 18;
+
 /// A container config from which no Wasm spec can be built.
 #[derive(Debug, thiserror::Error)]
 pub enum SpecError {
@@ -185,7 +188,12 @@ pub fn limits(resources: &v1::LinuxContainerResources) -> Limits {
     let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
     let quota = positive(resources.cpu_quota).map(Duration::from_micros);
     let period = Duration::from_micros(positive(resources.cpu_period).unwrap_or(100_000));
-    Limits { memory_bytes: positive(resources.memory_limit_in_bytes), cpu: quota.map(|quota| (quota, period)) }
+    let cpu_shares = resources.cpu_shares.clamp(0, CPU_SHARES_MAX) as u32;
+    Limits {
+        memory_bytes: positive(resources.memory_limit_in_bytes),
+        cpu: quota.map(|quota| (quota, period)),
+        cpu_shares,
+    }
 }
 
 /// Computes `argv` by the Kubernetes rules: `command` replaces the image's entrypoint and discards its `CMD`, and

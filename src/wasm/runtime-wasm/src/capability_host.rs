@@ -7,9 +7,9 @@ use cri::log::Stream;
 use disk_quota::DiskQuota;
 use spin_app::AllowedHosts;
 use tokio::net::TcpStream;
-use wasm_capabilities::{Host, OutOfMemory, Reservation};
+use wasm_capabilities::{Host, OutOfMemory, Reservation, ThreadMeter};
 
-use crate::{environment::ContainerResources, filesystem::Filesystem};
+use crate::{blocking_cpu::BlockingMeter, environment::ContainerResources, filesystem::Filesystem};
 
 /// The [`Host`] of one component.
 pub(crate) struct CapabilityHost {
@@ -52,6 +52,10 @@ impl Host for CapabilityHost {
 
     fn log(&self, line: &str) {
         self.container.log.write(Stream::Stderr, format!("{line}\n").as_bytes());
+    }
+
+    fn meter_thread(&self) -> Box<dyn ThreadMeter> {
+        Box::new(BlockingMeter::start(self.container.clone()))
     }
 
     fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory> {

@@ -25,7 +25,7 @@ pub struct EngineUsage {
 impl EngineUsage {
     pub(crate) fn of(runtime: &RuntimeState) -> Self {
         let slots = runtime.pool.slots;
-        let instances = u64::from(slots).saturating_sub(runtime.slots.available_permits() as u64);
+        let instances = u64::from(slots).saturating_sub(runtime.slots.available().into());
         let programs = runtime.loader.loaded() as u64;
 
         Self {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use wasmtime_wasi::I32Exit;
 
 use crate::{
@@ -11,6 +11,7 @@ use crate::{
     environment::Environment,
     error::RuntimeError,
     exit::{self, ExitStatus},
+    fairness::Permit,
     instance::{ConfigureWasi, InstanceOptions, InstanceState, ModuleState},
     loader::{CommandPre, LinkedProgram},
     memory::{GrowError, Limiter, Policy},
@@ -71,12 +72,10 @@ impl Container {
         })
     }
 
-    fn acquire_command_slot(&self) -> Result<[OwnedSemaphorePermit; 2], RuntimeError> {
+    fn acquire_command_slot(&self) -> Result<(OwnedSemaphorePermit, Permit), RuntimeError> {
         let runtime = &self.resources().runtime;
-        let acquire = |slots: &Arc<Semaphore>| {
-            slots.clone().try_acquire_owned().map_err(|_| RuntimeError::NoSlot { slots: runtime.pool.slots })
-        };
-        Ok([acquire(&runtime.command_slots)?, acquire(&runtime.slots)?])
+        let permit = runtime.command_slots.clone().try_acquire_owned().ok();
+        permit.zip(runtime.slots.try_withdraw()).ok_or(RuntimeError::NoSlot { slots: runtime.pool.slots })
     }
 }
 

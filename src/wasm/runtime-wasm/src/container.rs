@@ -120,6 +120,7 @@ impl Container {
             kill.cancel();
 
             let resources = &environment.container;
+            resources.cpu.set_shares(0);
             resources.log.finish();
             if let Some(termination_log) = termination_log {
                 termination_log.publish(&environment.filesystem);
@@ -190,6 +191,7 @@ impl Container {
     /// Changes the limits in place.
     pub fn update(&self, limits: Limits) {
         self.resources().cpu.set_quota(limits.cpu);
+        self.resources().cpu.set_shares(limits.cpu_shares);
         self.resources().memory.set_limit(limits.memory_bytes);
     }
 

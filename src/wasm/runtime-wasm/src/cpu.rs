@@ -2,14 +2,14 @@
 //!
 //! A guest yields at every epoch tick, so one poll of its future is a time slice of about a millisecond. Each slice is
 //! measured by [`slice_clock`] and charged to the container's token bucket. While the bucket is empty, the
-//! future is not polled.
+//! future is not polled. Neither is it while it waits for a turn from the [`Scheduler`].
 
 use std::{
     future::poll_fn,
     pin::{Pin, pin},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
     task::ready,
     time::Duration,
@@ -19,17 +19,24 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
 
 use crate::{
-    epoch::{TICK, Ticker},
+    epoch::TICK,
+    fairness::{Admission, PodAccount, Scheduler, Ticket},
     slice_clock,
     throttling::{PeriodCounter, Throttling},
+    time_slice,
 };
 
-/// The CPU usage and quota of one container.
+/// A guest that computes for this long without waiting is CPU-bound, and not a short request that happened to cross a tick.
+const CPU_BOUND_AFTER: Duration = Duration::from_micros(500);
+
+/// The CPU usage, shares and quota of one container.
 #[derive(Debug)]
 pub(crate) struct CpuMeter {
     used_ns: AtomicU64,
     quota: Mutex<Option<Box<Quota>>>,
-    ticker: Arc<Ticker>,
+    shares: AtomicU32,
+    pod: Arc<PodAccount>,
+    scheduler: Arc<Scheduler>,
 }
 
 #[derive(Debug)]
@@ -41,8 +48,13 @@ struct Quota {
 
 impl CpuMeter {
     /// Creates a meter without a quota.
-    pub fn new(ticker: Arc<Ticker>) -> Self {
-        Self { used_ns: AtomicU64::new(0), quota: Mutex::new(None), ticker }
+    pub fn new(scheduler: Arc<Scheduler>, pod: Arc<PodAccount>) -> Self {
+        Self { used_ns: AtomicU64::new(0), quota: Mutex::new(None), shares: AtomicU32::new(0), pod, scheduler }
+    }
+
+    /// Sets the container's part of its Pod's weight.
+    pub fn set_shares(&self, shares: u32) {
+        self.pod.replace_shares(self.shares.swap(shares, Ordering::Relaxed), shares);
     }
 
     /// Sets or removes the quota and its period.
@@ -66,12 +78,19 @@ impl CpuMeter {
         self.used_ns.load(Ordering::Relaxed)
     }
 
-    /// Drives `guest`, charging and throttling it. All guest code must run in here, or it is never preempted.
+    /// Drives `guest`, scheduling, charging and throttling it. All guest code must run in here, or it is never preempted.
     pub async fn run<T>(&self, guest: impl Future<Output = T>) -> T {
         let mut guest = pin!(guest);
         let mut throttle: Option<Pin<Box<Sleep>>> = None;
+        let mut ticket: Option<Ticket> = None;
+        let mut burst = Duration::ZERO;
 
         poll_fn(|context| {
+            // A nested call is a part of its caller's slice, which has been admitted and will be charged.
+            if time_slice::is_running() {
+                return guest.as_mut().poll(context);
+            }
+
             loop {
                 if let Some(sleep) = &mut throttle {
                     ready!(sleep.as_mut().poll(context));
@@ -80,16 +99,47 @@ impl CpuMeter {
                 if throttle.is_none() {
                     break;
                 }
+                // A throttled guest must not hold a turn.
+                ticket = None;
             }
 
-            let (poll, used) = slice_clock::measure(|| self.ticker.keep_ticking(|| guest.as_mut().poll(context)));
+            let mut protected_until = None;
+            if ticket.is_none() {
+                match self.scheduler.admit(&self.pod) {
+                    Admission::Uncontended => {}
+                    // The ticks are shortened for this guest's sake, so it gets a whole slice.
+                    Admission::OnCredit => protected_until = Some(std::time::Instant::now() + TICK),
+                    Admission::Queued(queued) => ticket = Some(queued),
+                }
+            }
+            if let Some(ticket) = &mut ticket {
+                ready!(ticket.poll_turn(context));
+            }
+
+            let slice = || self.scheduler.ticker.keep_ticking(|| guest.as_mut().poll(context));
+            let ((poll, was_preempted), used) = slice_clock::measure(|| time_slice::run(protected_until, slice));
             self.charge(used);
+
+            if was_preempted && poll.is_pending() {
+                // The guest woke its own task when it yielded, so the new ticket will be polled.
+                burst += used;
+                ticket = self.requeue(burst);
+            } else {
+                burst = Duration::ZERO;
+                ticket = None;
+            }
             poll
         })
         .await
     }
 
-    fn throttle_time(&self) -> Option<Duration> {
+    /// Queues work that was preempted after computing for `burst`. See [`Scheduler::requeue`].
+    pub fn requeue(&self, burst: Duration) -> Option<Ticket> {
+        self.scheduler.requeue(&self.pod, burst >= CPU_BOUND_AFTER)
+    }
+
+    /// Returns how long the container must wait for its quota.
+    pub fn throttle_time(&self) -> Option<Duration> {
         let mut quota = self.quota.lock();
         let Quota { bucket, refilled_at, periods } = quota.as_deref_mut()?;
         let now = Instant::now();
@@ -100,11 +150,18 @@ impl CpuMeter {
         wait
     }
 
-    fn charge(&self, used: Duration) {
+    pub fn charge(&self, used: Duration) {
+        self.scheduler.charge(&self.pod, used);
         self.used_ns.fetch_add(u64::try_from(used.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
         if let Some(quota) = self.quota.lock().as_mut() {
             quota.bucket.charge(used);
         }
+    }
+}
+
+impl Drop for CpuMeter {
+    fn drop(&mut self) {
+        self.set_shares(0);
     }
 }
 
@@ -149,7 +206,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::slice_clock::thread_time;
+    use crate::{fairness::PodAccounts, slice_clock::thread_time};
 
     const MS: Duration = Duration::from_millis(1);
 
@@ -196,9 +253,48 @@ mod tests {
         }
     }
 
+    /// Yields as a guest does at epoch ticks.
+    async fn compute(slices: usize) {
+        for _ in 0..slices {
+            time_slice::preempt();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns the meters of two Pods on one CPU. No lease expires, so a lost turn is a deadlock.
+    fn neighbours() -> [CpuMeter; 2] {
+        let scheduler = Scheduler::new(1);
+        let accounts = PodAccounts::default();
+        ["a", "b"].map(|name| CpuMeter::new(scheduler.clone(), accounts.get_or_create("default", name)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nested_call_shares_the_turn_of_its_caller() {
+        let [meter, neighbour] = neighbours();
+
+        let both = futures::future::join(meter.run(meter.run(compute(20))), neighbour.run(compute(20)));
+
+        tokio::time::timeout(1000 * MS, both).await.expect("no deadlock");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_guest_gives_up_its_turn() {
+        let [meter, neighbour] = neighbours();
+        meter.set_quota(Some((MS, 100 * MS)));
+        let overdraw = async {
+            meter.charge(1000 * MS);
+            compute(1).await;
+        };
+
+        let ((), finished) =
+            tokio::join!(meter.run(overdraw), tokio::time::timeout(1000 * MS, neighbour.run(compute(20))));
+
+        assert!(finished.is_ok());
+    }
+
     #[tokio::test]
     async fn cpu_time_of_a_metered_future_is_counted() {
-        let meter = CpuMeter::new(Arc::default());
+        let meter = CpuMeter::new(Scheduler::new(1), Arc::default());
         let spin = async {
             let before = thread_time();
             while thread_time() - before < 5 * MS {}

@@ -11,6 +11,7 @@ use crate::{
     capability_host::CapabilityHost,
     cpu::CpuMeter,
     error::{RuntimeError, SpinComponentError},
+    fairness::{PodAccount, PodDescriptors},
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
     loader::LinkedProgram,
     memory::MemoryBudget,
@@ -26,6 +27,7 @@ const SPIN_VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 /// The resources that all instances of a container share.
 pub(crate) struct ContainerResources {
     pub runtime: Arc<RuntimeState>,
+    pub pod: Arc<PodAccount>,
     pub log: Arc<CriLog>,
     pub console: Arc<Console>,
     pub network: Arc<PodNetwork>,
@@ -44,7 +46,9 @@ impl ContainerResources {
         let log = Arc::new(log);
 
         let memory = MemoryBudget::new(spec.limits.memory_bytes);
-        let cpu = CpuMeter::new(runtime.ticker.clone());
+        let pod = runtime.pods.get_or_create(&spec.pod.namespace, &spec.pod.name);
+        let cpu = CpuMeter::new(runtime.scheduler.clone(), pod.clone());
+        cpu.set_shares(spec.limits.cpu_shares);
         cpu.set_quota(spec.limits.cpu);
 
         let network = PodNetwork::new(NetworkSpec {
@@ -52,13 +56,18 @@ impl ContainerResources {
             env: &spec.env,
             filesystem,
             budget: memory.clone(),
+            descriptors: PodDescriptors::new(runtime.descriptors.clone(), pod.clone()),
             mesh_socket: runtime.mesh_socket.clone(),
             entropy: runtime.config.entropy.clone(),
             local_calls: spec.http.local_calls.then(|| runtime.local_calls.clone()),
         });
 
         let console = Arc::new(Console::new(log.clone(), spec.stdin, spec.stdin_once));
-        Ok(Self { runtime, log, console, network, memory, cpu })
+        Ok(Self { runtime, pod, log, console, network, memory, cpu })
+    }
+
+    pub fn descriptors(&self) -> PodDescriptors {
+        PodDescriptors::new(self.runtime.descriptors.clone(), self.pod.clone())
     }
 
     /// Writes a message of the runtime to the container's log.

@@ -28,17 +28,26 @@ pub(crate) struct Ticker {
 }
 
 impl Ticker {
-    pub fn start(engine: &Engine) -> io::Result<Arc<Self>> {
-        let ticker = Arc::new(Self::default());
-        let shared = ticker.clone();
+    /// Starts the thread. `on_tick` returns the time until the next tick.
+    pub fn start(self: &Arc<Self>, engine: &Engine, on_tick: impl Fn() -> Duration + Send + 'static) -> io::Result<()> {
+        let ticker = self.clone();
         let engine = engine.weak();
-        let handle = thread::Builder::new().name("epoch-ticker".to_owned()).spawn(move || shared.run(&engine))?;
-        ticker.thread.get_or_init(|| handle.thread().clone());
-        Ok(ticker)
+        let handle =
+            thread::Builder::new().name("epoch-ticker".to_owned()).spawn(move || ticker.run(&engine, on_tick))?;
+        self.thread.get_or_init(|| handle.thread().clone());
+        Ok(())
     }
 
     /// Keeps the epoch advancing while `guest` runs.
     pub fn keep_ticking<T>(&self, guest: impl FnOnce() -> T) -> T {
+        self.retain();
+        let output = guest();
+        self.release();
+        output
+    }
+
+    /// Keeps the epoch advancing until the matching [`Self::release`].
+    pub fn retain(&self) {
         self.running_guests.fetch_add(1, Ordering::SeqCst);
         if self.parked.load(Ordering::SeqCst)
             && self.parked.swap(false, Ordering::SeqCst)
@@ -46,22 +55,24 @@ impl Ticker {
         {
             thread.unpark();
         }
-
-        let output = guest();
-        self.running_guests.fetch_sub(1, Ordering::SeqCst);
-        output
     }
 
-    fn run(&self, engine: &EngineWeak) {
+    pub fn release(&self) {
+        self.running_guests.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    fn run(&self, engine: &EngineWeak, on_tick: impl Fn() -> Duration) {
         let mut idle_ticks = 0;
         while let Some(engine) = engine.upgrade() {
+            // Called first, so that it does not contend for a lock with the guests that yield.
+            let interval = on_tick();
             engine.increment_epoch();
             // A sleeping or parked ticker must not keep the engine alive.
             drop(engine);
 
             idle_ticks = if self.running_guests.load(Ordering::SeqCst) == 0 { idle_ticks + 1 } else { 0 };
             if idle_ticks < IDLE_TICKS_MAX {
-                thread::sleep(TICK);
+                thread::sleep(interval);
             } else {
                 idle_ticks = 0;
                 self.park();

@@ -11,11 +11,12 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use crate::{
     environment::Environment,
-    filesystem::quota::p1::OpenFiles,
+    filesystem::{FilePermits, quota::p1::OpenFiles},
     host_resources::HostResources,
     http::{Chain, HttpHooks},
     memory::Limiter,
     network::NetworkState,
+    time_slice,
 };
 
 /// Overrides parts of an instance's WASI context, such as its stdio.
@@ -61,6 +62,7 @@ pub(crate) struct InstanceState {
     pub http_hooks: HttpHooks,
     pub service_env: ServiceEnv,
     pub disk_quota: Arc<DiskQuota>,
+    pub file_permits: FilePermits,
     http: WasiHttpCtx,
     capabilities: CapabilitiesState,
     host_resources: HostResources,
@@ -70,6 +72,7 @@ pub(crate) struct InstanceState {
 impl InstanceState {
     pub fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
         let container = &environment.container;
+        let file_permits = FilePermits::new(container.descriptors(), environment.filesystem.preopen_count())?;
         let network = NetworkState::new(container.network.clone(), environment.allowed_hosts.clone());
         let mut wasi = options.wasi_builder(environment, false)?;
         network.configure_wasi(&mut wasi);
@@ -83,6 +86,7 @@ impl InstanceState {
             disk_quota: environment.filesystem.quota().clone(),
             http: WasiHttpCtx::new(),
             capabilities: environment.capabilities.instance_state(),
+            file_permits,
             host_resources: HostResources::new(container.memory.clone()),
             limiter: options.limiter,
         };
@@ -94,6 +98,7 @@ impl InstanceState {
 
     /// Fails if the handles in the table exceed a limit.
     pub fn charge_host_resources(&mut self) -> wasmtime::Result<()> {
+        self.file_permits.release_closed();
         self.host_resources.on_tick(&mut self.table)
     }
 }
@@ -120,6 +125,7 @@ impl CapabilitiesView for InstanceState {
 pub(crate) struct ModuleState {
     pub wasi: WasiP1Ctx,
     pub open_files: OpenFiles,
+    pub file_permits: FilePermits,
     host_resources: HostResources,
     limiter: Limiter,
 }
@@ -127,22 +133,30 @@ pub(crate) struct ModuleState {
 impl ModuleState {
     pub fn new_store(environment: &Environment, mut options: InstanceOptions) -> wasmtime::Result<Store<Self>> {
         let container = &environment.container;
+        let file_permits = FilePermits::new(container.descriptors(), environment.filesystem.preopen_count())?;
         let mut wasi = options.wasi_builder(environment, true)?.build_p1();
         let state = Self {
             open_files: OpenFiles::new(environment.filesystem.quota().clone(), &mut wasi),
             wasi,
+            file_permits,
             host_resources: HostResources::new(container.memory.clone()),
             limiter: options.limiter,
         };
 
         let mut store = Store::new(&container.runtime.engine, state);
         store.limiter_async(|state| &mut state.limiter);
-        yield_at_every_tick(&mut store, |state| state.host_resources.on_tick(state.wasi.ctx().table));
+        yield_at_every_tick(&mut store, |state| {
+            state.file_permits.release_closed();
+            state.host_resources.on_tick(state.wasi.ctx().table)
+        });
         Ok(store)
     }
 }
 
 fn yield_at_every_tick<T: 'static>(store: &mut Store<T>, on_tick: fn(&mut T) -> wasmtime::Result<()>) {
-    store.epoch_deadline_callback(move |mut store| on_tick(store.data_mut()).map(|()| UpdateDeadline::Yield(1)));
+    store.epoch_deadline_callback(move |mut store| {
+        on_tick(store.data_mut())?;
+        Ok(if time_slice::preempt() { UpdateDeadline::Yield(1) } else { UpdateDeadline::Continue(1) })
+    });
     store.set_epoch_deadline(1);
 }

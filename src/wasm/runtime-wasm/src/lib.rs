@@ -13,6 +13,7 @@
 //! WASI preview 1, 0.2 and 0.3 guests share the same limits, network and file system:
 //!
 //! - **CPU.** A guest yields at every epoch tick, so it holds no thread, and is throttled to `limits.cpu` (`cpu`).
+//! - **Fairness.** CPU time, instance slots and file descriptors are divided by Pod (`fairness`).
 //! - **Memory.** All instances of a container, and the host resources that they hold, share `limits.memory` (`memory`).
 //! - **Disk.** Space is reserved from the container's quota before each write (`filesystem::quota`).
 //! - **Network.** A guest is confined to its Pod IP and uses the Pod's DNS configuration (`network`).
@@ -20,6 +21,7 @@
 //! The `images` crate compiles programs, `wasm-capabilities` implements the host interfaces beyond WASI, and `runtime`
 //! keeps the state that survives a restart.
 
+mod blocking_cpu;
 mod capability_host;
 mod capacity;
 mod code_cache;
@@ -32,6 +34,7 @@ mod epoch;
 mod error;
 mod exec;
 mod exit;
+mod fairness;
 mod filesystem;
 mod guest;
 mod host_resources;
@@ -52,6 +55,7 @@ mod slice_clock;
 mod spec;
 mod stdio;
 mod throttling;
+mod time_slice;
 mod trigger;
 
 pub use self::{

@@ -1,12 +1,13 @@
 //! The state that all Wasm containers of a node share.
 //!
 //! Guests run on their own low-priority threads, so they delay neither CRI nor connection handoff. Commands have a lower
-//! priority than HTTP components, so a busy loop gets only the CPU time that requests leave.
+//! priority than HTTP components, so that the kernel prefers a request to a busy loop. The [`Scheduler`] spans both.
 
 use std::{
     fmt, io,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
+    time::Instant,
 };
 
 use component_base::{SharedClock, SharedEntropy};
@@ -20,8 +21,15 @@ use tokio::{
 use wasmtime::Engine;
 
 use crate::{
-    capacity::EngineUsage, container::Container, engine, epoch::Ticker, error::RuntimeError, loader::Loader,
-    network::local_calls::LocalCalls, pool_size::PoolSize, spec::ContainerSpec,
+    capacity::EngineUsage,
+    container::Container,
+    engine,
+    error::RuntimeError,
+    fairness::{DescriptorPool, FairPool, PodAccounts, Resource, Scheduler},
+    loader::Loader,
+    network::local_calls::LocalCalls,
+    pool_size::PoolSize,
+    spec::ContainerSpec,
 };
 
 const HTTP_NICE: i32 = 5;
@@ -56,10 +64,12 @@ pub(crate) struct RuntimeState {
     pub mesh_socket: Arc<Path>,
     pub engine: Engine,
     pub loader: Loader,
-    pub ticker: Arc<Ticker>,
+    pub pods: PodAccounts,
+    pub scheduler: Arc<Scheduler>,
+    pub descriptors: Arc<DescriptorPool>,
     pub local_calls: Arc<LocalCalls>,
     /// One permit per slot of the engine's pool.
-    pub slots: Arc<Semaphore>,
+    pub slots: Arc<FairPool>,
     /// A command needs one of these too. There are fewer, which leaves slots to requests.
     pub command_slots: Arc<Semaphore>,
     pub pool: PoolSize,
@@ -83,9 +93,12 @@ impl WasmRuntime {
         let config = self.config.clone();
         let (engine, pool) = engine::new(config.pool).map_err(RuntimeError::Engine)?;
         let loader = Loader::new(&engine).map_err(RuntimeError::Engine)?;
-        let ticker = Ticker::start(&engine).map_err(RuntimeError::Thread)?;
         let http = executor("guest-http", HTTP_NICE).map_err(RuntimeError::Thread)?;
         let commands = executor("guest-command", COMMAND_NICE).map_err(RuntimeError::Thread)?;
+
+        let scheduler = Scheduler::new(http.metrics().num_workers());
+        let ticked = scheduler.clone();
+        scheduler.ticker.start(&engine, move || ticked.tick(Instant::now())).map_err(RuntimeError::Thread)?;
 
         let state = Arc::new(RuntimeState {
             mesh_socket: config.socket_dir.join(runtime_ipc::mesh::SOCKET).into(),
@@ -93,8 +106,10 @@ impl WasmRuntime {
             config,
             engine,
             loader,
-            ticker,
-            slots: Arc::new(Semaphore::new(pool.slots as usize)),
+            pods: PodAccounts::default(),
+            scheduler,
+            descriptors: DescriptorPool::new(),
+            slots: FairPool::new(Resource::Slots, pool.slots),
             command_slots: Arc::new(Semaphore::new(pool.command_slots() as usize)),
             pool,
             http_executor: http.handle().clone(),
@@ -118,6 +133,17 @@ impl WasmRuntime {
     /// Returns whether another container has `program` linked, so that creating one with it is quick.
     pub fn is_linked(&self, program: &Program) -> bool {
         self.state.get().is_some_and(|state| state.loader.is_cached(program))
+    }
+
+    /// Resolves once a trivial task has run on the HTTP executor, or at once if the engine has not started.
+    pub fn ping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        let task = self.state.get().map(|state| state.http_executor.spawn(async {}));
+        async move {
+            if let Some(task) = task {
+                // The task fails only if the runtime has been dropped.
+                let _ = task.await;
+            }
+        }
     }
 
     /// Returns `None` until the engine has started.

@@ -101,6 +101,8 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// The CPU quota and its period, as in the cgroup's `cpu.max`.
     pub cpu: Option<(Duration, Duration)>,
+    /// The container's part of its Pod's CPU weight: 1,024 per requested CPU.
+    pub cpu_shares: u32,
 }
 
 /// Settings of a container's HTTP server and client.

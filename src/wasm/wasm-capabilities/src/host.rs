@@ -76,7 +76,7 @@ pub struct SpinContext {
     pub sqlite_databases: Vec<String>,
 }
 
-/// Access to the container's network, files, log and memory limit.
+/// Access to the container's network, files, log and limits.
 #[async_trait]
 pub trait Host: Send + Sync + 'static {
     /// Connects as the Pod, with its DNS configuration and source IP.
@@ -98,8 +98,18 @@ pub trait Host: Send + Sync + 'static {
     /// Writes a line to the container's log.
     fn log(&self, line: &str);
 
+    /// Charges the CPU time of the calling thread to the container until the meter is dropped. This is for blocking threads,
+    /// since the time of async host calls is already charged.
+    fn meter_thread(&self) -> Box<dyn ThreadMeter>;
+
     /// Charges host memory to the container's memory limit until the reservation is dropped.
     fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory>;
+}
+
+/// Measures a blocking thread's CPU time. It must be used and dropped on that thread.
+pub trait ThreadMeter: Send {
+    /// Blocks while the container is over its CPU share or quota. Long work calls this many times per millisecond.
+    fn checkpoint(&mut self, is_cancelled: &dyn Fn() -> bool);
 }
 
 /// Host memory that counts against a container's limit until this is dropped.

@@ -38,7 +38,7 @@ use self::capability::{Capability, capabilities, configured};
 pub use self::{
     config::resolve_template,
     error::ConfigError,
-    host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, Volume},
+    host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume},
 };
 
 // Each line names a field of `Container` and of `CapabilitiesState`, and the `Capability` that it belongs to.

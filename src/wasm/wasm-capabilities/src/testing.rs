@@ -18,7 +18,9 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-use crate::{Capabilities, ConfigError, ContainerContext, Host, OutOfMemory, Reservation, SpinContext, Volume};
+use crate::{
+    Capabilities, ConfigError, ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume,
+};
 
 /// Builds a [`ContainerContext`] and its [`TestHost`].
 pub(crate) struct TestContainer {
@@ -53,6 +55,7 @@ impl TestContainer {
                 roots: Mutex::new(rustls::RootCertStore::empty()),
                 memory_limit: AtomicUsize::new(usize::MAX),
                 reserved: Arc::default(),
+                checkpoints: Arc::default(),
             }),
         }
     }
@@ -114,6 +117,8 @@ impl TestContainer {
 
 /// Uses the test process's network, and a temporary directory as the container's file system.
 pub(crate) struct TestHost {
+    /// The calls of [`ThreadMeter::checkpoint`]. Each live meter holds a reference.
+    pub(crate) checkpoints: Arc<AtomicUsize>,
     dir: TempDir,
     quota: Arc<DiskQuota>,
     pub(crate) log: Mutex<Vec<String>>,
@@ -147,6 +152,14 @@ impl TestHost {
     }
 }
 
+struct TestMeter(Arc<AtomicUsize>);
+
+impl ThreadMeter for TestMeter {
+    fn checkpoint(&mut self, _is_cancelled: &dyn Fn() -> bool) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 #[async_trait]
 impl Host for TestHost {
     async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
@@ -173,6 +186,10 @@ impl Host for TestHost {
 
     fn log(&self, line: &str) {
         self.log.lock().push(line.to_owned());
+    }
+
+    fn meter_thread(&self) -> Box<dyn ThreadMeter> {
+        Box::new(TestMeter(self.checkpoints.clone()))
     }
 
     fn reserve(&self, bytes: usize) -> Result<Reservation, OutOfMemory> {

@@ -10,6 +10,7 @@ mod commands;
 mod databases;
 mod density;
 mod extensions;
+mod fairness;
 mod http;
 mod kernel_datapath;
 mod limits;

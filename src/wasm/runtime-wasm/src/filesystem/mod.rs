@@ -7,6 +7,7 @@
 //! Paths that the host resolves for a guest follow the same rule, and a symlink never leaves its preopen.
 
 mod deferred;
+mod file_permits;
 pub(crate) mod quota;
 mod rootfs;
 mod termination_log;
@@ -30,7 +31,7 @@ use wasm_shell::ResolvedPath;
 use wasmtime::error::Context as _;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 
-pub(crate) use self::{deferred::check_host_access, termination_log::TerminationLog};
+pub(crate) use self::{deferred::check_host_access, file_permits::FilePermits, termination_log::TerminationLog};
 
 /// The kubelet mounts this file into every container.
 pub(crate) const HOSTS: &str = "/etc/hosts";
@@ -197,6 +198,11 @@ impl Filesystem {
             eager: true,
             prepared: Mutex::new(true),
         })
+    }
+
+    /// Returns the number of mounted directories that every instance holds open.
+    pub fn preopen_count(&self) -> u32 {
+        if self.eager { self.preopens.len() as u32 } else { 0 }
     }
 
     /// Gives a new instance its preopens and working directory.

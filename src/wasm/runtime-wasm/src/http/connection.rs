@@ -23,7 +23,11 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{Request, Response, full_body, probe::is_probe, server::HttpServer, text_response};
-use crate::network::local_calls::{Offer, Socket, SocketIo};
+use crate::{
+    fairness::Demand,
+    invocation::FailureReason,
+    network::local_calls::{Offer, Socket, SocketIo},
+};
 
 /// How long a connection stays open for its last bytes after the container has exited.
 const LINGER: Duration = Duration::from_secs(5);
@@ -49,6 +53,15 @@ enum Event {
 
 /// Serves `stream` until it closes. Dropping the connection cancels its requests.
 pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
+    let _descriptor = match server.invoker.container.descriptors().acquire(Demand::NewWork, 1) {
+        Ok(permit) => permit,
+        Err(error) => {
+            server.invoker.failures.record(FailureReason::Overloaded, error);
+            let _ = stream.set_zero_linger();
+            return;
+        }
+    };
+
     let _ = stream.set_nodelay(true);
     let unspecified = |_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     let local = stream.local_addr().unwrap_or_else(unspecified);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use wasmtime::{Store, component::Accessor};
 use wasmtime_wasi_http::handler::Proxy;
 
@@ -21,6 +21,7 @@ use super::{
     lease::{Leases, Outcome, Termination},
 };
 use crate::{
+    fairness::Permit,
     instance::InstanceState,
     invocation::{FailureReason, InFlight},
     memory::GrowError,
@@ -35,11 +36,11 @@ pub(super) struct Instance {
     /// The number of requests that it may still take.
     remaining: u32,
     /// Released after `store` has been dropped.
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
 }
 
 impl Instance {
-    pub fn new(store: Store<InstanceState>, slot: OwnedSemaphorePermit, requests: u32) -> Self {
+    pub fn new(store: Store<InstanceState>, slot: Permit, requests: u32) -> Self {
         Self { store, proxy: None, leases: Leases::new(), remaining: requests, _slot: slot }
     }
 }

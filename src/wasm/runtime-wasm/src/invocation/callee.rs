@@ -18,6 +18,7 @@ use super::{FailureReason, Invoker};
 use crate::{
     environment::Environment,
     exit::ExitStatus,
+    fairness::{Demand, Permit},
     guest::Guest,
     instance::{InstanceOptions, InstanceState},
     loader::HandlerCode,
@@ -40,7 +41,7 @@ pub(crate) struct Callee {
 
 /// A running request's concurrency permit and instance slot. They must outlive its store.
 pub(crate) struct Permits {
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
     _concurrency: OwnedSemaphorePermit,
 }
 
@@ -110,15 +111,15 @@ impl Callee {
         permits.clone().acquire_owned().await.map_err(|_closed| FailureReason::Overloaded)
     }
 
-    /// Waits for the memory of a new instance, and then for a slot of the node.
-    pub async fn admit_instance(&self, policy: Policy) -> Result<(Limiter, OwnedSemaphorePermit), FailureReason> {
+    /// Waits for the memory of a new instance, and then for a slot within the Pod's share.
+    pub async fn admit_instance(&self, policy: Policy) -> Result<(Limiter, Permit), FailureReason> {
         let container = &self.invoker.container;
+        let demand = if matches!(policy, Policy::NestedRequest) { Demand::Continuation } else { Demand::NewWork };
         let account = container.memory.open_account(policy);
         let limiter = Limiter::admit(account, self.initial_memory_bytes, container.runtime.pool.slot_bytes).await;
         let limiter = limiter.map_err(|error| self.record_error(&GrowError::into_trap(error)))?;
 
-        let slot = container.runtime.slots.clone().acquire_owned().await;
-        Ok((limiter, slot.map_err(|closed| self.record_error(&closed.into()))?))
+        Ok((limiter, container.runtime.slots.acquire(&container.pod, demand).await))
     }
 
     /// Records that the component can be instantiated. No later failure makes the container exit.

@@ -14,7 +14,7 @@ use wasm_capabilities::OutOfMemory;
 use wasmtime::PoolConcurrencyLimitError;
 use wasmtime_wasi::I32Exit;
 
-use crate::{environment::ContainerResources, memory::GrowError};
+use crate::{environment::ContainerResources, fairness::OutOfDescriptors, memory::GrowError};
 
 /// Any client can cause a failure, so at most this many of each reason are logged per [`LOG_WINDOW`].
 const LOG_BURST: u32 = 5;
@@ -64,7 +64,7 @@ impl FailureReason {
             Self::Exit
         } else if error.is::<OutOfMemory>() {
             Self::OutOfMemory
-        } else if error.is::<GrowError>() || error.is::<PoolConcurrencyLimitError>() {
+        } else if error.is::<GrowError>() || error.is::<PoolConcurrencyLimitError>() || error.is::<OutOfDescriptors>() {
             Self::Overloaded
         } else {
             Self::Trap

@@ -42,7 +42,10 @@ use self::{
 };
 pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
 pub(crate) use self::{sockets::NetworkState, spin_http::INTERFACES, tls::ca_locations};
-use crate::{SharedNamespace, filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget, spec::PodInfo};
+use crate::{
+    SharedNamespace, fairness::PodDescriptors, filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget,
+    spec::PodInfo,
+};
 
 /// Connect timeout for an address of a host that has further addresses to try.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +64,7 @@ pub(crate) struct NetworkSpec<'a> {
     /// The source of `/etc/hosts` and of CA bundles.
     pub filesystem: Arc<Filesystem>,
     pub budget: Arc<MemoryBudget>,
+    pub descriptors: PodDescriptors,
     /// The agent's socket for [`runtime_ipc::mesh`].
     pub mesh_socket: Arc<Path>,
     pub entropy: SharedEntropy,
@@ -112,7 +116,7 @@ impl PodNetwork {
             mesh_socket: spec.mesh_socket,
             udp_routes: UdpRoutes::default(),
             resolver: Resolver::new(dns.clone(), dns_dialer, spec.filesystem.clone(), spec.entropy),
-            socket_limit: SocketLimit::new(spec.budget.clone()),
+            socket_limit: SocketLimit::new(spec.budget.clone(), spec.descriptors),
             udp_peers: UdpPeers::default(),
             budget: spec.budget,
             filesystem: spec.filesystem,

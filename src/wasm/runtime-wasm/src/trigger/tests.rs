@@ -170,7 +170,7 @@ fn spec(dir: &TempDir, request_timeout: Duration) -> ContainerSpec {
         mounts: Vec::new(),
         termination_message_path: String::new(),
         read_only_root: false,
-        limits: Limits { memory_bytes: Some(MEMORY_LIMIT), cpu: None },
+        limits: Limits { memory_bytes: Some(MEMORY_LIMIT), ..Limits::default() },
         size_limits: Vec::new(),
         http: HttpOptions {
             port: 0,

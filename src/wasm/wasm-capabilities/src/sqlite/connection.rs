@@ -93,6 +93,7 @@ impl Connection {
         name: String,
         permit: OwnedSemaphorePermit,
     ) -> Result<(Self, Option<Schema>), Error> {
+        let _meter = sqlite.host.meter_thread();
         let initialized = sqlite.shared.initialized.lock().contains(&name);
         let schema = match &sqlite.schema_dir {
             Some(dir) if !initialized => Schema::read(&*sqlite.host, dir, &name)?,

@@ -30,8 +30,8 @@ pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// SQLite cannot block on a file lock, so it retries at this interval. Writers in this process queue without polling.
 const BUSY_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Virtual machine instructions between two checks for cancellation.
-const CANCELLATION_INTERVAL: i32 = 1000;
+/// Virtual machine instructions between two checks for cancellation and CPU throttling.
+const PROGRESS_INTERVAL: i32 = 1000;
 
 /// Maximum size of a string, blob or table row.
 const MAX_VALUE_BYTES: i32 = 32 << 20;
@@ -130,7 +130,14 @@ impl Session {
         work: impl FnOnce(&SqliteFile) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let is_cancelled = move || cancelled.load(Ordering::Relaxed);
-        self.file.progress_handler(CANCELLATION_INTERVAL, Some(is_cancelled.clone()))?;
+        let on_progress = {
+            let is_cancelled = is_cancelled.clone();
+            let mut meter = self.host.meter_thread();
+            move || {
+                meter.checkpoint(&is_cancelled);
+                is_cancelled()
+            }
+        };
 
         // The lock holder waits for running readers and for other processes. Everyone else queues for the lock.
         let locked = self.write_lock.is_some();
@@ -142,10 +149,14 @@ impl Session {
             retry
         }))?;
 
+        self.file.progress_handler(PROGRESS_INTERVAL, Some(on_progress))?;
         let result = with_quota(self.host.disk_quota(), || self.heap.enter(|| work(&self.file)));
         if self.file.is_autocommit() {
             self.write_lock = None;
         }
+
+        // This drops the meter on the thread that it measures.
+        self.file.progress_handler(0, None::<fn() -> bool>)?;
         result
     }
 }

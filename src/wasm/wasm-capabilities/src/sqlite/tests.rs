@@ -1,4 +1,4 @@
-use std::{fs, os::unix::fs::symlink, time::Duration};
+use std::{fs, os::unix::fs::symlink, sync::atomic::Ordering, time::Duration};
 
 use futures::future::try_join_all;
 use tokio::time::timeout;
@@ -336,4 +336,16 @@ async fn full_database_allows_deletes_and_then_accepts_rows_again() {
     run(&connection, "DELETE FROM t WHERE rowid <= 500").await;
     run(&connection, INSERT).await;
     assert_eq!(run(&connection, "PRAGMA integrity_check").await, r#"Text("ok")"#);
+}
+
+#[tokio::test]
+async fn statement_is_metered_while_it_runs() {
+    let container = TestContainer::new();
+    let connection = open(&configure(&container)).await;
+
+    run(&connection, &format!("{ENDLESS} SELECT i FROM n LIMIT 1 OFFSET 10000")).await;
+
+    let checkpoints = &container.host.checkpoints;
+    assert!(checkpoints.load(Ordering::Relaxed) >= 10);
+    assert_eq!(Arc::strong_count(checkpoints), 1, "an idle connection holds no meter");
 }

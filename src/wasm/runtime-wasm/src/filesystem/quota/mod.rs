@@ -2,6 +2,7 @@
 //!
 //! wasmtime has no hook for writes, so every function that can allocate disk space is shadowed. Most of them take a reservation and
 //! call wasmtime's implementation. Output streams are implemented here, because they write after the call has returned.
+//! The functions that open a file also take a permit from the instance's [`FilePermits`](super::FilePermits).
 
 pub(crate) mod p1;
 mod p2;
@@ -18,10 +19,10 @@ use std::{
 use disk_quota::{DiskQuota, Position, Purpose, Reservation};
 use fs_utils::confined_dir::{ConfinedDir, Symlinks};
 use rustix::{fs::OFlags, io::ReadWriteFlags};
-use wasmtime::component::Linker;
+use wasmtime::component::{Linker, Resource};
 use wasmtime_wasi::{FsPerms, OpenMode, filesystem::Descriptor, runtime::spawn_blocking};
 
-use crate::instance::InstanceState;
+use crate::{fairness::Permit, instance::InstanceState};
 
 /// Shadows the functions of `wasi:filesystem`, which must be in `linker` already.
 pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
@@ -98,6 +99,13 @@ async fn reserve(target: Option<Target>, operation: Operation) -> io::Result<Res
         None => Ok(Reservation::default()),
         Some(target) if target.quota.may_block() => spawn_blocking(move || target.reserve_blocking(operation)).await,
         Some(target) => target.reserve_blocking(operation),
+    }
+}
+
+/// Keeps `permit` for as long as the file of the new descriptor `fd` is open.
+fn attach_permit(state: &mut InstanceState, fd: &Resource<Descriptor>, permit: Permit) {
+    if let Ok(descriptor) = state.table.get(fd) {
+        state.file_permits.attach(Arc::downgrade(host_file(descriptor)), permit);
     }
 }
 

@@ -24,7 +24,7 @@ use wasmtime_wasi::{
 use wiggle::{GuestMemory, GuestPtr};
 
 use super::{Operation, Target, host_file, is_writable, reserve};
-use crate::instance::ModuleState;
+use crate::{filesystem::FilePermits, instance::ModuleState};
 
 const SUCCESS: i32 = Errno::Success as i32;
 /// The preopens follow stdin, stdout and stderr.
@@ -151,6 +151,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
             }
         }
 
+        let Ok(permit) = call.permits.acquire() else { return Ok(Errno::Mfile as i32) };
         let memory = &mut call.memory;
         let errno =
             abi::path_open(call.wasi, memory, dir, lookup, path, length, oflags, rights, inherited, fdflags, out)
@@ -158,6 +159,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
         if errno == SUCCESS {
             let fd = memory.read(GuestPtr::<i32>::new(out.cast_unsigned()))?;
             let file = unknown_files(call.wasi, appends(fdflags)).next().context("the opened file has no resource")?;
+            call.permits.attach(file.file.clone(), permit);
             call.open.files.insert(fd, file);
         }
         errno
@@ -190,6 +192,7 @@ fn appends(fdflags: i32) -> bool {
 struct Call<'a> {
     wasi: &'a mut WasiP1Ctx,
     open: &'a mut OpenFiles,
+    permits: &'a mut FilePermits,
     memory: GuestMemory<'a>,
 }
 
@@ -200,7 +203,12 @@ impl<'a> Call<'a> {
         let fuel = caller.as_context_mut().hostcall_fuel();
         let (memory, state) = memory.data_and_store_mut(caller);
         state.wasi.set_hostcall_fuel(fuel);
-        Ok(Self { wasi: &mut state.wasi, open: &mut state.open_files, memory: GuestMemory::Unshared(memory) })
+        Ok(Self {
+            wasi: &mut state.wasi,
+            open: &mut state.open_files,
+            permits: &mut state.file_permits,
+            memory: GuestMemory::Unshared(memory),
+        })
     }
 
     /// Returns an empty path, which never exists, for an invalid one.

@@ -18,7 +18,7 @@ use wasmtime_wasi::{
     runtime::{AbortOnDropJoinHandle, spawn_blocking},
 };
 
-use super::{Operation, Target, reserve};
+use super::{Operation, Target, attach_permit, reserve};
 use crate::instance::InstanceState;
 
 /// The write size that a stream permits, as in wasmtime.
@@ -55,7 +55,10 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         Box::pin(async move {
             let target = target(state, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
             let _reservation = reserve(target, Operation::Create(path.clone())).await?;
-            state.filesystem().open_at(dir, path_flags, path, open_flags, flags).await
+            let permit = state.file_permits.acquire()?;
+            let fd = state.filesystem().open_at(dir, path_flags, path, open_flags, flags).await?;
+            attach_permit(state, &fd, permit);
+            Ok(fd)
         })
     })?;
     define(types, "create-directory-at", |state, (dir, path): (Fd, String)| {

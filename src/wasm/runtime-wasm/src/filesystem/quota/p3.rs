@@ -24,7 +24,7 @@ use wasmtime_wasi::{
     },
 };
 
-use super::{Operation, Target, reserve};
+use super::{Operation, Target, attach_permit, reserve};
 use crate::instance::InstanceState;
 
 /// The most that a stream copies out of the guest's memory for one write, as in wasmtime.
@@ -59,7 +59,10 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         Box::pin(async move {
             let target = target(files, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
             let _reservation = reserve(target, Operation::Create(path.clone())).await?;
-            WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await
+            let permit = files.with(|mut access| access.data_mut().file_permits.acquire())?;
+            let fd = WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await?;
+            files.with(|mut access| attach_permit(access.data_mut(), &fd, permit));
+            Ok(fd)
         })
     })?;
     define(types, "create-directory-at", |files, (dir, path): (Fd, String)| {

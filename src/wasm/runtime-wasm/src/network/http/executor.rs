@@ -39,13 +39,13 @@ impl<F: Future + Send + 'static> Executor<F> for ConnectionExecutor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{memory::MemoryBudget, network::socket_limit::SocketLimit};
+    use crate::{fairness::PodDescriptors, memory::MemoryBudget, network::socket_limit::SocketLimit};
 
     #[tokio::test]
     async fn blocked_task_holds_the_permit_until_shutdown() {
         let budget = MemoryBudget::new(None);
         let shutdown = CancellationToken::new();
-        let permit = SocketLimit::new(budget.clone()).acquire().expect("a permit");
+        let permit = SocketLimit::new(budget.clone(), PodDescriptors::with_capacity(1)).acquire().expect("a permit");
         let task = ConnectionExecutor::new(permit, shutdown.clone()).spawn(std::future::pending::<()>());
         tokio::task::yield_now().await;
         assert_ne!(budget.used(), 0);
