@@ -78,7 +78,9 @@ impl Rollout {
             return Status::Failed(failure);
         }
 
-        let is_current = |backend: &Backend| pods.iter().any(|pod| pod.name_any() == backend.pod);
+        // The watch of Pods can lag behind that of EndpointSlices, and the URL needs the host IP from the status.
+        let is_current =
+            |backend: &Backend| pods.iter().any(|pod| pod.name_any() == backend.pod && container(pod).is_some());
         let is_ready = backends.len() >= self.workload.replicas && backends.iter().all(is_current);
         if is_ready { Status::Ready } else { Status::Progressing }
     }
@@ -210,6 +212,12 @@ mod tests {
         assert_eq!(status(&rollout, &pods, &["a"]), Status::Progressing);
         assert_eq!(status(&rollout, &pods, &["a", "b", "c"]), Status::Progressing);
         assert_eq!(status(&rollout, &pods, &["a", "b"]), Status::Ready);
+    }
+
+    #[test]
+    fn deployment_is_not_ready_before_the_status_of_its_endpoint_is_known() {
+        let pods = [pod("a", "new", json!({"phase": "Pending"}))];
+        assert_eq!(status(&rollout(Kind::Http, 1), &pods, &["a"]), Status::Progressing);
     }
 
     #[test]
