@@ -327,6 +327,24 @@ impl Cluster {
         fs::read_to_string(path).expect("read runtime PID file").trim().parse().expect("valid number")
     }
 
+    /// Returns a command that prints every version of `object` (`KIND/NAME`) in the format `output`. It watches a list, because for a
+    /// single object kubectl drops an update that falls between its get and its watch.
+    pub fn watch_command(&self, object: &str, output: &str) -> Command {
+        let (kind, name) = object.split_once('/').expect("KIND/NAME");
+        let selector = format!("--field-selector=metadata.name={name}");
+        self.kubectl_command(&["get", kind, &selector, "--watch", "--request-timeout=60s", "-o", output])
+    }
+
+    /// Kills the runtime after deleting its copy of the Service variables, so that the kubelet has to restart the HTTP containers
+    /// that have any.
+    pub fn crash_runtime_without_resuming(&self) {
+        std::fs::remove_dir_all(self.data().join("agent/runtime/service-env"))
+            .expect("a container has Service variables");
+        assert!(
+            Command::new("kill").args(["-9", &self.runtime_pid().to_string()]).status().expect("run kill").success()
+        );
+    }
+
     /// Returns the API server's base URL.
     pub fn url(&self) -> String {
         format!("https://127.0.0.1:{}", self.port)

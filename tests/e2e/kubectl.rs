@@ -158,7 +158,7 @@ fn label_annotate_patch_edit_diff_and_delete_work() {
 fn watch_streams_changes() {
     let cluster = Cluster::up();
     cluster.kubectl(&["create", "configmap", "c"]);
-    let watch = ["get", "configmap", "c", "-w", "-o", "jsonpath={.data.a}{\"\\n\"}"];
+    let watch = ["get", "configmap", "--field-selector=metadata.name=c", "-w", "-o", "jsonpath={.data.a}{\"\\n\"}"];
     let mut child = cluster.kubectl_command(&watch).stdout(Stdio::piped()).spawn().expect("run kubectl");
     let mut lines = BufReader::new(child.stdout.take().expect("stdio is piped")).lines();
     assert_eq!(lines.next().expect("the first state").expect("valid string"), "");

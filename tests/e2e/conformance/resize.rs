@@ -86,11 +86,7 @@ fn containers(resizes: &[(Quantities, Quantities)], choose: fn(&(Quantities, Qua
 /// Watches the Pod until its containers report the `expected` resources or the watch times out. Returns the last value.
 fn wait_for_resources(cluster: &Cluster, pod: &str, expected: &str) -> String {
     let resources = "jsonpath={.status.containerStatuses[*].resources}{\"\\n\"}";
-    let mut watch = cluster
-        .kubectl_command(&["get", pod, "--watch", "--request-timeout=60s", "-o", resources])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("run kubectl");
+    let mut watch = cluster.watch_command(pod, resources).stdout(Stdio::piped()).spawn().expect("run kubectl");
 
     let mut last = String::new();
     for line in BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok) {
