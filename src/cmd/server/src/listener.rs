@@ -8,7 +8,7 @@ use apiserver::ApiServer;
 use cluster_pki::Rotation;
 use component_base::Tasks;
 use net_utils::{
-    accept,
+    accept_inheritable,
     connections::{Connection, ConnectionLimiter, Trust},
 };
 use raft::RaftStore;
@@ -35,6 +35,10 @@ const BACKLOG: u32 = 1024;
 /// Listens on an address that the host may not have yet. The agent assigns the fallback node IP after the server has
 /// started.
 pub fn listen_freely(address: SocketAddr) -> io::Result<TcpListener> {
+    if let Some(listener) = net_utils::inherited::take_listener(address) {
+        return TcpListener::from_std(listener);
+    }
+
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     rustix::net::sockopt::set_ip_freebind(&socket, true)?;
@@ -75,7 +79,7 @@ impl Dispatcher {
             });
         };
         tokio::select! {
-            () = accept(listener, on_connection) => {}
+            () = accept_inheritable(listener, on_connection) => {}
             () = stopping.cancelled() => {}
         }
     }

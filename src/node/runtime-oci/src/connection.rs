@@ -10,16 +10,14 @@ use std::{
     },
 };
 
+use net_utils::seqpacket::{self, PACKET_BYTES_MAX};
 use parking_lot::Mutex;
 use tokio::{
     io::unix::AsyncFd,
     sync::{oneshot, watch},
 };
 
-use crate::{
-    message::{ExitStatus, Request, RequestEnvelope, ShimFailure, ShimMessage, decode, encode},
-    seqpacket::{self, PACKET_BYTES_MAX},
-};
+use crate::message::{ExitStatus, Request, RequestEnvelope, ShimFailure, ShimMessage, decode, encode};
 
 /// Receives a container's exit status. It is dropped without a value if the shim exits first.
 pub type ExitSender = watch::Sender<Option<ExitStatus>>;

@@ -152,7 +152,8 @@ impl Container {
         let cgroup = self.cgroup.clone();
         tokio::spawn(async move {
             let observed = exit_status.wait_for(Option::is_some).await.ok().and_then(|exit_status| *exit_status);
-            if observed.is_none() && !shim.is_closed() {
+            let is_detached = pod.shared.is_detached.load(std::sync::atomic::Ordering::Acquire);
+            if observed.is_none() && (is_detached || !shim.is_closed()) {
                 // The runtime is shutting down, and the container keeps running.
                 return;
             }

@@ -35,7 +35,6 @@ mod mount_fixups;
 mod mount_points;
 mod pod;
 mod pod_files;
-mod seqpacket;
 mod service;
 mod shim;
 mod shim_spawner;

@@ -21,6 +21,7 @@ use cri::{
     namespaces::pid_target,
     v1::{self, NamespaceMode},
 };
+use net_utils::seqpacket;
 use parking_lot::Mutex;
 
 use crate::{
@@ -30,7 +31,7 @@ use crate::{
     error::{InvalidRequest, LinuxError, syscall_error},
     message::{ExitStatus, Hello, PID_NAMESPACE_LINK, SOCKET, Settings, ShimMessage, StdioConfig, decode},
     mount_fixups::{self, MountFixups},
-    mount_points, mounts, pod_files, seqpacket,
+    mount_points, mounts, pod_files,
     service::{RuntimeInner, SHIM_CGROUP},
     spec::{self, Image, process::stop_signal},
     staged_mounts::StagedMounts,

@@ -5,7 +5,10 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use component_base::SharedClock;
@@ -47,6 +50,8 @@ pub struct LinuxRuntime(Arc<RuntimeInner>);
 pub(crate) struct RuntimeInner {
     pub config: Config,
     pub shims: ShimSpawner,
+    /// See [`LinuxRuntime::detach`].
+    pub is_detached: AtomicBool,
     host: OnceLock<Result<Host, Arc<HostError>>>,
 }
 
@@ -68,7 +73,19 @@ pub(crate) struct Host {
 impl LinuxRuntime {
     /// Creates the runtime without touching the host.
     pub fn new(config: Config) -> Self {
-        Self(Arc::new(RuntimeInner { config, shims: ShimSpawner::default(), host: OnceLock::new() }))
+        Self(Arc::new(RuntimeInner {
+            config,
+            shims: ShimSpawner::default(),
+            is_detached: AtomicBool::new(false),
+            host: OnceLock::new(),
+        }))
+    }
+
+    /// Leaves all Pods to the next runtime. A shim then closes its connection to this one, which no longer means that it has died.
+    pub fn detach(&self) {
+        self.0.is_detached.store(true, Ordering::Release);
+        // Dropping the host would remove the parent cgroup if it is empty.
+        std::mem::forget(self.clone());
     }
 
     /// Returns a handle to the Pod of sandbox `id`, whose directory is `dir`. Starts nothing.

@@ -6,12 +6,12 @@ use std::{
     process::Stdio,
 };
 
+use net_utils::seqpacket;
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::{
     message::{Settings, encode},
-    seqpacket,
     service::{Config, Host},
 };
 

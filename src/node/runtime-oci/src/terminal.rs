@@ -6,6 +6,7 @@ use std::{
 };
 
 use cri_streaming::TerminalSize;
+use net_utils::seqpacket;
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
 use rustix::{
     io::Errno,
@@ -14,8 +15,6 @@ use rustix::{
     pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt},
     termios::{Winsize, tcsetwinsize},
 };
-
-use crate::seqpacket;
 
 /// The `TERM` variable for processes with a TTY.
 pub const TERM: &str = "TERM=xterm";

@@ -1,9 +1,11 @@
 //! TCP accept loop with keepalive.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{future::poll_fn, net::SocketAddr, sync::Arc, time::Duration};
 
 use rustix::net::{Shutdown, shutdown, sockopt};
 use tokio::net::{TcpListener, TcpStream};
+
+use crate::inherited::{self, Inheritable};
 
 /// Delay after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -17,22 +19,41 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Accepts connections until the future is dropped, and calls `on_connection` with each one and its peer address. The
 /// port is free as soon as the future is dropped.
 pub fn accept(listener: TcpListener, on_connection: impl FnMut(TcpStream, SocketAddr)) -> impl Future<Output = ()> {
-    accept_loop(ShutdownOnDrop(listener), on_connection)
+    accept_loop(ShutdownOnDrop { listener: Arc::new(listener), offer: None }, on_connection)
+}
+
+/// Like [`accept`], for a listener that the next process claims with [`inherited::take_listener`].
+pub fn accept_inheritable(
+    listener: TcpListener,
+    on_connection: impl FnMut(TcpStream, SocketAddr),
+) -> impl Future<Output = ()> {
+    let listener = Arc::new(listener);
+    let offer = listener.local_addr().ok().map(|address| Inheritable::new(address.to_string(), listener.clone()));
+    accept_loop(ShutdownOnDrop { listener, offer }, on_connection)
 }
 
 /// Closing a listener is not enough to free its port: every child process holds a copy between `fork` and `exec`.
-struct ShutdownOnDrop(TcpListener);
+struct ShutdownOnDrop {
+    listener: Arc<TcpListener>,
+    offer: Option<Inheritable<TcpListener>>,
+}
 
 impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
-        // On failure, the port is freed when the last copy is closed.
-        let _ = shutdown(&self.0, Shutdown::Read);
+        if self.offer.is_none() || !inherited::is_handed_over() {
+            // On failure, the port is freed when the last copy is closed.
+            let _ = shutdown(&self.listener, Shutdown::Read);
+        }
     }
 }
 
-async fn accept_loop(listener: ShutdownOnDrop, mut on_connection: impl FnMut(TcpStream, SocketAddr)) {
+async fn accept_loop(socket: ShutdownOnDrop, mut on_connection: impl FnMut(TcpStream, SocketAddr)) {
     loop {
-        match listener.0.accept().await {
+        let accepted = poll_fn(|context| match &socket.offer {
+            Some(offer) => offer.poll_accept(context),
+            None => socket.listener.poll_accept(context),
+        });
+        match accepted.await {
             Ok((stream, from)) => {
                 if let Err(errno) = enable_keepalive(&stream) {
                     tracing::debug!(%errno, %from, "failed to enable TCP keepalive");

@@ -10,11 +10,12 @@ pub mod keepalive;
 pub mod lan_discovery;
 mod listen;
 mod relay;
+pub mod seqpacket;
 pub mod tls;
 mod udp;
 pub mod unix;
 
-pub use accept::accept;
+pub use accept::{accept, accept_inheritable};
 pub use coalesce::CoalescingStream;
 pub use listen::{ListenError, listen};
 pub use relay::relay;

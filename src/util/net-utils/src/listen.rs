@@ -37,7 +37,10 @@ pub async fn listen(
     service: &'static str,
     flag: &'static str,
 ) -> Result<(TcpListener, SocketAddr), ListenError> {
-    let listener = TcpListener::bind(address).await;
+    let listener = match crate::inherited::take_listener(address) {
+        Some(listener) => TcpListener::from_std(listener),
+        None => TcpListener::bind(address).await,
+    };
     let bound = listener.and_then(|listener| listener.local_addr().map(|address| (listener, address)));
     bound.map_err(|source| ListenError { service, flag, address, source })
 }

@@ -28,17 +28,24 @@ pub struct TcpRedirect {
 }
 
 impl TcpRedirect {
-    /// Creates an empty redirect in `namespace`, and its non-blocking listener.
+    /// Prepares an empty redirect in `namespace` to `listener`, or else to a new non-blocking listener, which it returns. An earlier
+    /// redirect stays in effect until the first commit.
     ///
     /// # Errors
-    /// Fails with [`NetworkError::Nftables`] if the kernel lacks `CONFIG_NFT_TPROXY`.
-    pub fn create(namespace: &Namespace, is_ipv6: bool) -> Result<(Self, TcpListener), NetworkError> {
+    /// Fails if a socket cannot be opened.
+    pub fn new(
+        namespace: &Namespace,
+        is_ipv6: bool,
+        listener: Option<TcpListener>,
+    ) -> Result<(Self, TcpListener), NetworkError> {
         let (loopback, name): (IpAddr, _) = match is_ipv6 {
             true => (Ipv6Addr::LOCALHOST.into(), "coracle-http6"),
             false => (Ipv4Addr::LOCALHOST.into(), "coracle-http4"),
         };
         let (listener, connection) = veth::inside(namespace, || {
-            let listener = listen_transparently(loopback).map_err(failed("open a transparent listener"))?;
+            let listener = listener
+                .map_or_else(|| listen_transparently(loopback), Ok)
+                .map_err(failed("open a transparent listener"))?;
             Ok((listener, Connection::open(NETLINK_NETFILTER).map_err(failed("open a netfilter socket"))?))
         })?;
         let target = listener.local_addr().map_err(failed("get the address of a listener"))?;
@@ -49,9 +56,12 @@ impl TcpRedirect {
         table.define_set(SET, SetSpec::set(&key));
         table.set_chain("prerouting", Chain::filter(Hook::Prerouting, priority::MANGLE, [rule]));
 
-        let mut redirect = Self { table, connection };
-        redirect.commit()?;
-        Ok((redirect, listener))
+        Ok((Self { table, connection }, listener))
+    }
+
+    /// Like [`Self::insert`], but takes effect with the next commit.
+    pub fn stage(&mut self, address: SocketAddr) {
+        self.table.insert(SET, address.into(), Data::None);
     }
 
     /// Redirects new connections to `address`.
@@ -59,7 +69,7 @@ impl TcpRedirect {
     /// # Errors
     /// Fails if the kernel rejects the change.
     pub fn insert(&mut self, address: SocketAddr) -> Result<(), NetworkError> {
-        self.table.insert(SET, address.into(), Data::None);
+        self.stage(address);
         self.commit().inspect_err(|_| self.table.remove(SET, &address.into()))
     }
 
@@ -72,7 +82,11 @@ impl TcpRedirect {
         self.commit()
     }
 
-    fn commit(&mut self) -> Result<(), NetworkError> {
+    /// Puts all changes into effect at once.
+    ///
+    /// # Errors
+    /// Fails with [`NetworkError::Nftables`] if the kernel lacks `CONFIG_NFT_TPROXY`.
+    pub fn commit(&mut self) -> Result<(), NetworkError> {
         Ok(self.table.commit_blocking(&mut self.connection)?)
     }
 }

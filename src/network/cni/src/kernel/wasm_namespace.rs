@@ -84,6 +84,20 @@ impl WasmNamespace {
         Ok(Self { namespace, host_end, has_ipv6: false, gateways: Vec::new(), routes: BTreeSet::new() })
     }
 
+    /// Takes over the namespace of an earlier runtime, with its connections. Returns `None` if its link has been deleted.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a request.
+    pub fn adopt(namespace: Namespace, mtu: u32) -> Result<Option<Self>, NetworkError> {
+        let Some(host_end) = veth::find(WASM_LINK)? else { return Ok(None) };
+        veth::set_mtu(host_end, &namespace, mtu)?;
+        let nonlocal_bind = veth::inside(&namespace, || Ok(std::fs::read("/proc/sys/net/ipv6/ip_nonlocal_bind")))?;
+        let has_ipv6 = nonlocal_bind.is_ok_and(|value| value.starts_with(b"1"));
+
+        let namespace = Arc::new(namespace);
+        Ok(Some(Self { namespace, host_end, has_ipv6, gateways: Vec::new(), routes: BTreeSet::new() }))
+    }
+
     /// The namespace in which to create the sockets of guests.
     pub fn namespace(&self) -> &Arc<Namespace> {
         &self.namespace

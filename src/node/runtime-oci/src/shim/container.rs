@@ -8,13 +8,14 @@ use std::{
 };
 
 use cri::log::{CriLog, Stream};
+use net_utils::seqpacket;
 use rustix::{fs::OFlags, io::Errno};
 
 use super::{attach::AttachedClient, stdio::Stdio};
 use crate::{
     cgroup::Cgroup,
     message::{ExitStatus, StdioConfig},
-    seqpacket, terminal,
+    terminal,
 };
 
 /// How long to keep draining output after the container has exited, in case an outside process holds its pipes open.

@@ -13,6 +13,7 @@ use std::{
 
 use component_base::SharedClock;
 use cri::log::{Stream, WRITE_BYTES_MAX};
+use net_utils::seqpacket::{self, PACKET_BYTES_MAX};
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -24,7 +25,6 @@ use super::{container::Container, report::Report};
 use crate::{
     cgroup::Cgroup,
     message::{ExitStatus, Hello, RequestEnvelope, Settings, ShimFailure, ShimMessage, decode, encode},
-    seqpacket::{self, PACKET_BYTES_MAX},
 };
 
 /// The exit code that other runtimes report for a container that failed to start.

@@ -7,6 +7,7 @@
 use std::{fs::File, io, os::fd::AsFd};
 
 use component_base::SharedClock;
+use net_utils::seqpacket::{self, PACKET_BYTES_MAX};
 use nix::{
     libc,
     sys::{
@@ -17,10 +18,7 @@ use nix::{
 };
 
 use super::{ShimError, failed, run_shim};
-use crate::{
-    message::{Settings, decode},
-    seqpacket::{self, PACKET_BYTES_MAX},
-};
+use crate::message::{Settings, decode};
 
 /// Runs the zygote: forks a shim for each request on stdin, a socket, until the runtime closes it. In a forked child,
 /// this runs the shim and returns when it shuts down. The process must be single-threaded.

@@ -1,6 +1,6 @@
 //! Messages with file descriptors over Unix `SOCK_SEQPACKET` sockets.
 //!
-//! Both the runtime and the shim use these functions from their event loops. The sockets are non-blocking.
+//! The sockets are non-blocking, and the functions need no executor.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
