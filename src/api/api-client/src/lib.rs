@@ -7,6 +7,7 @@
 //! share one decoded copy of each object. A component that keeps a store of objects uses a [`Reflector`].
 
 mod decode;
+pub mod failure_detection;
 mod indexer;
 mod instances;
 pub mod node_liveness;

@@ -8,6 +8,10 @@ use tokio::time::{Instant, sleep};
 
 /// The namespace of the Nodes' Leases.
 pub const LEASE_NAMESPACE: &str = "kube-node-lease";
+/// The annotation of that Namespace that enables [fast failover](crate::failure_detection) if it is `true`.
+pub const FAST_FAILOVER_ANNOTATION: &str = "coracle.dev/fast-failover";
+/// The message of the `Ready` condition of a Node that is stopping its Pods, as upstream.
+pub const SHUTDOWN_MESSAGE: &str = "node is shutting down";
 /// A kubelet renews its Lease every 10 s, and retries every second.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A kubelet creates its Lease right after it has registered.

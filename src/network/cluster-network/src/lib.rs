@@ -15,6 +15,7 @@
 //! | prerouting, output | `coracle-proxy`, `coracle-hostports` | `kube-proxy`, `cni` | DNAT to an endpoint or a Pod |
 //! | forward, input, output | `coracle-policy` | `network-policy` | Checks a connection's first packet |
 //! | forward | `coracle-node` | `node-network` | Keeps the host from routing other traffic |
+//! | prerouting, postrouting | `coracle-peers` | `node-peers` | Reports packets to other nodes that get no response |
 //! | postrouting | `coracle-node` | `node-network` | Masquerades traffic that leaves the cluster or is marked for it |
 //!
 //! # Userspace datapath

@@ -38,6 +38,8 @@ pub struct Config {
     pub limits: Limits,
     /// Opens connections to endpoints.
     pub connector: Arc<dyn Connector>,
+    /// Reports which endpoints are on unreachable nodes.
+    pub peers: node_peers::Peers,
     /// Receives the state of the listeners, for the Node's annotation.
     pub status: watch::Sender<ProxyStatus>,
     /// Receives failed binds and invalid configuration.

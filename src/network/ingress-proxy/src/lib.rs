@@ -36,6 +36,7 @@ pub use stream::{Io, Stream};
 struct Shared {
     routes: ArcSwap<routing::RoutingTable>,
     dialer: upstream::Dialer,
+    peers: node_peers::Peers,
     limits: Limits,
     metrics: metrics::ProxyMetrics,
 }

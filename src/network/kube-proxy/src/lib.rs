@@ -10,6 +10,8 @@
 //! follows kube-proxy's nftables mode, with one addition: while a Service has no usable endpoint but one is starting, TCP
 //! connections are held instead of rejected. So are those of a Service that is [scaled to zero](service_traffic).
 //!
+//! Endpoints on [unreachable nodes](node_peers) are left out, unless a Service has no others.
+//!
 //! For LoadBalancer Services, each node advertises the ports that it can serve in an annotation ([`apimachinery::load_balancer`]),
 //! and the `servicelb` controller adds the node to the Service's status.
 
@@ -40,7 +42,7 @@ use tokio::sync::watch;
 
 use crate::proxy::Proxy;
 pub use crate::{
-    mesh::{DatagramSink, Forwarded, Mesh, UdpFlow},
+    mesh::{DatagramSink, Mesh, MeshStream, UdpFlow},
     model::{NodeLocalEndpoint, Protocol},
 };
 
@@ -65,6 +67,8 @@ pub struct Config {
     pub handoff_socket: Option<PathBuf>,
     /// The userspace datapath's transport to Pods on other hosts.
     pub mesh: Option<Arc<dyn Mesh>>,
+    /// The IPs behind unreachable nodes.
+    pub outages: watch::Receiver<node_peers::Outages>,
     /// How long a connection waits for a starting endpoint.
     pub hold_timeout: Duration,
     /// Receives the activation of Services, demand for them, and the source of their connection counts.

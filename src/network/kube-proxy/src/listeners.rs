@@ -17,7 +17,7 @@ use std::{
 };
 
 use cluster_network::Datapath;
-use net_utils::{accept, connections::ConnectionLimiter};
+use net_utils::{accept_inheritable, connections::ConnectionLimiter, inherited};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
@@ -157,6 +157,12 @@ impl Listeners {
 
     /// Binds `key`, and waits for a socket of this proxy that may still occupy the port.
     async fn bind_after_release(&self, key: FrontendKey) -> io::Result<OwnedFd> {
+        if key.protocol == Protocol::Tcp
+            && let Some(listener) = inherited::take_listener(cni::dial_address(key.address))
+        {
+            return Ok(listener.into());
+        }
+
         let may_occupy = |(closed, released): &(FrontendKey, Instant)| {
             let overlaps = *closed == key || *closed == key.to_wildcard() || closed.to_wildcard() == key;
             overlaps && *released > Instant::now()
@@ -206,7 +212,7 @@ impl Server {
             tokio::spawn(async move { self.relay.serve_udp(socket, &balancer, |client| self.relays(client)).await })
         } else {
             rustix::net::listen(&socket, BACKLOG)?;
-            tokio::spawn(accept(TcpListener::from_std(socket.into())?, move |client, source| {
+            tokio::spawn(accept_inheritable(TcpListener::from_std(socket.into())?, move |client, source| {
                 tokio::spawn(self.clone().serve(client, source.ip(), balancer.clone()));
             }))
         };

@@ -6,15 +6,15 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The transport to Pods whose loopback IPs belong to another host.
 pub trait Mesh: Send + Sync {
     /// Whether `pod` is reachable only through the mesh.
     fn has(&self, pod: IpAddr) -> bool;
 
-    /// Relays `client` to `pod`, and resolves when the connection has closed.
-    fn forward(&self, client: TcpStream, pod: SocketAddr) -> BoxFuture<'_, Forwarded>;
+    /// Opens a connection to `pod` on behalf of `client`.
+    fn connect(&self, client: IpAddr, pod: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn MeshStream>>>;
 
     /// Starts a UDP flow from `client` to `pod`, whose replies go to `receive`. `None` if the node has too many flows.
     fn open_udp(&self, client: IpAddr, pod: SocketAddr, receive: DatagramSink) -> Option<UdpFlow>;
@@ -31,6 +31,7 @@ pub struct UdpFlow {
     pub run: BoxFuture<'static, ()>,
 }
 
-/// The result of forwarding a connection. If the endpoint was unreachable, the error returns the unread connection, so that
-/// another endpoint can be tried.
-pub type Forwarded = Result<(), (TcpStream, io::Error)>;
+/// A TCP connection through the mesh.
+pub trait MeshStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> MeshStream for S {}

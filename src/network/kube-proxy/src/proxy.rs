@@ -5,6 +5,7 @@ use std::{future::pending, io::ErrorKind, mem, sync::Arc, time::Duration};
 use api_client::Delta;
 use cluster_network::Datapath;
 use futures::{Stream, StreamExt};
+use node_peers::Outages;
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior},
@@ -33,6 +34,7 @@ pub enum WatchEvent {
     Service(Delta<ServiceEntry>),
     Slice(Delta<SliceEntry>),
     Node(Delta<HostNode>),
+    Outages(Outages),
 }
 
 pub struct Proxy {
@@ -50,7 +52,13 @@ pub struct Proxy {
 impl Proxy {
     pub fn new(config: &Config) -> Self {
         let datapath = config.network.datapath();
-        let node = LocalNode { name: config.node_name.clone(), ip: config.node_ip, zone: None, datapath };
+        let node = LocalNode {
+            name: config.node_name.clone(),
+            ip: config.node_ip,
+            zone: None,
+            datapath,
+            outages: Outages::default(),
+        };
         let relay = Relay::new(config);
         let (query_sender, queries) = mpsc::channel(QUERY_QUEUE_CAPACITY);
         config.traffic.set_counter(Arc::new(Counter::new(datapath, query_sender)));
@@ -103,6 +111,12 @@ impl Proxy {
             WatchEvent::Node(delta) => {
                 self.nodes.apply(delta);
                 self.model.set_zone(self.nodes.zone());
+            }
+            WatchEvent::Outages(outages) => {
+                if let Some(kernel) = &mut self.kernel {
+                    kernel.set_outages(outages.clone());
+                }
+                self.model.set_outages(outages);
             }
         }
     }

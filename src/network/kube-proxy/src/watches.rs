@@ -1,4 +1,4 @@
-//! The watches of Services, EndpointSlices and Nodes.
+//! The watches of Services, EndpointSlices, Nodes and outages.
 
 use std::sync::Arc;
 
@@ -21,10 +21,17 @@ pub fn start(config: &Config, client: &Client, metrics: &ProxyMetrics) -> BoxStr
     let slice_entry = move |slice: Arc<EndpointSlice>| model::slice_entry(&slice, &node_name);
     let slices = watch_all(client, metrics.endpoint_changes.clone(), slice_entry);
 
+    let outages = stream::unfold(config.outages.clone(), |mut outages| async {
+        outages.changed().await.ok()?;
+        let current = outages.borrow_and_update().clone();
+        Some((current, outages))
+    });
+
     let watches = [
         services.map(WatchEvent::Service).boxed(),
         slices.map(WatchEvent::Slice).boxed(),
         watch_nodes(config, client).map(WatchEvent::Node).boxed(),
+        outages.map(WatchEvent::Outages).boxed(),
     ];
     stream::select_all(watches).boxed()
 }

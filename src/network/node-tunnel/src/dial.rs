@@ -20,7 +20,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::node_table::NodeInfo;
+use node_peers::NodeInfo;
 
 /// The longest error message that is read from a peer.
 const MESSAGE_BYTES_MAX: usize = 512;

@@ -11,8 +11,6 @@
 mod capsule;
 mod dial;
 mod kernel;
-mod node_table;
-mod node_watch;
 mod send_queue;
 mod server;
 mod userspace;
@@ -21,11 +19,12 @@ use std::sync::Arc;
 
 use cluster_network::{Backend, ClusterNetwork, Datapath, Problems};
 use component_base::Tasks;
+use node_peers::{NodeTable, Peers};
 use runtime_ipc::rpc;
 use rustls::ClientConfig;
 use tokio::sync::watch;
 
-use crate::{dial::Dialer, kernel::PacketTunnel, node_table::NodeTable};
+use crate::{dial::Dialer, kernel::PacketTunnel};
 pub use crate::{
     server::Caller,
     userspace::{StreamTunnel, UdpSender},
@@ -33,8 +32,8 @@ pub use crate::{
 
 /// The tunnel's configuration.
 pub struct Config {
-    /// Used to watch Nodes.
-    pub client: kube::Client,
+    /// The other nodes.
+    pub peers: Peers,
     /// The name of this node.
     pub node_name: String,
     /// The cluster's CIDRs and backend.
@@ -61,6 +60,7 @@ pub struct Tunnel {
 struct Context {
     node_name: String,
     nodes: watch::Receiver<Arc<NodeTable>>,
+    peers: Peers,
     dialer: Dialer,
     problems: Problems,
     tasks: Tasks,
@@ -75,10 +75,9 @@ impl Context {
 impl Tunnel {
     /// Starts the tunnel, which runs until `tasks` stops. Failures are retried, and reported to [`Config::problems`].
     pub fn start(config: Config, tasks: &Tasks) -> Arc<Self> {
-        let Config { client, node_name, network, tls, guest_socket, problems } = config;
-        let (publisher, nodes) = watch::channel(Arc::default());
-        tasks.spawn("tunnel-nodes", node_watch::run(client, publisher));
-        let context = Context { node_name, nodes, dialer: Dialer::new(&tls), problems, tasks: tasks.clone() };
+        let Config { peers, node_name, network, tls, guest_socket, problems } = config;
+        let dialer = Dialer::new(&tls);
+        let context = Context { node_name, nodes: peers.nodes(), peers, dialer, problems, tasks: tasks.clone() };
 
         let datapath = network.datapath();
         let streams = StreamTunnel::new(context.clone());

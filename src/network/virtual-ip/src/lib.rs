@@ -73,6 +73,11 @@ struct Lease {
 }
 
 impl VirtualIp {
+    /// Like [`Self::open`], without any check.
+    pub fn new(ip: IpAddr) -> Self {
+        Self { ip, lease: None }
+    }
+
     /// Checks that this host can hold `ip`, and removes it if a crashed process has left it.
     ///
     /// # Errors
@@ -80,7 +85,7 @@ impl VirtualIp {
     pub fn open(ip: IpAddr) -> Result<Self, Error> {
         announce::open_socket(ip)?;
         Link::find(ip)?.delete_address(ip)?;
-        Ok(Self { ip, lease: None })
+        Ok(Self::new(ip))
     }
 
     /// Holds the IP for another second, and announces it if that is due.

@@ -45,6 +45,8 @@ pub struct Flow {
     pub original: Tuple,
     /// The server's packets before NAT. The source is the target of DNAT.
     pub reply: Tuple,
+    /// Whether the server has sent a packet.
+    pub has_reply: bool,
 }
 
 /// The addresses of one direction of a flow. Ports are 0 in protocols that have none.
@@ -177,16 +179,18 @@ pub(crate) fn nested(kind: u16, inner: &impl Emitable) -> DefaultNla {
 fn parse_flow(attributes: &[ConntrackAttribute]) -> Option<(u8, Flow)> {
     let mut original = None;
     let mut reply = None;
+    let mut has_reply = false;
     for attribute in attributes {
         match attribute {
             ConntrackAttribute::CtaTupleOrig(parts) => original = parse_tuple(parts),
             ConntrackAttribute::CtaTupleReply(parts) => reply = parse_tuple(parts),
+            ConntrackAttribute::CtaStatus(status) => has_reply = status.contains(wire::Status::SeenReply),
             _ => {}
         }
     }
 
     let ((protocol, original), (_, reply)) = original.zip(reply)?;
-    Some((protocol, Flow { original, reply }))
+    Some((protocol, Flow { original, reply, has_reply }))
 }
 
 fn parse_tuple(parts: &[wire::Tuple]) -> Option<(u8, Tuple)> {

@@ -47,6 +47,18 @@ impl PacketLog {
     /// # Errors
     /// Fails if the socket cannot be read.
     pub async fn tcp_destinations(&mut self) -> io::Result<Vec<SocketAddr>> {
+        self.receive(tcp_destination).await
+    }
+
+    /// Like [`Self::tcp_destinations`], for packets of any protocol.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be read.
+    pub async fn destination_ips(&mut self) -> io::Result<Vec<IpAddr>> {
+        self.receive(|packet| parse_ip_header(packet).map(|(_, ip, _)| ip)).await
+    }
+
+    async fn receive<T>(&mut self, parse: fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         let Notification::Changes(messages) = self.0.next::<NetfilterMessage>().await? else { return Ok(Vec::new()) };
         let attributes = messages.into_iter().flat_map(|message| match message.inner {
             NetfilterMessageInner::ULog(ULogMessage::Packet(attributes)) => attributes,
@@ -54,7 +66,7 @@ impl PacketLog {
         });
 
         let destinations = attributes.filter_map(|attribute| match attribute {
-            PacketNla::Payload(packet) => tcp_destination(&packet),
+            PacketNla::Payload(packet) => parse(&packet),
             _ => None,
         });
         Ok(destinations.collect())
@@ -63,13 +75,17 @@ impl PacketLog {
 
 /// `None` for other protocols, truncated packets, and IPv6 packets with extension headers.
 fn tcp_destination(packet: &[u8]) -> Option<SocketAddr> {
+    let (protocol, ip, header_bytes) = parse_ip_header(packet)?;
+    let port = u16::from_be_bytes(*packet.get(header_bytes + 2..)?.first_chunk()?);
+    (protocol == Protocol::Tcp as u8).then_some(SocketAddr::new(ip, port))
+}
+
+/// Returns the protocol, the destination and the header's length.
+fn parse_ip_header(packet: &[u8]) -> Option<(u8, IpAddr, usize)> {
     let first = *packet.first()?;
-    let (protocol, ip, header_bytes) = match first >> 4 {
+    Some(match first >> 4 {
         4 => (*packet.get(9)?, IpAddr::from(*packet.get(16..)?.first_chunk::<4>()?), usize::from(first & 0xf) * 4),
         6 => (*packet.get(6)?, IpAddr::from(*packet.get(24..)?.first_chunk::<16>()?), IPV6_HEADER_BYTES),
         _ => return None,
-    };
-
-    let port = u16::from_be_bytes(*packet.get(header_bytes + 2..)?.first_chunk()?);
-    (protocol == Protocol::Tcp as u8).then_some(SocketAddr::new(ip, port))
+    })
 }

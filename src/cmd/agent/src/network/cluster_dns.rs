@@ -3,7 +3,7 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
-    os::fd::OwnedFd,
+    os::fd::{AsFd, OwnedFd},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -13,6 +13,7 @@ use cluster_network::{Datapath, Problem, ProblemKind, Problems, node::LINK_LOCAL
 use component_base::Tasks;
 use dns::ResolvConf;
 use kubelet::{HostDns, HostDnsSource};
+use net_utils::inherited::{self, Inheritable};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 
@@ -56,7 +57,7 @@ pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Result<Addres
             let socket = bind_udp(address)?;
             let listener = bind_tcp(address)?;
             let addresses = Addresses { service, udp: socket.local_addr()?, tcp: listener.local_addr()? };
-            tasks.spawn("dns-udp", server.clone().serve_udp(socket));
+            tasks.spawn("dns-udp", serve_udp(server.clone(), address, socket));
             tasks.spawn("dns-tcp", server.serve_tcp(listener));
             Ok(addresses)
         };
@@ -67,7 +68,7 @@ pub fn start(context: &Context, config: &Config, tasks: &Tasks) -> Result<Addres
     let socket = bind_eventually("UDP", address, bind_udp, context.problems.clone());
     let listener = bind_eventually("TCP", address, bind_tcp, context.problems.clone());
     let udp_server = server.clone();
-    tasks.spawn("dns-udp", async move { udp_server.serve_udp(socket.await).await });
+    tasks.spawn("dns-udp", async move { serve_udp(udp_server, address, socket.await).await });
     tasks.spawn("dns-tcp", async move { server.serve_tcp(listener.await).await });
     Ok(Addresses { service, udp: address, tcp: address })
 }
@@ -117,7 +118,21 @@ async fn retry_bind<S>(
     }
 }
 
+/// Offers the socket that was bound to `address` to the next agent, so that queries are queued during a reload.
+async fn serve_udp(server: dns::Server, address: SocketAddr, socket: UdpSocket) {
+    let _offer = socket.as_fd().try_clone_to_owned().map(|copy| Inheritable::new(udp_name(address), Arc::new(copy)));
+    server.serve_udp(socket).await;
+}
+
+fn udp_name(address: SocketAddr) -> String {
+    format!("dns/{address}")
+}
+
 fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
+    if let Some(socket) = inherited::take(&udp_name(address)) {
+        return UdpSocket::from_std(socket.into());
+    }
+
     let socket = match bind(address, SocketType::DGRAM, false) {
         // dnsmasq binds the wildcard address with SO_REUSEADDR, and a more specific socket then takes precedence. Other users could do
         // the same to this socket, unless its port is privileged.

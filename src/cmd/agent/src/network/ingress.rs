@@ -64,6 +64,7 @@ pub fn start(
         threads: thread::available_parallelism().unwrap_or(NonZeroUsize::MIN).min(MAX_THREADS),
         limits: limits(),
         connector,
+        peers: context.peers.clone(),
         status,
         problems: context.problems.clone(),
         metrics: metrics.clone(),
@@ -103,6 +104,7 @@ impl Connector for KernelConnector {
                 socket.bind(SocketAddr::new(ip, 0))?;
             }
             socket.set_nodelay(true)?;
+            net_utils::keepalive::enable(&socket)?;
             socket.connect(endpoint).await.map(Stream::Tcp)
         }
         .boxed()

@@ -22,6 +22,7 @@ use futures::StreamExt;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, runtime::watcher};
+use node_peers::Peers;
 use service_traffic::{Registry, demand};
 use tokio::sync::watch;
 
@@ -43,6 +44,7 @@ pub struct Context {
     /// Whether the cluster has any NetworkPolicy. True until that is known.
     pub has_policies: watch::Sender<bool>,
     pub traffic: Registry,
+    pub peers: Peers,
 }
 
 impl Context {
@@ -51,16 +53,25 @@ impl Context {
         let node = watch::Sender::new(None);
         let primary_blocks = watch::Sender::new(Vec::new());
         let (traffic, demand_signals) = Registry::new();
+        let problems = Problems::default();
+        let peers = node_peers::Config {
+            client: client.clone(),
+            node_name: config.identity.node_name().to_owned(),
+            network: config.network,
+            checks_health: config.peer_health,
+            problems: problems.clone(),
+        };
         let context = Self {
             client,
             node_name: config.identity.node_name().to_owned(),
             node_ip: config.node_ip,
             network: config.network,
             has_external_cni: config.runtime_endpoint.is_some() || config.runtime.network_plugins.is_some(),
-            problems: Problems::default(),
+            problems,
             primary_blocks: primary_blocks.subscribe(),
             has_policies: watch::Sender::new(true),
             traffic,
+            peers: Peers::start(peers, tasks),
         };
 
         let (broadcaster, writer) = Broadcaster::new(config.clock.clone());

@@ -38,6 +38,7 @@ pub fn start(
         handoff_socket,
         mesh: Some(mesh),
         traffic: context.traffic.clone(),
+        outages: context.peers.outages(),
         hold_timeout: HOLD_TIMEOUT,
         metrics: metrics.clone(),
     };

@@ -1,23 +1,23 @@
 //! Starts the tunnel between nodes, and connects it to the kubelet and the service proxy.
 
 use std::{
+    io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
 use component_base::Tasks;
 use futures::{FutureExt, future::BoxFuture};
-use kube_proxy::{DatagramSink, Forwarded, UdpFlow};
+use kube_proxy::{DatagramSink, MeshStream, UdpFlow};
 use node_tunnel::{Caller, StreamTunnel, Tunnel};
 use runtime_ipc::rpc;
-use tokio::net::TcpStream;
 
 use super::Context;
 use crate::Config;
 
 pub fn start(context: &Context, config: &Config, guest_socket: Option<rpc::Server>, tasks: &Tasks) -> Arc<Tunnel> {
     let config = node_tunnel::Config {
-        client: context.client.clone(),
+        peers: context.peers.clone(),
         node_name: context.node_name.clone(),
         network: context.network,
         tls: config.identity.kubelet_client_tls(),
@@ -45,8 +45,8 @@ impl kube_proxy::Mesh for ProxyMesh {
         self.0.is_remote(pod)
     }
 
-    fn forward(&self, client: TcpStream, pod: SocketAddr) -> BoxFuture<'_, Forwarded> {
-        self.0.forward_tcp(client, pod).boxed()
+    fn connect(&self, client: IpAddr, pod: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn MeshStream>>> {
+        async move { Ok(Box::new(self.0.connect_tcp(pod, client).await?) as Box<dyn MeshStream>) }.boxed()
     }
 
     fn open_udp(&self, client: IpAddr, pod: SocketAddr, receive: DatagramSink) -> Option<UdpFlow> {

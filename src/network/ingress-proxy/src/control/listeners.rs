@@ -102,7 +102,7 @@ impl Listeners {
 
         let listener = Arc::new(Listener::new(&self.shared, (port, protocol), host_port));
         let accepting = listener.clone();
-        let task = tokio::spawn(net_utils::accept(socket, move |socket, peer| {
+        let task = tokio::spawn(net_utils::accept_inheritable(socket, move |socket, peer| {
             if let Err(error) = server.serve(&accepting, socket, peer) {
                 tracing::debug!(%peer, %error, "rejected client connection");
             }
@@ -149,6 +149,10 @@ fn bind(ip: IpAddr, port: u16) -> io::Result<TcpListener> {
             Err(error) => return Err(error),
         },
     };
+    if let Some(listener) = net_utils::inherited::take_listener(SocketAddr::new(ip, port)) {
+        return TcpListener::from_std(listener);
+    }
+
     socket.set_reuseaddr(true)?;
     socket.bind(SocketAddr::new(ip, port))?;
     socket.listen(BACKLOG)

@@ -64,6 +64,7 @@ pub async fn reconcile(source: impl Source, config: Config, stop: CancellationTo
     let shared = Arc::new(Shared {
         routes: ArcSwap::default(),
         dialer: Dialer::new(config.connector.clone(), &config.limits),
+        peers: config.peers.clone(),
         limits: config.limits,
         metrics: ProxyMetrics::register(&config.metrics),
     });

@@ -1,19 +1,20 @@
 //! Forwarding to a Service's endpoints, with retries and timeouts.
 //!
 //! A request is retried, on another endpoint if there is one, when the connection could not be opened, when the backend provably did
-//! not process it, or when it is idempotent and the connection closed before any response.
+//! not process it, or when it is idempotent and the connection closed, or the node became unreachable, before any response.
 
 use std::{future, net::SocketAddr, time::Duration};
 
 use component_base::Backoff;
 use http::{Response, header, request::Parts};
 use ingress_config::BackendProtocol;
+use node_peers::Outage;
 use service_traffic::{Activation, RequestGuard};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{Payload, ProxyError, RequestBody, headers};
 use crate::{
-    Limits,
+    Shared,
     downstream::Client,
     routing::{Route, Timeouts},
     upstream::{Attempt, AttemptError, Availability, Upstream, http1, http2},
@@ -98,12 +99,15 @@ async fn send(
     use_http2: bool,
     attempt_timeout: Option<Duration>,
 ) -> Forwarded {
+    let peers = &client.shared.peers;
+    // A request that cannot be repeated waits longer for its node to return.
+    let abandon_at = if head.method.is_idempotent() { Outage::Unreachable } else { Outage::Lost };
     let mut retries = Retries::default();
     loop {
         let reader = body.reader().ok_or(ProxyError::Closed)?;
-        let Some(endpoint) = upstream.pick(&retries.failed) else {
+        let Some(endpoint) = upstream.pick(&retries.failed, peers) else {
             // Slow paths are boxed to keep the future small, because hyper moves it for every request.
-            Box::pin(retries.wait(upstream, &client.shared.limits)).await?;
+            Box::pin(retries.wait(upstream, &client.shared)).await?;
             continue;
         };
 
@@ -124,6 +128,7 @@ async fn send(
                 Err(error) => error,
             },
             error = reach(deadline) => return Err(error),
+            () = upstream.abandoned(address, abandon_at, peers) => AttemptError::Closed,
         };
 
         if body.has_failed() {
@@ -168,10 +173,11 @@ impl Retries {
     }
 
     /// Waits until another round of attempts is worthwhile, or fails.
-    async fn wait(&mut self, upstream: &Upstream, limits: &Limits) -> Result<(), ProxyError> {
+    async fn wait(&mut self, upstream: &Upstream, shared: &Shared) -> Result<(), ProxyError> {
+        let Shared { limits, peers, .. } = shared;
         let changed = upstream.changed();
         let activation = upstream.traffic.activation();
-        if upstream.pick(&self.failed).is_some() {
+        if upstream.pick(&self.failed, peers).is_some() {
             return Ok(());
         }
 

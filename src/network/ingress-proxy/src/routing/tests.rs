@@ -200,7 +200,8 @@ fn round_robin_spreads_a_failed_endpoints_share_evenly() {
     let failed = [*addresses.first().expect("three")];
     upstream.update(&crate::upstream::Addresses { ready: addresses, ..Default::default() });
 
-    let ports: Vec<_> = (0..60).filter_map(|_| Some(upstream.pick(&failed)?.address.port())).collect();
+    let ports: Vec<_> =
+        (0..60).filter_map(|_| Some(upstream.pick(&failed, &Default::default())?.address.port())).collect();
 
     assert_eq!([1, 2, 3].map(|port| ports.iter().filter(|picked| **picked == port).count()), [0, 30, 30]);
 }

@@ -114,6 +114,7 @@ impl Proxy {
             threads: NonZeroUsize::new(2).expect("positive"),
             limits,
             connector: Arc::new(Loopback),
+            peers: Default::default(),
             status: sender,
             problems: problems.clone(),
             metrics: metrics.clone(),

@@ -3,6 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use ingress_config::BackendProtocol;
+use node_peers::Outage;
 use rustls::pki_types::ServerName;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -49,11 +50,17 @@ impl Dialer {
 
     /// Connects to the attempt's endpoint, and ejects the endpoint if that fails.
     pub(super) async fn dial(&self, attempt: &Attempt<'_>, alpn: Alpn) -> Result<(Stream, Permits), AttemptError> {
-        let Attempt { upstream, endpoint, .. } = attempt;
+        let Attempt { client, upstream, endpoint, .. } = attempt;
         let permits =
             [upstream.reserve()?, self.capacity.clone().try_acquire_owned().map_err(|_| ProxyError::Overloaded)?];
 
-        let (error, cause) = match timeout(self.timeout, self.connect(attempt, alpn)).await {
+        let connected = tokio::select! {
+            connected = timeout(self.timeout, self.connect(attempt, alpn)) => connected,
+            () = upstream.abandoned(endpoint.address, Outage::Unreachable, &client.shared.peers) => {
+                return Err(AttemptError::Connect(ProxyError::Connect));
+            }
+        };
+        let (error, cause) = match connected {
             Ok(Ok(stream)) => {
                 endpoint.restore();
                 return Ok((stream, permits));

@@ -16,6 +16,7 @@ use std::{
 use arc_swap::ArcSwap;
 use http::HeaderValue;
 use ingress_config::ServiceBackend;
+use node_peers::{Outage, Peers, RESPONSE_TIMEOUT};
 use service_traffic::{Activation, Traffic};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, futures::Notified};
 
@@ -102,9 +103,9 @@ impl Upstream {
         self.changed.notify_waiters();
     }
 
-    /// Picks an endpoint by round robin. Endpoints that recently failed to connect come after healthy ones, and terminating ones
-    /// come last. A Service that can be woken uses no terminating endpoint, and none at all during a drain.
-    pub fn pick(&self, excluded: &[SocketAddr]) -> Option<Arc<Endpoint>> {
+    /// Picks an endpoint by round robin. Endpoints that recently failed to connect or whose node is unreachable come after healthy
+    /// ones, and terminating ones come last. A Service that can be woken uses no terminating endpoint, and none during a drain.
+    pub fn pick(&self, excluded: &[SocketAddr], peers: &Peers) -> Option<Arc<Endpoint>> {
         let activation = self.traffic.activation();
         if activation == Activation::Draining {
             return None;
@@ -112,9 +113,10 @@ impl Upstream {
 
         let endpoints = self.endpoints.load();
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let pick = |from: &[Arc<Endpoint>], allow_ejected: bool| {
+        let is_healthy = |one: &Endpoint| !one.is_ejected() && peers.outage(one.address.ip()).is_none();
+        let pick = |from: &[Arc<Endpoint>], allow_unhealthy: bool| {
             let is_usable =
-                |one: &&Arc<Endpoint>| (allow_ejected || !one.is_ejected()) && !excluded.contains(&one.address);
+                |one: &&Arc<Endpoint>| (allow_unhealthy || is_healthy(one)) && !excluded.contains(&one.address);
             let candidate = from.get(turn.checked_rem(from.len())?).filter(is_usable);
             // Taking the next one instead would double its load.
             let usable = || from.iter().filter(is_usable);
@@ -124,6 +126,30 @@ impl Upstream {
         pick(&endpoints.ready, false)
             .or_else(|| pick(&endpoints.ready, true))
             .or_else(|| pick(&endpoints.terminating, true).filter(|_| activation == Activation::Disabled))
+    }
+
+    /// Resolves when a wait for `endpoint` should be given up: the outage of its node has reached `stage`, and a ready endpoint is
+    /// reachable.
+    pub async fn abandoned(&self, endpoint: SocketAddr, stage: Outage, peers: &Peers) {
+        tokio::time::sleep(RESPONSE_TIMEOUT).await;
+        peers.suspect(endpoint.ip());
+
+        // Boxed, because every request holds this future.
+        Box::pin(async {
+            let mut outages = peers.outages();
+            // `peers` owns the sender.
+            while outages.wait_for(|outages| outages.of(endpoint.ip()) >= Some(stage)).await.is_ok() {
+                let changed = self.changed();
+                if self.endpoints.load().ready.iter().any(|other| peers.outage(other.address.ip()).is_none()) {
+                    return;
+                }
+                tokio::select! {
+                    () = changed => {}
+                    _ = outages.changed() => {}
+                }
+            }
+        })
+        .await;
     }
 
     pub fn availability(&self) -> Availability {

@@ -17,6 +17,7 @@ use std::{
 };
 
 use cluster_network::{Problem, ProblemKind, Problems};
+use node_peers::Outages;
 use service_traffic::Registry;
 use tokio::sync::watch;
 
@@ -26,7 +27,7 @@ use self::{
     demand::DroppedSyns,
     layout::Group,
     ruleset::Ruleset,
-    stale_flows::{FlowCleaner, ServingEndpoints},
+    stale_flows::{FlowCleaner, ServingEndpoints, can_have_stale_flows},
 };
 use crate::{
     Config,
@@ -54,8 +55,9 @@ pub struct KernelBackend {
     traffic: Registry,
     has_policies: watch::Receiver<bool>,
     cleaner: FlowCleaner,
-    /// The UDP frontends whose flows must be checked after the next commit.
+    /// The frontends whose flows must be checked after the next commit.
     unchecked: ServingEndpoints,
+    outages: Outages,
     problems: Problems,
     has_commit_failed: bool,
     has_activator_failed: bool,
@@ -74,6 +76,7 @@ impl KernelBackend {
             has_policies: config.has_policies.clone(),
             cleaner: FlowCleaner::spawn(config.problems.clone()),
             unchecked: ServingEndpoints::new(),
+            outages: Outages::default(),
             problems: config.problems.clone(),
             has_commit_failed: false,
             has_activator_failed: false,
@@ -99,11 +102,19 @@ impl KernelBackend {
             let previous = self.ruleset.set_frontend(key, frontend.cloned());
 
             let serving = frontend.map(|frontend| &frontend.serving);
-            if key.protocol == Protocol::Udp && serving != previous.as_ref().map(|previous| &previous.serving) {
+            if can_have_stale_flows(key, &self.outages)
+                && serving != previous.as_ref().map(|previous| &previous.serving)
+            {
                 self.unchecked.insert(key, serving.cloned().unwrap_or_default());
             }
         }
         changes.cluster_ips.into_iter().for_each(|(ip, owner)| self.ruleset.set_cluster_ip(ip, owner));
+    }
+
+    /// Must precede the changes that `outages` cause.
+    pub fn set_outages(&mut self, outages: Outages) {
+        self.outages = outages;
+        self.check_all_flows();
     }
 
     /// Sends the staged changes to the kernel. After a failure they stay staged. `detects_demand` is whether any Service can be
@@ -117,7 +128,7 @@ impl KernelBackend {
         let result = self.commit_table(detects_demand).await;
         self.has_commit_failed = result.is_err();
         match &result {
-            Ok(()) => self.cleaner.check(mem::take(&mut self.unchecked)),
+            Ok(()) => self.cleaner.check(mem::take(&mut self.unchecked), self.outages.clone()),
             Err(_) => self.check_all_flows(),
         }
         let failure = result.err().map(|error| format!("failed to update the rules for Services: {error}"));
@@ -171,8 +182,9 @@ impl KernelBackend {
 
     /// Flows that began while the rules were missing have no NAT mapping, and would never get one.
     fn check_all_flows(&mut self) {
-        let udp = self.frontends.iter().filter(|(key, _)| key.protocol == Protocol::Udp && !self.blocked.contains(key));
-        self.unchecked.extend(udp.map(|(key, frontend)| (*key, frontend.serving.clone())));
+        let frontends = self.frontends.iter().filter(|(key, _)| can_have_stale_flows(**key, &self.outages));
+        let frontends = frontends.filter(|(key, _)| !self.blocked.contains(key));
+        self.unchecked.extend(frontends.map(|(key, frontend)| (*key, frontend.serving.clone())));
     }
 
     fn report(&self, key: &str, reason: &'static str, failure: Option<String>) {

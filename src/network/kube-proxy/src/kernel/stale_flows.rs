@@ -1,7 +1,10 @@
-//! Deletes the conntrack entries of UDP flows that do not lead to a serving endpoint.
+//! Deletes the conntrack entries of flows that do not lead to a serving endpoint.
 //!
-//! A TCP client notices a lost endpoint and reconnects, but a UDP client keeps its entry alive by sending. The scan runs in a task
-//! of its own, so that a large conntrack table does not delay commits.
+//! A UDP client keeps its entry alive by sending. A TCP client notices a removed endpoint and reconnects, unless its node is
+//! unreachable. Without the entry, the client's next retransmission goes to another endpoint, which accepts a SYN and resets an
+//! established connection.
+//!
+//! The scan runs in a task of its own, so that a large conntrack table does not delay commits.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -13,6 +16,7 @@ use std::{
 use cluster_network::{Problem, ProblemKind, Problems};
 use nftables::conntrack::{self, Flow};
 use nix::ifaddrs::getifaddrs;
+use node_peers::{Outage, Outages};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -26,8 +30,12 @@ const PROBLEM: &str = "kube-proxy/conntrack";
 /// The sorted endpoints that the flows of each frontend may have. The list of a removed frontend is empty.
 pub type ServingEndpoints = BTreeMap<FrontendKey, Arc<[SocketAddr]>>;
 
+pub fn can_have_stale_flows(key: FrontendKey, outages: &Outages) -> bool {
+    key.protocol == Protocol::Udp || key.protocol == Protocol::Tcp && !outages.is_empty()
+}
+
 pub struct FlowCleaner {
-    requests: mpsc::UnboundedSender<ServingEndpoints>,
+    requests: mpsc::UnboundedSender<(ServingEndpoints, Outages)>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -38,26 +46,28 @@ impl FlowCleaner {
     }
 
     /// Queues a check of the flows of these frontends. Their rules must be committed, or the stale entries would come back.
-    pub fn check(&self, frontends: ServingEndpoints) {
+    pub fn check(&self, frontends: ServingEndpoints, outages: Outages) {
         if !frontends.is_empty() {
             // The task outlives the sender.
-            let _ = self.requests.send(frontends);
+            let _ = self.requests.send((frontends, outages));
         }
     }
 }
 
-async fn run(mut requests: mpsc::UnboundedReceiver<ServingEndpoints>, problems: Problems) {
-    while let Some(mut frontends) = requests.recv().await {
+async fn run(mut requests: mpsc::UnboundedReceiver<(ServingEndpoints, Outages)>, problems: Problems) {
+    while let Some((mut frontends, mut outages)) = requests.recv().await {
         loop {
-            while let Ok(newer) = requests.try_recv() {
+            while let Ok((newer, newer_outages)) = requests.try_recv() {
                 frontends.extend(newer);
+                outages = newer_outages;
             }
 
             let batch = frontends.clone();
-            let result = spawn_blocking(move || delete_stale_flows(&batch)).await;
+            let outages = outages.clone();
+            let result = spawn_blocking(move || delete_stale_flows(&batch, &outages)).await;
             let Err(error) = result.unwrap_or_else(|error| Err(error.into())) else { break };
 
-            let message = format!("UDP clients may keep sending to removed endpoints: {error}");
+            let message = format!("clients may keep sending to removed endpoints: {error}");
             let kind = ProblemKind::NetworkDegraded;
             problems.set(PROBLEM, Problem { kind, reason: "ConntrackCleanupFailed", message, object: None });
             sleep(RETRY_INTERVAL).await;
@@ -66,16 +76,26 @@ async fn run(mut requests: mpsc::UnboundedReceiver<ServingEndpoints>, problems: 
     }
 }
 
-fn delete_stale_flows(frontends: &ServingEndpoints) -> io::Result<()> {
+fn delete_stale_flows(frontends: &ServingEndpoints, outages: &Outages) -> io::Result<()> {
     let node_ips = node_port_ips()?;
-    let is_stale = |flow: &Flow| {
-        let key = FrontendKey { protocol: Protocol::Udp, address: flow.original.destination };
+    let is_stale = |protocol, flow: &Flow| {
+        let key = FrontendKey { protocol, address: flow.original.destination };
         let node_port = || frontends.get(&key.to_wildcard()).filter(|_| node_ips.contains(&key.address.ip()));
         frontends.get(&key).or_else(node_port).is_some_and(|serving| serving.binary_search(&flow.reply.source).is_err())
     };
 
-    let deleted = conntrack::delete_flows(nftables::Protocol::Udp, is_stale).map_err(io::Error::other)?;
-    tracing::debug!(deleted, "deleted stale UDP flows");
+    let is_cut_off = |flow: &Flow| {
+        let stage = if flow.has_reply { Outage::Lost } else { Outage::Unreachable };
+        outages.of(flow.reply.source.ip()) >= Some(stage) && is_stale(Protocol::Tcp, flow)
+    };
+
+    let mut deleted = 0;
+    if !outages.is_empty() {
+        deleted += conntrack::delete_flows(nftables::Protocol::Tcp, is_cut_off).map_err(io::Error::other)?;
+    }
+    deleted += conntrack::delete_flows(nftables::Protocol::Udp, |flow| is_stale(Protocol::Udp, flow))
+        .map_err(io::Error::other)?;
+    tracing::debug!(deleted, "deleted stale flows");
     Ok(())
 }
 

@@ -31,7 +31,7 @@ struct Candidate<'a> {
     hints: Option<&'a EndpointHints>,
 }
 
-/// Ignores endpoints whose IP fails `is_eligible`.
+/// Ignores endpoints whose IP fails `is_eligible`, and unreachable ones unless no ready endpoint would remain.
 pub fn select(
     port: &ServicePort,
     protocol: Protocol,
@@ -40,7 +40,12 @@ pub fn select(
     activation: Activation,
     is_eligible: impl Fn(IpAddr) -> bool,
 ) -> Selection {
-    let candidates = candidates(port, protocol, slices, is_eligible);
+    let mut candidates = candidates(port, protocol, slices, is_eligible);
+    let is_reachable = |one: &Candidate<'_>| node.outages.of(one.endpoint.address.ip()).is_none();
+    if candidates.iter().any(|one| one.state == State::Ready && is_reachable(one)) {
+        candidates.retain(is_reachable);
+    }
+
     let all: Vec<_> = candidates.iter().collect();
     let local: Vec<_> = candidates.iter().filter(|one| one.endpoint.locality == Locality::ThisNode).collect();
     let ready_local = in_state(&local, State::Ready);

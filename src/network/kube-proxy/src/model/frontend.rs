@@ -81,7 +81,7 @@ pub enum FrontendKind {
     },
     /// The node's IP, assigned by the built-in `servicelb` controller.
     BuiltInLoadBalancer,
-    /// A virtual IP assigned by another controller, such as MetalLB.
+    /// The cluster's virtual IP, or one assigned by another controller, such as MetalLB.
     LoadBalancerIp,
     ExternalIp,
 }

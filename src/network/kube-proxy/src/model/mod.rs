@@ -25,6 +25,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::ResourceExt;
+use node_peers::Outages;
 use service_traffic::Activation;
 pub use service_traffic::ServiceName;
 
@@ -69,6 +70,7 @@ pub struct LocalNode {
     pub ip: IpAddr,
     pub zone: Option<String>,
     pub datapath: Datapath,
+    pub outages: Outages,
 }
 
 /// The proxy that is responsible for a cluster IP.
@@ -149,6 +151,11 @@ impl Model {
             self.node.zone = zone;
             self.dirty.extend(self.services.index_keys().cloned());
         }
+    }
+
+    pub fn set_outages(&mut self, outages: Outages) {
+        self.node.outages = outages;
+        self.dirty.extend(self.services.index_keys().cloned());
     }
 
     /// Returns the changes since the last call, or `None` until both kinds have been listed. Acting on a partial list would

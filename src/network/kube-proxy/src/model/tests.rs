@@ -14,7 +14,13 @@ const CLUSTER_IP: &str = "10.96.0.9:80";
 const NODE_PORT: &str = "0.0.0.0:30080";
 
 fn node(datapath: Datapath) -> LocalNode {
-    LocalNode { name: NODE.to_owned(), ip: NODE_IP.parse().expect("an IP"), zone: Some(ZONE.to_owned()), datapath }
+    LocalNode {
+        name: NODE.to_owned(),
+        ip: NODE_IP.parse().expect("an IP"),
+        zone: Some(ZONE.to_owned()),
+        datapath,
+        outages: Default::default(),
+    }
 }
 
 /// A LoadBalancer Service with one TCP port, and with `fields` added to its spec.
@@ -68,6 +74,19 @@ fn changed_frontends(model: &mut Model) -> BTreeMap<String, Option<Arc<Frontend>
 fn node_ports_use_the_node_ip_only_in_userspace() {
     assert_eq!(addresses(&web(json!({}))), [NODE_PORT, CLUSTER_IP]);
     assert!(frontends_in(Datapath::Userspace, &web(json!({})), &[]).contains_key("192.168.10.1:30080"));
+}
+
+#[test]
+fn unreachable_endpoints_are_dropped_unless_they_are_the_last() {
+    let outage = ("10.32.1.0/24".parse().expect("a CIDR"), node_peers::Outage::Unreachable);
+    let node = LocalNode { outages: [outage].into_iter().collect(), ..node(Datapath::Kernel) };
+    let selected = |endpoints: &[Value]| {
+        let slice = Slice::new(&slice("web", 8080, endpoints), NODE);
+        ips(&service::frontends(&web(json!({})), &[&slice], &node, Activation::Disabled)[0].internal)
+    };
+
+    assert_eq!(selected(&[remote("10.32.1.5"), remote("10.32.2.5")]), ["10.32.2.5"]);
+    assert_eq!(selected(&[remote("10.32.1.5"), starting(remote("10.32.2.5"))]), ["10.32.1.5"]);
 }
 
 #[test]
@@ -234,7 +253,7 @@ fn apply(model: &mut Model, change: Change) {
     match change.into_event() {
         WatchEvent::Service(delta) => model.apply_service(delta),
         WatchEvent::Slice(delta) => model.apply_slice(delta),
-        WatchEvent::Node(_) => unreachable!("no change is to a Node"),
+        WatchEvent::Node(_) | WatchEvent::Outages(_) => unreachable!("no change is to a Node"),
     }
 }
 

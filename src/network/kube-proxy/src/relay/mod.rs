@@ -11,9 +11,10 @@ mod udp;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use cluster_network::{Datapath, DualStack};
+use node_peers::Outages;
 use runtime_ipc::handoff::HandoffClient;
 use service_traffic::Registry;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 pub use self::{balancer::Balancer, tcp::reset};
 use crate::{
@@ -30,6 +31,7 @@ pub struct Relay {
     pod_cidrs: DualStack,
     handoff: Option<HandoffClient>,
     mesh: Option<Arc<dyn Mesh>>,
+    outages: watch::Receiver<Outages>,
     hold_timeout: Duration,
     held: Semaphore,
     traffic: Registry,
@@ -44,6 +46,7 @@ impl Relay {
             pod_cidrs: config.network.pods,
             handoff: config.handoff_socket.as_ref().filter(|_| is_userspace).map(HandoffClient::new),
             mesh: config.mesh.clone().filter(|_| is_userspace),
+            outages: config.outages.clone(),
             hold_timeout: config.hold_timeout,
             held: Semaphore::new(HELD_CONNECTIONS_MAX),
             traffic: config.traffic.clone(),

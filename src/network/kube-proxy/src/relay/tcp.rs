@@ -1,8 +1,16 @@
 //! Delivers a TCP connection to an endpoint: through the mesh, as a file descriptor to the runtime, or by copying.
 
-use std::{net::IpAddr, os::fd::AsFd, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    io,
+    net::{IpAddr, SocketAddr},
+    os::fd::AsFd,
+    sync::Arc,
+    time::Duration,
+};
 
 use component_base::Backoff;
+use node_peers::Outage;
 use service_traffic::Activation;
 use tokio::{
     io::copy_bidirectional,
@@ -12,11 +20,14 @@ use tokio::{
 
 use super::{Balancer, Relay};
 use crate::{
-    Forwarded,
+    Mesh,
     model::{Action, ClientKind, Endpoint, Frontend, Locality},
 };
 
 const CONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(250));
+
+/// If the endpoint was unreachable, the error returns the unread connection, so that another endpoint can be tried.
+type Forwarded = Result<(), (TcpStream, io::Error)>;
 
 /// Closes the connection with an RST, which is the closest that a listener comes to rejecting it.
 pub fn reset(client: TcpStream) {
@@ -51,7 +62,7 @@ impl Relay {
 
         while let Some(frontend) = self.hold(balancer, kind, deadline).await.filter(|frontend| is_allowed(frontend)) {
             let endpoints = frontend.action(kind).endpoints();
-            match self.forward(client, balancer.candidates(endpoints, source)).await {
+            match self.forward(client, source, balancer, endpoints).await {
                 Ok(()) => return,
                 Err(returned) => client = returned,
             }
@@ -87,9 +98,19 @@ impl Relay {
     }
 
     /// Delivers `client` to the first of `endpoints` that is reachable, or returns it.
-    async fn forward(&self, mut client: TcpStream, endpoints: impl Iterator<Item = Endpoint>) -> Result<(), TcpStream> {
-        for endpoint in endpoints {
-            match self.forward_to(client, &endpoint).await {
+    async fn forward(
+        &self,
+        mut client: TcpStream,
+        source: IpAddr,
+        balancer: &Balancer,
+        endpoints: &[Endpoint],
+    ) -> Result<(), TcpStream> {
+        for endpoint in balancer.candidates(endpoints, source) {
+            let forwarded = match self.mesh_to(&endpoint) {
+                Some(mesh) => Box::pin(self.forward_through(mesh, client, source, endpoint.address, balancer)).await,
+                None => self.forward_to(client, &endpoint).await,
+            };
+            match forwarded {
                 Ok(()) => return Ok(()),
                 Err((returned, error)) => {
                     tracing::debug!(endpoint = %endpoint.address, %error, "failed to connect to endpoint");
@@ -100,11 +121,50 @@ impl Relay {
         Err(client)
     }
 
-    async fn forward_to(&self, mut client: TcpStream, endpoint: &Endpoint) -> Forwarded {
-        if let Some(mesh) = self.mesh_to(endpoint) {
-            return mesh.forward(client, endpoint.address).await;
-        }
+    async fn forward_through(
+        &self,
+        mesh: &dyn Mesh,
+        mut client: TcpStream,
+        source: IpAddr,
+        endpoint: SocketAddr,
+        balancer: &Balancer,
+    ) -> Forwarded {
+        let connected = tokio::select! {
+            connected = mesh.connect(source, endpoint) => connected,
+            error = self.abandoned(endpoint, Outage::Unreachable, balancer) => Err(error),
+        };
+        let mut server = match connected {
+            Ok(server) => server,
+            Err(error) => return Err((client, error)),
+        };
 
+        let copied = tokio::select! {
+            copied = copy_bidirectional(&mut client, &mut server) => copied,
+            error = self.abandoned(endpoint, Outage::Lost, balancer) => Err(error),
+        };
+        if copied.is_err() {
+            // The client must not mistake the failure for the end of the data.
+            reset(client);
+        }
+        Ok(())
+    }
+
+    /// Resolves when the outage of the endpoint's node has reached `stage`, and the frontend no longer uses the endpoint.
+    async fn abandoned(&self, endpoint: SocketAddr, stage: Outage, balancer: &Balancer) -> io::Error {
+        let mut outages = self.outages.clone();
+        let mut frontends = balancer.subscribe();
+
+        while outages.wait_for(|outages| outages.of(endpoint.ip()) >= Some(stage)).await.is_ok() {
+            if frontends.borrow_and_update().serving.binary_search(&endpoint).is_err() {
+                return io::ErrorKind::HostUnreachable.into();
+            }
+            // The balancer owns the sender.
+            let _ = frontends.changed().await;
+        }
+        pending().await
+    }
+
+    async fn forward_to(&self, mut client: TcpStream, endpoint: &Endpoint) -> Forwarded {
         if let Some(handoff) = self.handoff.as_ref().filter(|_| endpoint.locality == Locality::ThisNode) {
             match handoff.hand_over(endpoint.address, client.as_fd()).await {
                 Ok(()) => return Ok(()),

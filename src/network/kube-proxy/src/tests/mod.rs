@@ -39,6 +39,7 @@ fn config(node_ip: &str, pods: DualStack, services: DualStack) -> Config {
         has_policies: watch::channel(false).1,
         handoff_socket: None,
         mesh: None,
+        outages: node_peers::Peers::default().outages(),
         hold_timeout: TIMEOUT,
         traffic: service_traffic::Registry::new().0,
     }

@@ -30,7 +30,7 @@ use super::{
     problems,
 };
 use crate::{
-    Config, DatagramSink, Forwarded, Mesh, NodeLocalEndpoint, Protocol, UdpFlow,
+    Config, DatagramSink, Mesh, MeshStream, NodeLocalEndpoint, Protocol, UdpFlow,
     nodes::HostNode,
     proxy::{Proxy, RETRY_INTERVAL, WatchEvent},
 };
@@ -176,8 +176,9 @@ impl Mesh for FakeMesh {
         true
     }
 
-    fn forward(&self, mut client: TcpStream, pod: SocketAddr) -> BoxFuture<'_, Forwarded> {
-        async move { client.write_all(format!("mesh {pod}").as_bytes()).await.map_err(|error| (client, error)) }.boxed()
+    fn connect(&self, _: IpAddr, pod: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn MeshStream>>> {
+        let stream = tokio::io::join(io::Cursor::new(format!("mesh {pod}")), tokio::io::sink());
+        async { Ok(Box::new(stream) as Box<dyn MeshStream>) }.boxed()
     }
 
     fn open_udp(&self, _: IpAddr, pod: SocketAddr, receive: DatagramSink) -> Option<UdpFlow> {

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use cluster_network::{Problem, ProblemKind, relays};
 use component_base::Backoff;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use node_peers::NodeInfo;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +16,6 @@ use super::{
 };
 use crate::{
     dial::{DialError, Stream},
-    node_table::NodeInfo,
     server::{PACKETS_PATH, RELAYED_QUERY},
 };
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use cluster_network::ClusterNetwork;
 
-use crate::node_table::NodeTable;
+use node_peers::NodeTable;
 
 /// The addresses in an IP header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ mod tests {
     use proptest::{prelude::*, sample::select, test_runner::RngSeed};
 
     use super::*;
-    use crate::node_table::NodeInfo;
+    use node_peers::NodeInfo;
 
     /// Addresses, each with the node that may use it as a source and the node that receives packets for it.
     const ADDRESSES: [(&str, Option<&str>, Option<&str>); 13] = [

@@ -16,13 +16,14 @@ use http::Request;
 use http_body_util::Empty;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use node_peers::{NodeInfo, Peers};
 use parking_lot::Mutex;
 use runtime_ipc::mesh::Protocol;
 use tokio::time::timeout;
 
+use super::monitored::Monitored;
 use crate::{
     dial::{DialError, Dialer, Stream},
-    node_table::NodeInfo,
     server::{CLIENT_IP_HEADER, UDP_PATH_PREFIX, UDP_PROTOCOL},
 };
 
@@ -45,12 +46,13 @@ type Attempt = Shared<BoxFuture<'static, Result<Sender, Arc<DialError>>>>;
 pub struct PeerConnection {
     node: Arc<NodeInfo>,
     dialer: Dialer,
+    peers: Peers,
     attempt: Mutex<Option<Attempt>>,
 }
 
 impl PeerConnection {
-    pub fn new(node: Arc<NodeInfo>, dialer: Dialer) -> Self {
-        Self { node, dialer, attempt: Mutex::default() }
+    pub fn new(node: Arc<NodeInfo>, dialer: Dialer, peers: Peers) -> Self {
+        Self { node, dialer, peers, attempt: Mutex::default() }
     }
 
     pub fn node(&self) -> &NodeInfo {
@@ -86,7 +88,8 @@ impl PeerConnection {
 
         let dialer = self.dialer.clone();
         let node = self.node.clone();
-        let attempt = async move { timeout(CONNECT_TIMEOUT, connect(&dialer, &node)).await? };
+        let peers = self.peers.clone();
+        let attempt = async move { timeout(CONNECT_TIMEOUT, connect(&dialer, &node, peers)).await? };
         let attempt = attempt.map(|result| result.map_err(Arc::new)).boxed().shared();
         // The attempt must finish even if all its callers are cancelled, or the next caller would get its stale timeout.
         tokio::spawn(attempt.clone());
@@ -94,8 +97,10 @@ impl PeerConnection {
     }
 }
 
-async fn connect(dialer: &Dialer, node: &NodeInfo) -> Result<Sender, DialError> {
-    let stream = dialer.connect_http2(node).await?;
+async fn connect(dialer: &Dialer, node: &NodeInfo, peers: Peers) -> Result<Sender, DialError> {
+    peers.suspect_node(&node.name);
+    let stream = Monitored::new(dialer.connect_http2(node).await?, peers, node.name.clone());
+
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())

@@ -10,6 +10,7 @@
 //! client's IP, as any process may for a loopback address, so the Pod sees the original source IP.
 
 mod connection;
+mod monitored;
 mod on_demand;
 mod redirect;
 mod tcp;
@@ -64,7 +65,7 @@ impl StreamTunnel {
         let node = node.ok_or_else(|| io::Error::new(io::ErrorKind::HostUnreachable, "no node has this Pod IP"))?;
 
         let key = (node.name.clone(), protocol);
-        let new = || Arc::new(PeerConnection::new(node, self.context.dialer.clone()));
+        let new = || Arc::new(PeerConnection::new(node, self.context.dialer.clone(), self.context.peers.clone()));
         let connection = self.connections.lock().entry(key).or_insert_with(new).clone();
         connection.open_stream(protocol, pod, client).await
     }

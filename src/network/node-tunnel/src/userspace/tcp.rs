@@ -30,31 +30,19 @@ impl StreamTunnel {
         self.open_stream(Protocol::Tcp, pod, client).await
     }
 
-    /// Forwards `client` to a remote Pod until the connection ends.
-    ///
-    /// # Errors
-    /// If the Pod is unreachable, returns the unread connection, so that the caller can try another endpoint.
-    pub async fn forward_tcp(&self, mut client: TcpStream, pod: SocketAddr) -> Result<(), (TcpStream, io::Error)> {
-        let opened = async { self.open_stream(Protocol::Tcp, pod, client.peer_addr()?.ip()).await }.await;
-        let mut stream = match opened {
-            Ok(stream) => stream,
-            Err(error) => return Err((client, error)),
-        };
-
-        if copy_bidirectional(&mut client, &mut stream).await.is_err() {
-            // Reset the connection, so that the client does not mistake the failure for the end of the data.
-            let _ = client.set_zero_linger();
-        }
-        Ok(())
-    }
-
     /// Forwards `client` in the background, and resets it if the Pod is unreachable.
-    pub(super) fn spawn_forward_tcp(self: &Arc<Self>, client: TcpStream, pod: SocketAddr) {
+    pub(super) fn spawn_forward_tcp(self: &Arc<Self>, mut client: TcpStream, pod: SocketAddr) {
         let tunnel = self.clone();
         tokio::spawn(async move {
             let _ = client.set_nodelay(true);
-            if let Err((client, error)) = tunnel.forward_tcp(client, pod).await {
-                tracing::debug!(%pod, %error, "failed to reach a Pod on another node");
+            let forward = async {
+                let mut stream = tunnel.connect_tcp(pod, client.peer_addr()?.ip()).await?;
+                copy_bidirectional(&mut client, &mut stream).await
+            };
+
+            if let Err(error) = forward.await {
+                tracing::debug!(%pod, %error, "failed to forward to a Pod on another node");
+                // The client must not mistake the failure for the end of the data.
                 let _ = client.set_zero_linger();
             }
         });

@@ -1,4 +1,4 @@
-//! The tunnel's view of the cluster's Nodes: their addresses, the owner of each Pod IP, and the relays.
+//! A node's view of the cluster's Nodes: their addresses, the owner of each Pod IP, and the relays.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use api_client::failure_detection::Challenge;
 use cluster_network::{blocks, relays};
 use ipnet::IpNet;
 use k8s_openapi::{api::core::v1::Node, apimachinery::pkg::apis::meta::v1::Time};
@@ -14,23 +15,31 @@ use kube::ResourceExt;
 /// Applies to a Node that reports no kubelet port.
 const DEFAULT_KUBELET_PORT: u16 = 10250;
 
-/// The fields of a Node that the tunnel uses.
+/// The fields of a Node that its peers use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeInfo {
+    /// The Node's name.
     pub name: String,
+    /// The Node's creation time.
     pub created: Option<Time>,
+    /// The CIDRs of its Pod IPs.
     pub blocks: Vec<IpNet>,
     /// One per IP family.
     pub gateway_ips: Vec<IpAddr>,
     /// The InternalIP addresses, which the node reports itself.
     pub node_ips: Vec<IpAddr>,
+    /// The kubelet's address on the first InternalIP.
     pub kubelet: Option<SocketAddr>,
     /// Whether the node's IP belongs to this host, as it does for this node and for other agents on the same host.
     pub is_on_this_host: bool,
+    /// `None` without an InternalIP.
     pub relay_rank: Option<relays::Rank>,
+    /// Set while the control plane suspects the node.
+    pub challenge: Option<Challenge>,
 }
 
 impl NodeInfo {
+    /// Extracts the fields of `node`.
     pub fn new(node: &Node) -> Self {
         let addresses = node.status.iter().flat_map(|status| &status.addresses).flatten();
         let internal = addresses.filter(|address| address.type_ == "InternalIP");
@@ -46,6 +55,7 @@ impl NodeInfo {
             kubelet: ip.map(|ip| SocketAddr::new(ip, kubelet_port(node).unwrap_or(DEFAULT_KUBELET_PORT))),
             is_on_this_host: ip.is_some_and(|ip| UdpSocket::bind((ip, 0)).is_ok()),
             relay_rank: ip.map(|ip| relays::Rank::new(node, ip)),
+            challenge: Challenge::of(node),
         }
     }
 
@@ -91,8 +101,14 @@ impl NodeTable {
         Self { by_name, blocks, relays }
     }
 
+    /// The node with this name.
     pub fn get(&self, name: &str) -> Option<&Arc<NodeInfo>> {
         self.by_name.get(name)
+    }
+
+    /// All nodes, in no order.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<NodeInfo>> {
+        self.by_name.values()
     }
 
     /// The node that has `ip` in one of its blocks.
@@ -100,6 +116,7 @@ impl NodeTable {
         self.block_of(ip).map(|(_, node)| node)
     }
 
+    /// Whether the node `name` is the [`owner`](Self::owner) of `ip`.
     pub fn is_owner(&self, name: &str, ip: IpAddr) -> bool {
         self.owner(ip).is_some_and(|node| node.name == name)
     }

@@ -1,0 +1,204 @@
+//! Runs a detector for each peer that has been suspected, and publishes the results.
+
+use std::{collections::BTreeMap, net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
+
+use api_client::failure_detection::PeerReport;
+use cluster_network::{Backend, ClusterNetwork, Datapath};
+use component_base::Tasks;
+use ipnet::IpNet;
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use crate::{NodeInfo, NodeTable, Outage, RESPONSE_TIMEOUT, State, detector::Detector, probe};
+
+/// The interval at which a witness checks a peer that keeps responding.
+const WITNESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between checks of a peer that has never responded.
+const FIRST_RESPONSE_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+pub struct Monitor {
+    node_name: String,
+    /// Whether peers are reached through the TLS backend. They may then be behind NAT, and share their node IPs.
+    is_tunnelled: bool,
+    state: Arc<State>,
+    peers: Mutex<BTreeMap<String, Peer>>,
+    /// Suspicions also come from the ingress proxy's threads.
+    runtime: Handle,
+    stopping: CancellationToken,
+}
+
+struct Peer {
+    address: SocketAddr,
+    suspected: Arc<Notify>,
+    finding: Option<Finding>,
+    _task: AbortOnDropHandle<Option<()>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Finding {
+    outage: Outage,
+    /// False if the peer has never responded. The outage is then only reported, by a witness.
+    diverts_traffic: bool,
+}
+
+impl Monitor {
+    pub fn start(node_name: String, network: ClusterNetwork, state: Arc<State>, tasks: &Tasks) -> Arc<Self> {
+        let monitor = Arc::new(Self {
+            node_name,
+            is_tunnelled: network.datapath() == Datapath::Kernel && network.backend == Backend::Tls,
+            state,
+            peers: Mutex::default(),
+            runtime: Handle::current(),
+            stopping: tasks.stopping(),
+        });
+        tasks.spawn("peer-monitor", monitor.clone().follow_nodes());
+        monitor
+    }
+
+    pub fn suspect(self: &Arc<Self>, name: &str) {
+        let mut peers = self.peers.lock();
+        if let Some(peer) = peers.get(name) {
+            return peer.suspected.notify_one();
+        }
+
+        let Some(address) = self.nodes().get(name).and_then(|node| self.probe_address(node)) else { return };
+        let suspected = Arc::new(Notify::new());
+        let checks = self.clone().check_on_demand(name.to_owned(), address, suspected.clone());
+        let task = self.runtime.spawn(self.stopping.clone().run_until_cancelled_owned(checks));
+        peers.insert(name.to_owned(), Peer { address, suspected, finding: None, _task: AbortOnDropHandle::new(task) });
+    }
+
+    fn nodes(&self) -> Arc<NodeTable> {
+        self.state.nodes.borrow().clone()
+    }
+
+    fn probe_address(&self, node: &NodeInfo) -> Option<SocketAddr> {
+        let kubelet = node.kubelet.filter(|_| node.name != self.node_name)?;
+        if self.is_tunnelled {
+            return Some(SocketAddr::new(*node.gateway_ips.first()?, kubelet.port()));
+        }
+        (!node.is_on_this_host).then_some(kubelet)
+    }
+
+    fn is_witness_of(&self, name: &str) -> bool {
+        let nodes = self.nodes();
+        let challenge = nodes.get(name).and_then(|node| node.challenge.as_ref());
+        challenge.is_some_and(|challenge| challenge.witnesses.contains(&self.node_name))
+    }
+
+    /// Responds to challenges, and forgets peers that were deleted or have a new address.
+    async fn follow_nodes(self: Arc<Self>) {
+        let mut updates = self.state.nodes.subscribe();
+        let mut previous = Arc::new(NodeTable::default());
+        updates.mark_changed();
+
+        while updates.changed().await.is_ok() {
+            let nodes = updates.borrow_and_update().clone();
+            self.update(|peers| {
+                peers.retain(|name, peer| {
+                    nodes.get(name).and_then(|node| self.probe_address(node)) == Some(peer.address)
+                });
+            });
+
+            for node in nodes.iter().filter(|node| previous.get(&node.name) != Some(node)) {
+                // A node that returns loses its taints, which changes its relay rank.
+                let may_be_back = self.state.report.borrow().0.contains_key(&node.name);
+                if node.name == self.node_name && node.challenge.is_some() {
+                    self.state.report.send_modify(|_| {});
+                } else if may_be_back || self.is_witness_of(&node.name) {
+                    self.suspect(&node.name);
+                }
+            }
+            previous = nodes;
+        }
+    }
+
+    async fn check_on_demand(self: Arc<Self>, name: String, address: SocketAddr, suspected: Arc<Notify>) {
+        let mut detector = Detector::new(move || probe::is_alive(address));
+        loop {
+            self.check(&name, &mut detector, &suspected).await;
+            if detector.was_slow() {
+                self.check(&name, &mut detector, &suspected).await;
+            }
+
+            let checked_at = Instant::now();
+            sleep(RESPONSE_TIMEOUT).await;
+            if self.is_witness_of(&name) {
+                let _ = timeout(WITNESS_INTERVAL, suspected.notified()).await;
+                continue;
+            }
+
+            loop {
+                suspected.notified().await;
+                let is_due = detector.has_ever_responded() || checked_at.elapsed() >= FIRST_RESPONSE_RETRY_DELAY;
+                if is_due || self.is_witness_of(&name) {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn check<F: Future<Output = bool>>(
+        &self,
+        name: &str,
+        detector: &mut Detector<impl FnMut() -> F>,
+        wake: &Notify,
+    ) {
+        let diverts_traffic = detector.has_ever_responded();
+        let on_outage = |outage| {
+            if diverts_traffic || self.is_witness_of(name) {
+                self.set_finding(name, Some(Finding { outage, diverts_traffic }));
+            } else if outage == Outage::Lost {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        };
+
+        detector.check(wake, on_outage).await;
+        self.set_finding(name, None);
+    }
+
+    fn set_finding(&self, name: &str, finding: Option<Finding>) {
+        let Some(previous) = self.peers.lock().get(name).map(|peer| peer.finding).filter(|it| *it != finding) else {
+            return;
+        };
+        match (previous, finding) {
+            (None, Some(new)) if new.diverts_traffic => tracing::warn!(node = name, "peer is unreachable"),
+            (Some(old), None) if old.diverts_traffic => tracing::warn!(node = name, "peer is reachable again"),
+            _ => {}
+        }
+
+        self.update(|peers| {
+            if let Some(peer) = peers.get_mut(name) {
+                peer.finding = finding;
+            }
+        });
+    }
+
+    /// Applies `change` and publishes the findings under one lock, so that an older state cannot overwrite a newer one.
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Peer>)) {
+        let mut peers = self.peers.lock();
+        change(&mut peers);
+
+        let nodes = self.nodes();
+        let mut report = PeerReport::default();
+        let mut cidrs = Vec::new();
+        for (node, finding) in peers.iter().filter_map(|(name, peer)| nodes.get(name).zip(peer.finding)) {
+            report.0.insert(node.name.clone(), finding.outage);
+            if finding.diverts_traffic {
+                let blocks = node.blocks.iter().copied().filter(|block| nodes.is_owner(&node.name, block.addr()));
+                // The endpoints of `hostNetwork` Pods have the node IP.
+                let host = node.kubelet.filter(|_| !self.is_tunnelled).map(|kubelet| IpNet::from(kubelet.ip()));
+                cidrs.extend(blocks.chain(host).map(|cidr| (cidr, finding.outage)));
+            }
+        }
+
+        self.state.set_outages(cidrs.into_iter().collect());
+        self.state.report.send_if_modified(|current| std::mem::replace(current, report) != *current);
+    }
+}
