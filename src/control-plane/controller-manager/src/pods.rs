@@ -8,6 +8,9 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 
+/// The condition of a stateless Pod whose node has failed. While it is true, the Pod's ReplicaSet does not count it.
+pub const REPLACED: &str = "coracle.dev/Replaced";
+
 /// Returns `status.phase`, or an empty string if it is not set.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
@@ -41,6 +44,11 @@ pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
 /// Returns whether the `Ready` condition is true.
 pub fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|condition| condition.status == "True")
+}
+
+/// Returns whether the [`REPLACED`] condition is true.
+pub fn is_replaced(pod: &Pod) -> bool {
+    condition(pod, REPLACED).is_some_and(|condition| condition.status == "True")
 }
 
 /// Returns the last transition time of the `Ready` condition, whatever its status.

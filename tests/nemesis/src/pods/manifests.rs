@@ -20,7 +20,8 @@ pub const HOST_PORT: u16 = 8099;
 /// The `app` label of Pods that write without end.
 pub const WRITER_LABEL: &str = "writer";
 
-const REGISTRY: &str = "registry.coracle.internal";
+/// The host name of the cluster registry.
+pub const REGISTRY: &str = "registry.coracle.internal";
 
 /// Returns the collection and the manifest of the DaemonSet or Deployment, which has as many Pods as there are `nodes`.
 pub fn controller(app: App, nodes: usize) -> (&'static str, Value) {

@@ -8,11 +8,13 @@
 //! | a Pod that has responded keeps responding on its own node until its runtime is stopped | [`responses`] |
 //! | a Service's responses come only from its own Pods | [`responses`] |
 //! | no Pod is evicted or replaced, unless its node's disk was wiped | [`status`] |
+//! | no workload that promises at most one instance gets a second Pod | `singletons` |
 //! | after the faults, all Pods are ready and respond through their Service on every node | both |
 
 mod manifests;
 mod prober;
 pub mod responses;
+mod singletons;
 pub mod status;
 
 use std::{
@@ -63,6 +65,7 @@ impl Workload {
             cluster.subcommand(&[0], &["image", "push", &guests.join(file).to_string_lossy(), image]).await?;
         }
 
+        singletons::deploy(&cluster).await?;
         let nodes = cluster.nodes();
         let mut services = Vec::new();
         for app in App::ALL {
@@ -141,6 +144,11 @@ impl Workload {
             status::check_none_lost(&self.pods, &pods, |node| was_wiped(&self.cluster, node, self.verified))
         {
             return Ok(Err(lost));
+        }
+
+        let events = self.cluster.request(0, Method::GET, singletons::REPLACEMENT_EVENTS, None).await?;
+        if let Err(violation) = singletons::check(&list, &events) {
+            return Ok(Err(violation));
         }
 
         // Another fault may have made the `writer` fault's own delete fail.

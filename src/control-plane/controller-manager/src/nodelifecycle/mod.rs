@@ -3,17 +3,25 @@
 //!
 //! A heartbeat is a Lease renewal or a status update. The grace period starts when this process observes it, so a
 //! server that has just started or was disconnected does not mark healthy nodes as unreachable.
+//!
+//! With [fast failover](api_client::failure_detection), a node can be declared failed before that period ends. This starts
+//! replacements for its stateless Pods, but does not advance any eviction.
 
+mod failover;
 pub mod plan;
+mod pod_conditions;
+mod replacement;
+mod suspicion;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use api_client::{failure_detection::Challenge, node_liveness::LEASE_NAMESPACE};
 use component_base::SharedClock;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
     api::{
         coordination::v1::Lease,
-        core::v1::{Node, ObjectReference, Pod},
+        core::v1::{Node, NodeCondition, ObjectReference, Pod},
     },
     apimachinery::pkg::apis::meta::v1::{MicroTime, Time},
 };
@@ -21,14 +29,34 @@ use kube::ResourceExt;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::framework::{
-    CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, Severity, SyncError, is_not_found, spawn_workers,
+use self::{failover::Failover, pod_conditions::REPLACED_BY_NODE, suspicion::Verdict};
+use crate::{
+    framework::{
+        CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, Severity, SyncError, is_not_found, spawn_workers,
+    },
+    pods::{is_replaced, node_name},
 };
 
 const NAME: &str = "node-controller";
-const LEASE_NAMESPACE: &str = "kube-node-lease";
+/// The scheduler may bind a Pod to a node just after it has failed, so its Pods are checked again after this delay.
+const LATE_BINDING_DELAY: Duration = Duration::from_millis(500);
 /// Index of Pods by `spec.nodeName`.
 pub(crate) const BY_NODE: &str = "node";
+
+/// The times for which a node may be silent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodeGracePeriods {
+    /// The time without a heartbeat after which its conditions become `Unknown`.
+    pub monitor: Duration,
+    /// The time that it has to refute a challenge of fast failover.
+    pub fast_failover: Duration,
+}
+
+impl Default for NodeGracePeriods {
+    fn default() -> Self {
+        Self { monitor: Duration::from_secs(50), fast_failover: Duration::from_millis(1500) }
+    }
+}
 
 /// A work queue item.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,6 +80,8 @@ struct Controller {
     nodes: CachedApi<Node>,
     pods: CachedApi<Pod>,
     leases: Informer<Lease>,
+    failover: Arc<Failover>,
+    monitor_grace: SignedDuration,
     recorder: Recorder,
     clock: SharedClock,
     heartbeats: Mutex<HashMap<String, Heartbeat>>,
@@ -65,12 +95,14 @@ pub(crate) fn index_by_node(pods: &Informer<Pod>) {
 }
 
 /// Starts the node lifecycle controller.
-pub fn start(context: &Context) {
+pub fn start(context: &Context, grace_periods: NodeGracePeriods) {
     let (client, recorder) = context.client_and_recorder(NAME);
     let nodes = context.informers.of::<Node>();
     let pods = context.informers.of::<Pod>();
     let leases = context.informers.of::<Lease>();
     index_by_node(&pods);
+    pods.add_index(REPLACED_BY_NODE, |pod| is_replaced(pod).then(|| node_name(pod).to_owned()).into_iter().collect());
+    let failover = Failover::new(context, grace_periods.fast_failover);
 
     let queue = Queue::new(context.clock.clone());
     let node_queue = queue.clone();
@@ -83,9 +115,11 @@ pub fn start(context: &Context) {
     });
 
     let lease_queue = queue.clone();
+    let reports = failover.clone();
     leases.on_change(move |change| {
         if change.object().namespace().as_deref() == Some(LEASE_NAMESPACE) {
             lease_queue.add(Work::Node(change.object().name_any()));
+            reports.observe_reports(change).into_iter().for_each(|suspect| lease_queue.add(Work::Node(suspect)));
         }
     });
 
@@ -94,6 +128,8 @@ pub fn start(context: &Context) {
         nodes: CachedApi::new(client.clone(), nodes, context.clock.clone()),
         pods: CachedApi::new(client, pods, context.clock.clone()),
         leases,
+        failover,
+        monitor_grace: grace_periods.monitor.try_into().unwrap_or(SignedDuration::MAX),
         recorder,
         clock: context.clock.clone(),
         heartbeats: Mutex::default(),
@@ -131,6 +167,7 @@ impl Controller {
     async fn sync(&self, name: &str) -> Result<Outcome, SyncError> {
         let key = Key::new("", name);
         let Some(node) = self.nodes.cache().get(&key) else {
+            self.failover.suspicions.lock().remove(name);
             if self.heartbeats.lock().remove(name).is_some() {
                 self.record_event(
                     node_reference(name, None),
@@ -141,57 +178,97 @@ impl Controller {
             return Ok(Outcome::Done);
         };
 
+        match self.sync_existing(name, node).await {
+            Err(error) if is_not_found(&error) => Ok(Outcome::Done),
+            outcome => Ok(outcome?),
+        }
+    }
+
+    async fn sync_existing(&self, name: &str, mut node: Arc<Node>) -> kube::Result<Outcome> {
         let now = self.clock.now();
-        let grace_deadline = self.observe_heartbeat(name, &node, now);
-        let mut node = node;
-        if now >= grace_deadline
-            && let Some(conditions) = plan::unknown_conditions(&node, now)
-        {
-            let was_ready = plan::readiness(&node) == "True";
-            let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "status": {"conditions": conditions}});
-            node = match self.nodes.patch_status(&key, &patch).await {
-                Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
-                response => response?,
-            };
-            if was_ready {
-                let message = format!("Node {name} status is now: NodeNotReady");
-                self.record_event(node_reference(name, node.uid()), "NodeNotReady", message);
-            }
+        let heartbeat = self.observe_heartbeat(name, &node, now);
+        let grace = match plan::condition(&node, "Ready") {
+            Some(_) => self.monitor_grace,
+            None => SignedDuration::from_secs(plan::STARTUP_GRACE_SECONDS),
+        };
+        let grace_deadline = heartbeat.checked_add(grace).unwrap_or(Timestamp::MAX);
+        let is_in_grace = now < grace_deadline;
+        if !is_in_grace && let Some(conditions) = plan::unknown_conditions(&node, now) {
+            node = self.mark_unknown(&node, conditions).await?;
         }
 
-        let may_evict = self.may_evict(&node, now);
-        let evict = matches!(may_evict, Ok(true));
-        let taints = plan::taints(&node, evict, now);
-        let labels = plan::labels(&node);
-        if taints.is_some() || !labels.is_empty() {
-            let mut patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}});
-            if let Some(taints) = taints {
-                patch["spec"] = json!({"taints": taints});
+        let (challenge, recheck_at) = match self.failover.evaluate(&node, heartbeat, now) {
+            None => (None, None),
+            Some(Verdict::Alive { challenge, recheck_at }) => (challenge, Some(recheck_at)),
+            Some(Verdict::Failed(witnesses)) => {
+                node = self.mark_failed(node, &witnesses, now).await?;
+                (None, None)
             }
-            if !labels.is_empty() {
-                patch["metadata"]["labels"] = json!(labels);
-            }
-            match self.nodes.patch(&key, &patch).await {
-                Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
-                response => response?,
-            };
-        }
+        };
+
+        let may_evict = self.may_evict(&node, is_in_grace, now);
+        self.patch_node(&node, matches!(may_evict, Ok(true)), challenge, now).await?;
 
         // Do this on every reconcile, because the attempt at the transition may have failed or been made by another
         // leader.
-        if plan::has_stopped_posting_status(&node) {
-            self.mark_pods_not_ready(name).await?;
-        }
+        let has_changed_pods = self.sync_pod_conditions(&node).await?;
 
-        let wait = |until: Timestamp| Duration::try_from(until.duration_since(now)).unwrap_or_default();
-        Ok(match may_evict {
-            Err(next) => Outcome::RequeueAfter(wait(next)),
-            Ok(_) if grace_deadline > now => Outcome::RequeueAfter(wait(grace_deadline)),
-            Ok(_) => Outcome::Done,
-        })
+        let deadlines = [may_evict.err(), is_in_grace.then_some(grace_deadline), recheck_at].into_iter().flatten();
+        let delays = deadlines.map(|deadline| Duration::try_from(deadline.duration_since(now)).unwrap_or_default());
+        Ok(delays.chain(has_changed_pods.then_some(LATE_BINDING_DELAY)).min().into())
     }
 
-    /// Records any new heartbeat and returns when the node's grace period ends.
+    async fn mark_unknown(&self, node: &Node, conditions: Vec<NodeCondition>) -> kube::Result<Arc<Node>> {
+        let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "status": {"conditions": conditions}});
+        let patched = self.nodes.patch_status(&Key::of(node), &patch).await?;
+
+        if plan::readiness(node) == "True" {
+            let name = node.name_any();
+            let message = format!("Node {name} status is now: NodeNotReady");
+            self.record_event(node_reference(&name, node.uid()), "NodeNotReady", message);
+        }
+        Ok(patched)
+    }
+
+    async fn mark_failed(&self, node: Arc<Node>, witnesses: &[String], now: Timestamp) -> kube::Result<Arc<Node>> {
+        let name = node.name_any();
+        let message = format!("Node {name} does not respond to the control plane or to {}", witnesses.join(", "));
+        let Some(conditions) = plan::unreachable_conditions(&node, &message, now) else { return Ok(node) };
+        let patched = self.mark_unknown(&node, conditions).await?;
+
+        self.failover.suspicions.lock().record_failure(&name, now);
+        self.recorder.record(node_reference(&name, node.uid()), Severity::Warning, "NodeUnreachable", message);
+        Ok(patched)
+    }
+
+    /// Updates the node's taints, labels and challenge if they differ.
+    async fn patch_node(
+        &self,
+        node: &Node,
+        evict: bool,
+        challenge: Option<Challenge>,
+        now: Timestamp,
+    ) -> kube::Result<()> {
+        let unchanged = json!({"metadata": {"resourceVersion": node.metadata.resource_version}});
+        let mut patch = unchanged.clone();
+        if let Some(taints) = plan::taints(node, evict, now) {
+            patch["spec"] = json!({"taints": taints});
+        }
+        let labels = plan::labels(node);
+        if !labels.is_empty() {
+            patch["metadata"]["labels"] = json!(labels);
+        }
+        if challenge != Challenge::of(node) {
+            patch["metadata"]["annotations"] = json!({Challenge::ANNOTATION: challenge.map(|it| it.to_string())});
+        }
+
+        if patch != unchanged {
+            self.nodes.patch(&Key::of(node), &patch).await?;
+        }
+        Ok(())
+    }
+
+    /// Records any new heartbeat, and returns when the last one was observed.
     fn observe_heartbeat(&self, name: &str, node: &Node, now: Timestamp) -> Timestamp {
         let ready = plan::condition(node, "Ready");
         let lease = self.leases.get(&Key::new(LEASE_NAMESPACE, name));
@@ -216,14 +293,12 @@ impl Controller {
                 last
             }
         };
-
-        let grace = if ready.is_some() { plan::GRACE_SECONDS } else { plan::STARTUP_GRACE_SECONDS };
-        last.observed_at.checked_add(SignedDuration::from_secs(grace)).unwrap_or(now)
+        last.observed_at
     }
 
     /// Returns whether the node may get a `NoExecute` taint now. `Err` holds the time at which the zone's rate limit
     /// allows it.
-    fn may_evict(&self, node: &Node, now: Timestamp) -> Result<bool, Timestamp> {
+    fn may_evict(&self, node: &Node, is_in_grace: bool, now: Timestamp) -> Result<bool, Timestamp> {
         if plan::readiness(node) == "True" || plan::is_autonomous(node) {
             return Ok(false);
         }
@@ -236,6 +311,9 @@ impl Controller {
         if taints.into_iter().any(|taint| taint.effect == "NoExecute" && taint.key.starts_with("node.kubernetes.io/")) {
             return Ok(true);
         }
+        if is_in_grace && plan::has_failed_early(node) {
+            return Ok(false);
+        }
 
         let mut next = self.next_eviction.lock();
         match next.get(&zone) {
@@ -245,30 +323,6 @@ impl Controller {
                 Ok(true)
             }
         }
-    }
-
-    /// Marks the Pods of an unreachable node as not ready, which removes them from Service endpoints.
-    async fn mark_pods_not_ready(&self, node: &str) -> Result<(), SyncError> {
-        for pod in self.pods.cache().by_index(BY_NODE, node) {
-            let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-            let Some(ready) =
-                conditions.iter_mut().find(|condition| condition.type_ == "Ready" && condition.status != "False")
-            else {
-                continue;
-            };
-            ready.status = "False".to_owned();
-            ready.last_transition_time = Some(Time(self.clock.now()));
-
-            let meta = json!({"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version});
-            let patch = json!({"metadata": meta, "status": {"conditions": conditions}});
-            self.recorder.warning(&*pod, "NodeNotReady", "Node is not ready");
-            match self.pods.patch_status(&Key::of(&*pod), &patch).await {
-                Err(error) if !is_not_found(&error) => return Err(error.into()),
-                _ => {}
-            }
-        }
-
-        Ok(())
     }
 
     fn record_event(&self, node: ObjectReference, reason: &'static str, message: String) {

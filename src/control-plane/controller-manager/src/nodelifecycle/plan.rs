@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use api_client::node_liveness::SHUTDOWN_MESSAGE;
 use component_helpers::taints::AUTONOMOUS;
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -9,13 +10,11 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 
-/// Time without a heartbeat after which a node's conditions become `Unknown`.
-pub const GRACE_SECONDS: i64 = 50;
 /// The grace period of a node whose kubelet has never posted a status.
 pub const STARTUP_GRACE_SECONDS: i64 = 60;
 
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
+pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Condition type, condition status and the resulting taint key.
 const TAINTS: [(&str, &str, &str); 7] = [
@@ -31,6 +30,8 @@ const TAINTS: [(&str, &str, &str); 7] = [
 const HEARTBEAT_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 /// The reason set on those conditions.
 const REASON_STATUS_UNKNOWN: &str = "NodeStatusUnknown";
+/// The reason of the `Ready` condition if fast failover has set it.
+const REASON_UNREACHABLE: &str = "NodeUnreachable";
 const REGION: &str = "topology.kubernetes.io/region";
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// Stable labels and their deprecated beta equivalents.
@@ -58,8 +59,30 @@ pub fn is_autonomous(node: &Node) -> bool {
 
 /// Returns whether the node's conditions record that its kubelet stopped posting status.
 pub fn has_stopped_posting_status(node: &Node) -> bool {
-    condition(node, "Ready")
-        .is_some_and(|ready| ready.status == "Unknown" && ready.reason.as_deref() == Some(REASON_STATUS_UNKNOWN))
+    is_unknown_with_reason(node, REASON_STATUS_UNKNOWN) || has_failed_early(node)
+}
+
+/// Returns whether fast failover has declared the node failed.
+pub fn has_failed_early(node: &Node) -> bool {
+    is_unknown_with_reason(node, REASON_UNREACHABLE)
+}
+
+fn is_unknown_with_reason(node: &Node, reason: &str) -> bool {
+    condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown" && ready.reason.as_deref() == Some(reason))
+}
+
+/// Returns whether the node's kubelet has announced that it stops its Pods.
+pub fn is_shutting_down(node: &Node) -> bool {
+    condition(node, "Ready").is_some_and(|ready| ready.message.as_deref() == Some(SHUTDOWN_MESSAGE))
+}
+
+/// Like [`unknown_conditions`], for a node that fast failover has declared failed.
+pub fn unreachable_conditions(node: &Node, message: &str, now: Timestamp) -> Option<Vec<NodeCondition>> {
+    let mut conditions = unknown_conditions(node, now)?;
+    let ready = conditions.iter_mut().find(|condition| condition.type_ == "Ready")?;
+    ready.reason = Some(REASON_UNREACHABLE.to_owned());
+    ready.message = Some(message.to_owned());
+    Some(conditions)
 }
 
 /// Returns the conditions for a node whose heartbeats have stopped, or `None` if they are already set.

@@ -77,7 +77,10 @@ impl<O: ReplicaOwner> Controller<O> {
         let (active, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|pod| pods::is_active(pod));
         let is_owned = |pod: &Pod| controller_of(pod).is_some_and(|owner| owner.uid == uid);
         let terminating = others.iter().filter(|pod| is_owned(pod) && pods::is_terminating(pod)).count();
-        let active = self.pods.claim(&self.owners, &*owner, &selector, active).await?;
+        let mut active = self.pods.claim(&self.owners, &*owner, &selector, active).await?;
+        // A replaced Pod stays until it is evicted or its node returns, unless no Pod should remain at all.
+        active.retain(|pod| !pods::is_replaced(pod) || owner.replicas() == 0);
+
         let scale = match owner.meta().deletion_timestamp {
             None => plan::scale(owner.replicas(), &active, || self.related_pods(&owner, &active), self.clock.now()),
             Some(_) => Scale::Nothing,

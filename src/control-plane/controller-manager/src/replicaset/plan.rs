@@ -62,6 +62,8 @@ struct DeletionRank<'a> {
     phase: u8,
     ready: bool,
     deletion_cost: i32,
+    /// Keeps Pods from moving back to a node whose link is flapping.
+    was_replaced: std::cmp::Reverse<bool>,
     related_on_node: std::cmp::Reverse<usize>,
     ready_age: Option<Age>,
     restarts: std::cmp::Reverse<i32>,
@@ -88,6 +90,7 @@ fn deletion_rank(pod: &Pod, pods_on_node: usize, now: Timestamp) -> DeletionRank
         },
         ready,
         deletion_cost: deletion_cost(pod),
+        was_replaced: std::cmp::Reverse(pods::condition(pod, pods::REPLACED).is_some()),
         related_on_node: std::cmp::Reverse(pods_on_node),
         ready_age: pods::ready_since(pod).filter(|_| ready).map(age),
         restarts: std::cmp::Reverse(pods::restarts(pod)),

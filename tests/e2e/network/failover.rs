@@ -1,0 +1,178 @@
+//! Traffic and stateless Pods leave a node that has failed.
+//!
+//! Kubernetes' own detection is set to an hour, so that no test passes because of it.
+
+use std::{io::ErrorKind, net::SocketAddr};
+
+use serde_json::{Value, json};
+
+use super::lab::{Connection, Kind, Lab, Outcome, PORTS, PodSpec, Protocol, Source, has_condition, items};
+use crate::poll::TIMEOUT;
+
+const SLOW_MONITOR: &str = "--node-monitor-grace-period=1h";
+const REPLACED: &str = "coracle.dev/Replaced";
+
+#[test]
+fn traffic_avoids_a_dead_node_in_the_kernel_datapath() {
+    traffic_avoids_a_dead_node("--datapath=kernel");
+}
+
+#[test]
+fn traffic_avoids_a_dead_node_in_the_userspace_datapath() {
+    traffic_avoids_a_dead_node("--datapath=userspace");
+}
+
+#[test]
+fn traffic_avoids_a_dead_node_behind_the_tls_backend() {
+    traffic_avoids_a_dead_node("--network-backend=tls");
+}
+
+fn traffic_avoids_a_dead_node(flag: &str) {
+    let Some(lab) = Lab::up(2, &[SLOW_MONITOR, "--fast-failover=false", flag]) else { return };
+    for (node, name) in ["near", "far"].into_iter().enumerate() {
+        lab.apply(&lab.pod_manifest(&PodSpec::new(name, Kind::Wasm, node).label("app", "web")).to_string());
+    }
+    let service = expose(&lab, "web");
+    lab.kubectl(&["create", "ingress", "web", "--rule=web.test/*=web:8080"]);
+    let paths = [(Protocol::Tcp, service), (Protocol::Http("web.test"), (lab.node(0).ipv4, 80).into())];
+    let reach_both = || {
+        for ((protocol, target), pod) in paths.into_iter().flat_map(|path| [(path, "near"), (path, "far")]) {
+            lab.poll(|| {
+                (lab.reach(lab.node(0), protocol, target).name == pod).then_some(()).ok_or(format!("{pod} is unused"))
+            });
+        }
+    };
+    reach_both();
+    let mut established = lab.poll(|| {
+        let mut connection = lab.node(0).enter(|| Connection::open(service)).expect("connect");
+        (connection.hello().expect("a reply").name == "far").then_some(connection).ok_or("far is unused".to_owned())
+    });
+
+    set_link(&lab, 1, false);
+    for (protocol, target) in paths.into_iter().cycle().take(40) {
+        let outcome = lab.node(0).probe(protocol, target, TIMEOUT);
+        assert!(
+            matches!(&outcome, Outcome::Reached(reply) if reply.name == "near"),
+            "{protocol:?}: {outcome:?}{}",
+            lab.last_logs()
+        );
+    }
+    assert_eq!(established.hello().map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset));
+    assert!(has_condition(&lab.get(&["pod/far"]), "Ready"));
+
+    set_link(&lab, 1, true);
+    reach_both();
+}
+
+#[test]
+fn only_stateless_pods_of_a_dead_node_are_replaced() {
+    let Some(lab) = Lab::up(3, &[SLOW_MONITOR]) else { return };
+    lab.kubectl(&["cordon", "n1", "n3"]);
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    lab.apply(
+        &json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": claim})
+            .to_string(),
+    );
+    deploy(&lab, "Deployment", "web", |_| {});
+    deploy(&lab, "Deployment", "recreate", |spec| spec["strategy"] = json!({"type": "Recreate"}));
+    deploy(&lab, "Deployment", "volume", |spec| {
+        spec["template"]["spec"]["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
+    });
+    deploy(&lab, "StatefulSet", "stateful", |_| {});
+    deploy(&lab, "Job", "job", |spec| {
+        spec["manualSelector"] = json!(true);
+        spec["template"]["spec"]["restartPolicy"] = json!("Never");
+    });
+    let service = expose(&lab, "web");
+    wait_for_pods(&lab, 5, 5);
+    lab.kubectl(&["uncordon", "n1", "n3"]);
+    lab.reach(lab.node(0), Protocol::Tcp, service);
+
+    set_link(&lab, 1, false);
+    lab.reach(lab.node(0), Protocol::Tcp, service);
+    let pods = wait_for_pods(&lab, 6, 1);
+    let replaced: Vec<_> = items(&pods).iter().filter(|pod| has_condition(pod, REPLACED)).collect();
+    assert!(matches!(replaced[..], [pod] if pod["metadata"]["labels"]["app"] == "web"), "{pods}");
+    assert!(items(&pods).iter().all(|pod| pod["metadata"]["deletionTimestamp"].is_null()), "{pods}");
+    assert_eq!(lab.field("node/n2", ".spec.taints[*].effect"), "NoSchedule");
+    lab.poll(|| {
+        let events = lab.kubectl(&["get", "events"]);
+        if events.contains("Starting a replacement, because node n2 is unreachable") { Ok(()) } else { Err(events) }
+    });
+
+    // The replacement stays, so a flapping link moves each Pod only once.
+    set_link(&lab, 1, true);
+    wait_for_pods(&lab, 5, 5);
+    assert_ne!(lab.get(&["pods", "-l", "app=web"])["items"][0]["spec"]["nodeName"], "n2");
+}
+
+#[test]
+fn node_that_reaches_the_api_refutes_its_peers() {
+    let Some(lab) = Lab::up(2, &[SLOW_MONITOR, "--fast-failover-grace-period=8s"]) else { return };
+    let pods = lab.start_pods(&[PodSpec::new("far", Kind::Wasm, 1)]);
+    lab.reach(lab.node(0), Protocol::Tcp, pods[0].address());
+    let lease = |node| lab.get(&["lease", node, "--namespace=kube-node-lease"]);
+
+    lab.node(1).sh("nft 'table ip cut { chain in { type filter hook prerouting priority -400
+        tcp dport { 10250, 8080 } drop; }; }'");
+    lab.poll(|| {
+        lab.node(0).probe(Protocol::Tcp, pods[0].address(), std::time::Duration::from_millis(300));
+        let report = lease("n1")["metadata"]["annotations"]["coracle.dev/unreachable-peers"].take();
+        if report == "n2=lost" { Ok(()) } else { Err(report.to_string()) }
+    });
+
+    let waited = lab.try_kubectl_with(&["wait", "--for=condition=Ready=Unknown", "node/n2", "--timeout=10s"], "");
+    assert!(String::from_utf8_lossy(&waited.stderr).contains("timed out"), "{waited:?}");
+}
+
+#[test]
+fn losing_most_nodes_at_once_replaces_nothing() {
+    let Some(lab) = Lab::up(3, &[SLOW_MONITOR]) else { return };
+    lab.kubectl(&["cordon", "n1"]);
+    deploy(&lab, "Deployment", "web", |spec| spec["replicas"] = json!(2));
+    let before = wait_for_pods(&lab, 2, 2);
+    lab.kubectl(&["uncordon", "n1"]);
+
+    set_link(&lab, 1, false);
+    set_link(&lab, 2, false);
+    lab.poll(|| {
+        let mut lease = lab.get(&["lease", "n1", "--namespace=kube-node-lease"]);
+        let report = lease["metadata"]["annotations"]["coracle.dev/unreachable-peers"].take();
+        if report == "n2=lost,n3=lost" { Ok(()) } else { Err(report.to_string()) }
+    });
+
+    let waited = lab.try_kubectl_with(&["wait", "--for=condition=Ready=Unknown", "node/n2", "--timeout=3s"], "");
+    assert!(!waited.status.success());
+    assert_eq!(items(&lab.get(&["pods"])), items(&before));
+}
+
+/// Cuts or restores a node's link at the switch.
+fn set_link(lab: &Lab, node: usize, is_up: bool) {
+    lab.router.sh(&format!("ip link set {} {}", lab.node(node).name, if is_up { "up" } else { "down" }));
+}
+
+fn expose(lab: &Lab, app: &str) -> SocketAddr {
+    lab.kubectl(&["create", "service", "clusterip", app, &format!("--tcp={}", PORTS[0])]);
+    SocketAddr::new(lab.cluster_ip(app), PORTS[0])
+}
+
+/// Applies a workload of one Wasm Pod with the label `app=NAME`, after `change` has edited its spec.
+fn deploy(lab: &Lab, kind: &str, name: &str, change: impl FnOnce(&mut Value)) {
+    let mut pod = lab.pod_manifest(&PodSpec::new(name, Kind::Wasm, 0))["spec"].take();
+    pod["nodeName"] = Value::Null;
+    let labels = json!({"app": name});
+    let mut spec =
+        json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+    change(&mut spec);
+
+    let version = if kind == "Job" { "batch/v1" } else { "apps/v1" };
+    lab.apply(&json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string());
+}
+
+fn wait_for_pods(lab: &Lab, total: usize, ready: usize) -> Value {
+    lab.poll(|| {
+        let pods = lab.get(&["pods"]);
+        let counts = (items(&pods).len(), items(&pods).iter().filter(|pod| has_condition(pod, "Ready")).count());
+        if counts == (total, ready) { Ok(pods) } else { Err(lab.kubectl(&["get", "pods,nodes", "-o", "wide"])) }
+    })
+}
