@@ -93,6 +93,8 @@ pub struct Config {
     pub network_policy: Option<Arc<dyn NetworkPolicyHook>>,
     /// The statistics of the node's proxies.
     pub traffic: service_traffic::Registry,
+    /// The report for the node's Lease, which is renewed at each notification. `None` if the node does not check its peers.
+    pub peer_report: Option<watch::Receiver<api_client::failure_detection::PeerReport>>,
     /// The reported kubelet version, such as `v1.36.0+coracle.1`.
     pub version: String,
     /// The size in bytes above which a container log is rotated.

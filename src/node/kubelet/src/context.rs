@@ -84,4 +84,13 @@ pub struct Context {
     pub admission: Admission,
     /// Container log rotation.
     pub rotation: Rotation,
+    /// Becomes true when the node starts to [shut down](crate::shutdown).
+    pub shutting_down: watch::Sender<bool>,
+}
+
+impl Context {
+    /// Whether Pods are reported as not ready, and no container is started.
+    pub fn is_shutting_down(&self) -> bool {
+        *self.shutting_down.borrow()
+    }
 }

@@ -41,6 +41,7 @@ mod runtime_events;
 mod runtime_state;
 mod server;
 mod services;
+mod shutdown;
 mod single_flight;
 mod static_pods;
 mod status;
@@ -48,7 +49,7 @@ mod throttle;
 mod volumes;
 mod wasm_image;
 
-use std::{net::Ipv4Addr, sync::Arc};
+use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use component_base::Tasks;
@@ -117,8 +118,9 @@ pub enum KubeletError {
 }
 
 /// A handle to a running kubelet.
-#[derive(Debug)]
 pub struct Kubelet {
+    context: Arc<Context>,
+    pods: Pods,
     /// Its receivers are held by everything that may still have to correct a status.
     stale_statuses: watch::Sender<()>,
 }
@@ -128,6 +130,12 @@ impl Kubelet {
     /// written is skipped. It does not resolve before the API server and the runtime have listed the node's Pods.
     pub async fn readiness_reported(&self) {
         self.stale_statuses.closed().await;
+    }
+
+    /// Reports the node and its Pods as not ready, and stops the containers within `grace`. With `has_peers`, it first lets other
+    /// nodes stop sending them traffic.
+    pub async fn shut_down_pods(&self, grace: Duration, has_peers: bool) {
+        shutdown::stop_pods(&self.context, &self.pods, grace, has_peers).await;
     }
 }
 
@@ -209,9 +217,9 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     }
 
     tasks.spawn("mirror-pods", Mirrors::reconcile(context.clone()));
-    tasks.spawn("pods", pods.follow());
+    tasks.spawn("pods", pods.clone().follow());
     tracing::info!(node = context.config.node_name, port, "kubelet started");
-    Ok(Kubelet { stale_statuses })
+    Ok(Kubelet { context, pods, stale_statuses })
 }
 
 fn build_context(
@@ -253,6 +261,7 @@ fn build_context(
         limits: NodeLimits::new(capacity),
         mirrors: Mirrors::default(),
         pressures: watch::Sender::default(),
+        shutting_down: watch::Sender::default(),
         volume_baselines: Default::default(),
         node: ArcSwap::from_pointee(node),
         dns: DnsSettings {

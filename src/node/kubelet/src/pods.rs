@@ -322,8 +322,18 @@ impl Pods {
         loop {
             jump.await;
             jump = clock.jump();
-            self.state.lock().workers.values().for_each(|worker| worker.mailbox.wake());
+            self.wake_all();
         }
+    }
+
+    /// Makes every worker sync.
+    pub fn wake_all(&self) {
+        self.state.lock().workers.values().for_each(|worker| worker.mailbox.wake());
+    }
+
+    /// Subscribes to the state of every Pod.
+    pub fn subscribe_all(&self) -> Vec<watch::Receiver<Snapshot>> {
+        self.state.lock().workers.values().map(|worker| worker.snapshot.clone()).collect()
     }
 
     /// Ends the backoff of the containers that are waiting for an image.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
-use api_client::{Delta, Reflector};
+use api_client::{Delta, Reflector, failure_detection::PARTICIPANT_ANNOTATION, node_liveness::SHUTDOWN_MESSAGE};
 use apimachinery::load_balancer;
 use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
 use component_base::Tasks;
@@ -109,12 +109,18 @@ impl NodeManager {
         let config = &self.context.config;
         tasks.spawn(
             "node-lease",
-            lease::renew_forever(config.client.clone(), config.clock.clone(), config.node_name.clone()),
+            lease::renew_forever(
+                config.client.clone(),
+                config.clock.clone(),
+                config.node_name.clone(),
+                config.peer_report.clone(),
+            ),
         );
 
         self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
         let mut pressures = self.context.pressures.subscribe();
         let mut shortages = self.context.limits.subscribe();
+        let mut shutting_down = self.context.shutting_down.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
         let mut ingress = self.context.config.ingress.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
@@ -158,6 +164,7 @@ impl NodeManager {
                 Ok(()) = self.link.changed() => self.on_link_change(),
                 Ok(()) = pressures.changed() => {}
                 Ok(()) = shortages.changed() => {}
+                Ok(()) = shutting_down.changed() => {}
                 Some(()) = changed(load_balancer.as_mut()) => {}
                 Some(()) = changed(ingress.as_mut()) => {}
                 () = self.context.images.pulled(), if images_at.is_none() => {
@@ -219,7 +226,13 @@ impl NodeManager {
     fn current_status(&self) -> NodeStatus {
         let config = &self.context.config;
         let down = self.down_since.is_some_and(|since| since.elapsed() >= RUNTIME_DOWN_GRACE);
-        let not_ready = if down { Some("container runtime is down".to_owned()) } else { self.runtime_error.clone() };
+        let not_ready = if self.context.is_shutting_down() {
+            Some(SHUTDOWN_MESSAGE.to_owned())
+        } else if down {
+            Some("container runtime is down".to_owned())
+        } else {
+            self.runtime_error.clone()
+        };
         status::generate(
             self.node.as_ref(),
             &status::StatusInputs {
@@ -419,12 +432,13 @@ fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>>
         (local_volumes::DIRECTORY, volumes),
         (taints::AUTONOMOUS, context.config.autonomous.then(|| "true".to_owned())),
         (KUBELET_IP_ANNOTATION, kubelet_ip),
+        (PARTICIPANT_ANNOTATION, context.config.peer_report.as_ref().map(|_| "true".to_owned())),
     ]
     .into()
 }
 
 /// Waits for a change. Returns `None` if there is no receiver or the channel is closed.
-async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) -> Option<()> {
+pub(super) async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) -> Option<()> {
     receiver?.changed().await.ok()
 }
 

@@ -86,15 +86,14 @@ pub async fn run_hook(
     Ok(outcome??)
 }
 
-/// Stops a Pod: its regular containers in parallel, its sidecars in reverse order, and then every sandbox that the
-/// runtime lists for it. Returns the resulting state.
-pub async fn kill_pod(
+/// Stops a Pod's regular containers in parallel, and then its sidecars in reverse order.
+pub async fn stop_containers(
     context: &Context,
     pod: &Pod,
     observed: &ObservedPod,
     grace_seconds: i64,
     already_stopping: &HashSet<String>,
-) -> Result<ObservedPod, tonic::Status> {
+) -> Result<(), tonic::Status> {
     let sidecar = |container: &&ObservedContainer| {
         pod.find_container(&container.name)
             .is_some_and(|(container, path)| is_sidecar(&container) && path.starts_with("spec.initContainers"))
@@ -124,6 +123,18 @@ pub async fn kill_pod(
         let elapsed = i64::try_from(start.elapsed().as_secs()).unwrap_or(i64::MAX);
         stop(container, grace_seconds.saturating_sub(elapsed).max(GRACE_SECONDS_MIN)).await?;
     }
+    Ok(())
+}
+
+/// Stops a Pod's containers, and then every sandbox that the runtime lists for it. Returns the resulting state.
+pub async fn kill_pod(
+    context: &Context,
+    pod: &Pod,
+    observed: &ObservedPod,
+    grace_seconds: i64,
+    already_stopping: &HashSet<String>,
+) -> Result<ObservedPod, tonic::Status> {
+    stop_containers(context, pod, observed, grace_seconds, already_stopping).await?;
 
     let uid = pod.uid();
     let mut after = crate::runtime_state::observe(&context.cri, Some(uid)).await?.remove(uid).unwrap_or_default();

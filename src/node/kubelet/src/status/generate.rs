@@ -37,6 +37,8 @@ pub struct StatusInputs<'a> {
     pub waiting: &'a HashMap<String, WaitingReason>,
     /// Names of containers that were stopped for a restart.
     pub restarting: &'a HashSet<String>,
+    /// Returns whether the container with this ID is about to be restarted, or to stop with the node.
+    pub is_leaving: &'a dyn Fn(&str) -> bool,
     /// The Pod's [round](restart_rounds).
     pub round: u32,
     /// The Pod's allocated requests.

@@ -25,6 +25,7 @@ fn status_after(pod: &Pod, observed: &ObservedPod, restarting: &[&str], failure:
         probe: &|_, _| None,
         waiting: &HashMap::new(),
         restarting: &restarting,
+        is_leaving: &|_| false,
         round: 0,
         allocated: None,
         applied: &HashMap::new(),

@@ -53,6 +53,9 @@ impl Worker {
     fn current_status(&self) -> PodStatus {
         let results = &self.results;
         let probe = |id: &str, kind| results.get(id, kind);
+        // A terminating Pod keeps serving while it is ready, and its endpoints show that it terminates.
+        let is_leaving =
+            |id: &str| self.context.is_shutting_down() || self.stage_is_running() && self.killing.contains(id);
         let runtime_name = self.context.runtime_name.load();
         let node = self.context.node.load();
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
@@ -64,6 +67,7 @@ impl Worker {
                 probe: &probe,
                 waiting: &self.waiting,
                 restarting: &self.restarting,
+                is_leaving: &is_leaving,
                 round: self.round(),
                 allocated: allocated.as_ref(),
                 applied: &self.resize.applied,

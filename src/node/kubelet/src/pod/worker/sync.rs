@@ -35,7 +35,7 @@ impl Worker {
         if self.deleted || self.pod.is_deleted() || self.pod.is_terminal() || self.failure.is_some() {
             return self.begin_termination();
         }
-        if self.awaits_predecessors {
+        if self.awaits_predecessors || self.context.is_shutting_down() {
             return;
         }
 
