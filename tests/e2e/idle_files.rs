@@ -61,6 +61,7 @@ fn inotify_watches(cluster: &Cluster) -> usize {
 #[test]
 fn files_of_idle_pods_are_created_on_first_use() {
     let cluster = Cluster::up();
+    cluster.kubectl(&["create", "service", "clusterip", "any", "--tcp=8000"]);
     for guest in [WITHOUT_FILES, WITH_FILES] {
         cluster.import(&format!("{guest}.wasm"), &format!("coracle.local/{guest}:v1"));
     }
@@ -134,8 +135,7 @@ fn files_of_idle_pods_are_created_on_first_use() {
 
     // The termination message and the previous log outlive the container.
     exec("p2", "echo goodbye > /dev/termination-log");
-    let runtime = cluster.runtime_pid().to_string();
-    assert!(std::process::Command::new("kill").args(["-KILL", &runtime]).status().expect("run kill").success());
+    cluster.crash_runtime_without_resuming();
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/p2");
     assert_eq!(cluster.field("pod/p2", ".status.containerStatuses[0].lastState.terminated.message"), "goodbye\n");
     assert_eq!(cluster.kubectl(&["logs", "--previous", "p2"]), "logged\n");

@@ -39,16 +39,11 @@ fn assert_sees_services(cluster: &Cluster, pod: &str) {
     assert!(response.body.contains(&cluster.field("service/s0", ".spec.clusterIP")), "{response:?}");
 }
 
-fn kill_runtime(cluster: &Cluster) {
-    let killed = Command::new("kill").args(["-9", &cluster.runtime_pid().to_string()]).status();
-    assert!(killed.expect("run kill").success());
-}
-
 /// Calls `restart`, and returns the Pod's readiness in each version up to the one that reports the restart.
 fn readiness_during(cluster: &Cluster, pod: &str, restart: impl FnOnce()) -> Vec<String> {
     let restarts = cluster.field(pod, ".status.containerStatuses[0].restartCount");
     let template = "jsonpath={.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}{\"\\n\"}";
-    let mut command = cluster.kubectl_command(&["get", pod, "--watch", "--request-timeout=60s", "-o", template]);
+    let mut command = cluster.watch_command(pod, template);
     let mut watch = command.stdout(Stdio::piped()).spawn().expect("run kubectl");
     let mut lines = BufReader::new(watch.stdout.take().expect("stdout is piped")).lines().map_while(Result::ok);
     lines.next().expect("the current version");
@@ -92,7 +87,7 @@ fn fast_pod_is_reported_once_and_readiness_stays_truthful_across_restarts() {
     // Each attempt uses a new Pod, whose first restart has no backoff.
     let restored = cluster.poll(|| {
         let pod = start_pod(&cluster, &names.next().expect("an endless range"), "tcpSocket: {port: 8080}");
-        match readiness_during(&cluster, &pod, || kill_runtime(&cluster)).as_slice() {
+        match readiness_during(&cluster, &pod, || cluster.crash_runtime_without_resuming()).as_slice() {
             [only] if only == "true" => Ok(pod),
             versions => Err(format!("readiness went through {versions:?}")),
         }

@@ -9,12 +9,16 @@ use crate::{
 };
 
 const WEB: &str = "coracle.local/probe-http:v1";
+const COMMAND: &str = "coracle.local/probe-sockets:v1";
 const RESTARTS: &str = ".status.containerStatuses[0].restartCount";
 
-fn start_web_pod(cluster: &Cluster) {
+fn start_wasm_pods(cluster: &Cluster) {
     cluster.import("probe-http.wasm", WEB);
     cluster.kubectl(&["run", "web", "--image", WEB]);
+    cluster.import("probe-sockets.wasm", COMMAND);
+    cluster.kubectl(&["run", "command", "--image", COMMAND, "--", "peer", "command", "8080"]);
     cluster.wait_for("condition=Ready", "pod/web");
+    cluster.wait_for("condition=Ready", "pod/command");
 }
 
 fn wait_until_web_pod_serves(cluster: &Cluster) {
@@ -39,17 +43,18 @@ fn changed_option_file_or_environment_replaces_the_runtime() {
     let binary = Path::new(env!("CARGO_BIN_EXE_coracle"));
     let ca = tempfile::NamedTempFile::new().expect("a temporary file");
     let mut cluster = Cluster::split_with(&["--registry-ca", ca.path().to_str().expect("UTF-8 path")]);
-    start_web_pod(&cluster);
+    start_wasm_pods(&cluster);
 
     assert!(!restart_agent(&mut cluster, binary, |cluster, _| cluster.add_arguments(&["--max-pods=50"])));
     cluster.wait_for("jsonpath={.status.capacity.pods}=50", "node/node");
-    assert_eq!(cluster.field("pod/web", RESTARTS), "0");
+    assert_eq!(cluster.field("pod/command", RESTARTS), "0");
 
     assert!(restart_agent(&mut cluster, binary, |cluster, _| cluster.add_arguments(&["--insecure-registry=a.test"])));
     let command_line = fs::read_to_string(format!("/proc/{}/cmdline", cluster.runtime_pid())).expect("the runtime");
     assert!(command_line.contains("a.test"), "{command_line}");
-    cluster.wait_for(&format!("jsonpath={{{RESTARTS}}}=1"), "pod/web");
+    cluster.wait_for(&format!("jsonpath={{{RESTARTS}}}=1"), "pod/command");
     wait_until_web_pod_serves(&cluster);
+    assert_eq!(cluster.field("pod/web", RESTARTS), "0");
 
     assert!(restart_agent(&mut cluster, binary, |_, _| fs::write(ca.path(), "\n").expect("write succeeds")));
     assert!(restart_agent(&mut cluster, binary, |_, command| _ = command.env("NO_PROXY", "a.test")));
@@ -60,7 +65,7 @@ fn upgrade_replaces_the_runtime_and_keeps_linux_containers() {
     test_support::require_root!();
     let registry = Registry::start();
     let mut cluster = Cluster::split_with(&["--insecure-registry", registry.host()]);
-    start_web_pod(&cluster);
+    start_wasm_pods(&cluster);
     cluster.apply(&linux::pod("linux", &registry.image(), "Never", "echo kept > /tmp/state; sleep 600", ""));
     cluster.wait_for("condition=Ready", "pod/linux");
 
@@ -76,8 +81,9 @@ fn upgrade_replaces_the_runtime_and_keeps_linux_containers() {
     assert!(!restart_agent(&mut cluster, &binary, |_, _| install("")), "a copy is the same binary");
     assert!(restart_agent(&mut cluster, &binary, |_, _| install("next release")));
 
-    cluster.wait_for(&format!("jsonpath={{{RESTARTS}}}=1"), "pod/web");
+    cluster.wait_for(&format!("jsonpath={{{RESTARTS}}}=1"), "pod/command");
     wait_until_web_pod_serves(&cluster);
+    assert_eq!(cluster.field("pod/web", RESTARTS), "0");
     assert_eq!(cluster.kubectl(&["exec", "linux", "--", "cat", "/tmp/state"]), "kept\n");
     assert_eq!(cluster.field("pod/linux", RESTARTS), "0");
 }

@@ -39,6 +39,8 @@ pub enum Method {
     OpenMeshListener = 4,
     /// [`RelayKeyValue`].
     RelayKeyValue = 5,
+    /// [`Ping`].
+    Ping = 6,
 }
 
 /// The error that a server returns instead of a response.
@@ -70,6 +72,16 @@ pub enum FaultCode {
     Invalid = 1,
     /// The server has no handler for the call, or none yet.
     Unimplemented = 2,
+}
+
+/// To the runtime: responds once its container table and its guests' threads have proven to be available.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Ping {}
+
+impl Call for Ping {
+    const METHOD: Method = Method::Ping;
+    const BYTES_MAX: usize = 64;
+    type Response = ();
 }
 
 /// To the runtime: probes a port on a Pod's IP. See [`crate::probe`].

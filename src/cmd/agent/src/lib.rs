@@ -23,8 +23,10 @@ use apimachinery::load_balancer::{Offer, port_name};
 use cluster_network::{ClusterNetwork, Datapath};
 use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
 use futures::{FutureExt, future::BoxFuture};
+use node_peers::Peers;
 use runtime_ipc::RuntimeConfig;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use claim::{Claimant, Gate};
 pub use local_server::LocalServer;
@@ -100,6 +102,10 @@ pub struct Config {
     pub local_volumes: bool,
     /// Whether the node's Pods are exempt from eviction while it is not ready.
     pub autonomous: bool,
+    /// Whether the node probes silent peers and avoids their endpoints.
+    pub peer_health: bool,
+    /// The time that the Pods get to stop when the node shuts down.
+    pub shutdown_grace_period: Duration,
     /// Node-pressure eviction thresholds.
     pub eviction: kubelet::EvictionSettings,
     /// Image garbage collection thresholds.
@@ -156,6 +162,11 @@ pub struct Agent {
     identity: Arc<Identity>,
     /// `None` until all components have started.
     kubelet: Option<kubelet::Kubelet>,
+    peers: Peers,
+    shutdown_grace_period: Duration,
+    ends_runtime: bool,
+    /// Makes the supervisor terminate the runtime when it stops.
+    terminate_runtime: CancellationToken,
     /// Whether stopping also removes the kernel datapath from the host.
     tears_down_network: bool,
     gate: Gate,
@@ -191,6 +202,10 @@ impl Agent {
                 tasks: Tasks::new(),
                 identity: config.identity.clone(),
                 kubelet: None,
+                peers: Peers::default(),
+                shutdown_grace_period: config.shutdown_grace_period,
+                ends_runtime: config.end_runtime,
+                terminate_runtime: CancellationToken::new(),
                 tears_down_network: config.end_runtime && config.network.datapath() == Datapath::Kernel,
                 gate: claimant.gate(),
                 cri_socket: config.runtime_endpoint.clone().unwrap_or_else(|| config.data_dir.path().join(CRI_SOCKET)),
@@ -205,7 +220,7 @@ impl Agent {
             };
 
             match started.await {
-                Ok(kubelet) => Ok(Self { kubelet: Some(kubelet), ..agent }),
+                Ok((kubelet, peers)) => Ok(Self { kubelet: Some(kubelet), peers, ..agent }),
                 Err(error) => {
                     agent.stop().await;
                     Err(error)
@@ -236,7 +251,7 @@ impl Agent {
         config: Config,
         api: kube::Client,
         initial_annotations: BTreeMap<String, String>,
-    ) -> Result<kubelet::Kubelet, AgentError> {
+    ) -> Result<(kubelet::Kubelet, Peers), AgentError> {
         let tasks = &self.tasks;
         config.data_dir.warn_if_noexec();
         let node_name = config.identity.node_name().to_owned();
@@ -276,7 +291,10 @@ impl Agent {
                 };
                 let handoff = command.handoff_socket.clone();
                 let process = RuntimeProcess::ensure(command).await?;
-                tasks.spawn_graceful("runtime-process", process.supervise(tasks.stopping(), config.end_runtime));
+                tasks.spawn_graceful(
+                    "runtime-process",
+                    process.supervise(tasks.stopping(), self.terminate_runtime.clone()),
+                );
                 Some(handoff)
             }
         };
@@ -343,6 +361,7 @@ impl Agent {
             tunnel: network::tunnel::kubelet_handler(tunnel),
             network_policy,
             traffic: network.traffic.clone(),
+            peer_report: network.peers.report(),
             version: apimachinery::VERSION.to_owned(),
             log_bytes_max: kubelet::config::LOG_BYTES_MAX,
             log_files_max: kubelet::config::LOG_FILES_MAX,
@@ -350,7 +369,7 @@ impl Agent {
             entropy: config.entropy,
             metrics,
         };
-        Ok(kubelet::start(kubelet, tasks).await?)
+        Ok((kubelet::start(kubelet, tasks).await?, network.peers))
     }
 
     /// Waits until the Pods that stopped with the node are no longer shown as ready. See [`kubelet::Kubelet::readiness_reported`].
@@ -365,8 +384,24 @@ impl Agent {
         self.gate.rejected().await.into()
     }
 
+    /// Takes the Pods out of their Services and stops them gracefully. They restart with the next agent.
+    pub async fn shut_down_pods(&self) {
+        let has_peers = self.peers.nodes().borrow().iter().count() > 1;
+        if let Some(kubelet) = &self.kubelet {
+            kubelet.shut_down_pods(self.shutdown_grace_period, has_peers).await;
+        }
+    }
+
+    /// Stops all components, but leaves the runtime, the Pods and the network to the next agent.
+    pub async fn detach(self) {
+        Self { ends_runtime: false, tears_down_network: false, ..self }.stop().await;
+    }
+
     /// Stops all components and waits for them. If another host runs as the Node, it stops the Pods too.
     pub async fn stop(self) {
+        if self.ends_runtime {
+            self.terminate_runtime.cancel();
+        }
         self.tasks.drain().await;
         self.identity.disconnect();
         if self.gate.rejection().is_some() {

@@ -7,7 +7,7 @@ use images::{ImageError, Store};
 use net_utils::unix::SocketError;
 use runtime_ipc::{
     probe,
-    protocol::{Fault, FaultCode, ImportImages, ImportedImage, ImportedImages},
+    protocol::{Fault, FaultCode, ImportImages, ImportedImage, ImportedImages, Ping},
     rpc::{self, Peer, Server},
 };
 use tokio_util::task::TaskTracker;
@@ -21,8 +21,24 @@ pub fn bind(cri_socket: &Path, pods: &Arc<Pods>, imports: TaskTracker) -> Result
 
     let store = pods.images.clone();
     server.handle(move |request| imports.track_future(import(store.clone(), request)));
-    let pods = pods.clone();
-    probe::serve(&server, move |request| pods.clone().probe(request));
+
+    let pinged = pods.clone();
+    server.handle(move |_: Ping| {
+        let pods = pinged.clone();
+        async move {
+            pods.ping().await;
+            Ok(())
+        }
+    });
+
+    let probed = pods.clone();
+    probe::serve(&server, move |request| {
+        let pods = probed.clone();
+        async move {
+            pods.resumed.cancelled().await;
+            pods.probe(request).await
+        }
+    });
     Ok(serving)
 }
 

@@ -23,10 +23,12 @@ mod cri_images;
 mod cri_runtime;
 mod deferred_files;
 mod events;
+mod handover;
 mod http_options;
 mod ipc;
 mod pods;
 mod records;
+mod sealed_configs;
 mod service;
 mod spec;
 mod state_dir;
@@ -36,6 +38,7 @@ mod validation;
 mod workload;
 
 pub use cni::plugins::Plugins;
+pub use handover::take_over;
 pub use pods::{NetworkConfig, TeardownError, mount_dirs, stored_blocks, teardown};
 pub use runtime_oci::{CgroupError, ShimError, cgroup_in_use, check_cgroups, run_zygote as run_shim_zygote};
 pub use runtime_wasm::{

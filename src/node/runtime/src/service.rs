@@ -16,18 +16,22 @@ use cri::server::ServeError;
 use cri_streaming::StreamingServer;
 use disk_quota::NodeDisks;
 use fs_utils::{disk_budget::DiskBudget, pid_file::PidFile};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use images::{Compiler, ImageError, Registries, Store};
 use net_utils::unix::SocketError;
 use runtime_ipc::handoff::HandoffListener;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::{PoolSize, WasmRuntime};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::{
+    net::{TcpListener, UnixListener},
+    task::JoinHandle,
+};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::{
     cri_images::CriImages,
     cri_runtime::CriRuntime,
+    handover::{self, Successor},
     ipc,
     pods::{NetworkConfig, Pods, PodsConfig, PodsError},
     state_dir::{StateDirError, lock_root},
@@ -36,6 +40,8 @@ use crate::{
 
 /// How long in-flight requests may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same after a handover, when no client waits for this process to exit.
+const HANDOVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Configuration of a [`Runtime`].
 #[derive(Debug, Clone)]
@@ -58,6 +64,8 @@ pub struct Config {
     pub network: NetworkConfig,
     /// Whether to stop Linux containers at shutdown. Otherwise they keep running and the next runtime adopts them.
     pub end_containers: bool,
+    /// See [`runtime_ipc::RESUME_KEY_VARIABLE`]. With an empty keyring, no container is resumed.
+    pub resume_key: encryption::Keyring,
     /// A pull fails if the registry sends nothing for this long. `None` selects the default.
     pub registry_idle_timeout: Option<Duration>,
     /// The pool of Wasm instances.
@@ -106,7 +114,8 @@ pub struct Runtime {
     ipc: Option<BoxFuture<'static, ()>>,
     imports: TaskTracker,
     streams: (Arc<StreamingServer>, TcpListener),
-    _lock: PidFile,
+    successors: Option<UnixListener>,
+    lock: PidFile,
 }
 
 impl Runtime {
@@ -116,6 +125,7 @@ impl Runtime {
     /// Fails if any of these steps fails.
     pub fn open(config: Config) -> Result<Self, Error> {
         let lock = lock_root(&config.root)?;
+        let successors = handover::listen(&config.root);
         let store = images::Config::new(config.root.join("images"), config.compiler, config.clock.clone());
         let idle_timeout = config.registry_idle_timeout.unwrap_or(store.idle_timeout);
         let memory_reservation = config.pool.slot_bytes;
@@ -142,6 +152,7 @@ impl Runtime {
             linux,
             network: config.network,
             end_containers: config.end_containers,
+            resume_key: config.resume_key,
             clock: config.clock,
             entropy: config.entropy,
         })?;
@@ -164,23 +175,29 @@ impl Runtime {
             ipc,
             imports,
             streams,
-            _lock: lock,
+            successors,
+            lock,
         })
     }
 
-    /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers.
+    /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers. If another runtime
+    /// [takes over](crate::take_over), it only finishes the requests.
     ///
     /// # Errors
     /// Fails if a socket fails.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { pods, registries, listener, handoff, ipc, imports, streams: (streams, streaming), _lock } = self;
+        let Self { pods, registries, listener, handoff, ipc, imports, streams: (streams, streaming), successors, lock } =
+            self;
+        let ipc = ipc.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
+        let network = AbortOnDropHandle::new(tokio::spawn(pods.clone().maintain_network()));
+        pods.resume_containers().await;
+        net_utils::inherited::close_unclaimed();
+
         let shutdown = pods.shutdown.clone();
         let images = CriImages { pods: pods.clone(), registries };
         let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone(), serves_probes: ipc.is_some() };
         let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
         let cri = tokio::spawn(cri);
-        let _network = AbortOnDropHandle::new(tokio::spawn(pods.clone().maintain_network()));
-        let _ipc = ipc.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
 
         let handoff_server = {
             let pods = pods.clone();
@@ -192,29 +209,56 @@ impl Runtime {
             }
         };
 
-        let outcome = tokio::select! {
-            () = stop => Ok(()),
-            failed = handoff_server => failed.map_err(Error::Handoff),
-            () = streams.serve(streaming, pods.clone()) => Ok(()),
+        let successor = tokio::select! {
+            () = stop => Ok(None),
+            successor = Successor::accept(successors) => Ok(Some(successor)),
+            failed = handoff_server => failed.map(|()| None).map_err(Error::Handoff),
+            () = streams.serve(streaming, pods.clone()) => Ok(None),
             never = pods.sample_cpu_usage() => match never {},
         };
         shutdown.cancel();
-        pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
-        pods.shut_down_network().await;
 
-        imports.close();
-        let calls = async {
-            imports.wait().await;
-            cri.await
+        let Ok(Some(successor)) = successor else {
+            pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
+            pods.shut_down_network().await;
+            return finish_calls(imports, cri).await.and(successor.map(drop));
         };
-        // Calls still in flight may be waiting for something that has stopped.
-        match tokio::time::timeout(DRAIN_TIMEOUT, calls).await {
-            Ok(Ok(served)) => served?,
-            Ok(Err(error)) => tracing::error!(%error, "the CRI server task failed"),
-            Err(_late) => tracing::warn!("CRI calls were still in flight at shutdown"),
+
+        // Guests accept connections until the last step, so clients do not wait for the earlier ones.
+        let served = finish_calls(imports, cri).await;
+        let servers = pods.release(DRAIN_TIMEOUT).await;
+        for task in ipc.into_iter().chain([network]) {
+            task.abort();
+            let _cancelled = task.await;
         }
-        outcome
+        drop(lock);
+        if let Err(error) = successor.hand_over().await {
+            tracing::error!(%error, "failed to hand over the listeners");
+        }
+
+        join_all(servers.iter().map(|server| server.stop(HANDOVER_DRAIN_TIMEOUT))).await;
+        served
     }
+}
+
+/// Waits briefly for the calls in flight, which may be waiting for something that has stopped. The CRI socket is then closed.
+async fn finish_calls(imports: TaskTracker, mut cri: JoinHandle<Result<(), ServeError>>) -> Result<(), Error> {
+    imports.close();
+    let calls = async {
+        imports.wait().await;
+        (&mut cri).await
+    };
+
+    match tokio::time::timeout(DRAIN_TIMEOUT, calls).await {
+        Ok(Ok(served)) => served?,
+        Ok(Err(error)) => tracing::error!(%error, "the CRI server task failed"),
+        Err(_late) => {
+            tracing::warn!("CRI calls were still in flight at shutdown");
+            cri.abort();
+            let _cancelled = cri.await;
+        }
+    }
+    Ok(())
 }
 
 async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), HandoffRejection> {

@@ -3,6 +3,8 @@
 //! In the [`SharedNamespace`], one listener per IP family serves all Pods and ports, so a container holds no descriptor.
 //! Everywhere else a container has its own sockets: in the node's namespace, that is what reserves its port against the host's
 //! processes.
+//!
+//! All listeners are [`inherited`] by the next runtime in an upgrade.
 
 use std::{
     collections::BTreeMap, convert::Infallible, fmt, future::poll_fn, io, net::SocketAddr, sync::Arc, task::Poll,
@@ -10,9 +12,13 @@ use std::{
 };
 
 use cni::{Namespace, NetworkError, kernel::TcpRedirect};
+use net_utils::inherited::{self, Inheritable};
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{http::HttpServer, network::PodNetwork};
@@ -22,11 +28,12 @@ const BACKLOG: u32 = 1024;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 
 type Servers = RwLock<BTreeMap<SocketAddr, Arc<HttpServer>>>;
+type Socket = Inheritable<TcpListener>;
 
 /// The addresses on which one container accepts connections. Dropping this value closes them.
 #[derive(Default)]
 pub(crate) struct Listeners {
-    sockets: Vec<TcpListener>,
+    sockets: Vec<Socket>,
     registrations: Vec<Registration>,
 }
 
@@ -45,12 +52,18 @@ impl Listeners {
     }
 
     fn add(&mut self, network: &PodNetwork, address: SocketAddr, server: &Arc<HttpServer>) -> io::Result<()> {
+        let name = format!("http/{}/{address}", network.namespace_inode()?);
+        if let Some(socket) = inherited::take(&name) {
+            self.sockets.push(Socket::new(name, Arc::new(TcpListener::from_std(socket.into())?)));
+            return Ok(());
+        }
+
         // Even if the socket is not needed, this detects a command of the same Pod that listens on the port.
         let socket = network.bind(address)?;
 
         match network.shared_namespace().map_or(Ok(None), |namespace| namespace.register(address, server))? {
             Some(registration) => self.registrations.push(registration),
-            None => self.sockets.push(socket.listen(BACKLOG)?),
+            None => self.sockets.push(Socket::new(name, Arc::new(socket.listen(BACKLOG)?))),
         }
         Ok(())
     }
@@ -69,6 +82,8 @@ pub struct SharedNamespace {
     /// For IPv4 and IPv6. Lock order: these before `servers`.
     listeners: [Mutex<SharedListener>; 2],
     servers: Arc<Servers>,
+    /// While true, registrations are only staged and connections wait in the backlog.
+    is_resuming: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -92,7 +107,28 @@ struct Registration {
 impl SharedNamespace {
     /// The listeners are opened for the first HTTP container.
     pub fn new(namespace: Arc<Namespace>) -> Arc<Self> {
-        Arc::new(Self { namespace, listeners: Default::default(), servers: Arc::default() })
+        Arc::new(Self {
+            namespace,
+            listeners: Default::default(),
+            servers: Arc::default(),
+            is_resuming: watch::Sender::new(false),
+        })
+    }
+
+    /// Awaits `resume`, and then opens the ports of the containers that it has started all at once. Until then the previous runtime's
+    /// ports stay open.
+    pub async fn resuming(&self, resume: impl Future<Output = ()>) {
+        self.is_resuming.send_replace(true);
+        resume.await;
+        self.is_resuming.send_replace(false);
+
+        for listener in &self.listeners {
+            if let SharedListener::Open { redirect, .. } = &mut *listener.lock()
+                && let Err(error) = redirect.commit()
+            {
+                tracing::error!(%error, "failed to open the ports of resumed HTTP containers");
+            }
+        }
     }
 
     /// Returns whether an HTTP container has `address`, which the kernel would still let a guest bind.
@@ -113,7 +149,9 @@ impl SharedNamespace {
 
         // The first connection can arrive before the redirect returns.
         self.servers.write().insert(address, server.clone());
-        if let Err(error) = redirect.insert(address) {
+        if *self.is_resuming.borrow() {
+            redirect.stage(address);
+        } else if let Err(error) = redirect.insert(address) {
             self.servers.write().remove(&address);
             return Err(io::Error::other(error));
         }
@@ -121,9 +159,17 @@ impl SharedNamespace {
     }
 
     fn open_listener(&self, is_ipv6: bool) -> io::Result<SharedListener> {
-        match TcpRedirect::create(&self.namespace, is_ipv6) {
-            Ok((redirect, socket)) => {
-                let acceptor = tokio::spawn(dispatch(TcpListener::from_std(socket)?, self.servers.clone()));
+        let name =
+            format!("http/{}/{}", rustix::fs::fstat(&self.namespace)?.st_ino, if is_ipv6 { "ipv6" } else { "ipv4" });
+        let inherited = inherited::take(&name).map(Into::into);
+        let is_supported = inherited.is_some();
+        let (mut redirect, socket) = TcpRedirect::new(&self.namespace, is_ipv6, inherited).map_err(io::Error::other)?;
+
+        let checked = if is_supported { Ok(()) } else { redirect.commit() };
+        match checked {
+            Ok(()) => {
+                let socket = Socket::new(name, Arc::new(TcpListener::from_std(socket)?));
+                let acceptor = tokio::spawn(dispatch(socket, self.servers.clone(), self.is_resuming.subscribe()));
                 Ok(SharedListener::Open { redirect, _acceptor: AbortOnDropHandle::new(acceptor) })
             }
             Err(NetworkError::Nftables(error)) => {
@@ -149,6 +195,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         let mut listener = self.namespace.listener(self.address).lock();
         if let SharedListener::Open { redirect, .. } = &mut *listener
+            && !inherited::is_handed_over()
             && let Err(error) = redirect.remove(self.address)
         {
             tracing::warn!(%error, address = %self.address, "failed to close the port of an HTTP container");
@@ -158,7 +205,10 @@ impl Drop for Registration {
 }
 
 /// Passes each connection to the container that has its local address.
-async fn dispatch(socket: TcpListener, servers: Arc<Servers>) -> Infallible {
+async fn dispatch(socket: Socket, servers: Arc<Servers>, mut is_resuming: watch::Receiver<bool>) -> Infallible {
+    // The namespace owns the sender and this task.
+    let _ = is_resuming.wait_for(|is_resuming| !is_resuming).await;
+
     loop {
         let stream = accept_any(std::slice::from_ref(&socket)).await;
         let server = stream.local_addr().ok().and_then(|address| servers.read().get(&address).cloned());
@@ -173,7 +223,7 @@ async fn dispatch(socket: TcpListener, servers: Arc<Servers>) -> Infallible {
 }
 
 /// Never resolves without sockets.
-async fn accept_any(sockets: &[TcpListener]) -> TcpStream {
+async fn accept_any(sockets: &[Socket]) -> TcpStream {
     loop {
         let accepted = poll_fn(|context| {
             sockets.iter().map(|socket| socket.poll_accept(context)).find(Poll::is_ready).unwrap_or(Poll::Pending)

@@ -81,6 +81,13 @@ pub fn has_entry(pid: i32, list: &str, entry: &OsStr) -> io::Result<bool> {
     Ok(fs::read(format!("/proc/{pid}/{list}"))?.split(|byte| *byte == 0).any(|found| found == entry.as_bytes()))
 }
 
+/// Returns an environment variable of the process `pid`.
+pub fn variable(pid: i32, name: &str) -> Option<String> {
+    let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
+    let mut entries = environment.split(|byte| *byte == 0).filter_map(|entry| str::from_utf8(entry).ok());
+    entries.find_map(|entry| Some(entry.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+}
+
 /// Reads the files only if a binary was replaced by one of the same size, as by reinstalling a package.
 fn has_same_content(first: &Path, second: &Path) -> io::Result<bool> {
     let first = File::open(first)?;

@@ -2,9 +2,10 @@
 //!
 //! The runtime is a separate process so that a guest that crashes its host only restarts this node's Pods, and so that
 //! the agent can exit or be killed without affecting them. It runs in its own session, and a new agent adopts it unless
-//! its binary or its settings differ. A pidfd reports its exit and a pipe its readiness.
+//! its binary or its settings differ. A pidfd reports its exit, a pipe its readiness and the [`watchdog`] a hang.
 
 mod fingerprint;
+mod watchdog;
 
 use std::{
     ffi::OsString,
@@ -16,10 +17,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use component_base::Backoff;
+use component_base::{Backoff, OsEntropy};
+use encryption::{Key, Keyring};
 use fs_utils::pid_file::PidFile;
 use nix::{fcntl::OFlag, unistd::pipe2};
-use runtime_ipc::RuntimeConfig;
+use runtime_ipc::{RESUME_KEY_VARIABLE, RuntimeConfig};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::{Interest, unix::AsyncFd};
 use tokio_util::sync::CancellationToken;
@@ -32,6 +34,10 @@ const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// The delay before restarting a runtime that keeps crashing.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+/// After this many crashes in quick succession, containers are not resumed, so that the kubelet backs off the one at fault.
+const RESUMED_CRASHES_MAX: u32 = 5;
+/// How long a runtime may take to remove all Pods when the node stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// A larger log is rotated when the runtime starts.
 const LOG_BYTES_MAX: u64 = 10 << 20;
 /// How long an outdated runtime may take to exit. It drains Wasm containers and CRI calls for 5 s each.
@@ -109,19 +115,35 @@ pub struct RuntimeProcess {
     process: AsyncFd<OwnedFd>,
     pid: i32,
     since: Instant,
+    /// The value of [`RESUME_KEY_VARIABLE`]. Releases without it do not support a handover either.
+    resume_key: Option<String>,
 }
 
 impl RuntimeProcess {
     /// Adopts the runtime that serves `command.socket`, or starts one and waits until it serves. A runtime with another binary
-    /// or other settings is replaced, which restarts Wasm containers but not Linux containers.
+    /// or other settings is replaced, which restarts only Wasm commands.
     ///
     /// # Errors
     /// If it fails to start or does not become ready.
     pub async fn ensure(command: RuntimeCommand) -> Result<Self, RuntimeProcessError> {
+        Self::ensure_with_key(command, None).await
+    }
+
+    async fn ensure_with_key(
+        command: RuntimeCommand,
+        mut resume_key: Option<String>,
+    ) -> Result<Self, RuntimeProcessError> {
         let started_at = Instant::now();
         loop {
             if let Some((process, pid)) = adopt(&command) {
-                let runtime = Self { command: command.clone(), process, pid, since: Instant::now() };
+                resume_key = fingerprint::variable(pid, RESUME_KEY_VARIABLE);
+                let runtime = Self {
+                    command: command.clone(),
+                    process,
+                    pid,
+                    since: Instant::now(),
+                    resume_key: resume_key.clone(),
+                };
                 let difference = fingerprint::difference(pid, &command).unwrap_or_else(|error| {
                     // That is no reason to restart the Wasm Pods.
                     tracing::warn!(pid, %error, "failed to check whether the running runtime is up to date");
@@ -132,14 +154,16 @@ impl RuntimeProcess {
                     return Ok(runtime);
                 };
 
-                tracing::warn!(pid, changed, "replacing the runtime; Wasm containers will restart");
-                runtime.stop_for_replacement().await;
+                tracing::warn!(pid, changed, "replacing the runtime");
+                if let Some(successor) = runtime.hand_over_or_stop().await {
+                    return Ok(successor);
+                }
             }
 
             // A runtime that a previous agent was starting is about to become ready or exit.
             let is_starting = || started_at.elapsed() < START_TIMEOUT && has_runtime(&command.root);
             if !is_starting() {
-                let started = Self::start(command.clone()).await;
+                let started = Self::start(command.clone(), resume_key.clone(), &[]).await;
                 if started.is_ok() || !is_starting() {
                     return started;
                 }
@@ -148,12 +172,19 @@ impl RuntimeProcess {
         }
     }
 
-    async fn start(command: RuntimeCommand) -> Result<Self, RuntimeProcessError> {
+    /// Without the `resume_key` of its predecessor, the runtime gets a new one and resumes no container.
+    async fn start(
+        command: RuntimeCommand,
+        resume_key: Option<String>,
+        flags: &[&str],
+    ) -> Result<Self, RuntimeProcessError> {
+        let resume_key = resume_key.unwrap_or_else(|| Keyring::default().with(Key::generate(&OsEntropy)).encode());
         fs::create_dir_all(&command.root).map_err(failed(format!("create {}", command.root.display())))?;
         let log_path = command.root.join("runtime.log");
         let log = open_log(&log_path).map_err(failed(format!("open {}", log_path.display())))?;
         let (ready, ready_fd) = pipe2(OFlag::O_CLOEXEC).map_err(|error| failed("create a pipe")(error.into()))?;
-        let pid = spawn(&command, log, &ready_fd).map_err(failed(format!("start {}", command.executable.display())))?;
+        let pid = spawn(&command, &resume_key, flags, log, &ready_fd)
+            .map_err(failed(format!("start {}", command.executable.display())))?;
         drop(ready_fd);
 
         let process = open_pidfd(pid).map_err(failed(format!("watch process {pid}")))?;
@@ -167,7 +198,7 @@ impl RuntimeProcess {
         }
 
         tracing::info!(pid, "started the runtime");
-        Ok(Self { command, process, pid, since: Instant::now() })
+        Ok(Self { command, process, pid, since: Instant::now(), resume_key: Some(resume_key) })
     }
 
     /// The runtime's PID.
@@ -175,21 +206,29 @@ impl RuntimeProcess {
         self.pid
     }
 
-    /// Restarts the runtime whenever it exits, until `stop`. Then terminates it if `end_with_agent` is set.
-    pub async fn supervise(mut self, stop: CancellationToken, end_with_agent: bool) {
+    /// Restarts the runtime whenever it exits or hangs, until `stop`. Then terminates it if `terminate` is cancelled too.
+    pub async fn supervise(mut self, stop: CancellationToken, terminate: CancellationToken) {
+        let mut crashes = 0;
         loop {
             tokio::select! {
                 () = stop.cancelled() => {
-                    if end_with_agent {
-                        self.stop(Signal::TERM).await;
+                    if terminate.is_cancelled() {
+                        self.terminate(STOP_TIMEOUT).await;
                     }
                     return;
                 }
-                _ = self.process.ready(Interest::READABLE) => {}
+                () = self.exited() => {
+                    tracing::error!(pid = self.pid, "the runtime exited; restarting it");
+                }
+                () = watchdog::hung(self.pid, &self.command.socket) => {
+                    tracing::error!(pid = self.pid, "the runtime does not respond; restarting it");
+                    self.stop(Signal::KILL).await;
+                }
             }
 
-            tracing::error!(pid = self.pid, "the runtime exited; restarting it");
             let was_stable = self.since.elapsed() >= STABLE_UPTIME;
+            crashes = if was_stable { 1 } else { crashes + 1 };
+            let resume_key = self.resume_key.take().filter(|_| crashes <= RESUMED_CRASHES_MAX);
             let mut backoff = RESTART_BACKOFF;
             self = loop {
                 // A single crash is repaired at once. Only a crash loop or a failed start backs off.
@@ -202,7 +241,7 @@ impl RuntimeProcess {
                     return;
                 }
 
-                match Self::ensure(self.command.clone()).await {
+                match Self::ensure_with_key(self.command.clone(), resume_key.clone()).await {
                     Ok(runtime) => break runtime,
                     Err(error) => tracing::error!(%error, "failed to start the runtime; retrying"),
                 }
@@ -210,22 +249,45 @@ impl RuntimeProcess {
         }
     }
 
-    /// Stops an outdated runtime, and leaves its Linux containers to the next one.
-    async fn stop_for_replacement(&self) {
-        // Only SIGKILL keeps the runtime of a crashed `coracle up` from stopping them.
-        let ends_containers = fingerprint::has_entry(self.pid, "cmdline", END_CONTAINERS_FLAG.as_ref());
-        if ends_containers.unwrap_or(false)
-            || tokio::time::timeout(REPLACE_TIMEOUT, self.stop(Signal::TERM)).await.is_err()
-        {
+    /// Starts a successor that takes over from this outdated runtime. If that is impossible, stops this one, and leaves its Linux
+    /// containers to the next.
+    async fn hand_over_or_stop(self) -> Option<Self> {
+        if self.resume_key.is_some() {
+            match Self::start(self.command.clone(), self.resume_key.clone(), &["--take-over"]).await {
+                Ok(successor) => {
+                    // Dropping it after its exit reaps it.
+                    tokio::spawn(async move { self.exited().await });
+                    return Some(successor);
+                }
+                Err(error) => tracing::error!(%error, "failed to hand over; Wasm containers will restart"),
+            }
+        }
+
+        // Only SIGKILL keeps the runtime of `coracle up` from stopping Linux containers.
+        if fingerprint::has_entry(self.pid, "cmdline", END_CONTAINERS_FLAG.as_ref()).unwrap_or(false) {
+            self.stop(Signal::KILL).await;
+        } else {
+            self.terminate(REPLACE_TIMEOUT).await;
+        }
+        None
+    }
+
+    /// Sends SIGTERM, and SIGKILL after `timeout`.
+    async fn terminate(&self, timeout: Duration) {
+        if tokio::time::timeout(timeout, self.stop(Signal::TERM)).await.is_err() {
             self.stop(Signal::KILL).await;
         }
+    }
+
+    async fn exited(&self) {
+        // Polling a valid pidfd cannot fail.
+        let _ = self.process.ready(Interest::READABLE).await;
     }
 
     /// Sends `signal` and waits for the exit.
     async fn stop(&self, signal: Signal) {
         if pidfd_send_signal(self.process.get_ref(), signal).is_ok() {
-            // Polling a valid pidfd cannot fail.
-            let _ = self.process.ready(Interest::READABLE).await;
+            self.exited().await;
         }
     }
 }
@@ -276,11 +338,13 @@ fn open_log(path: &Path) -> io::Result<File> {
 }
 
 /// Starts the runtime in a new session, passing it the write end of the readiness pipe.
-fn spawn(command: &RuntimeCommand, log: File, ready_fd: &OwnedFd) -> io::Result<i32> {
+fn spawn(command: &RuntimeCommand, resume_key: &str, flags: &[&str], log: File, ready_fd: &OwnedFd) -> io::Result<i32> {
     let mut process = Command::new(&command.executable);
     process
         .args(command.command_line()?)
         .args(["--ready-fd", &ready_fd.as_raw_fd().to_string()])
+        .args(flags)
+        .env(RESUME_KEY_VARIABLE, resume_key)
         .env(fingerprint::VARIABLE, fingerprint::of(command)?)
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)

@@ -75,14 +75,19 @@ impl Pods {
         *container.state.lock() = Lifecycle::Running { workload: workload.clone(), started_at };
         sandbox.is_new.store(false, Ordering::Relaxed);
         drop(starting);
-        for address in http_addresses(&container, &workload) {
-            self.table.lock().serving.insert(address, container.clone());
-        }
+        self.accept_handoffs(&container, &workload);
 
         self.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
         self.watch_exit(container, &workload);
         self.check_capacity();
         Ok(events)
+    }
+
+    /// Lets the service proxy pass connections to a running container.
+    pub(super) fn accept_handoffs(&self, container: &Arc<Container>, workload: &Workload) {
+        for address in http_addresses(container, workload) {
+            self.table.lock().serving.insert(address, container.clone());
+        }
     }
 
     /// Spawns a task that records the exit of a running container.
@@ -145,7 +150,7 @@ impl Pods {
         self.tasks.wait().await;
     }
 
-    async fn terminate(&self, container: &Arc<Container>, grace: Duration) {
+    pub(super) async fn terminate(&self, container: &Arc<Container>, grace: Duration) {
         let starting = container.starting.lock().await;
         let is_created = matches!(&*container.state.lock(), Lifecycle::Created(_));
         if is_created {
@@ -269,6 +274,7 @@ impl Pods {
         let mut resources = container.resources.lock();
         let merged = merge(resources.clone().unwrap_or_default(), changes.clone());
         workload.update(&merged, &changes)?;
+        self.records.mark_resized(container.id(), &merged);
         *resources = Some(merged);
         Ok(())
     }

@@ -64,6 +64,8 @@ impl Pods {
             return Err(reserved("container", &name, existing.id()));
         }
 
+        // The mounts of image volumes cannot be set up a second time.
+        let resumable_config = config.mounts.iter().all(|mount| mount.image.is_none()).then(|| config.clone());
         let service_env = self.service_envs.resolve(&mut config.annotations);
         let service_env = service_env
             .map_err(|error| Reason::UnknownServiceEnv.attach(Status::failed_precondition(error.to_string())))?;
@@ -80,7 +82,7 @@ impl Pods {
         let sandbox_config = sandbox.record.config();
         let log_path = log_path(&sandbox_config, &config.log_path);
         let image_record = image.record();
-        let record = ContainerRecord {
+        let mut record = ContainerRecord {
             id: id.clone(),
             metadata,
             image: v1::ImageSpec {
@@ -95,6 +97,7 @@ impl Pods {
             log_path: log_path.as_ref().map(|path| path.to_string_lossy().into_owned()).unwrap_or_default(),
             resources: config.linux.as_ref().and_then(|linux| linux.resources.clone()),
             created_at: self.now(),
+            sealed_config: Vec::new(),
         };
 
         let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
@@ -114,10 +117,15 @@ impl Pods {
                     pods.create_linux(&sandbox, &id, &config, &image, network, log_path)
                 }
                 ResolvedImage::Wasm(image) => {
-                    pods.create_wasm(&sandbox, &id, (config, service_env, deferred), image, network, log_path)
+                    pods.create_wasm(&sandbox, &id, (config, service_env.clone(), deferred), image, network, log_path)
                 }
             });
             let container_result = workload.and_then(|workload| {
+                if let Some(config) = resumable_config.filter(|_| workload.http_address().is_some()) {
+                    let namespace = &sandbox.record.metadata.namespace;
+                    record.sealed_config =
+                        pods.sealed_configs.seal(&record, config, namespace, &service_env).unwrap_or_default();
+                }
                 pods.records.create_container(sandbox.id(), &record).map_err(failed)?;
                 Ok(Container::new(record, sandbox.clone(), Lifecycle::Created(Arc::new(workload))))
             });
@@ -146,7 +154,7 @@ impl Pods {
         self.wasm.is_linked(program) && config.mounts.iter().all(|mount| mount.image.is_none())
     }
 
-    fn create_wasm(
+    pub(super) fn create_wasm(
         &self,
         sandbox: &Sandbox,
         id: &str,

@@ -15,6 +15,7 @@ mod metrics;
 mod network;
 mod probes;
 mod recovery;
+mod resume;
 mod sandboxes;
 mod stats;
 mod streams;
@@ -52,7 +53,8 @@ use tonic::Status;
 
 use crate::{
     events::Events,
-    records::{ContainerRecord, ExitRecord, Records, SandboxRecord},
+    records::{ContainerRecord, ExitRecord, Records, RecoveredContainer, SandboxRecord},
+    sealed_configs::SealedConfigs,
     state_dir::StateDirError,
     workload::{HandoffRejection, Workload},
 };
@@ -77,6 +79,8 @@ pub struct PodsConfig {
     pub network: NetworkConfig,
     /// Whether to stop Linux containers when the runtime shuts down.
     pub end_containers: bool,
+    /// See [`crate::Config::resume_key`].
+    pub resume_key: encryption::Keyring,
     /// The clock for timestamps.
     pub clock: SharedClock,
     /// The source of sandbox and container IDs.
@@ -99,6 +103,11 @@ pub struct Pods {
     /// The image IDs of containers that are being created and are not in the table yet.
     creating: Mutex<HashMap<String, Vec<String>>>,
     service_envs: service_env::Versions,
+    sealed_configs: SealedConfigs,
+    /// The recovered containers that wait for [`Self::resume_containers`].
+    resumable: Mutex<Vec<(Arc<Sandbox>, RecoveredContainer)>>,
+    /// Cancelled once they are in the table.
+    pub(crate) resumed: CancellationToken,
     pub(crate) events: Events,
     /// The result of the last [`Self::check_capacity`]. Empty if there was no shortage.
     shortage_reason: watch::Sender<&'static str>,
@@ -185,7 +194,8 @@ impl Sandbox {
 impl Container {
     fn new(mut record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
         let mut resources = record.resources.take();
-        if let (Some(resources), Lifecycle::Created(workload)) = (&mut resources, &state)
+        if let (Some(resources), Lifecycle::Created(workload) | Lifecycle::Running { workload, .. }) =
+            (&mut resources, &state)
             && matches!(**workload, Workload::Wasm(_))
         {
             // A guest has no cgroup, and the map would cost every Pod memory.
@@ -207,12 +217,13 @@ impl Container {
 
 impl Pods {
     /// Recovers the state that an earlier runtime left. Sandboxes keep their IPs, Linux containers keep running, and
-    /// Wasm containers that were running are marked as exited.
+    /// Wasm containers that were running are marked as exited unless they can be [resumed](Self::resume_containers).
     ///
     /// # Errors
     /// Fails if the root directory cannot be read or written, or the datapath cannot be set up.
     pub fn open(parts: PodsConfig) -> Result<Arc<Self>, PodsError> {
-        let PodsConfig { root, pod_cidr, images, wasm, linux, network, end_containers, clock, entropy } = parts;
+        let PodsConfig { root, pod_cidr, images, wasm, linux, network, end_containers, resume_key, clock, entropy } =
+            parts;
         let (records, recovered) = Records::open(&root)?;
         let pods = Self {
             images,
@@ -220,6 +231,9 @@ impl Pods {
             linux,
             datapath: Datapath::open(network, &root)?,
             end_containers,
+            sealed_configs: SealedConfigs::new(&root, resume_key, entropy.clone()),
+            resumable: Mutex::default(),
+            resumed: CancellationToken::new(),
             clock,
             entropy,
             records,
@@ -261,12 +275,18 @@ impl Pods {
         address: SocketAddr,
         connection: std::net::TcpStream,
     ) -> Result<(), HandoffRejection> {
-        let container = self.table.lock().serving.get(&address).cloned();
+        let container = self.table.lock().serving.get(&address).filter(|_| !self.shutdown.is_cancelled()).cloned();
         let workload = container.and_then(|container| match &*container.state.lock() {
             Lifecycle::Running { workload, .. } => Some(workload.clone()),
             Lifecycle::Created(_) | Lifecycle::Exited { .. } => None,
         });
         workload.ok_or(HandoffRejection::NoComponent(address))?.serve_connection(connection)
+    }
+
+    /// Resolves unless the container table or the guests' threads are stuck.
+    pub async fn ping(&self) {
+        drop(self.table.lock());
+        self.wasm.ping().await;
     }
 
     pub(crate) fn now(&self) -> i64 {

@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use super::{Container, EXIT_KILLED, Lifecycle, Pods, Sandbox};
 use crate::{
-    records::{ExitRecord, RecoveredContainer, RecoveredSandbox},
+    records::{ContainerRecord, ExitRecord, RecoveredContainer, RecoveredSandbox},
     workload::Workload,
 };
 
@@ -69,26 +69,39 @@ impl Pods {
     fn adopt_container(self: &Arc<Self>, sandbox: &Arc<Sandbox>, recovered: RecoveredContainer) {
         sandbox.is_new.store(false, Ordering::Relaxed);
         let started_at = recovered.started_at;
-        let is_linux = self.is_linux(sandbox, &recovered);
-        let state = match recovered.exit {
+        let state = match recovered.exit.clone() {
             Some(exit) => Lifecycle::Exited { started_at, exit },
-            None => {
-                let adopted = if is_linux { self.linux_pod(sandbox).adopt(&recovered.record.id) } else { Err(None) };
-                match adopted {
-                    Ok(workload) => Lifecycle::Running { workload: Arc::new(Workload::Linux(workload)), started_at },
-                    Err(exit) => {
-                        let exit = exit.map_or_else(|| self.unknown_exit(), ExitRecord::from);
-                        self.records.mark_exited(&recovered.record.id, &exit);
-                        Lifecycle::Exited { started_at, exit }
-                    }
-                }
+            None if sandbox.is_ready() && self.sealed_configs.has_key_of(&recovered.record) => {
+                return self.resumable.lock().push((sandbox.clone(), recovered));
             }
+            None if self.is_linux(sandbox, &recovered) => match self.linux_pod(sandbox).adopt(&recovered.record.id) {
+                Ok(workload) => Lifecycle::Running { workload: Arc::new(Workload::Linux(workload)), started_at },
+                Err(exit) => self.mark_lost(&recovered, exit.map(ExitRecord::from)),
+            },
+            None => self.mark_lost(&recovered, None),
         };
-        let container = Container::new(recovered.record, sandbox.clone(), state.clone());
+        self.insert_recovered(sandbox, recovered.record, state);
+    }
+
+    pub(super) fn insert_recovered(
+        self: &Arc<Self>,
+        sandbox: &Arc<Sandbox>,
+        record: ContainerRecord,
+        state: Lifecycle,
+    ) {
+        let container = Container::new(record, sandbox.clone(), state.clone());
         self.table.lock().insert_container(container.clone());
         if let Lifecycle::Running { workload, .. } = state {
+            self.accept_handoffs(&container, &workload);
             self.watch_exit(container, &workload);
         }
+    }
+
+    /// Records that a container exited while no runtime observed it.
+    pub(super) fn mark_lost(&self, recovered: &RecoveredContainer, exit: Option<ExitRecord>) -> Lifecycle {
+        let exit = exit.unwrap_or_else(|| self.unknown_exit());
+        self.records.mark_exited(&recovered.record.id, &exit);
+        Lifecycle::Exited { started_at: recovered.started_at, exit }
     }
 
     fn unknown_exit(&self) -> ExitRecord {

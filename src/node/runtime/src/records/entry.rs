@@ -31,11 +31,21 @@ pub(super) enum Kind {
     Exited = 6,
     /// A container, or a sandbox with all its containers, was removed.
     Removed = 7,
+    /// A container's resources were updated. The body has all of them.
+    Resized = 8,
 }
 
 impl Kind {
-    const ALL: [Self; 7] =
-        [Self::Sandbox, Self::Stopped, Self::Container, Self::Started, Self::StartFailed, Self::Exited, Self::Removed];
+    const ALL: [Self; 8] = [
+        Self::Sandbox,
+        Self::Stopped,
+        Self::Container,
+        Self::Started,
+        Self::StartFailed,
+        Self::Exited,
+        Self::Removed,
+        Self::Resized,
+    ];
 }
 
 /// One change to a sandbox or container.
@@ -112,13 +122,14 @@ pub(super) struct LiveSandbox<'a> {
 pub(super) struct LiveContainer<'a> {
     pub created: Entry<'a>,
     pub started: Option<Entry<'a>>,
+    pub resized: Option<Entry<'a>>,
     pub exited: Option<Entry<'a>>,
 }
 
 impl<'a> LiveSandbox<'a> {
     /// Returns the entries that reproduce this sandbox and its containers.
     pub fn entries(&self) -> impl Iterator<Item = Entry<'a>> {
-        let containers = self.containers.iter().flat_map(|it| [Some(it.created), it.started, it.exited]);
+        let containers = self.containers.iter().flat_map(|it| [Some(it.created), it.started, it.resized, it.exited]);
         [Some(self.created), self.stopped].into_iter().chain(containers).flatten()
     }
 }
@@ -141,12 +152,16 @@ pub(super) fn replay(bytes: &[u8]) -> Vec<LiveSandbox<'_>> {
                 }
             }
             (Kind::Container, _) => {
-                containers.insert(entry.id, (position, LiveContainer { created: entry, started: None, exited: None }));
+                containers.insert(
+                    entry.id,
+                    (position, LiveContainer { created: entry, started: None, resized: None, exited: None }),
+                );
             }
             (Kind::Started, Some(container)) => container.started = Some(entry),
             (Kind::StartFailed, Some(container)) => container.started = None,
+            (Kind::Resized, Some(container)) => container.resized = Some(entry),
             (Kind::Exited, Some(container)) => container.exited = Some(entry),
-            (Kind::Started | Kind::StartFailed | Kind::Exited, None) => {}
+            (Kind::Started | Kind::StartFailed | Kind::Resized | Kind::Exited, None) => {}
             (Kind::Removed, Some(_)) => {
                 containers.remove(entry.id);
             }

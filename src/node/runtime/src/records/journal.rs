@@ -28,6 +28,7 @@ pub(super) struct Journal {
     created: usize,
     /// The number of removals since the last attempt to compact.
     removed: usize,
+    is_closed: bool,
 }
 
 impl Journal {
@@ -36,7 +37,7 @@ impl Journal {
         let bytes = fs::read(&path)?;
         // A torn tail stays in place, and readers skip it.
         let length = bytes.len() as u64;
-        Ok((Self { path, file: None, length, pending: Vec::new(), created: 0, removed: 0 }, bytes))
+        Ok((Self { path, file: None, length, pending: Vec::new(), created: 0, removed: 0, is_closed: false }, bytes))
     }
 
     /// Initializes the compaction counters from the number of objects that are live and that were ever created.
@@ -75,7 +76,17 @@ impl Journal {
         }
     }
 
+    /// Makes all later writes fail.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    fn check_open(&self) -> io::Result<()> {
+        if self.is_closed { Err(io::Error::other("another runtime has taken over")) } else { Ok(()) }
+    }
+
     fn flush(&mut self) -> io::Result<()> {
+        self.check_open()?;
         let file = match &mut self.file {
             Some(file) => file,
             closed => closed.insert(File::options().write(true).open(&self.path)?),
@@ -89,6 +100,7 @@ impl Journal {
     }
 
     fn compact(&mut self) -> io::Result<()> {
+        self.check_open()?;
         self.removed = 0;
         let mut bytes = fs::read(&self.path)?;
         bytes.truncate(usize::try_from(self.length).unwrap_or(usize::MAX));

@@ -132,6 +132,16 @@ impl Records {
         self.journal.lock().append_eventually(Entry::new(Kind::StartFailed, container, &[]));
     }
 
+    /// Records a container's new resources.
+    pub fn mark_resized(&self, container: &str, resources: &cri::v1::LinuxContainerResources) {
+        self.journal.lock().append_eventually(Entry::new(Kind::Resized, container, &resources.encode_to_vec()));
+    }
+
+    /// Makes all later writes fail, because the journal belongs to the next runtime.
+    pub fn close(&self) {
+        self.journal.lock().close();
+    }
+
     /// Records a container's exit status.
     pub fn mark_exited(&self, container: &str, exit: &ExitRecord) {
         self.journal.lock().append_eventually(Entry::new(Kind::Exited, container, &exit.encode_to_vec()));
@@ -176,9 +186,12 @@ fn recover_sandbox(live: &LiveSandbox<'_>, journal: &mut Journal) -> Option<Reco
 
 /// Returns `None` if the container was never started.
 fn recover_container(live: &LiveContainer<'_>) -> Option<RecoveredContainer> {
+    let mut record = ContainerRecord::decode(live.created.body).ok()?;
+    record.resources = live.resized.and_then(|resized| Message::decode(resized.body).ok()).or(record.resources);
+
     Some(RecoveredContainer {
         started_at: i64::from_le_bytes(live.started?.body.try_into().ok()?),
-        record: ContainerRecord::decode(live.created.body).ok()?,
+        record,
         exit: live.exited.and_then(|exited| ExitRecord::decode(exited.body).ok()),
     })
 }

@@ -52,7 +52,7 @@ pub fn uses_host_network(config: &v1::PodSandboxConfig) -> bool {
     options.is_some_and(|options| options.network() == v1::NamespaceMode::Node)
 }
 
-/// The immutable state of a container. It holds what `ContainerStatus` needs, not enough to start the container.
+/// The immutable state of a container.
 #[derive(Clone, PartialEq, Message, Deserialize)]
 pub struct ContainerRecord {
     /// The container ID.
@@ -82,12 +82,16 @@ pub struct ContainerRecord {
     /// The host path of the log. Empty if there is none.
     #[prost(string, tag = "9")]
     pub log_path: String,
-    /// The resource limits at creation.
+    /// The resource limits at creation, or after recovery the latest ones.
     #[prost(message, optional, tag = "10")]
     pub resources: Option<v1::LinuxContainerResources>,
     /// The creation time in Unix nanoseconds.
     #[prost(int64, tag = "11")]
     pub created_at: i64,
+    /// The rest of the config, encrypted, if the next runtime may resume the container.
+    #[prost(bytes = "vec", tag = "12")]
+    #[serde(skip)]
+    pub sealed_config: Vec<u8>,
 }
 
 /// The exit status of a container.

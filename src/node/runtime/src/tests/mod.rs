@@ -316,6 +316,7 @@ fn default_config(root: &Path, cidr: &str) -> Config {
         shim_command: linux::shim_command(),
         network: NetworkConfig::Userspace,
         end_containers: false,
+        resume_key: Default::default(),
         registry_idle_timeout: Some(Duration::from_millis(300)),
         pool: PoolSize::with_slots(400),
         disk_budget: Default::default(),

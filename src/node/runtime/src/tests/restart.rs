@@ -110,6 +110,7 @@ async fn second_runtime_on_same_root_is_rejected() {
         compiler: Compiler::InProcess,
         shim_command: linux::shim_command(),
         end_containers: false,
+        resume_key: Default::default(),
         registry_idle_timeout: None,
         pool: PoolSize::with_slots(10),
         disk_budget: Default::default(),

@@ -361,7 +361,7 @@ impl Filesystem {
     fn prepare(&self) -> Result<(), MountError> {
         let mut prepared = self.prepared.lock();
         if !*prepared {
-            rootfs::populate(self)?;
+            rootfs::populate_once(self)?;
             *prepared = true;
         }
         Ok(())

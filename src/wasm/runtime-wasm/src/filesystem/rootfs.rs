@@ -15,7 +15,24 @@ use rustix::fs::{AtFlags, CWD};
 
 use super::{Filesystem, HOSTS, Mount, MountError, TMP, with_source};
 
-pub(super) fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
+/// The file beside the private directories that marks them as complete.
+const POPULATED: &str = "populated";
+
+/// Leaves the files of a container that an earlier runtime has run.
+pub(super) fn populate_once(filesystem: &Filesystem) -> Result<(), MountError> {
+    let private = filesystem.preopens.iter().find(|preopen| preopen.private);
+    let Some(marker) = private.map(|preopen| preopen.mount.host.with_file_name(POPULATED)) else {
+        return populate(filesystem);
+    };
+    if marker.exists() {
+        return Ok(());
+    }
+
+    populate(filesystem)?;
+    fs::write(&marker, "").map_err(prepare_error("create", &marker))
+}
+
+fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
     for preopen in filesystem.preopens.iter().filter(|preopen| preopen.private) {
         let dir = &preopen.mount.host;
         // An earlier attempt may have failed halfway.

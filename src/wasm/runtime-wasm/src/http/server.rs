@@ -12,6 +12,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, select},
 };
+use http::{HeaderValue, Version, header::CONNECTION};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::Instant};
 
@@ -120,10 +121,17 @@ impl HttpServer {
 
     /// Handles a request with an absolute URI.
     pub(super) async fn handle(&self, request: Request, client: SocketAddr) -> Response {
-        match &self.app {
+        let is_http1 = request.version() < Version::HTTP_2;
+        let mut response = match &self.app {
             App::Component(handler) => handler.handle(request, None).await,
             App::Spin(app) => app.handle(request, client).await,
+        };
+
+        // Closing the connection later could lose the client's next request.
+        if is_http1 && net_utils::inherited::is_handed_over() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        response
     }
 }
 

@@ -31,6 +31,12 @@ impl Dialer {
             socket.bind(source)?;
         }
         socket.set_nodelay(true)?;
+        // Beyond the site, the probes of idle connections would add traffic to a link that may be metered.
+        if matches!(destination.ip(), IpAddr::V4(ip) if ip.is_private())
+            || matches!(destination.ip(), IpAddr::V6(ip) if ip.is_unique_local())
+        {
+            net_utils::keepalive::enable(&socket)?;
+        }
         socket.connect(destination).await
     }
 

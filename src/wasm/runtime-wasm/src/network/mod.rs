@@ -145,6 +145,16 @@ impl PodNetwork {
         Ok(socket)
     }
 
+    /// Identifies the network namespace, also to another process. The node's has 0.
+    pub fn namespace_inode(&self) -> io::Result<u64> {
+        let namespace = match &self.dialer.namespace {
+            NetworkNamespace::Node => return Ok(0),
+            NetworkNamespace::Shared(shared) => &shared.namespace,
+            NetworkNamespace::Pod(namespace) => namespace,
+        };
+        Ok(rustix::fs::fstat(namespace)?.st_ino)
+    }
+
     pub fn shared_namespace(&self) -> Option<&Arc<SharedNamespace>> {
         if let NetworkNamespace::Shared(namespace) = &self.dialer.namespace { Some(namespace) } else { None }
     }

@@ -11,11 +11,18 @@ use cni::{
 };
 use fs_utils::pid_file::PidFile;
 use ipnet::{IpNet, Ipv4Net};
+use net_utils::inherited::{self, Inheritable};
 use parking_lot::Mutex;
 use runtime_wasm::SharedNamespace;
 
 use super::cni_networks::CniNetworks;
-use crate::{pods::PodsError, state_dir::PID_FILE};
+use crate::{
+    pods::PodsError,
+    state_dir::{DISCARD_IPS_FILE, PID_FILE},
+};
+
+/// The name under which the namespace of Wasm-only Pods is [`inherited`].
+const WASM_NAMESPACE: &str = "wasm-namespace";
 
 /// Selects how Pods are connected.
 #[derive(Debug, Clone)]
@@ -43,10 +50,11 @@ pub struct KernelDatapath {
     pub wasm: Mutex<WasmNamespace>,
     pub shared_namespace: Arc<SharedNamespace>,
     pub host_ports: HostPortTable,
+    _offer: Inheritable<Namespace>,
 }
 
 impl Datapath {
-    /// For the kernel datapath, creates the namespace of Wasm-only Pods.
+    /// For the kernel datapath, creates or adopts the namespace of Wasm-only Pods.
     pub fn open(config: NetworkConfig, root: &Path) -> Result<Self, PodsError> {
         let mtu = match config {
             NetworkConfig::Userspace => return Ok(Self::Userspace),
@@ -60,10 +68,17 @@ impl Datapath {
             return Err(PodsError::DatapathInUse(other));
         }
 
-        let wasm = WasmNamespace::create(mtu, &root.to_string_lossy())?;
+        // After a network migration, the inherited namespace has the routes of the old blocks.
+        let inherited = inherited::take(WASM_NAMESPACE).filter(|_| !root.join(DISCARD_IPS_FILE).exists());
+        let wasm = match inherited.map_or(Ok(None), |namespace| WasmNamespace::adopt(namespace.into(), mtu))? {
+            Some(adopted) => adopted,
+            None => WasmNamespace::create(mtu, &root.to_string_lossy())?,
+        };
+
         let shared_namespace = SharedNamespace::new(wasm.namespace().clone());
         Ok(Self::Kernel(KernelDatapath {
             mtu,
+            _offer: Inheritable::new(WASM_NAMESPACE.to_owned(), wasm.namespace().clone()),
             wasm: Mutex::new(wasm),
             shared_namespace,
             host_ports: HostPortTable::default(),
