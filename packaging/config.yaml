@@ -1,5 +1,5 @@
 # Options of the units coracle@up, coracle@server and coracle@agent. The keys are the long flags in coracle-up(1).
-# `coracle config show` prints the effective values. Restart the unit after a change.
+# `coracle config show` prints the effective values. Reload the unit after a change.
 
 data-dir: /var/lib/coracle/data
 

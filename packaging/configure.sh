@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs after the Debian package or install.sh has put the files in place. Writes the default configuration, and restarts
+# Runs after the Debian package or install.sh has put the files in place. Writes the default configuration, and reloads
 # the units that are running.
 set -eu
 config=/etc/coracle/config.yaml
@@ -15,5 +15,5 @@ fi
 [ -d /run/systemd/system ] || exit 0
 systemctl daemon-reload
 # A server does not finish starting without a quorum. Its start continues after the timeout.
-timeout 120 systemctl try-restart coracle@server.service coracle@up.service coracle@agent.service ||
+timeout 120 systemctl try-reload-or-restart coracle@server.service coracle@up.service coracle@agent.service ||
     echo "coracle: the new version is not serving yet; see journalctl -u 'coracle@*'" >&2

@@ -28,6 +28,8 @@ pub enum Benchmark {
     Requests,
     /// Calls per second between two Wasm Pods, through memory and over TCP
     Calls,
+    /// A Pod's latency and restarts beside a greedy Pod
+    Fairness,
     /// Time from connecting to a Service with zero replicas to its response
     ScaleFromZero,
     /// API creates, gets and lists per second, compared with kube-apiserver

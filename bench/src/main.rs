@@ -23,6 +23,7 @@ mod deadline;
 mod density;
 mod error;
 mod failover;
+mod fairness;
 mod first_answer;
 mod healing;
 mod idle;
@@ -97,6 +98,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Crash => with_any_cluster(arguments, async |c| crash::measure(arguments, c, report).await),
         Benchmark::Watch => with_any_cluster(arguments, async |c| watch::measure(arguments, c, report).await),
         Benchmark::Requests => with_any_cluster(arguments, async |c| requests::measure(arguments, c, report).await),
+        Benchmark::Fairness => with_new_cluster(arguments, async |c| fairness::measure(arguments, c, report).await),
         Benchmark::Calls => with_any_cluster(arguments, async |c| calls::measure(arguments, c, report).await),
         Benchmark::ScaleFromZero => {
             with_any_cluster(arguments, async |c| scale_from_zero::measure(arguments, c, report).await)

@@ -119,6 +119,12 @@ example_url() { inside 'coracle run hello-http.wasm --detach 2>&1' | grep -om 1 
 
 main_pid() { inside 'systemctl show --property MainPID --value coracle@up'; }
 
+# The process keeps its PID, and executes the file that has replaced its binary.
+expect_reload() {
+    [ "$(main_pid)" = "$1" ] || fail "the upgrade restarted the unit"
+    inside "timeout 60 sh -c 'while readlink /proc/$1/exe | grep -q deleted; do sleep 1; done'" || fail "the upgrade did not reload the unit"
+}
+
 test_package() {
     follow "Installing the Debian package"
     local url pid
@@ -129,7 +135,7 @@ test_package() {
     inside 'rm /root/.kube/config; echo "# edited" >>/etc/coracle/config.yaml'
 
     follow "Upgrading"
-    [ "$(main_pid)" != "$pid" ] || fail "the upgrade did not restart the unit"
+    expect_reload "$pid"
     inside 'grep -q edited /etc/coracle/config.yaml'
     expect_response "$url"
 
@@ -150,7 +156,7 @@ test_tarball() {
     local url pid
     url=$(example_url) pid=$(main_pid)
     follow "Installing the tarball"
-    [ "$(main_pid)" != "$pid" ] || fail "the upgrade did not restart the unit"
+    expect_reload "$pid"
     expect_response "$url"
 
     follow "Uninstalling"

@@ -2,9 +2,11 @@
 
 mod autoscaling;
 mod blocks;
+mod dead_streams;
 mod defaults;
 mod dns;
 mod dual_stack;
+mod failover;
 mod gateway;
 mod host_network;
 pub mod ingress;
@@ -14,7 +16,9 @@ mod matrix;
 mod multi_node;
 mod node_address;
 mod policy;
+mod reload;
 mod services;
 mod tls_backend;
 mod uninstall;
 mod upgrade;
+mod virtual_ip;

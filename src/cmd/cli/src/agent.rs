@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use ::agent::{
@@ -33,7 +34,7 @@ use crate::{
         host::{self, Host},
     },
     node_name::{self, host_name},
-    restart, shutdown, systemd, values,
+    reload, restart, shutdown, systemd, values,
 };
 
 /// Arguments of `coracle agent`.
@@ -115,6 +116,12 @@ pub struct AgentOptions {
     /// Keep this node's Pods bound to it while it is offline or not ready, instead of evicting them after five minutes
     #[arg(long, env = "CORACLE_AUTONOMOUS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
     pub autonomous: bool,
+    /// Probe nodes that stop responding to traffic, avoid their endpoints, and report them for fast failover
+    #[arg(long, env = "CORACLE_PEER_HEALTH", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NETWORKING)]
+    pub peer_health: bool,
+    /// Limit on the Pods' termination grace periods when `coracle up` stops or the host shuts down
+    #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", default_value = "30s", value_name = "DURATION", value_parser = kubelet::parse_duration, help_heading = heading::NODE)]
+    pub shutdown_grace_period: Duration,
     /// Cache the API objects that this node's Pods need on disk, including Secrets, so that the node can restart its
     /// Pods when no server is reachable
     #[arg(long, env = "CORACLE_REMEMBER_CLUSTER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
@@ -186,6 +193,7 @@ impl AgentOptions {
 impl Agent {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let shutdown = shutdown::listen()?;
+        let mut reloads = reload::Requests::listen()?;
         let addresses = AddressTracker::open(&self.data_dir);
         let config = tokio::select! {
             () = shutdown.clone() => return Ok(()),
@@ -203,8 +211,12 @@ impl Agent {
             () = shutdown.clone() => None,
             error = agent.failed() => Some(error.into()),
             () = addresses.changed() => return restart::after(agent.stop(), shutdown).await,
+            () = reloads.next() => return reload::after(agent.stop(), shutdown).await,
         };
         systemd::stopping();
+        if failed.is_none() && systemd::is_host_stopping().await {
+            shutdown::unless_repeated(agent.shut_down_pods()).await;
+        }
         agent.stop().await;
         failed.map_or(Ok(()), Err)
     }
@@ -389,6 +401,8 @@ async fn config(
             .then_some(::agent::IngressPorts { http: options.ingress_http_port, https: options.ingress_https_port }),
         local_volumes: options.local_volumes,
         autonomous: options.autonomous,
+        peer_health: options.peer_health,
+        shutdown_grace_period: options.shutdown_grace_period,
         eviction,
         image_gc,
         image_archive_dir: options.images.archive_dir()?,

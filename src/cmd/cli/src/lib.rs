@@ -32,6 +32,7 @@ mod oom_score;
 mod open_files;
 mod process;
 mod push;
+mod reload;
 mod restart;
 mod run;
 mod runtime;
@@ -224,9 +225,9 @@ impl Command {
             Self::Dashboard(command) => context::block_on(command.run()),
             Self::Doctor(command) => context::block_on(command.run()),
             Self::Config(command) => command.run(effective),
-            Self::Up(command) => context::block_on(command.run()),
-            Self::Server(command) => context::block_on(command.run()),
-            Self::Agent(command) => context::block_on(command.run()),
+            Self::Up(command) => context::block_on(systemd::with_watchdog(Box::pin(command.run()))),
+            Self::Server(command) => context::block_on(systemd::with_watchdog(Box::pin(command.run()))),
+            Self::Agent(command) => context::block_on(systemd::with_watchdog(Box::pin(command.run()))),
             Self::Node(command) => command.run(),
             Self::Token(command) => context::block_on(command.run()),
             Self::Runtime(command) => command.run(),

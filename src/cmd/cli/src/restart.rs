@@ -12,8 +12,9 @@ use std::{
 };
 
 use futures::FutureExt;
+use nix::sys::signal::{SigHandler, Signal, signal};
 
-use crate::{CliError, context::current_executable, shutdown::Shutdown};
+use crate::{CliError, context::current_executable, reload::FDS_VARIABLE, shutdown::Shutdown};
 
 /// Connections from an address that is gone never finish draining.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,6 +32,11 @@ pub async fn after(stop: impl Future<Output = ()>, shutdown: Shutdown) -> Result
 
 /// Restarts at once. Returns only if the binary cannot be executed.
 pub fn now() -> CliError {
+    with_fds("")
+}
+
+/// Like [`now`], with this value of [`FDS_VARIABLE`].
+pub fn with_fds(fds: &str) -> CliError {
     let executable = match current_executable() {
         Ok(executable) => executable,
         Err(error) => return error,
@@ -39,6 +45,8 @@ pub fn now() -> CliError {
     let path = executable.as_os_str().as_bytes();
     let path = OsStr::from_bytes(path.strip_suffix(b" (deleted)").unwrap_or(path));
 
-    let source = Command::new(path).args(std::env::args_os().skip(1)).exec();
+    // SAFETY: this installs no handler. It keeps a SIGHUP from killing the process before it has installed its own.
+    let _ = unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) };
+    let source = Command::new(path).args(std::env::args_os().skip(1)).env(FDS_VARIABLE, fds).exec();
     CliError::System { action: "restart in place", source }
 }

@@ -70,6 +70,9 @@ pub struct Serve {
     /// Stop Linux containers on shutdown. By default they keep running and the next runtime adopts them
     #[arg(long)]
     end_containers: bool,
+    /// Take over the listeners and containers of the runtime that is using --root
+    #[arg(long, hide = true)]
+    take_over: bool,
     /// All other settings, as the agent passes them
     #[arg(long, hide = true, value_name = "JSON", value_parser = parse_config, conflicts_with = "ConfigFlags")]
     config_json: Option<Box<RuntimeConfig>>,
@@ -198,6 +201,12 @@ impl Serve {
             (None, None) => NetworkConfig::Userspace,
         };
 
+        if self.take_over {
+            ::runtime::take_over(&self.root)
+                .map_err(|source| CliError::System { action: "take over from the running runtime", source })?;
+        }
+
+        let resume_key = std::env::var(runtime_ipc::RESUME_KEY_VARIABLE).unwrap_or_default();
         let runtime = ::runtime::Runtime::open(::runtime::Config {
             // Absolute, because it is passed to shims, which have a different working directory.
             root: std::path::absolute(&self.root).unwrap_or(self.root),
@@ -209,6 +218,7 @@ impl Serve {
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
             network,
             end_containers: self.end_containers,
+            resume_key: ::encryption::Keyring::decode(resume_key.as_bytes()).unwrap_or_default(),
             registry_idle_timeout: None,
             pool,
             disk_budget: config.disk_budget,

@@ -28,7 +28,7 @@ use crate::{
         ip_source::{IpSource, loopback_towards},
     },
     node_name::host_name,
-    restart,
+    reload, restart,
     shutdown::{self, Shutdown},
     snapshot::SnapshotOptions,
     systemd, values,
@@ -222,6 +222,7 @@ impl ServerOptions {
 impl Server {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let shutdown = shutdown::listen()?;
+        let mut reloads = reload::Requests::listen()?;
         let addresses = AddressTracker::open(&self.options.data_dir);
         let config = self.options.config(Host { addresses: addresses.clone(), ..Host::default() })?;
         let Some(server) = start(config, &addresses, &shutdown).await? else { return Ok(()) };
@@ -242,6 +243,7 @@ impl Server {
                 Some(error.into())
             }
             () = addresses.changed() => return restart::after(server.stop(), shutdown).await,
+            () = reloads.next() => return reload::after(server.stop(), shutdown).await,
         };
         systemd::stopping();
         server.stop().await;

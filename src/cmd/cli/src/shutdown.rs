@@ -33,6 +33,15 @@ pub fn listen() -> Result<Shutdown, CliError> {
     Ok(received.boxed().shared())
 }
 
+/// Awaits a step of the shutdown, unless a further signal arrives first.
+pub async fn unless_repeated(step: impl Future<Output = ()>) {
+    let Ok(repeated) = listen() else { return step.await };
+    tokio::select! {
+        () = step => {}
+        () = repeated => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use rustix::process::{Signal, getpid, kill_process};

@@ -1,4 +1,4 @@
-//! systemd integration: `sd_notify` for `Type=notify` services, and journal detection.
+//! systemd integration: `sd_notify` for `Type=notify` services, the watchdog, and journal detection.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -12,6 +12,7 @@ use std::{
             net::{SocketAddr, UnixDatagram},
         },
     },
+    time::Duration,
 };
 
 /// The environment variable with systemd's notification socket.
@@ -33,6 +34,40 @@ pub fn ready() {
 /// Reports that shutdown has begun.
 pub fn stopping() {
     notify(std::env::var_os(NOTIFY_SOCKET), "STOPPING=1");
+}
+
+/// Reports that a reload has begun. [`ready`] ends it.
+pub fn reloading() {
+    notify(std::env::var_os(NOTIFY_SOCKET), "RELOADING=1");
+}
+
+/// Runs `role`. With `WatchdogSec`, systemd restarts the process if the role's thread or the async workers stop running.
+pub async fn with_watchdog<T>(role: impl Future<Output = T>) -> T {
+    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    let is_watched = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
+    let Some(micros) = number("WATCHDOG_USEC").filter(|micros| is_watched && *micros > 0) else { return role.await };
+
+    let feed = async {
+        loop {
+            notify(std::env::var_os(NOTIFY_SOCKET), "WATCHDOG=1");
+            // The task cannot fail.
+            let _ = tokio::spawn(tokio::time::sleep(Duration::from_micros(micros / 3))).await;
+        }
+    };
+    tokio::select! {
+        output = role => output,
+        never = feed => never,
+    }
+}
+
+/// Whether this process is a service of a host that is powering off or rebooting.
+pub async fn is_host_stopping() -> bool {
+    if std::env::var_os(NOTIFY_SOCKET).is_none() {
+        return false;
+    }
+
+    let state = tokio::process::Command::new("systemctl").arg("is-system-running").env_remove(NOTIFY_SOCKET).output();
+    state.await.is_ok_and(|state| state.stdout.trim_ascii() == b"stopping")
 }
 
 fn notify(socket: Option<OsString>, state: &str) {

@@ -89,7 +89,8 @@ pub async fn run(
     if let Some(network) = &new_network {
         holder::check_cidrs(&config, network)?;
     }
-    let holder = config.failover.virtual_ip.map(Holder::open).transpose()?;
+    let holder =
+        config.failover.virtual_ip.map(|ip| Holder::open(ip, identity::has_state(&config.data_dir))).transpose()?;
 
     let dirs = Directories::open(&config)?;
     let mut identity = load_or_create_identity(&config, &dirs, &addresses, new_network).await?;
@@ -608,7 +609,7 @@ impl Startup {
             store: self.store.clone(),
             encryption: self.encryption.clone(),
             registry,
-            pki_dir: self.dirs.pki.clone(),
+            pki: self.pki.clone(),
             network: serde_json::json!(network),
             clock: self.config.clock.clone(),
             entropy: self.config.entropy.clone(),

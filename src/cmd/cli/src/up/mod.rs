@@ -23,7 +23,7 @@ use crate::{
     config::ConfigFile,
     context::print_line,
     network::{address_tracker::AddressTracker, host::Host},
-    node_name, restart,
+    node_name, reload, restart,
     server::ServerOptions,
     shutdown::{self, Shutdown},
     systemd,
@@ -50,6 +50,7 @@ pub struct Up {
 impl Up {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let shutdown = shutdown::listen()?;
+        let reloads = reload::Requests::listen()?;
         // Validate before anything is started.
         let (eviction, _) = self.agent.eviction.read()?;
         self.agent.wasm_pool(&capacity::host_limits())?;
@@ -74,8 +75,10 @@ impl Up {
         let stop_server = server_released.map(drop).boxed().shared();
 
         let node = Node { up: &self, states, addresses, shutdown, progress };
-        let (server, node) =
-            tokio::join!(server::run(config, self.server.merge_kubeconfig, state, stop_server), node.run(keep_server));
+        let (server, node) = tokio::join!(
+            server::run(config, self.server.merge_kubeconfig, state, stop_server),
+            node.run(keep_server, reloads)
+        );
         server.and(node)
     }
 
@@ -103,7 +106,7 @@ struct Node<'a> {
 
 impl Node<'_> {
     /// Runs until shutdown, or until the server has stopped.
-    async fn run(self, keep_server: oneshot::Sender<()>) -> Result<(), CliError> {
+    async fn run(self, keep_server: oneshot::Sender<()>, mut reloads: reload::Requests) -> Result<(), CliError> {
         let started = self.addresses.restart_if_changed_during(self.start()).await;
         let Ok(Ok(Some((agent, name)))) = started else {
             self.progress.done();
@@ -126,13 +129,36 @@ impl Node<'_> {
                 agent.stop().await;
                 return result;
             }
+            () = reloads.next() => {
+                let stop = async {
+                    agent.detach().await;
+                    drop(keep_server);
+                    server_stopped(self.states.clone()).await;
+                };
+                return reload::after(stop, self.shutdown.clone()).await;
+            }
             never = announce => never,
         };
 
         self.progress.done();
         systemd::stopping();
+        if failed.is_none() {
+            shutdown::unless_repeated(self.drain(&agent)).await;
+        }
         agent.stop().await;
         failed.map_or(Ok(()), Err)
+    }
+
+    /// Moves the virtual IP and the traffic to other nodes, and stops the Pods.
+    async fn drain(&self, agent: &Agent) {
+        let state = self.states.borrow().clone();
+        if let State::Serving(serving) = state {
+            serving.api.resign().await;
+        }
+        // The Pods of an external runtime outlive this process.
+        if self.up.agent.container_runtime_endpoint.is_none() || systemd::is_host_stopping().await {
+            agent.shut_down_pods().await;
+        }
     }
 
     /// Resolves on shutdown, or when the server has stopped.

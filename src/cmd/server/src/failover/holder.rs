@@ -34,8 +34,16 @@ pub struct Holder {
 }
 
 impl Holder {
-    pub fn open(ip: IpAddr) -> Result<Self, ServerError> {
-        let address = VirtualIp::open(ip).map_err(|source| ServerError::VirtualIp { ip, source })?;
+    /// A server that `has_state` also starts without the IP's subnet, because its node may have to run while the network is down.
+    pub fn open(ip: IpAddr, has_state: bool) -> Result<Self, ServerError> {
+        let address = match VirtualIp::open(ip) {
+            Err(error @ Error::NoSubnet) if has_state => {
+                tracing::warn!(%ip, %error, "this server cannot hold the virtual IP yet");
+                VirtualIp::new(ip)
+            }
+            opened => opened.map_err(|source| ServerError::VirtualIp { ip, source })?,
+        };
+
         let address = Arc::new(Mutex::new(address));
         Ok(Self { ip, address, resign_backoff: RESIGN_BACKOFF, next_resignation: Instant::now() })
     }

@@ -1,0 +1,102 @@
+//! Reloads a role on SIGHUP: it [restarts in place](crate::restart), with the current binary and configuration, and keeps its
+//! listeners open.
+
+use std::{
+    fs::File,
+    os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
+    time::Duration,
+};
+
+use net_utils::inherited;
+use rustix::io::{FdFlags, fcntl_getfd, fcntl_setfd};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    time::{sleep, timeout},
+};
+
+use crate::{CliError, restart, shutdown::Shutdown, systemd};
+
+/// The environment variable with the inherited descriptors, as `FD=NAME FD=NAME`.
+pub const FDS_VARIABLE: &str = "CORACLE_INHERITED_FDS";
+/// Keeps the variable within the kernel's limit of 128 KiB. Further listeners are bound again.
+const FDS_MAX: usize = 2000;
+/// The time after which a listener that the new configuration does not use is closed.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time that a client that has just connected gets to send its request, before idle connections are closed.
+const FIRST_REQUEST_DELAY: Duration = Duration::from_millis(100);
+/// New connections wait meanwhile. The ingress proxy takes up to 5 s to drain.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The source of reload requests.
+pub struct Requests {
+    hangups: Signal,
+    had_terminal: bool,
+}
+
+impl Requests {
+    /// Installs the signal handler, and adopts the listeners from before a reload. Call this before starting a child process.
+    ///
+    /// # Errors
+    /// Fails if the handler cannot be installed.
+    pub fn listen() -> Result<Self, CliError> {
+        if let Ok(list) = std::env::var(FDS_VARIABLE) {
+            adopt(&list);
+        }
+
+        let hangups = signal(SignalKind::hangup())
+            .map_err(|source| CliError::System { action: "install signal handlers", source })?;
+        Ok(Self { hangups, had_terminal: std::io::IsTerminal::is_terminal(&std::io::stderr()) && has_terminal() })
+    }
+
+    /// Waits for a request. The SIGHUP of a terminal that was closed becomes a shutdown instead.
+    pub async fn next(&mut self) {
+        self.hangups.recv().await;
+        if self.had_terminal && !has_terminal() {
+            // A process may always signal itself.
+            let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM);
+            std::future::pending().await
+        }
+    }
+}
+
+fn has_terminal() -> bool {
+    File::open("/dev/tty").is_ok()
+}
+
+/// Stops accepting connections, awaits `stop` and restarts. Returns `Ok` only if shutdown was requested meanwhile.
+///
+/// # Errors
+/// Fails if the binary cannot be executed.
+pub async fn after(stop: impl Future<Output = ()>, shutdown: Shutdown) -> Result<(), CliError> {
+    tracing::warn!("reloading");
+    systemd::reloading();
+    let fds = inherited::hand_over();
+    sleep(FIRST_REQUEST_DELAY).await;
+    if timeout(STOP_TIMEOUT, stop).await.is_err() {
+        tracing::info!("reloading before all connections have closed");
+    }
+    if futures::FutureExt::now_or_never(shutdown).is_some() {
+        return Ok(());
+    }
+
+    let passed = fds.iter().take(FDS_MAX).filter(|(_, fd)| fcntl_setfd(fd, FdFlags::empty()).is_ok());
+    let entries: Vec<_> = passed.map(|(name, fd)| format!("{}={name}", fd.as_fd().as_raw_fd())).collect();
+    Err(restart::with_fds(&entries.join(" ")))
+}
+
+fn adopt(list: &str) {
+    for (number, name) in list.split(' ').filter_map(|entry| entry.split_once('=')) {
+        let Some(number) = number.parse::<RawFd>().ok().filter(|number| *number > 2) else { continue };
+        // SAFETY: `fcntl` fails for a descriptor that is not open.
+        let fd = unsafe { BorrowedFd::borrow_raw(number) };
+        if fcntl_getfd(fd) == Ok(FdFlags::empty()) && fcntl_setfd(fd, FdFlags::CLOEXEC).is_ok() {
+            // SAFETY: every descriptor that has an owner in this process is close-on-exec, and this one was not.
+            inherited::receive(name.to_owned(), unsafe { OwnedFd::from_raw_fd(number) });
+        }
+    }
+
+    tokio::spawn(async {
+        sleep(CLAIM_TIMEOUT).await;
+        inherited::close_unclaimed();
+    });
+}
