@@ -5,6 +5,7 @@
 //! turns are taken, several Pods are active, and its Pod has used up its share. The uncontended path takes no lock.
 //!
 //! A turn is a lease, which the epoch thread revokes. The queue thus advances even if a holder blocks its thread or is never polled.
+//! Each overdue holder doubles the lease. Otherwise a host that starves the threads would drain the queue into tokio's.
 
 use std::{
     pin::Pin,
@@ -23,6 +24,7 @@ use super::{PodAccount, run_queue::RunQueue};
 use crate::epoch::{TICK, Ticker};
 
 const LEASE: Duration = Duration::from_millis(10);
+const LEASE_DOUBLINGS_MAX: usize = 6;
 /// The time slice of CPU-bound guests beside a lightly loaded Pod. An executor notices new requests only between slices.
 const SHORT_TICK: Duration = Duration::from_micros(100);
 /// How long a Pod counts as active after a slice.
@@ -49,6 +51,8 @@ struct State {
     queue: RunQueue<(u64, oneshot::Sender<()>)>,
     /// Ticket IDs and the ends of their leases.
     turns: Vec<(u64, Instant)>,
+    /// The tickets whose turns were revoked.
+    overdue: Vec<u64>,
     next_id: u64,
     switched_at: Option<Instant>,
     credit_used_at: Option<Instant>,
@@ -117,7 +121,8 @@ impl Scheduler {
     pub fn tick(&self, now: Instant) -> Duration {
         let is_within = |time: Option<Instant>, window: Duration| time.is_some_and(|time| now < time + window);
         let mut state = self.state.lock();
-        state.turns.retain(|(_, expiry)| now < *expiry);
+        let State { turns, overdue, .. } = &mut *state;
+        overdue.extend(turns.extract_if(.., |(_, expiry)| now >= *expiry).map(|(id, _)| id));
         self.dispatch(&mut state);
 
         if self.has_switched.swap(false, Relaxed) {
@@ -156,7 +161,8 @@ impl Scheduler {
             && let Some((id, grant)) = state.queue.pop()
         {
             if grant.send(()).is_ok() {
-                state.turns.push((id, Instant::now() + LEASE));
+                let lease = LEASE * (1 << state.overdue.len().min(LEASE_DOUBLINGS_MAX));
+                state.turns.push((id, Instant::now() + lease));
             }
         }
         self.is_contended.store(state.turns.len() == self.cpus, Relaxed);
@@ -197,6 +203,7 @@ impl Drop for Ticket {
 
         let mut state = self.scheduler.state.lock();
         state.turns.retain(|(id, _)| *id != self.id);
+        state.overdue.retain(|id| *id != self.id);
         self.scheduler.dispatch(&mut state);
         self.scheduler.ticker.release();
     }
@@ -243,6 +250,18 @@ mod tests {
         scheduler.tick(Instant::now() + LEASE);
 
         assert!(has_turn(&waiting));
+    }
+
+    #[test]
+    fn lease_grows_while_holders_are_overdue() {
+        let scheduler = Scheduler::new(1);
+        let [_starved, _next, last] = [1, 2, 3].map(|id| spin(&scheduler, &PodAccount::new(id)));
+        let start = Instant::now();
+
+        scheduler.tick(start + LEASE);
+        scheduler.tick(start + LEASE * 3 / 2);
+
+        assert!(!has_turn(&last));
     }
 
     proptest! {
