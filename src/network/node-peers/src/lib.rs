@@ -5,8 +5,8 @@
 //!   the controller's challenge ─┴─► monitor ─► detector (per peer) ─┴─► PeerReport ─► the node's Lease
 //! ```
 //!
-//! A peer is probed only when traffic to it gets no response, so neither an idle nor a busy link carries probes. None of this needs
-//! the API server. See [`api_client::failure_detection`] for the control plane's part.
+//! After its first response, a peer is probed only when traffic to it gets none, so neither an idle nor a busy link carries probes.
+//! None of this needs the API server. See [`api_client::failure_detection`] for the control plane's part.
 
 mod detector;
 mod monitor;

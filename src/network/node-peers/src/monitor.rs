@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     sync::Notify,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -20,6 +20,9 @@ use crate::{NodeInfo, NodeTable, Outage, RESPONSE_TIMEOUT, State, detector::Dete
 const WITNESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between checks of a peer that has never responded.
 const FIRST_RESPONSE_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Up to this many nodes, a peer is probed once when it appears or changes. Traffic that starts after the peer has failed, as when
+/// the virtual IP moves, can then be diverted too.
+const EAGER_NODES_MAX: usize = 32;
 
 pub struct Monitor {
     node_name: String,
@@ -105,12 +108,14 @@ impl Monitor {
                 });
             });
 
+            // In the TLS backend a probe would open a tunnel connection.
+            let is_eager = !self.is_tunnelled && nodes.iter().count() <= EAGER_NODES_MAX;
             for node in nodes.iter().filter(|node| previous.get(&node.name) != Some(node)) {
                 // A node that returns loses its taints, which changes its relay rank.
                 let may_be_back = self.state.report.borrow().0.contains_key(&node.name);
                 if node.name == self.node_name && node.challenge.is_some() {
                     self.state.report.send_modify(|_| {});
-                } else if may_be_back || self.is_witness_of(&node.name) {
+                } else if is_eager || may_be_back || self.is_witness_of(&node.name) {
                     self.suspect(&node.name);
                 }
             }
@@ -133,12 +138,10 @@ impl Monitor {
                 continue;
             }
 
-            loop {
-                suspected.notified().await;
-                let is_due = detector.has_ever_responded() || checked_at.elapsed() >= FIRST_RESPONSE_RETRY_DELAY;
-                if is_due || self.is_witness_of(&name) {
-                    break;
-                }
+            suspected.notified().await;
+            let due_at = checked_at + FIRST_RESPONSE_RETRY_DELAY;
+            while !detector.has_ever_responded() && Instant::now() < due_at && !self.is_witness_of(&name) {
+                let _ = timeout_at(due_at, suspected.notified()).await;
             }
         }
     }
