@@ -130,6 +130,7 @@ impl Node<'_> {
                 return result;
             }
             () = reloads.next() => {
+                self.resign().await;
                 let stop = async {
                     agent.detach().await;
                     drop(keep_server);
@@ -149,12 +150,17 @@ impl Node<'_> {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Moves the virtual IP and the traffic to other nodes, and stops the Pods.
-    async fn drain(&self, agent: &Agent) {
+    /// Moves the leadership and the virtual IP to another server.
+    async fn resign(&self) {
         let state = self.states.borrow().clone();
         if let State::Serving(serving) = state {
             serving.api.resign().await;
         }
+    }
+
+    /// Moves the traffic to other nodes, and stops the Pods.
+    async fn drain(&self, agent: &Agent) {
+        self.resign().await;
         // The Pods of an external runtime outlive this process.
         if self.up.agent.container_runtime_endpoint.is_none() || systemd::is_host_stopping().await {
             agent.shut_down_pods().await;
