@@ -109,7 +109,13 @@ pub fn container_termination_state_is_reported() {
     ));
 
     let limit = "    resources: {limits: {memory: 24Mi}}\n";
-    cluster.apply(&pod("hog", &image, "Never", "tail /dev/zero", limit));
+    // containerd receives the OOM event separately, and misses it if the container exits first.
+    let hog = if containerd::arguments().is_empty() {
+        "tail /dev/zero"
+    } else {
+        "tail /dev/zero; code=$?; sleep 2; exit $code"
+    };
+    cluster.apply(&pod("hog", &image, "Never", hog, limit));
     cluster.apply(&pod("absent", &image, "Never", "", "").replace(r#"["sh","-c",""]"#, "[fly]"));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/exits");
     let state = |pod: &str, field: &str| {
