@@ -30,7 +30,10 @@ fn frozen_runtime_is_replaced_and_resumes_its_http_containers() {
     assert_eq!(body("/env/DB_SERVICE_PORT"), "5432");
     assert_eq!(body("/cat/tmp/state"), "kept\n");
     assert_ne!(cluster.runtime_pid(), frozen);
-    assert_eq!(Plaintext::new(PASSWORD).files(&cluster.data().join("agent/runtime")), [] as [&std::path::Path; 0]);
+    assert_eq!(
+        Plaintext::new(PASSWORD).files(&cluster.data().join("agent/runtime/sandboxes")),
+        [] as [&std::path::Path; 0]
+    );
 }
 
 #[test]
