@@ -83,7 +83,7 @@ async fn measure_on(arguments: &Arguments, site: &Site, report: &mut Report) -> 
 async fn disturb(arguments: &Arguments, site: &Site, apps: &[App], history: &mut History) -> Result<u32, BenchError> {
     let _load = spin(spinning_threads(arguments));
     let delay = Duration::from_millis(arguments.delay_ms.into());
-    let _impairment = site.impair(Link { loss: LOSS, delay, ..Link::default() });
+    let _loss = site.impair(Link { loss: LOSS, ..Link::default() });
 
     let started = Instant::now();
     let mut pauses = 0;
@@ -91,6 +91,9 @@ async fn disturb(arguments: &Arguments, site: &Site, apps: &[App], history: &mut
     for offset in [0, 1].into_iter().cycle().take_while(|_| started.elapsed().as_secs() < arguments.false_alarm_seconds)
     {
         let paused = (history.leader.unwrap_or_default() + offset) % NODES;
+        // With the delay between all servers, Raft would have no leader that could raise a false alarm.
+        let _delay = site.impair_node(paused, Link { delay, ..Link::default() });
+
         for (signal, period) in [(Signal::STOP, PAUSE), (Signal::CONT, BETWEEN_PAUSES)] {
             command::signal(site.process(paused).id(), signal)?;
             // Only the timeout ends the checks.

@@ -159,6 +159,11 @@ impl Site {
         self.machines.rules().impair(&PORTS, &PORTS, link)
     }
 
+    /// Like [`Self::impair`], for the links of one node.
+    pub fn impair_node(&self, node: usize, link: Link) -> [Impairment; 2] {
+        self.machines.rules().impair_both(&[PORTS[node]], &PORTS, link)
+    }
+
     /// Replaces a node's binary with one that differs in a trailing byte.
     pub fn replace_binary(&mut self, node: usize) -> Result<(), BenchError> {
         self.nodes[node].upgrades += 1;
