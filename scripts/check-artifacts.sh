@@ -24,7 +24,7 @@ for package in $(cargo tree --locked --workspace --depth 0 --prefix none | cut -
     for fingerprint in "$target_dir"/{,*/}{debug,release}/.fingerprint/"$package"-$hash; do
         # Cargo rebuilds an artifact if this file is missing or older than a source.
         for dep_file in "$fingerprint"/dep-*; do
-            if is_fresh "$fingerprint"; then touch "$dep_file"; else rm "$dep_file"; fi
+            if is_fresh "$fingerprint"; then touch "$dep_file"; else rm -f "$dep_file"; fi
         done
     done
 done
