@@ -70,7 +70,7 @@ fn has_terminal() -> bool {
 pub async fn after(stop: impl Future<Output = ()>, shutdown: Shutdown) -> Result<(), CliError> {
     tracing::warn!("reloading");
     systemd::reloading();
-    let fds = inherited::hand_over();
+    inherited::hand_over();
     sleep(FIRST_REQUEST_DELAY).await;
     if timeout(STOP_TIMEOUT, stop).await.is_err() {
         tracing::info!("reloading before all connections have closed");
@@ -79,6 +79,7 @@ pub async fn after(stop: impl Future<Output = ()>, shutdown: Shutdown) -> Result
         return Ok(());
     }
 
+    let fds = inherited::take_for_successor();
     let passed = fds.iter().take(FDS_MAX).filter(|(_, fd)| fcntl_setfd(fd, FdFlags::empty()).is_ok());
     let entries: Vec<_> = passed.map(|(name, fd)| format!("{}={name}", fd.as_fd().as_raw_fd())).collect();
     Err(restart::with_fds(&entries.join(" ")))

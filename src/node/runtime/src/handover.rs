@@ -68,7 +68,8 @@ impl Successor {
     /// Stops accepting connections and sends the descriptors.
     pub async fn hand_over(self) -> io::Result<()> {
         let send_all = move || {
-            let fds = inherited::hand_over();
+            inherited::hand_over();
+            let fds = inherited::take_for_successor();
             fds.iter().try_for_each(|(name, fd)| seqpacket::send(self.0.as_fd(), name.as_bytes(), &[fd.as_fd()]))
         };
         tokio::task::spawn_blocking(send_all).await?

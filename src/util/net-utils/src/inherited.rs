@@ -27,7 +27,7 @@ static OFFERED: Mutex<BTreeMap<String, SharedFd>> = Mutex::new(BTreeMap::new());
 static RECEIVED: Mutex<BTreeMap<String, OwnedFd>> = Mutex::new(BTreeMap::new());
 static IS_HANDED_OVER: AtomicBool = AtomicBool::new(false);
 
-/// A descriptor that is offered to the successor until this is dropped.
+/// A descriptor that is offered to the successor, unless this is dropped before the handover.
 #[derive(Debug)]
 pub struct Inheritable<T> {
     name: String,
@@ -59,14 +59,22 @@ impl<T> Deref for Inheritable<T> {
 
 impl<T> Drop for Inheritable<T> {
     fn drop(&mut self) {
-        OFFERED.lock().remove(&self.name);
+        if !is_handed_over() {
+            OFFERED.lock().remove(&self.name);
+        }
     }
 }
 
-/// Makes all listeners stop accepting, and returns the offered descriptors by name.
-pub fn hand_over() -> BTreeMap<String, SharedFd> {
+/// Makes all listeners stop accepting, and keeps the offered descriptors open for [`take_for_successor`].
+pub fn hand_over() {
     IS_HANDED_OVER.store(true, Ordering::Relaxed);
-    std::mem::take(&mut OFFERED.lock())
+}
+
+/// Returns the offered descriptors by name, and those of the predecessor that no component has claimed yet.
+pub fn take_for_successor() -> BTreeMap<String, SharedFd> {
+    let unclaimed = std::mem::take(&mut *RECEIVED.lock());
+    let unclaimed = unclaimed.into_iter().map(|(name, fd)| (name, Arc::new(fd) as SharedFd));
+    unclaimed.chain(std::mem::take(&mut *OFFERED.lock())).collect()
 }
 
 /// Whether the offered descriptors, and the kernel state behind them, belong to the successor.
