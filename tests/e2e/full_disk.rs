@@ -2,9 +2,10 @@
 
 use std::{
     fs::File,
-    io::{BufRead, BufReader},
+    io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use sha2::{Digest, Sha256};
@@ -237,11 +238,37 @@ fn server_stays_writable_on_a_disk_that_stays_full() {
     let disk = Disk::new("64m");
     let _server = disk.server();
     fill(&disk);
+    assert_stays_writable(&disk);
+}
 
-    // This writes twice the ballast's size.
+#[test]
+fn server_stays_writable_after_another_process_took_the_space_for_a_cleanup() {
+    let disk = Disk::new("64m");
+    let _server = disk.server();
+    fill(&disk);
+
+    // The first write starts a cleanup, which the second one outlasts.
+    let mut filler = File::options().append(true).open(disk.path().join("filler")).expect("open file");
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(|| {
+            for name in ["first", "second"] {
+                disk.kubectl(&["create", "configmap", name]).expect("create ConfigMap");
+            }
+        });
+        while !writes.is_finished() {
+            if filler.write_all(&[0; 4096]).is_err() {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        }
+    });
+    assert_stays_writable(&disk);
+}
+
+/// Writes twice the ballast's size.
+fn assert_stays_writable(disk: &Disk) {
     for round in 0..32 {
         let name = format!("c{round}");
-        create_large(&disk, &name).unwrap_or_else(|error| panic!("round {round}: {error}"));
+        create_large(disk, &name).unwrap_or_else(|error| panic!("round {round}: {error}"));
         disk.kubectl(&["delete", "configmap", &name, "--wait=false"]).expect("delete ConfigMap");
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     store::RECLAIM_BATCH,
 };
 
-/// Interval between cleanups during an alarm, and after one that found no space to work in.
+/// Interval between cleanups during an alarm, and the longest wait after one that found no space to work in.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// On a low disk, a cleanup is due once the ballast's size divided by this has been written.
 const BALLAST_DIVISOR: u64 = 16;
@@ -41,6 +41,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let max_written = (guard.ballast_bytes / BALLAST_DIVISOR).min(MAX_WRITTEN_BYTES);
     let mut progress = Progress::default();
     let mut next_attempt = Instant::now();
+    let mut written_at_attempt = 0;
     loop {
         let is_low = *level.borrow_and_update() >= DiskLevel::Low;
         let is_alarmed = keyspace.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
@@ -61,9 +62,14 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
         let written = keyspace.database().written_bytes();
         let must_rewrite = is_low && progress.rewrite.is_none_or(|last| written - last.written >= max_written);
         let is_due = must_rewrite || (is_alarmed && progress.has_garbage(&store));
+        // Writes could spend the ballast before the interval ends.
+        if !is_alarmed && written.saturating_sub(written_at_attempt) > max_written {
+            next_attempt = next_attempt.min(Instant::now());
+        }
         tokio::select! {
             biased;
             () = sleep_until(next_attempt), if is_due => {
+                written_at_attempt = written;
                 let has_succeeded = progress.clean_up(&store, is_alarmed, must_rewrite).await;
                 if is_alarmed || !has_succeeded {
                     next_attempt = Instant::now() + INTERVAL;
