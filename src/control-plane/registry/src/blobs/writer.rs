@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use axum::body::Body;
+use axum::body::{Body, BodyDataStream};
 use fs_utils::files::create_private_dir;
 use futures::StreamExt;
 use sha2::{Digest as _, Sha256};
@@ -21,6 +21,9 @@ pub const BLOB_BYTES_MAX: u64 = 4 << 30;
 /// A body that sends nothing for this long has failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 64 << 10;
+/// How much of a body that cannot be stored is still read, and for how long. This covers a chunk of `coracle image push`.
+const DRAIN_BYTES_MAX: usize = 8 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An incomplete blob. Dropping it deletes the file and releases its share of the quota.
 pub struct BlobWriter {
@@ -81,16 +84,24 @@ impl BlobWriter {
         let timed_out = |_| Error::Body(format!("nothing was received for {} s", IDLE_TIMEOUT.as_secs()));
         while let Some(chunk) = tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await.map_err(timed_out)? {
             let chunk = chunk.map_err(|error| Error::Body(error.to_string()))?;
-            let size = self.size + chunk.len() as u64;
-            if size > limit {
+            if self.size + chunk.len() as u64 > limit {
                 return Err(too_large());
             }
 
-            self.partial.grow_to(size)?;
-            self.file.write_all(&chunk).await.map_err(Error::io("write", &self.partial.path))?;
-            self.hasher.update(&chunk);
-            self.size = size;
+            if let Err(error) = self.write(&chunk).await {
+                drain(chunks).await;
+                return Err(error);
+            }
         }
+        Ok(())
+    }
+
+    async fn write(&mut self, chunk: &[u8]) -> Result<(), Error> {
+        let size = self.size + chunk.len() as u64;
+        self.partial.grow_to(size)?;
+        self.file.write_all(chunk).await.map_err(Error::io("write", &self.partial.path))?;
+        self.hasher.update(chunk);
+        self.size = size;
         Ok(())
     }
 
@@ -129,6 +140,17 @@ impl PartialFile {
         // The charge passes to the complete file, and that of a replaced file is released on drop.
         self.charged = self.store.state.lock().files.insert(blob.digest, blob.size).map_or(0, charged_bytes);
         Ok(())
+    }
+}
+
+/// Discards the rest of a body. Unread data resets the connection, and the client would see that instead of the response.
+async fn drain(mut chunks: BodyDataStream) {
+    let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
+    let mut drained = 0;
+    while drained < DRAIN_BYTES_MAX
+        && let Ok(Some(Ok(chunk))) = tokio::time::timeout_at(deadline, chunks.next()).await
+    {
+        drained += chunk.len();
     }
 }
 

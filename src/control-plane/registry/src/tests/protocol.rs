@@ -62,6 +62,24 @@ async fn chunked_upload_rejects_gaps_and_resumes() {
 }
 
 #[tokio::test]
+async fn upload_without_space_is_drained_up_to_a_limit() {
+    let mut cluster = Cluster::new(1).await;
+    let server = cluster.add_server(false, 1 << 20);
+    for (mebibytes, is_drained) in [(4, true), (64, false)] {
+        let (read, mebibytes_read) = tokio::sync::watch::channel(0);
+        let frames = (1..=mebibytes).map(move |count| {
+            read.send_replace(count);
+            io::Result::Ok(vec![0; 1 << 20])
+        });
+
+        let upload = server.start_upload("app").await;
+        let reply = server.send("PATCH", &upload, &[], Body::from_stream(stream::iter(frames))).await;
+        assert!(reply.json().to_string().contains("quota"), "{}", reply.json());
+        assert_eq!(*mebibytes_read.borrow() == mebibytes, is_drained, "{mebibytes} MiB");
+    }
+}
+
+#[tokio::test]
 async fn blob_is_served_in_ranges() {
     let cluster = Cluster::new(1).await;
     let server = &cluster.servers[0];
