@@ -205,6 +205,8 @@ pub fn engine_config(memory_reservation: u64) -> Config {
     config.epoch_interruption(true);
     // These default to off without their Cargo features. Naming them turns a dropped feature into a build error.
     config.wasm_threads(true).wasm_exceptions(true).wasm_component_model_async(true).parallel_compilation(true);
+    // Backtraces use frame pointers. libgcc aborts if a thread unregisters unwind tables while the process exits.
+    config.native_unwind_info(false);
 
     if memory_reservation < MEMORY_RESERVATION_MAX {
         // A memory that never moves is checked against a constant, instead of a bound that each access must load.
