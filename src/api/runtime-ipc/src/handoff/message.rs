@@ -1,20 +1,13 @@
 //! The handoff wire format, and descriptor passing with `SCM_RIGHTS`.
 
 use std::{
-    io::{self, IoSlice, IoSliceMut},
-    mem::MaybeUninit,
+    io,
     net::SocketAddr,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
-use rustix::{
-    io::Errno,
-    net::{
-        RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-        recvmsg, sendmsg,
-    },
-};
-use tokio::io::unix::AsyncFd;
+use net_utils::seqpacket;
+use tokio::io::{Interest, unix::AsyncFd};
 
 /// Maximum message size: an ID followed by an address or a reason. Longer reasons are truncated.
 pub(super) const MESSAGE_BYTES_MAX: usize = 1024;
@@ -60,23 +53,7 @@ pub(super) async fn send(
     message: &[u8],
     descriptor: Option<BorrowedFd<'_>>,
 ) -> io::Result<()> {
-    loop {
-        let mut ready = socket.writable().await?;
-        let sent = ready.try_io(|socket| {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut ancillary = SendAncillaryBuffer::new(&mut space);
-            let descriptors = descriptor.map(|descriptor| [descriptor]);
-            if let Some(descriptors) = &descriptors {
-                ancillary.push(SendAncillaryMessage::ScmRights(descriptors));
-            }
-            // Without NOSIGNAL, a closed peer would raise SIGPIPE.
-            retry_on_eintr(|| sendmsg(socket.as_fd(), &[IoSlice::new(message)], &mut ancillary, SendFlags::NOSIGNAL))
-        });
-        match sent {
-            Ok(sent) => return sent.map(|_| ()),
-            Err(_would_block) => {}
-        }
-    }
+    socket.async_io(Interest::WRITABLE, |socket| seqpacket::send(socket.as_fd(), message, descriptor.as_slice())).await
 }
 
 /// Receives one message into `buffer`. Returns its length, which is 0 at EOF, and the descriptor sent with it.
@@ -84,48 +61,9 @@ pub(super) async fn receive(
     socket: &AsyncFd<OwnedFd>,
     buffer: &mut [u8; MESSAGE_BYTES_MAX],
 ) -> io::Result<(usize, Option<OwnedFd>)> {
-    loop {
-        let mut ready = socket.readable().await?;
-        let received = ready.try_io(|socket| {
-            // Leave space for several descriptors, so that a peer that sends extra ones cannot cause a leak. All but
-            // the first are closed.
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(8))];
-            let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-            let length = retry_on_eintr(|| {
-                recvmsg(
-                    socket.as_fd(),
-                    &mut [IoSliceMut::new(&mut buffer[..])],
-                    &mut ancillary,
-                    RecvFlags::CMSG_CLOEXEC,
-                )
-            })?
-            .bytes;
-
-            let mut first = None;
-            for message in ancillary.drain() {
-                if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-                    for descriptor in descriptors {
-                        first.get_or_insert(descriptor);
-                    }
-                }
-            }
-
-            Ok((length, first))
-        });
-        match received {
-            Ok(received) => return received,
-            Err(_would_block) => {}
-        }
-    }
-}
-
-fn retry_on_eintr<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(Errno::INTR) => {}
-            other => return other.map_err(io::Error::from),
-        }
-    }
+    let (length, descriptors) =
+        socket.async_io(Interest::READABLE, |socket| seqpacket::receive(socket.as_fd(), buffer)).await?;
+    Ok((length, descriptors.into_iter().next()))
 }
 
 #[cfg(test)]
