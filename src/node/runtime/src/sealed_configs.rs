@@ -39,7 +39,7 @@ pub struct SealedConfigs {
 }
 
 /// The sets that resumed containers share, by namespace and inline text.
-pub type ServiceEnvCache = HashMap<(String, Option<String>), Option<ServiceEnv>>;
+pub type ServiceEnvCache = Mutex<HashMap<(String, Option<String>), Option<ServiceEnv>>>;
 
 impl SealedConfigs {
     pub fn new(root: &Path, keyring: Keyring, entropy: SharedEntropy) -> Self {
@@ -72,7 +72,7 @@ impl SealedConfigs {
         &self,
         record: &ContainerRecord,
         namespace: &str,
-        cache: &mut ServiceEnvCache,
+        cache: &ServiceEnvCache,
     ) -> Option<(ContainerConfig, ServiceEnv)> {
         let plaintext = self.keyring.decrypt(record.id.as_bytes(), &record.sealed_config).ok()?;
         let Remainder { mut config, service_env } = Message::decode(&*plaintext).ok()?;
@@ -81,6 +81,7 @@ impl SealedConfigs {
         config.mounts.clone_from(&record.mounts);
         config.linux.get_or_insert_default().resources.clone_from(&record.resources);
 
+        let mut cache = cache.lock();
         let services = cache.entry((namespace.to_owned(), service_env)).or_insert_with_key(|(_, inline)| {
             let text = inline.clone().or_else(|| self.read_services(namespace))?;
             Some(ServiceEnv::new(text.lines().map(Arc::from).collect()))
@@ -95,7 +96,7 @@ impl SealedConfigs {
 
     /// Deletes the files of the namespaces that are not in `used`.
     pub fn prune(&self, used: &ServiceEnvCache) {
-        let used: HashSet<_> = used.keys().map(|(namespace, _)| self.path(namespace)).collect();
+        let used: HashSet<_> = used.lock().keys().map(|(namespace, _)| self.path(namespace)).collect();
         let paths = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in paths.filter(|path| !used.contains(path)) {
             // The next start tries again.

@@ -80,8 +80,8 @@ pub(crate) fn configure_if_imported<C: Capability>(
     context: &ContainerContext<'_>,
     host: &Arc<dyn Host>,
 ) -> Result<Option<Arc<C>>, ConfigError> {
-    let is_imported = |interface: &&str| imports.iter().any(|import| unversioned(import) == unversioned(interface));
-    if !C::INTERFACES.iter().any(is_imported) {
+    let is_imported = |name: &str| imports.iter().any(|import| import.starts_with(name) && unversioned(import) == name);
+    if !C::INTERFACES.iter().copied().map(unversioned).any(is_imported) {
         return Ok(None);
     }
     Ok(Some(Arc::new(C::configure(context, host)?)))

@@ -2,65 +2,89 @@
 //!
 //! Such a container has no state in memory that must outlive a request, so it keeps its ID and the kubelet sees no restart.
 
-use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration, vec};
 
 use futures::future::join_all;
 use images::{ResolvedImage, WasmImage};
-use tokio::time::{Instant, timeout, timeout_at};
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    task::{JoinSet, coop::consume_budget},
+    time::{Instant, timeout, timeout_at},
+};
 use tonic::Status;
 
 use super::{Lifecycle, Pods, Sandbox, containers::running, image_status_error};
-use crate::{deferred_files, records::ContainerRecord, sealed_configs::ServiceEnvCache, workload::Workload};
+use crate::{
+    deferred_files,
+    records::{ContainerRecord, RecoveredContainer},
+    sealed_configs::ServiceEnvCache,
+    workload::Workload,
+};
 
 /// The limit on compiling images for a new engine, during which CRI is not served. The kubelet restarts the remaining containers.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The lookups that containers share.
-struct Cache {
+/// The containers that are still to be resumed, and the lookups that they share.
+struct Backlog {
+    containers: Mutex<vec::IntoIter<(Arc<Sandbox>, RecoveredContainer)>>,
     images: HashMap<String, Result<WasmImage, Status>>,
     service_envs: ServiceEnvCache,
-    deadline: Instant,
+}
+
+impl Backlog {
+    fn next(&self) -> Option<(Arc<Sandbox>, RecoveredContainer)> {
+        self.containers.lock().next()
+    }
 }
 
 impl Pods {
-    /// Starts the containers that recovery has found resumable. Those that fail are marked as exited.
+    /// Starts the containers that recovery has found resumable, on all CPUs. Those that fail are marked as exited.
     pub async fn resume_containers(self: &Arc<Self>) {
-        let resumable = std::mem::take(&mut *self.resumable.lock());
-        let mut cache =
-            Cache { images: HashMap::new(), service_envs: HashMap::new(), deadline: Instant::now() + COMPILE_TIMEOUT };
-        let resume_all = async {
-            for (sandbox, recovered) in resumable {
-                let started_at = recovered.started_at;
-                let state = match self.resume(&sandbox, &recovered.record, &mut cache).await {
-                    Ok(workload) => Lifecycle::Running { workload: Arc::new(workload), started_at },
-                    Err(status) => {
-                        tracing::warn!(
-                            container = recovered.record.id,
-                            error = status.message(),
-                            "failed to resume container"
-                        );
-                        self.mark_lost(&recovered, None)
-                    }
-                };
-                self.insert_recovered(&sandbox, recovered.record, state);
+        let containers = std::mem::take(&mut *self.resumable.lock());
+        let deadline = Instant::now() + COMPILE_TIMEOUT;
+        let mut images = HashMap::new();
+        for (_, RecoveredContainer { record, .. }) in &containers {
+            if !images.contains_key(&record.image_id) {
+                images.insert(record.image_id.clone(), self.wasm_image(&record.image_id, deadline).await);
             }
+        }
+
+        let workers = Handle::current().metrics().num_workers().min(containers.len());
+        let containers = Mutex::new(containers.into_iter());
+        let backlog = Arc::new(Backlog { containers, images, service_envs: ServiceEnvCache::default() });
+        let resume_all = async {
+            let workers: JoinSet<()> = (0..workers).map(|_| self.clone().resume_backlog(backlog.clone())).collect();
+            workers.join_all().await;
         };
 
         match self.datapath.kernel() {
             Some(kernel) => kernel.shared_namespace.resuming(resume_all).await,
             None => resume_all.await,
         }
-        self.sealed_configs.prune(&cache.service_envs);
+        self.sealed_configs.prune(&backlog.service_envs);
         self.resumed.cancel();
     }
 
-    async fn resume(&self, sandbox: &Sandbox, record: &ContainerRecord, cache: &mut Cache) -> Result<Workload, Status> {
-        let opened = self.sealed_configs.open(record, &sandbox.record.metadata.namespace, &mut cache.service_envs);
-        let (mut config, service_env) = opened.ok_or_else(|| Status::data_loss("its config is damaged"))?;
-        if !cache.images.contains_key(&record.image_id) {
-            cache.images.insert(record.image_id.clone(), self.wasm_image(&record.image_id, cache.deadline).await);
+    async fn resume_backlog(self: Arc<Self>, backlog: Arc<Backlog>) {
+        while let Some((sandbox, recovered)) = backlog.next() {
+            let state = match self.resume(&sandbox, &recovered.record, &backlog).await {
+                Ok(workload) => Lifecycle::Running { workload: Arc::new(workload), started_at: recovered.started_at },
+                Err(status) => {
+                    let error = status.message();
+                    tracing::warn!(container = recovered.record.id, error, "failed to resume container");
+                    self.mark_lost(&recovered, None)
+                }
+            };
+            self.insert_recovered(&sandbox, recovered.record, state);
+            consume_budget().await;
         }
-        let image = cache.images[&record.image_id].clone()?;
+    }
+
+    async fn resume(&self, sandbox: &Sandbox, record: &ContainerRecord, backlog: &Backlog) -> Result<Workload, Status> {
+        let opened = self.sealed_configs.open(record, &sandbox.record.metadata.namespace, &backlog.service_envs);
+        let (mut config, service_env) = opened.ok_or_else(|| Status::data_loss("its config is damaged"))?;
+        let image = backlog.images[&record.image_id].clone()?;
 
         let deferred = deferred_files::take(&mut config, sandbox.uid(), false)?;
         let network = self.network_for(sandbox, false).await?;

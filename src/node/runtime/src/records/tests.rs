@@ -1,9 +1,11 @@
-use std::{collections::BTreeSet, process::Command};
+use std::{collections::BTreeSet, process::Command, sync::Arc};
 
 use cri::v1;
+use encryption::Keyring;
 use proptest::prelude::*;
 
 use super::*;
+use crate::sealed_configs::{SealedConfigs, ServiceEnvCache};
 
 fn sandbox(id: &str) -> SandboxRecord {
     SandboxRecord {
@@ -166,6 +168,19 @@ fn format_2_sample_is_recovered() {
     });
     let expected = RecoveredSandbox { sandbox: sandbox("s"), stopped: true, containers: containers.into() };
     assert_eq!(open(&from_sample("format-2")).1, [expected]);
+}
+
+#[test]
+fn sample_with_a_resized_http_container_is_resumable() {
+    let root = from_sample("format-2-resumable");
+    let keyring = Keyring::decode(&fs::read(root.path().join("key")).expect("the key")).expect("a keyring");
+    let configs = SealedConfigs::new(root.path(), keyring, Arc::new(component_base::OsEntropy));
+    let record = open(&root).1.remove(0).containers.remove(0).record;
+
+    let (config, services) = configs.open(&record, "default", &ServiceEnvCache::default()).expect("the config");
+    assert_eq!(config.args, ["--verbose"]);
+    assert_eq!(config.linux.and_then(|linux| linux.resources).map(|resources| resources.cpu_shares), Some(512));
+    assert_eq!(services.get("DB_PORT"), Some("tcp://10.43.0.7:5432"));
 }
 
 proptest! {
