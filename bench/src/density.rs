@@ -108,6 +108,7 @@ pub async fn measure_crashes(arguments: &Arguments, cluster: &Cluster, report: &
     tokio::try_join!(deploy(arguments, cluster), cluster.ready(APP, count))?;
 
     let mut baselines = Vec::new();
+    let mut outages = Vec::new();
     let mut recoveries = Vec::new();
     for round in 1..=arguments.rounds() {
         tokio::time::sleep(STABLE_UPTIME).await;
@@ -117,12 +118,16 @@ pub async fn measure_crashes(arguments: &Arguments, cluster: &Cluster, report: &
         baselines.push(started.elapsed().as_secs_f64());
 
         let killed = kill_runtime(cluster)?;
+        // Requests to all Pods take longer than the outage itself.
+        request_pods(cluster, pods.iter().step_by(100), arguments.port).await?;
+        outages.push(killed.elapsed().as_secs_f64());
         request_pods(cluster, &pods, arguments.port).await?;
         let seconds = killed.elapsed().as_secs_f64();
         progress(&format!("runtime-crash: round {round}: {seconds:.2} s"));
         recoveries.push(seconds);
     }
 
+    report.record_rounds(name("every 100th Pod has responded after"), "s", &outages);
     report.record_rounds(name("every Pod has responded after"), "s", &recoveries);
     report.record_rounds(name("the same requests without a crash"), "s", &baselines);
     Ok(())
@@ -157,7 +162,11 @@ async fn deploy(arguments: &Arguments, cluster: &Cluster) -> Result<Vec<SocketAd
 }
 
 /// Waits until every Pod has responded with its own name, and returns how many needed more than one request.
-async fn request_pods(cluster: &Cluster, pods: &[PodSummary], port: u16) -> Result<usize, BenchError> {
+async fn request_pods(
+    cluster: &Cluster,
+    pods: impl IntoIterator<Item = &PodSummary>,
+    port: u16,
+) -> Result<usize, BenchError> {
     let request = async |pod: &PodSummary| {
         let mut ip = pod.ip()?;
         let mut failures = 0;
