@@ -143,8 +143,10 @@ impl Progress {
             let database = keyspace.database();
             let first_entry = metrics.borrow_watched().purged.map_or(0, |purged| purged.index + 1);
             let live_bytes = |family: &str| if family == LOG { log::file_bytes(database, first_entry) } else { size };
+            // Concurrent writes miss the flush, so they count towards the next cleanup.
+            let written = database.written_bytes();
             let has_shrunk = database.shrink(live_bytes)?;
-            Ok::<_, StoreError>(has_shrunk.then(|| Rewrite { size, written: database.written_bytes() }))
+            Ok::<_, StoreError>(has_shrunk.then_some(Rewrite { size, written }))
         });
 
         let rewrite = rewritten.await.unwrap_or_else(|error| {
