@@ -2,7 +2,8 @@
 
 use std::{
     fs,
-    net::SocketAddr,
+    io::Write,
+    net::{SocketAddr, TcpStream},
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
@@ -21,6 +22,49 @@ fn reload_fails_no_request_in_the_kernel_datapath() {
 #[test]
 fn reload_fails_no_request_in_the_userspace_datapath() {
     reload_under_load(&["--datapath", "userspace"]);
+}
+
+#[test]
+fn invalid_configuration_is_not_reloaded() {
+    let Some(mut lab) = Lab::new(1) else { return };
+    let config = lab.dir().join("config.yaml");
+    fs::write(&config, "max-pods: 7").expect("write file");
+    lab.start(&["--config", &config.to_string_lossy()]);
+
+    fs::write(&config, "max-pods: many").expect("write file");
+    lab.signal_node(0, "-HUP");
+    let line = wait_for_log(&lab, "failed to reload");
+    assert!(line.contains("max-pods"), "{line}");
+    assert_eq!(lab.field("node/n1", ".status.capacity.pods"), "7");
+
+    fs::write(&config, "max-pods: 8").expect("write file");
+    lab.signal_node(0, "-HUP");
+    lab.poll(|| {
+        let output = lab.try_kubectl_with(&["get", "node/n1", "-o", "jsonpath={.status.capacity.pods}"], "");
+        if output.stdout == b"8" { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+#[test]
+fn shutdown_during_a_reload_stops_the_pods() {
+    let Some(mut lab) = Lab::up(1, &[]) else { return };
+    lab.import("probe-http.wasm", IMAGE);
+    lab.kubectl(&["run", "web", "--image", IMAGE, "--port=8080", "--expose"]);
+    lab.kubectl(&["create", "ingress", "web", "--rule=/*=web:8080"]);
+    let ingress = SocketAddr::from((lab.node(0).ipv4, 80));
+    lab.node(0).enter(|| http::get_until_ok(ingress, "/"));
+    let runtime = runtime_pid(&lab);
+
+    // The reload waits for this request.
+    let mut request = lab.node(0).enter(|| TcpStream::connect(ingress)).expect("connect");
+    request.write_all(b"GET /sleep/60000 HTTP/1.1\r\nHost: web\r\n\r\n").expect("send request");
+    lab.node(0).enter(|| http::get_until_ok(ingress, "/"));
+    lab.signal_node(0, "-HUP");
+    wait_for_log(&lab, "reloading");
+    lab.stop_node(0);
+
+    // Unlike its directory, this link does not resolve for a zombie.
+    assert!(fs::read_link(format!("/proc/{runtime}/exe")).is_err(), "{}", lab.last_logs());
 }
 
 fn reload_under_load(flags: &[&str]) {
@@ -81,7 +125,19 @@ fn reload_under_load(flags: &[&str]) {
 
 /// Returns when the previous runtime has exited.
 fn reload(lab: &Lab) {
-    let runtime = fs::read_to_string(lab.data(0).join("agent/runtime/runtime.pid")).expect("read PID file");
+    let runtime = runtime_pid(lab);
     lab.signal_node(0, "-HUP");
-    lab.poll(|| fs::read_to_string(format!("/proc/{}/stat", runtime.trim())).map_or(Ok(()), Err));
+    lab.poll(|| fs::read_to_string(format!("/proc/{runtime}/stat")).map_or(Ok(()), Err));
+}
+
+fn runtime_pid(lab: &Lab) -> String {
+    fs::read_to_string(lab.data(0).join("agent/runtime/runtime.pid")).expect("read PID file").trim().to_owned()
+}
+
+/// Returns the node's first log line that contains `text`.
+fn wait_for_log(lab: &Lab, text: &str) -> String {
+    lab.poll(|| {
+        let log = fs::read_to_string(lab.log_path(0)).expect("read log");
+        log.lines().find(|line| line.contains(text)).map(str::to_owned).ok_or(format!("no line contains {text:?}"))
+    })
 }

@@ -24,13 +24,9 @@ use crate::{
     CliError,
     context::{current_executable, print_hint},
     process::terminate,
-    up,
+    up::{self, PID_FILE, RUNTIME_PID_FILE},
 };
 
-/// Locked by `coracle up` while it runs.
-const PID_FILE: &str = "agent/agent.lock";
-/// Locked by the runtime, which outlives a `coracle up` that was killed.
-const RUNTIME_PID_FILE: &str = "agent/runtime/runtime.pid";
 const NODE_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason that the local cluster is unusable.

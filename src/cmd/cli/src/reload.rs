@@ -3,13 +3,16 @@
 
 use std::{
     fs::File,
+    io,
     os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
+    process::Stdio,
     time::Duration,
 };
 
 use net_utils::inherited;
 use rustix::io::{FdFlags, fcntl_getfd, fcntl_setfd};
 use tokio::{
+    process::Command,
     signal::unix::{Signal, SignalKind, signal},
     time::{sleep, timeout},
 };
@@ -24,6 +27,8 @@ const FDS_MAX: usize = 2000;
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time that a client that has just connected gets to send its request, before idle connections are closed.
 const FIRST_REQUEST_DELAY: Duration = Duration::from_millis(100);
+/// Allows for paging in a new binary from an SD card.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// New connections wait meanwhile. The ingress proxy takes up to 5 s to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -45,18 +50,45 @@ impl Requests {
 
         let hangups = signal(SignalKind::hangup())
             .map_err(|source| CliError::System { action: "install signal handlers", source })?;
-        Ok(Self { hangups, had_terminal: std::io::IsTerminal::is_terminal(&std::io::stderr()) && has_terminal() })
+        Ok(Self { hangups, had_terminal: io::IsTerminal::is_terminal(&io::stderr()) && has_terminal() })
     }
 
-    /// Waits for a request. The SIGHUP of a terminal that was closed becomes a shutdown instead.
+    /// Waits for a request that the installed binary and configuration can serve. The SIGHUP of a terminal that was closed
+    /// becomes a shutdown instead.
     pub async fn next(&mut self) {
-        self.hangups.recv().await;
-        if self.had_terminal && !has_terminal() {
-            // A process may always signal itself.
-            let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM);
-            std::future::pending().await
+        loop {
+            self.hangups.recv().await;
+            if self.had_terminal && !has_terminal() {
+                // A process may always signal itself.
+                let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM);
+                return std::future::pending().await;
+            }
+
+            match check_successor().await {
+                Ok(()) => return,
+                Err(error) => tracing::error!(%error, "failed to reload; keeping the running binary and configuration"),
+            }
         }
     }
+}
+
+/// Has the installed binary parse this process's options, because a failed start after the `exec` cannot be undone.
+async fn check_successor() -> Result<(), CliError> {
+    let mut command = Command::new(restart::installed_binary()?);
+    command.args(["config", "show"]).args(std::env::args_os().skip(1)).stdin(Stdio::null()).kill_on_drop(true);
+    let output = timeout(CHECK_TIMEOUT, command.output()).await.map_err(io::Error::from).flatten();
+    let output = output.map_err(|source| CliError::System { action: "run the installed binary", source })?;
+
+    // An empty file runs as a shell script, and succeeds without output.
+    if output.status.success() && !output.stdout.is_empty() {
+        return Ok(());
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let cause = match stderr.lines().next() {
+        Some(line) => line.trim_start_matches("error: ").to_owned(),
+        None => format!("the installed binary printed nothing ({})", output.status),
+    };
+    Err(CliError::System { action: "check the configuration", source: io::Error::other(cause) })
 }
 
 fn has_terminal() -> bool {

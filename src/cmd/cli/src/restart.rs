@@ -7,6 +7,7 @@
 use std::{
     ffi::OsStr,
     os::unix::{ffi::OsStrExt, process::CommandExt},
+    path::PathBuf,
     process::Command,
     time::Duration,
 };
@@ -37,16 +38,24 @@ pub fn now() -> CliError {
 
 /// Like [`now`], with this value of [`FDS_VARIABLE`].
 pub fn with_fds(fds: &str) -> CliError {
-    let executable = match current_executable() {
-        Ok(executable) => executable,
+    let path = match installed_binary() {
+        Ok(path) => path,
         Err(error) => return error,
     };
-    // The kernel adds this suffix once an upgrade has replaced the file.
-    let path = executable.as_os_str().as_bytes();
-    let path = OsStr::from_bytes(path.strip_suffix(b" (deleted)").unwrap_or(path));
 
     // SAFETY: this installs no handler. It keeps a SIGHUP from killing the process before it has installed its own.
     let _ = unsafe { signal(Signal::SIGHUP, SigHandler::SigIgn) };
     let source = Command::new(path).args(std::env::args_os().skip(1)).env(FDS_VARIABLE, fds).exec();
     CliError::System { action: "restart in place", source }
+}
+
+/// Returns the path from which this process was started, where an upgrade may have put another binary since.
+///
+/// # Errors
+/// Fails if `/proc` is not mounted.
+pub fn installed_binary() -> Result<PathBuf, CliError> {
+    let executable = current_executable()?;
+    let path = executable.as_os_str().as_bytes();
+    // The kernel adds this suffix once the file has been replaced.
+    Ok(OsStr::from_bytes(path.strip_suffix(b" (deleted)").unwrap_or(path)).into())
 }

@@ -12,6 +12,7 @@ use std::{
 
 use ::agent::{Agent, AgentError, Identity, LocalServer};
 use clap::Args;
+use fs_utils::pid_file::PidFile;
 use futures::FutureExt;
 use tokio::sync::{oneshot, watch};
 
@@ -23,7 +24,7 @@ use crate::{
     config::ConfigFile,
     context::print_line,
     network::{address_tracker::AddressTracker, host::Host},
-    node_name, reload, restart,
+    node_name, process, reload, restart,
     server::ServerOptions,
     shutdown::{self, Shutdown},
     systemd,
@@ -31,6 +32,10 @@ use crate::{
 
 /// The agent's subdirectory of the data directory.
 const AGENT_DIR: &str = "agent";
+/// Locked by `coracle up` while it runs.
+pub const PID_FILE: &str = "agent/agent.lock";
+/// Locked by the runtime, which outlives a `coracle up` that was killed.
+pub const RUNTIME_PID_FILE: &str = "agent/runtime/runtime.pid";
 /// The start of the line on stdout that reports a completed start-up.
 pub const READY_MESSAGE: &str = "Coracle is up";
 /// How long start-up waits for the kubelet to correct the status of existing Pods.
@@ -50,6 +55,24 @@ pub struct Up {
 impl Up {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let shutdown = shutdown::listen()?;
+        self.run_roles(shutdown.clone()).await?;
+        if shutdown.now_or_never().is_some() {
+            self.stop_detached_runtime().await?;
+        }
+        Ok(())
+    }
+
+    /// Stops the Pods if the shutdown has interrupted a reload, during which no agent owns the runtime.
+    async fn stop_detached_runtime(&self) -> Result<(), CliError> {
+        let dir = &self.server.data_dir;
+        if self.agent.container_runtime_endpoint.is_none() && !PidFile::is_locked(&dir.join(PID_FILE)) {
+            let terminated = process::terminate(&dir.join(RUNTIME_PID_FILE)).await;
+            terminated.map_err(|source| CliError::System { action: "stop the runtime", source })?;
+        }
+        Ok(())
+    }
+
+    async fn run_roles(&self, shutdown: Shutdown) -> Result<(), CliError> {
         let reloads = reload::Requests::listen()?;
         // Validate before anything is started.
         let (eviction, _) = self.agent.eviction.read()?;
@@ -74,7 +97,7 @@ impl Up {
         let (keep_server, server_released) = oneshot::channel::<()>();
         let stop_server = server_released.map(drop).boxed().shared();
 
-        let node = Node { up: &self, states, addresses, shutdown, progress };
+        let node = Node { up: self, states, addresses, shutdown, progress };
         let (server, node) = tokio::join!(
             server::run(config, self.server.merge_kubeconfig, state, stop_server),
             node.run(keep_server, reloads)
