@@ -2,7 +2,7 @@
 //!
 //! Kubernetes' own detection is set to an hour, so that no test passes because of it.
 
-use std::{io::ErrorKind, net::SocketAddr};
+use std::{io::ErrorKind, net::SocketAddr, thread, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -11,6 +11,8 @@ use crate::poll::TIMEOUT;
 
 const SLOW_MONITOR: &str = "--node-monitor-grace-period=1h";
 const REPLACED: &str = "coracle.dev/Replaced";
+/// Twice the time in which a failed node is detected.
+const OUTAGE: Duration = Duration::from_secs(7);
 
 #[test]
 fn traffic_avoids_a_dead_node_in_the_kernel_datapath() {
@@ -100,7 +102,7 @@ fn only_stateless_pods_of_a_dead_node_are_replaced() {
         if events.contains("Starting a replacement, because node n2 is unreachable") { Ok(()) } else { Err(events) }
     });
 
-    // The replacement stays, so a flapping link moves each Pod only once.
+    // The replacement stays.
     set_link(&lab, 1, true);
     wait_for_pods(&lab, 5, 5);
     assert_ne!(lab.get(&["pods", "-l", "app=web"])["items"][0]["spec"]["nodeName"], "n2");
@@ -116,7 +118,7 @@ fn node_that_reaches_the_api_refutes_its_peers() {
     lab.node(1).sh("nft 'table ip cut { chain in { type filter hook prerouting priority -400
         tcp dport { 10250, 8080 } drop; }; }'");
     lab.poll(|| {
-        lab.node(0).probe(Protocol::Tcp, pods[0].address(), std::time::Duration::from_millis(300));
+        lab.node(0).probe(Protocol::Tcp, pods[0].address(), Duration::from_millis(300));
         let report = lease("n1")["metadata"]["annotations"]["coracle.dev/unreachable-peers"].take();
         if report == "n2=lost" { Ok(()) } else { Err(report.to_string()) }
     });
@@ -144,6 +146,50 @@ fn losing_most_nodes_at_once_replaces_nothing() {
     let waited = lab.try_kubectl_with(&["wait", "--for=condition=Ready=Unknown", "node/n2", "--timeout=3s"], "");
     assert!(!waited.status.success());
     assert_eq!(items(&lab.get(&["pods"])), items(&before));
+}
+
+#[test]
+fn losing_the_control_plane_replaces_nothing() {
+    let Some(mut lab) = Lab::up(3, &[SLOW_MONITOR]) else { return };
+    lab.kubectl(&["cordon", "n1"]);
+    deploy(&lab, "Deployment", "web", |spec| spec["replicas"] = json!(2));
+    let service = expose(&lab, "web");
+    let before = wait_for_pods(&lab, 2, 2);
+    lab.kubectl(&["uncordon", "n1"]);
+    let reach_from_agents = |lab: &Lab| [1, 2].map(|node| lab.reach(lab.node(node), Protocol::Tcp, service));
+    reach_from_agents(&lab);
+
+    // The server first sees every agent fail, and then restarts with stale Leases.
+    set_link(&lab, 0, false);
+    thread::sleep(OUTAGE);
+    lab.power_off(0);
+    reach_from_agents(&lab);
+    set_link(&lab, 0, true);
+    lab.start_node(0);
+    lab.reach(lab.node(0), Protocol::Tcp, service);
+
+    let condition = format!("--for=condition={REPLACED}");
+    assert!(!lab.try_kubectl_with(&["wait", &condition, "pods", "--all", "--timeout=3s"], "").status.success());
+    assert_eq!(items(&lab.get(&["pods"])), items(&before));
+}
+
+#[test]
+fn flapping_link_replaces_a_pod_once() {
+    let Some(lab) = Lab::up(3, &[SLOW_MONITOR]) else { return };
+    lab.kubectl(&["cordon", "n1", "n3"]);
+    deploy(&lab, "Deployment", "web", |_| {});
+    wait_for_pods(&lab, 1, 1);
+    lab.kubectl(&["uncordon", "n1", "n3"]);
+    set_link(&lab, 1, false);
+    wait_for_pods(&lab, 2, 1);
+
+    for is_up in [true, false, true, false, true] {
+        set_link(&lab, 1, is_up);
+        thread::sleep(OUTAGE / 2);
+    }
+    wait_for_pods(&lab, 1, 1);
+    let created = lab.get(&["events", "--field-selector=reason=SuccessfulCreate"]);
+    assert_eq!(items(&created).len(), 2, "{created}");
 }
 
 /// Cuts or restores a node's link at the switch.
