@@ -163,6 +163,50 @@ test_tarball() {
     expect_pristine "the tarball"
 }
 
+test_supervision() {
+    follow "Installing the Debian package"
+    local url pid
+    url=$(example_url)
+    inside 'mkdir /run/systemd/system/coracle@up.service.d
+        printf "[Service]\nWatchdogSec=6\n" >/run/systemd/system/coracle@up.service.d/watchdog.conf
+        systemctl daemon-reload; systemctl restart coracle@up'
+    pid=$(main_pid)
+
+    inside 'echo "max-pods: many" >>/etc/coracle/config.yaml; ! systemctl reload coracle@up' || fail "an invalid file was reloaded"
+    inside 'sed -i /many/d /etc/coracle/config.yaml; systemctl reload coracle@up; sleep 12'
+    [ "$(main_pid)" = "$pid" ] || fail "the watchdog restarted a healthy unit"
+
+    inside "kill -STOP $pid"
+    eventually inside "[ ! -d /proc/$pid ] && systemctl is-active coracle@up"
+    expect_response "$url"
+
+    inside 'rm -r /run/systemd/system/coracle@up.service.d'
+    follow "Uninstalling"
+    expect_pristine "a restart by the watchdog"
+}
+
+# Powers the system off, so it is the last test.
+test_host_shutdown() {
+    install -D -t "$root/srv/manifests" tests/install/pre-stop.yaml
+    inside "apt-get install -y ./coracle_*_$arch.deb"
+    inside 'systemd-run --service-type=notify coracle server --config /dev/null --data-dir /srv/server \
+            --listen 127.0.0.1:6443 --manifests-dir /srv/manifests
+        KUBECONFIG=/srv/server/admin.kubeconfig coracle token create --role agent >/etc/coracle/token
+        printf "join: https://127.0.0.1:6443\ntoken-file: /etc/coracle/token\n" >>/etc/coracle/config.yaml
+        systemctl start coracle@agent
+        coracle image import hello-http.wasm --local --name hello:v1'
+    eventually test -e "$root/srv/hooks/started"
+
+    inside 'systemctl restart coracle@agent'
+    [ ! -e "$root/srv/hooks/stopped" ] || fail "restarting the agent stopped its Pod"
+
+    # systemd-nspawn turns this signal into an orderly shutdown.
+    kill "$nspawn"
+    wait "$nspawn"
+    unset init nspawn
+    [ -e "$root/srv/hooks/stopped" ] || fail "the host shut down without running the preStop hook"
+}
+
 # The sample was written by commit 327d379. It is put where that release's unit keeps its state without a configuration file.
 test_earlier_release() {
     local data=$root/var/lib/coracle/coracle-data
@@ -186,6 +230,8 @@ pristine=$(host_state)
 test_package
 test_tarball
 test_earlier_release
+test_supervision
+test_host_shutdown
 
 untested=$(documented_commands | cut -f 1 | grep -vxFf <(printf '%s\n' "${tested_sections[@]}") || true)
 [ -z "$untested" ] || fail "no test runs the commands under: $untested"
