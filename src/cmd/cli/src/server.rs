@@ -235,16 +235,19 @@ impl Server {
         print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
         systemd::ready();
         let failed = tokio::select! {
-            () = shutdown.clone() => None,
-            error = server.failed() => {
-                if error.is_disk_full() {
-                    return restart::after(server.stop(), shutdown).await;
-                }
-                Some(error.into())
-            }
-            () = addresses.changed() => return restart::after(server.stop(), shutdown).await,
-            () = reloads.next() => return reload::after(server.stop(), shutdown).await,
-        };
+                    () = shutdown.clone() => None,
+                    error = server.failed() => {
+                        if error.is_disk_full() {
+                            return restart::after(server.stop(), shutdown).await;
+                        }
+                        Some(error.into())
+                    }
+                    () = addresses.changed() => return restart::after(server.stop(), shutdown).await,
+                    () = reloads.next() => {
+        server.local_api().resign().await;
+        return reload::after(server.stop(), shutdown).await;
+        }
+                };
         systemd::stopping();
         server.stop().await;
         failed.map_or(Ok(()), Err)

@@ -356,7 +356,12 @@ impl Server {
 
     /// In-process access to the API, for the node that runs in this process.
     pub fn local_api(&self) -> LocalApi {
-        LocalApi { api: self.api.clone(), store: self.store.clone(), tasks: self.tasks.clone() }
+        LocalApi {
+            api: self.api.clone(),
+            store: self.store.clone(),
+            tasks: self.tasks.clone(),
+            virtual_ip: self.config.failover.virtual_ip,
+        }
     }
 
     /// The cluster's network configuration.
@@ -371,7 +376,7 @@ impl Server {
 
     /// Gives up leadership, stops every component and closes the store.
     pub async fn stop(self) {
-        self.store.resign().await;
+        self.local_api().resign().await;
         self.tasks.drain().await;
         self.api.flush_audit_log().await;
         self.store.close().await;

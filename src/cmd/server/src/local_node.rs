@@ -1,6 +1,6 @@
 //! The server's interface to the node that runs in its process, under `coracle up`.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use apiserver::ApiServer;
 use auth::UserInfo;
@@ -9,7 +9,7 @@ use cluster_pki::Pki;
 use component_base::{SharedClock, Tasks};
 use raft::RaftStore;
 
-use crate::{Network, NodeCredentials, ServerError, credentials, loopback_client, node_role};
+use crate::{Network, NodeCredentials, ServerError, credentials, failover::holder, loopback_client, node_role};
 
 /// The inputs that the node needs in order to start. They come from the server's disk, so they need no quorum.
 #[derive(Clone)]
@@ -40,6 +40,7 @@ pub struct LocalApi {
     pub(crate) api: ApiServer,
     pub(crate) store: RaftStore,
     pub(crate) tasks: Tasks,
+    pub(crate) virtual_ip: Option<IpAddr>,
 }
 
 impl LocalApi {
@@ -56,7 +57,7 @@ impl LocalApi {
 
     /// Transfers leadership, and with it the virtual IP, to another server. If none can take over, this server keeps both.
     pub async fn resign(&self) {
-        self.store.resign().await;
+        holder::resign(&self.store, self.virtual_ip).await;
     }
 
     /// Returns a source of clients for the node `name`. It yields them only while this is the cluster's only server.

@@ -18,6 +18,19 @@ use crate::{Config, Network, ServerError};
 
 /// Limits leadership transfers while no server can hold the IP.
 const RESIGN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
+/// How long a former leader keeps serving the IP, so that there is no gap before its successor announces it. This is within the
+/// lifetime of the last renewal, so it does not prolong a conflict.
+const OVERLAP: Duration = Duration::from_millis(500);
+
+/// Transfers the leadership if possible, and returns once the clients of the `virtual_ip` have moved too.
+pub async fn resign(store: &RaftStore, virtual_ip: Option<IpAddr>) {
+    let is_handover = virtual_ip.is_some() && store.leadership().borrow().is_some() && store.members().len() > 1;
+    store.resign().await;
+    if is_handover {
+        // Clients do not acknowledge an announcement.
+        sleep(OVERLAP).await;
+    }
+}
 
 /// Rejects a virtual IP that could also be allocated to a Pod or a Service.
 pub fn check_cidrs(config: &Config, network: &Network) -> Result<(), ServerError> {
@@ -79,7 +92,10 @@ impl Holder {
             };
             tokio::select! {
                 () = confirmed => {}
-                _ = leadership.changed() => return Ok(()),
+                _ = leadership.changed() => {
+                    stopping.run_until_cancelled(sleep(OVERLAP)).await;
+                    return Ok(());
+                }
                 () = stopping.cancelled() => return Ok(()),
             }
             self.call(VirtualIp::renew).await?;
