@@ -188,8 +188,9 @@ async fn failed_reuse_falls_back_to_new_instances() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn faulty_requests_under_load_affect_no_others() {
-    for guest in ["probe-http", "probe-http-p3"] {
-        let web = &Web::start(guest, 64, &[(labels::REQUEST_TIMEOUT_SECONDS, "3")]).await;
+    let check = async |guest| {
+        // `/leak` must reach the memory limit before the timeout, also on a host that starves the guests' threads.
+        let web = &Web::start(guest, 64, &[(labels::REQUEST_TIMEOUT_SECONDS, "20")]).await;
         let request = |index: usize| async move {
             match (index % 100, index / 100 % 4) {
                 (50, 0) => assert_eq!(web.status_of("/trap").await, Some(500)),
@@ -209,5 +210,6 @@ async fn faulty_requests_under_load_affect_no_others() {
         web.wait_until_empty().await;
         assert_eq!((web.failures("trap").await, web.failures("out_of_memory").await), (2, 2), "{guest}");
         assert_eq!(web.node.status(&web.id).await.expect("a status").state(), ContainerState::ContainerRunning);
-    }
+    };
+    tokio::join!(check("probe-http"), check("probe-http-p3"));
 }
