@@ -207,6 +207,23 @@ async fn request_waits_for_a_ready_endpoint_that_does_not_listen_yet() {
     assert_eq!(name(&tokio::join!(proxy.get("/"), listen_late).0), "late");
 }
 
+/// A backend that closes its listener resets the connections in its accept queue.
+#[tokio::test]
+async fn post_is_retried_if_an_http2_backend_closes_before_its_preface() {
+    let closing = Backend::raw(|mut socket| async move {
+        let _ = tokio::time::timeout(Duration::from_millis(100), socket.read_to_end(&mut Vec::new())).await;
+    });
+    let backends = [closing.await, Backend::echo("a").await];
+    let addresses = backends.each_ref().map(|backend| backend.address);
+    let proxy = Proxy::serving(Limits::default(), route_with_protocol("h2c"), &addresses).await;
+    let mut client = proxy.client().await;
+
+    for _ in &backends {
+        assert_eq!(name(&client.send(Request::post("/"), "body").await), "a");
+    }
+    assert!(backends[0].connections() > 0);
+}
+
 /// Each backend shuts down before its endpoint is removed. With HTTP/2, GOAWAY makes that safe for POST too.
 #[tokio::test]
 async fn rolling_update_fails_no_request() {

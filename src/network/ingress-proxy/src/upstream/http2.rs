@@ -12,6 +12,8 @@ use http::{Request, Response, Uri, Version, header, request::Parts};
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use ingress_config::BackendProtocol;
+use tokio::sync::oneshot;
+use tokio_util::io::InspectReader;
 
 use super::{
     Attempt, AttemptError,
@@ -42,6 +44,14 @@ pub struct Download {
 impl Connection {
     async fn open(attempt: &Attempt<'_>) -> Result<Arc<Self>, AttemptError> {
         let (stream, permits) = attempt.client.shared.dialer.dial(attempt, Alpn::Http2).await?;
+        let (on_first_byte, first_byte) = oneshot::channel();
+        let mut on_first_byte = Some(on_first_byte);
+        let stream = InspectReader::new(stream, move |bytes: &[u8]| {
+            if let Some(sender) = on_first_byte.take_if(|_| !bytes.is_empty()) {
+                let _ = sender.send(());
+            }
+        });
+
         let (sender, driver) = http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(STREAM_WINDOW_BYTES * MAX_STREAMS)
@@ -50,6 +60,9 @@ impl Connection {
             .await
             .map_err(|_| AttemptError::Unprocessed)?;
         tokio::spawn(driver);
+        // Until the server's preface arrives, the connection may be in the accept queue of a listener that is about to close. A
+        // request that was sent before that reset could not be retried.
+        first_byte.await.map_err(|_| AttemptError::Unprocessed)?;
 
         let connection = Arc::new(Self { sender, was_used: true.into(), is_retired: false.into(), _permits: permits });
         attempt.endpoint.put_http2(attempt.client.thread, connection.clone());
