@@ -254,7 +254,7 @@ impl ApiServer {
     }
 }
 
-/// Retries `attempt` while it fails because the store is unavailable.
+/// Retries `attempt` while it fails because the store is unavailable or was compacted meanwhile.
 async fn retry_while_unavailable<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, StoreError>>,
@@ -267,6 +267,8 @@ where
                 // immediately.
                 sleep(RETRY_DELAY).await;
             }
+            // The rotation of the encryption key compacts up to the current revision, possibly between two reads.
+            Err(StoreError::Compacted { .. }) => {}
             result => return result,
         }
     }
@@ -283,6 +285,7 @@ mod tests {
         let mut results = VecDeque::from([
             Err(StoreError::Unavailable("no leader".to_owned())),
             Err(StoreError::UnknownOutcome("leader changed".to_owned())),
+            Err(StoreError::Compacted { requested: 36, compacted: 42 }),
             Ok(7),
             Err(StoreError::Io("disk failure".to_owned())),
             Ok(8),
