@@ -18,13 +18,14 @@ cargo build --locked --release --target wasm32-wasip2 -p hello-http
 publish "$p2/hello_http.wasm" hello-http.wasm
 [ "${1:-}" != demo ] || exit 0
 
-cargo build --locked --release --target wasm32-wasip2 --workspace --exclude counter-cli
+cargo build --locked --release --target wasm32-wasip2 --workspace --exclude counter-cli --exclude probe-spin2
 for file in "$p2"/*.wasm; do
     name=${file##*/}
     publish "$file" "${name//_/-}"
 done
 
-cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe -p probe-http
+cargo build --locked --release --target wasm32-wasip1 -p counter-cli -p probe -p probe-http -p probe-spin2
+publish "$p1/probe_spin2.wasm" probe-spin2.wasm
 publish "$p1/probe_http.wasm" probe-http-p1.wasm
 publish "$p1/probe.wasm" probe-p1.wasm
 publish "$p1/counter-cli.wasm" counter-cli.wasm

@@ -5,7 +5,7 @@
 #   setup.sh rocksdb a prebuilt RocksDB for the dev profile, if conda-forge is available
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also nextest, containerd, runc, etcd, oras, Redis, Go, Chromium and Python's Kubernetes and gRPC clients
+#   setup.sh test    also nextest, containerd, runc, etcd, oras, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
 #   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime and nginx
 #   setup.sh verify  cargo-deny, lychee, actionlint, shellcheck and the examples' linters
 #   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
@@ -52,6 +52,8 @@ packages() {
         # The backends of the Wasm host capabilities.
         command -v valkey-server >/dev/null || command -v redis-server >/dev/null || missing+=(redis-server)
         command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
+        command -v mariadb-install-db >/dev/null || missing+=(mariadb-server-core mariadb-client-core)
+        command -v nats-server >/dev/null || [ -x /usr/sbin/nats-server ] || missing+=(nats-server)
         # The dashboard's browser test.
         command -v chromium >/dev/null || missing+=(chromium)
     elif [ "$1" = bench ]; then
@@ -69,6 +71,11 @@ packages() {
         command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
         command -v pgrep >/dev/null || missing+=(procps)
         command -v ip >/dev/null || missing+=(iproute2)
+    fi
+
+    if [ "$1" = test ] || [ "$1" = bench ]; then
+        command -v mosquitto_passwd >/dev/null || missing+=(mosquitto)
+        command -v mosquitto_pub >/dev/null || missing+=(mosquitto-clients)
     fi
 
     # The toolchain of the Python example.

@@ -34,6 +34,8 @@ const FORBIDDEN: &[(&[&str], &[&str])] = &[
     (&["kubelet", "agent", "server"], &["runtime", "runtime-wasm", "runtime-oci", "images"]),
     // The runtime has no credentials for the API.
     (&["runtime"], &["api-client", "kubelet"]),
+    // The current interfaces know nothing of old ABIs.
+    (&["wasm-capabilities"], &["wasm-compat"]),
     (&["runtime-oci"], &["runtime-wasm", "images"]),
     (&["server"], &["agent", "kubelet"]),
 ];
@@ -42,9 +44,9 @@ const FORBIDDEN: &[(&[&str], &[&str])] = &[
 const BELONGS_TO: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("rocksdb", &["storage", "raft"]),
-    ("wasmtime", &["runtime-wasm", "wasm-capabilities", "images"]),
-    ("wasmtime-wasi", &["runtime-wasm", "wasm-capabilities"]),
-    ("wasmtime-wasi-http", &["runtime-wasm"]),
+    ("wasmtime", &["runtime-wasm", "wasm-capabilities", "wasm-compat", "images"]),
+    ("wasmtime-wasi", &["runtime-wasm", "wasm-capabilities", "wasm-compat"]),
+    ("wasmtime-wasi-http", &["runtime-wasm", "wasm-compat"]),
     ("libcontainer", &["runtime-oci"]),
 ];
 

@@ -1,29 +1,21 @@
-//! Real Redis and PostgreSQL servers on loopback, from the packages that `scripts/setup.sh` installs.
+//! Real database servers on loopback, from the packages that `scripts/setup.sh` installs.
 
 use std::{
     fs,
-    io::{self, BufRead, BufReader},
-    net::TcpListener,
-    os::unix::{
-        fs::{PermissionsExt, chown},
-        process::CommandExt,
-    },
+    os::unix::{fs::chown, process::CommandExt},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
     sync::{Arc, Weak},
-    thread,
 };
 
 use parking_lot::Mutex;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
+
+use crate::server_process::{Process, system_command, write_server_certificate};
 
 /// The user and group that run PostgreSQL when the tests run as root.
 const NOBODY: u32 = 65534;
-
-/// Another process can take a free port before the server binds it.
-const START_ATTEMPTS: usize = 3;
 
 /// An empty Redis or Valkey server, stopped on drop.
 pub struct RedisServer {
@@ -139,56 +131,54 @@ fn postgres_command(program: &str, dir: &Path) -> Command {
     command
 }
 
-/// Writes `server.crt` and `server.key`, and returns the certificate of a new CA that signed them.
-fn write_server_certificate(dir: &Path) -> String {
-    let mut ca = CertificateParams::default();
-    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    ca.distinguished_name.push(DnType::CommonName, "test CA");
-    let ca_key = KeyPair::generate().expect("generate key");
-    let ca_pem = ca.self_signed(&ca_key).expect("sign CA").pem();
-
-    let key = KeyPair::generate().expect("generate key");
-    let server = CertificateParams::new(["127.0.0.1".to_owned()]).expect("valid name");
-    let certificate = server.signed_by(&key, &Issuer::new(ca, ca_key)).expect("sign certificate");
-    fs::write(dir.join("server.crt"), certificate.pem()).expect("write certificate");
-    fs::write(dir.join("server.key"), key.serialize_pem()).expect("write key");
-    fs::set_permissions(dir.join("server.key"), fs::Permissions::from_mode(0o600)).expect("chmod key");
-    ca_pem
+/// A MariaDB server with the user `app`, the password `secret` and the database `app`, stopped on drop. TLS is optional.
+pub struct MariaDbServer {
+    _process: Process,
+    _dir: TempDir,
+    /// The port on 127.0.0.1.
+    pub port: u16,
+    /// The CA of the server's certificate, which is valid for 127.0.0.1 only.
+    pub ca_pem: String,
 }
 
-/// A child process that receives `stop` on drop.
-struct Process {
-    child: Child,
-    stop: Signal,
-}
+impl MariaDbServer {
+    /// Starts a server and waits until it accepts connections.
+    ///
+    /// # Panics
+    /// Panics if the server is not installed or fails to start.
+    pub fn start() -> Self {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let ca_pem = write_server_certificate(dir.path());
+        let init =
+            "CREATE DATABASE IF NOT EXISTS app CHARSET utf8mb4;\nGRANT ALL ON *.* TO app@'%' IDENTIFIED BY 'secret';\n";
+        fs::write(dir.path().join("init.sql"), init).expect("write script");
 
-impl Process {
-    /// Runs a server on `N` free ports, and waits until it logs `ready`.
-    fn start<const N: usize>(ready: &str, stop: Signal, command: impl Fn([u16; N]) -> Command) -> (Self, [u16; N]) {
-        let mut log = Vec::new();
-        for _ in 0..START_ATTEMPTS {
-            let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("bind loopback"));
-            let ports = listeners.map(|listener| listener.local_addr().expect("local address").port());
+        let option = |name: &str, file: &str| format!("--{name}={}", dir.path().join(file).display());
+        let command = |program: &str| {
+            let mut command = system_command(program);
+            command.args(["--no-defaults", &option("datadir", "data"), &option("tmpdir", ""), "--skip-name-resolve"]);
+            command.args(["--innodb-log-file-size=4M", "--innodb-buffer-pool-size=16M", "--innodb-use-native-aio=0"]);
+            command
+        };
+        let output = command("mariadb-install-db").arg("--skip-test-db").output().expect("run mariadb-install-db");
+        assert!(output.status.success(), "mariadb-install-db failed: {output:?}");
 
-            let (reader, writer) = io::pipe().expect("create pipe");
-            let stdout = writer.try_clone().expect("clone pipe");
-            let child = command(ports).stdin(Stdio::null()).stdout(stdout).stderr(writer).spawn();
-            let process = Self { child: child.expect("start the server; run `scripts/setup.sh test`"), stop };
-
-            let mut lines = BufReader::new(reader).lines().map_while(Result::ok);
-            if lines.by_ref().inspect(|line| log.push(line.clone())).any(|line| line.contains(ready)) {
-                // A full pipe would block the server.
-                thread::spawn(move || lines.for_each(drop));
-                return (process, ports);
-            }
-        }
-        panic!("the server failed to start:\n{}", log.join("\n"));
+        let (process, [port]) = Process::start::<1>("ready for connections", Signal::KILL, |[port]| {
+            let mut command = command("mariadbd");
+            command.args(geteuid().is_root().then_some("--user=root"));
+            command.args(["--bind-address=127.0.0.1", &format!("--port={port}"), &option("socket", "socket")]);
+            command.args([
+                option("init-file", "init.sql"),
+                option("ssl-cert", "server.crt"),
+                option("ssl-key", "server.key"),
+            ]);
+            command
+        });
+        Self { _process: process, _dir: dir, port, ca_pem }
     }
-}
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = kill_process(Pid::from_child(&self.child), self.stop);
-        let _ = self.child.wait();
+    /// Returns the URL of the database, without TLS.
+    pub fn url(&self) -> String {
+        format!("mysql://app:secret@127.0.0.1:{}/app", self.port)
     }
 }

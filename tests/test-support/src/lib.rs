@@ -2,20 +2,26 @@
 //!
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
-//! - [`RedisServer`] and [`PostgresServer`] run real database servers.
+//! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`] and [`NatsServer`] run real servers.
+//! - [`RecordingServer`] serves fixed responses and records the requests.
 //! - [`enter_shared_mount_namespace`] gives a test binary shared mounts, as under systemd.
 //! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
 //! - [`network_policy`] generates NetworkPolicies and evaluates them with a reference model.
 
+mod brokers;
 mod databases;
 mod mount_namespace;
 pub mod network_policy;
+mod recording_server;
 mod registry;
+mod server_process;
 mod skip;
 mod slot;
 
-pub use databases::{PostgresServer, RedisServer};
+pub use brokers::{MqttBroker, NatsServer};
+pub use databases::{MariaDbServer, PostgresServer, RedisServer};
 pub use mount_namespace::enter_shared_mount_namespace;
+pub use recording_server::RecordingServer;
 pub use registry::FakeRegistry;
 pub use skip::{check_precondition, check_root};
 pub use slot::Slot;

@@ -9,12 +9,13 @@
 //! [`log`] writes the CRI log format, and [`namespaces`] interprets Linux namespace options. Exec, attach and
 //! port-forward are in the `cri-streaming` crate.
 //!
-//! [`extensions`], [`reason`], [`start_events`] and [`capacity`] add gRPC metadata and conditions to upstream's calls. Coracle's own calls
+//! [`extensions`], [`reason`], [`start_events`], [`health`] and [`capacity`] add gRPC metadata and conditions to upstream's calls. Coracle's own calls
 //! are in [`runtime_ipc`].
 
 pub mod capacity;
 pub mod client;
 pub mod extensions;
+pub mod health;
 pub mod labels;
 pub mod log;
 pub mod namespaces;

@@ -9,7 +9,7 @@ use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 /// Each value is an encoded [`StartEvent`].
 const KEY: &str = "coracle-start-event-bin";
 /// The API's limit for an Event's message.
-const MESSAGE_BYTES_MAX: usize = 1024;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// Adds `events` to a response's metadata.
 pub fn encode(events: &[StartEvent], metadata: &mut MetadataMap) {

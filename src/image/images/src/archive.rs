@@ -19,7 +19,7 @@ pub use self::{
     extract::{ExtractedArchive, ExtractedImage},
 };
 use crate::{
-    ImageError, ImageRecord, Store,
+    ImageError, ImageRecord, RemoteSources, Store,
     blobs::Digest,
     layout::{self, Format, ImagePlan, WASM_LAYER, detect_format},
     manifest::{Descriptor, INDEX_DEPTH_MAX, Manifest},
@@ -104,7 +104,9 @@ impl Store {
     async fn import_spin(&self, file: &Path, name: &str) -> Result<ImageRecord, ImageError> {
         let mut lease = self.lease();
         let (manifest, config) = run_blocking(|| {
-            let artifact = Artifact::from_path(file)?;
+            let registries = self.config.registries.clone();
+            let remote = RemoteSources { cache: None, blobs: Some(self.blobs.dir().to_owned()), registries };
+            let artifact = Artifact::with_sources(file, &remote)?;
             for layer in &artifact.layers {
                 lease.add(&layer.digest);
                 self.blobs.put(&layer.content)?;

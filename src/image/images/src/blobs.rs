@@ -112,6 +112,10 @@ impl Blobs {
         root.join("tmp")
     }
 
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Returns the path of a blob, whether or not it exists.
     pub fn path(&self, digest: &Digest) -> PathBuf {
         self.dir.join(digest.hex())

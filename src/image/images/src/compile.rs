@@ -16,13 +16,9 @@ use std::{
 };
 
 use tokio::process::Command;
-use wasmtime::{Config, Engine};
+use wasmtime::{Config, Engine, WasmBacktraceDetails};
 
-use crate::{
-    componentize::{componentize, is_handler_module},
-    inspect::read_sections,
-    layout::{Format, detect_format},
-};
+use crate::layout::{Format, detect_format};
 
 /// The address space per linear memory at which code needs no bounds checks.
 pub const MEMORY_RESERVATION_MAX: u64 = 4 << 30;
@@ -175,10 +171,8 @@ fn compile_file(input: &Path, output: &Path, memory_reservation: u64) -> Result<
     let program = fs::read(input).map_err(CompileError::io("read", input))?;
     let engine = Engine::new(&engine_config(memory_reservation)).map_err(CompileError::Engine)?;
     let invalid = |error: wasmtime::Error| CompileError::Invalid(format!("{error:#}"));
+    let program = wasm_compat::upgrade(&program).map_err(|error| CompileError::Invalid(error.to_string()))?;
     let code = match detect_format(&program) {
-        Some(Format::Module) if read_sections(&program).is_ok_and(|interface| is_handler_module(&interface)) => {
-            engine.precompile_component(&componentize(&program)?).map_err(invalid)?
-        }
         Some(Format::Module) => engine.precompile_module(&program).map_err(invalid)?,
         Some(Format::Component) => engine.precompile_component(&program).map_err(invalid)?,
         None => return Err(CompileError::Invalid("missing WebAssembly header".to_owned())),
@@ -207,6 +201,8 @@ pub fn engine_config(memory_reservation: u64) -> Config {
     config.wasm_threads(true).wasm_exceptions(true).wasm_component_model_async(true).parallel_compilation(true);
     // Backtraces use frame pointers. libgcc aborts if a thread unregisters unwind tables while the process exits.
     config.native_unwind_info(false);
+    // A guest's DWARF stays in the file, and is read only when it traps.
+    config.wasm_backtrace_details(WasmBacktraceDetails::Enable);
 
     if memory_reservation < MEMORY_RESERVATION_MAX {
         // A memory that never moves is checked against a constant, instead of a bound that each access must load.
@@ -215,11 +211,12 @@ pub fn engine_config(memory_reservation: u64) -> Config {
     config
 }
 
-/// Returns the cache key for compiled code. It covers the wasmtime version, its settings and the CPU features.
+/// Returns the cache key for compiled code. It covers the wasmtime version, its settings, the CPU features and the ABI adapters.
 pub(crate) fn engine_key(memory_reservation: u64) -> Result<String, CompileError> {
     let engine = Engine::new(&engine_config(memory_reservation)).map_err(CompileError::Engine)?;
     let mut hasher = DefaultHasher::new();
     engine.precompile_compatibility_hash().hash(&mut hasher);
+    wasm_compat::REVISION.hash(&mut hasher);
     Ok(format!("{:016x}", hasher.finish()))
 }
 

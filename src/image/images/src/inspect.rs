@@ -1,14 +1,20 @@
 //! Reads the imports and exports of a Wasm binary without compiling it.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use wasmparser::{ComponentTypeRef, Parser, Payload, TypeBounds};
 
-use crate::{
-    componentize::{component_interface, is_handler_module},
-    layout::{Format, detect_format},
-};
+use crate::layout::{Format, detect_format};
 
-const HTTP_EXPORTS: [&str; 3] = ["wasi:http/incoming-handler", "wasi:http/handler", "fermyon:spin/inbound-http"];
+const HTTP_EXPORTS: [&str; 3] = ["wasi:http/incoming-handler", "wasi:http/handler", wasm_compat::INBOUND_HTTP];
+const EVENT_EXPORTS: [&str; 5] = [
+    "handle-cron-event",
+    "handle-message",
+    "fermyon:spin/inbound-redis",
+    "spin:redis/inbound-redis",
+    "wasmcloud:messaging/handler",
+];
 const COMMAND_EXPORTS: [&str; 2] = ["wasi:cli/run", "_start"];
 
 /// The imports and exports of a Wasm binary, in the binary's order.
@@ -27,6 +33,8 @@ pub struct Interface {
 pub enum Kind {
     /// It handles HTTP requests.
     Http,
+    /// It handles messages or timer events.
+    Events,
     /// It runs to completion.
     Command,
 }
@@ -50,24 +58,38 @@ impl Interface {
         };
         if exports_any(&HTTP_EXPORTS) {
             Some(Kind::Http)
+        } else if exports_any(&EVENT_EXPORTS) {
+            Some(Kind::Events)
         } else {
             exports_any(&COMMAND_EXPORTS).then_some(Kind::Command)
         }
     }
 }
 
-/// Lists the imports and exports of `binary`. Function bodies are not validated. A core module that implements an HTTP
+/// Lists the imports and exports of `binary`. Function bodies are not validated. A core module that implements a
 /// handler is described as the component that it runs as.
 ///
 /// # Errors
 /// Fails if `binary` is not a well-formed module or component.
 pub fn inspect(binary: &[u8]) -> Result<Interface, InspectError> {
     let interface = read_sections(binary)?;
-    Ok(if is_handler_module(&interface) { component_interface(&interface) } else { interface })
+    Ok(componentized(&interface).unwrap_or(interface))
+}
+
+/// Returns the interface of the component that a handler module becomes, without the imports of the WASI adapter.
+fn componentized(module: &Interface) -> Option<Interface> {
+    let exports: BTreeSet<_> = module.exports.iter().filter_map(|name| wasm_compat::component_export(name)).collect();
+    if module.format != Format::Module || exports.is_empty() {
+        return None;
+    }
+
+    let imports = module.imports.iter().filter_map(|name| wasm_compat::component_import(name.split_once("::")?.0));
+    let owned = |names: BTreeSet<&str>| names.into_iter().map(str::to_owned).collect();
+    Some(Interface { format: Format::Component, imports: owned(imports.collect()), exports: owned(exports) })
 }
 
 /// Returns the interface as the binary declares it.
-pub(crate) fn read_sections(binary: &[u8]) -> Result<Interface, InspectError> {
+fn read_sections(binary: &[u8]) -> Result<Interface, InspectError> {
     let format = detect_format(binary).ok_or(InspectError::Header)?;
     let mut imports = Vec::new();
     let mut exports = Vec::new();

@@ -20,7 +20,7 @@ use crate::{
     inspect,
     layout::{Format, SPIN_APPLICATION, SPIN_BUNDLE, WASM_CONFIG, WASM_CONTENT, WASM_LAYER, detect_format},
     manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST},
-    spin::{self, AppDir, SpinError},
+    spin::{self, AppDir, RemoteSources, SpinError},
     store::PROGRAM_BYTES_MAX,
 };
 
@@ -109,11 +109,19 @@ impl Artifact {
     /// Packages a Wasm binary, a Spin manifest (`*.toml`), or a directory with a `spin.toml`. Nothing is built.
     ///
     /// # Errors
-    /// Fails if a file cannot be read, a binary is malformed, or the manifest is invalid.
+    /// Fails if a file cannot be read or downloaded, a binary is malformed, or the manifest is invalid.
     pub fn from_path(path: &Path) -> Result<Self, ImageError> {
+        Self::with_sources(path, &RemoteSources::of_user())
+    }
+
+    /// Like [`Self::from_path`], with other settings for downloads than the user's.
+    ///
+    /// # Errors
+    /// Fails like [`Self::from_path`].
+    pub fn with_sources(path: &Path, remote: &RemoteSources) -> Result<Self, ImageError> {
         match spin_manifest(path) {
             Some(manifest) => {
-                Self::from_spin(&manifest).map_err(|source| ImageError::Package { file: manifest, source })
+                Self::from_spin(&manifest, remote).map_err(|source| ImageError::Package { file: manifest, source })
             }
             None => Self::from_binary(path).map_err(|source| ImageError::Package { file: path.to_owned(), source }),
         }
@@ -124,18 +132,26 @@ impl Artifact {
         std::iter::once(&self.config).chain(&self.layers)
     }
 
+    /// Returns the binary that has `name` in `interfaces`.
+    pub fn binary(&self, name: &str) -> Option<&Blob> {
+        let Some(app) = &self.app else { return self.layers.first() };
+        let digest = app.component(name)?.source.location();
+        self.layers.iter().find(|layer| layer.digest.as_str() == digest)
+    }
+
     fn from_binary(path: &Path) -> Result<Self, PackageError> {
         if path.is_dir() {
             return Err(PackageError::NoManifest);
         }
-        let (layer, interface) = read_binary(path, WASM_LAYER)?;
+        let (layer, interface) =
+            binary_layer(read_bounded(path, PROGRAM_BYTES_MAX).map_err(PackageError::Io)?, WASM_LAYER)?;
         let (config, manifest) =
             wrap_binary(detect_format(&layer.content).unwrap_or(interface.format), layer.descriptor());
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         Ok(Self { manifest, config, layers: vec![layer], interfaces: BTreeMap::from([(name, interface)]), app: None })
     }
 
-    fn from_spin(manifest: &Path) -> Result<Self, PackageError> {
+    fn from_spin(manifest: &Path, remote: &RemoteSources) -> Result<Self, PackageError> {
         let parent = manifest.parent().filter(|parent| !parent.as_os_str().is_empty());
         let mut dir = AppDir::local(parent.unwrap_or(Path::new(".")));
         let mut app = dir.load(Path::new(manifest.file_name().unwrap_or_default()))?;
@@ -144,11 +160,12 @@ impl Artifact {
         let mut interfaces = BTreeMap::new();
         for component in &mut app.components {
             let failed = |source| PackageError::Component { component: component.id.clone(), source: Box::new(source) };
-            let (binary, interface) = read_binary(&dir.source(component)?, WASM_CONTENT).map_err(failed)?;
+            let (binary, interface) = binary_layer(dir.binary(component, remote)?, WASM_CONTENT).map_err(failed)?;
             let (files, bundle) = bundle(dir.files(component)?).map_err(failed)?;
 
             component.source = Source::Digest(binary.digest.to_string());
             component.files = files;
+            component.dependencies.clear();
             interfaces.insert(component.id.clone(), interface);
             for layer in std::iter::once(binary).chain(bundle) {
                 if !layers.iter().any(|known: &Blob| known.digest == layer.digest) {
@@ -203,8 +220,7 @@ fn manifest_blob(config: &Blob, layers: Vec<Descriptor>) -> Blob {
     Blob::new(OCI_MANIFEST, serde_json::to_vec(&manifest).expect("serialization is infallible"))
 }
 
-fn read_binary(path: &Path, media_type: &'static str) -> Result<(Blob, Interface), PackageError> {
-    let content = read_bounded(path, PROGRAM_BYTES_MAX).map_err(PackageError::Io)?;
+fn binary_layer(content: Vec<u8>, media_type: &'static str) -> Result<(Blob, Interface), PackageError> {
     if detect_format(&content).is_none() {
         return Err(PackageError::NotWasm);
     }

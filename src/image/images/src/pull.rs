@@ -20,12 +20,7 @@ use component_base::Backoff;
 use http::StatusCode;
 use image_reference::Reference;
 
-use self::{
-    client::Client,
-    download::Download,
-    failure::{RequestError, is_timeout},
-    source::is_interruption,
-};
+use self::{client::Client, download::Download, failure::is_timeout, source::is_interruption};
 use crate::{
     ImageError, ImageRecord, Store,
     blobs::Digest,
@@ -36,7 +31,11 @@ use crate::{
 };
 
 pub use progress::Phase;
-pub(crate) use progress::Progress;
+pub(crate) use {
+    failure::RequestError,
+    progress::Progress,
+    remote::{RemoteClient, read_limited, read_message},
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MANIFEST_BYTES_MAX: usize = 4 << 20;

@@ -78,6 +78,8 @@ pub struct Config {
     pub linux: bool,
     /// The free space that new images must leave.
     pub disk_budget: DiskBudget,
+    /// The settings for downloading the components that a Spin manifest names by URL or package.
+    pub registries: crate::Registries,
 }
 
 impl Config {
@@ -92,6 +94,7 @@ impl Config {
             idle_timeout: Duration::from_secs(30),
             linux,
             disk_budget: DiskBudget::default(),
+            registries: crate::Registries::default(),
         }
     }
 }

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AllowedHosts, AllowedHostsError, AppError, RouteTarget, Router, Template, TemplateError, trigger::HttpTrigger,
+    AllowedHosts, AllowedHostsError, AppError, Dependency, EventSource, EventTrigger, RouteTarget, Router, Template,
+    TemplateError, event_trigger::TRIGGERS_MAX, trigger::HttpTrigger,
 };
 
 /// Bounds the work of compiling and linking one application.
 pub(crate) const COMPONENTS_MAX: usize = 256;
+/// Bounds the work of composing one component.
+const DEPENDENCIES_MAX: usize = 64;
 
 /// A validated Spin application.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +25,10 @@ pub struct App {
     pub components: Vec<Component>,
     /// The HTTP routes.
     pub router: Router,
+    /// The executors of the routes, by pattern, that differ from their component's.
+    pub route_executors: BTreeMap<String, Executor>,
+    /// The triggers other than HTTP.
+    pub event_triggers: Vec<EventTrigger>,
 }
 
 /// The declaration of an application variable.
@@ -56,6 +63,10 @@ pub struct Component {
     pub key_value_stores: Vec<String>,
     /// The labels of the SQLite databases that the component may open.
     pub sqlite_databases: Vec<String>,
+    /// The LLMs that the component may use.
+    pub ai_models: Vec<String>,
+    /// The components that are still to be composed into this one, by the interface or package that they provide.
+    pub dependencies: BTreeMap<String, Dependency>,
     /// The calling convention for requests.
     pub executor: Executor,
     /// Build instructions. Only a manifest has them.
@@ -69,6 +80,33 @@ pub enum Source {
     Path(String),
     /// The digest of an image layer.
     Digest(String),
+    /// A download.
+    Url {
+        /// An HTTP or HTTPS URL.
+        url: String,
+        /// The digest that the content must have.
+        digest: String,
+    },
+    /// A package in a Wasm package registry.
+    Package {
+        /// The registry's host, unless it is the default one of the package's namespace.
+        registry: Option<String>,
+        /// `NAMESPACE:NAME`.
+        package: String,
+        /// A semver requirement.
+        version: String,
+    },
+}
+
+impl Source {
+    /// Returns the path, digest, URL or package name.
+    pub fn location(&self) -> &str {
+        let (Self::Path(location)
+        | Self::Digest(location)
+        | Self::Url { url: location, .. }
+        | Self::Package { package: location, .. }) = self;
+        location
+    }
 }
 
 /// An entry of a component's `files`.
@@ -144,6 +182,27 @@ impl App {
         self.components.iter().find(|component| component.id == id)
     }
 
+    /// Returns the JSON that `/.well-known/spin/info` serves.
+    pub fn info(&self) -> String {
+        serde_json::json!({ "name": self.name }).to_string()
+    }
+
+    /// Returns whether the application has an HTTP trigger.
+    pub fn serves_http(&self) -> bool {
+        self.router.triggers().next().is_some()
+    }
+
+    /// Returns the ID of the component that has the command trigger.
+    pub fn command(&self) -> Option<&str> {
+        let trigger = self.event_triggers.iter().find(|trigger| trigger.source == EventSource::Command {})?;
+        Some(&trigger.component)
+    }
+
+    /// Returns whether the command trigger is the only one, so that the application runs to completion.
+    pub fn is_command(&self) -> bool {
+        !self.serves_http() && self.event_triggers.len() == 1 && self.command().is_some()
+    }
+
     /// Validates the parts of an application and builds its router.
     pub(crate) fn assemble(
         name: String,
@@ -151,8 +210,9 @@ impl App {
         mut components: Vec<Component>,
         base: Option<String>,
         triggers: Vec<HttpTrigger<String>>,
+        event_triggers: Vec<EventTrigger>,
     ) -> Result<Self, AppError> {
-        if triggers.is_empty() {
+        if triggers.is_empty() && event_triggers.is_empty() {
             return Err(AppError::NoTriggers);
         }
         if components.len() > COMPONENTS_MAX {
@@ -171,20 +231,43 @@ impl App {
             }
         }
 
+        validate_event_triggers(&event_triggers, &ids)?;
+
         let mut by_id: BTreeMap<_, _> = components.iter_mut().map(|each| (each.id.clone(), each)).collect();
         let mut routes = Vec::new();
+        let mut executors = BTreeMap::new();
         for trigger in triggers {
             let route = trigger.route.pattern()?;
             let target = trigger.target()?;
             if let RouteTarget::Component(id) = &target {
                 let undefined = || trigger.invalid(format!("component {id:?} is not defined"));
-                by_id.get_mut(id).ok_or_else(undefined)?.executor = trigger.executor.clone().unwrap_or_default();
+                let executor = trigger.executor.clone().unwrap_or_default();
+                by_id.get_mut(id).ok_or_else(undefined)?.executor = executor.clone();
+                executors.extend(route.clone().map(|route| (route, (id.clone(), executor))));
             }
             routes.push((route, target));
         }
 
         let router = Router::new(base.as_deref().unwrap_or("/"), routes)?;
-        Ok(Self { name, variables, components, router })
+        executors.retain(|_, (id, executor)| by_id[id].executor != *executor);
+        let route_executors = executors.into_iter().map(|(route, (_, executor))| (route, executor)).collect();
+        Ok(Self { name, variables, components, router, route_executors, event_triggers })
+    }
+}
+
+fn validate_event_triggers(triggers: &[EventTrigger], components: &BTreeSet<&String>) -> Result<(), AppError> {
+    if triggers.len() > TRIGGERS_MAX {
+        return Err(AppError::TooManyTriggers);
+    }
+    if triggers.iter().filter(|trigger| trigger.source == EventSource::Command {}).count() > 1 {
+        return Err(AppError::invalid("trigger", "command", "an application can have only one"));
+    }
+
+    match triggers.iter().find(|trigger| !components.contains(&trigger.component)) {
+        Some(EventTrigger { component, source }) => {
+            Err(AppError::invalid("trigger", source.type_name(), format!("component {component:?} is not defined")))
+        }
+        None => Ok(()),
     }
 }
 
@@ -195,6 +278,8 @@ enum ComponentError {
     InvalidId,
     #[error("the ID is used twice")]
     DuplicateId,
+    #[error("it has more than {DEPENDENCIES_MAX} dependencies")]
+    TooManyDependencies,
     #[error("variable {name:?}: {source}")]
     VariableName { name: String, source: InvalidVariableName },
     #[error("variable {0:?} is not declared; add it to [variables]")]
@@ -214,6 +299,9 @@ impl Component {
         let is_id_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         if !(1..=255).contains(&self.id.len()) || !self.id.bytes().all(is_id_byte) {
             return Err(ComponentError::InvalidId);
+        }
+        if self.dependencies.len() > DEPENDENCIES_MAX {
+            return Err(ComponentError::TooManyDependencies);
         }
 
         let parse = |text: &str| {

@@ -14,11 +14,8 @@ pub enum AppError {
         /// The accepted values.
         supported: &'static str,
     },
-    /// The application has a trigger that is not HTTP.
-    #[error(
-        "trigger type {0:?} is not supported, only \"http\" is; remove the trigger, and run scheduled or one-off work \
-         as a WASI command in a CronJob or Job"
-    )]
+    /// The application has a trigger of an unknown type.
+    #[error("trigger type {0:?} is not supported; the types are http, command, cron, mqtt, nats and redis")]
     UnsupportedTrigger(String),
     /// The application has no trigger.
     #[error("the application has no trigger; add a [[trigger.http]] with a route and a component")]
@@ -29,24 +26,16 @@ pub enum AppError {
     /// The application exceeds the limit on components.
     #[error("the application has more than {} components; split it", crate::app::COMPONENTS_MAX)]
     TooManyComponents,
+    /// The application exceeds the limit on triggers other than HTTP.
+    #[error("there are more than {} triggers besides HTTP routes", crate::event_trigger::TRIGGERS_MAX)]
+    TooManyTriggers,
     /// The locked application requires features that this host lacks.
     #[error("the application requires host features that are not supported: {}", .0.join(", "))]
     HostRequirements(Vec<String>),
-    /// A component's source is a URL or a registry package.
+    /// A trigger has middleware that was not composed into its component.
     #[error(
-        "component {component:?} takes its source from {location}, which is not downloaded; set `source` to a local \
-         file, or publish the application with `spin registry push`, which includes it"
-    )]
-    RemoteSource {
-        /// The component ID.
-        component: String,
-        /// The URL or package.
-        location: String,
-    },
-    /// A component has dependencies or middleware that were not composed into it.
-    #[error(
-        "{subject} has dependencies that are not composed into it ({}); publish the application with \
-         `spin registry push --compose`, or compose them with `wac plug`", names.join(", ")
+        "{subject} has middleware that is not composed into it ({}); publish the application with \
+         `spin registry push --compose`, or compose it with `wac plug`", names.join(", ")
     )]
     Uncomposed {
         /// The component or trigger.
@@ -69,8 +58,8 @@ impl AppError {
         Self::Invalid { subject: format!("{kind} {name:?}"), problem: problem.to_string() }
     }
 
-    /// Fails if `names`, the dependencies of a component or trigger, is not empty.
-    pub(crate) fn reject_dependencies<'a>(
+    /// Fails if `names`, the middleware of a component or trigger, is not empty.
+    pub(crate) fn reject_middleware<'a>(
         kind: &str,
         name: &str,
         names: impl Iterator<Item = &'a String>,

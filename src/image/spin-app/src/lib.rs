@@ -1,4 +1,4 @@
-//! Spin applications: manifests, routes, variables and outbound rules.
+//! Spin applications: manifests, routes, triggers, variables, outbound rules and runtime configuration.
 //!
 //! ```text
 //!   spin.toml (versions 1, 2) ──► App::from_manifest ─┐
@@ -11,19 +11,27 @@
 
 mod allowed_hosts;
 mod app;
+mod cron;
+mod dependency;
 mod error;
+mod event_trigger;
 mod locked;
 mod manifest;
 mod retain;
 mod route_match;
 mod router;
+mod runtime_config;
 mod template;
 mod trigger;
 
 pub use allowed_hosts::{AllowedHosts, AllowedHostsError, service_chaining_target};
 pub use app::{App, Build, Component, Executor, FileMount, Source, Variable};
+pub use cron::{CronError, CronSchedule};
+pub use dependency::{Dependency, Permission, denied_import};
 pub use error::AppError;
+pub use event_trigger::{EventSource, EventTrigger, MqttSource, TRIGGERS_ANNOTATION};
 pub use retain::COMPONENTS_TO_RETAIN;
 pub use route_match::RouteMatch;
 pub use router::{RouteTarget, Router};
+pub use runtime_config::{KeyValueStore, LlmServer, RUNTIME_CONFIG_PATH, RuntimeConfig};
 pub use template::{Template, TemplateError};

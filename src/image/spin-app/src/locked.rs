@@ -10,8 +10,9 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 
 use crate::{
-    App, AppError, Component, Executor, FileMount, RouteTarget, Source, Variable,
-    trigger::{HttpSettings, HttpTrigger},
+    App, AppError, Component, Dependency, EventTrigger, Executor, FileMount, Permission, RouteTarget, Source, Variable,
+    event_trigger::Table,
+    trigger::{self, HttpTrigger},
 };
 
 /// Spin writes inline content without padding.
@@ -45,8 +46,8 @@ struct LockedApp {
 struct AppMetadata {
     name: String,
     /// Spin 1 has only this field, and later versions only fill it if there is one trigger type.
-    trigger: HttpSettings,
-    triggers: BTreeMap<String, HttpSettings>,
+    trigger: Table,
+    triggers: BTreeMap<String, Table>,
 }
 
 #[derive(Deserialize)]
@@ -54,7 +55,7 @@ struct LockedTrigger {
     #[serde(default)]
     id: String,
     trigger_type: String,
-    trigger_config: Value,
+    trigger_config: Table,
     #[serde(default)]
     trigger_dependencies: BTreeMap<String, IgnoredAny>,
 }
@@ -73,7 +74,7 @@ struct LockedComponent {
     #[serde(default)]
     config: BTreeMap<String, String>,
     #[serde(default)]
-    dependencies: BTreeMap<String, IgnoredAny>,
+    dependencies: BTreeMap<String, LockedDependency>,
     #[serde(default)]
     trigger_dependencies: BTreeMap<String, IgnoredAny>,
     #[serde(default)]
@@ -87,6 +88,20 @@ struct ComponentMetadata {
     allowed_http_hosts: Option<Vec<String>>,
     key_value_stores: Option<Vec<String>>,
     databases: Option<Vec<String>>,
+    ai_models: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+struct LockedDependency {
+    source: ContentRef,
+    export: Option<String>,
+    inherit: Option<Inherit>,
+}
+
+#[derive(Deserialize)]
+enum Inherit {
+    All,
+    Some(BTreeSet<Permission>),
 }
 
 #[derive(Deserialize)]
@@ -110,36 +125,63 @@ impl App {
     /// # Errors
     /// Fails if the JSON is malformed or the application needs a feature that is not supported.
     pub fn from_locked(json: &[u8]) -> Result<Self, AppError> {
-        let mut locked = LockedApp::parse(json)?;
-        let base = locked.metadata.triggers.remove("http").and_then(|http| http.base).or(locked.metadata.trigger.base);
-        let triggers = locked.triggers.into_iter().map(LockedTrigger::into_http).collect::<Result<_, _>>()?;
+        let locked = LockedApp::parse(json)?;
+        let AppMetadata { name, trigger: only_type, triggers: by_type } = locked.metadata;
+        let base = by_type.get("http").and_then(trigger::base).or_else(|| trigger::base(&only_type));
+
+        let mut routes = Vec::new();
+        let mut events = Vec::new();
+        for LockedTrigger { id, trigger_type: kind, trigger_config, trigger_dependencies } in locked.triggers {
+            AppError::reject_middleware("trigger", &id, trigger_dependencies.keys())?;
+            if kind == "http" {
+                let route = serde_json::from_value(trigger_config.into());
+                routes.push(route.map_err(|error| AppError::invalid("trigger", &id, error))?);
+            } else {
+                let is_only_type = only_type.get("type").is_some_and(|only| *only == *kind);
+                let settings = by_type.get(&kind).or(is_only_type.then_some(&only_type));
+                events.push(EventTrigger::parse(&kind, settings, trigger_config)?);
+            }
+        }
+
         let components = locked.components.into_iter().map(LockedComponent::into_model).collect::<Result<_, _>>()?;
-        Self::assemble(locked.metadata.name, locked.variables, components, base, triggers)
+        Self::assemble(name, locked.variables, components, base, routes, events)
     }
 
     /// Serializes the application in the locked format. Equal applications give equal bytes.
     ///
     /// # Errors
-    /// Fails if a source or file is still a path. The caller replaces those with digests first.
+    /// Fails if a source or file has no digest yet, or a dependency has not been composed.
     pub fn to_locked(&self) -> Result<Vec<u8>, AppError> {
         let trigger = |(index, (route, target)): (usize, (Option<&str>, &RouteTarget))| {
             let executor = match target {
-                RouteTarget::Component(id) => self.component(id).map(|component| component.executor.clone()),
+                RouteTarget::Component(id) => {
+                    let of_route = route.and_then(|route| self.route_executors.get(route));
+                    of_route.or_else(|| Some(&self.component(id)?.executor)).cloned()
+                }
                 RouteTarget::Static { .. } => None,
             };
             let config = HttpTrigger::new(route, target, executor);
             json!({ "id": format!("trigger-{index}"), "trigger_type": "http", "trigger_config": config })
         };
-        let triggers: Vec<Value> = self.router.triggers().enumerate().map(trigger).collect();
+        let mut triggers: Vec<Value> = self.router.triggers().enumerate().map(trigger).collect();
         let components = self.components.iter().map(lock_component).collect::<Result<Vec<_>, _>>()?;
 
         let base = self.router.base();
+        let mut settings = BTreeMap::from([("http", Table::from_iter([("base".to_owned(), base.into())]))]);
+        for trigger in &self.event_triggers {
+            let kind = trigger.source.type_name();
+            let config = trigger.lock(settings.entry(kind).or_default());
+            triggers.push(
+                json!({ "id": format!("trigger-{}", triggers.len()), "trigger_type": kind, "trigger_config": config }),
+            );
+        }
+
         let locked = json!({
             "spin_lock_version": 0,
             "metadata": {
                 "name": self.name,
                 "trigger": { "type": "http", "base": base },
-                "triggers": { "http": { "base": base } },
+                "triggers": settings,
             },
             "variables": self.variables,
             "triggers": triggers,
@@ -152,6 +194,9 @@ impl App {
 fn lock_component(component: &Component) -> Result<Value, AppError> {
     let unlocked = || AppError::invalid("component", &component.id, "a locked application cannot refer to local files");
     let Source::Digest(digest) = &component.source else { return Err(unlocked()) };
+    if !component.dependencies.is_empty() {
+        return Err(AppError::invalid("component", &component.id, "its dependencies have not been composed"));
+    }
     let file = |file: &FileMount| match file {
         FileMount::Blob { path, digest } => Ok(json!({ "path": path, "digest": digest })),
         FileMount::Inline { path, content } => Ok(json!({ "path": path, "inline": BASE64.encode(content) })),
@@ -159,7 +204,7 @@ fn lock_component(component: &Component) -> Result<Value, AppError> {
     };
     let files = component.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
 
-    Ok(json!({
+    let mut locked = json!({
         "id": component.id,
         "metadata": {
             "allowed_outbound_hosts": component.allowed_outbound_hosts,
@@ -170,12 +215,16 @@ fn lock_component(component: &Component) -> Result<Value, AppError> {
         "env": component.environment,
         "files": files,
         "config": component.variables,
-    }))
+    });
+    if !component.ai_models.is_empty() {
+        locked["metadata"]["ai_models"] = json!(component.ai_models);
+    }
+    Ok(locked)
 }
 
 impl Component {
-    /// Returns the component of a locked application that is one WASI command: it has a single component, and no
-    /// trigger other than `command`. Returns `None` for any other application.
+    /// Returns the component of a locked application that is one WASI command: it has a single component with no settings
+    /// besides files and environment variables, and no trigger other than `command`. Returns `None` for any other application.
     ///
     /// # Errors
     /// Fails like [`App::from_locked`].
@@ -184,7 +233,14 @@ impl Component {
         if locked.components.len() > 1 || locked.triggers.iter().any(|trigger| trigger.trigger_type != "command") {
             return Ok(None);
         }
-        locked.components.pop().map(LockedComponent::into_model).transpose()
+
+        let component = locked.components.pop().map(LockedComponent::into_model).transpose()?;
+        Ok(component.filter(|component| locked.triggers.is_empty() || !component.has_spin_settings()))
+    }
+
+    fn has_spin_settings(&self) -> bool {
+        let grants = [&self.allowed_outbound_hosts, &self.key_value_stores, &self.sqlite_databases, &self.ai_models];
+        !(grants.iter().all(|list| list.is_empty()) && self.variables.is_empty() && self.dependencies.is_empty())
     }
 }
 
@@ -210,16 +266,6 @@ impl LockedApp {
     }
 }
 
-impl LockedTrigger {
-    fn into_http(self) -> Result<HttpTrigger<String>, AppError> {
-        if self.trigger_type != "http" {
-            return Err(AppError::UnsupportedTrigger(self.trigger_type));
-        }
-        AppError::reject_dependencies("trigger", &self.id, self.trigger_dependencies.keys())?;
-        serde_json::from_value(self.trigger_config).map_err(|error| AppError::invalid("trigger", &self.id, error))
-    }
-}
-
 /// The reason why the content of a locked component is unusable.
 #[derive(Debug, thiserror::Error)]
 enum ContentError {
@@ -235,12 +281,22 @@ impl LockedComponent {
     fn into_model(self) -> Result<Component, AppError> {
         let Self { id, metadata, .. } = self;
         let invalid = |problem: ContentError| AppError::invalid("component", &id, problem);
-        let dependencies = self.dependencies.keys().chain(self.trigger_dependencies.keys());
-        AppError::reject_dependencies("component", &id, dependencies)?;
+        AppError::reject_middleware("component", &id, self.trigger_dependencies.keys())?;
 
         let no_digest = || invalid(ContentError::SourceWithoutDigest);
         let source = Source::Digest(self.source.digest.ok_or_else(no_digest)?);
         let files = self.files.into_iter().map(LockedFile::into_model).collect::<Result<_, _>>().map_err(invalid)?;
+
+        let mut dependencies = BTreeMap::new();
+        for (name, LockedDependency { source, export, inherit }) in self.dependencies {
+            let inherits = match inherit {
+                None => BTreeSet::new(),
+                Some(Inherit::All) => Permission::ALL.into(),
+                Some(Inherit::Some(permissions)) => permissions,
+            };
+            let source = Source::Digest(source.digest.ok_or_else(no_digest)?);
+            dependencies.insert(name, Dependency { source, export, inherits });
+        }
 
         // Only Spin 1 wrote `allowed_http_hosts`, and it did not restrict database connections.
         let is_spin_1 = metadata.allowed_http_hosts.is_some() && metadata.allowed_outbound_hosts.is_none();
@@ -258,6 +314,8 @@ impl LockedComponent {
             allowed_outbound_hosts,
             key_value_stores: metadata.key_value_stores.unwrap_or_default(),
             sqlite_databases: metadata.databases.unwrap_or_default(),
+            ai_models: metadata.ai_models.unwrap_or_default(),
+            dependencies,
             executor: Executor::Http,
             build: None,
         })
@@ -337,7 +395,7 @@ mod tests {
             ("/spin_lock_version", json!(2), "spin_lock_version must be 0 or 1"),
             ("/must_understand/0", json!("teleport"), "not supported: teleport"),
             ("/host_requirements/tracing", json!("required"), "not supported: tracing"),
-            ("/triggers/0/trigger_type", json!("redis"), "trigger type \"redis\" is not supported"),
+            ("/triggers/0/trigger_type", json!("sqs"), "trigger type \"sqs\" is not supported"),
             ("/components/0/id", json!("../web"), "an ID consists of"),
             ("/components/0/source", json!({ "source": "file:///a.wasm" }), "the source has no digest"),
             ("/components/0/files/0", json!({ "path": "a" }), "neither a digest nor inline content"),

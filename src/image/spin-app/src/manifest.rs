@@ -3,16 +3,21 @@
 //! Unknown component keys are rejected, as in Spin. Fields with a leading underscore describe the application or configure other
 //! tools, and do not affect how it runs.
 
+mod source;
+
 use std::collections::BTreeMap;
 
 use serde::{
     Deserialize,
     de::{DeserializeOwned, IgnoredAny},
 };
+use serde_json::Value;
 
+use self::source::{DependencyConfig, SourceConfig};
 use crate::{
-    App, AppError, Build, Component, Executor, FileMount, Source, Variable,
-    trigger::{HttpSettings, HttpTrigger},
+    App, AppError, Build, Component, EventTrigger, Executor, FileMount, Source, Variable,
+    event_trigger::Table,
+    trigger::{self, HttpTrigger},
 };
 
 type Ignored = Option<IgnoredAny>;
@@ -26,9 +31,17 @@ struct ManifestV2 {
     #[serde(default)]
     variables: BTreeMap<String, VariableConfig>,
     #[serde(default)]
-    trigger: BTreeMap<String, Vec<HttpTrigger<toml::Value>>>,
+    trigger: Triggers,
     #[serde(default)]
     component: BTreeMap<String, ComponentConfig>,
+}
+
+#[derive(Default, Deserialize)]
+struct Triggers {
+    #[serde(default)]
+    http: Vec<HttpTrigger<Value>>,
+    #[serde(flatten)]
+    others: BTreeMap<String, Vec<Table>>,
 }
 
 /// All other keys of `[application]` are descriptive.
@@ -36,13 +49,13 @@ struct ManifestV2 {
 struct Application {
     name: String,
     #[serde(default)]
-    trigger: BTreeMap<String, HttpSettings>,
+    trigger: BTreeMap<String, Table>,
 }
 
 #[derive(Deserialize)]
 struct ManifestV1 {
     name: String,
-    trigger: HttpSettings,
+    trigger: Table,
     #[serde(default)]
     variables: BTreeMap<String, VariableConfig>,
     #[serde(default)]
@@ -67,7 +80,7 @@ struct ComponentConfig {
     /// Version 1 only.
     id: Option<String>,
     /// Version 1 only.
-    trigger: Option<HttpTrigger<String>>,
+    trigger: Option<Table>,
     source: SourceConfig,
     #[serde(default, alias = "config")]
     variables: BTreeMap<String, String>,
@@ -86,12 +99,11 @@ struct ComponentConfig {
     sqlite_databases: Vec<String>,
     build: Option<BuildConfig>,
     #[serde(default)]
-    dependencies: BTreeMap<String, IgnoredAny>,
-    #[serde(rename = "dependencies_inherit_configuration")]
-    _inherit: Ignored,
-    /// The runtime reports the LLM interface as an unsupported import.
-    #[serde(rename = "ai_models")]
-    _ai_models: Ignored,
+    dependencies: BTreeMap<String, DependencyConfig>,
+    #[serde(default)]
+    dependencies_inherit_configuration: bool,
+    #[serde(default)]
+    ai_models: Vec<String>,
     #[serde(rename = "description")]
     _description: Ignored,
     #[serde(rename = "profile")]
@@ -100,14 +112,6 @@ struct ComponentConfig {
     _targets: Ignored,
     #[serde(rename = "tool")]
     _tool: Ignored,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "`source` is the path of a Wasm file")]
-enum SourceConfig {
-    Path(String),
-    Url { url: String },
-    Registry { package: String },
 }
 
 #[derive(Deserialize)]
@@ -139,36 +143,24 @@ impl App {
     /// # Errors
     /// Fails if the manifest is malformed or the application needs a feature that is not supported.
     pub fn from_manifest(text: &str) -> Result<Self, AppError> {
-        // Other trigger types have other keys, so the type is checked before the schema.
-        let document: toml::Table = parse(text)?;
-        let trigger = document.get("trigger").and_then(toml::Value::as_table);
-        let require_http = |kind: &str| match kind {
-            "http" => Ok(()),
-            other => Err(AppError::UnsupportedTrigger(other.to_owned())),
-        };
-
+        const FILE: &str = "the manifest";
+        let document: toml::Table = parse_toml(text, FILE)?;
         match document.get("spin_manifest_version").or_else(|| document.get("spin_version")) {
-            Some(toml::Value::Integer(2)) => {
-                trigger.into_iter().flat_map(|types| types.keys()).try_for_each(|kind| require_http(kind))?;
-                parse::<ManifestV2>(text)?.into_app()
-            }
-            Some(toml::Value::String(version)) if version == "1" => {
-                trigger.and_then(|trigger| trigger.get("type")?.as_str()).map_or(Ok(()), require_http)?;
-                parse::<ManifestV1>(text)?.into_app()
-            }
+            Some(toml::Value::Integer(2)) => parse_toml::<ManifestV2>(text, FILE)?.into_app(),
+            Some(toml::Value::String(version)) if version == "1" => parse_toml::<ManifestV1>(text, FILE)?.into_app(),
             _ => Err(AppError::Version { field: "spin_manifest_version", supported: "2 or \"1\"" }),
         }
     }
 }
 
 /// Deserializes TOML. Errors are one line, because they appear in events.
-fn parse<T: DeserializeOwned>(text: &str) -> Result<T, AppError> {
+pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str, file: &str) -> Result<T, AppError> {
     toml::from_str(text).map_err(|error| {
         let message = error.message().trim().replace('\n', "; ");
         AppError::Syntax(match error.span() {
             Some(span) => {
                 let line = 1 + text.bytes().take(span.start).filter(|byte| *byte == b'\n').count();
-                format!("line {line} of the manifest: {message}")
+                format!("line {line} of {file}: {message}")
             }
             None => message,
         })
@@ -177,54 +169,91 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, AppError> {
 
 impl ManifestV2 {
     fn into_app(mut self) -> Result<App, AppError> {
-        let mut triggers = Vec::new();
-        for (index, mut trigger) in self.trigger.into_values().flatten().enumerate() {
-            let id = match trigger.component.take() {
-                None => None,
-                Some(toml::Value::String(id)) => Some(id),
-                Some(inline) => {
-                    let config = inline.try_into::<ComponentConfig>();
-                    let config = config.map_err(|error| trigger.invalid(error.message()))?;
-                    let mut id = match trigger.id.as_str() {
-                        "" => format!("http-trigger{}-component", index + 1),
-                        name => format!("{name}-component"),
-                    };
-                    while self.component.contains_key(&id) {
-                        id += "-inline";
-                    }
-                    self.component.insert(id.clone(), config);
-                    Some(id)
-                }
-            };
-            triggers.push(trigger.with_component(id));
+        let Triggers { http, others } = std::mem::take(&mut self.trigger);
+        let mut routes = Vec::new();
+        for (index, mut trigger) in http.into_iter().enumerate() {
+            let id = trigger.component.take().map(|component| self.component_id(component, "http", index, &trigger.id));
+            let id = id.transpose().map_err(|error| trigger.invalid(error))?;
+            routes.push(trigger.with_component(id));
         }
 
+        let mut events = Vec::new();
+        for (kind, triggers) in others {
+            for (index, mut config) in triggers.into_iter().enumerate() {
+                if let Some(component) = config.remove("component") {
+                    let name = config.get("id").and_then(Value::as_str).unwrap_or_default();
+                    let id = self.component_id(component, &kind, index, name);
+                    config.insert(
+                        "component".to_owned(),
+                        id.map_err(|error| AppError::invalid("trigger", &kind, error))?.into(),
+                    );
+                }
+                events.push(EventTrigger::parse(&kind, self.application.trigger.get(&kind), config)?);
+            }
+        }
+
+        let sources = self.component.iter().map(|(id, config)| (id.clone(), config.source.clone().into())).collect();
         let mut components = Vec::new();
         for (id, config) in self.component {
             if config.id.is_some() || config.trigger.is_some() {
                 let problem = "`id` and `trigger` belong to manifest version 1; use [[trigger.http]]";
                 return Err(AppError::invalid("component", &id, problem));
             }
-            components.push(config.into_model(id, false)?);
+            components.push(config.into_model(id, false, &sources)?);
         }
 
-        let base = self.application.trigger.remove("http").and_then(|http| http.base);
-        App::assemble(self.application.name, convert_variables(self.variables)?, components, base, triggers)
+        let base = self.application.trigger.get("http").and_then(trigger::base);
+        App::assemble(self.application.name, convert_variables(self.variables)?, components, base, routes, events)
+    }
+
+    /// Returns the ID in a trigger's `component`. An inline definition is added to the components, under an ID derived from the trigger.
+    fn component_id(
+        &mut self,
+        component: Value,
+        kind: &str,
+        index: usize,
+        trigger_id: &str,
+    ) -> serde_json::Result<String> {
+        if let Value::String(id) = component {
+            return Ok(id);
+        }
+
+        let mut id = match trigger_id {
+            "" => format!("{kind}-trigger{}-component", index + 1),
+            name => format!("{name}-component"),
+        };
+        while self.component.contains_key(&id) {
+            id += "-inline";
+        }
+        self.component.insert(id.clone(), serde_json::from_value(component)?);
+        Ok(id)
     }
 }
 
 impl ManifestV1 {
     fn into_app(self) -> Result<App, AppError> {
+        let kind = self.trigger.get("type").and_then(Value::as_str).unwrap_or("http");
         let mut components = Vec::new();
-        let mut triggers = Vec::new();
+        let mut routes = Vec::new();
+        let mut events = Vec::new();
         for mut config in self.component {
-            let (Some(id), Some(trigger)) = (config.id.take(), config.trigger.take()) else {
+            let (Some(id), Some(mut trigger)) = (config.id.take(), config.trigger.take()) else {
                 return Err(AppError::Syntax("every [[component]] needs an `id` and a [component.trigger]".to_owned()));
             };
-            triggers.push(trigger.with_component(Some(id.clone())));
-            components.push(config.into_model(id, true)?);
+
+            trigger.insert("component".to_owned(), id.as_str().into());
+            if kind == "http" {
+                routes.push(
+                    serde_json::from_value(trigger.into()).map_err(|error| AppError::invalid("trigger", &id, error))?,
+                );
+            } else {
+                events.push(EventTrigger::parse(kind, Some(&self.trigger), trigger)?);
+            }
+            components.push(config.into_model(id, true, &BTreeMap::new())?);
         }
-        App::assemble(self.name, convert_variables(self.variables)?, components, self.trigger.base, triggers)
+
+        let base = trigger::base(&self.trigger);
+        App::assemble(self.name, convert_variables(self.variables)?, components, base, routes, events)
     }
 }
 
@@ -239,14 +268,13 @@ fn convert_variables(variables: BTreeMap<String, VariableConfig>) -> Result<BTre
 }
 
 impl ComponentConfig {
-    fn into_model(self, id: String, is_v1: bool) -> Result<Component, AppError> {
-        AppError::reject_dependencies("component", &id, self.dependencies.keys())?;
-        let source = match self.source {
-            SourceConfig::Path(path) => Source::Path(path),
-            SourceConfig::Url { url: location } | SourceConfig::Registry { package: location } => {
-                return Err(AppError::RemoteSource { component: id, location });
-            }
-        };
+    /// `sources` has the source of each of the application's components, which may be dependencies.
+    fn into_model(self, id: String, is_v1: bool, sources: &BTreeMap<String, Source>) -> Result<Component, AppError> {
+        let mut dependencies = BTreeMap::new();
+        for (name, config) in self.dependencies {
+            let dependency = config.into_model(&name, self.dependencies_inherit_configuration, sources)?;
+            dependencies.insert(name, dependency);
+        }
 
         let allow_databases = is_v1 && self.allowed_outbound_hosts.is_none();
         let mut allowed_outbound_hosts = self.allowed_outbound_hosts.unwrap_or_default();
@@ -262,7 +290,7 @@ impl ComponentConfig {
         });
         Ok(Component {
             id,
-            source,
+            source: self.source.into(),
             files: files.collect(),
             exclude_files: self.exclude_files,
             environment: self.environment,
@@ -270,6 +298,8 @@ impl ComponentConfig {
             allowed_outbound_hosts,
             key_value_stores: self.key_value_stores,
             sqlite_databases: self.sqlite_databases,
+            ai_models: self.ai_models,
+            dependencies,
             executor: Executor::Http,
             build,
         })

@@ -9,7 +9,7 @@ use crate::{App, AppError, Component, RouteTarget, Router, service_chaining_targ
 pub const COMPONENTS_TO_RETAIN: &str = "SPIN_COMPONENTS_TO_RETAIN";
 
 impl App {
-    /// Returns the application with only the components in `list`, a value of [`COMPONENTS_TO_RETAIN`], and their routes.
+    /// Returns the application with only the components in `list`, a value of [`COMPONENTS_TO_RETAIN`], and their triggers.
     /// As in Spin, static responses are dropped too.
     ///
     /// # Errors
@@ -29,12 +29,15 @@ impl App {
             .triggers()
             .filter(|(_, target)| matches!(target, RouteTarget::Component(id) if ids.contains(id.as_str())))
             .map(|(pattern, target)| (pattern.map(str::to_owned), target.clone()));
+        let event_triggers = self.event_triggers.iter().filter(|trigger| ids.contains(trigger.component.as_str()));
         let components = self.components.iter().filter(|component| ids.contains(component.id.as_str()));
         Ok(Self {
             name: self.name.clone(),
             variables: self.variables.clone(),
             components: components.cloned().collect(),
             router: Router::new(self.router.base(), triggers.collect())?,
+            route_executors: self.route_executors.clone(),
+            event_triggers: event_triggers.cloned().collect(),
         })
     }
 }

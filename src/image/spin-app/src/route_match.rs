@@ -27,6 +27,11 @@ impl RouteMatch {
         &self.route.target
     }
 
+    /// Returns the route's pattern as the manifest has it.
+    pub fn pattern(&self) -> &str {
+        &self.route.raw
+    }
+
     /// Returns the `spin-*` request headers, with lower-case names. They replace any that the client sent.
     pub fn headers(&self, full_url: &str, client_addr: SocketAddr) -> Vec<(String, String)> {
         let header = |(name, value): (String, String)| (format!("spin-{name}").replace('_', "-").to_lowercase(), value);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
-use crate::{AppError, Executor, RouteTarget};
+use crate::{AppError, Executor, RouteTarget, event_trigger::Table};
 
 /// An HTTP trigger. `C` is a component ID or, in a manifest, also an inline component.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,10 +39,9 @@ pub(crate) struct StaticResponse {
     body: Option<String>,
 }
 
-/// Settings for all HTTP triggers of an application.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct HttpSettings {
-    pub base: Option<String>,
+/// Returns the prefix of all routes from an application's settings for HTTP triggers.
+pub(crate) fn base(settings: &Table) -> Option<String> {
+    Some(settings.get("base")?.as_str()?.to_owned())
 }
 
 impl RouteConfig {
@@ -90,7 +89,7 @@ impl HttpTrigger<String> {
     }
 
     pub fn target(&self) -> Result<RouteTarget, AppError> {
-        AppError::reject_dependencies("route", self.route.label(), self.dependencies.keys())?;
+        AppError::reject_middleware("route", self.route.label(), self.dependencies.keys())?;
         match (&self.component, &self.static_response) {
             (Some(id), None) => Ok(RouteTarget::Component(id.clone())),
             (None, Some(response)) => response.target().map_err(|problem| self.invalid(problem)),

@@ -24,6 +24,7 @@ mod routing;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod tracer;
 mod upstream;
 
 use arc_swap::ArcSwap;
@@ -39,4 +40,5 @@ struct Shared {
     peers: node_peers::Peers,
     limits: Limits,
     metrics: metrics::ProxyMetrics,
+    tracer: Option<std::sync::Arc<telemetry::Tracer>>,
 }

@@ -1,6 +1,6 @@
 //! Reads the settings of a Wasm container's HTTP server and client from its ports and its Pod's annotations.
 
-use std::{collections::HashMap, num::NonZeroU32, str::FromStr, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, num::NonZeroU32, str::FromStr, time::Duration};
 
 use cri::{labels, v1};
 use runtime_wasm::HttpOptions;
@@ -9,6 +9,9 @@ use serde::Deserialize;
 /// The Pod annotation that keeps a Pod's outgoing requests on TCP if it is `false`.
 pub const LOCAL_CALLS: &str = "coracle.dev/local-calls";
 
+/// The variable that sets the port in SpinKube's shim.
+const SPIN_LISTEN_ADDRESS: &str = "SPIN_HTTP_LISTEN_ADDR";
+
 /// The port of an HTTP component whose container declares none, as in `wasmtime serve`.
 const PORT_DEFAULT: u16 = 8080;
 /// The same for a Spin application, as in SpinKube.
@@ -16,12 +19,15 @@ const SPIN_PORT_DEFAULT: u16 = 80;
 const CONCURRENT_REQUESTS_DEFAULT: NonZeroU32 = NonZeroU32::new(16).expect("not zero");
 const REQUEST_TIMEOUT_SECONDS_DEFAULT: u32 = 60;
 
-/// An invalid annotation.
+/// An invalid annotation or variable.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpOptionsError {
     /// A Pod annotation has a value of the wrong type.
     #[error("annotation {key}: {value:?} is not {expected}")]
     Value { key: &'static str, value: String, expected: &'static str },
+    /// A Spin application is to listen on one IP only, or the address is malformed.
+    #[error("{SPIN_LISTEN_ADDRESS}: {0:?} is not 0.0.0.0:PORT or [::]:PORT")]
+    ListenAddress(String),
     /// The kubelet's list of the container's ports is malformed.
     #[error("annotation {key}: {0}", key = labels::CONTAINER_PORTS)]
     Ports(#[source] serde_json::Error),
@@ -49,9 +55,10 @@ pub fn http_options(
     let count = |key| parse::<NonZeroU32>(annotations, key, "a positive integer");
     let seconds = parse(annotations, labels::REQUEST_TIMEOUT_SECONDS, "a number of seconds")?;
     let seconds = seconds.unwrap_or(REQUEST_TIMEOUT_SECONDS_DEFAULT);
+    let spin_port = if is_spin { spin_port(config)? } else { None };
 
     Ok(HttpOptions {
-        port: declared_port(config)?.unwrap_or(if is_spin { SPIN_PORT_DEFAULT } else { PORT_DEFAULT }),
+        port: spin_port.or(declared_port(config)?).unwrap_or(if is_spin { SPIN_PORT_DEFAULT } else { PORT_DEFAULT }),
         requests_per_instance: count(labels::REQUESTS_PER_INSTANCE)?.unwrap_or(NonZeroU32::MIN),
         concurrent_requests_per_instance: count(labels::CONCURRENT_REQUESTS_PER_INSTANCE)?
             .unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
@@ -68,6 +75,14 @@ fn parse<T: FromStr>(
     let parse =
         |value: &String| value.parse().map_err(|_| HttpOptionsError::Value { key, value: value.clone(), expected });
     annotations.get(key).map(parse).transpose()
+}
+
+fn spin_port(config: &v1::ContainerConfig) -> Result<Option<u16>, HttpOptionsError> {
+    let Some(variable) = config.envs.iter().rfind(|variable| variable.key == SPIN_LISTEN_ADDRESS) else {
+        return Ok(None);
+    };
+    let address = variable.value.parse().ok().filter(|it: &SocketAddr| it.ip().is_unspecified() && it.port() != 0);
+    address.map(|address| Some(address.port())).ok_or_else(|| HttpOptionsError::ListenAddress(variable.value.clone()))
 }
 
 /// Returns the container's port named `http`, or else its first TCP port.

@@ -42,7 +42,8 @@ pub use handover::take_over;
 pub use pods::{NetworkConfig, TeardownError, mount_dirs, stored_blocks, teardown};
 pub use runtime_oci::{CgroupError, ShimError, cgroup_in_use, check_cgroups, run_zygote as run_shim_zygote};
 pub use runtime_wasm::{
-    HostLimits, LoadError, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, check_exports, unsupported_imports,
+    HostLimits, LoadError, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, check_exports, check_types,
+    unsupported_imports,
 };
 pub use service::{Config, Error, Runtime};
 pub use state_dir::discard_pod_ips;

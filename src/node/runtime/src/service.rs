@@ -129,7 +129,9 @@ impl Runtime {
         let store = images::Config::new(config.root.join("images"), config.compiler, config.clock.clone());
         let idle_timeout = config.registry_idle_timeout.unwrap_or(store.idle_timeout);
         let memory_reservation = config.pool.slot_bytes;
-        let store = images::Config { idle_timeout, memory_reservation, disk_budget: config.disk_budget, ..store };
+        let registries = config.registries.clone();
+        let store =
+            images::Config { registries, idle_timeout, memory_reservation, disk_budget: config.disk_budget, ..store };
         let images = Arc::new(Store::open(store)?);
         let wasm = WasmRuntime::new(runtime_wasm::Config {
             clock: config.clock.clone(),

@@ -101,7 +101,9 @@ pub fn wasm_spec(
     };
     Ok(ContainerSpec {
         id: id.to_owned(),
+        name: config.metadata.map(|metadata| metadata.name).unwrap_or_default(),
         pod: PodInfo {
+            workload: workload_name(&metadata.name, &context.sandbox.labels).to_owned(),
             name: metadata.name,
             namespace: metadata.namespace,
             annotations: context.sandbox.annotations.clone(),
@@ -144,6 +146,22 @@ fn size_limits(limits: StorageLimits, dir: &Path, log_path: Option<&Path>) -> Ve
     let pod = limits.pod.map(|(volumes, bytes)| SizeLimit { bytes, dirs: own_dirs().chain([volumes]).collect() });
     let volumes = limits.volumes.into_iter().map(|(volume, bytes)| SizeLimit { bytes, dirs: vec![volume] });
     volumes.chain(container).chain(pod).collect()
+}
+
+/// Derives the name of a Pod's Deployment, StatefulSet or DaemonSet, because CRI has no owner references. Any other Pod is its own.
+fn workload_name<'a>(pod: &'a str, labels: &std::collections::HashMap<String, String>) -> &'a str {
+    const RANDOM_SUFFIX_BYTES: usize = 5;
+
+    let owner = if let Some(hash) = labels.get("pod-template-hash") {
+        // A long name is truncated before the suffix is added, so some or all of the hash may be missing.
+        pod.get(..pod.len().saturating_sub(RANDOM_SUFFIX_BYTES)).map(|prefix| {
+            let prefix = prefix.trim_end_matches('-');
+            prefix.rsplit_once('-').filter(|(_, last)| hash.starts_with(last)).map_or(prefix, |(name, _)| name)
+        })
+    } else {
+        pod.rsplit_once('-').filter(|_| labels.contains_key("controller-revision-hash")).map(|(name, _)| name)
+    };
+    owner.unwrap_or(pod)
 }
 
 /// Chooses the code to run. `selected` is the binary of the image that `argv[0]` names.

@@ -159,6 +159,19 @@ impl Workload {
         }
     }
 
+    /// Returns the health of a container that has message or cron triggers.
+    pub fn health(&self) -> Option<tokio::sync::watch::Receiver<cri::health::Health>> {
+        match self {
+            Self::Wasm(container) => container.health(),
+            Self::Linux(_) => None,
+        }
+    }
+
+    /// Returns whether the next runtime can continue the container, which it can if no instance outlives a request.
+    pub fn is_resumable(&self) -> bool {
+        matches!(self, Self::Wasm(container) if container.is_event_driven())
+    }
+
     /// Returns the listen address if the container is a Wasm HTTP component.
     pub fn http_address(&self) -> Option<SocketAddr> {
         match self {
@@ -259,6 +272,11 @@ pub fn wasm_status(error: RuntimeError) -> Status {
         RuntimeError::Mount(_)
         | RuntimeError::Capability(_)
         | RuntimeError::SpinComponent { .. }
+        | RuntimeError::SpinRuntimeConfig(_)
+        | RuntimeError::Setting { .. }
+        | RuntimeError::TriggerList(_)
+        | RuntimeError::Trigger { .. }
+        | RuntimeError::NoTrigger
         | RuntimeError::SpinSelection(_) => Status::invalid_argument(message),
         RuntimeError::NoSlot { .. } => Status::resource_exhausted(message),
         RuntimeError::Engine(_) | RuntimeError::Thread(_) | RuntimeError::Log { .. } => Status::internal(message),

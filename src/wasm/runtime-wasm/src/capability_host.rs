@@ -3,6 +3,7 @@
 use std::{io, os::fd::OwnedFd, path::Path, sync::Arc};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use cri::log::Stream;
 use disk_quota::DiskQuota;
 use spin_app::AllowedHosts;
@@ -32,6 +33,10 @@ impl CapabilityHost {
 impl Host for CapabilityHost {
     async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         self.container.network.connect(host, port).await
+    }
+
+    async fn fetch(&self, request: http::Request<Bytes>, limit: usize) -> io::Result<http::Response<Bytes>> {
+        self.container.network.fetch(request, limit).await
     }
 
     fn allows_outbound(&self, scheme: &str, host: &str, port: u16) -> bool {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use telemetry::{Scope, SpanKind};
 use tokio::sync::OwnedSemaphorePermit;
 use wasmtime_wasi::I32Exit;
 
@@ -12,6 +13,7 @@ use crate::{
     error::RuntimeError,
     exit::{self, ExitStatus},
     fairness::Permit,
+    guest::Guests,
     instance::{ConfigureWasi, InstanceOptions, InstanceState, ModuleState},
     loader::{CommandPre, LinkedProgram},
     memory::{GrowError, Limiter, Policy},
@@ -19,15 +21,29 @@ use crate::{
 };
 
 /// Runs the entrypoint once, when the container starts. Its unit of failure is the container, as for a process.
-pub(crate) struct CommandTrigger;
+pub(crate) struct CommandTrigger {
+    /// An index into the container's programs.
+    program: usize,
+    environment: Arc<Environment>,
+}
 
 impl Trigger for CommandTrigger {
     fn configure(context: &TriggerContext<'_>) -> Result<Option<Self>, RuntimeError> {
-        Ok(context.guests.is_command().then_some(Self))
+        let (program, guest) = match context.guests {
+            Guests::Program(guest) if context.guests.is_command() => (0, guest),
+            Guests::Program(_) => return Ok(None),
+            Guests::Spin { app, components, .. } => {
+                let index = app.components.iter().position(|component| Some(component.id.as_str()) == app.command());
+                let Some(index) = index else { return Ok(None) };
+                (index, &components[index])
+            }
+        };
+        guest.program.command()?;
+        Ok(Some(Self { program, environment: guest.environment.clone() }))
     }
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
-        let run = container.command(&container.programs[0], container.environment.clone(), None)?;
+        let run = container.command(&container.programs[self.program], self.environment.clone(), None)?;
         Ok(Task { executor: container.resources().runtime.command_executor.clone(), run: run.boxed() })
     }
 }
@@ -44,19 +60,29 @@ impl Container {
         // The future must not hold `program`, whose reference count divides its code among containers.
         let pre = program.command()?;
         let initial_memory_bytes = program.initial_memory_bytes;
-        let slot = self.acquire_command_slot()?;
+        let slot = self.acquire_command_slot(program.slots)?;
         let kill = self.kill.clone();
         let kill_code = self.kill_code.clone();
         let is_logged = configure_wasi.is_none();
+        // Other commands may be servers, whose requests must not all join one trace.
+        let is_traced = program.imports.iter().any(|import| import.starts_with("wasi:otel/"));
 
         Ok(async move {
             let _slot = slot;
             let guest = async {
                 let account = environment.container.memory.open_account(Policy::Command);
-                let slot_bytes = environment.container.runtime.pool.slot_bytes;
+                let limit = environment.container.instance_limit;
                 let limiter =
-                    Limiter::admit(account, initial_memory_bytes, slot_bytes).await.map_err(GrowError::into_trap)?;
-                run(&pre, &environment, InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) }).await
+                    Limiter::admit(account, initial_memory_bytes, limit).await.map_err(GrowError::into_trap)?;
+                let options = InstanceOptions { configure_wasi, ..InstanceOptions::new(limiter) };
+
+                let container = &environment.container;
+                let (span, scope) =
+                    is_traced.then(|| container.start_span(None, SpanKind::Internal, "run")).flatten().unzip();
+                let code = Scope::run(scope, run(&pre, &environment, options)).await;
+                drop(span);
+                container.flush_telemetry().await;
+                code
             };
 
             match kill.run_until_cancelled(guest).await {
@@ -72,10 +98,10 @@ impl Container {
         })
     }
 
-    fn acquire_command_slot(&self) -> Result<(OwnedSemaphorePermit, Permit), RuntimeError> {
+    fn acquire_command_slot(&self, count: u32) -> Result<(OwnedSemaphorePermit, Permit), RuntimeError> {
         let runtime = &self.resources().runtime;
-        let permit = runtime.command_slots.clone().try_acquire_owned().ok();
-        permit.zip(runtime.slots.try_withdraw()).ok_or(RuntimeError::NoSlot { slots: runtime.pool.slots })
+        let permit = runtime.command_slots.clone().try_acquire_many_owned(count).ok();
+        permit.zip(runtime.slots.try_withdraw(count)).ok_or(RuntimeError::NoSlot { slots: runtime.pool.slots })
     }
 }
 

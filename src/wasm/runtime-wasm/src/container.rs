@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use cri::start_events::StartEvent;
+use cri::{health::Health, start_events::StartEvent};
 use cri_streaming::Streams;
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -15,8 +15,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    command::CommandTrigger,
     environment::{ContainerResources, Environment},
     error::RuntimeError,
+    events::EventTriggers,
     exec::ExecState,
     exit::{self, Exit, ExitStatus},
     filesystem::TerminationLog,
@@ -95,7 +97,8 @@ impl Container {
         let Task { executor, run } = self.triggers.start(self)?;
         executor.spawn(self.publish_exit(run));
         *started = true;
-        Ok(self.triggers.start_events().chain(self.unsupported_imports_event()).collect())
+        let warnings = std::mem::take(&mut *self.resources().start_warnings.lock());
+        Ok(self.triggers.start_events().chain(self.unsupported_imports_event()).chain(warnings).collect())
     }
 
     fn unsupported_imports_event(&self) -> Option<StartEvent> {
@@ -158,6 +161,16 @@ impl Container {
     /// Returns a channel that holds the exit once there is one.
     pub fn exited(&self) -> watch::Receiver<Option<Exit>> {
         self.exit.subscribe()
+    }
+
+    /// Returns the state of the message and cron triggers, if there are any.
+    pub fn health(&self) -> Option<watch::Receiver<Health>> {
+        self.triggers.get::<EventTriggers>().map(|triggers| triggers.health())
+    }
+
+    /// Returns whether the container runs no command, and so has no state between requests.
+    pub fn is_event_driven(&self) -> bool {
+        self.triggers.get::<CommandTrigger>().is_none()
     }
 
     /// Returns the current resource usage.

@@ -2,9 +2,14 @@
 
 use std::{path::Path, sync::Arc};
 
-use cri::log::{CriLog, Stream};
+use cri::{
+    log::{CriLog, Stream},
+    start_events::StartEvent,
+};
+use parking_lot::Mutex;
 use runtime_ipc::service_env::ServiceEnv;
-use spin_app::AllowedHosts;
+use spin_app::{AllowedHosts, RUNTIME_CONFIG_PATH};
+use telemetry::Tracer;
 use wasm_capabilities::{Capabilities, ContainerContext, SpinContext, Volume};
 
 use crate::{
@@ -14,11 +19,13 @@ use crate::{
     fairness::{PodAccount, PodDescriptors},
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
     loader::LinkedProgram,
-    memory::MemoryBudget,
+    memory::{InstanceLimit, MemoryBudget},
     network::{NetworkSpec, PodNetwork},
     runtime::RuntimeState,
     spec::ContainerSpec,
+    spin_config,
     stdio::Console,
+    tracer::{self, PodTransport},
 };
 
 /// Sets Spin variables. A component sees only the variables that its manifest grants it, so these are not passed on.
@@ -33,6 +40,10 @@ pub(crate) struct ContainerResources {
     pub network: Arc<PodNetwork>,
     pub memory: Arc<MemoryBudget>,
     pub cpu: CpuMeter,
+    pub instance_limit: InstanceLimit,
+    pub tracer: Option<Arc<Tracer>>,
+    /// Taken when the container starts.
+    pub start_warnings: Mutex<Vec<StartEvent>>,
 }
 
 impl ContainerResources {
@@ -63,7 +74,37 @@ impl ContainerResources {
         });
 
         let console = Arc::new(Console::new(log.clone(), spec.stdin, spec.stdin_once));
-        Ok(Self { runtime, pod, log, console, network, memory, cpu })
+        let instance_limit = spin_config::instance_limit(spec, runtime.pool.slot_bytes)?;
+        let mut resources = Self {
+            runtime,
+            pod,
+            log,
+            console,
+            network,
+            memory,
+            cpu,
+            instance_limit,
+            tracer: None,
+            start_warnings: Mutex::default(),
+        };
+
+        match tracer::config(spec) {
+            Ok(None) => {}
+            Ok(Some(config)) => {
+                let transport = PodTransport { network: resources.network.clone(), log: resources.log.clone() };
+                let executor = resources.runtime.http_executor.clone();
+                let crate::Config { clock, entropy, .. } = resources.runtime.config.clone();
+                resources.tracer = Some(Tracer::new(config, transport, executor, clock, entropy));
+            }
+            // The variables may be meant for the guest's own exporter.
+            Err(error) => resources.warn_at_start("TracingDisabled", error.to_string()),
+        }
+        Ok(resources)
+    }
+
+    /// Adds a Warning to the Events of the container's start.
+    pub fn warn_at_start(&self, reason: &str, message: String) {
+        self.start_warnings.lock().push(StartEvent { is_warning: true, reason: reason.to_owned(), message });
     }
 
     pub fn descriptors(&self) -> PodDescriptors {
@@ -155,29 +196,33 @@ impl Environment {
     pub fn for_spin_component(
         &self,
         spec: &ContainerSpec,
-        app: &spin_app::App,
+        app: &SpinContext,
         component: &spin_app::Component,
         program: &LinkedProgram,
         files: Option<&Path>,
         dir: &Path,
     ) -> Result<Self, SpinComponentError> {
         let container = self.container.clone();
+        // The runtime configuration has the credentials of every component's backends.
+        let mounts: Vec<_> =
+            spec.mounts.iter().filter(|mount| mount.container != RUNTIME_CONFIG_PATH).cloned().collect();
         let filesystem = Arc::new(Filesystem::new(FilesystemSpec {
             dir,
             quota: self.filesystem.quota(),
             image_files: files,
             read_only_root: true,
-            mounts: &spec.mounts,
+            mounts: &mounts,
             deferred: &spec.deferred,
             working_dir: "",
             eager: program.uses_files(),
         })?);
 
         let spin = SpinContext {
-            app_variables: app.variables.iter().map(|(name, it)| (name.clone(), it.default.clone())).collect(),
             variables: component.variables.clone(),
             key_value_stores: component.key_value_stores.clone(),
             sqlite_databases: component.sqlite_databases.clone(),
+            ai_models: component.ai_models.clone(),
+            ..app.clone()
         };
         let host =
             |allowed_hosts| Arc::new(CapabilityHost::new(container.clone(), self.filesystem.clone(), allowed_hosts));
@@ -208,7 +253,7 @@ impl Environment {
 }
 
 /// Calls `configure` with the capabilities' view of `spec`.
-fn with_context<T>(
+pub(crate) fn with_context<T>(
     container: &ContainerResources,
     spec: &ContainerSpec,
     spin: Option<&SpinContext>,

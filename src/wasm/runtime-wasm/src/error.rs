@@ -33,6 +33,36 @@ pub enum RuntimeError {
     /// The selection of a Spin application's components is invalid.
     #[error("failed to apply SPIN_COMPONENTS_TO_RETAIN: {0}")]
     SpinSelection(spin_app::AppError),
+    /// A Spin application's runtime configuration is unreadable or invalid.
+    #[error("invalid {path}: {0}", path = spin_app::RUNTIME_CONFIG_PATH)]
+    SpinRuntimeConfig(Box<dyn std::error::Error + Send + Sync>),
+    /// An annotation or environment variable has an invalid value.
+    #[error("{name}: {value:?} is not {expected}")]
+    Setting {
+        /// The annotation or variable.
+        name: &'static str,
+        /// Its value.
+        value: String,
+        /// The valid values, as a noun phrase.
+        expected: &'static str,
+    },
+    /// The Pod's list of triggers is malformed.
+    #[error(transparent)]
+    TriggerList(spin_app::AppError),
+    /// A message or cron trigger cannot run.
+    #[error("{kind} trigger: {source}")]
+    Trigger {
+        /// The trigger's type.
+        kind: &'static str,
+        /// The cause.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// Nothing would ever call the guest.
+    #[error(
+        "the component has no trigger; add one for its handler to the Pod annotation {}",
+        spin_app::TRIGGERS_ANNOTATION
+    )]
+    NoTrigger,
     /// The log file could not be opened.
     #[error("failed to open log {path}: {source}")]
     Log {

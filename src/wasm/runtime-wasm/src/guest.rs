@@ -4,6 +4,7 @@ use std::{slice, sync::Arc};
 
 use images::SpinImage;
 use spin_app::{App, COMPONENTS_TO_RETAIN};
+use wasm_capabilities::SpinContext;
 
 use crate::{
     environment::Environment,
@@ -11,6 +12,7 @@ use crate::{
     loader::LinkedProgram,
     runtime::RuntimeState,
     spec::{ContainerSpec, Entrypoint},
+    spin_config,
 };
 
 /// A linked program and the environment of its instances.
@@ -25,6 +27,8 @@ pub(crate) enum Guests {
     Program(Guest),
     Spin {
         app: Arc<App>,
+        /// The application's settings, without those of a component.
+        context: Box<SpinContext>,
         /// The container's own environment, which only exec uses.
         environment: Arc<Environment>,
         /// In the order of `app.components`.
@@ -51,6 +55,12 @@ impl Guests {
             None => image.app.clone(),
         };
 
+        let context = Box::new(SpinContext {
+            app_variables: app.variables.iter().map(|(name, it)| (name.clone(), it.default.clone())).collect(),
+            runtime_config: spin_config::runtime_config(spec, &environment, &app)?,
+            ..SpinContext::default()
+        });
+
         let mut components = Vec::new();
         for (index, manifest) in app.components.iter().enumerate() {
             let load = || -> Result<Guest, SpinComponentError> {
@@ -58,12 +68,16 @@ impl Guests {
                 let program = environment.container.runtime.loader.load(&content.program)?;
                 let files = content.files.as_deref();
                 let dir = spec.dir.join(format!("component-{index}"));
-                let environment = environment.for_spin_component(spec, &app, manifest, &program, files, &dir)?;
+                let mut environment =
+                    environment.for_spin_component(spec, &context, manifest, &program, files, &dir)?;
+                if app.command() == Some(&manifest.id) {
+                    environment.args.extend(spec.args.iter().skip(1).cloned());
+                }
                 Ok(Guest { program, environment: Arc::new(environment) })
             };
             components.push(load().map_err(|source| RuntimeError::SpinComponent { id: manifest.id.clone(), source })?);
         }
-        Ok(Self::Spin { app, environment, components })
+        Ok(Self::Spin { app, context, environment, components })
     }
 
     /// Returns the container's own environment.

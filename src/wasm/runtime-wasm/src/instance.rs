@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use disk_quota::DiskQuota;
 use runtime_ipc::service_env::ServiceEnv;
 use wasm_capabilities::{CapabilitiesCtxView, CapabilitiesState, CapabilitiesView};
 use wasmtime::{Store, UpdateDeadline, component::ResourceTable};
 use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
+use wasmtime_wasi_tls::WasiTlsCtx;
 
 use crate::{
     environment::Environment,
-    filesystem::{FilePermits, quota::p1::OpenFiles},
+    filesystem::{FilePermits, Filesystem, quota::p1::OpenFiles},
     host_resources::HostResources,
     http::{Chain, HttpHooks},
     memory::Limiter,
@@ -61,7 +61,9 @@ pub(crate) struct InstanceState {
     pub network: NetworkState,
     pub http_hooks: HttpHooks,
     pub service_env: ServiceEnv,
-    pub disk_quota: Arc<DiskQuota>,
+    pub files: Arc<Filesystem>,
+    /// Created on first use.
+    pub tls: Option<WasiTlsCtx>,
     pub file_permits: FilePermits,
     http: WasiHttpCtx,
     capabilities: CapabilitiesState,
@@ -83,7 +85,8 @@ impl InstanceState {
             network,
             http_hooks: HttpHooks::new(environment, options.chain),
             service_env: environment.service_env.clone(),
-            disk_quota: environment.filesystem.quota().clone(),
+            files: environment.filesystem.clone(),
+            tls: None,
             http: WasiHttpCtx::new(),
             capabilities: environment.capabilities.instance_state(),
             file_permits,
@@ -136,7 +139,7 @@ impl ModuleState {
         let file_permits = FilePermits::new(container.descriptors(), environment.filesystem.preopen_count())?;
         let mut wasi = options.wasi_builder(environment, true)?.build_p1();
         let state = Self {
-            open_files: OpenFiles::new(environment.filesystem.quota().clone(), &mut wasi),
+            open_files: OpenFiles::new(environment.filesystem.clone(), &mut wasi),
             wasi,
             file_permits,
             host_resources: HostResources::new(container.memory.clone()),

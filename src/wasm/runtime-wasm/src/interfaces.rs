@@ -1,5 +1,7 @@
 //! Classifies a program by the names of its imports and exports.
 
+use wasm_capabilities::handlers::TYPE_INTERFACES;
+
 use crate::{error::LoadError, network, trigger};
 
 /// The WASI interfaces that wasmtime implements, as the package, its compatible versions and its interfaces.
@@ -21,6 +23,14 @@ const WASI: &[(&str, &[&str], &str)] = &[
 /// The import modules of WASI preview 1 and of its predecessor.
 pub(crate) const WASI_MODULES: [&str; 2] = ["wasi_snapshot_preview1", "wasi_unstable"];
 
+/// Their functions. WasmEdge adds others, such as `sock_open`, under the same module name.
+const WASI_FUNCTIONS: &str = "args_get args_sizes_get clock_res_get clock_time_get environ_get environ_sizes_get fd_advise \
+    fd_allocate fd_close fd_datasync fd_fdstat_get fd_fdstat_set_flags fd_fdstat_set_rights fd_filestat_get fd_filestat_set_size \
+    fd_filestat_set_times fd_pread fd_prestat_dir_name fd_prestat_get fd_pwrite fd_read fd_readdir fd_renumber fd_seek fd_sync fd_tell \
+    fd_write path_create_directory path_filestat_get path_filestat_set_times path_link path_open path_readlink path_remove_directory \
+    path_rename path_symlink path_unlink_file poll_oneoff proc_exit proc_raise random_get sched_yield sock_accept sock_recv sock_send \
+    sock_shutdown";
+
 const REBUILD_FOR_0_3: &str =
     "a toolchain for WASI 0.3.0, such as spin-sdk 7 or wasip3 0.10 for Rust, or with one for WASI 0.2";
 const REBUILD_FOR_0_2: &str = "a toolchain for WASI 0.2 or later, such as Spin SDK 3 or later";
@@ -38,6 +48,8 @@ pub(crate) enum Export {
     HttpP2,
     /// `wasi:http/handler@0.3`.
     HttpP3,
+    /// Spin 1's HTTP handler.
+    HttpSpin1,
     /// The handler of another trigger.
     Handler,
 }
@@ -45,7 +57,10 @@ pub(crate) enum Export {
 /// Selects the entry point. Toolchains export a stub `wasi:cli/run@0.2` beside the real one, so the order matters.
 pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
     let has = |interface: &str, track: &str| exports.iter().any(|name| is_version_of(name, interface, track));
-    let reject = |prefix: &str, toolchain| match exports.iter().find(|name| name.starts_with(prefix)) {
+    let reject = |prefix: &str, toolchain| match exports
+        .iter()
+        .find(|name| wasm_compat::stable_name(name).starts_with(prefix))
+    {
         Some(export) => Err(LoadError::Obsolete { export: export.clone(), toolchain }),
         None => Ok(()),
     };
@@ -56,6 +71,9 @@ pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
     if has("wasi:http/incoming-handler", "0.2") {
         return Ok(Export::HttpP2);
     }
+    if has_export(exports, wasm_compat::INBOUND_HTTP) {
+        return Ok(Export::HttpSpin1);
+    }
     if trigger::handler_exports().any(|interface| has_export(exports, interface)) {
         return Ok(Export::Handler);
     }
@@ -65,11 +83,8 @@ pub(crate) fn select_export(exports: &[String]) -> Result<Export, LoadError> {
 
     reject("wasi:http/handler@0.3.0-", REBUILD_FOR_0_3)?;
     reject("wasi:cli/run@0.3.0-", REBUILD_FOR_0_3)?;
-    for prefix in
-        ["wasi:http/incoming-handler@0.2.0-", "wasi:cli/run@0.2.0-", "fermyon:spin/inbound-http", "handle-http-request"]
-    {
-        reject(prefix, REBUILD_FOR_0_2)?;
-    }
+    reject("wasi:http/incoming-handler@0.2.0-", REBUILD_FOR_0_2)?;
+    reject("wasi:cli/run@0.2.0-", REBUILD_FOR_0_2)?;
 
     if has("wasi:cli/run", "0.2") {
         Ok(Export::RunP2)
@@ -97,8 +112,11 @@ pub fn unsupported_imports(imports: &[String]) -> Vec<String> {
 
 /// Returns whether the host implements the import `name`.
 pub(crate) fn is_provided(name: &str) -> bool {
-    if let Some((module, _)) = name.split_once("::") {
-        return WASI_MODULES.contains(&module);
+    if let Some((module, function)) = name.split_once("::") {
+        return WASI_MODULES.contains(&module) && WASI_FUNCTIONS.split(' ').any(|known| known == function);
+    }
+    if spin_app::denied_import(name).is_some() {
+        return true;
     }
 
     let (interface, track) = split_version(name);
@@ -108,7 +126,8 @@ pub(crate) fn is_provided(name: &str) -> bool {
                 *known == package && tracks.contains(&track) && items.split(' ').any(|known| known == item)
             })
         });
-    let mut others = wasm_capabilities::interfaces().chain(network::INTERFACES.iter().copied());
+    let others = [network::INTERFACES, wasm_compat::INTERFACES, TYPE_INTERFACES].into_iter().flatten().copied();
+    let mut others = others.chain(wasm_capabilities::interfaces());
     is_wasi || others.any(|provided| split_version(provided) == (interface, track))
 }
 
@@ -124,7 +143,7 @@ fn is_version_of(name: &str, interface: &str, track: &str) -> bool {
 /// Splits an interface name from the part of its version that compatible versions share: `0.2` for `0.2.6`, `3` for
 /// `3.1.0`, and all of a pre-release. wasmtime's linker matches names by the same rule.
 fn split_version(name: &str) -> (&str, &str) {
-    let Some((interface, version)) = name.split_once('@') else { return (name, "") };
+    let Some((interface, version)) = wasm_compat::stable_name(name).split_once('@') else { return (name, "") };
     if version.contains('-') || version.starts_with("0.0.") {
         return (interface, version);
     }
@@ -157,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn release_candidates_are_rejected_with_rebuild_advice() {
-        for export in ["wasi:http/handler@0.3.0-rc-2026-03-15", "wasi:cli/run@0.3.0-rc-2026-01-06"] {
+    fn other_release_candidates_are_rejected_with_rebuild_advice() {
+        for export in ["wasi:http/handler@0.3.0-rc-2025-09-16", "wasi:cli/run@0.3.0-rc-2026-01-06"] {
             let error = check_exports(&names(&format!("wasi:cli/run@0.2.6 {export}"))).expect_err("a pre-release");
             let message = error.to_string();
             assert!(message.contains(export) && message.contains("spin-sdk 7"), "{message}");
@@ -167,9 +186,8 @@ mod tests {
 
     #[test]
     fn imports_match_by_compatible_version() {
-        let provided = "wasi:io/poll@0.2.0 wasi:http/client@0.3.1 wasi_snapshot_preview1::fd_write";
-        let missing =
-            "wasi:io/poll@0.2.0-rc-2023-10-18 wasi:io/poll@0.20.0 wasi:io/poll wasi:http/client@0.2.0 env::f a@";
+        let provided = "wasi:io/poll@0.2.0 wasi:io/poll@0.2.0-rc-2023-10-18 wasi:http/client@0.3.1 wasi_snapshot_preview1::fd_write";
+        let missing = "wasi_unstable::sock_open wasi:io/poll@0.2.0-rc-2023-12-05 wasi:io/poll@0.20.0 wasi:io/poll wasi:http/client@0.2.0 env::f a@";
 
         assert_eq!(unsupported_imports(&names(&format!("{provided} {missing}"))), names(missing));
     }

@@ -7,7 +7,7 @@
 //!       └ two low-priority tokio runtimes
 //! ```
 //!
-//! The command and HTTP are the two implementations of `trigger::Trigger`. `invocation` has the admission, metrics and failure
+//! The command, HTTP and `events` (messages and cron) are the implementations of `trigger::Trigger`. `invocation` has the admission, metrics and failure
 //! handling for any trigger that calls a guest once per event.
 //!
 //! WASI preview 1, 0.2 and 0.3 guests share the same limits, network and file system:
@@ -26,12 +26,15 @@ mod capability_host;
 mod capacity;
 mod code_cache;
 mod command;
+mod compat;
 mod container;
 mod cpu;
+mod denied_imports;
 mod engine;
 mod environment;
 mod epoch;
 mod error;
+mod events;
 mod exec;
 mod exit;
 mod fairness;
@@ -53,9 +56,11 @@ mod runtime;
 mod service_env;
 mod slice_clock;
 mod spec;
+mod spin_config;
 mod stdio;
 mod throttling;
 mod time_slice;
+mod tracer;
 mod trigger;
 
 pub use self::{
@@ -67,6 +72,7 @@ pub use self::{
     filesystem::{Mount, MountError},
     interfaces::{check_exports, unsupported_imports},
     invocation::{FailureReason, HttpStats, LatencyBucket},
+    linker::check_types,
     listener::SharedNamespace,
     network::{DnsConfig, NetworkNamespace},
     pool_size::{HostLimits, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, max_map_count},

@@ -5,12 +5,14 @@
 
 use wasmtime::{
     Engine, Module,
-    component::{self, Component, LinkerInstance, ResourceType, types::ComponentItem},
+    component::{self, Component, LinkerInstance, ResourceType, Val, types::ComponentItem},
     format_err,
 };
 use wasmtime_wasi::I32Exit;
 
 use crate::{
+    denied_imports::denial,
+    error::LoadError,
     filesystem::quota,
     http,
     instance::{InstanceState, ModuleState},
@@ -61,9 +63,11 @@ impl Linkers {
     pub fn link_component(&self, component: &Component) -> wasmtime::Result<component::InstancePre<InstanceState>> {
         // wasmtime's `define_unknown_imports_as_traps` matches exact names, so it would also replace WASI 0.2.0.
         let mut linker = self.components.clone();
+        wasm_compat::add_to_linker(&mut linker, component)?;
+
         let mut stubs = Stubs { engine: component.engine(), resources: Vec::new() };
         for (name, import) in component.component_type().imports(component.engine()) {
-            if is_provided(name) {
+            if is_provided(name) && spin_app::denied_import(name).is_none() {
                 stubs.skip(&import.ty);
             } else {
                 stubs.define(&mut linker.root(), name, name, &import.ty)?;
@@ -71,6 +75,23 @@ impl Linkers {
         }
         linker.instantiate_pre(component)
     }
+}
+
+/// Checks the names and types of the functions that a binary imports from this host's interfaces. It compiles none of its code.
+///
+/// # Errors
+/// Fails as creating a container would.
+pub fn check_types(binary: &[u8]) -> Result<(), LoadError> {
+    let link = || {
+        let binary = wasm_compat::binary::strip_code(&wasm_compat::upgrade(binary)?)?;
+        let engine = Engine::new(&images::engine_config(images::MEMORY_RESERVATION_MAX))?;
+        let linkers = Linkers::new(&engine)?;
+        match images::layout::detect_format(&binary) {
+            Some(images::Format::Component) => linkers.link_component(&Component::new(&engine, binary)?).map(drop),
+            _ => linkers.link_module(&Module::new(&engine, binary)?).map(drop),
+        }
+    };
+    link().map_err(LoadError::Link)
 }
 
 /// Defines stubs while walking a component's imports in order.
@@ -100,13 +121,22 @@ impl Stubs<'_> {
         path: &str,
         item: &ComponentItem,
     ) -> wasmtime::Result<()> {
-        let message = format!("the guest called {path}, which this host does not provide");
         match item {
-            ComponentItem::ComponentFunc(function) if function.async_() => linker
-                .func_new_concurrent(name, move |_, _, _, _| {
-                    Box::pin(std::future::ready(Err(format_err!("{message}"))))
-                }),
-            ComponentItem::ComponentFunc(_) => linker.func_new(name, move |_, _, _, _| Err(format_err!("{message}"))),
+            ComponentItem::ComponentFunc(function) => {
+                let interface = path.split('#').next().unwrap_or(path);
+                let result = spin_app::denied_import(interface).and_then(|_| denial(&function.results().next()?));
+                let message = format!("the guest called {path}, which this host does not provide");
+                let call = move |results: &mut [Val]| {
+                    results.fill(result.clone().ok_or_else(|| format_err!("{message}"))?);
+                    Ok(())
+                };
+
+                match function.async_() {
+                    true => linker
+                        .func_new_concurrent(name, move |_, _, _, results| Box::pin(std::future::ready(call(results)))),
+                    false => linker.func_new(name, move |_, _, _, results| call(results)),
+                }
+            }
             ComponentItem::Resource(resource) if !self.resources.contains(resource) => {
                 self.resources.push(*resource);
                 linker.resource(name, ResourceType::host::<()>(), |_, _| Ok(()))

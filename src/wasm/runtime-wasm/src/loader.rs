@@ -39,6 +39,8 @@ pub(crate) struct LinkedProgram {
     pub imports: Vec<String>,
     /// The size of the largest linear memory at instantiation.
     pub initial_memory_bytes: u64,
+    /// The slots of the pool that an instance takes: one for each linear memory, of which a composed component has several.
+    pub slots: u32,
     resident_code: ResidentCode,
     /// A clone of [`Loader::commands`].
     _counted: Option<Arc<()>>,
@@ -59,7 +61,6 @@ pub(crate) struct HandlerCode {
 
 impl HandlerCode {
     /// Returns whether the component exports a compatible version of `interface`.
-    #[cfg_attr(not(test), expect(dead_code, reason = "`select_export` recognizes the handlers of `wasi:http`"))]
     pub fn exports(&self, interface: &str) -> bool {
         has_export(&self.exports, interface)
     }
@@ -72,7 +73,7 @@ impl HandlerCode {
 /// The linked code of a [`HandlerCode`].
 pub(crate) struct HandlerPre {
     pub instance: component::InstancePre<InstanceState>,
-    /// The same code with its HTTP handler resolved, which saves each request the lookup.
+    /// The same code with its `wasi:http` handler resolved, which saves each request the lookup.
     pub http: Option<ProxyPre<InstanceState>>,
 }
 
@@ -115,7 +116,7 @@ impl LinkedProgram {
     }
 
     pub fn http_handler(&self) -> Option<&Arc<HandlerCode>> {
-        self.handler().filter(|code| matches!(code.entrypoint, Export::HttpP2 | Export::HttpP3))
+        self.handler().filter(|code| matches!(code.entrypoint, Export::HttpP2 | Export::HttpP3 | Export::HttpSpin1))
     }
 
     pub fn command(&self) -> Result<Arc<CommandPre>, LoadError> {
@@ -204,6 +205,7 @@ impl Loader {
             kind: ProgramKind::Command(Arc::new(command)),
             imports: module.imports().map(|import| format!("{}::{}", import.module(), import.name())).collect(),
             initial_memory_bytes: initial_memory_bytes(Some(module.resources_required())),
+            slots: slots(Some(module.resources_required())),
             resident_code: ResidentCode::default(),
             _counted: Some(self.commands.clone()),
         })
@@ -234,6 +236,7 @@ impl Loader {
             kind,
             imports: imports.map(|(name, _)| name.to_owned()).collect(),
             initial_memory_bytes: initial_memory_bytes(component.resources_required()),
+            slots: slots(component.resources_required()),
             resident_code: ResidentCode::default(),
         })
     }
@@ -247,7 +250,7 @@ impl Loader {
     ) -> wasmtime::Result<ProgramKind> {
         let link = || self.linkers.link_component(component);
         let command = match entrypoint {
-            Export::HttpP2 | Export::HttpP3 | Export::Handler => {
+            Export::HttpP2 | Export::HttpP3 | Export::HttpSpin1 | Export::Handler => {
                 let slot = self.handler_code.insert(self.link_handler(component, entrypoint)?);
                 let code = HandlerCode { entrypoint, exports, path: path.to_owned(), slot };
                 return Ok(ProgramKind::Handler(Arc::new(code)));
@@ -270,6 +273,10 @@ impl Loader {
         };
         Ok(HandlerPre { instance, http })
     }
+}
+
+fn slots(required: Option<ResourcesRequired>) -> u32 {
+    required.map_or(1, |required| required.num_memories.max(1))
 }
 
 fn initial_memory_bytes(required: Option<ResourcesRequired>) -> u64 {

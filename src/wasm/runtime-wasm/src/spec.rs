@@ -24,6 +24,8 @@ use crate::{
 pub struct ContainerSpec {
     /// The CRI container ID.
     pub id: String,
+    /// The container's name in its Pod.
+    pub name: String,
     /// The Pod that the container belongs to.
     pub pod: PodInfo,
     /// The code to run.
@@ -71,6 +73,8 @@ pub struct ContainerSpec {
 pub struct PodInfo {
     /// The Pod's name.
     pub name: String,
+    /// The name that all of the Pod's replicas share.
+    pub workload: String,
     /// The Pod's Kubernetes namespace.
     pub namespace: String,
     /// The Pod's annotations, which configure capabilities.

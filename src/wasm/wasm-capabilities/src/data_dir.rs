@@ -31,15 +31,24 @@ impl DataDir {
         annotation: &'static str,
         path: &str,
     ) -> Result<Self, ConfigError> {
-        let invalid = |error: PathError| ConfigError::annotation(annotation, error);
-        let path = Path::new(path);
+        Self::at(context, Path::new(path)).map_err(|error| ConfigError::annotation(annotation, error))
+    }
+
+    /// Returns the directory and name of the file at `path`. A relative path starts at the root, beside the runtime configuration.
+    pub(crate) fn of_file(context: &ContainerContext<'_>, path: &str) -> Result<(Self, String), PathError> {
+        let path = Path::new("/").join(path);
+        let (dir, name) = path.parent().zip(path.file_name()).ok_or_else(|| PathError::NotAbsolute(path.clone()))?;
+        Ok((Self::at(context, dir)?, name.to_string_lossy().into_owned()))
+    }
+
+    fn at(context: &ContainerContext<'_>, path: &Path) -> Result<Self, PathError> {
         if !path.is_absolute() || path.components().any(|component| component == Component::ParentDir) {
-            return Err(invalid(PathError::NotAbsolute(path.into())));
+            return Err(PathError::NotAbsolute(path.into()));
         }
 
-        let volume = context.volume_of(path).ok_or_else(|| invalid(PathError::NotOnVolume(path.into())))?;
+        let volume = context.volume_of(path).ok_or_else(|| PathError::NotOnVolume(path.into()))?;
         if volume.read_only {
-            return Err(invalid(PathError::ReadOnly(path.into())));
+            return Err(PathError::ReadOnly(path.into()));
         }
         let subdir = path.components().skip(volume.path.components().count()).collect();
         Ok(Self::Volume { mount: volume.path.clone(), subdir })

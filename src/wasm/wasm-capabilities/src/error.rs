@@ -16,6 +16,14 @@ pub enum ConfigError {
         /// The cause.
         source: Cause,
     },
+    /// A backend in a Spin application's runtime configuration is unusable.
+    #[error("invalid {}: [{table}]: {source}", spin_app::RUNTIME_CONFIG_PATH)]
+    RuntimeConfig {
+        /// The table's name.
+        table: String,
+        /// The cause.
+        source: Cause,
+    },
     /// The template of a Spin component's variable is invalid.
     #[error("invalid variable {name}: {source}")]
     Variable {
@@ -38,6 +46,10 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
+    pub(crate) fn runtime_config(table: String, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::RuntimeConfig { table, source: Box::new(source) }
+    }
+
     pub(crate) fn annotation(name: &'static str, source: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Annotation { name, source: Box::new(source) }
     }

@@ -9,12 +9,14 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use disk_quota::DiskQuota;
 use runtime_ipc::service_env::ServiceEnv;
+use spin_app::RuntimeConfig;
 use tokio::net::TcpStream;
 
 /// The parts of a container's spec that configure capabilities.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub struct ContainerContext<'a> {
     /// The Pod's namespace.
     pub namespace: &'a str,
@@ -64,7 +66,7 @@ pub struct Volume {
 }
 
 /// The settings of one component in a Spin manifest.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct SpinContext {
     /// The application's variables and their defaults. A variable without a default is required.
     pub app_variables: BTreeMap<String, Option<String>>,
@@ -74,6 +76,10 @@ pub struct SpinContext {
     pub key_value_stores: Vec<String>,
     /// The SQLite databases that the component may open.
     pub sqlite_databases: Vec<String>,
+    /// The LLMs that the component may use.
+    pub ai_models: Vec<String>,
+    /// The application's backends, which take precedence over the Pod's annotations.
+    pub runtime_config: RuntimeConfig,
 }
 
 /// Access to the container's network, files, log and limits.
@@ -81,6 +87,9 @@ pub struct SpinContext {
 pub trait Host: Send + Sync + 'static {
     /// Connects as the Pod, with its DNS configuration and source IP.
     async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream>;
+
+    /// Sends a request as the Pod, and reads a body of up to `limit` bytes. The caller sets the timeout.
+    async fn fetch(&self, request: http::Request<Bytes>, limit: usize) -> io::Result<http::Response<Bytes>>;
 
     /// Returns whether the component may connect to an address that it chose itself. Only a Spin component's
     /// `allowed_outbound_hosts` restricts this.

@@ -1,4 +1,4 @@
-//! Host capabilities for Wasm components: config, key-value, logging, blobs and databases.
+//! Host capabilities for Wasm components: config, key-value, logging, blobs, databases, messaging, LLMs and telemetry.
 //!
 //! Each capability is one module with one implementation behind thin adapters for its WIT versions. All have the same
 //! life cycle:
@@ -12,18 +12,26 @@
 //! `bindgen!` on its own directory under `wit/`, and implements the generated traits for [`CapabilitiesCtxView`].
 
 mod blobstore;
+pub mod broker;
 mod capability;
 mod charge;
 mod config;
 mod data_dir;
 mod database;
 mod error;
+pub mod handlers;
 mod host;
 mod keyvalue;
+mod llm;
 mod logging;
+mod messaging;
+mod mysql;
+mod otel;
+mod outbound_mqtt;
 mod outbound_redis;
 mod postgres;
 mod redis_client;
+mod secrets;
 mod sqlite;
 mod sqlite_file;
 mod sqlite_quota;
@@ -39,6 +47,7 @@ pub use self::{
     config::resolve_template,
     error::ConfigError,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume},
+    keyvalue::TickClaims,
 };
 
 // Each line names a field of `Container` and of `CapabilitiesState`, and the `Capability` that it belongs to.
@@ -46,9 +55,15 @@ capabilities! {
     blobstore: blobstore::Blobstore,
     config: config::Config,
     key_value: keyvalue::KeyValue,
+    llm: llm::Llm,
     logging: logging::Logging,
+    messaging: messaging::Messaging,
+    mqtt: outbound_mqtt::OutboundMqtt,
+    mysql: mysql::Mysql,
+    otel: otel::Otel,
     postgres: postgres::Postgres,
     redis: outbound_redis::OutboundRedis,
+    secrets: secrets::Secrets,
     sqlite: sqlite::Sqlite,
 }
 

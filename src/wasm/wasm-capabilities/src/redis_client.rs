@@ -6,21 +6,13 @@ use redis::{
     AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, RedisResult, Value,
     aio::MultiplexedConnection,
 };
-use rustls::pki_types::ServerName;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    task::JoinHandle,
-};
-use tokio_rustls::TlsConnector;
+use tokio::task::JoinHandle;
 use url::Url;
 
 use crate::{
     Host,
-    database::{Keepalive, ReadMeter},
+    database::{CONNECT_TIMEOUT, ReadMeter, open_stream},
 };
-
-/// Bounds DNS, TCP, TLS and authentication together.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A parsed `redis://` or `rediss://` URL. `Display` omits the credentials.
 #[derive(Clone)]
@@ -80,7 +72,7 @@ impl RedisAddress {
         meter: &ReadMeter,
     ) -> RedisResult<(MultiplexedConnection, JoinHandle<()>)> {
         let connect = async {
-            let stream = meter.wrap(self.open_stream(host).await?);
+            let stream = meter.wrap(open_stream(host, &self.host, self.port, self.tls).await?);
             let config = AsyncConnectionConfig::new().set_response_timeout(Some(response_timeout));
             let (connection, driver) = MultiplexedConnection::new_with_config(&self.settings, stream, config).await?;
             Ok((connection, tokio::spawn(driver)))
@@ -88,27 +80,13 @@ impl RedisAddress {
         tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
-    async fn open_stream(&self, host: &dyn Host) -> io::Result<Box<dyn Stream>> {
-        let stream = host.connect(&self.host, self.port).await?;
-        stream.set_nodelay(true)?;
-        Keepalive::default().apply(&stream)?;
-        if !self.tls {
-            return Ok(Box::new(stream));
-        }
-
-        let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
-        let mut config = host.tls_config();
-        if !config.alpn_protocols.is_empty() {
-            Arc::make_mut(&mut config).alpn_protocols.clear();
-        }
-        Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
+    /// Returns the `AUTH` command, if the URL has credentials.
+    pub(crate) fn auth_command(&self) -> Option<redis::Cmd> {
+        let mut command = redis::cmd("AUTH");
+        command.arg(self.settings.username()).arg(self.settings.password()?);
+        Some(command)
     }
 }
-
-/// A TCP or TLS stream.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 impl fmt::Display for RedisAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

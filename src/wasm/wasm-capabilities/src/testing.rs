@@ -166,6 +166,10 @@ impl Host for TestHost {
         TcpStream::connect((host, port)).await
     }
 
+    async fn fetch(&self, _: http::Request<bytes::Bytes>, _: usize) -> io::Result<http::Response<bytes::Bytes>> {
+        Err(io::Error::other("the HTTP client is part of the runtime, whose tests cover it"))
+    }
+
     fn allows_outbound(&self, _scheme: &str, _host: &str, port: u16) -> bool {
         !self.denied_ports.lock().contains(&port)
     }

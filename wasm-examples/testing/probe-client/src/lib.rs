@@ -14,7 +14,11 @@ use wasip3::{
 use self::spin::fermyon::spin::{http as spin_http, http_types as spin_types};
 
 mod spin {
-    wit_bindgen::generate!({ path: "../../../src/wasm/runtime-wasm/wit/spin-http.wit", world: "outbound-http" });
+    wit_bindgen::generate!({
+        path: "../../../src/image/wasm-compat/wit/spin1.wit",
+        inline: "package probe:client; world client { import fermyon:spin/http; }",
+        generate_all,
+    });
 }
 
 /// The first-byte and between-bytes timeout of the `impatient` client.

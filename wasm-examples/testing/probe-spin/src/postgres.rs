@@ -10,7 +10,7 @@ use crate::Lines;
 
 mod legacy {
     spin_sdk::wit_bindgen::generate!({
-        path: "../../../src/wasm/wasm-capabilities/wit/postgres",
+        path: "../../../src/wasm/wasm-capabilities/wit/rdbms",
         inline: "package probe:postgres; world legacy { import fermyon:spin/postgres; import fermyon:spin/postgres@2.0.0; import spin:postgres/postgres@3.0.0; }",
         runtime_path: "spin_sdk::wit_bindgen::rt",
         generate_all,

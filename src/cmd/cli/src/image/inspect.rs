@@ -98,6 +98,7 @@ impl Report {
         let kind = match self.interface.kind() {
             Some(Kind::Http) => "HTTP handler",
             Some(Kind::Command) => "command",
+            Some(Kind::Events) => "message or cron handler",
             None => "no entry point",
         };
 

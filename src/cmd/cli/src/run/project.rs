@@ -134,7 +134,7 @@ fn spin_sources(app: &App, dir: &Path) -> Vec<Source> {
                 sources.extend(build.watch.is_empty().then_some(Source::Project(workdir)));
             }
             (_, spin_app::Source::Path(binary)) => sources.push(Source::Path(dir.join(binary))),
-            (_, spin_app::Source::Digest(_)) => {}
+            _ => {}
         }
 
         sources.extend(component.files.iter().filter_map(|mount| match mount {

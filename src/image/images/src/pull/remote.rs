@@ -81,6 +81,26 @@ impl RemoteClient {
         self.send(Method::GET, &format!("blobs/{digest}"), headers).await
     }
 
+    /// Fetches the repository's list of tags.
+    pub async fn tags(&self) -> Result<Bytes, RequestError> {
+        read_message(self.send(Method::GET, "tags/list?n=1000", HeaderMap::new()).await?).await
+    }
+
+    /// Requests a URL without credentials.
+    pub async fn get_url(&self, url: Url) -> Result<Response, RequestError> {
+        check(self.http.get(url).send().await?).await
+    }
+
+    /// Requests an absolute path on the endpoint's host without credentials.
+    pub async fn get_path(&self, path: &str) -> Result<Response, RequestError> {
+        let get = |scheme| self.http.get(format!("{scheme}://{}{path}", self.endpoint.host)).send();
+        let response = match get(if self.endpoint.scheme == Scheme::Http { "http" } else { "https" }).await {
+            Err(error) if self.endpoint.scheme == Scheme::HttpsThenHttp && may_lack_tls(&error) => get("http").await,
+            response => response,
+        };
+        check(response?).await
+    }
+
     /// Sends a request, and once more after an authentication challenge. That also replaces an expired token.
     async fn send(&self, method: Method, path: &str, headers: HeaderMap) -> Result<Response, RequestError> {
         let request = |url: Url| {
@@ -149,7 +169,11 @@ pub async fn check(response: Response) -> Result<Response, RequestError> {
 
 /// Reads the body of an error or token response.
 pub async fn read_message(response: Response) -> Result<Bytes, RequestError> {
-    match Limited::new(reqwest::Body::from(response), MESSAGE_BYTES_MAX).collect().await {
+    read_limited(response, MESSAGE_BYTES_MAX).await
+}
+
+pub async fn read_limited(response: Response, limit: usize) -> Result<Bytes, RequestError> {
+    match Limited::new(reqwest::Body::from(response), limit).collect().await {
         Ok(body) => Ok(body.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(RequestError::Other("the response is too long".to_owned())),
         Err(error) => Err(RequestError::Transport(error)),

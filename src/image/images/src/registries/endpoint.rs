@@ -79,6 +79,15 @@ impl Registries {
         Ok(endpoints)
     }
 
+    /// Returns the settings for requests to `host` that are not for an image.
+    pub(crate) fn host_endpoint(&self, host: &str) -> Result<Endpoint, ImageError> {
+        let url = MirrorUrl { plain_http: None, host: host.to_owned(), path: String::new() };
+        let mut endpoint = self.endpoint(&self.read_file()?, &url, String::new());
+        endpoint.credentials = None;
+        endpoint.tls.client_certificate = None;
+        Ok(endpoint)
+    }
+
     fn endpoint(&self, file: &RegistriesFile, url: &MirrorUrl, repository: String) -> Endpoint {
         let options = self.registries.get(&url.host).cloned().unwrap_or_default();
         let config = file.config(&url.host);

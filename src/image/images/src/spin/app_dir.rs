@@ -9,10 +9,11 @@ use std::{
 use glob::{MatchOptions, Pattern};
 use spin_app::{App, Component, FileMount, Source};
 
-use super::{ContentError, SpinError};
+use super::{ContentError, RemoteSources, SpinError};
 use crate::{
     files::{FILES_COUNT_MAX, read_bounded, strip_root},
     image_root,
+    store::PROGRAM_BYTES_MAX,
 };
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
@@ -49,16 +50,22 @@ impl<'a> AppDir<'a> {
         Ok(App::from_manifest(&text)?)
     }
 
-    /// Returns the host path of a component's Wasm binary.
-    pub fn source(&self, component: &Component) -> Result<PathBuf, SpinError> {
-        let problem = SpinError::content(component);
-        let Source::Path(source) = &component.source else { return Err(problem(ContentError::SourceNotAPath)) };
+    /// Returns a component's Wasm binary, with its dependencies composed into it.
+    pub fn binary(&self, component: &Component, remote: &RemoteSources) -> Result<Vec<u8>, SpinError> {
+        super::compose(component, |source| match source {
+            Source::Path(path) => self.read_source(path),
+            Source::Url { url, digest } => remote.url(url, digest),
+            Source::Package { registry, package, version } => remote.package(registry.as_deref(), package, version),
+            Source::Digest(_) => Err(ContentError::SourceNotAPath),
+        })
+    }
+
+    fn read_source(&self, source: &str) -> Result<Vec<u8>, ContentError> {
         let hint = if self.confined { "copy it into the image" } else { "build it first" };
-        let missing = || problem(ContentError::SourceMissing { path: source.clone(), hint });
+        let missing = || ContentError::SourceMissing { path: source.to_owned(), hint };
 
         let path = self.host_path(Path::new(source)).ok().filter(|path| path.is_file()).ok_or_else(missing)?;
-        super::check_format(component, &path)?;
-        Ok(path)
+        read_bounded(&path, PROGRAM_BYTES_MAX).map_err(ContentError::SourceUnreadable)
     }
 
     /// Returns the host paths of a component's files, by their path below the guest's root.

@@ -7,7 +7,7 @@ use std::{
 
 use spin_app::Component;
 
-use super::app_dir::DEPTH_MAX;
+use super::{app_dir::DEPTH_MAX, compose::ComposeError, remote::DownloadError};
 use crate::files::{FILES_BYTES_MAX, FILES_COUNT_MAX};
 
 /// A problem with a Spin application. The caller adds the name of the image or manifest.
@@ -55,6 +55,25 @@ pub enum ContentError {
         /// The fix, which differs between an image and a developer's directory.
         hint: &'static str,
     },
+    /// A URL or package cannot be downloaded.
+    #[error("failed to download {location}: {source}")]
+    Download {
+        /// The URL or package.
+        location: String,
+        /// The cause.
+        source: Box<DownloadError>,
+    },
+    /// A dependency is unusable.
+    #[error("dependency {name:?}: {source}")]
+    Dependency {
+        /// Its key in `dependencies`.
+        name: String,
+        /// The cause.
+        source: Box<ContentError>,
+    },
+    /// A dependency does not fit the component.
+    #[error(transparent)]
+    Compose(#[from] ComposeError),
     /// The source cannot be read.
     #[error("failed to read its source: {0}")]
     SourceUnreadable(#[source] io::Error),

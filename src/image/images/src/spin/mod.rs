@@ -1,7 +1,9 @@
 //! The files of Spin applications: those that a `spin.toml` selects, and those that registry layers carry.
 
 mod app_dir;
+mod compose;
 mod error;
+mod remote;
 mod roots;
 
 use std::path::Path;
@@ -11,7 +13,9 @@ use spin_app::Component;
 use crate::image_root::read_format;
 
 pub use app_dir::AppDir;
+pub use compose::compose;
 pub use error::{ContentError, SpinError};
+pub use remote::RemoteSources;
 pub use roots::{LayerContent, RootWriter};
 
 /// The manifest's file name.

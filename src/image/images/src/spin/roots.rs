@@ -82,11 +82,10 @@ impl<'a> LayerContent<'a> {
         Ok(Self { layers, paths })
     }
 
-    /// Returns the layer that is the component's Wasm binary.
-    pub fn source(&self, component: &Component) -> Result<Digest, SpinError> {
-        let (Source::Digest(source) | Source::Path(source)) = &component.source;
-        let layer = self.layers.iter().find(|layer| layer.as_str() == source).cloned();
-        layer.ok_or_else(|| SpinError::content(component)(ContentError::SourceLayerMissing(source.clone())))
+    /// Returns the layer that is a Wasm binary.
+    pub fn source(&self, source: &Source) -> Result<Digest, ContentError> {
+        let layer = self.layers.iter().find(|layer| layer.as_str() == source.location()).cloned();
+        layer.ok_or_else(|| ContentError::SourceLayerMissing(source.location().to_owned()))
     }
 
     /// Writes the component's files below `root`. Without files, `root` is not created.

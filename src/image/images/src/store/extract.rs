@@ -15,7 +15,7 @@ use crate::{
     files,
     image_root::{self, host_path},
     layout::{Content, FileLayer, WasmPlan},
-    spin::{self, AppDir, LayerContent, RootWriter, SpinError},
+    spin::{self, AppDir, ContentError, LayerContent, RemoteSources, RootWriter, SpinError},
 };
 
 /// Limits on the binaries among an image's files that are compiled in addition to its entrypoint.
@@ -111,12 +111,10 @@ impl Extractor<'_, '_> {
 
         let roots = self.store.blobs.scratch_dir()?;
         let mut writer = RootWriter::default();
-        let mut stored: BTreeMap<_, _> =
-            extracted.modules.iter().map(|(path, binary)| (host_path(root, path), binary.clone())).collect();
+        // Without `blobs`, because an image must not obtain the content of another by naming its digest.
+        let remote = RemoteSources { registries: self.store.config.registries.clone(), ..RemoteSources::default() };
         for component in &mut app.components {
-            let source = dir.source(component).map_err(invalid)?;
-            let binary = stored.get(&source).cloned().map_or_else(|| self.store_file(&source), Ok)?;
-            stored.insert(source, binary.clone());
+            let binary = self.store_blob(&dir.binary(component, &remote).map_err(invalid)?)?;
 
             let component_root = roots.path().join(&component.id);
             for (guest, host) in dir.files(component).map_err(invalid)? {
@@ -124,11 +122,11 @@ impl Extractor<'_, '_> {
             }
             component.source = Source::Digest(binary.to_string());
             component.files = Vec::new();
+            component.dependencies.clear();
         }
 
         let locked = app.to_locked().map_err(|error| invalid(error.into()))?;
-        self.lease.add(&Digest::of(&locked));
-        extracted.spin = Some(self.store.blobs.put(&locked)?);
+        extracted.spin = Some(self.store_blob(&locked)?);
         extracted.component_roots = Some(roots);
         Ok(())
     }
@@ -139,7 +137,8 @@ impl Extractor<'_, '_> {
         bundles: &[Digest],
         plan: &mut WasmPlan,
     ) -> Result<Extracted, ImageError> {
-        let invalid = |source: SpinError| ImageError::Spin { image: self.image.to_owned(), source };
+        let image = self.image;
+        let invalid = |source: SpinError| ImageError::Spin { image: image.to_owned(), source };
         let blobs = &self.store.blobs;
         let locked = files::read_bounded(&blobs.path(application), spin::LOCKED_BYTES_MAX)
             .map_err(|source| invalid(SpinError::Read { subject: "the locked application".to_owned(), source }))?;
@@ -149,20 +148,38 @@ impl Extractor<'_, '_> {
         let content = LayerContent::new(blobs, &plan.layers, bundles, &members).map_err(invalid)?;
         let mut writer = RootWriter::default();
         if let Some(command) = Component::from_locked_command(&locked).map_err(|error| invalid(error.into()))? {
-            let program = Some(content.source(&command).map_err(invalid)?);
+            let program = Some(content.source(&command.source).map_err(SpinError::content(&command)).map_err(invalid)?);
             content.write_files(&command, roots.path(), &mut writer).map_err(invalid)?;
             plan.env.extend(command.environment.iter().map(|(name, value)| format!("{name}={value}")));
             let files = (!command.files.is_empty()).then_some(roots);
             return Ok(Extracted { program, files, ..Extracted::default() });
         }
 
-        let app = App::from_locked(&locked).map_err(|error| invalid(error.into()))?;
+        let mut app = App::from_locked(&locked).map_err(|error| invalid(error.into()))?;
         for component in &app.components {
-            let binary = content.source(component).map_err(invalid)?;
+            let binary = content.source(&component.source).map_err(SpinError::content(component)).map_err(invalid)?;
             spin::check_format(component, &blobs.path(&binary)).map_err(invalid)?;
             content.write_files(component, &roots.path().join(&component.id), &mut writer).map_err(invalid)?;
         }
-        Ok(Extracted { spin: Some(application.clone()), component_roots: Some(roots), ..Extracted::default() })
+
+        let mut locked = application.clone();
+        if app.components.iter().any(|component| !component.dependencies.is_empty()) {
+            let read = |source: &Source| {
+                fs::read(blobs.path(&content.source(source)?)).map_err(ContentError::SourceUnreadable)
+            };
+            for component in &mut app.components {
+                let binary = self.store_blob(&spin::compose(component, read).map_err(invalid)?)?;
+                component.source = Source::Digest(binary.to_string());
+                component.dependencies.clear();
+            }
+            locked = self.store_blob(&app.to_locked().map_err(|error| invalid(error.into()))?)?;
+        }
+        Ok(Extracted { spin: Some(locked), component_roots: Some(roots), ..Extracted::default() })
+    }
+
+    fn store_blob(&mut self, content: &[u8]) -> Result<Digest, ImageError> {
+        self.lease.add(&Digest::of(content));
+        self.store.blobs.put(content)
     }
 
     fn store_file(&mut self, path: &Path) -> Result<Digest, ImageError> {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use image_reference::Reference;
-use spin_app::{App, Source};
+use spin_app::App;
 
 use super::{Lease, NewImage, Store, extract::Extractor, run_blocking};
 use crate::{
@@ -179,8 +179,7 @@ impl Store {
             .map_err(|error| ImageError::Spin { image: image.to_owned(), source: error.into() })?;
         let mut binaries = BTreeMap::new();
         for component in &app.components {
-            let (Source::Digest(source) | Source::Path(source)) = &component.source;
-            binaries.insert(component.id.clone(), Digest::parse(source)?);
+            binaries.insert(component.id.clone(), Digest::parse(component.source.location())?);
         }
         Ok(StoredApp { app, binaries })
     }

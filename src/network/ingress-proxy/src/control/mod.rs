@@ -62,6 +62,7 @@ pub fn run(clients: Clients, config: Config, tasks: &Tasks) {
 
 pub async fn reconcile(source: impl Source, config: Config, stop: CancellationToken) {
     let shared = Arc::new(Shared {
+        tracer: crate::tracer::from_env(),
         routes: ArcSwap::default(),
         dialer: Dialer::new(config.connector.clone(), &config.limits),
         peers: config.peers.clone(),

@@ -30,8 +30,9 @@ enum Action {
     Forward(Arc<Route>),
 }
 
-pub async fn handle(in_flight: InFlight, request: Request<Incoming>) -> Result<Response<ResponseBody>, Infallible> {
+pub async fn handle(in_flight: InFlight, mut request: Request<Incoming>) -> Result<Response<ResponseBody>, Infallible> {
     let client = in_flight.client();
+    let span = client.shared.tracer.as_ref().map(|tracer| telemetry::Span::http_server(tracer, &mut request));
     let (mut head, body) = request.into_parts();
 
     let mut counted = None;
@@ -51,6 +52,9 @@ pub async fn handle(in_flight: InFlight, request: Request<Incoming>) -> Result<R
         *client.upgraded_request.lock() = counted.take();
     }
 
+    if let Some(mut span) = span {
+        span.set_status(response.status());
+    }
     client.shared.metrics.count_response(response.status());
     Ok(response.map(|(payload, deadline)| ResponseBody::new(payload, deadline, in_flight, counted)))
 }

@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use cri::{labels, v1};
+use cri::{health::Health, labels, v1};
 
 /// The CRI state of a container, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +64,8 @@ pub struct ObservedContainer {
     pub message_from_log: bool,
     /// Whether the termination message has been read into `message`.
     pub message_read: bool,
+    /// Set if the runtime knows more than probes do. Its Event is removed once it is recorded.
+    pub health: Option<Box<Health>>,
 }
 
 /// A Pod sandbox in the runtime.
@@ -91,6 +93,11 @@ pub struct ObservedPod {
 }
 
 impl ObservedContainer {
+    /// Orders the updates of one container.
+    fn version(&self) -> (Phase, Option<u64>) {
+        (self.phase, self.health.as_ref().map(|health| health.revision))
+    }
+
     /// Converts a CRI status. Returns `None` if the container has no name.
     pub fn from_cri(sandbox_id: &str, status: &v1::ContainerStatus) -> Option<Self> {
         let annotation = |key: &str| status.annotations.get(key).map(String::as_str).unwrap_or_default();
@@ -145,6 +152,7 @@ impl ObservedContainer {
             termination_file,
             message_from_log: annotation(labels::CONTAINER_TERMINATION_MESSAGE_POLICY) == "FallbackToLogsOnError",
             message_read: false,
+            health: Health::decode(&status.annotations).map(Box::new),
         })
     }
 }
@@ -203,7 +211,7 @@ impl ObservedPod {
     /// Merges a container update. Returns whether it changed anything.
     pub fn merge_container(&mut self, update: ObservedContainer) -> bool {
         match self.containers.iter_mut().find(|known| known.id == update.id) {
-            Some(known) if known.phase >= update.phase => false,
+            Some(known) if known.version() >= update.version() => false,
             Some(known) => {
                 let sandbox_id = std::mem::take(&mut known.sandbox_id);
                 *known = update;
@@ -329,6 +337,7 @@ pub(crate) mod tests {
             termination_file: None,
             message_from_log: false,
             message_read: true,
+            health: None,
         }
     }
 

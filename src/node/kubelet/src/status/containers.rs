@@ -192,6 +192,7 @@ fn is_started(container: &Container, running: &ObservedContainer, inputs: &Statu
 fn is_ready(container: &Container, running: &ObservedContainer, inputs: &StatusInputs<'_>) -> bool {
     is_started(container, running, inputs)
         && !(inputs.is_leaving)(&running.id)
+        && running.health.as_ref().is_none_or(|health| health.is_ready)
         && (container.readiness_probe.is_none()
             || (inputs.probe)(&running.id, ProbeKind::Readiness) == Some(Outcome::Success))
 }

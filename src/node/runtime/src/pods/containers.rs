@@ -90,8 +90,20 @@ impl Pods {
         }
     }
 
-    /// Spawns a task that records the exit of a running container.
+    /// Spawns the tasks that record the exit of a running container and publish changes of its health.
     pub(super) fn watch_exit(self: &Arc<Self>, container: Arc<Container>, workload: &Workload) {
+        if let Some(mut health) = workload.health() {
+            let pods = self.clone();
+            let container = container.clone();
+            // It may have changed since the last event. The channel closes when the workload is dropped.
+            health.mark_changed();
+            self.tasks.spawn(async move {
+                while let Some(Ok(())) = pods.shutdown.run_until_cancelled(health.changed()).await {
+                    pods.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
+                }
+            });
+        }
+
         // The task does not keep the workload alive. The container holds it until it exits.
         let pods = self.clone();
         let exited = workload.wait_for_exit();

@@ -121,7 +121,7 @@ impl Pods {
                 }
             });
             let container_result = workload.and_then(|workload| {
-                if let Some(config) = resumable_config.filter(|_| workload.http_address().is_some()) {
+                if let Some(config) = resumable_config.filter(|_| workload.is_resumable()) {
                     let namespace = &sandbox.record.metadata.namespace;
                     record.sealed_config =
                         pods.sealed_configs.seal(&record, config, namespace, &service_env).unwrap_or_default();

@@ -110,7 +110,7 @@ impl Pods {
         let containers: Vec<_> = self.table.lock().containers.values().cloned().collect();
         let workloads = containers.iter().filter_map(|container| Some((container, running(container).ok()?)));
         let wasm = workloads.filter(|(_, workload)| !workload.outlives_runtime());
-        let (servers, commands): (Vec<_>, Vec<_>) = wasm.partition(|(_, workload)| workload.http_address().is_some());
+        let (servers, commands): (Vec<_>, Vec<_>) = wasm.partition(|(_, workload)| workload.is_resumable());
         join_all(commands.iter().map(|(container, _)| self.terminate(container, grace))).await;
 
         self.tasks.close();

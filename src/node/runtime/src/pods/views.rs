@@ -9,7 +9,7 @@ use super::{Container, Lifecycle, Pods, Sandbox, status_ip, table::labels_match}
 use crate::records::ExitRecord;
 
 /// A container's CRI state, start time and exit status.
-type Phase = (ContainerState, i64, Option<ExitRecord>);
+type Phase = (ContainerState, i64, Option<ExitRecord>, Option<Box<cri::health::Health>>);
 
 impl Pods {
     /// Returns the status of a sandbox.
@@ -146,7 +146,12 @@ fn sandbox_status(sandbox: &Sandbox, state: PodSandboxState) -> v1::PodSandboxSt
     }
 }
 
-fn container_status(container: &Container, (state, started_at, exit): Phase) -> v1::ContainerStatus {
+fn container_status(container: &Container, (state, started_at, exit, health): Phase) -> v1::ContainerStatus {
+    let mut status = container.record.status();
+    if let Some(health) = health {
+        health.encode(&mut status.annotations);
+    }
+
     let exit = exit.unwrap_or_default();
     let resources = container.resources.lock().clone();
     v1::ContainerStatus {
@@ -157,14 +162,19 @@ fn container_status(container: &Container, (state, started_at, exit): Phase) -> 
         reason: exit.reason,
         message: exit.message,
         resources: resources.map(|linux| v1::ContainerResources { linux: Some(linux), windows: None }),
-        ..container.record.status()
+        ..status
     }
 }
 
 fn phase(container: &Container) -> Phase {
     match &*container.state.lock() {
-        Lifecycle::Created(_) => (ContainerState::ContainerCreated, 0, None),
-        Lifecycle::Running { started_at, .. } => (ContainerState::ContainerRunning, *started_at, None),
-        Lifecycle::Exited { started_at, exit } => (ContainerState::ContainerExited, *started_at, Some(exit.clone())),
+        Lifecycle::Created(_) => (ContainerState::ContainerCreated, 0, None, None),
+        Lifecycle::Running { started_at, workload } => {
+            let health = workload.health().map(|health| Box::new(health.borrow().clone()));
+            (ContainerState::ContainerRunning, *started_at, None, health)
+        }
+        Lifecycle::Exited { started_at, exit } => {
+            (ContainerState::ContainerExited, *started_at, Some(exit.clone()), None)
+        }
     }
 }

@@ -86,8 +86,8 @@ async fn calling_a_stub_traps_with_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn release_candidate_of_wasi_0_3_gets_rebuild_advice() {
-    let error = run(&component("wasi:cli/run@0.3.0-rc-2026-03-15", "")).await.expect_err("unsupported");
+async fn early_release_candidate_of_wasi_0_3_gets_rebuild_advice() {
+    let error = run(&component("wasi:cli/run@0.3.0-rc-2026-01-06", "")).await.expect_err("unsupported");
 
     assert!(error.message().contains("rebuild it with a toolchain for WASI 0.3.0"), "{error}");
 }

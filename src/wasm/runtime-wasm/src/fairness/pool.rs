@@ -65,6 +65,8 @@ struct State {
 struct Queue {
     pod: Arc<PodAccount>,
     demand: Demand,
+    /// The units that each waiter needs.
+    count: u32,
     waiters: VecDeque<oneshot::Sender<Permit>>,
 }
 
@@ -97,15 +99,15 @@ impl FairPool {
         self.dispatch(state);
     }
 
-    /// Removes one unit from the pool for a long time. The thresholds then apply to the remainder.
-    pub fn try_withdraw(self: &Arc<Self>) -> Option<Permit> {
+    /// Removes units from the pool for a long time. The thresholds then apply to the remainder.
+    pub fn try_withdraw(self: &Arc<Self>, count: u32) -> Option<Permit> {
         let mut state = self.state.lock();
-        if state.used >= state.capacity {
+        if state.used.saturating_add(count) > state.capacity {
             return None;
         }
 
-        state.capacity -= 1;
-        Some(Permit { pool: self.clone(), pod: None, count: 1 })
+        state.capacity -= count;
+        Some(Permit { pool: self.clone(), pod: None, count })
     }
 
     pub fn try_acquire(self: &Arc<Self>, pod: &Arc<PodAccount>, demand: Demand, count: u32) -> Option<Permit> {
@@ -113,21 +115,25 @@ impl FairPool {
         self.allows(&state, self.usage(pod, demand), count).then(|| self.grant(&mut state, pod.clone(), count))
     }
 
-    /// Waits for one unit. The Pod that holds the least is served first. This is cancel safe.
-    pub async fn acquire(self: &Arc<Self>, pod: &Arc<PodAccount>, demand: Demand) -> Permit {
+    /// Waits for `count` units. The Pod that holds the least is served first. This is cancel safe.
+    pub async fn acquire(self: &Arc<Self>, pod: &Arc<PodAccount>, demand: Demand, count: u32) -> Permit {
         let receiver = {
             let mut state = self.state.lock();
-            if self.allows(&state, self.usage(pod, demand), 1) {
-                return self.grant(&mut state, pod.clone(), 1);
+            if self.allows(&state, self.usage(pod, demand), count) {
+                return self.grant(&mut state, pod.clone(), count);
             }
 
             let (sender, receiver) = oneshot::channel();
-            match state.queues.iter_mut().find(|queue| queue.pod.id == pod.id && queue.demand == demand) {
+            match state
+                .queues
+                .iter_mut()
+                .find(|queue| queue.pod.id == pod.id && queue.demand == demand && queue.count == count)
+            {
                 Some(queue) => {
                     queue.waiters.retain(|waiter| !waiter.is_closed());
                     queue.waiters.push_back(sender);
                 }
-                None => state.queues.push(Queue { pod: pod.clone(), demand, waiters: VecDeque::from([sender]) }),
+                None => state.queues.push(Queue { pod: pod.clone(), demand, count, waiters: VecDeque::from([sender]) }),
             }
             receiver
         };
@@ -159,8 +165,9 @@ impl FairPool {
     /// Returns the index of the queue to serve next.
     fn next_queue(&self, state: &State) -> Option<usize> {
         let usages = state.queues.iter().map(|queue| self.usage(&queue.pod, queue.demand));
-        let (index, usage) = usages.enumerate().min_by_key(|(_, usage)| *usage)?;
-        self.allows(state, usage, 1).then_some(index)
+        let allowed =
+            usages.enumerate().filter(|(index, usage)| self.allows(state, *usage, state.queues[*index].count));
+        allowed.min_by_key(|(_, usage)| *usage).map(|(index, _)| index)
     }
 
     fn dispatch(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
@@ -168,7 +175,7 @@ impl FairPool {
         while let Some(index) = self.next_queue(&state) {
             let mut queue = state.queues.remove(index);
             if let Some(waiter) = queue.waiters.pop_front().filter(|waiter| !waiter.is_closed()) {
-                granted.push((waiter, self.grant(&mut state, queue.pod.clone(), 1)));
+                granted.push((waiter, self.grant(&mut state, queue.pod.clone(), queue.count)));
             }
             if !queue.waiters.is_empty() {
                 state.queues.push(queue);
@@ -223,7 +230,7 @@ mod tests {
     #[test]
     fn thresholds_exclude_withdrawn_capacity() {
         let pool = FairPool::new(Resource::Slots, 1000);
-        let commands: Vec<_> = from_fn(|| pool.try_withdraw()).take(950).collect();
+        let commands: Vec<_> = from_fn(|| pool.try_withdraw(1)).take(950).collect();
 
         assert_eq!(take_all(&pool, &PodAccount::new(1)).len(), 40);
 
@@ -237,7 +244,7 @@ mod tests {
         let pods = [1, 2, 3, 4].map(PodAccount::new);
         let mut held = take_all(&pool, &pods[0]);
         let [mut greedy, cancelled_early, cancelled_late, small] = pods.each_ref().map(|pod| {
-            let mut waiter = Box::pin(pool.acquire(pod, Demand::NewWork));
+            let mut waiter = Box::pin(pool.acquire(pod, Demand::NewWork, 1));
             assert!(waiter.as_mut().now_or_never().is_none());
             waiter
         });

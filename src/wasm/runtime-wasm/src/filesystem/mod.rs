@@ -7,6 +7,7 @@
 //! Paths that the host resolves for a guest follow the same rule, and a symlink never leaves its preopen.
 
 mod deferred;
+mod devices;
 mod file_permits;
 pub(crate) mod quota;
 mod rootfs;

@@ -1,4 +1,4 @@
-//! Calls the handler export of an instance, for WASI 0.2 and 0.3.
+//! Calls the handler export of an instance, for each version of it.
 
 use std::sync::Arc;
 
@@ -18,6 +18,12 @@ use wasmtime_wasi_http::{
 
 use super::{Request, Response};
 use crate::{instance::InstanceState, invocation::InFlight, memory::Evictable};
+
+/// The handler export of an instance.
+pub(super) enum Export {
+    Wasi(Proxy),
+    Spin1(wasm_compat::InboundHttp),
+}
 
 pub(super) type GuestResult = Result<Response, NoResponse>;
 
@@ -65,13 +71,14 @@ impl Responder {
 }
 
 /// Handles one request, and returns its in-flight marker for work that the guest continues in the background.
-pub(super) async fn call(accessor: &Accessor<InstanceState>, proxy: &Proxy, job: Job) -> wasmtime::Result<InFlight> {
+pub(super) async fn call(accessor: &Accessor<InstanceState>, export: &Export, job: Job) -> wasmtime::Result<InFlight> {
     let Job { request, responder, released, in_flight, permit: _permit } = job;
     accessor.with(|mut store| store.get().http_hooks.begin_request());
 
-    match proxy {
-        Proxy::P2(proxy) => call_p2(accessor, proxy, request, responder).await?,
-        Proxy::P3(service) => {
+    match export {
+        Export::Spin1(handler) => responder.send(Ok(Box::pin(handler.handle(accessor, request)).await?)),
+        Export::Wasi(Proxy::P2(proxy)) => call_p2(accessor, proxy, request, responder).await?,
+        Export::Wasi(Proxy::P3(service)) => {
             responder.send(call_p3(accessor, service, request).await?);
             // The store's event loop pumps the body, even after the guest's task has exited.
             let _ = released.await;

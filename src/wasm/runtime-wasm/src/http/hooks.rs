@@ -16,10 +16,11 @@ use crate::{
 const LARGE_BODIES_MAX: usize = 4;
 
 type IoResult = Box<dyn Future<Output = Result<(), Error>> + Send>;
+type Sending = Box<dyn Future<Output = Result<(Response, IoResult), Error>> + Send>;
 
 /// The `wasi:http` hooks of one instance.
 pub(crate) struct HttpHooks {
-    container: Arc<ContainerResources>,
+    pub container: Arc<ContainerResources>,
     allowed_hosts: Option<Arc<AllowedHosts>>,
     chain: Option<Chain>,
     bodies: usize,
@@ -70,22 +71,33 @@ impl HttpHooks {
 impl WasiHttpHooks for HttpHooks {
     fn send_request(
         &mut self,
-        request: Request,
+        mut request: Request,
         options: Option<RequestOptions>,
         _response_result: IoResult,
-    ) -> Box<dyn Future<Output = Result<(Response, IoResult), Error>> + Send> {
+    ) -> Sending {
         let target = self.chain.as_ref().and_then(|_| LocalTarget::of(request.uri()));
         if !self.is_allowed(&request, target.as_ref()) {
             return Box::new(std::future::ready(Err(Error::HttpRequestDenied)));
         }
 
-        match self.chain.clone().zip(target) {
+        let span = telemetry::Scope::current().map(|scope| scope.http_client(&mut request));
+        let sending: Sending = match self.chain.clone().zip(target) {
             Some((chain, target)) => Box::new(async move {
                 let response = chain.call(target, request).await?;
                 Ok((response, Box::new(std::future::ready(Ok(()))) as IoResult))
             }),
             None => Box::new(self.container.network.clone().send_request(request, options.unwrap_or_default())),
-        }
+        };
+
+        let Some(mut span) = span else { return sending };
+        Box::new(async move {
+            let result = Box::into_pin(sending).await;
+            match &result {
+                Ok((response, _)) => span.set_status(response.status()),
+                Err(error) => span.fail(error),
+            }
+            result
+        })
     }
 
     fn p2_outgoing_body_chunk_size(&mut self) -> usize {

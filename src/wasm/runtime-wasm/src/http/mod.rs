@@ -19,6 +19,7 @@ mod replay;
 mod reuse;
 mod server;
 mod shims;
+mod spans;
 mod spin;
 mod wagi;
 mod worker;
@@ -31,10 +32,15 @@ use wasmtime_wasi_http::{
     handler::{Request, Response},
 };
 
-pub(crate) use self::{hooks::HttpHooks, server::HttpServer, shims::add_to_linker, spin::Chain};
+pub(crate) use self::{
+    hooks::HttpHooks,
+    server::HttpServer,
+    shims::{add_to_linker, send_p2},
+    spin::Chain,
+};
 use crate::invocation::FailureReason;
 
-fn full_body(bytes: impl Into<Bytes>) -> WasiBody {
+pub(crate) fn full_body(bytes: impl Into<Bytes>) -> WasiBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 

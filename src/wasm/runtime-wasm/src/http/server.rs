@@ -16,7 +16,7 @@ use http::{HeaderValue, Version, header::CONNECTION};
 use parking_lot::Mutex;
 use tokio::{net::TcpStream, time::Instant};
 
-use super::{Request, Response, connection, handler::Handler, spin::SpinApp};
+use super::{Request, Response, connection, handler::Handler, spans, spin::SpinApp};
 use crate::{
     container::Container,
     error::RuntimeError,
@@ -52,19 +52,21 @@ enum App {
 impl Trigger for HttpServer {
     fn configure(context: &TriggerContext<'_>) -> Result<Option<Self>, RuntimeError> {
         let options = &context.spec.http;
+        let address = SocketAddr::new(context.spec.pod.ip, options.port);
         let app = match context.guests {
             Guests::Program(guest) => {
                 let Some(code) = guest.program.http_handler() else { return Ok(None) };
                 App::Component(Handler::new(Callee::new(context.invoker(), guest), code.clone(), options))
             }
+            Guests::Spin { app, .. } if !app.serves_http() => return Ok(None),
             Guests::Spin { app, components, .. } => {
-                App::Spin(SpinApp::new(context.invoker(), app.clone(), components, options)?)
+                App::Spin(SpinApp::new(context.invoker(), app.clone(), components, options, address)?)
             }
         };
 
         Ok(Some(Self {
             invoker: context.invoker(),
-            address: SocketAddr::new(context.spec.pod.ip, options.port),
+            address,
             local_requests: AtomicU64::new(0),
             last_request: Mutex::new(None),
             app,
@@ -120,10 +122,13 @@ impl HttpServer {
     }
 
     /// Handles a request with an absolute URI.
-    pub(super) async fn handle(&self, request: Request, client: SocketAddr) -> Response {
+    pub(super) async fn handle(&self, mut request: Request, client: SocketAddr) -> Response {
         let is_http1 = request.version() < Version::HTTP_2;
         let mut response = match &self.app {
-            App::Component(handler) => handler.handle(request, None).await,
+            App::Component(handler) => {
+                let span = spans::start(&self.invoker.container, &mut request);
+                spans::end(span, handler.handle(request, None).await)
+            }
             App::Spin(app) => app.handle(request, client).await,
         };
 

@@ -8,6 +8,7 @@ use wasmtime::{
 use wasmtime_wasi_http::{
     FieldMap, RequestOptions, WasiHttp, WasiHttpView,
     p2::{
+        HttpResult,
         bindings::http::{
             outgoing_handler,
             types::{self as p2, HostFields},
@@ -31,7 +32,12 @@ type HostResult<T, E> = wasmtime::Result<(Result<T, E>,)>;
 pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
     linker.allow_shadowing(true);
     linker.instance("wasi:http/types@0.2.12")?.func_wrap("[method]fields.append", append)?;
-    linker.instance("wasi:http/outgoing-handler@0.2.12")?.func_wrap("handle", send_p2)?;
+    linker.instance("wasi:http/outgoing-handler@0.2.12")?.func_wrap(
+        "handle",
+        |mut store: Store<'_>, (request, options)| {
+            host_result(send_p2(store.data_mut(), request, options), |error| error.downcast())
+        },
+    )?;
     linker
         .instance("wasi:http/client@0.3.0")?
         .func_wrap_concurrent("send", |accessor, (request,)| Box::pin(send_p3(accessor, request)))
@@ -53,17 +59,17 @@ fn append(
 }
 
 /// Lets a Spin component send a request with a relative URL to its own application.
-fn send_p2(
-    mut store: Store<'_>,
-    (request, options): (Resource<HostOutgoingRequest>, Option<Resource<RequestOptions>>),
-) -> HostResult<Resource<HostFutureIncomingResponse>, p2::ErrorCode> {
-    let state = store.data_mut();
+pub(crate) fn send_p2(
+    state: &mut InstanceState,
+    request: Resource<HostOutgoingRequest>,
+    options: Option<Resource<RequestOptions>>,
+) -> HttpResult<Resource<HostFutureIncomingResponse>> {
     let outgoing = state.table.get_mut(&request)?;
     if state.http_hooks.is_spin() && outgoing.authority.as_ref().is_none_or(String::is_empty) {
         outgoing.authority = Some(SELF_HOST.to_owned());
     }
 
-    host_result(outgoing_handler::Host::handle(&mut state.http(), request, options), |error| error.downcast())
+    outgoing_handler::Host::handle(&mut state.http(), request, options)
 }
 
 /// See [`send_p2`].

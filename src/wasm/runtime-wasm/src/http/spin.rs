@@ -10,10 +10,10 @@ use std::{
 };
 
 use futures::{FutureExt, future::BoxFuture};
-use http::{HeaderName, HeaderValue, StatusCode, Uri};
+use http::{HeaderName, HeaderValue, StatusCode, Uri, header};
 use spin_app::{Executor, RouteMatch, RouteTarget};
 
-use super::{Request, Response, full_body, handler::Handler, text_response, wagi::WagiHandler};
+use super::{Request, Response, full_body, handler::Handler, spans, text_response, wagi::WagiHandler};
 use crate::{
     error::{RuntimeError, SpinComponentError},
     guest::Guest,
@@ -21,8 +21,8 @@ use crate::{
     spec::HttpOptions,
 };
 
-/// Spin responds to this itself, and SpinKube's probes rely on it.
-const HEALTH_PATH: &str = "/.well-known/spin/health";
+/// Spin responds to the paths below this itself. SpinKube's probes use `health`.
+const RESERVED_PREFIX: &str = "/.well-known/spin/";
 /// The client address that Spin reports for a call from another component.
 const CHAINED_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// The host name under which a component reaches its own application.
@@ -34,7 +34,11 @@ const CHAIN_DEPTH_MAX: u32 = 16;
 pub(super) struct SpinApp {
     invoker: Arc<Invoker>,
     app: Arc<spin_app::App>,
+    /// The components that have an HTTP trigger or handler, by ID.
     components: HashMap<String, Component>,
+    /// The routes that have their own executor, by component ID and pattern.
+    routes: HashMap<(String, String), Component>,
+    address: SocketAddr,
     has_reported_denial: AtomicBool,
 }
 
@@ -50,19 +54,39 @@ impl SpinApp {
         app: Arc<spin_app::App>,
         guests: &[Guest],
         options: &HttpOptions,
+        address: SocketAddr,
     ) -> Result<Arc<Self>, RuntimeError> {
         let mut components = HashMap::new();
+        let mut routes = HashMap::new();
         for (manifest, guest) in app.components.iter().zip(guests) {
-            let component = Component::new(invoker.clone(), guest, &manifest.executor, options)
-                .map_err(|source| RuntimeError::SpinComponent { id: manifest.id.clone(), source })?;
-            components.insert(manifest.id.clone(), component);
+            let new = |executor| {
+                Component::new(invoker.clone(), guest, executor, options)
+                    .map_err(|source| RuntimeError::SpinComponent { id: manifest.id.clone(), source })
+            };
+
+            let target = RouteTarget::Component(manifest.id.clone());
+            let patterns: Vec<_> =
+                app.router.triggers().filter(|(_, it)| **it == target).map(|(pattern, _)| pattern).collect();
+            if !patterns.is_empty() || guest.program.http_handler().is_some() {
+                components.insert(manifest.id.clone(), new(&manifest.executor)?);
+            }
+            for (pattern, executor) in
+                patterns.into_iter().filter_map(|pattern| app.route_executors.get_key_value(pattern?))
+            {
+                routes.insert((manifest.id.clone(), pattern.clone()), new(executor)?);
+            }
         }
-        Ok(Arc::new(Self { invoker, app, components, has_reported_denial: AtomicBool::new(false) }))
+        Ok(Arc::new(Self { invoker, app, components, routes, address, has_reported_denial: AtomicBool::new(false) }))
     }
 
     pub async fn handle(self: &Arc<Self>, request: Request, client: SocketAddr) -> Response {
-        if request.uri().path() == HEALTH_PATH {
-            return text_response(StatusCode::OK, "OK");
+        match request.uri().path().strip_prefix(RESERVED_PREFIX) {
+            Some("health") => return text_response(StatusCode::OK, "OK"),
+            Some("info") => {
+                return static_response(200, &[("content-type".into(), "application/json".into())], &self.app.info());
+            }
+            Some(_) => return text_response(StatusCode::NOT_FOUND, ""),
+            None => {}
         }
 
         let route = self.app.router.route(request.uri().path());
@@ -78,21 +102,44 @@ impl SpinApp {
     ) -> Response {
         let not_found = || text_response(StatusCode::NOT_FOUND, "");
         let Some(route) = route else { return not_found() };
-        let component = match route.target() {
-            RouteTarget::Component(id) => self.components.get(id),
+        let id = match route.target() {
+            RouteTarget::Component(id) => id,
             RouteTarget::Static { status, headers, body } => return static_response(*status, headers, body),
         };
+        let of_route = self.routes.iter().find(|((owner, pattern), _)| owner == id && pattern == route.pattern());
+        let component = of_route.map(|(_, component)| component).or_else(|| self.components.get(id));
+
+        let container = &self.invoker.container;
+        let mut span = spans::start(container, &mut request);
+        if let Some(span) = &mut span {
+            span.set("http.route", route.pattern());
+            span.set("component_id", id);
+        }
 
         let url = request.uri().to_string();
         let chain = Chain { app: self.clone(), depth };
-        match component {
+        let response = match component {
             Some(Component::Http(handler)) => {
                 set_headers(request.headers_mut(), &route.headers(&url, client));
                 handler.handle(request, Some(chain)).await
             }
-            Some(Component::Wagi(handler)) => handler.handle(request, route.cgi_variables(&url, client), chain).await,
+            Some(Component::Wagi(handler)) => {
+                let scope = spans::scope(container, &request);
+                telemetry::Scope::run(scope, handler.handle(request, route.cgi_variables(&url, client), chain)).await
+            }
             None => not_found(),
-        }
+        };
+        spans::end(span, response)
+    }
+
+    /// Gives a request with a relative URL the application's own origin, as Spin does.
+    fn set_own_origin(&self, request: &mut Request) -> Result<(), http::Error> {
+        let authority = self.address.to_string();
+        let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
+        *request.uri_mut() =
+            Uri::builder().scheme("http").authority(authority.as_str()).path_and_query(target).build()?;
+        request.headers_mut().try_insert(header::HOST, authority.try_into()?)?;
+        Ok(())
     }
 }
 
@@ -170,11 +217,15 @@ impl Chain {
     pub(super) fn call(
         self,
         target: LocalTarget,
-        request: Request,
+        mut request: Request,
     ) -> BoxFuture<'static, Result<Response, wasmtime_wasi_http::Error>> {
         async move {
             if self.depth >= CHAIN_DEPTH_MAX {
                 return Err(wasmtime_wasi_http::Error::LoopDetected);
+            }
+
+            if matches!(target, LocalTarget::Router) {
+                self.app.set_own_origin(&mut request).map_err(|_| wasmtime_wasi_http::Error::HttpRequestUriInvalid)?;
             }
 
             let path = request.uri().path();

@@ -11,14 +11,16 @@ use std::{
 };
 
 use futures::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
+use telemetry::Scope;
 use tokio::sync::oneshot;
+use wasm_compat::InboundHttp;
 use wasmtime::{Store, component::Accessor};
-use wasmtime_wasi_http::handler::Proxy;
 
 use super::{
-    call::{Job, abort_outgoing_bodies, call},
+    call::{Export, Job, abort_outgoing_bodies, call},
     handler::Handler,
     lease::{Leases, Outcome, Termination},
+    spans,
 };
 use crate::{
     fairness::Permit,
@@ -31,7 +33,7 @@ use crate::{
 pub(super) struct Instance {
     store: Store<InstanceState>,
     /// `None` until the component has been instantiated.
-    proxy: Option<Proxy>,
+    export: Option<Export>,
     pub leases: Leases,
     /// The number of requests that it may still take.
     remaining: u32,
@@ -41,7 +43,7 @@ pub(super) struct Instance {
 
 impl Instance {
     pub fn new(store: Store<InstanceState>, slot: Permit, requests: u32) -> Self {
-        Self { store, proxy: None, leases: Leases::new(), remaining: requests, _slot: slot }
+        Self { store, export: None, leases: Leases::new(), remaining: requests, _slot: slot }
     }
 }
 
@@ -60,7 +62,9 @@ async fn run(handler: Arc<Handler>, mut instance: Instance, job: Job) {
     let invoker = &handler.callee.invoker;
     let leases = instance.leases.clone();
     let result = {
+        let scope = spans::scope(&invoker.container, &job.request);
         let serving = pin!(serve(&handler, &mut instance, job));
+        let serving = Scope::run(scope, serving);
         tokio::select! {
             biased;
             result = invoker.container.cpu.run(serving) => result.map_err(|error| classify(&handler, &error)),
@@ -107,28 +111,34 @@ fn classify(handler: &Handler, error: &wasmtime::Error) -> Termination {
 
 /// Serves requests until the instance is idle, and returns the in-flight marker of the last one.
 async fn serve(handler: &Handler, instance: &mut Instance, first: Job) -> wasmtime::Result<InFlight> {
-    let Instance { store, proxy, leases, remaining, .. } = instance;
+    let Instance { store, export, leases, remaining, .. } = instance;
     *remaining -= 1;
     // The deadline of an instance that has been idle has passed.
     store.set_epoch_deadline(1);
 
-    let proxy = &*match proxy {
-        Some(proxy) => proxy,
+    let export = &*match export {
+        Some(export) => export,
         None => {
             let pre = handler.callee.invoker.container.runtime.loader.handler_pre(&handler.code)?;
-            let http = pre.http.as_ref().expect("a `Handler` is created only for an HTTP component");
-            let instantiated = http.instantiate_async(&mut *store).await?;
+            let instantiated = match &pre.http {
+                Some(http) => Export::Wasi(http.instantiate_async(&mut *store).await?),
+                None => {
+                    let instance = pre.instance.instantiate_async(&mut *store).await?;
+                    Export::Spin1(InboundHttp::new(&mut *store, &instance)?)
+                }
+            };
             handler.callee.mark_instantiated();
-            proxy.insert(instantiated)
+            export.insert(instantiated)
         }
     };
 
     let calls = async |accessor: &Accessor<InstanceState>| {
-        if *remaining > 0 && matches!(proxy, Proxy::P3(_)) {
-            return serve_concurrently(handler, accessor, proxy, leases, remaining, first).await;
+        // A host call does not identify its request, so a traced instance serves one at a time.
+        if *remaining > 0 && handler.code.is_http_p3() && Scope::current().is_none() {
+            return serve_concurrently(handler, accessor, export, leases, remaining, first).await;
         }
 
-        let in_flight = call(accessor, proxy, first).await?;
+        let in_flight = call(accessor, export, first).await?;
         background_tasks(accessor).await;
         Ok(in_flight)
     };
@@ -139,7 +149,7 @@ async fn serve(handler: &Handler, instance: &mut Instance, first: Job) -> wasmti
 async fn serve_concurrently(
     handler: &Handler,
     accessor: &Accessor<InstanceState>,
-    proxy: &Proxy,
+    export: &Export,
     leases: &Leases,
     remaining: &mut u32,
     first: Job,
@@ -147,7 +157,7 @@ async fn serve_concurrently(
     let concurrency = handler.concurrent_requests_per_instance.get() as usize;
     // Keeps the last request in flight while tasks that the guest spawned are running.
     let mut in_flight = first.in_flight.clone();
-    let mut calls = FuturesUnordered::from_iter([call(accessor, proxy, first)]);
+    let mut calls = FuturesUnordered::from_iter([call(accessor, export, first)]);
     let mut offer: Option<oneshot::Receiver<Job>> = None;
 
     loop {
@@ -173,7 +183,7 @@ async fn serve_concurrently(
         match job {
             Some(job) => {
                 *remaining -= 1;
-                calls.push(call(accessor, proxy, job));
+                calls.push(call(accessor, export, job));
             }
             // The pool drops an offer without a job once the instance has become unusable.
             None => *remaining = 0,

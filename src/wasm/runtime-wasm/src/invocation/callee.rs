@@ -33,6 +33,7 @@ pub(crate) struct Callee {
     pub invoker: Arc<Invoker>,
     pub environment: Arc<Environment>,
     initial_memory_bytes: u64,
+    slots: u32,
     external_permits: Arc<Semaphore>,
     /// Calls from other components have their own permits, since their callers hold one each.
     nested_permits: Arc<Semaphore>,
@@ -51,6 +52,7 @@ impl Callee {
             invoker,
             environment: guest.environment.clone(),
             initial_memory_bytes: guest.program.initial_memory_bytes,
+            slots: guest.program.slots,
             external_permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
             nested_permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
             was_instantiated: AtomicBool::new(false),
@@ -61,7 +63,6 @@ impl Callee {
     ///
     /// `call` invokes the handler. Its outer error is a trap, and its inner error is the handler's own. Either has been counted
     /// and logged when this returns, so the trigger only decides whether to acknowledge or retry.
-    #[cfg_attr(not(test), expect(dead_code, reason = "HTTP, the only event-driven trigger, combines the steps itself"))]
     pub async fn invoke<T, E: Display, F: Future<Output = wasmtime::Result<Result<T, E>>>>(
         &self,
         code: &HandlerCode,
@@ -116,10 +117,10 @@ impl Callee {
         let container = &self.invoker.container;
         let demand = if matches!(policy, Policy::NestedRequest) { Demand::Continuation } else { Demand::NewWork };
         let account = container.memory.open_account(policy);
-        let limiter = Limiter::admit(account, self.initial_memory_bytes, container.runtime.pool.slot_bytes).await;
+        let limiter = Limiter::admit(account, self.initial_memory_bytes, container.instance_limit).await;
         let limiter = limiter.map_err(|error| self.record_error(&GrowError::into_trap(error)))?;
 
-        Ok((limiter, container.runtime.slots.acquire(&container.pod, demand).await))
+        Ok((limiter, container.runtime.slots.acquire(&container.pod, demand, self.slots).await))
     }
 
     /// Records that the component can be instantiated. No later failure makes the container exit.

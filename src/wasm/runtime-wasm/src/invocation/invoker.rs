@@ -144,6 +144,11 @@ impl Invoker {
         self.drain.cancel();
     }
 
+    /// Returns whether the container drains because of [`Self::fail_container`].
+    pub fn has_failed(&self) -> bool {
+        self.fatal.get().is_some()
+    }
+
     /// Waits for the requests in flight, and returns the container's exit status. A trigger calls this once [`Self::drain`] is
     /// cancelled and it has stopped taking events.
     pub async fn finish(&self) -> ExitStatus {
@@ -158,6 +163,7 @@ impl Invoker {
         if self.kill.is_cancelled() {
             ExitStatus::new(exit::KILLED, "killed at the end of its grace period")
         } else {
+            self.container.flush_telemetry().await;
             ExitStatus::new(0, "")
         }
     }

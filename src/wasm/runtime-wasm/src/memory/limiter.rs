@@ -14,19 +14,23 @@ pub(crate) struct Limiter {
     account: Account,
     /// Bytes that are charged but not allocated yet.
     prepaid: u64,
-    slot_bytes: u64,
+    limit: InstanceLimit,
 }
 
-/// A linear memory has outgrown its slot of this many bytes.
-#[derive(Debug, thiserror::Error)]
-#[error("out of memory: this node limits a WebAssembly instance to {}Mi (--wasm-max-memory)", .0 >> 20)]
-struct SlotFull(u64);
+/// The maximum size of a linear memory, and the error for exceeding it.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(crate) enum InstanceLimit {
+    #[error("out of memory: this node limits a WebAssembly instance to {}Mi (--wasm-max-memory)", .0 >> 20)]
+    Slot(u64),
+    #[error("out of memory: SPIN_MAX_INSTANCE_MEMORY limits an instance to {0} bytes")]
+    Spin(u64),
+}
 
 impl Limiter {
     /// Charges `initial_bytes` up front, so that an instance waits for memory before it occupies a slot of the pool.
-    pub async fn admit(account: Account, initial_bytes: u64, slot_bytes: u64) -> Result<Self, GrowError> {
+    pub async fn admit(account: Account, initial_bytes: u64, limit: InstanceLimit) -> Result<Self, GrowError> {
         account.grow(initial_bytes).await?;
-        Ok(Self { account, prepaid: initial_bytes, slot_bytes })
+        Ok(Self { account, prepaid: initial_bytes, limit })
     }
 }
 
@@ -44,9 +48,10 @@ impl ResourceLimiterAsync for Limiter {
         }
 
         let bytes = desired.saturating_sub(current) as u64;
-        if desired as u64 > self.slot_bytes {
-            let out_of_memory = OutOfMemory { used: current as u64, requested: bytes, limit: self.slot_bytes };
-            return Err(wasmtime::Error::new(SlotFull(self.slot_bytes)).context(out_of_memory));
+        let (InstanceLimit::Slot(limit) | InstanceLimit::Spin(limit)) = self.limit;
+        if desired as u64 > limit {
+            let out_of_memory = OutOfMemory { used: current as u64, requested: bytes, limit };
+            return Err(wasmtime::Error::new(self.limit).context(out_of_memory));
         }
 
         if bytes > self.prepaid {

@@ -15,7 +15,7 @@ use wasm_capabilities::OutOfMemory;
 use self::ledger::{AccountId, Ledger};
 pub(crate) use self::{
     ledger::{Evictable, GrowError, Policy},
-    limiter::Limiter,
+    limiter::{InstanceLimit, Limiter},
 };
 
 /// How long an instance waits for memory that others hold.

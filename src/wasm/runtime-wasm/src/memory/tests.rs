@@ -138,7 +138,9 @@ async fn host_memory_and_commands_share_the_limit() {
 #[tokio::test]
 async fn limiter_charges_initial_memory_once_and_respects_the_modules_maximum() {
     let budget = MemoryBudget::new(None);
-    let mut limiter = Limiter::admit(budget.open_account(Policy::Command), 100, 1 << 20).await.expect("unlimited");
+    let mut limiter = Limiter::admit(budget.open_account(Policy::Command), 100, InstanceLimit::Slot(1 << 20))
+        .await
+        .expect("unlimited");
 
     assert!(limiter.memory_growing(0, 100, None).await.expect("no trap"));
     assert!(limiter.memory_growing(100, 150, Some(200)).await.expect("no trap"));
@@ -152,7 +154,9 @@ async fn limiter_charges_initial_memory_once_and_respects_the_modules_maximum() 
 #[tokio::test]
 async fn growth_beyond_the_slot_is_an_oom_kill_that_names_the_option() {
     let budget = MemoryBudget::new(None);
-    let mut limiter = Limiter::admit(budget.open_account(Policy::Command), 100, 1 << 20).await.expect("unlimited");
+    let mut limiter = Limiter::admit(budget.open_account(Policy::Command), 100, InstanceLimit::Slot(1 << 20))
+        .await
+        .expect("unlimited");
     assert!(limiter.memory_growing(0, 1 << 20, None).await.expect("no trap"));
 
     let error = limiter.memory_growing(1 << 20, 2 << 20, None).await.expect_err("the slot is full");

@@ -7,14 +7,15 @@
 mod address_policy;
 mod dialer;
 mod dns_config;
+mod fetch;
 mod http;
 pub(crate) mod local_calls;
 mod namespace;
 mod resolver;
 mod socket_limit;
 mod sockets;
-mod spin_http;
 mod tls;
+mod wasi_tls;
 
 use std::{
     fmt, io,
@@ -41,7 +42,7 @@ use self::{
     tls::CaPaths,
 };
 pub use self::{dns_config::DnsConfig, namespace::NetworkNamespace};
-pub(crate) use self::{sockets::NetworkState, spin_http::INTERFACES, tls::ca_locations};
+pub(crate) use self::{sockets::NetworkState, tls::ca_locations, wasi_tls::INTERFACES};
 use crate::{
     SharedNamespace, fairness::PodDescriptors, filesystem::Filesystem, instance::InstanceState, memory::MemoryBudget,
     spec::PodInfo,
@@ -53,7 +54,7 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shadows wasmtime's `wasi:sockets`, which must be in `linker` already, and adds [`INTERFACES`].
 pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
     sockets::add_to_linker(linker)?;
-    spin_http::add_to_linker(linker)
+    wasi_tls::add_to_linker(linker)
 }
 
 /// The inputs of a [`PodNetwork`].

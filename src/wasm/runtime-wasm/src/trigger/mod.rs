@@ -1,4 +1,4 @@
-//! A trigger turns an outside event into a call of a guest: an HTTP request, or the start of the container for a command.
+//! A trigger turns an outside event into a call of a guest: an HTTP request, a message, a timer, or the start of the container for a command.
 //!
 //! To add one, implement [`Trigger`] in a new module and list the type in [`TRIGGER_TYPES`]. A trigger that receives messages
 //! passes each to [`Callee::invoke`](crate::invocation::Callee::invoke), which applies the admission, limits, metrics and failure
@@ -21,14 +21,15 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    command::CommandTrigger, container::Container, error::RuntimeError, exit::ExitStatus, guest::Guests,
-    http::HttpServer, invocation::Invoker, spec::ContainerSpec,
+    command::CommandTrigger, container::Container, error::RuntimeError, events::EventTriggers, exit::ExitStatus,
+    guest::Guests, http::HttpServer, invocation::Invoker, spec::ContainerSpec,
 };
 
 /// Every trigger. A container gets each one that applies to it.
 const TRIGGER_TYPES: &[TriggerType] = &[
     TriggerType::of::<CommandTrigger>(),
     TriggerType::of::<HttpServer>(),
+    TriggerType::of::<EventTriggers>(),
     #[cfg(test)]
     TriggerType::of::<tests::QueueTrigger>(),
 ];
@@ -103,6 +104,9 @@ impl Triggers {
         let mut all = Vec::new();
         for trigger_type in TRIGGER_TYPES {
             all.extend((trigger_type.configure)(&context)?);
+        }
+        if all.is_empty() {
+            return Err(RuntimeError::NoTrigger);
         }
         Ok(Self { all: all.into(), invoker: context.invoker.into_inner() })
     }

@@ -150,8 +150,10 @@ impl Fixture {
 fn spec(dir: &TempDir, request_timeout: Duration) -> ContainerSpec {
     ContainerSpec {
         id: "container".to_owned(),
+        name: "container".to_owned(),
         pod: PodInfo {
             name: "pod".to_owned(),
+            workload: "pod".to_owned(),
             namespace: "default".to_owned(),
             annotations: Default::default(),
             ip: Ipv4Addr::LOCALHOST.into(),

@@ -8,9 +8,10 @@ mod variables;
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use spin_app::TemplateError;
+use spin_app::{Template, TemplateError};
 use wasmtime::component::Linker;
 
+pub(crate) use self::sources::read_key;
 use self::{sources::Sources, variables::Variables};
 use crate::{CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, charge::ChargeError};
 
@@ -21,7 +22,7 @@ mod bindings {
 /// Maximum size of a value, which is also that of a ConfigMap.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// Substitutes a Spin application's variables in `template`, such as an entry of `allowed_outbound_hosts`. This reads
+/// Substitutes the variables in `template`, such as an entry of `allowed_outbound_hosts`. This reads
 /// the container's mounted configuration through [`Host::open_dir`], and blocks.
 ///
 /// # Errors
@@ -32,8 +33,15 @@ pub fn resolve_template(
     host: Arc<dyn Host>,
 ) -> Result<String, ConfigError> {
     let sources = Sources::new(context, host)?;
-    let variables = Variables::new(context.spin.unwrap_or(&Default::default()), &sources)?;
-    let resolved = variables.parse(template).and_then(|template| variables.resolve(&template, &sources));
+    let resolved = match context.spin {
+        Some(spin) => {
+            let variables = Variables::new(spin, &sources)?;
+            variables.parse(template).and_then(|template| variables.resolve(&template, &sources))
+        }
+        None => Template::parse(template)
+            .map_err(Error::from)
+            .and_then(|template| Variables::of_template(&template).resolve(&template, &sources)),
+    };
     resolved.map_err(|error| ConfigError::Template { template: template.to_owned(), source: error.into() })
 }
 

@@ -64,10 +64,12 @@ impl Sources {
         self.env.get(name).cloned().or_else(|| self.service_env.get(name).map(str::to_owned))
     }
 
+    /// Like [`Self::env`], without the variables of Service links.
+    pub(super) fn declared_env(&self, name: &str) -> Option<String> {
+        self.env.get(name).cloned()
+    }
+
     pub(super) fn file(&self, key: &str) -> Result<Option<String>, Error> {
-        if !is_file_key(key) {
-            return Ok(None);
-        }
         for path in &self.dirs {
             let failed = |source| Error::Read { path: path.join(key), source };
             let Some(dir) = self.open(path).map_err(failed)? else { continue };
@@ -121,8 +123,17 @@ fn file_keys(dir: &ConfinedDir) -> io::Result<impl Iterator<Item = io::Result<St
     Ok(entries.filter_map(move |entry| entry.map(key).transpose()))
 }
 
-/// Returns `None` unless `key` is a regular file inside `dir`.
 fn read_value(dir: &ConfinedDir, key: &str) -> io::Result<Option<String>> {
+    let value = read_key(dir, key)?.map(String::from_utf8).transpose();
+    value.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-8"))
+}
+
+/// Reads a key of a mounted ConfigMap or Secret. Returns `None` unless `key` is a regular file inside `dir`.
+pub(crate) fn read_key(dir: &ConfinedDir, key: &str) -> io::Result<Option<Vec<u8>>> {
+    if !is_file_key(key) {
+        return Ok(None);
+    }
+
     let open = || dir.open_at(Path::new(key), OFlags::RDONLY | OFlags::NONBLOCK);
     // The kubelet switches `..data` and then deletes its old target, which can fail a lookup that is under way.
     let file = match open().or_else(|_| open()) {
@@ -135,9 +146,11 @@ fn read_value(dir: &ConfinedDir, key: &str) -> io::Result<Option<String>> {
 
     let mut bytes = Vec::new();
     file.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     if bytes.len() > VALUE_BYTES_MAX {
-        return Err(invalid(format!("it exceeds the limit of {VALUE_BYTES_MAX} bytes")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("it exceeds the limit of {VALUE_BYTES_MAX} bytes"),
+        ));
     }
-    String::from_utf8(bytes).map(Some).map_err(|_| invalid("it is not valid UTF-8".to_owned()))
+    Ok(Some(bytes))
 }

@@ -34,6 +34,14 @@ impl Variables {
         Ok(variables)
     }
 
+    /// Declares the variables of `template` as required, for a component without a manifest.
+    pub(super) fn of_template(template: &Template) -> Self {
+        Self {
+            defaults: template.variables().map(|name| (name.to_owned(), None)).collect(),
+            templates: BTreeMap::new(),
+        }
+    }
+
     pub(super) fn parse(&self, template: &str) -> Result<Template, Error> {
         let template = Template::parse(template)?;
         if let Some(name) = template.variables().find(|&name| !self.defaults.contains_key(name)) {
@@ -64,12 +72,14 @@ impl Variables {
 }
 
 /// Finds the variable `api_key` in the file `api_key`, in `SPIN_VARIABLE_API_KEY` or in `API_KEY`, in this order.
+///
+/// Service links do not count, or a Service named `redis` would replace the default of `redis_port`.
 pub(super) fn lookup(name: &str, sources: &Sources) -> Result<Option<String>, Error> {
     let env_name = name.to_ascii_uppercase();
     Ok(sources
         .file(name)?
         .or_else(|| sources.env(&format!("SPIN_VARIABLE_{env_name}")))
-        .or_else(|| sources.env(&env_name)))
+        .or_else(|| sources.declared_env(&env_name)))
 }
 
 /// Accepts words of lower-case letters and digits, joined by single underscores and starting with a letter.

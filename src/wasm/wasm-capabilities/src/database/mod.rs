@@ -1,17 +1,21 @@
-//! The parts that the SQLite, Redis and PostgreSQL capabilities share.
+//! The parts that the clients of databases and brokers share.
 
+mod exclusive;
 mod pool;
 mod registry;
 mod row_stream;
+mod server_url;
 mod socket;
 
 use wasmtime::component::{Accessor, Resource};
 
 pub(crate) use self::{
+    exclusive::{Client, Exclusive},
     pool::{ACQUIRE_TIMEOUT, Lease, MAX_CONNECTIONS, Pool, Poolable, TooManyConnections},
     registry::Registry,
     row_stream::{Batch, row_stream},
-    socket::{Keepalive, Metered, ReadMeter},
+    server_url::{InvalidUrl, Scheme, ServerUrl},
+    socket::{CONNECT_TIMEOUT, Keepalive, Metered, ReadMeter, Stream, open_stream, start_tls},
 };
 use crate::HasCapabilities;
 

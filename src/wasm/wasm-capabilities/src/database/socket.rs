@@ -1,4 +1,4 @@
-//! Protection against database servers that disappear or send too much. The guest chooses the server.
+//! Sockets to servers, with protection against those that disappear or send too much. The guest chooses the server.
 
 use std::{
     io,
@@ -10,10 +10,12 @@ use std::{
 
 use parking_lot::Mutex;
 use rustix::net::sockopt;
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
+use tokio_rustls::TlsConnector;
 
 use crate::{
     Host,
@@ -22,6 +24,32 @@ use crate::{
 
 /// A connection whose read buffer grew beyond this is not reused, because the buffer never shrinks.
 const MAX_IDLE_BUFFER_BYTES: usize = 1 << 20;
+
+/// Bounds DNS, TCP, TLS and authentication together.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A TCP or TLS stream.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+/// Connects as the Pod. This does not check [`Host::allows_outbound`].
+pub(crate) async fn open_stream(host: &dyn Host, name: &str, port: u16, tls: bool) -> io::Result<Box<dyn Stream>> {
+    let stream = host.connect(name, port).await?;
+    stream.set_nodelay(true)?;
+    Keepalive::default().apply(&stream)?;
+    if tls { start_tls(host, name, Box::new(stream)).await } else { Ok(Box::new(stream)) }
+}
+
+/// Starts TLS with the server `name`, and trusts the Pod's CAs.
+pub(crate) async fn start_tls(host: &dyn Host, name: &str, stream: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
+    let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+    let mut config = host.tls_config();
+    if !config.alpn_protocols.is_empty() {
+        Arc::make_mut(&mut config).alpn_protocols.clear();
+    }
+    Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
+}
 
 /// TCP keepalive settings. The defaults fail a connection after 30 s without an acknowledgement, however long a query
 /// runs on a healthy server.

@@ -10,12 +10,15 @@ mod spin;
 mod store;
 #[cfg(test)]
 mod tests;
+mod tick_claims;
 mod wasi;
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
+use spin_app::KeyValueStore;
 use wasmtime::component::Linker;
 
+pub use self::tick_claims::TickClaims;
 use self::{
     backend::{Backend, STORE_NAME_BYTES_MAX},
     cluster::ClusterBackend,
@@ -54,6 +57,8 @@ const DEFAULT_STORE: &str = "default";
 pub(crate) struct KeyValue {
     host: Arc<dyn Host>,
     backend: Arc<dyn Backend>,
+    /// The stores to which a Spin runtime configuration gives their own backends.
+    configured_stores: BTreeMap<String, Arc<dyn Backend>>,
     /// A Spin component's `key_value_stores`. Other components may open any store.
     allowed_stores: Option<Vec<String>>,
 }
@@ -81,6 +86,7 @@ impl Capability for KeyValue {
         Ok(Self {
             host: host.clone(),
             backend: select_backend(context, host.clone())?,
+            configured_stores: configured_stores(context, host)?,
             allowed_stores: context.spin.map(|spin| spin.key_value_stores.clone()),
         })
     }
@@ -97,7 +103,8 @@ impl KeyValue {
         if name.len() > STORE_NAME_BYTES_MAX || !name.bytes().all(is_allowed) {
             return Err(Error::InvalidStoreName);
         }
-        Ok(Store::new(name, self.backend.clone(), self.host.clone()))
+        let backend = self.configured_stores.get(name).unwrap_or(&self.backend);
+        Ok(Store::new(name, backend.clone(), self.host.clone()))
     }
 }
 
@@ -135,4 +142,29 @@ fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result
     };
     let address = RedisAddress::parse(url).map_err(|error| ConfigError::annotation(ANNOTATION, error))?;
     Ok(Arc::new(RedisBackend::new(address, host)))
+}
+
+fn configured_stores(
+    context: &ContainerContext<'_>,
+    host: &Arc<dyn Host>,
+) -> Result<BTreeMap<String, Arc<dyn Backend>>, ConfigError> {
+    let mut stores = BTreeMap::new();
+    for (label, store) in context.spin.iter().flat_map(|spin| &spin.runtime_config.key_value_stores) {
+        let table = format!("key_value_store.{label}");
+        let backend: Arc<dyn Backend> = match store {
+            KeyValueStore::Spin { path: None } => continue,
+            // The file has another schema than Spin's, and so also another name.
+            KeyValueStore::Spin { path: Some(path) } => {
+                let (dir, _) =
+                    DataDir::of_file(context, path).map_err(|error| ConfigError::runtime_config(table, error))?;
+                Arc::new(FileBackend::new(dir, host.clone()))
+            }
+            KeyValueStore::Redis { url } => {
+                let address = RedisAddress::parse(url).map_err(|error| ConfigError::runtime_config(table, error))?;
+                Arc::new(RedisBackend::new(address, host.clone()).without_prefix())
+            }
+        };
+        stores.insert(label.clone(), backend);
+    }
+    Ok(stores)
 }

@@ -39,6 +39,7 @@ const BOUNDED_MGET: &str = "
 pub(super) struct RedisBackend {
     address: RedisAddress,
     host: Arc<dyn Host>,
+    has_prefix: bool,
     session: Arc<Mutex<Option<Session>>>,
     /// Held while connecting, so that a burst opens one connection.
     connecting: tokio::sync::Mutex<()>,
@@ -61,7 +62,20 @@ impl Drop for Session {
 
 impl RedisBackend {
     pub(super) fn new(address: RedisAddress, host: Arc<dyn Host>) -> Self {
-        Self { address, host, session: Arc::default(), connecting: tokio::sync::Mutex::new(()) }
+        Self { address, host, has_prefix: true, session: Arc::default(), connecting: tokio::sync::Mutex::new(()) }
+    }
+
+    /// Stores keys under their own names, as Spin does. The database then holds a single store.
+    pub(super) fn without_prefix(self) -> Self {
+        Self { has_prefix: false, ..self }
+    }
+
+    fn key(&self, store: &str, key: &str) -> String {
+        if self.has_prefix { format!("{store}:{key}") } else { key.to_owned() }
+    }
+
+    fn keys(&self, store: &str, keys: &[String]) -> Vec<String> {
+        keys.iter().map(|key| self.key(store, key)).collect()
     }
 
     async fn query<R: FromRedisValue>(&self, command: &Cmd) -> Result<R, BackendError> {
@@ -127,47 +141,39 @@ async fn watch(slot: Weak<Mutex<Option<Session>>>, closed: JoinHandle<()>) {
     }
 }
 
-fn redis_key(store: &str, key: &str) -> String {
-    format!("{store}:{key}")
-}
-
-fn redis_keys(store: &str, keys: &[String]) -> Vec<String> {
-    keys.iter().map(|key| redis_key(store, key)).collect()
-}
-
 #[async_trait]
 impl Backend for RedisBackend {
     async fn get(&self, store: &str, key: &str) -> Result<Option<Vec<u8>>, BackendError> {
-        self.query(cmd("GET").arg(redis_key(store, key))).await
+        self.query(cmd("GET").arg(self.key(store, key))).await
     }
 
     async fn set(&self, store: &str, key: &str, value: Vec<u8>) -> Result<(), BackendError> {
-        self.query(cmd("SET").arg(redis_key(store, key)).arg(value)).await
+        self.query(cmd("SET").arg(self.key(store, key)).arg(value)).await
     }
 
     async fn delete(&self, store: &str, key: &str) -> Result<(), BackendError> {
-        self.query(cmd("DEL").arg(redis_key(store, key))).await
+        self.query(cmd("DEL").arg(self.key(store, key))).await
     }
 
     async fn exists(&self, store: &str, key: &str) -> Result<bool, BackendError> {
-        self.query(cmd("EXISTS").arg(redis_key(store, key))).await
+        self.query(cmd("EXISTS").arg(self.key(store, key))).await
     }
 
     async fn list_keys(&self, store: &str, cursor: Option<&str>) -> Result<KeyPage, BackendError> {
         let cursor: u64 = cursor.map_or(Ok(0), str::parse).map_err(|_| BackendError::InvalidCursor)?;
         // A store's name has no glob characters.
-        let pattern = redis_key(store, "*");
+        let pattern = self.key(store, "*");
         let (next, keys): (u64, Vec<Vec<u8>>) =
             self.query(cmd("SCAN").arg(cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(SCAN_COUNT)).await?;
 
         // Other clients may have written keys that are not UTF-8.
-        let prefix = redis_key(store, "");
+        let prefix = self.key(store, "");
         let keys = keys.iter().filter_map(|key| Some(str::from_utf8(key).ok()?.strip_prefix(&prefix)?.to_owned()));
         Ok(KeyPage { keys: keys.collect(), cursor: (next != 0).then(|| next.to_string()) })
     }
 
     async fn increment(&self, store: &str, key: &str, delta: i64) -> Result<i64, BackendError> {
-        self.query(cmd("INCRBY").arg(redis_key(store, key)).arg(delta)).await
+        self.query(cmd("INCRBY").arg(self.key(store, key)).arg(delta)).await
     }
 
     async fn compare_and_swap(
@@ -177,24 +183,24 @@ impl Backend for RedisBackend {
         expected: Option<&[u8]>,
         value: Vec<u8>,
     ) -> Result<bool, BackendError> {
-        self.query(cmd("EVAL").arg(COMPARE_AND_SWAP).arg(1).arg(redis_key(store, key)).arg(value).arg(expected)).await
+        self.query(cmd("EVAL").arg(COMPARE_AND_SWAP).arg(1).arg(self.key(store, key)).arg(value).arg(expected)).await
     }
 
     async fn get_many(&self, store: &str, keys: &[String]) -> Result<Vec<Option<Vec<u8>>>, BackendError> {
         let mut command = cmd("EVAL");
-        command.arg(BOUNDED_MGET).arg(keys.len()).arg(redis_keys(store, keys)).arg(BATCH_BYTES_MAX);
+        command.arg(BOUNDED_MGET).arg(keys.len()).arg(self.keys(store, keys)).arg(BATCH_BYTES_MAX);
         self.query::<Option<_>>(&command).await?.ok_or(BackendError::BatchTooLarge)
     }
 
     async fn set_many(&self, store: &str, entries: Vec<(String, Vec<u8>)>) -> Result<(), BackendError> {
         let mut command = cmd("MSET");
         for (key, value) in entries {
-            command.arg(redis_key(store, &key)).arg(value);
+            command.arg(self.key(store, &key)).arg(value);
         }
         self.query(&command).await
     }
 
     async fn delete_many(&self, store: &str, keys: &[String]) -> Result<(), BackendError> {
-        self.query(cmd("DEL").arg(redis_keys(store, keys))).await
+        self.query(cmd("DEL").arg(self.keys(store, keys))).await
     }
 }

@@ -48,32 +48,40 @@ impl Store {
         Self { name: name.into(), backend, host }
     }
 
+    fn traced<T>(
+        &self,
+        name: &str,
+        call: impl Future<Output = Result<T, BackendError>>,
+    ) -> impl Future<Output = Result<T, BackendError>> {
+        telemetry::in_span(name, &[("db.namespace", &self.name)], call)
+    }
+
     pub(super) async fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Error> {
         check_key(key)?;
-        Ok(self.backend.get(&self.name, key).await?)
+        Ok(self.traced("key-value get", self.backend.get(&self.name, key)).await?)
     }
 
     pub(super) async fn set(&self, key: &str, value: Vec<u8>) -> Result<(), Error> {
         check_entry(key, &value)?;
         let _charge = Charge::of(&self.host, value.len())?;
-        Ok(self.backend.set(&self.name, key, value).await?)
+        Ok(self.traced("key-value set", self.backend.set(&self.name, key, value)).await?)
     }
 
     pub(super) async fn delete(&self, key: &str) -> Result<(), Error> {
         check_key(key)?;
-        Ok(self.backend.delete(&self.name, key).await?)
+        Ok(self.traced("key-value delete", self.backend.delete(&self.name, key)).await?)
     }
 
     pub(super) async fn exists(&self, key: &str) -> Result<bool, Error> {
         check_key(key)?;
-        Ok(self.backend.exists(&self.name, key).await?)
+        Ok(self.traced("key-value exists", self.backend.exists(&self.name, key)).await?)
     }
 
     pub(super) async fn list_keys(&self, cursor: Option<&str>) -> Result<KeyPage, Error> {
         if cursor.is_some_and(|cursor| cursor.len() > CURSOR_BYTES_MAX) {
             return Err(BackendError::InvalidCursor.into());
         }
-        Ok(self.backend.list_keys(&self.name, cursor).await?)
+        Ok(self.traced("key-value list_keys", self.backend.list_keys(&self.name, cursor)).await?)
     }
 
     /// Returns all keys in order, and the charge for them.
@@ -97,7 +105,7 @@ impl Store {
 
     pub(super) async fn increment(&self, key: &str, delta: i64) -> Result<i64, Error> {
         check_key(key)?;
-        Ok(self.backend.increment(&self.name, key, delta).await?)
+        Ok(self.traced("key-value increment", self.backend.increment(&self.name, key, delta)).await?)
     }
 
     /// Starts a compare-and-swap by reading the key.
@@ -113,7 +121,7 @@ impl Store {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        Ok(self.backend.get_many(&self.name, keys).await?)
+        Ok(self.traced("key-value get_many", self.backend.get_many(&self.name, keys)).await?)
     }
 
     pub(super) async fn set_many(&self, entries: Vec<(String, Vec<u8>)>) -> Result<(), Error> {
@@ -127,7 +135,7 @@ impl Store {
         }
 
         let _charge = Charge::of(&self.host, entries.iter().map(|(key, value)| key.len() + value.len()).sum())?;
-        Ok(self.backend.set_many(&self.name, entries).await?)
+        Ok(self.traced("key-value set_many", self.backend.set_many(&self.name, entries)).await?)
     }
 
     pub(super) async fn delete_many(&self, keys: &[String]) -> Result<(), Error> {
@@ -135,7 +143,7 @@ impl Store {
         if keys.is_empty() {
             return Ok(());
         }
-        Ok(self.backend.delete_many(&self.name, keys).await?)
+        Ok(self.traced("key-value delete_many", self.backend.delete_many(&self.name, keys)).await?)
     }
 
     fn admit_keys(&self, keys: &[String]) -> Result<Charge, Error> {
@@ -166,7 +174,13 @@ impl Snapshot {
         check_entry(&key, &value)?;
         let _new_value = Charge::of(&store.host, value.len())?;
 
-        if store.backend.compare_and_swap(&store.name, &key, expected.as_deref(), value).await? {
+        if store
+            .traced(
+                "key-value compare_and_swap",
+                store.backend.compare_and_swap(&store.name, &key, expected.as_deref(), value),
+            )
+            .await?
+        {
             return Ok(Swap::Done);
         }
         Ok(Swap::Conflict(store.snapshot(&key).await?))

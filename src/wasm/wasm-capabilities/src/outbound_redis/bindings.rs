@@ -2,6 +2,7 @@
 
 use wasmtime::component::{Accessor, Resource};
 
+pub(crate) use self::generated::fermyon::{spin::redis_types::Error as ErrorV1, spin2_0_0::redis::Error as ErrorV3};
 pub(super) use self::generated::{
     Imports,
     fermyon::spin2_0_0::redis::{RedisParameter, RedisResult},

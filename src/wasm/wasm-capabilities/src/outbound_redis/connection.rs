@@ -162,7 +162,9 @@ impl Connection {
 
         session.unanswered.fetch_add(1, Ordering::Relaxed);
         let mut client = session.client.clone();
-        let reply = timeout(reply_timeout, client.send_packed_command(command)).await.map_err(|_| Error::Timeout)?;
+        let sending =
+            telemetry::in_span("redis command", &[("db.system.name", "redis")], client.send_packed_command(command));
+        let reply = timeout(reply_timeout, sending).await.map_err(|_| Error::Timeout)?;
         let reply = reply.map_err(|error| session.meter.error().map_or(Error::Redis(error), Error::Memory))?;
         session.unanswered.fetch_sub(1, Ordering::Relaxed);
         session.meter.message_received();

@@ -12,6 +12,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use wasmtime::component::Linker;
 
+pub(crate) use self::bindings::{ErrorV1, ErrorV3};
 use self::connection::{Connection, Session};
 use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,

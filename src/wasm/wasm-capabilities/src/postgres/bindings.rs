@@ -25,7 +25,8 @@ use crate::{
 
 mod generated {
     wasmtime::component::bindgen!({
-        path: "wit/postgres",
+        path: "wit/rdbms",
+        world: "imports",
         imports: { default: async | trappable },
         with: {
             "fermyon:spin/postgres@2.0.0.connection": crate::postgres::connection::Connection,

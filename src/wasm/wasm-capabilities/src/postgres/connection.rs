@@ -55,15 +55,21 @@ impl Connection {
         Self { session: Arc::new(lease), waiters: watch::Sender::new(0) }
     }
 
+    async fn start(self, sql: String, values: Vec<ParameterValue>) -> Result<Query, Error> {
+        let text = telemetry::Scope::current().map(|_| sql.clone()).unwrap_or_default();
+        let attributes = [("db.system.name", "postgresql"), ("db.query.text", &text)];
+        telemetry::in_span("postgresql query", &attributes, Query::start(self, sql, values)).await
+    }
+
     /// Returns the number of affected rows.
     pub(super) async fn execute(self, sql: String, values: Vec<ParameterValue>) -> Result<u64, Error> {
-        let mut query = Query::start(self, sql, values).await?;
+        let mut query = self.start(sql, values).await?;
         query.drain().await?;
         Ok(query.rows.rows_affected().unwrap_or(0))
     }
 
     pub(super) async fn query(self, sql: String, values: Vec<ParameterValue>) -> Result<RowSet, Error> {
-        let mut query = Query::start(self, sql, values).await?;
+        let mut query = self.start(sql, values).await?;
         let mut batch = query.new_batch();
         let columns = query.columns();
         while let Some(row) = query.next().await? {
@@ -75,7 +81,7 @@ impl Connection {
     /// Returns the rows as the server sends them.
     pub(super) async fn stream(self, sql: String, values: Vec<ParameterValue>) -> Result<StreamedRows, Error> {
         let waiters = self.waiters.clone();
-        let query = Query::start(self, sql, values).await?;
+        let query = self.start(sql, values).await?;
         let columns = query.columns();
 
         let (batch_sender, batches) = mpsc::channel(1);

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::database::{ACQUIRE_TIMEOUT, Registry, TooManyConnections};
 
-/// The write locks, by the device and inode of the directory and the database's name.
+/// The write locks, by the device and inode of the directory and the file's name.
 static WRITE_LOCKS: Registry<(u64, u64, String), Mutex<()>> = Registry::new();
 
 /// A guest's connection. Its calls run one at a time, in order.
@@ -100,11 +100,13 @@ impl Connection {
             _ => None,
         };
 
-        let dir = sqlite.dir.open(&*sqlite.host).map_err(Error::OpenDir)?;
+        let (dir, file) =
+            sqlite.files.get(&name).cloned().unwrap_or_else(|| (sqlite.dir.clone(), format!("{name}.db")));
+        let dir = dir.open(&*sqlite.host).map_err(Error::OpenDir)?;
         let stat = rustix::fs::fstat(&dir).map_err(|error| Error::OpenDir(error.into()))?;
-        let session = Session::open(&sqlite.host, dir, &name, permit)?;
+        let session = Session::open(&sqlite.host, dir, &file, permit)?;
         let slot = Arc::new(Mutex::new(SessionSlot { session: Some(session), runtime: Handle::current() }));
-        Ok((Self { sqlite, slot, write_lock: WRITE_LOCKS.get((stat.st_dev, stat.st_ino, name)) }, schema))
+        Ok((Self { sqlite, slot, write_lock: WRITE_LOCKS.get((stat.st_dev, stat.st_ino, file)) }, schema))
     }
 
     async fn apply(&self, schema: Schema) -> Result<(), Error> {
@@ -120,6 +122,11 @@ impl Connection {
     /// Runs one statement to completion.
     pub(super) async fn execute(&self, sql: String, parameters: Vec<Value>) -> Result<Output, Error> {
         let query = Arc::new(Query::new(&self.sqlite.host, sql, parameters)?);
+        let attributes = [("db.system.name", "sqlite"), ("db.query.text", &query.sql)];
+        telemetry::in_span("sqlite execute", &attributes, self.run_query(&query)).await
+    }
+
+    async fn run_query(&self, query: &Arc<Query>) -> Result<Output, Error> {
         let mut slot = self.slot.clone().lock_owned().await;
         loop {
             // The lock holder needs no permit, because long reads must not delay its commit.

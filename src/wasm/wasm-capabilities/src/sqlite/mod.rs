@@ -14,7 +14,7 @@ mod session;
 mod tests;
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeMap, HashSet},
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -52,6 +52,8 @@ static CONTAINERS: Registry<PathBuf, Shared> = Registry::new();
 pub(crate) struct Sqlite {
     host: Arc<dyn Host>,
     dir: DataDir,
+    /// The directory and file name of each database that a Spin runtime configuration places elsewhere.
+    files: BTreeMap<String, (DataDir, String)>,
     schema_dir: Option<PathBuf>,
     /// `None` outside a Spin application, where every name is allowed.
     allowed: Option<Vec<String>>,
@@ -90,8 +92,8 @@ enum Error {
     ReadSchema { path: PathBuf, source: io::Error },
     #[error("failed to apply {}: {source}", .path.display())]
     ApplySchema { path: PathBuf, source: Box<Error> },
-    #[error("expected exactly one SQL statement")]
-    StatementCount,
+    #[error("expected an SQL statement")]
+    NoStatement,
     #[error("the statement is nested too deeply")]
     TooDeep,
     #[error("database is locked: timed out waiting for another connection's transaction")]
@@ -142,6 +144,12 @@ impl Capability for Sqlite {
             None => DataDir::scratch(context, "sqlite"),
         };
 
+        let mut files = BTreeMap::new();
+        for (label, path) in context.spin.iter().flat_map(|spin| &spin.runtime_config.sqlite_databases) {
+            let invalid = |error| ConfigError::runtime_config(format!("sqlite_database.{label}"), error);
+            files.insert(label.clone(), DataDir::of_file(context, path).map_err(invalid)?);
+        }
+
         let schema_dir = context.annotations.get(SCHEMA_ANNOTATION);
         if let Some(path) = schema_dir.filter(|path| context.volume_of(Path::new(path)).is_none()) {
             return Err(ConfigError::annotation(SCHEMA_ANNOTATION, PathError::NotOnVolume(path.into())));
@@ -150,6 +158,7 @@ impl Capability for Sqlite {
         Ok(Self {
             host: host.clone(),
             dir,
+            files,
             schema_dir: schema_dir.map(PathBuf::from),
             allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),
             shared: CONTAINERS.get(context.scratch_dir.to_owned()),

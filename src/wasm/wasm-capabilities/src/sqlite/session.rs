@@ -40,7 +40,7 @@ pub(super) const MAX_SQL_BYTES: i32 = 4 << 20;
 
 /// A statement and its parameters.
 pub(super) struct Query {
-    sql: String,
+    pub(super) sql: String,
     parameters: Vec<Value>,
     _charge: Charge,
 }
@@ -68,7 +68,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Opens the database `name` without reading it, so this never waits for a lock.
+    /// Opens the database file `name` without reading it, so this never waits for a lock.
     pub(super) fn open(
         host: &Arc<dyn Host>,
         dir: OwnedFd,
@@ -76,7 +76,7 @@ impl Session {
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, Error> {
         let mut heap = Heap::new(host);
-        let file = heap.enter(|| Ok(SqliteFile::open(dir, &format!("{name}.db"), host.disk_quota())?))?;
+        let file = heap.enter(|| Ok(SqliteFile::open(dir, name, host.disk_quota())?))?;
         file.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
         file.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, MAX_SQL_BYTES)?;
         authorizer::install(&file, Transactions::Allow);
@@ -95,19 +95,23 @@ impl Session {
     pub(super) fn execute(&mut self, query: &Query, cancelled: Arc<AtomicBool>) -> Result<Option<Output>, Error> {
         let locked = self.write_lock.is_some();
         let charge = Charge::new(&self.host);
+        let host = self.host.clone();
         let result = self.run(cancelled, |file| {
             // Even a read in a transaction needs the lock. SQLite fails a later write instead of waiting.
             if !locked && !file.is_autocommit() {
                 return Ok(None);
             }
 
-            let mut statement = match prepare(file, &query.sql) {
+            let (mut statement, has_more) = match prepare(file, &query.sql) {
                 // While another connection commits, SQLite cannot check whether its cached schema is stale.
                 Err(error) if !locked && error.to_string().starts_with("no such ") => return Ok(None),
                 statement => statement?,
             };
             if !locked && !statement.readonly() {
                 return Ok(None);
+            }
+            if has_more {
+                host.log("sqlite: a call has several statements; as in Spin, only the first one runs");
             }
             read_rows(&mut statement, &query.parameters, charge).map(Some)
         });
@@ -161,13 +165,11 @@ impl Session {
     }
 }
 
-/// Prepares exactly one statement. rusqlite's own check recurses once for each further statement.
-fn prepare<'a>(file: &'a SqliteFile, sql: &str) -> Result<Statement<'a>, Error> {
+/// Prepares the first statement, and returns whether another follows. rusqlite's own check recurses once for each further statement.
+fn prepare<'a>(file: &'a SqliteFile, sql: &str) -> Result<(Statement<'a>, bool), Error> {
     let mut statements = rusqlite::Batch::new(file, sql);
-    match (statements.next()?, statements.next()) {
-        (Some(statement), Ok(None)) => Ok(statement),
-        _ => Err(Error::StatementCount),
-    }
+    let first = statements.next()?.ok_or(Error::NoStatement)?;
+    Ok((first, !matches!(statements.next(), Ok(None))))
 }
 
 fn read_rows(statement: &mut Statement<'_>, parameters: &[Value], mut charge: Charge) -> Result<Output, Error> {

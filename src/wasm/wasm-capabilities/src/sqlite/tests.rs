@@ -166,13 +166,16 @@ async fn long_error_message_is_truncated() {
 }
 
 #[tokio::test]
-async fn call_takes_exactly_one_statement() {
+async fn only_the_first_statement_of_a_call_runs() {
     let container = TestContainer::new();
     let connection = open(&configure(&container)).await;
-    for sql in ["", "CREATE TABLE t (x); INSERT INTO t VALUES (1)", &"SELECT 1;".repeat(100_000)] {
-        assert!(matches!(try_run(&connection, sql).await, Err(Error::StatementCount)));
+    assert!(matches!(try_run(&connection, "").await, Err(Error::NoStatement)));
+
+    for sql in ["CREATE TABLE t (x); CREATE TABLE u (x)", &"SELECT * FROM t;".repeat(100_000)] {
+        assert!(try_run(&connection, sql).await.is_ok());
     }
-    assert_eq!(error(&connection, "SELECT * FROM t").await, "no such table: t");
+    assert_eq!(error(&connection, "SELECT * FROM u").await, "no such table: u");
+    assert_eq!(container.host.log.lock().len(), 2);
 }
 
 #[tokio::test]

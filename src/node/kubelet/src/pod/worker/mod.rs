@@ -287,6 +287,7 @@ impl Worker {
         }
 
         self.manage_probes();
+        self.record_health_events();
         self.advance_transition(&mut next_sync);
         self.report(&mut next_sync);
         self.publish();

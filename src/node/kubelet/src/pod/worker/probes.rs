@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Container;
 
 use super::{Worker, termination::Stage};
 use crate::{
+    events::Severity,
     pod::{
         observed_pod::{ObservedContainer, Phase},
         traits::{PodExt, is_sidecar},
@@ -66,6 +67,19 @@ impl Worker {
             ProbeKind::Readiness => !is_starting_up(&probe.container_id),
             ProbeKind::Liveness => false,
         })
+    }
+
+    /// Records the Events that came with changes of a container's [health](cri::health).
+    pub(super) fn record_health_events(&mut self) {
+        let has_event = |container: &ObservedContainer| container.health.as_ref().is_some_and(|it| it.event.is_some());
+        while let Some(index) = self.observed.containers.iter().position(has_event) {
+            let container = &mut self.observed_mut().containers[index];
+            let name = container.name.clone();
+            if let Some(event) = container.health.as_mut().and_then(|health| health.event.take()) {
+                let severity = if event.is_warning { Severity::Warning } else { Severity::Normal };
+                self.context.recorder.container(&self.pod, &name, severity, event.reason, event.message);
+            }
+        }
     }
 
     /// Starts probes for running containers and stops those of containers that are no longer running.

@@ -22,6 +22,7 @@ use rustix::{fs::OFlags, io::ReadWriteFlags};
 use wasmtime::component::{Linker, Resource};
 use wasmtime_wasi::{FsPerms, OpenMode, filesystem::Descriptor, runtime::spawn_blocking};
 
+pub(crate) use self::p2::open_at;
 use crate::{fairness::Permit, instance::InstanceState};
 
 /// Shadows the functions of `wasi:filesystem`, which must be in `linker` already.
@@ -107,6 +108,16 @@ fn attach_permit(state: &mut InstanceState, fd: &Resource<Descriptor>, permit: P
     if let Ok(descriptor) = state.table.get(fd) {
         state.file_permits.attach(Arc::downgrade(host_file(descriptor)), permit);
     }
+}
+
+/// If `path` names a device, adds the directory to open it in to the table. The caller deletes it.
+fn device_dir(state: &mut InstanceState, dir: &Resource<Descriptor>, path: &str) -> Option<u32> {
+    let devices = state.files.device_dir(host_file(state.table.get(dir).ok()?), path)?;
+    // A cancelled call leaves the directory in the table.
+    let permit = state.file_permits.acquire().ok()?;
+    let devices = state.table.push(devices).ok()?;
+    attach_permit(state, &devices, permit);
+    Some(devices.rep())
 }
 
 fn is_writable(descriptor: &Descriptor) -> bool {

@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use disk_quota::{DiskQuota, Position, Reservation};
+use disk_quota::{Position, Reservation};
 use wasmtime::{AsContextMut, Caller, Extern, Linker, bail, error::Context as _};
 use wasmtime_wasi::{
     WasiView,
@@ -24,7 +24,10 @@ use wasmtime_wasi::{
 use wiggle::{GuestMemory, GuestPtr};
 
 use super::{Operation, Target, host_file, is_writable, reserve};
-use crate::{filesystem::FilePermits, instance::ModuleState};
+use crate::{
+    filesystem::{FilePermits, Filesystem},
+    instance::ModuleState,
+};
 
 const SUCCESS: i32 = Errno::Success as i32;
 /// The preopens follow stdin, stdout and stderr.
@@ -34,7 +37,7 @@ const PATH_BYTES_MAX: u32 = 4096;
 
 /// The files and directories of an instance, by file descriptor.
 pub(crate) struct OpenFiles {
-    quota: Arc<DiskQuota>,
+    filesystem: Arc<Filesystem>,
     files: HashMap<i32, OpenFile>,
 }
 
@@ -47,15 +50,15 @@ struct OpenFile {
 
 impl OpenFiles {
     /// Records the preopens of a new context.
-    pub fn new(quota: Arc<DiskQuota>, wasi: &mut WasiP1Ctx) -> Self {
+    pub fn new(filesystem: Arc<Filesystem>, wasi: &mut WasiP1Ctx) -> Self {
         // The first call on any file descriptor adds the preopens to the resource table. Stdin is not seekable, so this one fails.
         let _ = wasi.fd_tell(&mut GuestMemory::Unshared(&mut []), Fd::from(0));
-        Self { quota, files: (FIRST_PREOPEN..).zip(unknown_files(wasi, false)).collect() }
+        Self { filesystem, files: (FIRST_PREOPEN..).zip(unknown_files(wasi, false)).collect() }
     }
 
     fn target(&self, fd: i32) -> Option<Target> {
         let open = self.files.get(&fd).filter(|open| open.is_writable)?;
-        Some(Target { quota: self.quota.clone(), file: open.file.upgrade()? })
+        Some(Target { quota: self.filesystem.quota().clone(), file: open.file.upgrade()? })
     }
 }
 
@@ -143,8 +146,10 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
                                         inherited: i64,
                                         fdflags: i32,
                                         out: i32| {
+        let guest_dir = call.open.files.get(&dir).and_then(|open| open.file.upgrade());
+        let devices = guest_dir.as_ref().and_then(|dir| call.open.filesystem.device_dir(dir, &call.path(path, length)));
         let mut _reservation = Reservation::default();
-        if oflags & i32::from(Oflags::CREAT.bits()) != 0 {
+        if devices.is_none() && oflags & i32::from(Oflags::CREAT.bits()) != 0 {
             match call.reserve(dir, Operation::Create(call.path(path, length))).await {
                 Ok(reservation) => _reservation = reservation,
                 Err(errno) => return Ok(errno as i32),
@@ -152,10 +157,16 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
         }
 
         let Ok(permit) = call.permits.acquire() else { return Ok(Errno::Mfile as i32) };
+        // Preview 1 cannot open a file in a directory that has no descriptor. The guest does not run until the swap is undone.
+        let swapped = guest_dir.zip(devices).and_then(|(dir, devices)| swap(call.wasi, &dir, devices));
         let memory = &mut call.memory;
         let errno =
             abi::path_open(call.wasi, memory, dir, lookup, path, length, oflags, rights, inherited, fdflags, out)
                 .await?;
+        if let Some((devices, original)) = swapped {
+            swap(call.wasi, &devices, original);
+        }
+
         if errno == SUCCESS {
             let fd = memory.read(GuestPtr::<i32>::new(out.cast_unsigned()))?;
             let file = unknown_files(call.wasi, appends(fdflags)).next().context("the opened file has no resource")?;
@@ -182,6 +193,13 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
         errno
     });
     Ok(())
+}
+
+/// Replaces the table's entry for `file`. Returns the arguments that undo that.
+fn swap(wasi: &mut WasiP1Ctx, file: &Arc<File>, replacement: Descriptor) -> Option<(Arc<File>, Descriptor)> {
+    let mut descriptors = wasi.ctx().table.iter_mut().filter_map(|entry| entry.downcast_mut::<Descriptor>());
+    let entry = descriptors.find(|descriptor| Arc::ptr_eq(host_file(descriptor), file))?;
+    Some((host_file(&replacement).clone(), std::mem::replace(entry, replacement)))
 }
 
 fn appends(fdflags: i32) -> bool {

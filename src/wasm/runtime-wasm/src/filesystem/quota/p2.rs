@@ -18,7 +18,7 @@ use wasmtime_wasi::{
     runtime::{AbortOnDropJoinHandle, spawn_blocking},
 };
 
-use super::{Operation, Target, attach_permit, reserve};
+use super::{Operation, Target, attach_permit, device_dir, reserve};
 use crate::instance::InstanceState;
 
 /// The write size that a stream permits, as in wasmtime.
@@ -50,17 +50,7 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         })
     })?;
 
-    type OpenParams = (Fd, PathFlags, String, OpenFlags, DescriptorFlags);
-    define(types, "open-at", |state, (dir, path_flags, path, open_flags, flags): OpenParams| {
-        Box::pin(async move {
-            let target = target(state, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
-            let _reservation = reserve(target, Operation::Create(path.clone())).await?;
-            let permit = state.file_permits.acquire()?;
-            let fd = state.filesystem().open_at(dir, path_flags, path, open_flags, flags).await?;
-            attach_permit(state, &fd, permit);
-            Ok(fd)
-        })
-    })?;
+    define(types, "open-at", |state, params| Box::pin(open_at(state, params)))?;
     define(types, "create-directory-at", |state, (dir, path): (Fd, String)| {
         Box::pin(async move {
             let _reservation = reserve(target(state, &dir)?, Operation::Create(path.clone())).await?;
@@ -87,6 +77,24 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
     })
 }
 
+pub(crate) async fn open_at(
+    state: &mut InstanceState,
+    (dir, path_flags, path, open_flags, flags): (Fd, PathFlags, String, OpenFlags, DescriptorFlags),
+) -> FsResult<Fd> {
+    let permit = state.file_permits.acquire()?;
+    let fd = if let Some(devices) = device_dir(state, &dir, &path) {
+        let opened = state.filesystem().open_at(Fd::new_borrow(devices), path_flags, path, open_flags, flags).await;
+        state.table.delete(Fd::new_own(devices))?;
+        opened?
+    } else {
+        let target = target(state, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
+        let _reservation = reserve(target, Operation::Create(path.clone())).await?;
+        state.filesystem().open_at(dir, path_flags, path, open_flags, flags).await?
+    };
+    attach_permit(state, &fd, permit);
+    Ok(fd)
+}
+
 /// Defines a blocking method of `descriptor`.
 fn define<P, R>(
     types: &mut LinkerInstance<'_, InstanceState>,
@@ -104,7 +112,7 @@ where
 }
 
 fn target(state: &InstanceState, fd: &Fd) -> FsResult<Option<Target>> {
-    Ok(Target::new(&state.disk_quota, state.table.get(fd)?))
+    Ok(Target::new(state.files.quota(), state.table.get(fd)?))
 }
 
 /// Converts to WIT's `result<T, error-code>`, or to a trap.

@@ -24,7 +24,7 @@ use wasmtime_wasi::{
     },
 };
 
-use super::{Operation, Target, attach_permit, reserve};
+use super::{Operation, Target, attach_permit, device_dir, reserve};
 use crate::instance::InstanceState;
 
 /// The most that a stream copies out of the guest's memory for one write, as in wasmtime.
@@ -57,10 +57,19 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
     type OpenParams = (Fd, PathFlags, String, OpenFlags, DescriptorFlags);
     define(types, "open-at", |files, (dir, path_flags, path, open_flags, flags): OpenParams| {
         Box::pin(async move {
-            let target = target(files, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
-            let _reservation = reserve(target, Operation::Create(path.clone())).await?;
             let permit = files.with(|mut access| access.data_mut().file_permits.acquire())?;
-            let fd = WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await?;
+            let fd = if let Some(devices) = files.with(|mut access| device_dir(access.data_mut(), &dir, &path)) {
+                let dir = Fd::new_borrow(devices);
+                let opened = WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await;
+                files
+                    .with(|mut access| access.get().table.delete(Fd::new_own(devices)))
+                    .map_err(FilesystemError::trap)?;
+                opened?
+            } else {
+                let target = target(files, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
+                let _reservation = reserve(target, Operation::Create(path.clone())).await?;
+                WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await?
+            };
             files.with(|mut access| attach_permit(access.data_mut(), &fd, permit));
             Ok(fd)
         })
@@ -116,7 +125,7 @@ where
 fn target(files: &Files, fd: &Fd) -> FilesystemResult<Option<Target>> {
     files.with(|mut access| {
         let state = access.data_mut();
-        Ok(Target::new(&state.disk_quota, state.table.get(fd).map_err(FilesystemError::trap)?))
+        Ok(Target::new(state.files.quota(), state.table.get(fd).map_err(FilesystemError::trap)?))
     })
 }
 
@@ -129,7 +138,7 @@ fn write_stream(
     let state = store.data();
     let descriptor = state.table.get(&fd)?;
     let is_file = matches!(descriptor, Descriptor::File(_));
-    let Some(target) = Target::new(&state.disk_quota, descriptor).filter(|_| is_file) else {
+    let Some(target) = Target::new(state.files.quota(), descriptor).filter(|_| is_file) else {
         // wasmtime reports why the descriptor cannot be written.
         let access = Access::<InstanceState, WasiFilesystem>::new(store.as_context_mut(), InstanceState::filesystem);
         return WasiFilesystem::append_via_stream(access, fd, data);

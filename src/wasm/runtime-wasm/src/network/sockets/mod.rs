@@ -81,10 +81,6 @@ impl NetworkState {
         self.configure_sockets(builder, None);
     }
 
-    pub(super) fn pod(&self) -> &PodNetwork {
-        &self.pod
-    }
-
     /// `permit` is held until the context and all sockets and listen streams created from it are dropped.
     fn configure_sockets(&self, builder: &mut WasiCtxBuilder, permit: Option<Arc<SocketPermit>>) {
         let pod = self.pod.clone();

@@ -1,0 +1,173 @@
+//! `runtime-config.toml`, with which an operator selects the backends of an application's stores and models.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, de::DeserializeOwned};
+
+use crate::{App, AppError, Component, manifest::parse_toml};
+
+/// The path in the container, as in SpinKube.
+pub const RUNTIME_CONFIG_PATH: &str = "/runtime-config.toml";
+
+/// The backends that an application uses. It has no `Debug`, because it holds credentials.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct RuntimeConfig {
+    /// By label.
+    pub key_value_stores: BTreeMap<String, KeyValueStore>,
+    /// The paths of the database files, by label.
+    pub sqlite_databases: BTreeMap<String, String>,
+    /// The server for all models.
+    pub llm: Option<LlmServer>,
+    /// The settings that tune Spin's own process, and so have no effect.
+    pub ignored: Vec<String>,
+}
+
+/// The backend of a key-value store.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+pub enum KeyValueStore {
+    /// The host's own.
+    Spin {
+        /// The database file, if the store is not to use the Pod's backend.
+        path: Option<String>,
+    },
+    /// A Redis database, in which keys have no prefix.
+    Redis {
+        /// The server's URL.
+        url: String,
+    },
+}
+
+/// A server with OpenAI's API.
+#[derive(Clone, PartialEq, Eq)]
+pub struct LlmServer {
+    /// Any URL on the server. As in Spin, its path is replaced.
+    pub url: String,
+    /// The bearer token, if it is not empty.
+    pub auth_token: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Document {
+    key_value_store: BTreeMap<String, toml::Table>,
+    sqlite_database: BTreeMap<String, toml::Table>,
+    llm_compute: Option<toml::Table>,
+    #[serde(alias = "config_provider")]
+    variables_provider: Vec<toml::Table>,
+    #[serde(flatten)]
+    others: toml::Table,
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+enum SqliteDatabase {
+    Spin { path: Option<String> },
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+enum LlmCompute {
+    RemoteHttp {
+        url: String,
+        #[serde(default)]
+        auth_token: String,
+        api_type: Option<String>,
+    },
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+enum VariablesProvider {
+    Env {},
+}
+
+impl RuntimeConfig {
+    /// Parses the file. Only the backends that a component of `app` may open are checked, so applications can share one file.
+    ///
+    /// # Errors
+    /// Fails if the file is malformed, or selects a backend or restriction that this host lacks.
+    pub fn parse(text: &str, app: &App) -> Result<Self, AppError> {
+        let document: Document = parse_toml(text, "the file")?;
+        let is_used = |uses: &dyn Fn(&Component) -> bool| app.components.iter().any(uses);
+        let mut config = Self::default();
+
+        for (label, table) in document.key_value_store {
+            if is_used(&|component| component.key_value_stores.contains(&label)) {
+                let store = backend(&format!("key_value_store.{label}"), table, &["spin", "redis"])?;
+                config.key_value_stores.insert(label, store);
+            }
+        }
+        for (label, table) in document.sqlite_database {
+            if is_used(&|component| component.sqlite_databases.contains(&label)) {
+                let SqliteDatabase::Spin { path } = backend(&format!("sqlite_database.{label}"), table, &["spin"])?;
+                config.sqlite_databases.extend(path.map(|path| (label, path)));
+            }
+        }
+        if let Some(table) = document.llm_compute.filter(|_| is_used(&|component| !component.ai_models.is_empty())) {
+            let LlmCompute::RemoteHttp { url, auth_token, api_type } = backend("llm_compute", table, &["remote_http"])?;
+            if api_type.as_deref() != Some("open_ai") {
+                return Err(AppError::invalid("table", "llm_compute", r#"only api_type = "open_ai" is supported"#));
+            }
+            config.llm = Some(LlmServer { url, auth_token });
+        }
+        for table in document.variables_provider {
+            let VariablesProvider::Env {} = backend("variables_provider", table, &["env"])?;
+        }
+
+        for (key, _) in document.others {
+            if !matches!(key.as_str(), "state_dir" | "log_dir" | "outbound_http") {
+                return Err(AppError::invalid("key", &key, "it is not supported"));
+            }
+            config.ignored.push(key);
+        }
+        Ok(config)
+    }
+}
+
+fn backend<T: DeserializeOwned>(name: &str, table: toml::Table, types: &[&str]) -> Result<T, AppError> {
+    if let Some(kind) = table.get("type").and_then(toml::Value::as_str).filter(|kind| !types.contains(kind)) {
+        let problem = format!("type {kind:?} is not supported; use {}", types.join(" or "));
+        return Err(AppError::invalid("table", name, problem));
+    }
+    table.try_into().map_err(|error| AppError::invalid("table", name, error.message()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<RuntimeConfig, AppError> {
+        let manifest = r#"spin_manifest_version = 2
+            application.name = "app"
+            trigger.http = [{ route = "/", component = "a" }]
+            component.a = { source = "a", key_value_stores = ["default"], sqlite_databases = ["default"], ai_models = ["m"] }"#;
+        RuntimeConfig::parse(text, &App::from_manifest(manifest).expect("a valid manifest"))
+    }
+
+    #[test]
+    fn unused_backends_are_not_checked() {
+        let text = "log_dir = 'x'\nkey_value_store.other.type = 'aws_dynamo'\nsqlite_database.default = { type = 'spin', path = '/a' }";
+        let config = parse(text).expect("a valid file");
+
+        assert!(config.key_value_stores.is_empty());
+        assert_eq!(config.sqlite_databases["default"], "/a");
+        assert_eq!(config.ignored, ["log_dir"]);
+    }
+
+    #[test]
+    fn errors_name_the_setting() {
+        for (text, message) in [
+            ("\n[key_value_store", "line 2 of the file"),
+            ("key_value_store.default.type = 'aws_dynamo'", "type \"aws_dynamo\" is not supported; use spin or redis"),
+            ("key_value_store.default.type = 'redis'", "\"key_value_store.default\": missing field `url`"),
+            ("sqlite_database.default.type = 'libsql'", "type \"libsql\" is not supported"),
+            ("llm_compute = { type = 'remote_http', url = 'http://a' }", "only api_type"),
+            ("[[config_provider]]\ntype = 'vault'", "type \"vault\" is not supported"),
+            ("outbound_networking.block_networks = ['private']", "key \"outbound_networking\": it is not supported"),
+        ] {
+            let error = parse(text).err().expect(text).to_string();
+            assert!(error.contains(message), "{error}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The handler that a trigger calls.
+
+use std::sync::Arc;
+
+use spin_app::EventSource;
+use telemetry::{Scope, SpanKind};
+use wasm_capabilities::handlers::{Event, Handler};
+
+use super::Declared;
+use crate::{
+    guest::Guest,
+    invocation::{Callee, FailureReason, Invoker},
+    loader::HandlerCode,
+};
+
+pub(super) struct Target {
+    pub callee: Callee,
+    code: Arc<HandlerCode>,
+    handler: Handler,
+    trigger_type: &'static str,
+    span_name: String,
+}
+
+/// A failed call, which has been counted and logged.
+pub(super) struct Failure {
+    pub reason: FailureReason,
+    /// Whether the guest has stated that a retry would fail too.
+    pub is_permanent: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the component does not export {}", .0.iter().map(|handler| handler.export()).collect::<Vec<_>>().join(" or "))]
+pub(super) struct NoHandler(&'static [Handler]);
+
+pub(super) fn select_handler(guest: &Guest, source: &EventSource) -> Result<(Arc<HandlerCode>, Handler), NoHandler> {
+    let candidates = Handler::for_source(source);
+    let code = guest.program.handler().ok_or(NoHandler(candidates))?;
+    let handler = candidates.iter().find(|handler| code.exports(handler.export())).ok_or(NoHandler(candidates))?;
+    Ok((code.clone(), *handler))
+}
+
+impl Target {
+    pub fn new(invoker: Arc<Invoker>, Declared { source, guest, component }: &Declared<'_>) -> Result<Self, NoHandler> {
+        let (code, handler) = select_handler(guest, source)?;
+        let trigger_type = source.type_name();
+        let span_name = format!("{trigger_type} process {component}").trim_end().to_owned();
+        Ok(Self { callee: Callee::new(invoker, guest), code, handler, trigger_type, span_name })
+    }
+
+    pub async fn call(&self, event: Event<'_>) -> Result<(), Failure> {
+        let message = if let Event::Message(message) = event { Some(message) } else { None };
+        let parent = message.and_then(|message| message.parent);
+        let (mut span, scope) =
+            self.callee.invoker.container.start_span(parent, SpanKind::Consumer, &self.span_name).unzip();
+        if let Some((span, message)) = span.as_mut().zip(message) {
+            span.set("messaging.system", self.trigger_type);
+            span.set("messaging.destination.name", &message.topic);
+        }
+
+        let mut is_permanent = false;
+        let verdict = &mut is_permanent;
+        let invocation = self.callee.invoke(&self.code, move |mut store, instance| async move {
+            let result = self.handler.call(&mut store, instance, event).await?;
+            *verdict = result.as_ref().is_err_and(|error| error.is_permanent);
+            Ok(result)
+        });
+
+        // Boxed, because messages that wait for their turn hold this future.
+        let result = Scope::run(scope, Box::pin(invocation)).await;
+        if let (Some(mut span), Err(reason)) = (span, result) {
+            span.fail(&reason.label());
+        }
+        result.map_err(|reason| Failure { reason, is_permanent })
+    }
+}

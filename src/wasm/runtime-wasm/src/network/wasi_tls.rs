@@ -1,0 +1,85 @@
+//! `wasi:tls`: TLS client sessions over a guest's own streams, with the Pod's CAs.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures::future::BoxFuture;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::{TlsConnector, client};
+use wasmtime::component::Linker;
+use wasmtime_wasi_tls::{
+    Error, TlsProvider, TlsStream, TlsTransport, WasiTlsCtxBuilder, WasiTlsCtxView, WasiTlsView, p2, p3,
+};
+
+use super::PodNetwork;
+use crate::{instance::InstanceState, memory::Reservation};
+
+/// The interfaces that this module provides.
+pub(crate) const INTERFACES: &[&str] =
+    &["wasi:tls/types@0.2.0-draft", "wasi:tls/types@0.3.0-draft", "wasi:tls/client@0.3.0-draft"];
+
+/// rustls buffers up to 64 KiB in each direction.
+const SESSION_BYTES: usize = 128 << 10;
+
+pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
+    p2::add_to_linker(linker, p2::LinkOptions::default().tls(true))?;
+    p3::add_to_linker(linker)
+}
+
+impl WasiTlsView for InstanceState {
+    fn tls(&mut self) -> WasiTlsCtxView<'_> {
+        let new =
+            || WasiTlsCtxBuilder::new().provider(Box::new(Provider(self.http_hooks.container.network.clone()))).build();
+        WasiTlsCtxView { ctx: self.tls.get_or_insert_with(new), table: &mut self.table }
+    }
+}
+
+struct Provider(Arc<PodNetwork>);
+
+impl TlsProvider for Provider {
+    fn connect(
+        &self,
+        server_name: String,
+        transport: Box<dyn TlsTransport>,
+    ) -> BoxFuture<'static, Result<Box<dyn TlsStream>, Error>> {
+        let network = self.0.clone();
+        Box::pin(async move {
+            let name = ServerName::try_from(server_name).map_err(Error::msg)?;
+            let memory = network.budget.reserve(SESSION_BYTES).map_err(Error::msg)?;
+            let stream = TlsConnector::from(network.tls_config()).connect(name, transport).await?;
+            Ok(Box::new(Session { stream, _memory: memory }) as Box<dyn TlsStream>)
+        })
+    }
+}
+
+struct Session {
+    stream: client::TlsStream<Box<dyn TlsTransport>>,
+    _memory: Reservation,
+}
+
+impl TlsStream for Session {}
+
+impl AsyncRead for Session {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Session {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, data)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

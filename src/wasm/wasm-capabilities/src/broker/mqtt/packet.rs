@@ -1,0 +1,289 @@
+//! The packets that an MQTT 3.1.1 or 5 client sends and receives.
+
+use bytes::{Buf, BufMut};
+use telemetry::{SpanContext, TRACEPARENT};
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use super::Options;
+use crate::broker::{BrokerError, Message, inbox::WINDOW, wire};
+
+// The first byte of each packet, with its fixed flags.
+const CONNECT: u8 = 0x10;
+const CONNACK: u8 = 0x20;
+const PUBLISH: u8 = 0x30;
+pub const PUBACK: u8 = 0x40;
+pub const PUBREC: u8 = 0x50;
+pub const PUBREL: u8 = 0x62;
+pub const PUBCOMP: u8 = 0x70;
+const SUBSCRIBE: u8 = 0x82;
+pub const SUBACK: u8 = 0x90;
+const UNSUBSCRIBE: u8 = 0xa2;
+const UNSUBACK: u8 = 0xb0;
+const PINGRESP: u8 = 0xd0;
+const DISCONNECT: u8 = 0xe0;
+pub const PINGREQ: [u8; 2] = [0xc0, 0];
+
+const FLAG_CLEAN_START: u8 = 0x02;
+const FLAG_PASSWORD: u8 = 0x40;
+const FLAG_USERNAME: u8 = 0x80;
+/// Retained messages are sent for a new subscription, and not when a session resumes.
+const RETAIN_IF_NEW: u8 = 0x10;
+
+const SESSION_EXPIRY: u8 = 0x11;
+const SERVER_KEEP_ALIVE: u8 = 0x13;
+const RECEIVE_MAXIMUM: u8 = 0x21;
+const USER_PROPERTY: u8 = 0x26;
+
+/// The lowest reason code that is a failure, apart from those in a 3.1.1 `CONNACK`.
+pub const FAILURE: u8 = 0x80;
+/// The reason codes for an unsupported protocol version.
+pub const WRONG_VERSION: [u8; 2] = [0x01, 0x84];
+
+const PUBLISH_ID: u16 = 1;
+const SUBSCRIBE_ID: u16 = 2;
+const UNSUBSCRIBE_ID: u16 = 3;
+
+/// The values are the protocol levels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Version {
+    V311 = 4,
+    V5 = 5,
+}
+
+#[derive(Debug)]
+pub enum Packet {
+    ConnAck {
+        code: u8,
+        keep_alive: Option<u16>,
+    },
+    /// The payload follows.
+    Publish {
+        message: Message,
+        qos: u8,
+        id: u16,
+        payload_bytes: usize,
+    },
+    /// Any packet that consists of an ID and a reason code.
+    Ack {
+        kind: u8,
+        id: u16,
+        code: u8,
+    },
+    PingResp,
+}
+
+#[derive(Default)]
+struct Properties {
+    keep_alive: Option<u16>,
+    parent: Option<SpanContext>,
+}
+
+impl Version {
+    pub fn connect(self, options: &Options) -> Vec<u8> {
+        let Options { url, client_id, keep_alive_seconds, session_seconds } = options;
+        let has_password = !url.password.is_empty();
+        let has_username = has_password || !url.username.is_empty();
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+
+        let mut body = Vec::new();
+        put_string(&mut body, "MQTT");
+        body.put_u8(self as u8);
+        body.put_u8(
+            flag(*session_seconds == 0, FLAG_CLEAN_START)
+                | flag(has_username, FLAG_USERNAME)
+                | flag(has_password, FLAG_PASSWORD),
+        );
+        body.put_u16(*keep_alive_seconds);
+        let properties =
+            [&[SESSION_EXPIRY][..], &session_seconds.to_be_bytes(), &[RECEIVE_MAXIMUM], &WINDOW.to_be_bytes()];
+        self.put_properties(&mut body, &properties.concat());
+
+        put_string(&mut body, client_id);
+        if has_username {
+            put_string(&mut body, &url.username);
+        }
+        if has_password {
+            put_string(&mut body, &url.password);
+        }
+        frame(CONNECT, &body)
+    }
+
+    pub fn subscribe(self, filter: &str, qos: u8) -> Vec<u8> {
+        let mut body = SUBSCRIBE_ID.to_be_bytes().to_vec();
+        self.put_properties(&mut body, &[]);
+        put_string(&mut body, filter);
+        body.put_u8(if self == Self::V5 { qos | RETAIN_IF_NEW } else { qos });
+        frame(SUBSCRIBE, &body)
+    }
+
+    pub fn unsubscribe(self, filter: &str) -> Vec<u8> {
+        let mut body = UNSUBSCRIBE_ID.to_be_bytes().to_vec();
+        self.put_properties(&mut body, &[]);
+        put_string(&mut body, filter);
+        frame(UNSUBSCRIBE, &body)
+    }
+
+    /// A client has one message in flight, so all have the same ID.
+    pub fn publish(self, message: &Message, qos: u8) -> Vec<u8> {
+        let mut properties = Vec::new();
+        if let Some(span) = message.parent {
+            properties.put_u8(USER_PROPERTY);
+            put_string(&mut properties, TRACEPARENT.as_str());
+            put_string(&mut properties, &span.to_string());
+        }
+
+        let mut body = Vec::new();
+        put_string(&mut body, &message.topic);
+        if qos > 0 {
+            body.put_u16(PUBLISH_ID);
+        }
+        self.put_properties(&mut body, &properties);
+        body.extend(&message.payload);
+        frame(PUBLISH | qos << 1, &body)
+    }
+
+    /// Version 3.1.1 cannot end a session this way.
+    pub fn disconnect(self, ends_session: bool) -> Vec<u8> {
+        let mut body = Vec::new();
+        if ends_session && self == Self::V5 {
+            body.put_u8(0);
+            self.put_properties(&mut body, &[SESSION_EXPIRY, 0, 0, 0, 0]);
+        }
+        frame(DISCONNECT, &body)
+    }
+
+    fn put_properties(self, body: &mut Vec<u8>, properties: &[u8]) {
+        if self == Self::V5 {
+            put_varint(body, properties.len());
+            body.extend(properties);
+        }
+    }
+
+    /// Reads a packet, up to its payload. A `DISCONNECT` is an error.
+    pub async fn read(self, reader: &mut (impl AsyncRead + Unpin)) -> Result<Packet, BrokerError> {
+        let kind = reader.read_u8().await?;
+        let length = read_varint(reader).await?;
+        let body = &mut reader.take(length as u64);
+        if kind & 0xf0 == PUBLISH {
+            let qos = kind >> 1 & 0b11;
+            let topic_bytes = body.read_u16().await?;
+            let topic = String::from_utf8_lossy(&wire::read_header(body, topic_bytes.into()).await?).into_owned();
+            let id = if qos > 0 { body.read_u16().await? } else { 0 };
+            let message = Message { topic, parent: self.read_properties(body).await?.parent, ..Message::default() };
+            return Ok(Packet::Publish { message, qos, id, payload_bytes: body.limit() as usize });
+        }
+
+        match (kind, wire::read_header(body, length).await?.as_slice()) {
+            (CONNACK, &[_, code]) => Ok(Packet::ConnAck { code, keep_alive: None }),
+            (CONNACK, &[_, code, ref properties @ ..]) => {
+                Ok(Packet::ConnAck { code, keep_alive: self.read_properties(&mut &*properties).await?.keep_alive })
+            }
+            (PUBACK | PUBREC | PUBREL | PUBCOMP | SUBACK | UNSUBACK, &[high, low, ref rest @ ..]) => {
+                // Only in these two do the properties precede the code.
+                let code = if matches!(kind, SUBACK | UNSUBACK) { rest.last() } else { rest.first() };
+                Ok(Packet::Ack { kind, id: u16::from_be_bytes([high, low]), code: code.copied().unwrap_or(0) })
+            }
+            (PINGRESP, _) => Ok(Packet::PingResp),
+            (DISCONNECT, &[code @ FAILURE..=u8::MAX, ..]) => Err(rejected("the session", code)),
+            (DISCONNECT, _) => Err(BrokerError::Closed),
+            _ => Err(BrokerError::Protocol),
+        }
+    }
+
+    async fn read_properties(self, reader: &mut (impl AsyncRead + Unpin)) -> Result<Properties, BrokerError> {
+        let mut properties = Properties::default();
+        if self == Self::V5 {
+            let length = read_varint(reader).await?;
+            let encoded = wire::read_metadata(reader, length).await?;
+            let mut rest = encoded.as_slice();
+            while properties.parse_next(&mut rest).is_some() {}
+        }
+        Ok(properties)
+    }
+}
+
+impl Properties {
+    /// Returns `None` at the end, and at a malformed property. The others are skipped by their type (MQTT 5, 2.2.2.2).
+    fn parse_next(&mut self, rest: &mut &[u8]) -> Option<()> {
+        let skipped = match rest.try_get_u8().ok()? {
+            SERVER_KEEP_ALIVE => {
+                self.keep_alive = Some(rest.try_get_u16().ok()?);
+                0
+            }
+            USER_PROPERTY => {
+                let name = take_string(rest)?;
+                let value = take_string(rest)?;
+                if TRACEPARENT == name {
+                    self.parent = SpanContext::parse(value);
+                }
+                0
+            }
+            0x01 | 0x24 | 0x25 | 0x28..=0x2a => 1,
+            0x21..=0x23 => 2,
+            0x02 | SESSION_EXPIRY | 0x27 => 4,
+            0x03 | 0x08 | 0x09 | 0x12 | 0x15 | 0x16 | 0x1a | 0x1c | 0x1f => rest.try_get_u16().ok()?.into(),
+            _ => return None,
+        };
+        rest.split_off(..skipped).map(drop)
+    }
+}
+
+pub fn ack(kind: u8, id: u16) -> Vec<u8> {
+    frame(kind, &id.to_be_bytes())
+}
+
+pub fn rejected(operation: &'static str, code: u8) -> BrokerError {
+    let reason = match code {
+        0x01 | 0x84 => "unsupported protocol version",
+        0x02 | 0x85 => "invalid client ID",
+        0x03 | 0x88 | 0x89 | 0x8b => "server unavailable",
+        0x04 | 0x86 => "wrong username or password",
+        0x05 | 0x87 => "not authorized",
+        0x8e => "another client has the same ID",
+        0x8f | 0x90 => "invalid topic",
+        0x95 => "packet too large",
+        0x96 | 0x97 => "quota exceeded",
+        0x9b => "unsupported QoS",
+        0x9e => "shared subscriptions are not supported",
+        _ => &format!("reason code {code:#04x}"),
+    };
+    BrokerError::Rejected { operation, reason: reason.to_owned() }
+}
+
+fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
+    let mut packet = vec![kind];
+    put_varint(&mut packet, body.len());
+    packet.extend(body);
+    packet
+}
+
+/// The caller has checked the length.
+fn put_string(buffer: &mut Vec<u8>, text: &str) {
+    buffer.put_u16(text.len() as u16);
+    buffer.extend(text.as_bytes());
+}
+
+fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a str> {
+    let length = rest.try_get_u16().ok()?;
+    str::from_utf8(rest.split_off(..length.into())?).ok()
+}
+
+fn put_varint(buffer: &mut Vec<u8>, mut value: usize) {
+    while value > 0x7f {
+        buffer.put_u8(value as u8 | 0x80);
+        value >>= 7;
+    }
+    buffer.put_u8(value as u8);
+}
+
+async fn read_varint(reader: &mut (impl AsyncRead + Unpin)) -> Result<usize, BrokerError> {
+    let mut value = 0;
+    for shift in [0, 7, 14, 21] {
+        let byte = reader.read_u8().await?;
+        value |= usize::from(byte & 0x7f) << shift;
+        if byte <= 0x7f {
+            return Ok(value);
+        }
+    }
+    Err(BrokerError::Protocol)
+}

@@ -1,0 +1,263 @@
+//! A client for core NATS, whose delivery is at most once.
+
+use serde::Deserialize;
+use serde_json::json;
+use telemetry::{SpanContext, TRACEPARENT};
+use tokio::{
+    io::{AsyncBufRead, AsyncReadExt, BufReader},
+    time::timeout,
+};
+
+use super::{
+    BrokerError, Inbox, MESSAGE_BYTES_MAX, Message,
+    wire::{self, Outbox, Socket},
+};
+use crate::{
+    Host,
+    database::{self, CONNECT_TIMEOUT, Scheme, ServerUrl, open_stream, start_tls},
+};
+
+const SCHEMES: &[Scheme] =
+    &[Scheme { name: "nats", port: 4222, tls: false }, Scheme { name: "tls", port: 4222, tls: true }];
+/// Servers limit a protocol line to 4 KiB.
+const SUBJECT_BYTES_MAX: usize = 1024;
+const PING: &str = "PING\r\n";
+const PONG: &str = "PONG\r\n";
+
+pub(crate) fn parse_url(address: &str) -> Result<ServerUrl, BrokerError> {
+    Ok(ServerUrl::parse(address, SCHEMES, &[])?)
+}
+
+#[derive(Deserialize)]
+struct ServerInfo {
+    max_payload: usize,
+    #[serde(default)]
+    headers: bool,
+    #[serde(default)]
+    tls_required: bool,
+}
+
+pub(super) enum Operation {
+    Ping,
+    Pong,
+    /// The payload and a CRLF follow.
+    Message {
+        message: Message,
+        payload_bytes: usize,
+        has_no_responders: bool,
+    },
+}
+
+/// An authenticated connection.
+pub(crate) struct Client {
+    socket: Socket,
+    server: ServerInfo,
+}
+
+impl database::Client for Client {
+    fn is_idle(&mut self) -> bool {
+        wire::is_idle(&mut self.socket)
+    }
+}
+
+impl Client {
+    pub async fn connect(host: &dyn Host, url: &ServerUrl) -> Result<Self, BrokerError> {
+        timeout(CONNECT_TIMEOUT, Self::handshake(host, url)).await?
+    }
+
+    async fn handshake(host: &dyn Host, url: &ServerUrl) -> Result<Self, BrokerError> {
+        let mut socket = BufReader::new(open_stream(host, &url.host, url.port, false).await?);
+        let line = wire::read_line(&mut socket).await?;
+        let server: ServerInfo =
+            line.strip_prefix("INFO").and_then(|info| serde_json::from_str(info).ok()).ok_or(BrokerError::Protocol)?;
+        if url.tls || server.tls_required {
+            socket = BufReader::new(start_tls(host, &url.host, socket.into_inner()).await?);
+        }
+
+        let mut options =
+            json!({"verbose": false, "name": "coracle", "headers": server.headers, "no_responders": server.headers});
+        match (url.username.as_str(), url.password.as_str()) {
+            ("", "") => {}
+            (token, "") => options["auth_token"] = token.into(),
+            (user, password) => {
+                options["user"] = user.into();
+                options["pass"] = password.into();
+            }
+        }
+
+        let mut client = Self { socket, server };
+        client.round_trip(format!("CONNECT {options}\r\n").into(), "the connection").await?;
+        Ok(client)
+    }
+
+    /// Returns once the server has accepted the message.
+    pub async fn publish(&mut self, message: &Message) -> Result<(), BrokerError> {
+        let command = self.encode(message)?;
+        self.round_trip(command, "the message").await
+    }
+
+    /// Publishes a message and waits for the first reply.
+    pub async fn request(&mut self, host: &dyn Host, message: Message) -> Result<Message, BrokerError> {
+        let inbox = format!("_INBOX.{}", uuid::Uuid::new_v4().simple());
+        let mut commands = format!("SUB {inbox} {inbox}\r\nUNSUB {inbox} 1\r\n").into_bytes();
+        commands.extend(self.encode(&Message { reply_to: Some(inbox), ..message })?);
+        wire::write(&mut self.socket, &commands).await?;
+
+        match self.next("the request").await? {
+            Operation::Message { has_no_responders: true, .. } => {
+                Err(BrokerError::Rejected { operation: "the request", reason: "no responders".to_owned() })
+            }
+            Operation::Message { mut message, payload_bytes: bytes @ ..=MESSAGE_BYTES_MAX, .. } => {
+                let _memory = host.reserve(bytes)?;
+                message.payload = vec![0; bytes];
+                self.socket.read_exact(&mut message.payload).await?;
+                wire::read_line(&mut self.socket).await?;
+                Ok(message)
+            }
+            Operation::Message { .. } => Err(BrokerError::TooLarge(MESSAGE_BYTES_MAX)),
+            Operation::Ping | Operation::Pong => Err(BrokerError::Protocol),
+        }
+    }
+
+    fn encode(&self, Message { topic, payload, reply_to, parent }: &Message) -> Result<Vec<u8>, BrokerError> {
+        std::iter::once(topic).chain(reply_to).try_for_each(|subject| check_subject(subject))?;
+        let headers =
+            parent.filter(|_| self.server.headers).map(|span| format!("NATS/1.0\r\ntraceparent: {span}\r\n\r\n"));
+        let total = payload.len() + headers.as_ref().map_or(0, String::len);
+        let limit = self.server.max_payload.min(MESSAGE_BYTES_MAX);
+        if total > limit {
+            return Err(BrokerError::TooLarge(limit));
+        }
+
+        let reply_to = reply_to.as_deref().unwrap_or_default();
+        let head = match headers {
+            Some(headers) => format!("HPUB {topic} {reply_to} {} {total}\r\n{headers}", headers.len()),
+            None => format!("PUB {topic} {reply_to} {total}\r\n"),
+        };
+        Ok([head.as_bytes(), payload, b"\r\n"].concat())
+    }
+
+    /// The server handles commands in order, so a `PONG` confirms those before its `PING`.
+    async fn round_trip(&mut self, mut commands: Vec<u8>, operation: &'static str) -> Result<(), BrokerError> {
+        commands.extend(PING.as_bytes());
+        wire::write(&mut self.socket, &commands).await?;
+        if let Operation::Pong = self.next(operation).await? { Ok(()) } else { Err(BrokerError::Protocol) }
+    }
+
+    async fn next(&mut self, operation: &'static str) -> Result<Operation, BrokerError> {
+        loop {
+            match read_operation(&mut self.socket, operation).await? {
+                Operation::Ping => wire::write(&mut self.socket, PONG.as_bytes()).await?,
+                other => return Ok(other),
+            }
+        }
+    }
+}
+
+pub(super) struct Subscription {
+    pub url: ServerUrl,
+    pub subject: String,
+    queue_group: String,
+}
+
+impl Subscription {
+    pub fn new(address: &str, subject: &str, queue_group: &str) -> Result<Self, BrokerError> {
+        check_subject(subject)?;
+        if !queue_group.is_empty() {
+            check_subject(queue_group)?;
+        }
+        Ok(Self { url: parse_url(address)?, subject: subject.to_owned(), queue_group: queue_group.to_owned() })
+    }
+
+    pub async fn run(&self, inbox: &Inbox) -> Result<(), BrokerError> {
+        let Some(client) = inbox.stop.run_until_cancelled(Client::connect(&*inbox.host, &self.url)).await else {
+            return Ok(());
+        };
+        let (reader, writer) = tokio::io::split(client?.socket);
+        let outbox = Outbox::default();
+        outbox.send(format!("SUB {} {} 1\r\n{PING}", self.subject, self.queue_group));
+
+        let unsubscribe = async {
+            inbox.stop.cancelled().await;
+            outbox.send(format!("UNSUB 1\r\n{PING}"));
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = receive(BufReader::new(reader), inbox, &outbox) => result,
+            error = outbox.write_to(writer) => Err(error),
+            never = unsubscribe => never,
+        }
+    }
+}
+
+/// The first `PONG` confirms the subscription, and the second its end.
+async fn receive(mut reader: impl AsyncBufRead + Unpin, inbox: &Inbox, outbox: &Outbox) -> Result<(), BrokerError> {
+    let mut is_subscribed = false;
+    loop {
+        match read_operation(&mut reader, "the subscription").await? {
+            Operation::Ping => outbox.send(PONG),
+            Operation::Pong if !is_subscribed => {
+                is_subscribed = true;
+                inbox.observer.subscribed();
+            }
+            Operation::Pong if inbox.stop.is_cancelled() => return Ok(()),
+            Operation::Pong => {}
+            Operation::Message { message, payload_bytes, .. } => {
+                inbox.receive(&mut reader, message, payload_bytes, None).await?;
+                wire::read_line(&mut reader).await?;
+            }
+        }
+    }
+}
+
+pub(super) async fn read_operation(
+    reader: &mut (impl AsyncBufRead + Unpin),
+    operation: &'static str,
+) -> Result<Operation, BrokerError> {
+    loop {
+        let line = wire::read_line(reader).await?;
+        let words: Vec<&str> = line.split([' ', '\t']).filter(|word| !word.is_empty()).collect();
+        let (subject, reply_to, header_bytes, total_bytes) = match words[..] {
+            ["PING"] => return Ok(Operation::Ping),
+            ["PONG"] => return Ok(Operation::Pong),
+            ["INFO" | "+OK", ..] => continue,
+            ["-ERR", ref reason @ ..] => {
+                return Err(BrokerError::Rejected { operation, reason: reason.join(" ").replace('\'', "") });
+            }
+            ["MSG", subject, _, ref reply_to @ .., total] => (subject, reply_to.first(), "0", total),
+            ["HMSG", subject, _, ref reply_to @ .., headers, total] => (subject, reply_to.first(), headers, total),
+            _ => return Err(BrokerError::Protocol),
+        };
+
+        let number = |digits: &str| digits.parse::<usize>().map_err(|_| BrokerError::Protocol);
+        let payload_bytes = number(total_bytes)?.checked_sub(number(header_bytes)?).ok_or(BrokerError::Protocol)?;
+        let headers = wire::read_metadata(reader, number(header_bytes)?).await?;
+        let headers = String::from_utf8_lossy(&headers);
+        let parent = headers.lines().filter_map(|line| line.split_once(':')).find(|(name, _)| TRACEPARENT == *name);
+
+        let message = Message {
+            topic: subject.to_owned(),
+            payload: Vec::new(),
+            reply_to: reply_to.map(|&subject| subject.to_owned()),
+            parent: parent.and_then(|(_, value)| SpanContext::parse(value)),
+        };
+        return Ok(Operation::Message {
+            message,
+            payload_bytes,
+            has_no_responders: headers.starts_with("NATS/1.0 503"),
+        });
+    }
+}
+
+/// Whitespace would let a guest's text become a command.
+fn check_subject(subject: &str) -> Result<(), BrokerError> {
+    if subject.len() > SUBJECT_BYTES_MAX {
+        return Err(BrokerError::Invalid(format!("invalid subject: longer than {SUBJECT_BYTES_MAX} bytes")));
+    }
+    if subject.split('.').any(str::is_empty)
+        || subject.contains(|character: char| character == ' ' || character.is_control())
+    {
+        return Err(BrokerError::Invalid(format!("invalid subject {subject:?}: it has an empty token or whitespace")));
+    }
+    Ok(())
+}

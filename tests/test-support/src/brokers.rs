@@ -1,0 +1,146 @@
+//! Real message brokers on loopback, from the packages that `scripts/setup.sh` installs. Both have the user `app` with the
+//! password `secret`.
+
+use std::{
+    fs,
+    io::Write,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::server_process::{Process, system_command, write_server_certificate};
+
+const MOSQUITTO_READY: &str = " running";
+
+/// A Mosquitto broker that persists its sessions and has no limit on their queues, stopped on drop.
+pub struct MqttBroker {
+    process: Option<Process>,
+    dir: TempDir,
+    /// The plaintext port on 127.0.0.1.
+    pub port: u16,
+    /// The TLS port on 127.0.0.1.
+    pub tls_port: u16,
+    /// The CA of the broker's certificate, which is valid for 127.0.0.1 only.
+    pub ca_pem: String,
+}
+
+impl MqttBroker {
+    /// Starts a broker and waits until it accepts connections.
+    ///
+    /// # Panics
+    /// Panics if the broker is not installed or fails to start.
+    pub fn start() -> Self {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let ca_pem = write_server_certificate(dir.path());
+        let passwords = Command::new("mosquitto_passwd")
+            .current_dir(&dir)
+            .args(["-c", "-b", "passwords", "app", "secret"])
+            .status();
+        assert!(passwords.expect("run mosquitto_passwd; run `scripts/setup.sh test`").success());
+
+        let (process, [port, tls_port]) =
+            Process::start(MOSQUITTO_READY, Signal::TERM, |ports| mosquitto(dir.path(), ports));
+        Self { process: Some(process), dir, port, tls_port, ca_pem }
+    }
+
+    /// Returns the `mqtt://` URL, with the credentials.
+    pub fn url(&self) -> String {
+        format!("mqtt://app:secret@127.0.0.1:{}", self.port)
+    }
+
+    /// Shuts the broker down.
+    pub fn stop(&mut self) {
+        self.process = None;
+    }
+
+    /// Starts the broker again, with its ports and sessions.
+    pub fn restart(&mut self) {
+        self.stop();
+        let command = |[]: [u16; 0]| mosquitto(self.dir.path(), [self.port, self.tls_port]);
+        self.process = Some(Process::start(MOSQUITTO_READY, Signal::TERM, command).0);
+    }
+
+    /// Returns `mosquitto_pub` or `mosquitto_sub` for `topic`, with QoS 1.
+    pub fn client(&self, program: &str, topic: &str) -> Command {
+        let mut command = Command::new(program);
+        command.args([
+            "-h",
+            "127.0.0.1",
+            "-p",
+            &self.port.to_string(),
+            "-u",
+            "app",
+            "-P",
+            "secret",
+            "-q",
+            "1",
+            "-t",
+            topic,
+        ]);
+        command
+    }
+
+    /// Publishes each of up to 65,535 lines as a message, and waits for the acknowledgements.
+    ///
+    /// # Panics
+    /// Panics if the client fails.
+    pub fn publish(&self, topic: &str, lines: &str) {
+        let mode = if lines.contains('\n') { "--stdin-line" } else { "--stdin-file" };
+        let mut client =
+            self.client("mosquitto_pub", topic).arg(mode).stdin(Stdio::piped()).spawn().expect("run mosquitto_pub");
+        client.stdin.take().expect("stdin is piped").write_all(lines.as_bytes()).expect("write messages");
+        assert!(client.wait().expect("wait for mosquitto_pub").success());
+    }
+}
+
+fn mosquitto(dir: &Path, [port, tls_port]: [u16; 2]) -> Command {
+    let config = format!(
+        "user root\npassword_file passwords\npersistence true\nmax_queued_messages 0\nset_tcp_nodelay true\n\
+         listener {port} 127.0.0.1\nlistener {tls_port} 127.0.0.1\ncertfile server.crt\nkeyfile server.key\n"
+    );
+    fs::write(dir.join("mosquitto.conf"), config).expect("write configuration");
+
+    let mut command = system_command("mosquitto");
+    command.current_dir(dir).args(["-c", "mosquitto.conf"]);
+    command
+}
+
+/// A NATS server, stopped on drop. It is also a broker that has only MQTT 3.1.1.
+pub struct NatsServer {
+    _process: Process,
+    _dir: TempDir,
+    /// The NATS port on 127.0.0.1.
+    pub port: u16,
+    /// The MQTT port on 127.0.0.1.
+    pub mqtt_port: u16,
+}
+
+impl NatsServer {
+    /// Starts a server and waits until it accepts connections.
+    ///
+    /// # Panics
+    /// Panics if the server is not installed or fails to start.
+    pub fn start() -> Self {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (process, [port, mqtt_port]) = Process::start("Server is ready", Signal::KILL, |[port, mqtt_port]| {
+            let config = format!(
+                "server_name: test\nlisten: 127.0.0.1:{port}\nauthorization {{ user: app, password: secret }}\n\
+                 jetstream {{ store_dir: store }}\nmqtt {{ listen: 127.0.0.1:{mqtt_port} }}\n"
+            );
+            fs::write(dir.path().join("nats.conf"), config).expect("write configuration");
+
+            let mut command = system_command("nats-server");
+            command.current_dir(&dir).args(["-c", "nats.conf"]);
+            command
+        });
+        Self { _process: process, _dir: dir, port, mqtt_port }
+    }
+
+    /// Returns the `nats://` URL, with the credentials.
+    pub fn url(&self) -> String {
+        format!("nats://app:secret@127.0.0.1:{}", self.port)
+    }
+}
