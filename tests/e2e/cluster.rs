@@ -547,3 +547,10 @@ pub fn start_and_wait(mut command: Command, log: &Path, line: &'static str) -> C
     let _ = child.wait();
     panic!("expected {line:?} on stdout, got {seen:?}\n{}", fs::read_to_string(log).unwrap_or_default());
 }
+
+/// Returns the resident anonymous memory of a process.
+pub fn anonymous_memory_mib(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    line.trim_end_matches("kB").trim().parse::<u64>().unwrap() / 1024
+}

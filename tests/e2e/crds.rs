@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, anonymous_memory_mib};
 
 fn crd(kind: &str, schema: &Value) -> Value {
     let plural = format!("{}s", kind.to_lowercase());
@@ -16,7 +16,7 @@ fn install(cluster: &Cluster, crds: impl IntoIterator<Item = Value>) {
     let manifest: String = crds.into_iter().map(|crd| format!("{crd}\n")).collect();
     cluster.kubectl_with(&["create", "--validate=false", "-f", "-"], &manifest);
     cluster.poll(|| {
-        let template = r#"jsonpath={.items[*].status.conditions[?(@.type=="Established")].status}"#;
+        let template = r#"jsonpath={.items[?(@.spec.group!="core.spinkube.dev")].status.conditions[?(@.type=="Established")].status}"#;
         let established = cluster.kubectl(&["get", "crds", "-o", template]).matches("True").count();
         (established == manifest.lines().count()).then_some(()).ok_or(format!("{established} CRDs are established"))
     });
@@ -79,12 +79,6 @@ fn rules_and_patterns_behave_as_in_kubernetes() {
     }
 }
 
-fn anonymous_memory_mib(cluster: &Cluster) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
-    line.trim_end_matches("kB").trim().parse::<u64>().unwrap() / 1024
-}
-
 #[test]
 fn unused_crds_stay_encoded() {
     /// Decoded and compiled, the schemas below take more than twice as much.
@@ -92,12 +86,12 @@ fn unused_crds_stay_encoded() {
 
     let cluster = Cluster::server();
     cluster.wait_for("create", "serviceaccount/default");
-    let before = anonymous_memory_mib(&cluster);
+    let before = anonymous_memory_mib(cluster.pid());
 
     let properties: Map<_, _> = (0..1000).map(|number| (format!("f{number}"), json!({"type": "string"}))).collect();
     let schema = json!({"type": "object", "properties": properties});
     install(&cluster, (0..50).map(|number| crd(&format!("Thing{number}"), &schema)));
-    cluster.poll(|| match anonymous_memory_mib(&cluster).saturating_sub(before) {
+    cluster.poll(|| match anonymous_memory_mib(cluster.pid()).saturating_sub(before) {
         ..BUDGET_MIB => Ok(()),
         growth => Err(format!("the server grew by {growth} MiB")),
     });

@@ -48,6 +48,7 @@ mod serviceaccount;
 mod serviceaccounttoken;
 mod servicecidr;
 mod servicelb;
+mod spinapp;
 mod statefulset;
 mod tainteviction;
 mod ttl;
@@ -109,6 +110,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
 
     let inventory = inventory::Inventory::start(&context);
     garbagecollector::start(&context, &inventory);
+    spinapp::start(&context, &inventory);
     namespace::start(&context, &inventory);
     bootstraptoken::start(&context);
     bootstrapsigner::start(&context);
