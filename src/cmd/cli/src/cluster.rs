@@ -112,6 +112,19 @@ impl ClusterOptions {
         configured().filter(|namespace| !namespace.is_empty()).unwrap_or_else(|| "default".to_owned())
     }
 
+    /// Names the selected cluster for the user.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is missing.
+    pub fn describe(&self) -> Result<String, CliError> {
+        if self.local_cluster()?.is_some() {
+            return Ok("the local cluster".to_owned());
+        }
+        let (path, text) = self.read()?;
+        let context = Kubeconfig::from_yaml(&text).ok().and_then(|kubeconfig| kubeconfig.current_context);
+        Ok(format!("context {:?} of {}", context.unwrap_or_default(), path.display()))
+    }
+
     /// Returns the local cluster if these options select it, whether or not it exists yet.
     ///
     /// # Errors
@@ -172,13 +185,14 @@ pub fn local_kubeconfig() -> Result<Option<PathBuf>, CliError> {
     Ok(local_data_dirs()?.into_iter().map(|dir| dir.join("admin.kubeconfig")).find(|path| path.exists()))
 }
 
-/// Finds the data directory of a local server, like [`local_kubeconfig`]. Returns the first candidate if none has
-/// server state.
+/// Finds the data directory of a local server, like [`local_kubeconfig`], or else that of the [`LocalCluster`]. Returns
+/// the first candidate if none has server state.
 ///
 /// # Errors
 /// Fails if the configuration file is invalid.
 pub fn local_server_dir() -> Result<PathBuf, CliError> {
-    let dirs = local_data_dirs()?;
+    let mut dirs = local_data_dirs()?;
+    dirs.extend(LocalCluster::locate().map(|local| local.data_dir().to_owned()));
     let with_state = dirs.iter().find(|dir| server::has_state(dir));
     Ok(with_state.or(dirs.first()).cloned().unwrap_or_default())
 }

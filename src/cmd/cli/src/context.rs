@@ -57,6 +57,9 @@ pub enum CliError {
     /// `coracle run` failed.
     #[error(transparent)]
     Run(#[from] crate::run::RunError),
+    /// A command on an app failed.
+    #[error(transparent)]
+    App(#[from] crate::apps::AppError),
     /// The local cluster of `coracle run` is unusable.
     #[error(transparent)]
     LocalCluster(#[from] crate::local_cluster::LocalClusterError),
@@ -154,6 +157,7 @@ impl From<kube::Error> for CliError {
         match error {
             kube::Error::Api(status) => Self::Rejected(status.message),
             kube::Error::Service(error) => Self::Unreachable(error),
+            kube::Error::HyperError(_) => Self::Unreachable("the connection was closed".into()),
             other => Self::Cluster(other),
         }
     }
@@ -174,6 +178,11 @@ pub fn print_line(line: &str) {
 /// Prints a hint for the operator to stderr, which keeps stdout machine-readable.
 pub fn print_hint(line: &str) {
     let _ = writeln!(io::stderr().lock(), "{line}");
+}
+
+/// Replaces control characters, so that text from a module or an API object cannot drive the terminal.
+pub fn printable(line: &str) -> String {
+    line.replace(char::is_control, "\u{fffd}")
 }
 
 /// Prints an error and its causes to stderr.

@@ -3,6 +3,7 @@
 mod agent;
 mod alarm;
 mod allocator;
+mod apps;
 mod audit;
 mod auth;
 mod capacity;
@@ -55,6 +56,9 @@ use component_base::logs;
 pub(crate) use context::CliError;
 use help::heading;
 
+const DEFAULT_LOG: &str = "warn";
+const CLIENT_LOG: &str = "warn,kube=off,api_client=off,agent::pool=off,hyper=off,tower=off";
+
 /// A lightweight Kubernetes in one binary that runs WebAssembly natively.
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version = version::VERSION, max_term_width = help::WIDTH_MAX)]
@@ -62,7 +66,7 @@ use help::heading;
 struct Arguments {
     /// Log level, or per-component filter such as `info,kubelet=debug`. `openraft` only logs errors unless the filter
     /// names it
-    #[arg(long, global = true, env = "CORACLE_LOG", default_value = "warn", value_name = "FILTER", help_heading = heading::LOGGING)]
+    #[arg(long, global = true, env = "CORACLE_LOG", default_value = DEFAULT_LOG, value_name = "FILTER", help_heading = heading::LOGGING)]
     log: String,
     /// Log output format
     #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, help_heading = heading::LOGGING)]
@@ -82,7 +86,9 @@ enum Command {
     /// Create a project from a template
     New(new::New),
     /// Build and deploy a Wasm app, print its URL and follow its logs. Starts a local cluster if none is configured
-    Run(run::Run),
+    Run(Box<run::Run>),
+    #[command(flatten)]
+    Apps(apps::Apps),
     /// Stop the local cluster that `coracle run` started
     Down,
     /// Open the cluster's web dashboard, with the credentials of your kubeconfig
@@ -177,8 +183,10 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> u8 {
         LogFormat::Text => logs::Format::Text,
         LogFormat::Json => logs::Format::Json,
     };
-    let result =
-        logs::init(format, &arguments.log).map_err(CliError::from).and_then(|()| arguments.command.run(&effective));
+    // A client reports failures in its own words, so the API client's log would repeat them.
+    let is_quiet = !arguments.command.is_daemon() && arguments.log == DEFAULT_LOG;
+    let filter = if is_quiet { CLIENT_LOG } else { &arguments.log };
+    let result = logs::init(format, filter).map_err(CliError::from).and_then(|()| arguments.command.run(&effective));
     match result {
         Ok(()) => 0,
         Err(error) => report_failure(&error),
@@ -208,12 +216,16 @@ fn report_failure(error: &CliError) -> u8 {
 }
 
 impl Command {
+    fn is_daemon(&self) -> bool {
+        matches!(self, Self::Up(_) | Self::Server(_) | Self::Agent(_) | Self::Runtime(_))
+    }
+
     fn run(self, effective: &config::EffectiveOptions) -> Result<(), CliError> {
         // The files of a project belong to the user.
         if !matches!(self, Self::New(_) | Self::Run(_)) {
             umask::reset();
         }
-        if matches!(self, Self::Up(_) | Self::Server(_) | Self::Agent(_) | Self::Runtime(_)) {
+        if self.is_daemon() {
             open_files::raise_limit();
             oom_score::adjust(if matches!(self, Self::Runtime(_)) { oom_score::RUNTIME } else { oom_score::NODE });
         }
@@ -221,6 +233,7 @@ impl Command {
         match self {
             Self::New(command) => command.run(),
             Self::Run(command) => context::block_on(command.run()),
+            Self::Apps(command) => context::block_on(command.run()),
             Self::Down => context::block_on(local_cluster::LocalCluster::locate()?.stop()),
             Self::Dashboard(command) => context::block_on(command.run()),
             Self::Doctor(command) => context::block_on(command.run()),

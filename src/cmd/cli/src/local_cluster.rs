@@ -43,7 +43,7 @@ pub enum LocalClusterError {
     )]
     Exited { cause: String, log: PathBuf },
     /// The node did not become schedulable in time.
-    #[error("the local cluster's node is not ready; see `kubectl describe nodes`")]
+    #[error("the local cluster's node is not ready; see `coracle doctor`")]
     NodeNotReady,
 }
 

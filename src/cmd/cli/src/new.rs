@@ -36,6 +36,8 @@ enum Template {
     KeyValue,
     /// Spin application in Rust
     Spin,
+    /// Spin application in Rust that stores MQTT messages in SQLite and serves them
+    Mqtt,
 }
 
 struct Example {
@@ -71,6 +73,18 @@ impl Template {
             Self::Go => example!("hello-go", ["spin.toml", "go.mod", "main.go"], "/app.wasm\n"),
             Self::RustP3 => example!("hello-p3", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::KeyValue => example!("key-value", ["Cargo.toml", "src/lib.rs", "wit/world.wit"], "/target\n"),
+            Self::Mqtt => example!(
+                "mqtt-sensors",
+                [
+                    "spin.toml",
+                    "schema.sql",
+                    "page/Cargo.toml",
+                    "page/src/lib.rs",
+                    "store/Cargo.toml",
+                    "store/src/lib.rs"
+                ],
+                "/target\n"
+            ),
             Self::Spin => example!("spin-notes", ["spin.toml", "Cargo.toml", "src/lib.rs"], "/target\n"),
         }
     }
@@ -79,7 +93,12 @@ impl Template {
 impl New {
     pub(crate) fn run(self) -> Result<(), CliError> {
         create(&self.directory, self.template)?;
-        print_hint(&format!("Created {0}. Build and run it with:\n  coracle run {0}", self.directory.display()));
+        let dir = self.directory.display();
+        let options = match self.template {
+            Template::Mqtt => format!(" --sqlite-schema {dir}/schema.sql --variable broker=mqtt://HOST"),
+            _ => String::new(),
+        };
+        print_hint(&format!("Created {dir}. Build and run it with:\n  coracle run {dir}{options}"));
         Ok(())
     }
 }

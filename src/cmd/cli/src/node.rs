@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use crate::{
     CliError,
-    cluster::{LocateError, admin_kubeconfig, local_kubeconfig},
+    cluster::{LocateError, admin_kubeconfig, local_server_dir},
     context::print_line,
     node_name,
 };
@@ -33,7 +33,10 @@ impl Node {
         let Self::Credentials { name, data_dir, output } = self;
         let kubeconfig = match &data_dir {
             Some(dir) => admin_kubeconfig(dir)?,
-            None => local_kubeconfig()?.ok_or(LocateError::NoClusterOnHost)?,
+            None => match admin_kubeconfig(&local_server_dir()?) {
+                Err(CliError::Locate(_)) => return Err(LocateError::NoClusterOnHost.into()),
+                result => result?,
+            },
         };
         let data_dir = kubeconfig.parent().unwrap_or(Path::new("."));
         let clock = component_base::SystemClock;

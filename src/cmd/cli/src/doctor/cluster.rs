@@ -19,7 +19,7 @@ use super::{
     objects,
     report::{Report, Status},
 };
-use crate::{CliError, cluster::ClusterOptions};
+use crate::{CliError, cluster::ClusterOptions, local_cluster::LocalCluster};
 
 /// A server without quorum may never respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -79,7 +79,7 @@ async fn connect(doctor: &Doctor, installation: &Installation, report: &mut Repo
     let report_error = |error: CliError| {
         let status = if is_expected { Status::Fail } else { Status::Warn };
         let fix = match has_server && doctor.kubeconfig.is_none() && !installation.is_running() {
-            true => format!("start `coracle {}`", installation.role.name()),
+            true => format!("start `{}`", start_command(doctor, installation)),
             false => {
                 "check the kubeconfig, the servers' logs, this host's clock and the route to the servers".to_owned()
             }
@@ -87,6 +87,19 @@ async fn connect(doctor: &Doctor, installation: &Installation, report: &mut Repo
         report.add("api", status, error_chain(&error)).fix(fix);
     };
     connected.await.map_err(report_error).ok()
+}
+
+/// Returns a command line that uses the inspected directory. With another one, it would create an empty cluster.
+fn start_command(doctor: &Doctor, installation: &Installation) -> String {
+    let command = format!("coracle {}", installation.role.name());
+    let dir = format!("'{}'", installation.data_dir.display().to_string().replace('\'', r"'\''"));
+    if LocalCluster::locate().is_ok_and(|local| local.data_dir() == installation.data_dir) {
+        format!("{command} --config /dev/null --data-dir {dir}")
+    } else if doctor.data_dir.is_some() {
+        format!("{command} --data-dir {dir}")
+    } else {
+        command
+    }
 }
 
 /// Runs a check on a response. A user who may not read it is no fault of the cluster.

@@ -20,7 +20,26 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Deploy three replicas of a component, and exit once they are ready",
          "coracle run app.wasm --name shop --replicas 3 --detach"),
         ("Run a command as a Job, with arguments", "coracle run fortune.wasm -- 3"),
+        ("Keep a SQLite database on a volume", "coracle run --volume todo:/data"),
         ("Write the manifests instead of deploying them", "coracle run hello --dry-run > hello.yaml"),
+    ]),
+    ("list", &[
+        ("List the apps of the current namespace, with their URLs", "coracle list"),
+    ]),
+    ("status", &[
+        ("Show an app's URLs, Pods and warnings", "coracle status shop"),
+    ]),
+    ("logs", &[
+        ("Follow the logs of all replicas", "coracle logs shop --follow"),
+    ]),
+    ("scale", &[
+        ("Run three replicas", "coracle scale shop 3"),
+    ]),
+    ("rollback", &[
+        ("Return to the previous revision", "coracle rollback shop"),
+    ]),
+    ("delete", &[
+        ("Delete an app and keep its volumes", "coracle delete shop"),
     ]),
     ("down", &[
         ("Stop the local cluster and keep its state", "coracle down"),

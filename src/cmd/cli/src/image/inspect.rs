@@ -3,11 +3,15 @@
 use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
+use component_base::errors::error_chain;
 use images::{Format, Interface, Kind, package::Artifact};
 use serde::Serialize;
 
 use super::{ImageServiceClient, NodeImageError, NodeSocket, runtime_error, verbose_status};
-use crate::{CliError, context::print_line};
+use crate::{
+    CliError,
+    context::{print_line, printable},
+};
 
 /// Arguments of `coracle image inspect`.
 #[derive(Debug, Args)]
@@ -50,7 +54,7 @@ impl Inspect {
         let target = &self.target;
         let path = Path::new(&self.target);
         if path.exists() || target.starts_with(['.', '/']) || target.ends_with(".wasm") || target.ends_with(".toml") {
-            return Ok(Report::all(Artifact::from_path(path)?.interfaces));
+            return Ok(Report::of_artifact(&Artifact::from_path(path)?));
         }
 
         let reports = Report::of_image(&mut self.node.images().await?, target).await?;
@@ -68,6 +72,16 @@ impl Report {
         let Some(json) = info.get(cri::labels::IMAGE_INTERFACES) else { return Ok(None) };
         let invalid = |cause| NodeImageError::Interfaces { name: name.to_owned(), cause };
         Ok(Some(Self::all(serde_json::from_str(json).map_err(invalid)?)))
+    }
+
+    /// With the binaries at hand, the names and types of imported functions are checked too.
+    fn of_artifact(artifact: &Artifact) -> Vec<Self> {
+        let mut reports = Self::all(artifact.interfaces.clone());
+        for report in reports.iter_mut().filter(|report| report.error.is_none()) {
+            let error = artifact.binary(&report.name).and_then(|blob| runtime::check_types(&blob.content).err());
+            report.error = error.map(|error| error_chain(&error));
+        }
+        reports
     }
 
     fn all(interfaces: BTreeMap<String, Interface>) -> Vec<Self> {
@@ -114,11 +128,6 @@ impl Report {
         lines.extend(self.error.iter().map(|error| format!("Cannot start: {error}")));
         lines.iter().map(|line| printable(line)).collect::<Vec<_>>().join("\n")
     }
-}
-
-/// Replaces control characters. A module's names are arbitrary strings, and must not drive the terminal.
-fn printable(line: &str) -> String {
-    line.replace(char::is_control, "\u{fffd}")
 }
 
 #[cfg(test)]

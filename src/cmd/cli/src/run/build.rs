@@ -55,12 +55,21 @@ pub enum BuildError {
     Settings(String),
 }
 
-/// Builds `project`, and returns the Wasm binary or the Spin manifest to package.
+/// The result of a build.
+pub enum Built {
+    /// The Wasm binary or the Spin manifest to package.
+    File(PathBuf),
+    /// An image reference, which needs no build.
+    Reference(String),
+}
+
+/// Builds `project`.
 ///
 /// # Errors
 /// Fails if a tool is missing or fails.
-pub async fn build(project: &Project) -> Result<PathBuf, CliError> {
-    match project {
+pub async fn build(project: &Project) -> Result<Built, CliError> {
+    let file = match project {
+        Project::Image(reference) => return Ok(Built::Reference(reference.clone())),
         Project::Binary(file) => Ok(file.clone()),
         Project::Spin(manifest) => build_spin(manifest).await.map(|()| manifest.clone()),
         Project::Directory(dir, Language::Rust) => Ok(build_rust(dir).await?),
@@ -72,7 +81,8 @@ pub async fn build(project: &Project) -> Result<PathBuf, CliError> {
             go.run().await?;
             Ok(dir.join(OUTPUT))
         }
-    }
+    };
+    file.map(Built::File)
 }
 
 async fn build_spin(manifest: &Path) -> Result<(), CliError> {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{manifests::APP_LABEL, project};
+use super::project;
 
 /// The reason that an app did not run.
 #[derive(Debug, thiserror::Error)]
@@ -28,11 +28,11 @@ pub enum RunError {
     #[error("{name} {description}")]
     RolloutFailed { name: String, description: String },
     /// The app was not ready within `--timeout`.
-    #[error(
-        "{name} is not ready after {seconds} s; see `kubectl describe pods -n {namespace} -l {APP_LABEL}={name}`, or \
-         raise --timeout"
-    )]
+    #[error("{name} is not ready after {seconds} s; see `coracle status {name} -n {namespace}`, or raise --timeout")]
     RolloutTimeout { namespace: String, name: String, seconds: u32 },
+    /// Another program listens on the node port. The text is the node's.
+    #[error("{0} (--node-port)")]
+    NodePortConflict(String),
     /// The Ingress of `--host` is not served. `cause` is its latest Warning Event, if it has one.
     #[error("Ingress {namespace}/{name} has no address: {cause}")]
     IngressNotServed { namespace: String, name: String, cause: String },

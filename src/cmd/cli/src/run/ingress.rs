@@ -50,7 +50,7 @@ pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String,
 }
 
 /// Returns an HTTP port and the addresses that serve it. The built-in controller lists a node's HTTP port first.
-fn served_at(ingress: &Ingress) -> Option<(Vec<String>, i32)> {
+pub fn served_at(ingress: &Ingress) -> Option<(Vec<String>, i32)> {
     let entries = ingress.status.as_ref()?.load_balancer.as_ref()?.ingress.iter().flatten();
     let mut addresses = entries
         .filter_map(|entry| {

@@ -90,7 +90,11 @@ fn attempt(pod: &Pod) -> Option<i32> {
     states.any(|state| state.running.is_some() || state.terminated.is_some()).then_some(container.restart_count)
 }
 
-async fn copy(api: &Api<Pod>, pod: &str, parameters: &LogParams, prefix: &str) -> io::Result<()> {
+/// Copies a log to stdout, with `prefix` before each line.
+///
+/// # Errors
+/// Fails if the request fails.
+pub async fn copy(api: &Api<Pod>, pod: &str, parameters: &LogParams, prefix: &str) -> io::Result<()> {
     let mut log = pin!(api.log_stream(pod, parameters).await.map_err(io::Error::other)?);
     loop {
         let mut line = prefix.as_bytes().to_vec();

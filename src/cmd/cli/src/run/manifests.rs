@@ -6,6 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::mounts::MountOptions;
 use crate::{CliError, help::heading, values};
 
 /// The label whose value is the app's name. All of the app's objects and Pods have it.
@@ -26,6 +27,14 @@ pub struct WorkloadOptions {
     /// Spin variable. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
     variable: Vec<(String, String)>,
+    /// Pod annotation. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
+    annotation: Vec<(String, String)>,
+    /// Run an image reference to completion, instead of as an HTTP server
+    #[arg(long, conflicts_with_all = ["port", "replicas", "node_port", "port_forward", "host"], help_heading = heading::WORKLOAD)]
+    job: bool,
+    #[command(flatten)]
+    mounts: MountOptions,
     /// Container port. A command that is given one runs as a server instead of a Job [default: 8080]
     #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::NETWORKING)]
     port: Option<u16>,
@@ -50,6 +59,8 @@ pub enum Kind {
     Http,
     /// A command that listens on a TCP port, as a Deployment and a Service.
     TcpServer,
+    /// A handler of messages or timers, as a Deployment.
+    Worker,
     /// A command that runs to completion.
     Job,
 }
@@ -68,19 +79,26 @@ pub struct Workload {
 }
 
 impl WorkloadOptions {
-    /// Selects how an image runs.
+    /// Selects how an image runs. `exports` is `None` for a reference, whose content is unknown.
     ///
     /// # Errors
     /// Fails if an option does not apply to that kind.
-    pub fn kind(&self, serves_http: bool) -> Result<Kind, CliError> {
-        let for_server =
-            self.replicas.is_some() || self.node_port.is_some() || self.port_forward.is_some() || self.host.is_some();
-        let reason = match (serves_http, self.port) {
-            (true, _) if self.arguments.is_empty() => return Ok(Kind::Http),
-            (true, _) => "an HTTP component takes no arguments; configure it with --env",
-            (false, Some(_)) => return Ok(Kind::TcpServer),
-            (false, None) if !for_server => return Ok(Kind::Job),
-            (false, None) => {
+    pub fn kind(&self, exports: Option<images::Kind>) -> Result<Kind, CliError> {
+        use images::Kind::{Command, Events, Http};
+
+        let is_exposed = self.node_port.is_some() || self.port_forward.is_some() || self.host.is_some();
+        let reason = match exports {
+            None => return Ok(if self.job { Kind::Job } else { Kind::Http }),
+            Some(Http | Events) if self.job => "--job needs a command, and this app is a handler",
+            Some(Http) if self.arguments.is_empty() => return Ok(Kind::Http),
+            Some(Http) => "an HTTP component takes no arguments; configure it with --env",
+            Some(Events) if is_exposed || self.port.is_some() => {
+                "--port, --node-port, --port-forward and --host need a server, and this app has no HTTP handler"
+            }
+            Some(Events) => return Ok(Kind::Worker),
+            Some(Command) if self.port.is_some() => return Ok(Kind::TcpServer),
+            Some(Command) if !is_exposed && self.replicas.is_none() => return Ok(Kind::Job),
+            Some(Command) => {
                 "--replicas, --node-port, --port-forward and --host need a server; give the command's --port"
             }
         };
@@ -90,18 +108,25 @@ impl WorkloadOptions {
     /// Builds the objects that run `image`.
     pub fn workload(&self, kind: Kind, namespace: &str, name: &str, image: &str) -> Workload {
         let selector = json!({APP_LABEL: name});
-        let object = |api_version: &str, kind: &str, spec: Value| {
-            let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
-            json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec})
-        };
-
-        let pod = self.pod_spec(kind, name, image);
-        let revision = hex::encode(&Sha256::digest(pod.to_string())[..5]);
-        let template = json!({"metadata": {"labels": {APP_LABEL: name, REVISION_LABEL: revision}}, "spec": pod});
+        let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
+        let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
+        let (template, revision) = self.template(kind, name, image);
         let replicas = self.replicas.unwrap_or(1);
 
-        let objects = if kind == Kind::Job {
-            vec![object("batch/v1", "Job", json!({"backoffLimit": 0, "template": template}))]
+        let mut objects: Vec<Value> = self.mounts.claims(namespace).collect();
+        let data = self.mounts.secret_data();
+        if !data.is_empty() {
+            objects.push(json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}));
+        }
+        if kind.is_server() {
+            objects.push(object("v1", "Service", self.service_spec(kind, &selector)));
+        }
+        if let Some(host) = &self.host {
+            objects.push(object("networking.k8s.io/v1", "Ingress", ingress_spec(kind, name, host)));
+        }
+
+        objects.push(if kind == Kind::Job {
+            object("batch/v1", "Job", json!({"backoffLimit": 0, "template": template}))
         } else {
             let deployment = json!({
                 "replicas": replicas,
@@ -110,16 +135,32 @@ impl WorkloadOptions {
                 "strategy": {"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}},
                 "template": template,
             });
-            let service = object("v1", "Service", self.service_spec(kind, &selector));
-            let ingress =
-                self.host.iter().map(|host| object("networking.k8s.io/v1", "Ingress", ingress_spec(kind, name, host)));
-            [service].into_iter().chain(ingress).chain([object("apps/v1", "Deployment", deployment)]).collect()
-        };
+            object("apps/v1", "Deployment", deployment)
+        });
         Workload { kind, replicas: replicas.into(), revision, objects }
     }
 
+    /// Returns the Pod template and its revision, which also changes with the Secret.
+    fn template(&self, kind: Kind, name: &str, image: &str) -> (Value, String) {
+        let mut pod = self.pod_spec(kind, name, image);
+        self.mounts.mount(&mut pod, name);
+        let mut annotations = self.mounts.annotations();
+        annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+
+        let mut hash = Sha256::new_with_prefix(pod.to_string());
+        annotations.iter().for_each(|entry| hash.update(json!(entry).to_string()));
+        self.mounts.secret_data().iter().for_each(|entry| hash.update(json!(entry).to_string()));
+        let revision = hex::encode(&hash.finalize()[..5]);
+
+        let mut metadata = json!({"labels": {APP_LABEL: name, REVISION_LABEL: revision}});
+        if !annotations.is_empty() {
+            metadata["annotations"] = json!(annotations);
+        }
+        (json!({"metadata": metadata, "spec": pod}), revision)
+    }
+
     fn pod_spec(&self, kind: Kind, name: &str, image: &str) -> Value {
-        let mut container = json!({"name": name, "image": image, "env": self.env()});
+        let mut container = json!({"name": name, "image": image, "env": self.env(name)});
         if !self.arguments.is_empty() {
             container["args"] = self.arguments.iter().map(|argument| escape(argument)).collect();
         }
@@ -127,7 +168,9 @@ impl WorkloadOptions {
             return json!({"restartPolicy": "Never", "containers": [container]});
         }
 
-        container["ports"] = json!([{"name": kind.scheme(), "containerPort": self.port.unwrap_or(DEFAULT_PORT)}]);
+        if kind.is_server() {
+            container["ports"] = json!([{"name": kind.scheme(), "containerPort": self.port.unwrap_or(DEFAULT_PORT)}]);
+        }
         if kind == Kind::TcpServer {
             container["readinessProbe"] = json!({"tcpSocket": {"port": kind.scheme()}, "periodSeconds": 1});
         }
@@ -135,7 +178,7 @@ impl WorkloadOptions {
     }
 
     /// The last value of a repeated name wins, because server-side apply rejects duplicates.
-    fn env(&self) -> Vec<Value> {
+    fn env(&self, secret: &str) -> Vec<Value> {
         let variables =
             self.variable.iter().map(|(name, value)| (format!("SPIN_VARIABLE_{}", name.to_ascii_uppercase()), value));
         let given = self.env.iter().map(|(name, value)| (name.clone(), value)).chain(variables);
@@ -145,6 +188,10 @@ impl WorkloadOptions {
         let pod_name = json!({"name": "POD_NAME", "valueFrom": {"fieldRef": field}});
         let mut env = BTreeMap::from([("POD_NAME".to_owned(), pod_name)]);
         env.extend(given.map(|(name, value)| (name.clone(), json!({"name": name, "value": escape(value)}))));
+        for name in self.mounts.secret_names() {
+            let source = json!({"secretKeyRef": {"name": secret, "key": name}});
+            env.insert(name.to_owned(), json!({"name": name, "valueFrom": source}));
+        }
         env.into_values().collect()
     }
 
@@ -161,6 +208,11 @@ impl WorkloadOptions {
 }
 
 impl Kind {
+    /// Whether the app has a Service.
+    pub fn is_server(self) -> bool {
+        matches!(self, Self::Http | Self::TcpServer)
+    }
+
     /// The URL scheme of a server, which is also the name of its port.
     pub fn scheme(self) -> &'static str {
         if self == Self::Http { "http" } else { "tcp" }
@@ -192,7 +244,8 @@ mod tests {
 
     fn workload(serves_http: bool, arguments: &[&str]) -> Result<Workload, CliError> {
         let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
-        Ok(options.workload(options.kind(serves_http)?, "shop", "cart", "image"))
+        let exports = if serves_http { images::Kind::Http } else { images::Kind::Command };
+        Ok(options.workload(options.kind(Some(exports))?, "shop", "cart", "image"))
     }
 
     fn container(workload: &Workload) -> &Value {

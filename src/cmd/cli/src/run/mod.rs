@@ -13,6 +13,7 @@ mod error;
 mod ingress;
 mod logs;
 mod manifests;
+mod mounts;
 mod node_port;
 mod objects;
 mod observer;
@@ -31,10 +32,9 @@ use kube::Client;
 use serde_json::json;
 use tokio::time::Instant;
 
-pub use self::{build::BuildError, error::RunError};
+pub use self::{build::BuildError, error::RunError, ingress::served_at, logs::copy as copy_log, objects::Objects};
 use self::{
     manifests::{Kind, WorkloadOptions},
-    objects::Objects,
     project::Project,
     session::Session,
     sources::SourceWatcher,
@@ -49,7 +49,8 @@ use crate::{
 /// Arguments of `coracle run`.
 #[derive(Debug, Args)]
 pub struct Run {
-    /// A .wasm file, a spin.toml, or the directory of a Spin, Rust, JavaScript, Python or Go project
+    /// A .wasm file, a spin.toml, the directory of a Spin, Rust, JavaScript, Python or Go project, or an image reference
+    /// with a tag or digest
     #[arg(default_value = ".")]
     path: PathBuf,
     /// Name of the app's objects. Defaults to the name of the file or directory
@@ -90,12 +91,19 @@ struct Target {
 
 /// A packaged build.
 struct Build {
-    /// The Wasm binary or the Spin manifest.
-    output: PathBuf,
-    artifact: Artifact,
+    image: Image,
     kind: Kind,
     /// When the build tools exited.
     finished: Instant,
+}
+
+enum Image {
+    /// `output` is the Wasm binary or the Spin manifest.
+    Built {
+        output: PathBuf,
+        artifact: Box<Artifact>,
+    },
+    Reference(String),
 }
 
 impl Target {
@@ -126,12 +134,11 @@ impl Run {
         match connected {
             Some(client) if self.rm => {
                 let deleted = Objects::new(client, namespace, name).delete().await;
-                result.and(deleted)
+                result.and(deleted.map(drop))
             }
             Some(_) if matches!(result, Err(CliError::Exit(shutdown::INTERRUPTED))) => {
-                let selector = format!("{}={name}", manifests::APP_LABEL);
                 print_hint(&format!(
-                    "\n{name} stays in the cluster. Delete it with\n  kubectl delete deploy,svc,job,ingress -n {namespace} -l {selector}"
+                    "\n{name} stays in the cluster. Delete it with\n  coracle delete {name} -n {namespace}"
                 ));
                 result
             }
@@ -182,16 +189,25 @@ impl Run {
     }
 
     async fn build(&self, project: &Project) -> Result<Build, CliError> {
-        let output = build::build(project).await?;
+        let output = match build::build(project).await? {
+            build::Built::Reference(reference) => {
+                let image = Image::Reference(reference);
+                return Ok(Build { image, kind: self.workload.kind(None)?, finished: Instant::now() });
+            }
+            build::Built::File(output) => output,
+        };
         let finished = Instant::now();
-        let artifact = Artifact::from_path(&output)?;
-        let exports = artifact.interfaces.values().next().and_then(images::Interface::kind);
-        if artifact.app.is_none() && exports.is_none() {
+        let artifact = Box::new(Artifact::from_path(&output)?);
+        let exports = match &artifact.app {
+            Some(app) if app.serves_http() => Some(images::Kind::Http),
+            Some(app) if app.is_command() => Some(images::Kind::Command),
+            Some(_) => Some(images::Kind::Events),
+            None => artifact.interfaces.values().next().and_then(images::Interface::kind),
+        };
+        if exports.is_none() {
             return Err(RunError::NoEntryPoint(output).into());
         }
-
-        let serves_http = artifact.app.is_some() || exports == Some(images::Kind::Http);
-        Ok(Build { output, artifact, kind: self.workload.kind(serves_http)?, finished })
+        Ok(Build { image: Image::Built { output, artifact }, kind: self.workload.kind(exports)?, finished })
     }
 
     /// Starts the local cluster if it is selected and not running. Returns a client, and whether it was started.
@@ -202,6 +218,7 @@ impl Run {
         };
 
         let client = self.cluster.client()?;
+        print_hint(&format!("Deploying to {}", self.cluster.describe()?));
         if started {
             local_cluster::wait_for_node(&client).await?;
         }
@@ -209,7 +226,10 @@ impl Run {
     }
 
     fn print_manifests(&self, target: &Target, build: &Build) -> Result<(), CliError> {
-        let image = push::reference(&build.artifact, &target.repository())?;
+        let image = match &build.image {
+            Image::Built { artifact, .. } => push::reference(artifact, &target.repository())?,
+            Image::Reference(reference) => reference.clone(),
+        };
         let objects = self.workload.workload(build.kind, &target.namespace, &target.name, &image).objects;
         if self.output.as_deref() == Some("json") {
             print_line(&format!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": objects})));
@@ -218,8 +238,10 @@ impl Run {
             print_line(documents.collect::<Vec<_>>().join("---\n").trim_end());
         }
 
-        print_hint("Unless this version has run before, push its image first:");
-        print_hint(&format!("  coracle image push {} {}", build.output.display(), target.repository()));
+        if let Image::Built { output, .. } = &build.image {
+            print_hint("Unless this version has run before, push its image first:");
+            print_hint(&format!("  coracle image push {} {}", output.display(), target.repository()));
+        }
         Ok(())
     }
 }

@@ -9,7 +9,8 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::{Api, Client};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -30,6 +31,22 @@ pub async fn find_reachable(pods: &[Arc<Pod>], port: u16) -> Option<SocketAddr> 
     let attempts: FuturesUnordered<_> = ips.into_iter().take(NODES_MAX).map(|ip| connect((ip, port).into())).collect();
     let mut reachable = attempts.filter_map(std::future::ready);
     timeout(CONNECT_TIMEOUT, reachable.next()).map(Result::ok).await.flatten()
+}
+
+/// Returns the message of a node of `pods` that cannot listen on a port of the Service `namespace/name`.
+///
+/// The condition outlasts the Event, which only the first deployment sees. A user who may not read Nodes gets `None`.
+pub async fn find_conflict(client: &Client, pods: &[Arc<Pod>], service: &str) -> Option<String> {
+    let nodes: BTreeSet<&String> = pods.iter().filter_map(|pod| pod.spec.as_ref()?.node_name.as_ref()).collect();
+    for name in nodes.into_iter().take(NODES_MAX) {
+        let conditions = Api::<Node>::all(client.clone()).get(name).await.ok()?.status?.conditions?;
+        let conflict = conditions.into_iter().find(|condition| condition.type_ == "HostPortConflict");
+        let message = conflict.and_then(|condition| condition.message);
+        if let Some(message) = message.filter(|message| message.contains(&format!("Service {service} "))) {
+            return Some(message);
+        }
+    }
+    None
 }
 
 /// Retries while the connection is rejected, because no API object reports when a node has applied a Service's endpoints.

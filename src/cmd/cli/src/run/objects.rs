@@ -1,7 +1,12 @@
 //! Applies and deletes an app's objects. Objects that `coracle run` did not create are never changed.
 
 use futures::future::try_join_all;
-use k8s_openapi::api::{apps::v1::Deployment, batch::v1::Job, core::v1::Service, networking::v1::Ingress};
+use k8s_openapi::api::{
+    apps::v1::Deployment,
+    batch::v1::Job,
+    core::v1::{PersistentVolumeClaim, Secret, Service},
+    networking::v1::Ingress,
+};
 use kube::{
     Api, Client, ResourceExt,
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, Preconditions},
@@ -14,7 +19,7 @@ use crate::CliError;
 /// The field manager, which also marks an object as created by `coracle run`.
 const MANAGER: &str = "coracle-run";
 
-/// The Service, Ingress, Deployment and Job that have the app's name.
+/// The Secret, Service, Ingress, Deployment and Job that have the app's name.
 pub struct Objects {
     client: Client,
     namespace: String,
@@ -60,6 +65,7 @@ impl Objects {
             );
         }
 
+        self.create_claims(workload).await?;
         let mut applied = Applied::default();
         for mut slot in slots {
             let manifest = manifest(&slot);
@@ -82,19 +88,34 @@ impl Objects {
         Ok(applied)
     }
 
-    /// Deletes the app's objects.
+    /// Deletes the app's objects, but no claim. Returns whether there were any.
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn delete(&self) -> Result<(), CliError> {
-        for mut slot in self.read().await? {
+    pub async fn delete(&self) -> Result<bool, CliError> {
+        let slots = self.read().await?;
+        let existed = slots.iter().any(|slot| slot.existing.is_some() && !slot.is_foreign());
+        for mut slot in slots.into_iter().rev() {
             slot.delete().await?;
+        }
+        Ok(existed)
+    }
+
+    /// Existing claims are used as they are.
+    async fn create_claims(&self, workload: &Workload) -> Result<(), kube::Error> {
+        let api = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &self.namespace);
+        for claim in workload.objects.iter().filter(|object| object["kind"] == "PersistentVolumeClaim") {
+            let name = claim["metadata"]["name"].as_str().unwrap_or_default();
+            if api.get_opt(name).await?.is_none() {
+                api.patch(name, &PatchParams::apply(MANAGER), &Patch::Apply(claim)).await?;
+            }
         }
         Ok(())
     }
 
     async fn read(&self) -> Result<Vec<Slot>, kube::Error> {
         let resources = [
+            ApiResource::erase::<Secret>(&()),
             ApiResource::erase::<Service>(&()),
             ApiResource::erase::<Ingress>(&()),
             ApiResource::erase::<Deployment>(&()),
@@ -103,8 +124,12 @@ impl Objects {
         try_join_all(resources.map(|resource| async move {
             let api = Api::namespaced_with(self.client.clone(), &self.namespace, &resource);
             let existing = match api.get_opt(&self.name).await {
-                // Only `--host` needs access to Ingresses, and then the write reports the error.
-                Err(kube::Error::Api(status)) if status.code == 403 && resource.kind == "Ingress" => None,
+                // Only some options need access to these, and then the write reports the error.
+                Err(kube::Error::Api(status))
+                    if status.code == 403 && matches!(&*resource.kind, "Ingress" | "Secret") =>
+                {
+                    None
+                }
                 result => result?,
             };
             Ok(Slot { existing, kind: resource.kind, api })

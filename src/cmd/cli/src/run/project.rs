@@ -24,6 +24,8 @@ const MARKERS: [(&str, Language); 4] = [
 pub enum Project {
     /// A module or component, which needs no build.
     Binary(PathBuf),
+    /// A reference to an image in a registry.
+    Image(String),
     /// A Spin manifest.
     Spin(PathBuf),
     /// A directory with sources.
@@ -49,10 +51,17 @@ impl Project {
     /// # Errors
     /// Fails if the path does not exist, or is a directory without a known project file.
     pub fn detect(given: &Path) -> Result<Self, CliError> {
+        if let Some(reference) = given.to_str().filter(|text| is_image_reference(text) && !given.exists()) {
+            return Ok(Self::Image(reference.to_owned()));
+        }
+
         let path = fs::canonicalize(given).map_err(CliError::file(given))?;
         if !path.is_dir() {
             // A symlink stays unresolved, because a build may replace it.
             let path = std::path::absolute(given).map_err(CliError::file(given))?;
+            if let Some((_, language)) = MARKERS.iter().find(|(marker, _)| path.ends_with(marker)) {
+                return Ok(Self::Directory(parent(&path).to_owned(), *language));
+            }
             let is_manifest = path.extension().is_some_and(|extension| extension == "toml");
             return Ok(if is_manifest { Self::Spin(path) } else { Self::Binary(path) });
         }
@@ -72,6 +81,9 @@ impl Project {
     /// Fails if that contains no ASCII letter.
     pub fn default_name(&self) -> Result<String, CliError> {
         let source = match self {
+            Self::Image(reference) => {
+                reference.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(Into::into)
+            }
             Self::Binary(file) => file.file_stem().map(ToOwned::to_owned),
             Self::Spin(manifest) => {
                 fs::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
@@ -91,6 +103,7 @@ impl Project {
     /// Lists the files whose changes require a new version.
     pub fn sources(&self) -> Vec<Source> {
         match self {
+            Self::Image(_) => Vec::new(),
             Self::Binary(file) => vec![Source::Path(file.clone())],
             Self::Directory(dir, _) => vec![Source::Project(dir.clone())],
             Self::Spin(manifest) => {
@@ -122,6 +135,11 @@ pub fn read_spin_manifest(path: &Path) -> Result<App, CliError> {
 /// The directory of a file with an absolute path.
 pub fn parent(file: &Path) -> &Path {
     file.parent().unwrap_or(file)
+}
+
+/// A tag or digest is required, so that a mistyped path is not looked up in a registry.
+fn is_image_reference(text: &str) -> bool {
+    !text.starts_with(['.', '/']) && text.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
 fn spin_sources(app: &App, dir: &Path) -> Vec<Source> {

@@ -78,6 +78,11 @@ impl Rollout {
             return Status::Failed(failure);
         }
 
+        if self.workload.kind == Kind::Worker {
+            let ready = pods.iter().filter(|pod| container(pod).is_some_and(|container| container.ready)).count();
+            return if ready >= self.workload.replicas { Status::Ready } else { Status::Progressing };
+        }
+
         // The watch of Pods can lag behind that of EndpointSlices, and the URL needs the host IP from the status.
         let is_current =
             |backend: &Backend| pods.iter().any(|pod| pod.name_any() == backend.pod && container(pod).is_some());
@@ -103,9 +108,11 @@ pub fn backends(slices: &[Arc<EndpointSlice>]) -> Vec<Backend> {
     backends
 }
 
-/// Returns the reason if `event` reports that a quota or an admission plugin rejected a Pod.
+/// Returns the reason if `event` reports that a quota or an admission plugin rejected a Pod, or that another program
+/// holds the node port.
 pub fn creation_failure(event: &Event) -> Option<&str> {
-    let message = event.message.as_deref().filter(|_| event.reason.as_deref() == Some("FailedCreate"))?;
+    let is_failure = matches!(event.reason.as_deref()?, "FailedCreate" | "HostPortConflict");
+    let message = event.message.as_deref().filter(|_| is_failure)?;
     // A new namespace gets its ServiceAccount a moment later, and the controller retries.
     (!message.contains("serviceaccount \"default\" not found")).then_some(message)
 }

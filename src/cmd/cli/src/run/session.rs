@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    Build, Run, RunError, Target, ingress,
+    Build, Image, Run, RunError, Target, ingress,
     logs::{FOLLOWED_PODS_MAX, Logs},
     manifests::Kind,
     node_port,
@@ -139,7 +139,10 @@ impl<'a> Session<'a> {
 
     async fn deploy(&mut self, build: Build) -> Result<Flow, CliError> {
         let Target { namespace, name } = self.target;
-        let image = push(&self.client, &build.artifact, &self.target.repository()).await?;
+        let image = match build.image {
+            Image::Built { artifact, .. } => push(&self.client, &artifact, &self.target.repository()).await?,
+            Image::Reference(reference) => reference,
+        };
         let workload = self.options.workload.workload(build.kind, namespace, name, &image);
         let applied = Objects::new(self.client.clone(), namespace, name).apply(&workload).await?;
         self.delete_stale_pods().await?;
@@ -239,6 +242,10 @@ impl<'a> Session<'a> {
         let scheme = current.rollout.workload.kind.scheme();
         let node_port = current.rollout.applied.node_port;
         print_hint(&format!("{} is ready after {} ms", self.target.name, current.built_at.elapsed().as_millis()));
+        if !current.rollout.workload.kind.is_server() {
+            return Ok(flow);
+        }
+
         let url = match &self.options.workload.host {
             Some(host) => Some(ingress::url(&self.client, self.target, host).await?),
             None => self.address(pods, node_port).await?.map(|address| format!("{scheme}://{address}")),
@@ -257,6 +264,10 @@ impl<'a> Session<'a> {
         }
 
         if let Some(port) = node_port {
+            let Target { namespace, name } = self.target;
+            if let Some(conflict) = node_port::find_conflict(&self.client, pods, &format!("{namespace}/{name}")).await {
+                return Err(RunError::NodePortConflict(conflict).into());
+            }
             if let Some(address) = node_port::find_reachable(pods, port).await {
                 return Ok(Some(address));
             }
