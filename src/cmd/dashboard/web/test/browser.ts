@@ -115,6 +115,40 @@ describe("dashboard", () => {
     await screenshot(page, "overview");
   });
 
+  it("shows a workload's URL, volumes and the logs of all replicas, with whole names on narrow screens", async () => {
+    const name = "temperature-collector";
+    const volumeMounts = [{ name: "scratch", mountPath: "/scratch" }];
+    const initContainers = [{ name: "init", image: "coracle.local/probe:v1", args: ["args", "prepared"] }];
+    const containers = [{ name: "app", image: HTTP_IMAGE, volumeMounts }];
+    const volumes = [{ name: "scratch", emptyDir: {} }];
+    await apply(workload("Deployment", name, { replicas: 2 }, { initContainers, containers, volumes }));
+    await kubectl(`expose deployment ${name} --port=80 --target-port=8080 --type=NodePort`);
+    await kubectl(`create ingress ${name} --class=other --rule=/*=${name}:80`);
+    const nodePort = await kubectl(`get service ${name} -o jsonpath={.spec.ports[0].nodePort}`);
+
+    await visit("workloads");
+    await page.getByRole("link", { name, exact: true }).click();
+    await shows(
+      region("Network"),
+      new RegExp(`Ingress ${name}\\s+No address\\s+Service ${name}\\s+http://[\\d.]+:${nodePort}`),
+    );
+    await shows(region("Volumes"), /scratch\s+\/scratch\s+emptyDir/);
+    await page.getByRole("link", { name: "Logs" }).click();
+    await page.getByLabel("Container").selectOption("init");
+    await shows(region("Log"), /(\[\S+\]) .*prepared[\s\S]*\n(?!\1)\[\S+\] .*prepared/);
+
+    const size = page.viewportSize();
+    await visit("pods");
+    for (const width of [1280, 375]) {
+      await page.setViewportSize({ width, height: 800 });
+      const cell = page.getByRole("cell", { name }).first().locator("div");
+      assert.ok(await cell.evaluate((text) => text.scrollHeight <= text.clientHeight), `truncated at ${width} px`);
+    }
+    if (size) await page.setViewportSize(size);
+    await kubectl(`delete deployment,service,ingress ${name} --cascade=foreground`);
+    await visit("");
+  });
+
   it("opens a node with the keyboard", async () => {
     await page.keyboard.press("2");
     await shows(region("List of nodes"), /Ready\s+127\..* of .*iB/s);

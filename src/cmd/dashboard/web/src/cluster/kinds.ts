@@ -1,11 +1,23 @@
 /** The kinds that the page reads, and their API paths. */
 
-import type { ControllerRevision, KubeEvent, KubeObject, LabelSelector, Node, Pod, Workload } from "./types";
+import type {
+  ControllerRevision,
+  Ingress,
+  KubeEvent,
+  KubeObject,
+  LabelSelector,
+  Node,
+  Pod,
+  Service,
+  Workload,
+} from "./types";
 
 export interface ObjectTypes {
   Namespace: KubeObject;
   Node: Node;
   Pod: Pod;
+  Service: Service;
+  Ingress: Ingress;
   Event: KubeEvent;
   ControllerRevision: ControllerRevision;
   Deployment: Workload;
@@ -27,7 +39,8 @@ export type DetailKind = (typeof DETAIL_KINDS)[number];
 
 export function groupOf(kind: Kind): string {
   if (kind === "Job" || kind === "CronJob") return "batch";
-  return ["Namespace", "Node", "Pod", "Event"].includes(kind) ? "" : "apps";
+  if (kind === "Ingress") return "networking.k8s.io";
+  return ["Namespace", "Node", "Pod", "Service", "Event"].includes(kind) ? "" : "apps";
 }
 
 export function apiVersionOf(kind: Kind): string {
@@ -35,7 +48,7 @@ export function apiVersionOf(kind: Kind): string {
 }
 
 export function resourceOf(kind: Kind): string {
-  return `${kind.toLowerCase()}s`;
+  return kind === "Ingress" ? "ingresses" : `${kind.toLowerCase()}s`;
 }
 
 /** Returns the kind of a reference if it has a page. A custom resource may share its name with a built-in kind. */

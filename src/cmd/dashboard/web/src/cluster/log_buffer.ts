@@ -22,3 +22,15 @@ export class LogBuffer {
     return lines.slice(-LINES_MAX).map((line) => line.replace(ANSI_ESCAPE, ""));
   }
 }
+
+/** Interleaves logs whose lines start with a timestamp. Each line gets the prefix of its log. */
+export function mergeLogs(logs: { prefix: string; lines: string[] }[], keepsTimestamps: boolean): string[] {
+  const entries = logs.flatMap(({ prefix, lines }) =>
+    lines.map((line) => {
+      const end = line.indexOf(" ");
+      return { time: Date.parse(line.slice(0, end)), text: prefix + (keepsTimestamps ? line : line.slice(end + 1)) };
+    }),
+  );
+  if (logs.length > 1) entries.sort((one, other) => one.time - other.time);
+  return entries.slice(-LINES_MAX).map(({ text }) => text);
+}

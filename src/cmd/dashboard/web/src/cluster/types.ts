@@ -45,6 +45,7 @@ export interface Container {
   name: string;
   image?: string;
   restartPolicy?: string;
+  volumeMounts?: { name: string; mountPath: string }[];
 }
 
 export interface ContainerStatus {
@@ -65,6 +66,8 @@ export interface PodSpec {
   containers: Container[];
   initContainers?: Container[];
   ephemeralContainers?: Container[];
+  /** Each has one more key, which names its type. */
+  volumes?: { name: string }[];
 }
 
 export interface Pod extends KubeObject {
@@ -73,6 +76,7 @@ export interface Pod extends KubeObject {
     phase?: string;
     reason?: string;
     podIP?: string;
+    hostIP?: string;
     qosClass?: string;
     conditions?: Condition[];
     containerStatuses?: ContainerStatus[];
@@ -108,6 +112,26 @@ export interface Workload extends KubeObject {
     succeeded?: number;
     conditions?: Condition[];
   };
+}
+
+interface LoadBalancerStatus {
+  loadBalancer?: { ingress?: { ip?: string; hostname?: string; ports?: { port: number }[] }[] };
+}
+
+export interface Service extends KubeObject {
+  spec: {
+    type: string;
+    selector?: Record<string, string>;
+    ports?: { name?: string; protocol: string; port: number; nodePort?: number }[];
+  };
+  status?: LoadBalancerStatus;
+}
+
+export interface Ingress extends KubeObject {
+  spec?: {
+    rules?: { host?: string; http?: { paths: { path?: string; backend: { service?: { name: string } } }[] } }[];
+  };
+  status?: LoadBalancerStatus;
 }
 
 export interface ControllerRevision extends KubeObject {

@@ -11,6 +11,8 @@ export interface Column<T> {
   title: string;
   /** A CSS width. Columns without one share the rest. */
   width?: string;
+  /** Whether the selected row's value is also shown in full, below the table. */
+  isLong?: boolean;
   /** The sort key. Strings are also what the filter searches, and the default content. */
   value(row: T): string | number;
   render?(row: T): ComponentChildren;
@@ -35,7 +37,9 @@ interface View {
 }
 
 /** Must match `.data-table tr` in the style sheet. */
-const ROW_HEIGHT = 36;
+const ROW_HEIGHT = 40;
+/** Below this, a column without a width would be unreadable, so the table scrolls instead. */
+const FLEXIBLE_WIDTH_MIN = "12rem";
 const OVERSCAN_ROWS = 10;
 
 const savedViews = new Map<string | undefined, View>();
@@ -92,6 +96,9 @@ export function DataTable<T extends KubeObject>({ what, snapshot, columns, href,
   const first = Math.max(Math.min(Math.floor(viewport.top / ROW_HEIGHT) - OVERSCAN_ROWS, rows.length - count), 0);
   const visible = rows.slice(first, first + count);
   const total = formatCount(snapshot.items.length);
+  const minWidth = `calc(${columns.map(({ width }) => width ?? FLEXIBLE_WIDTH_MIN).join(" + ")})`;
+  const current = rows.find((row) => row.metadata.uid === selectedUid);
+  const fullText = current && columns.find(({ isLong }) => isLong)?.value(current);
   const padding = `${first * ROW_HEIGHT}px 0 ${(rows.length - first - visible.length) * ROW_HEIGHT}px`;
 
   return (
@@ -113,7 +120,7 @@ export function DataTable<T extends KubeObject>({ what, snapshot, columns, href,
       {/* biome-ignore lint/a11y/noNoninteractiveTabindex: a scrollable region must be reachable by keyboard. */}
       <section class="data-table" ref={scroller} tabIndex={0} aria-label={`List of ${what}`} onKeyDown={onKeyDown}>
         <div style={{ padding }}>
-          <table aria-rowcount={rows.length + 1}>
+          <table style={{ minWidth }} aria-rowcount={rows.length + 1}>
             <Head columns={columns} view={view} onChange={changeView} />
             <tbody>
               {visible.map((row, offset) => (
@@ -121,10 +128,11 @@ export function DataTable<T extends KubeObject>({ what, snapshot, columns, href,
                   key={row.metadata.uid}
                   aria-rowindex={first + offset + 2}
                   aria-current={row.metadata.uid === selectedUid}
+                  onClick={() => setSelectedUid(row.metadata.uid)}
                 >
                   {columns.map(({ title, value, render }) => (
                     <td key={title} title={render ? undefined : String(value(row))}>
-                      {(render ?? value)(row)}
+                      <div>{(render ?? value)(row)}</div>
                     </td>
                   ))}
                 </tr>
@@ -136,6 +144,7 @@ export function DataTable<T extends KubeObject>({ what, snapshot, columns, href,
           <Empty>{snapshot.isLoaded ? `No ${what}${view.filter && " match the filter"}.` : "Loading…"}</Empty>
         )}
       </section>
+      {fullText && <p class="notice">{fullText}</p>}
     </div>
   );
 }

@@ -11,8 +11,10 @@ import { type ObjectRoute, objectHref } from "../route";
 import { DeleteAction, WorkloadActions } from "./actions";
 import { EventList, PodList, PodTable } from "./lists";
 import { Logs } from "./logs";
+import { Network } from "./network";
 import { OwnerTree, useDescendants } from "./owner_tree";
 import { UsagePlots } from "./usage";
+import { Volumes } from "./volumes";
 import { useWasmFigures, WasmImports, WasmPlots } from "./wasm";
 import { Yaml } from "./yaml";
 
@@ -87,13 +89,14 @@ function PodDetail({ route, pod }: { route: ObjectRoute; pod: Pod }) {
       object={pod}
       status={status.podStatus(pod)}
       actions={actions}
-      tabs={{ Logs: <Logs pod={pod} /> }}
+      tabs={{ Logs: <Logs pods={[pod]} /> }}
     >
       <div class="plots">
         <UsagePlots resource="pods" selection={{ namespace, fieldSelector: fieldEquals("metadata.name", name) }} />
         <WasmPlots {...figures} />
       </div>
       <Containers pod={pod} />
+      <Volumes spec={pod.spec} />
       <div class="columns">
         <OwnerTree object={pod} />
         <Details object={pod} fields={fields} />
@@ -116,9 +119,10 @@ function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: W
   };
 
   const actions = <WorkloadActions kind={kind} object={workload} />;
-  const tabs = { Pods: <PodTable pods={pods} selection={selection} /> };
+  const tabs = { Pods: <PodTable pods={pods} selection={selection} />, Logs: <Logs pods={pods.items} /> };
   return (
     <Frame route={route} object={workload} status={status.workloadStatus(workload)} actions={actions} tabs={tabs}>
+      <Network workload={workload} pods={pods.items} />
       <div class="plots">
         <UsagePlots resource="pods" selection={selection} objects={pods.items} isLoading={!pods.isLoaded} />
         <WasmPlots {...figures} />
@@ -127,6 +131,7 @@ function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: W
         <OwnerTree object={workload} descendants={descendants} />
         <Details object={workload} fields={fields} />
       </div>
+      <Volumes spec={status.templateOf(workload)?.spec} />
       <WasmImports {...figures} />
       <Conditions conditions={workload.status?.conditions} />
     </Frame>

@@ -25,7 +25,7 @@ const NAME: Column<KubeObject> = {
 };
 const NAMESPACE: Column<KubeObject> = {
   title: "Namespace",
-  width: "12%",
+  width: "7.5rem",
   value: ({ metadata }) => metadata.namespace ?? "",
 };
 const AGE = ageColumn<KubeObject>("Age", ({ metadata }) => metadata.creationTimestamp);
@@ -33,7 +33,7 @@ const AGE = ageColumn<KubeObject>("Age", ({ metadata }) => metadata.creationTime
 function ageColumn<T>(title: string, timestamp: (row: T) => string): Column<T> {
   return {
     title,
-    width: "5.5rem",
+    width: "4.5rem",
     value: (row) => -Date.parse(timestamp(row)),
     render: (row) => <Age timestamp={timestamp(row)} />,
   };
@@ -65,7 +65,7 @@ function usageColumns<T extends KubeObject>(
         </>
       );
     };
-    return { title, width: allocatable ? "14.5rem" : "6.5rem", value: (row) => used(row) ?? -1, render };
+    return { title, width: allocatable ? "14.5rem" : "5.5rem", value: (row) => used(row) ?? -1, render };
   });
 }
 
@@ -78,7 +78,7 @@ export function NodeList() {
       statusColumn(status.nodeStatus, "Status", "7.5rem"),
       { title: "IP", width: "8.5rem", value: status.nodeIp },
       ...usageColumns<Node>(usage.value ?? new Map(), (node) => node.status?.allocatable),
-      { title: "Version", value: (node) => node.status?.nodeInfo?.kubeletVersion ?? "" },
+      { title: "Version", width: "6rem", value: (node) => node.status?.nodeInfo?.kubeletVersion ?? "" },
       AGE,
     ],
     [usage.value],
@@ -156,7 +156,7 @@ export function PodTable({
       { title: "Ready", width: "5rem", value: status.podReadiness },
       { title: "Restarts", width: "6rem", value: status.podRestarts },
       ...(isUsageShown ? usageColumns<Pod>(usage.value ?? new Map()) : []),
-      { title: "Node", width: "11%", value: (pod) => pod.spec.nodeName ?? "" },
+      { title: "Node", width: "6.5rem", value: (pod) => pod.spec.nodeName ?? "" },
       AGE,
     ],
     [isNamespaceShown, isUsageShown, usage.value],
@@ -171,7 +171,7 @@ export function PodTable({
 
 const EVENT_OBJECT: Column<KubeEvent> = {
   title: "Object",
-  width: "24%",
+  width: "13rem",
   value: ({ involvedObject: { kind = "", name = "" } }) => `${kind}/${name}`,
   render: (event) => <ObjectLink to={event.involvedObject}>{EVENT_OBJECT.value(event)}</ObjectLink>,
 };
@@ -185,7 +185,7 @@ const EVENT_COLUMNS: Column<KubeEvent>[] = [
   ),
   { title: "Reason", width: "10.5rem", value: ({ reason }) => reason ?? "" },
   EVENT_OBJECT,
-  { title: "Message", value: ({ message }) => message ?? "" },
+  { title: "Message", isLong: true, value: ({ message }) => message ?? "" },
   { title: "Count", width: "5rem", value: ({ series, count }) => series?.count ?? count ?? 1 },
 ];
 const OWN_EVENT_COLUMNS = EVENT_COLUMNS.filter((column) => column !== EVENT_OBJECT);
