@@ -5,6 +5,7 @@
 //! there is none. They never rely on a fixed delay.
 
 mod api;
+mod apps;
 mod audit;
 mod auth;
 mod autonomous_nodes;

@@ -16,6 +16,8 @@ use std::{
     time::Duration,
 };
 
+use nemesis::machines::namespaces::Network;
+
 use crate::{
     cluster::{Cluster, coracle},
     http,
@@ -26,7 +28,7 @@ use crate::{
 const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns `coracle run PATH` against `cluster`.
-fn run(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
+pub fn run(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
     let mut command = coracle();
     command.env("KUBECONFIG", cluster.data().join("admin.kubeconfig")).stdin(Stdio::null());
     command.arg("run").arg(path).args(arguments);
@@ -34,12 +36,12 @@ fn run(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
 }
 
 /// Like [`run`], with a node port that no other test cluster uses.
-fn serve(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
+pub fn serve(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
     run(cluster, path, &[&["--node-port", &free_node_port().to_string()], arguments].concat())
 }
 
 /// Asserts the exit code, and returns stdout and stderr.
-fn expect_exit(code: i32, command: &mut Command) -> (String, String) {
+pub fn expect_exit(code: i32, command: &mut Command) -> (String, String) {
     let Output { status, stdout, stderr } = command.output().expect("run command");
     let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert_eq!(status.code(), Some(code), "{command:?}\n{stdout}{stderr}");
@@ -47,7 +49,7 @@ fn expect_exit(code: i32, command: &mut Command) -> (String, String) {
 }
 
 /// Runs with `--detach` and returns the address in the URL, which is all of stdout.
-fn deploy(cluster: &Cluster, path: &Path, arguments: &[&str]) -> SocketAddr {
+pub fn deploy(cluster: &Cluster, path: &Path, arguments: &[&str]) -> SocketAddr {
     address(&expect_exit(0, &mut serve(cluster, path, &[&["--detach"], arguments].concat())).0)
 }
 
@@ -57,7 +59,7 @@ fn address(url: &str) -> SocketAddr {
 }
 
 /// Sends one GET and returns the body. There are no retries, because a printed URL must work at once.
-fn get(address: SocketAddr, path: &str) -> String {
+pub fn get(address: SocketAddr, path: &str) -> String {
     let response = http::get(address, path).expect("get response");
     assert_eq!(response.code, 200, "{response:?}");
     response.body
@@ -70,6 +72,21 @@ fn cache_dir(name: &str) -> (PathBuf, fs::File) {
     let lock = fs::File::create(dir.join("lock")).expect("create lock file");
     lock.lock().expect("lock file");
     (dir, lock)
+}
+
+/// Enters a new network namespace. This thread's children inherit it.
+fn enter_own_network() {
+    Network::new().and_then(|network| network.enter()).expect("enter a new network namespace");
+    expect_exit(0, Command::new("ip").args(["link", "set", "lo", "up"]));
+}
+
+/// Like [`enter_own_network`], with an address other than loopback, which it returns.
+pub fn enter_own_lan() -> &'static str {
+    const ADDRESS: &str = "192.0.2.1";
+    enter_own_network();
+    expect_exit(0, Command::new("ip").args(["link", "add", "lan", "up", "type", "bridge"]));
+    expect_exit(0, Command::new("ip").args(["address", "add", &format!("{ADDRESS}/24"), "dev", "lan"]));
+    ADDRESS
 }
 
 /// A running process whose stdout and stderr are read by line. Dropping it kills the process.

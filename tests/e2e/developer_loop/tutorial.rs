@@ -1,4 +1,4 @@
-//! Runs the `console` blocks of `docs/start/tutorial.md` in an empty home directory.
+//! Runs the `console` blocks of the tutorials in `docs/start` in an empty home directory.
 //!
 //! A line that starts with `$ ` is a command, and the lines after it must appear in its output in that order, with `…`
 //! matching anything. A command with `--watch` runs until the end of its section, as in a second terminal.
@@ -10,11 +10,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use nemesis::machines::namespaces::Network;
 use tempfile::TempDir;
 use test_support::{Slot, require_root};
 
-use super::{BUILD_TIMEOUT, Process, cache_dir, expect_exit};
+use super::{BUILD_TIMEOUT, Process, cache_dir, enter_own_lan, enter_own_network, expect_exit};
 use crate::{
     cluster::{coracle, kubectl_path, root},
     host_resources::HostResources,
@@ -27,25 +26,30 @@ const END_MARKER: &str = "@exit-code=";
 #[test]
 fn tutorial_works_as_root() {
     require_root!();
-    // The kernel datapath gets a namespace of its own. This thread's children inherit it.
-    Network::new().and_then(|network| network.enter()).expect("enter a new network namespace");
-    expect_exit(0, Command::new("ip").args(["link", "set", "lo", "up"]));
-    follow_tutorial(&[], true);
+    enter_own_network();
+    follow_tutorial("tutorial", &[], true);
+}
+
+#[test]
+fn sensor_tutorial_works() {
+    require_root!();
+    enter_own_lan();
+    follow_tutorial("sensor-tutorial", &[], true);
 }
 
 #[test]
 fn tutorial_works_without_root() {
     // In this user namespace, root is an ordinary user without capabilities who can still read the Rust toolchain.
     let is_root = expect_exit(0, Command::new("id").arg("-u")).0.trim() == "0";
-    follow_tutorial(if is_root { &["unshare", "--map-user=1000", "--map-group=1000"] } else { &[] }, false);
+    follow_tutorial("tutorial", if is_root { &["unshare", "--map-user=1000", "--map-group=1000"] } else { &[] }, false);
 }
 
-fn follow_tutorial(wrapper: &[&str], has_own_network: bool) {
-    let text = fs::read_to_string(root().join("docs/start/tutorial.md")).expect("read tutorial");
+fn follow_tutorial(name: &str, wrapper: &[&str], has_own_network: bool) {
+    let text = fs::read_to_string(root().join(format!("docs/start/{name}.md"))).expect("read tutorial");
     let sections: Vec<_> = text.split("\n## ").map(steps).collect();
     assert!(sections.iter().flatten().count() > 10, "the tutorial has too few commands");
 
-    let (target_dir, _lock) = cache_dir("tutorial");
+    let (target_dir, _lock) = cache_dir(name);
     let mut home = Home::new(wrapper, target_dir);
     if has_own_network {
         home.use_default_network();
@@ -56,6 +60,7 @@ fn follow_tutorial(wrapper: &[&str], has_own_network: bool) {
 
     for section in sections {
         let mut watcher = None;
+        let mut has_published = false;
         for Step { command, expected } in section {
             if command.contains("--watch") {
                 let process = watcher.insert(Process::spawn(home.bash(&["-c", &format!("exec {command}")])));
@@ -63,8 +68,9 @@ fn follow_tutorial(wrapper: &[&str], has_own_network: bool) {
                 continue;
             }
 
-            // A request is repeated until the watcher has deployed the edit.
-            let is_retried = watcher.is_some() && command.starts_with("curl");
+            // A request is repeated until the watcher has deployed the edit, or the app has handled the messages.
+            let is_retried = (watcher.is_some() || has_published) && command.starts_with("curl");
+            has_published |= command.contains("mosquitto_pub");
             let timeout = if is_retried { BUILD_TIMEOUT } else { Default::default() };
             if let Err(output) = poll(timeout, || execute(&mut shell, command, &expected)) {
                 panic!("`{command}` should print {expected:?}, but printed:\n{output}");
@@ -162,8 +168,8 @@ impl<'a> Home<'a> {
 
 impl Drop for Home<'_> {
     fn drop(&mut self) {
-        // The tutorial ends with this too, unless a step failed.
-        let _ = self.bash(&["-c", "coracle down"]).output();
+        // The tutorials end with this too, unless a step failed.
+        let _ = self.bash(&["-c", "coracle down; kill $(cat broker.pid)"]).output();
         if let Some(resources) =
             HostResources::new(&self.dir.path().join(".local/share/coracle"), 64 + self.slot.number)
         {

@@ -1,0 +1,72 @@
+//! Operating an app with the `coracle` binary alone.
+
+use std::{net::TcpListener, path::Path};
+
+use super::cli;
+use crate::{
+    cluster::{Cluster, guest},
+    developer_loop::{deploy, expect_exit, get, run},
+    http,
+    ports::free_node_port,
+};
+
+#[test]
+fn app_is_listed_scaled_rolled_back_and_deleted() {
+    let mut cluster = Cluster::up();
+    let succeed = |arguments: &[&str]| expect_exit(0, &mut cli(&cluster, arguments)).0;
+    let fail = |arguments: &[&str]| expect_exit(1, &mut cli(&cluster, arguments)).1;
+    cluster.import("probe-http.wasm", "shop:v1");
+    deploy(&cluster, Path::new("shop:v1"), &["--env", "VERSION=1"]);
+    assert_eq!(fail(&["rollback", "shop"]), "error: shop has no earlier revision\n");
+    let address = deploy(&cluster, Path::new("shop:v1"), &["--env", "VERSION=2", "--secret", "KEY=abc"]);
+    assert_eq!(get(address, "/env/KEY"), "abc");
+
+    assert_eq!(succeed(&["scale", "shop", "2"]), format!("shop: 2/2 ready\nhttp://{address}\n"));
+    assert_eq!(
+        succeed(&["list"]),
+        format!("NAME   NAMESPACE   STATUS      URL\nshop   default     2/2 ready   http://{address}\n")
+    );
+    assert_eq!(succeed(&["status", "shop"]).matches(" Running ").count(), 2);
+    succeed(&["rollback", "shop"]);
+    cluster.poll(|| {
+        http::get(address, "/env/VERSION").ok().filter(|response| response.body == "1").ok_or_else(String::new)
+    });
+
+    succeed(&["delete", "shop"]);
+    assert_eq!(cluster.kubectl(&["get", "deployments,services,secrets", "-l", "coracle.dev/app", "-o", "name"]), "");
+    assert!(fail(&["status", "shop"]).starts_with("error: no app \"shop\" in namespace default"));
+    cluster.kubectl(&["create", "deployment", "other", "--image=shop:v1"]);
+    assert!(fail(&["delete", "other"]).contains("was not created by `coracle run`"));
+
+    cluster.stop();
+    let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["list"]));
+    assert!(stderr.starts_with("error: failed to reach any server") && stderr.lines().count() == 1, "{stderr}");
+}
+
+#[test]
+fn handler_without_http_runs_without_a_service() {
+    let cluster = Cluster::up();
+    let triggers = "coracle.dev/triggers=[{type: cron, cron_expression: '0 0 * * *'}]";
+    let (stdout, stderr) =
+        expect_exit(0, &mut run(&cluster, &guest("probe-events.wasm"), &["-d", "--annotation", triggers]));
+
+    assert!(
+        stdout.is_empty() && stderr.contains("Deploying to context") && !stderr.contains("warning"),
+        "{stdout}{stderr}"
+    );
+    assert_eq!(cluster.kubectl(&["get", "services", "-o", "name"]).trim(), "service/kubernetes");
+}
+
+#[test]
+fn node_port_of_another_program_is_an_error() {
+    let cluster = Cluster::up();
+    let port = free_node_port();
+    let _other = TcpListener::bind(("127.0.0.1", port)).unwrap();
+
+    // The second run finds the Service unchanged, and sees no Event.
+    for _ in 0..2 {
+        let (stdout, stderr) =
+            expect_exit(1, &mut run(&cluster, &guest("hello-http.wasm"), &["-d", "--node-port", &port.to_string()]));
+        assert!(stdout.is_empty() && stderr.contains("a process on the host uses the port"), "{stdout}{stderr}");
+    }
+}

@@ -1,0 +1,106 @@
+//! Remote sources, dependencies, the command trigger and the runtime configuration of Spin applications.
+
+use std::{fs, path::Path};
+
+use sha2::{Digest, Sha256};
+use test_support::RecordingServer;
+
+use super::{http_component, spin_project};
+use crate::{
+    cluster::{Cluster, coracle, guest},
+    developer_loop::{expect_exit, run, serve},
+};
+
+/// Exits with the result of its dependency.
+const CALLER: &str = r#"(component
+  (import "test:lib/check" (instance $lib (export "check" (func (result (result))))))
+  (core func $check (canon lower (func $lib "check")))
+  (core module $Main (import "" "check" (func $check (result i32))) (func (export "run") (result i32) call $check))
+  (core instance $main (instantiate $Main (with "" (instance (export "check" (func $check))))))
+  (func $run (result (result)) (canon lift (core func $main "run")))
+  (instance $run (export "run" (func $run)))
+  (export "wasi:cli/run@0.2.0" (instance $run)))"#;
+
+/// Fails if it sees no environment variable.
+const DEPENDENCY: &str = r#"(component
+  (import "wasi:cli/environment@0.2.0" (instance $env (export "get-environment" (func (result (list (tuple string string)))))))
+  (core module $Heap
+    (memory (export "memory") 1)
+    (func (export "realloc") (param i32 i32 i32 i32) (result i32) (i32.shl (memory.grow (i32.const 1)) (i32.const 16))))
+  (core instance $heap (instantiate $Heap))
+  (alias core export $heap "memory" (core memory $memory))
+  (alias core export $heap "realloc" (core func $realloc))
+  (core func $get (canon lower (func $env "get-environment") (memory $memory) (realloc $realloc)))
+  (core module $Main
+    (import "" "get" (func $get (param i32)))
+    (import "" "memory" (memory 1))
+    (func (export "check") (result i32) (call $get (i32.const 0)) (i32.eqz (i32.load (i32.const 4)))))
+  (core instance $main (instantiate $Main (with "" (instance (export "get" (func $get)) (export "memory" (memory $memory))))))
+  (func $check (result (result)) (canon lift (core func $main "check")))
+  (instance $lib (export "check" (func $check)))
+  (export "test:lib/check" (instance $lib)))"#;
+
+fn inspect_url(dir: &Path, url: &str, content: &[u8], code: i32) -> String {
+    let source = format!("source = {{ url = '{url}', digest = 'sha256:{}' }}", hex::encode(Sha256::digest(content)));
+    let project = spin_project(dir, &http_component("web", "/...", &source));
+    let (stdout, stderr) =
+        expect_exit(code, coracle().env("XDG_CACHE_HOME", dir).args(["image", "inspect"]).arg(project));
+    stdout + &stderr
+}
+
+#[test]
+fn url_source_is_verified_and_cached() {
+    let dir = tempfile::tempdir().unwrap();
+    let binary = fs::read(guest("hello-http.wasm")).unwrap();
+    let server = RecordingServer::start(|_| fs::read(guest("hello-http.wasm")).ok());
+    let url = format!("http://{}/app.wasm", server.address);
+    let unreachable = format!("http://127.0.0.1:{}/app.wasm", crate::ports::free_port());
+
+    for (url, content, code, expected) in [
+        (&url, &b"other"[..], 1, "the content has the digest sha256:"),
+        (&unreachable, &binary, 1, &format!("failed to download {unreachable}")),
+        (&url, &binary, 0, "web: component, HTTP handler"),
+        (&unreachable, &binary, 0, "web: component, HTTP handler"),
+    ] {
+        let output = inspect_url(dir.path(), url, content, code);
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+#[test]
+fn dependency_of_a_command_inherits_permissions_only_on_request() {
+    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    for (inherits, code) in [(true, 0), (false, 1)] {
+        let body = format!(
+            "[[trigger.command]]\ncomponent = 'main'\n[component.main]\nsource = 'main.wasm'\n\
+             dependencies_inherit_configuration = {inherits}\ndependencies.'test:lib/check'.path = 'lib.wasm'"
+        );
+        let project = spin_project(dir.path(), &body);
+        for (name, text) in [("main.wasm", CALLER), ("lib.wasm", DEPENDENCY)] {
+            fs::write(project.join(name), wat::parse_str(text).unwrap()).unwrap();
+        }
+
+        let (_, stderr) = expect_exit(code, &mut run(&cluster, &project, &[]));
+        assert_eq!(stderr.contains("app exited with code 1\n"), !inherits, "{stderr}");
+    }
+}
+
+#[test]
+fn unusable_runtime_configuration_fails_the_start() {
+    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    let keys = format!("source = '{}'\nkey_value_stores = ['default']", guest("hello-http.wasm").display());
+    let project = spin_project(dir.path(), &http_component("web", "/...", &keys));
+    let config = dir.path().join("config.toml");
+
+    for (text, expected) in [
+        ("[key_value_store", "line 1"),
+        (
+            "[key_value_store.default]\ntype = 'azure_cosmos'",
+            "type \"azure_cosmos\" is not supported; use spin or redis",
+        ),
+    ] {
+        fs::write(&config, text).unwrap();
+        let (_, stderr) = expect_exit(1, serve(&cluster, &project, &["--detach", "--runtime-config"]).arg(&config));
+        assert!(stderr.contains("invalid /runtime-config.toml") && stderr.contains(expected), "{stderr}");
+    }
+}

@@ -1,0 +1,69 @@
+//! MySQL, outbound MQTT, NATS requests, language models, secrets, TLS and devices.
+
+use std::{fs, net::SocketAddr};
+
+use serde_json::{Value, json};
+use test_support::{MariaDbServer, MqttBroker, NatsServer, RecordingServer, RedisServer};
+
+use super::{deployment, roll_out, triggers::Site};
+use crate::{
+    cluster::{Cluster, guest},
+    developer_loop::{deploy, get},
+    ports::free_port,
+};
+
+fn serve(site: &Site, annotations: &Value, env: &[(&str, &str)]) -> SocketAddr {
+    let port = free_port();
+    site.cluster.import("probe-services.wasm", "services:v1");
+    let mut client = deployment("client", "services:v1", site.dir.path(), annotations, env);
+    client["spec"]["template"]["spec"]["containers"][0]["ports"] = json!([{"containerPort": port}]);
+    roll_out(&site.cluster, &client);
+    ([127, 0, 0, 1], port).into()
+}
+
+#[test]
+fn guest_publishes_and_gets_one_reply_from_a_queue_group() {
+    let (site, broker, nats) = (Site::start(), MqttBroker::start(), NatsServer::start());
+    let triggers = json!([
+        {"type": "mqtt", "address": broker.url(), "topic": "$share/app/out", "qos": 2},
+        {"type": "nats", "address": nats.url(), "subject": "orders.*", "queue_group": "app"},
+    ]);
+    roll_out(&site.cluster, &site.handler("app", 2, &triggers));
+    let mqtt = format!("mqtt://127.0.0.1:{}", broker.port);
+    let address = serve(&site, &json!({"coracle.dev/messaging": nats.url()}), &[("MQTT", &mqtt)]);
+
+    assert_eq!(get(address, "/nats"), "ping");
+    assert_eq!(get(address, "/mqtt"), "Ok(())");
+    assert_eq!(site.wait_for_lines(2), ["orders.new ping", "out hello"]);
+}
+
+#[test]
+fn guest_reaches_mysql_a_model_and_a_tls_server() {
+    let (site, mysql, redis) = (Site::start(), MariaDbServer::start(), RedisServer::start());
+    let completion = json!({"choices": [{"message": {"content": "Hello"}}]}).to_string();
+    let model = RecordingServer::start(move |_| Some(completion.clone().into_bytes()));
+    fs::write(site.dir.path().join("ca.pem"), &redis.ca_pem).unwrap();
+
+    let annotations = json!({"coracle.dev/llm": format!("http://{}/v1", model.address), "coracle.dev/llm-models": "llama2-chat=tiny"});
+    let (mysql_url, tls_port) = (mysql.url(), redis.tls_port.to_string());
+    let env =
+        [("MYSQL", &*mysql_url), ("TLS_PORT", &tls_port), ("SSL_CERT_FILE", "/host/ca.pem"), ("OPENAI_API_KEY", "key")];
+    let address = serve(&site, &annotations, &env);
+
+    assert_eq!(["/mysql", "/tls", "/llm"].map(|path| get(address, path)), ["Some(7)", "+OK\r\n", "Hello"]);
+    let rejected = get(address, "/tls-wrong-name");
+    assert!(rejected.contains("invalid peer certificate"), "{rejected}");
+    let request = model.requests("/v1/chat/completions").remove(0);
+    let body: Value = serde_json::from_slice(request.body()).unwrap();
+    assert_eq!([&body["model"], &body["messages"][0]["content"]], ["tiny", "Say hello"]);
+    assert_eq!(request.headers()["authorization"], "Bearer key");
+}
+
+#[test]
+fn guest_reads_secrets_and_devices() {
+    let cluster = Cluster::up();
+    let address = deploy(&cluster, &guest("probe-services.wasm"), &["--secret", "token=abc"]);
+
+    assert_eq!(get(address, "/secret"), r#"SecretValue::String("abc") Some(SecretsError::NotFound)"#);
+    assert_eq!(get(address, "/devices"), "[] 0 true");
+}

@@ -1,0 +1,50 @@
+//! The `SpinApp` resource.
+
+use serde_json::json;
+
+use super::{cli, http_component, spin_project};
+use crate::{
+    cluster::{Cluster, guest},
+    developer_loop::expect_exit,
+};
+
+#[test]
+fn spin_app_is_served_scaled_and_collected() {
+    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    let source = guest("spin-notes.wasm");
+    let keys = format!(
+        "source = '{}'\nkey_value_stores = ['default']\nvariables.placeholder = '{{{{ text }}}}'",
+        source.display()
+    );
+    let body = format!("variables.text.required = true\n{}", http_component("notes", "/notes/:title", &keys));
+    let image =
+        expect_exit(0, cli(&cluster, &["image", "push"]).arg(spin_project(dir.path(), &body)).arg("default/notes")).0;
+
+    let store = json!({"name": "default", "type": "spin", "options": [{"name": "path", "value": "/data/notes.db"}]});
+    let mut app = json!({"apiVersion": "core.spinkube.dev/v1alpha1", "kind": "SpinApp", "metadata": {"name": "notes"}, "spec": {
+        "image": image.trim(),
+        "executor": "containerd-shim-spin",
+        "replicas": 1,
+        "variables": [{"name": "text", "value": "nothing"}],
+        "runtimeConfig": {"keyValueStores": [store]},
+        "volumes": [{"name": "data", "hostPath": {"path": dir.path()}}],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+        "checks": {"readiness": {"httpGet": {"path": "/.well-known/spin/health"}, "initialDelaySeconds": 1, "periodSeconds": 1}},
+    }});
+    for replicas in [1, 2] {
+        app["spec"]["replicas"] = replicas.into();
+        cluster.apply(&app.to_string());
+        cluster.wait_for(&format!("jsonpath={{.status.readyReplicas}}={replicas}"), "spinapp/notes");
+    }
+
+    let note = "/api/v1/namespaces/default/services/notes:80/proxy/notes/a";
+    cluster.kubectl_with(&["replace", "--raw", note, "-f", "-"], "milk");
+    assert_eq!(cluster.kubectl(&["get", "--raw", note]), "milk");
+    assert!(dir.path().join("key-value.db").exists());
+    let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["scale", "notes", "3"]));
+    assert!(stderr.contains("notes is controlled by SpinApp notes"), "{stderr}");
+
+    cluster.kubectl(&["delete", "spinapp", "notes"]);
+    cluster.wait_for("delete", "deployment/notes");
+    cluster.wait_for("delete", "service/notes");
+}

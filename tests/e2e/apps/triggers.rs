@@ -1,0 +1,170 @@
+//! MQTT, NATS, Redis and cron triggers, with real brokers.
+
+use std::{collections::HashSet, fs, ops::Range, process::Command};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use test_support::{MqttBroker, NatsServer, RedisServer};
+
+use super::{deployment, roll_out};
+use crate::{
+    cluster::{Cluster, anonymous_memory_mib},
+    developer_loop::expect_exit,
+};
+
+/// A cluster with `probe-events`, whose replicas append to one file.
+pub(super) struct Site {
+    pub cluster: Cluster,
+    pub dir: TempDir,
+}
+
+impl Site {
+    pub fn start() -> Self {
+        let cluster = Cluster::up();
+        cluster.import("probe-events.wasm", "events:v1");
+        Self { cluster, dir: tempfile::tempdir().expect("create directory") }
+    }
+
+    pub fn handler(&self, name: &str, replicas: usize, triggers: &Value) -> Value {
+        let annotations = json!({"coracle.dev/triggers": triggers.to_string(), "coracle.dev/message-attempts": "3"});
+        let mut handler = deployment(name, "events:v1", self.dir.path(), &annotations, &[("OUT", "/host/out")]);
+        handler["spec"]["replicas"] = replicas.into();
+        handler
+    }
+
+    fn lines(&self) -> Vec<String> {
+        fs::read_to_string(self.dir.path().join("out")).unwrap_or_default().lines().map(str::to_owned).collect()
+    }
+
+    pub fn wait_for_lines(&self, count: usize) -> Vec<String> {
+        self.cluster.poll(|| {
+            let lines = self.lines();
+            if lines.len() >= count { Ok(lines) } else { Err(format!("{lines:?}")) }
+        })
+    }
+
+    fn wait_for_distinct_lines(&self, count: usize) {
+        self.cluster.poll(|| {
+            let distinct = self.lines().into_iter().collect::<HashSet<_>>().len();
+            (distinct >= count).then_some(()).ok_or(format!("{distinct} of {count} messages arrived"))
+        });
+    }
+}
+
+fn mqtt(address: &str, topic: &str) -> Value {
+    json!([{"type": "mqtt", "address": address, "topic": topic, "qos": 1}])
+}
+
+fn numbers(range: Range<usize>) -> String {
+    range.map(|number| number.to_string() + "\n").collect()
+}
+
+#[test]
+fn failing_and_oversized_messages_do_not_block_the_rest() {
+    let (site, broker) = (Site::start(), MqttBroker::start());
+    roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), "in/+")));
+
+    broker.publish("in/a", &format!("{}\nfirst\n", "x".repeat(5 << 20)));
+    site.cluster.wait_for_events(&["MessageTooLarge: dropped a message of 5242"]);
+    broker.publish("in/a", "fail\ntrap\nlast\n");
+    site.cluster.wait_for_events(&["MessageDropped: dropped a message on \"in/a\" after 3 failed attempts"]);
+
+    let lines = site.wait_for_lines(8);
+    let count = |payload| lines.iter().filter(|line| line.ends_with(payload)).count();
+    assert_eq!(["first", "fail", "trap", "last"].map(count), [1, 3, 3, 1]);
+    assert_ne!(lines[7], "in/a last");
+}
+
+#[test]
+fn lost_broker_shows_in_readiness_until_it_returns() {
+    let (site, mut broker) = (Site::start(), MqttBroker::start());
+    roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), "in")));
+
+    broker.stop();
+    site.cluster.wait_for("condition=Available=false", "deployment/app");
+    site.cluster.wait_for_events(&["BrokerUnavailable: failed to subscribe"]);
+    broker.restart();
+    broker.publish("in", "queued\n");
+
+    site.cluster.wait_for("condition=Available", "deployment/app");
+    assert_eq!(site.wait_for_lines(1), ["in queued"]);
+}
+
+#[test]
+fn bad_credentials_and_schedules_are_reported() {
+    let (site, broker, nats) = (Site::start(), MqttBroker::start(), NatsServer::start());
+    let wrong = |url: String| url.replace("secret", "hunter2");
+    for (name, triggers) in [
+        ("mqtt", mqtt(&wrong(broker.url()), "in")),
+        ("nats", json!([{"type": "nats", "address": wrong(nats.url()), "subject": "in"}])),
+        ("cron", json!([{"type": "cron", "cron_expression": "61 * * * *"}])),
+        ("none", json!([])),
+    ] {
+        site.cluster.apply(&site.handler(name, 1, &triggers).to_string());
+    }
+
+    site.cluster.wait_for_events(&[
+        "not authorized",
+        "Authorization Violation",
+        "cron expression \"61 * * * *\"",
+        "has no trigger",
+    ]);
+    assert!(!site.cluster.kubectl(&["get", "events"]).contains("hunter2"));
+}
+
+#[test]
+fn redis_and_mqtt_3_deliver_to_one_component() {
+    let (site, redis, nats) = (Site::start(), RedisServer::start(), NatsServer::start());
+    let triggers = json!([
+        {"type": "redis", "address": redis.url(), "channel": "news"},
+        {"type": "mqtt", "address": format!("mqtt://app:secret@127.0.0.1:{}", nats.mqtt_port), "topic": "old", "qos": 1},
+    ]);
+    roll_out(&site.cluster, &site.handler("app", 1, &triggers));
+
+    expect_exit(
+        0,
+        Command::new("redis-cli").args(["-p", &redis.port.to_string(), "-a", "secret", "publish", "news", "one"]),
+    );
+    assert_eq!(site.wait_for_lines(1), ["redis one"]);
+    let topic = format!("mqtt://app:secret@127.0.0.1:{}/old", nats.mqtt_port);
+    expect_exit(0, Command::new("mosquitto_pub").args(["-L", &topic, "-q", "1", "-m", "two"]));
+    assert_eq!(site.wait_for_lines(2), ["redis one", "old two"]);
+}
+
+#[test]
+fn each_cron_tick_runs_on_one_replica() {
+    let site = Site::start();
+    roll_out(&site.cluster, &site.handler("app", 3, &json!([{"type": "cron", "cron_expression": "* * * * * *"}])));
+
+    let ticks = site.wait_for_lines(site.lines().len() + 4);
+    assert_eq!(ticks.iter().collect::<HashSet<_>>().len(), ticks.len(), "{ticks:?}");
+}
+
+#[test]
+fn no_message_is_lost_across_a_broker_restart_a_runtime_kill_and_an_update() {
+    const BATCH: usize = 20_000;
+    let (site, mut broker) = (Site::start(), MqttBroker::start());
+    let mut handler = site.handler("app", 3, &mqtt(&broker.url(), "$share/app/in"));
+    roll_out(&site.cluster, &handler);
+
+    // The publisher outruns the handlers, so each fault meets a backlog.
+    let mut memory = Vec::new();
+    for batch in 0..5 {
+        broker.publish("in", &numbers(batch * BATCH..(batch + 1) * BATCH));
+        match batch {
+            1 => {
+                broker.stop();
+                broker.restart();
+            }
+            2 => drop(expect_exit(0, Command::new("kill").args(["-9", &site.cluster.runtime_pid().to_string()]))),
+            3 => {
+                handler["spec"]["template"]["metadata"]["labels"]["version"] = "2".into();
+                roll_out(&site.cluster, &handler);
+            }
+            _ => {}
+        }
+        site.wait_for_distinct_lines((batch + 1) * BATCH);
+        memory.push(anonymous_memory_mib(site.cluster.runtime_pid()));
+    }
+    assert!(memory[1] <= memory[0] + 8 && memory[4] <= memory[2] + 8, "the runtime's memory grew: {memory:?} MiB");
+}
