@@ -28,6 +28,8 @@ pub enum Benchmark {
     Requests,
     /// Calls per second between two Wasm Pods, through memory and over TCP
     Calls,
+    /// MQTT messages per second through a Wasm handler, beside a native subscriber
+    Triggers,
     /// A Pod's latency and restarts beside a greedy Pod
     Fairness,
     /// Time from connecting to a Service with zero replicas to its response

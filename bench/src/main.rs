@@ -43,6 +43,7 @@ mod size;
 mod start;
 mod store;
 mod testbed;
+mod triggers;
 mod watch;
 mod wrk;
 
@@ -100,6 +101,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Requests => with_any_cluster(arguments, async |c| requests::measure(arguments, c, report).await),
         Benchmark::Fairness => with_new_cluster(arguments, async |c| fairness::measure(arguments, c, report).await),
         Benchmark::Calls => with_any_cluster(arguments, async |c| calls::measure(arguments, c, report).await),
+        Benchmark::Triggers => with_new_cluster(arguments, async |c| triggers::measure(arguments, c, report).await),
         Benchmark::ScaleFromZero => {
             with_any_cluster(arguments, async |c| scale_from_zero::measure(arguments, c, report).await)
         }

@@ -58,6 +58,12 @@ impl Workload {
         self
     }
 
+    /// Sets a field of the Pod's spec.
+    pub fn pod(mut self, field: &str, value: Value) -> Self {
+        self.template["spec"][field] = value;
+        self
+    }
+
     /// Sets a field of the container.
     pub fn container(mut self, field: &str, value: Value) -> Self {
         self.template["spec"]["containers"][0][field] = value;
