@@ -133,6 +133,6 @@ fn cluster_faults_are_found_as_they_appear() {
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("chmod succeeds");
     }
     let report = doctor();
-    report.assert("api", "fail", "start `coracle up`");
+    report.assert("api", "fail", &format!("start `coracle up --data-dir '{}'`", cluster.data().display()));
     report.assert("data-dir", "warn", "admin.kubeconfig");
 }

@@ -136,7 +136,7 @@ fn spinkube_manifests_serve_both_image_forms_and_report_broken_ones() {
     deploy("bare", "wasmtime-spin", &[("application/wasm", &binary)]);
     deploy("incomplete", "spin", &[(WASM, &binary), (LOCKED, &locked)]);
     deploy("misspelled", "spin", &[(TAR, &scratch(&SPIN_TOML.replace("files =", "file =")))]);
-    deploy("redis", "spin", &[(TAR, &scratch(&SPIN_TOML.replace("trigger.http", "trigger.redis")))]);
+    deploy("sqs", "spin", &[(TAR, &scratch(&SPIN_TOML.replace("trigger.http", "trigger.sqs")))]);
     let image = publish(&registry, "subset", &[(TAR, &scratch(SPIN_TOML))]);
     for (name, components) in [("retained", "api"), ("unknown", "api,cart")] {
         let env = format!("env: [{{name: SPIN_COMPONENTS_TO_RETAIN, value: '{components}'}}], command:");
@@ -167,7 +167,7 @@ fn spinkube_manifests_serve_both_image_forms_and_report_broken_ones() {
         "failed to apply SPIN_COMPONENTS_TO_RETAIN: component \"cart\"",
         &format!("component \"web\": file \"index.html\" needs layer {}", digest(b"home")),
         "line 15 of the manifest: unknown field `file`",
-        "trigger type \"redis\" is not supported",
+        "trigger type \"sqs\" is not supported",
     ]);
 }
 
