@@ -2,6 +2,7 @@
 //!
 //! Its unversioned interfaces for variables, stores and databases are adapters in `wasm-capabilities`, beside the later versions.
 
+mod constructors;
 mod inbound;
 mod message;
 pub(crate) mod module;

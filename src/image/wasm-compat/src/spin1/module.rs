@@ -38,6 +38,7 @@ pub(crate) fn current_import(module: &str) -> Option<&'static str> {
 /// Returns the module as a current wit-bindgen would have produced it.
 pub(crate) fn upgrade(module: &[u8], exports: &[&str]) -> Result<Vec<u8>, Error> {
     let mut module = binary::replace_sections(module, rename)?.unwrap_or_else(|| module.to_vec());
+    super::constructors::remove_from_allocator(&mut module)?;
 
     let handlers = exports.iter().filter_map(|name| component_export(current_export(name)?));
     let handlers: String = handlers.map(|interface| format!("export {interface};")).collect();
