@@ -76,9 +76,16 @@ pub fn inspect(binary: &[u8]) -> Result<Interface, InspectError> {
     Ok(componentized(&interface).unwrap_or(interface))
 }
 
-/// Returns the interface of the component that a handler module becomes, without the imports of the WASI adapter.
+/// Returns the interface of the component that a module becomes, without the imports of the WASI adapter.
 fn componentized(module: &Interface) -> Option<Interface> {
-    let exports: BTreeSet<_> = module.exports.iter().filter_map(|name| wasm_compat::component_export(name)).collect();
+    let mut exports: BTreeSet<_> =
+        module.exports.iter().filter_map(|name| wasm_compat::component_export(name)).collect();
+    if module.kind() == Some(Kind::Command)
+        && exports.is_empty()
+        && module.imports.iter().any(|name| wasm_compat::is_spin_import(name))
+    {
+        exports.insert("wasi:cli/run@0.2.0");
+    }
     if module.format != Format::Module || exports.is_empty() {
         return None;
     }
@@ -145,6 +152,14 @@ mod tests {
         assert_eq!((module.format, module.kind()), (Format::Module, Some(Kind::Command)));
         assert_eq!(module.imports, ["env::f"]);
         assert_eq!(interface("(module)").kind(), None);
+    }
+
+    #[test]
+    fn command_module_on_the_spin_sdk_is_described_as_a_component() {
+        let module =
+            interface(r#"(module (import "fermyon:spin/variables@2.0.0" "get" (func)) (func (export "_start")))"#);
+        assert_eq!((module.format, module.kind()), (Format::Component, Some(Kind::Command)));
+        assert_eq!(module.imports, ["fermyon:spin/variables@2.0.0"]);
     }
 
     #[test]

@@ -33,6 +33,11 @@ pub fn component_import(module: &str) -> Option<&str> {
     spin1::module::current_import(module).or_else(|| is_interface(module).then_some(module))
 }
 
+/// Whether a command module with this import becomes a component.
+pub fn is_spin_import(name: &str) -> bool {
+    name.starts_with("fermyon:spin/") || name.starts_with("spin:")
+}
+
 /// Names in brackets are intrinsics of the canonical ABI.
 fn is_interface(name: &str) -> bool {
     name.contains(':') && !name.starts_with('[') && !name.starts_with("cabi_")
@@ -58,8 +63,7 @@ pub fn componentize(binary: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
             }
         } else if id == u8::from(SectionId::Import) {
             for import in ImportSectionReader::new(reader)?.into_imports() {
-                let module = import?.module;
-                imports_spin |= module.starts_with("fermyon:spin/") || module.starts_with("spin:");
+                imports_spin |= is_spin_import(import?.module);
             }
         }
     }

@@ -41,7 +41,7 @@ use wasmtime_wasi_http::{
 };
 
 pub use self::{
-    componentize::{component_export, component_import, componentize},
+    componentize::{component_export, component_import, componentize, is_spin_import},
     release_candidates::stable_name,
     spin1::{INBOUND_HTTP, INTERFACES, InboundHttp},
 };
