@@ -2,13 +2,15 @@
 
 use std::{fs, path::Path};
 
-use sha2::{Digest, Sha256};
+use serde_json::json;
 use test_support::RecordingServer;
 
 use super::{http_component, spin_project};
 use crate::{
     cluster::{Cluster, coracle, guest},
     developer_loop::{expect_exit, run, serve},
+    ports::free_port,
+    registry::digest,
 };
 
 /// Exits with the result of its dependency.
@@ -40,9 +42,8 @@ const DEPENDENCY: &str = r#"(component
   (instance $lib (export "check" (func $check)))
   (export "test:lib/check" (instance $lib)))"#;
 
-fn inspect_url(dir: &Path, url: &str, content: &[u8], code: i32) -> String {
-    let source = format!("source = {{ url = '{url}', digest = 'sha256:{}' }}", hex::encode(Sha256::digest(content)));
-    let project = spin_project(dir, &http_component("web", "/...", &source));
+fn inspect(dir: &Path, source: &str, code: i32) -> String {
+    let project = spin_project(dir, &http_component("web", "/...", source));
     let (stdout, stderr) =
         expect_exit(code, coracle().env("XDG_CACHE_HOME", dir).args(["image", "inspect"]).arg(project));
     stdout + &stderr
@@ -54,7 +55,7 @@ fn url_source_is_verified_and_cached() {
     let binary = fs::read(guest("hello-http.wasm")).unwrap();
     let server = RecordingServer::start(|_| fs::read(guest("hello-http.wasm")).ok());
     let url = format!("http://{}/app.wasm", server.address);
-    let unreachable = format!("http://127.0.0.1:{}/app.wasm", crate::ports::free_port());
+    let unreachable = format!("http://127.0.0.1:{}/app.wasm", free_port());
 
     for (url, content, code, expected) in [
         (&url, &b"other"[..], 1, "the content has the digest sha256:"),
@@ -62,9 +63,31 @@ fn url_source_is_verified_and_cached() {
         (&url, &binary, 0, "web: component, HTTP handler"),
         (&unreachable, &binary, 0, "web: component, HTTP handler"),
     ] {
-        let output = inspect_url(dir.path(), url, content, code);
+        let output =
+            inspect(dir.path(), &format!("source = {{ url = '{url}', digest = '{}' }}", digest(content)), code);
         assert!(output.contains(expected), "{output}");
     }
+}
+
+#[test]
+fn package_source_is_found_through_the_registry_metadata() {
+    let dir = tempfile::tempdir().unwrap();
+    let binary = fs::read(guest("hello-http.wasm")).unwrap();
+    let layer = json!({"mediaType": "application/wasm", "digest": digest(&binary), "size": binary.len()});
+    let server = RecordingServer::start(move |path| {
+        let document = match path {
+            "/.well-known/wasm-pkg/registry.json" => json!({"oci": {"namespacePrefix": "wasm/"}}),
+            "/v2/wasm/acme/web/manifests/1.2.0" => json!({"schemaVersion": 2, "config": layer, "layers": [layer]}),
+            _ => return path.starts_with("/v2/wasm/acme/web/blobs/").then(|| binary.clone()),
+        };
+        Some(document.to_string().into_bytes())
+    });
+
+    let source = format!("source = {{ registry = '{}', package = 'acme:web', version = '1.2.0' }}", server.address);
+    for _ in 0..2 {
+        assert!(inspect(dir.path(), &source, 0).starts_with("web: component, HTTP handler"));
+    }
+    assert_eq!(server.requests("/v2/wasm/acme/web/manifests/1.2.0").len(), 1);
 }
 
 #[test]
