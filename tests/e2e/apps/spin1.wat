@@ -4,13 +4,12 @@
   (import "wasi_snapshot_preview1" "environ_sizes_get" (func $environ-sizes (param i32 i32) (result i32)))
   (memory (export "memory") 1)
   (data (i32.const 0) "greeting")
-  ;; As in a module from wasm-ld, the exported allocator runs libc's constructors.
+  ;; As in a module from wasm-ld and wasm-opt, the allocator runs libc's constructors and destructors.
   (func $constructors (drop (call $environ-sizes (i32.const 32) (i32.const 36))))
   (func (export "canonical_abi_realloc") (param i32 i32 i32 i32) (result i32)
     (call $constructors)
-    (call $realloc (local.get 0) (local.get 1) (local.get 2) (local.get 3)))
-  (func $realloc (param i32 i32 i32 i32) (result i32)
-    (i32.shl (memory.grow (i32.const 1)) (i32.const 16)))
+    (i32.shl (memory.grow (i32.const 1)) (i32.const 16))
+    (call $constructors))
   (func (export "canonical_abi_free") (param i32 i32 i32))
   (func (export "handle-http-request") (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)
     (call $get-config (i32.const 0) (i32.const 8) (i32.const 16))

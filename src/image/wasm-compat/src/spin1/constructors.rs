@@ -5,59 +5,65 @@
 
 use std::ops::Range;
 
-use wasmparser::{ExternalKind, FunctionBody, Operator, Parser, Payload, Result, TypeRef};
+use wasmparser::{FunctionBody, Operator, Parser, Payload, Result, TypeRef};
 
 const ALLOCATOR: &str = "canonical_abi_realloc";
 const NOP: u8 = 0x01;
 
 /// Overwrites the calls, so that the offsets in debug info stay valid.
 pub(super) fn remove_from_allocator(module: &mut [u8]) -> Result<()> {
-    let calls = allocator(module)?.map(|body| surrounding_calls(&body)).transpose()?;
-    for call in calls.into_iter().flatten() {
+    for call in find(module)? {
         module[call].fill(NOP);
     }
     Ok(())
 }
 
-fn allocator(module: &[u8]) -> Result<Option<FunctionBody<'_>>> {
-    let (mut next_index, mut exported) = (0, None);
+fn find(module: &[u8]) -> Result<Vec<Range<usize>>> {
+    // For each type, whether it has neither parameters nor results. For each function, its type.
+    let (mut is_nullary, mut functions) = (Vec::new(), Vec::new());
+    let (mut next_index, mut allocator) = (0, None);
     for payload in Parser::new(0).parse_all(module) {
         match payload? {
+            Payload::TypeSection(types) => {
+                let types = types.into_iter_err_on_gc_types().map_while(Result::ok);
+                is_nullary.extend(types.map(|ty| ty.params().is_empty() && ty.results().is_empty()));
+            }
             Payload::ImportSection(imports) => {
                 for import in imports.into_imports() {
-                    next_index += u32::from(matches!(import?.ty, TypeRef::Func(_)));
+                    let TypeRef::Func(ty) = import?.ty else { continue };
+                    functions.push(ty);
+                    next_index += 1;
                 }
             }
+            Payload::FunctionSection(types) => functions.extend(types.into_iter().map_while(Result::ok)),
             Payload::ExportSection(exports) => {
                 let mut exports = exports.into_iter().map_while(Result::ok);
-                exported = exports.find(|export| export.name == ALLOCATOR && export.kind == ExternalKind::Func);
+                allocator = exports.find(|export| export.name == ALLOCATOR).map(|export| export.index);
             }
-            Payload::CodeSectionEntry(body) if exported.is_some_and(|export| export.index == next_index) => {
-                return Ok(Some(body));
+            Payload::CodeSectionEntry(body) if allocator == Some(next_index) => {
+                let lookup = |function: u32| is_nullary.get(*functions.get(function as usize)? as usize).copied();
+                return surrounding_calls(&body, |function| lookup(function) == Some(true));
             }
             Payload::CodeSectionEntry(_) => next_index += 1,
             _ => {}
         }
     }
-    Ok(None)
+    Ok(Vec::new())
 }
 
-/// Returns the calls before and after the one to which `body` forwards its four parameters, if it does nothing else.
-fn surrounding_calls(body: &FunctionBody<'_>) -> Result<Vec<Range<usize>>> {
-    use Operator::{Call, End, LocalGet};
-
-    let operators = body.get_operators_reader()?.into_iter_with_offsets().take(8);
-    let (operators, offsets): (Vec<_>, Vec<_>) = operators.collect::<Result<_>>()?;
-    let [Call { .. }, LocalGet { .. }, LocalGet { .. }, LocalGet { .. }, LocalGet { .. }, Call { .. }, rest @ ..] =
-        &operators[..]
-    else {
-        return Ok(Vec::new());
-    };
-
-    let calls: &[usize] = match rest {
-        [End] => &[0],
-        [Call { .. }, End] => &[0, 6],
-        _ => &[],
-    };
-    Ok(calls.iter().map(|&index| offsets[index]..offsets[index + 1]).collect())
+/// If `body` starts with a nullary call, returns that, and its last call if that is nullary too. wasm-opt may have inlined the
+/// wrapped function between them.
+fn surrounding_calls(body: &FunctionBody<'_>, is_nullary: impl Fn(u32) -> bool) -> Result<Vec<Range<usize>>> {
+    let mut operators = body.get_operators_reader()?;
+    let mut calls = Vec::new();
+    while !operators.eof() {
+        if let (Operator::Call { function_index }, start) = operators.read_with_offset()? {
+            calls.truncate(1);
+            calls.extend(is_nullary(function_index).then(|| start..operators.original_position()));
+        }
+        if calls.is_empty() {
+            break;
+        }
+    }
+    Ok(calls)
 }
