@@ -50,7 +50,8 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     let session = ["-c", "-i", "native"];
     output(client("mosquitto_sub", address, "native").args(session).arg("-E")).await?;
 
-    let (mut wasm, mut native) = (Vec::new(), Vec::new());
+    let mut wasm = Vec::new();
+    let mut native = Vec::new();
     for _ in 0..ROUNDS {
         let handled = poll("the last message", async || Ok(fs::remove_file(&out).ok()));
         wasm.push(rate(address, "wasm", &messages, handled).await?);
@@ -60,7 +61,8 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
         native.push(rate(address, "native", &messages, run(&mut subscriber)).await?);
     }
 
-    let (wasm, native) = (median(wasm), median(native));
+    let wasm = median(wasm);
+    let native = median(native);
     report.record("MQTT messages, Wasm handler", "1/s", wasm);
     report.record("MQTT messages, mosquitto_sub", "1/s", native);
     report.record("MQTT messages, Wasm handler / mosquitto_sub", "", wasm / native);

@@ -92,7 +92,8 @@ fn package_source_is_found_through_the_registry_metadata() {
 
 #[test]
 fn dependency_of_a_command_inherits_permissions_only_on_request() {
-    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
     for (inherits, code) in [(true, 0), (false, 1)] {
         let body = format!(
             "[[trigger.command]]\ncomponent = 'main'\n[component.main]\nsource = 'main.wasm'\n\
@@ -110,7 +111,8 @@ fn dependency_of_a_command_inherits_permissions_only_on_request() {
 
 #[test]
 fn unusable_runtime_configuration_fails_the_start() {
-    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
     let keys = format!("source = '{}'\nkey_value_stores = ['default']", guest("hello-http.wasm").display());
     let project = spin_project(dir.path(), &http_component("web", "/...", &keys));
     let config = dir.path().join("config.toml");

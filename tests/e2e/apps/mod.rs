@@ -11,19 +11,11 @@ mod triggers;
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, coracle};
-
-/// Returns a subcommand against `cluster`.
-fn cli(cluster: &Cluster, arguments: &[&str]) -> Command {
-    let mut command = coracle();
-    command.env("KUBECONFIG", cluster.data().join("admin.kubeconfig")).args(arguments);
-    command
-}
+use crate::{cluster::Cluster, developer_loop::cli};
 
 /// Writes a Spin manifest with `body` to `parent/app`, and returns that directory.
 fn spin_project(parent: &Path, body: &str) -> PathBuf {

@@ -10,7 +10,8 @@ use crate::{
 
 #[test]
 fn spin_1_module_reads_a_variable_that_a_service_link_does_not_replace() {
-    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
     let component = http_component("web", "/...", "source = 'old.wasm'\nvariables.greeting = '{{ kubernetes_port }}'");
     let project = spin_project(dir.path(), &format!("variables.kubernetes_port.default = 'hello'\n{component}"));
     fs::write(project.join("old.wasm"), wat::parse_str(include_str!("spin1.wat")).unwrap()).unwrap();
@@ -20,7 +21,8 @@ fn spin_1_module_reads_a_variable_that_a_service_link_does_not_replace() {
 
 #[test]
 fn module_on_sdk_2_serves_and_sends_requests() {
-    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
     let keys = format!("source = '{}'\nallowed_outbound_hosts = ['http://self']", guest("probe-spin2.wasm").display());
     let address = deploy(&cluster, &spin_project(dir.path(), &http_component("web", "/...", &keys)), &[]);
 

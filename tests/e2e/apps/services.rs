@@ -23,7 +23,9 @@ fn serve(site: &Site, annotations: &Value, env: &[(&str, &str)]) -> SocketAddr {
 
 #[test]
 fn guest_publishes_and_gets_one_reply_from_a_queue_group() {
-    let (site, broker, nats) = (Site::start(), MqttBroker::start(), NatsServer::start());
+    let site = Site::start();
+    let broker = MqttBroker::start();
+    let nats = NatsServer::start();
     let triggers = json!([
         {"type": "mqtt", "address": broker.url(), "topic": "$share/app/out", "qos": 2},
         {"type": "nats", "address": nats.url(), "subject": "orders.*", "queue_group": "app"},
@@ -39,13 +41,16 @@ fn guest_publishes_and_gets_one_reply_from_a_queue_group() {
 
 #[test]
 fn guest_reaches_mysql_a_model_and_a_tls_server() {
-    let (site, mysql, redis) = (Site::start(), MariaDbServer::start(), RedisServer::start());
+    let site = Site::start();
+    let mysql = MariaDbServer::start();
+    let redis = RedisServer::start();
     let completion = json!({"choices": [{"message": {"content": "Hello"}}]}).to_string();
     let model = RecordingServer::start(move |_| Some(completion.clone().into_bytes()));
     fs::write(site.dir.path().join("ca.pem"), &redis.ca_pem).unwrap();
 
     let annotations = json!({"coracle.dev/llm": format!("http://{}/v1", model.address), "coracle.dev/llm-models": "llama2-chat=tiny"});
-    let (mysql_url, tls_port) = (mysql.url(), redis.tls_port.to_string());
+    let mysql_url = mysql.url();
+    let tls_port = redis.tls_port.to_string();
     let env =
         [("MYSQL", &*mysql_url), ("TLS_PORT", &tls_port), ("SSL_CERT_FILE", "/host/ca.pem"), ("OPENAI_API_KEY", "key")];
     let address = serve(&site, &annotations, &env);

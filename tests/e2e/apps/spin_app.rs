@@ -10,7 +10,8 @@ use crate::{
 
 #[test]
 fn spin_app_is_served_scaled_and_collected() {
-    let (cluster, dir) = (Cluster::up(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
     let source = guest("spin-notes.wasm");
     let keys = format!(
         "source = '{}'\nkey_value_stores = ['default']\nvariables.placeholder = '{{{{ text }}}}'",

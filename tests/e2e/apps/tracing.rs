@@ -26,10 +26,12 @@ fn trace_spans_the_ingress_two_components_and_a_database_call() {
     require_root!();
     // The Pod is in the host's network, and 127.0.0.1 cannot be an endpoint.
     let node_ip = enter_own_lan();
-    let (collector, redis) = (RecordingServer::start(|_| Some(Vec::new())), RedisServer::start());
+    let collector = RecordingServer::start(|_| Some(Vec::new()));
+    let redis = RedisServer::start();
     let endpoint = format!("http://{}", collector.address);
     let otel = [("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.as_str()), ("OTEL_BSP_SCHEDULE_DELAY", "50")];
-    let (ingress_port, port) = (free_port(), free_port());
+    let ingress_port = free_port();
+    let port = free_port();
     let cluster = Cluster::split_with_environment(
         &["--node-ip", node_ip, "--ingress-http-port", &ingress_port.to_string()],
         &otel,

@@ -61,7 +61,8 @@ fn numbers(range: Range<usize>) -> String {
 
 #[test]
 fn failing_and_oversized_messages_do_not_block_the_rest() {
-    let (site, broker) = (Site::start(), MqttBroker::start());
+    let site = Site::start();
+    let broker = MqttBroker::start();
     roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), "in/+")));
 
     broker.publish("in/a", &format!("{}\nfirst\n", "x".repeat(5 << 20)));
@@ -77,7 +78,8 @@ fn failing_and_oversized_messages_do_not_block_the_rest() {
 
 #[test]
 fn lost_broker_shows_in_readiness_until_it_returns() {
-    let (site, mut broker) = (Site::start(), MqttBroker::start());
+    let site = Site::start();
+    let mut broker = MqttBroker::start();
     roll_out(&site.cluster, &site.handler("app", 1, &mqtt(&broker.url(), "in")));
 
     broker.stop();
@@ -92,7 +94,9 @@ fn lost_broker_shows_in_readiness_until_it_returns() {
 
 #[test]
 fn bad_credentials_and_schedules_are_reported() {
-    let (site, broker, nats) = (Site::start(), MqttBroker::start(), NatsServer::start());
+    let site = Site::start();
+    let broker = MqttBroker::start();
+    let nats = NatsServer::start();
     let wrong = |url: String| url.replace("secret", "hunter2");
     for (name, triggers) in [
         ("mqtt", mqtt(&wrong(broker.url()), "in")),
@@ -114,7 +118,9 @@ fn bad_credentials_and_schedules_are_reported() {
 
 #[test]
 fn redis_and_mqtt_3_deliver_to_one_component() {
-    let (site, redis, nats) = (Site::start(), RedisServer::start(), NatsServer::start());
+    let site = Site::start();
+    let redis = RedisServer::start();
+    let nats = NatsServer::start();
     let triggers = json!([
         {"type": "redis", "address": redis.url(), "channel": "news"},
         {"type": "mqtt", "address": format!("mqtt://app:secret@127.0.0.1:{}", nats.mqtt_port), "topic": "old", "qos": 1},
@@ -143,7 +149,8 @@ fn each_cron_tick_runs_on_one_replica() {
 #[test]
 fn no_message_is_lost_across_a_broker_restart_a_runtime_kill_and_an_update() {
     const BATCH: usize = 20_000;
-    let (site, mut broker) = (Site::start(), MqttBroker::start());
+    let site = Site::start();
+    let mut broker = MqttBroker::start();
     let mut handler = site.handler("app", 3, &mqtt(&broker.url(), "$share/app/in"));
     roll_out(&site.cluster, &handler);
 
@@ -152,10 +159,7 @@ fn no_message_is_lost_across_a_broker_restart_a_runtime_kill_and_an_update() {
     for batch in 0..5 {
         broker.publish("in", &numbers(batch * BATCH..(batch + 1) * BATCH));
         match batch {
-            1 => {
-                broker.stop();
-                broker.restart();
-            }
+            1 => broker.restart(),
             2 => drop(expect_exit(0, Command::new("kill").args(["-9", &site.cluster.runtime_pid().to_string()]))),
             3 => {
                 handler["spec"]["template"]["metadata"]["labels"]["version"] = "2".into();

@@ -27,11 +27,17 @@ use crate::{
 /// How long a step that may include a cold build can stay silent. Only a hang should reach it.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Returns a subcommand against `cluster`.
+pub fn cli(cluster: &Cluster, arguments: &[&str]) -> Command {
+    let mut command = coracle();
+    command.env("KUBECONFIG", cluster.data().join("admin.kubeconfig")).stdin(Stdio::null()).args(arguments);
+    command
+}
+
 /// Returns `coracle run PATH` against `cluster`.
 pub fn run(cluster: &Cluster, path: &Path, arguments: &[&str]) -> Command {
-    let mut command = coracle();
-    command.env("KUBECONFIG", cluster.data().join("admin.kubeconfig")).stdin(Stdio::null());
-    command.arg("run").arg(path).args(arguments);
+    let mut command = cli(cluster, &["run"]);
+    command.arg(path).args(arguments);
     command
 }
 

@@ -11,7 +11,7 @@ use std::{
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::server_process::{Process, system_command, write_server_certificate};
+use crate::server_process::{Process, system_command};
 
 const MOSQUITTO_READY: &str = " running";
 
@@ -19,12 +19,8 @@ const MOSQUITTO_READY: &str = " running";
 pub struct MqttBroker {
     process: Option<Process>,
     dir: TempDir,
-    /// The plaintext port on 127.0.0.1.
+    /// The port on 127.0.0.1.
     pub port: u16,
-    /// The TLS port on 127.0.0.1.
-    pub tls_port: u16,
-    /// The CA of the broker's certificate, which is valid for 127.0.0.1 only.
-    pub ca_pem: String,
 }
 
 impl MqttBroker {
@@ -34,16 +30,14 @@ impl MqttBroker {
     /// Panics if the broker is not installed or fails to start.
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let ca_pem = write_server_certificate(dir.path());
         let passwords = Command::new("mosquitto_passwd")
             .current_dir(&dir)
             .args(["-c", "-b", "passwords", "app", "secret"])
             .status();
         assert!(passwords.expect("run mosquitto_passwd; run `scripts/setup.sh test`").success());
 
-        let (process, [port, tls_port]) =
-            Process::start(MOSQUITTO_READY, Signal::TERM, |ports| mosquitto(dir.path(), ports));
-        Self { process: Some(process), dir, port, tls_port, ca_pem }
+        let (process, [port]) = Process::start(MOSQUITTO_READY, Signal::TERM, |[port]| mosquitto(dir.path(), port));
+        Self { process: Some(process), dir, port }
     }
 
     /// Returns the `mqtt://` URL, with the credentials.
@@ -59,47 +53,27 @@ impl MqttBroker {
     /// Starts the broker again, with its ports and sessions.
     pub fn restart(&mut self) {
         self.stop();
-        let command = |[]: [u16; 0]| mosquitto(self.dir.path(), [self.port, self.tls_port]);
+        let command = |[]: [u16; 0]| mosquitto(self.dir.path(), self.port);
         self.process = Some(Process::start(MOSQUITTO_READY, Signal::TERM, command).0);
     }
 
-    /// Returns `mosquitto_pub` or `mosquitto_sub` for `topic`, with QoS 1.
-    pub fn client(&self, program: &str, topic: &str) -> Command {
-        let mut command = Command::new(program);
-        command.args([
-            "-h",
-            "127.0.0.1",
-            "-p",
-            &self.port.to_string(),
-            "-u",
-            "app",
-            "-P",
-            "secret",
-            "-q",
-            "1",
-            "-t",
-            topic,
-        ]);
-        command
-    }
-
-    /// Publishes each of up to 65,535 lines as a message, and waits for the acknowledgements.
+    /// Publishes each of up to 65,535 lines as a QoS 1 message, and waits for the acknowledgements.
     ///
     /// # Panics
     /// Panics if the client fails.
     pub fn publish(&self, topic: &str, lines: &str) {
-        let mode = if lines.contains('\n') { "--stdin-line" } else { "--stdin-file" };
-        let mut client =
-            self.client("mosquitto_pub", topic).arg(mode).stdin(Stdio::piped()).spawn().expect("run mosquitto_pub");
+        let mut command = Command::new("mosquitto_pub");
+        command.args(["-L", &format!("{}/{topic}", self.url()), "-q", "1", "--stdin-line"]);
+        let mut client = command.stdin(Stdio::piped()).spawn().expect("run mosquitto_pub");
         client.stdin.take().expect("stdin is piped").write_all(lines.as_bytes()).expect("write messages");
         assert!(client.wait().expect("wait for mosquitto_pub").success());
     }
 }
 
-fn mosquitto(dir: &Path, [port, tls_port]: [u16; 2]) -> Command {
+fn mosquitto(dir: &Path, port: u16) -> Command {
     let config = format!(
         "user root\npassword_file passwords\npersistence true\nmax_queued_messages 0\nset_tcp_nodelay true\n\
-         listener {port} 127.0.0.1\nlistener {tls_port} 127.0.0.1\ncertfile server.crt\nkeyfile server.key\n"
+         listener {port} 127.0.0.1\n"
     );
     fs::write(dir.join("mosquitto.conf"), config).expect("write configuration");
 

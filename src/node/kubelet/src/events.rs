@@ -87,6 +87,12 @@ impl Recorder {
         self.record(pod, PodEvent { field_path, severity, reason: reason.into(), message: message.into() });
     }
 
+    /// Records an event that the runtime reported for a container.
+    pub fn runtime_event(&self, pod: &Pod, container: &str, event: cri::start_events::StartEvent) {
+        let severity = if event.is_warning { Severity::Warning } else { Severity::Normal };
+        self.container(pod, container, severity, event.reason, event.message);
+    }
+
     /// Records an event about this node. Without a Node object, the node name serves as the UID, as upstream.
     pub fn node(&self, node: Option<&Node>, severity: Severity, reason: &'static str, message: impl Into<String>) {
         let object = ObjectReference {

@@ -113,8 +113,13 @@ impl ContainerResources {
 
     /// Writes a message of the runtime to the container's log.
     pub fn report(&self, message: impl std::fmt::Display) {
-        self.log.write(Stream::Stderr, format!("coracle: {message}\n").as_bytes());
+        report_to(&self.log, message);
     }
+}
+
+/// [`ContainerResources::report`], for a part of the resources themselves.
+pub(crate) fn report_to(log: &CriLog, message: impl std::fmt::Display) {
+    log.write(Stream::Stderr, format!("coracle: {message}\n").as_bytes());
 }
 
 /// Everything that the instances of one program see of the host.

@@ -3,12 +3,16 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use cri::log::{CriLog, Stream};
+use cri::log::CriLog;
 use futures::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
 use telemetry::{Config, ConfigError, Scope, Span, SpanContext, SpanKind, Transport};
 
-use crate::{environment::ContainerResources, network::PodNetwork, spec::ContainerSpec};
+use crate::{
+    environment::{ContainerResources, report_to},
+    network::PodNetwork,
+    spec::ContainerSpec,
+};
 
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// How long an unreachable collector can delay a container's exit.
@@ -35,7 +39,7 @@ impl Transport for PodTransport {
     }
 
     fn report(&self, problem: &str) {
-        self.log.write(Stream::Stderr, format!("coracle: {problem}\n").as_bytes());
+        report_to(&self.log, problem);
     }
 }
 

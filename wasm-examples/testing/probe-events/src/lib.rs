@@ -20,7 +20,7 @@ fn record(source: &str, payload: &[u8]) -> Result<(), String> {
         file.and_then(|mut file| file.write_all(&line)).map_err(|error| error.to_string())?;
     }
     assert_ne!(payload, b"trap");
-    if payload == b"fail" { Err("asked to fail".to_owned()) } else { Ok(()) }
+    if payload == b"fail" { Err("requested failure".to_owned()) } else { Ok(()) }
 }
 
 impl Guest for Probe {

@@ -33,6 +33,14 @@ impl App {
         if let Some(deployment) = Api::<Deployment>::namespaced(client.clone(), namespace).get_opt(name).await? {
             return Ok(deployment.into());
         }
+        Self::get_job(client, namespace, name).await
+    }
+
+    /// Gets the app of a name that no Deployment has.
+    ///
+    /// # Errors
+    /// Fails if no Job has it either.
+    pub async fn get_job(client: &Client, namespace: &str, name: &str) -> Result<Self, CliError> {
         let job = Api::<Job>::namespaced(client.clone(), namespace).get_opt(name).await?;
         Ok(job.ok_or_else(|| AppError::NotFound { namespace: namespace.to_owned(), name: name.to_owned() })?.into())
     }

@@ -12,6 +12,7 @@ use super::{
 use crate::{
     CliError,
     context::{print_hint, print_line, printable},
+    run::is_app_event,
 };
 
 pub(super) async fn list(client: &Client, namespace: Option<&str>) -> Result<(), CliError> {
@@ -45,23 +46,13 @@ pub(super) async fn status(client: &Client, app: &App) -> Result<(), CliError> {
     }
 
     // Replicas have the same Events, which are printed once.
-    let events = events.into_iter().filter(|event| concerns(event, app, &pods));
+    let events = events.into_iter().filter(|event| is_app_event(event, &app.name, &pods));
     let warnings: BTreeSet<_> = events.filter_map(|event| event.reason.zip(event.message)).collect();
     if !warnings.is_empty() {
         print_line("");
         print_table(["WARNING", "MESSAGE"], warnings.into_iter().map(Into::into));
     }
     Ok(())
-}
-
-fn concerns(event: &Event, app: &App, pods: &[Pod]) -> bool {
-    let object = &event.involved_object;
-    let name = object.name.as_deref().unwrap_or_default();
-    match object.kind.as_deref() {
-        Some("Pod") => pods.iter().any(|pod| pod.uid() == object.uid),
-        Some("ReplicaSet") => name.rsplit_once('-').is_some_and(|(deployment, _)| deployment == app.name),
-        _ => name == app.name,
-    }
 }
 
 fn pod_row(pod: &Pod) -> [String; 4] {

@@ -67,9 +67,14 @@ impl Update {
     }
 
     async fn get(&self) -> Result<(Client, App, Deployment), CliError> {
-        let (client, app) = self.target.get().await?;
-        let deployment = Api::<Deployment>::namespaced(client.clone(), &app.namespace).get_opt(&app.name).await?;
-        let deployment = deployment.ok_or_else(|| AppError::IsJob(app.name.clone()))?;
+        let Target { name, scope } = &self.target;
+        let client = scope.cluster.client()?;
+        let namespace = scope.namespace();
+        let Some(deployment) = Api::<Deployment>::namespaced(client.clone(), &namespace).get_opt(name).await? else {
+            return Err(AppError::IsJob(App::get_job(&client, &namespace, name).await?.name).into());
+        };
+
+        let app = App::from(deployment.clone());
         if let Some(owner) = deployment.owner_references().iter().find(|owner| owner.controller == Some(true)) {
             return Err(AppError::Controlled { name: app.name, owner: format!("{} {}", owner.kind, owner.name) }.into());
         }

@@ -9,7 +9,10 @@ use k8s_openapi::api::{
 use kube::{Api, Client, api::ListParams};
 
 use super::app::{App, list};
-use crate::{CliError, run::served_at};
+use crate::{
+    CliError,
+    run::{http_origin, served_at},
+};
 
 /// The objects that expose apps. Kinds that the user may not list are left out.
 pub struct Routes {
@@ -85,17 +88,13 @@ fn selects(service: &Service, app: &App) -> bool {
 fn ingress_urls(ingress: &Ingress, service: &Service) -> Vec<String> {
     let spec = ingress.spec.as_ref().filter(|_| ingress.metadata.namespace == service.metadata.namespace);
     let Some((spec, (addresses, port))) = spec.zip(served_at(ingress)) else { return Vec::new() };
-    let port = if port == 80 { String::new() } else { format!(":{port}") };
 
     let mut urls = Vec::new();
     for rule in spec.rules.iter().flatten() {
         let Some(host) = rule.host.as_ref().or(addresses.first()) else { continue };
         for path in rule.http.iter().flat_map(|http| &http.paths) {
             if path.backend.service.as_ref().map(|backend| &backend.name) == service.metadata.name.as_ref() {
-                urls.push(format!(
-                    "http://{host}{port}{}",
-                    path.path.as_deref().unwrap_or_default().trim_end_matches('/')
-                ));
+                urls.push(http_origin(host, port) + path.path.as_deref().unwrap_or_default().trim_end_matches('/'));
             }
         }
     }

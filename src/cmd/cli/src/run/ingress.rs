@@ -36,7 +36,7 @@ pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String,
         tokio::select! {
             Some((addresses, port)) = served.next() => {
                 print_hint(&format!("{host} must resolve to {}", addresses.join(" or ")));
-                return Ok(if port == 80 { format!("http://{host}") } else { format!("http://{host}:{port}") });
+                return Ok(http_origin(host, port));
             }
             Some(message) = warnings.next() => {
                 cause = message;
@@ -47,6 +47,11 @@ pub async fn url(client: &Client, target: &Target, host: &str) -> Result<String,
             }
         }
     }
+}
+
+/// Returns the start of a URL, without the default port.
+pub fn http_origin(host: &str, port: i32) -> String {
+    if port == 80 { format!("http://{host}") } else { format!("http://{host}:{port}") }
 }
 
 /// Returns an HTTP port and the addresses that serve it. The built-in controller lists a node's HTTP port first.

@@ -32,7 +32,14 @@ use kube::Client;
 use serde_json::json;
 use tokio::time::Instant;
 
-pub use self::{build::BuildError, error::RunError, ingress::served_at, logs::copy as copy_log, objects::Objects};
+pub use self::{
+    build::BuildError,
+    error::RunError,
+    ingress::{http_origin, served_at},
+    logs::copy as copy_log,
+    objects::Objects,
+    observer::is_app_event,
+};
 use self::{
     manifests::{Kind, WorkloadOptions},
     project::Project,

@@ -1,6 +1,7 @@
 //! Watches an app's Pods, EndpointSlices and Events.
 
 use std::{
+    borrow::Borrow,
     collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::Duration,
@@ -114,14 +115,9 @@ impl Observer {
     /// Removes and returns the new Events of `pods` and of the objects that control the app's Pods.
     pub fn take_events(&mut self, pods: &[Arc<Pod>]) -> VecDeque<Event> {
         let matches = |event: &Event| {
-            let object = &event.involved_object;
-            let name = object.name.as_deref().unwrap_or_default();
-            match object.kind.as_deref() {
-                Some("Pod") => pods.iter().any(|pod| pod.uid() == object.uid),
-                Some("ReplicaSet") => name.rsplit_once('-').is_some_and(|(deployment, _)| deployment == self.name),
-                Some("Deployment" | "Job" | "Service") => name == self.name,
-                _ => false,
-            }
+            let kind = event.involved_object.kind.as_deref();
+            matches!(kind, Some("Pod" | "ReplicaSet" | "Deployment" | "Job" | "Service"))
+                && is_app_event(event, &self.name, pods)
         };
         let (matched, unmatched) = std::mem::take(&mut self.events).into_iter().partition(matches);
         self.events = unmatched;
@@ -139,6 +135,17 @@ impl<K: Object + PartialEq> Cache<K> {
     async fn update(&mut self) -> Result<(), CliError> {
         next(&mut self.reflector).await?.apply_to(&mut self.objects);
         Ok(())
+    }
+}
+
+/// Whether `event` is about one of `pods`, a ReplicaSet of `app`, or another object with its name.
+pub fn is_app_event(event: &Event, app: &str, pods: &[impl Borrow<Pod>]) -> bool {
+    let object = &event.involved_object;
+    let name = object.name.as_deref().unwrap_or_default();
+    match object.kind.as_deref() {
+        Some("Pod") => pods.iter().any(|pod| pod.borrow().uid() == object.uid),
+        Some("ReplicaSet") => name.rsplit_once('-').is_some_and(|(deployment, _)| deployment == app),
+        _ => name == app,
     }
 }
 

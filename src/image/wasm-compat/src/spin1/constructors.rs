@@ -20,8 +20,10 @@ pub(super) fn remove_from_allocator(module: &mut [u8]) -> Result<()> {
 
 fn find(module: &[u8]) -> Result<Vec<Range<usize>>> {
     // For each type, whether it has neither parameters nor results. For each function, its type.
-    let (mut is_nullary, mut functions) = (Vec::new(), Vec::new());
-    let (mut next_index, mut allocator) = (0, None);
+    let mut is_nullary = Vec::new();
+    let mut functions = Vec::new();
+    let mut next_index = 0;
+    let mut allocator = None;
     for payload in Parser::new(0).parse_all(module) {
         match payload? {
             Payload::TypeSection(types) => {

@@ -215,8 +215,7 @@ impl StartCall {
             Ok(response) => {
                 self.recorder.container(&self.pod, &self.container, Severity::Normal, "Started", "Container started");
                 for event in cri::start_events::decode(response.metadata()) {
-                    let severity = if event.is_warning { Severity::Warning } else { Severity::Normal };
-                    self.recorder.container(&self.pod, &self.container, severity, event.reason, event.message);
+                    self.recorder.runtime_event(&self.pod, &self.container, event);
                 }
                 return Ok(());
             }

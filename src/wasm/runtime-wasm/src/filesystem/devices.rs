@@ -35,7 +35,11 @@ impl Filesystem {
                 == identity(dir.metadata().ok()?)
             && fs::symlink_metadata(device).ok()?.file_type().is_char_device();
 
-        let host_dir = File::open(parent).ok().filter(|_| is_device)?;
+        if !is_device {
+            return None;
+        }
+
+        let host_dir = File::open(parent).ok()?;
         Some(Descriptor::Dir(Dir::new(host_dir, FsPerms::ReadWrite, OpenMode::all(), false)))
     }
 }

@@ -1,4 +1,4 @@
-//! The parsers and settings. The runtime's tests run the clients against real brokers.
+//! The parsers and settings. The end-to-end tests run the clients against real brokers.
 
 use super::*;
 

@@ -9,7 +9,6 @@ use k8s_openapi::api::core::v1::Container;
 
 use super::{Worker, termination::Stage};
 use crate::{
-    events::Severity,
     pod::{
         observed_pod::{ObservedContainer, Phase},
         traits::{PodExt, is_sidecar},
@@ -76,8 +75,7 @@ impl Worker {
             let container = &mut self.observed_mut().containers[index];
             let name = container.name.clone();
             if let Some(event) = container.health.as_mut().and_then(|health| health.event.take()) {
-                let severity = if event.is_warning { Severity::Warning } else { Severity::Normal };
-                self.context.recorder.container(&self.pod, &name, severity, event.reason, event.message);
+                self.context.recorder.runtime_event(&self.pod, &name, event);
             }
         }
     }
