@@ -127,7 +127,7 @@ impl App {
     pub fn from_locked(json: &[u8]) -> Result<Self, AppError> {
         let locked = LockedApp::parse(json)?;
         let AppMetadata { name, trigger: only_type, triggers: by_type } = locked.metadata;
-        let base = by_type.get("http").and_then(trigger::base).or_else(|| trigger::base(&only_type));
+        let base = by_type.get("http").map_or(Ok(None), trigger::base)?.or(trigger::base(&only_type)?);
 
         let mut routes = Vec::new();
         let mut events = Vec::new();

@@ -202,7 +202,7 @@ impl ManifestV2 {
             components.push(config.into_model(id, false, &sources)?);
         }
 
-        let base = self.application.trigger.get("http").and_then(trigger::base);
+        let base = self.application.trigger.get("http").map_or(Ok(None), trigger::base)?;
         App::assemble(self.application.name, convert_variables(self.variables)?, components, base, routes, events)
     }
 
@@ -252,7 +252,7 @@ impl ManifestV1 {
             components.push(config.into_model(id, true, &BTreeMap::new())?);
         }
 
-        let base = trigger::base(&self.trigger);
+        let base = trigger::base(&self.trigger)?;
         App::assemble(self.name, convert_variables(self.variables)?, components, base, routes, events)
     }
 }

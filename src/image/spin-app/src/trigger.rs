@@ -40,8 +40,10 @@ pub(crate) struct StaticResponse {
 }
 
 /// Returns the prefix of all routes from an application's settings for HTTP triggers.
-pub(crate) fn base(settings: &Table) -> Option<String> {
-    Some(settings.get("base")?.as_str()?.to_owned())
+pub(crate) fn base(settings: &Table) -> Result<Option<String>, AppError> {
+    let Some(base) = settings.get("base").filter(|base| !base.is_null()) else { return Ok(None) };
+    let base = base.as_str().ok_or_else(|| AppError::invalid("key", "base", "expected a path such as \"/api\""))?;
+    Ok(Some(base.to_owned()))
 }
 
 impl RouteConfig {

@@ -86,6 +86,8 @@ fn errors_name_the_fault() {
         (V2, "default = \"api.test\"", "secret = true", "exactly one of `required = true` and `default`"),
         (V1, "type = \"http\"", "type = \"sqs\"", "trigger type \"sqs\""),
         (V1, "id = \"web\"", "", "needs an `id`"),
+        (V1, "base = \"/v1\"", "base = 1", "key \"base\": expected a path"),
+        (V2, "[variables]", "trigger.http.base = []\n[variables]", "key \"base\": expected a path"),
     ] {
         let error = App::from_manifest(&manifest.replace(from, to)).expect_err(to).to_string();
         assert!(error.contains(message) && !error.contains('\n'), "{error}");
