@@ -2,7 +2,6 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use fs_utils::confined_dir::{ConfinedDir, Symlinks, proc_fd_path};
 use wasmtime::component::{Accessor, Linker, Resource};
 
 use self::bindings::wasmcloud::{
@@ -14,7 +13,9 @@ use self::bindings::wasmcloud::{
 };
 use crate::{
     CapabilitiesCtxView, CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, Outcome,
-    charge::Charge, config::read_key, configured,
+    charge::Charge,
+    config::{open_keys, read_key},
+    configured,
 };
 
 mod bindings {
@@ -74,8 +75,8 @@ impl Secrets {
 
     fn read(&self, key: &str) -> io::Result<Option<Secret>> {
         for path in self.dirs.iter().rev() {
-            let dir = self.host.open_dir(path)?;
-            if let Some(bytes) = read_key(&ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)?, key)? {
+            let Some(dir) = open_keys(&*self.host, path)? else { continue };
+            if let Some(bytes) = read_key(&dir, key)? {
                 let charge = Charge::of(&self.host, bytes.len()).map_err(io::Error::other)?;
                 let value = String::from_utf8(bytes)
                     .map_or_else(|error| SecretValue::Bytes(error.into_bytes()), SecretValue::String);
@@ -127,5 +128,26 @@ impl v2::reveal::Host for CapabilitiesCtxView<'_> {}
 impl<T: 'static> v2::reveal::HostWithStore<T> for HasCapabilities {
     async fn reveal(store: &Accessor<T, Self>, secret: Resource<Secret>) -> wasmtime::Result<SecretValue> {
         store.with(|mut access| Ok(access.get().table.get(&secret)?.value.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::{Volume, testing::TestContainer};
+
+    #[test]
+    fn file_mounted_below_the_directory_does_not_hide_other_secrets() {
+        let mut container = TestContainer::new().volume("/etc/secrets/app", true);
+        fs::write(container.host.path("/etc/secrets/app/token"), "abc").expect("write file");
+        fs::write(container.host.path("/etc/secrets/tls.key"), "").expect("write file");
+        container.volumes.push(Volume { path: "/etc/secrets/tls.key".into(), read_only: true });
+        let secrets = Secrets::configure(&container.context(), &container.dyn_host()).expect("valid config");
+
+        let secret = secrets.read("token").expect("read secret").expect("the secret exists");
+
+        assert!(matches!(secret.value, SecretValue::String(value) if value == "abc"));
     }
 }

@@ -11,7 +11,7 @@ use std::{io, path::PathBuf, sync::Arc};
 use spin_app::{Template, TemplateError};
 use wasmtime::component::Linker;
 
-pub(crate) use self::sources::read_key;
+pub(crate) use self::sources::{open_keys, read_key};
 use self::{sources::Sources, variables::Variables};
 use crate::{CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, charge::ChargeError};
 

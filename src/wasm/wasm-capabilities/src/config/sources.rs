@@ -72,7 +72,7 @@ impl Sources {
     pub(super) fn file(&self, key: &str) -> Result<Option<String>, Error> {
         for path in &self.dirs {
             let failed = |source| Error::Read { path: path.join(key), source };
-            let Some(dir) = self.open(path).map_err(failed)? else { continue };
+            let Some(dir) = open_keys(&*self.host, path).map_err(failed)? else { continue };
             if let Some(value) = read_value(&dir, key).map_err(failed)? {
                 return Ok(Some(value));
             }
@@ -86,7 +86,7 @@ impl Sources {
         let mut charge = self.new_charge();
         for path in self.dirs.iter().rev() {
             let failed = |source| Error::Read { path: path.clone(), source };
-            let Some(dir) = self.open(path).map_err(failed)? else { continue };
+            let Some(dir) = open_keys(&*self.host, path).map_err(failed)? else { continue };
             for key in file_keys(&dir).map_err(failed)? {
                 let key = key.map_err(failed)?;
                 match read_value(&dir, &key) {
@@ -101,13 +101,13 @@ impl Sources {
         }
         Ok(values)
     }
+}
 
-    /// Returns `None` for a single file that is mounted with `subPath`, which has no keys.
-    fn open(&self, path: &Path) -> io::Result<Option<ConfinedDir>> {
-        match self.host.open_dir(path).and_then(|dir| ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)) {
-            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(None),
-            result => result.map(Some),
-        }
+/// Opens a mounted ConfigMap or Secret. Returns `None` for a single file that is mounted with `subPath`, which has no keys.
+pub(crate) fn open_keys(host: &dyn Host, path: &Path) -> io::Result<Option<ConfinedDir>> {
+    match host.open_dir(path).and_then(|dir| ConfinedDir::open(&proc_fd_path(&dir), Symlinks::Beneath)) {
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(None),
+        result => result.map(Some),
     }
 }
 
