@@ -268,10 +268,13 @@ impl ObservedPod {
         }
     }
 
-    /// Replaces the state with a relist, keeping termination messages already read and starts that raced with the list.
+    /// Replaces the state with a relist, keeping termination messages already read, recorded Events and starts that raced with the list.
     pub fn replace(&mut self, mut update: ObservedPod) {
         for container in &mut update.containers {
             let Some(known) = self.containers.iter().find(|known| known.id == container.id) else { continue };
+            if container.version() == known.version() {
+                container.health.clone_from(&known.health);
+            }
             if container.phase == Phase::Created && known.phase > Phase::Created {
                 *container = known.clone();
             } else if known.message_read {
@@ -366,6 +369,23 @@ pub(crate) mod tests {
         assert_eq!(observed, with(Phase::Running));
         observed.replace(with(Phase::Unknown));
         assert_eq!(observed, with(Phase::Unknown), "an unknown state is accepted, so the container restarts");
+    }
+
+    #[test]
+    fn relist_keeps_only_a_health_event_that_is_not_yet_recorded() {
+        let with = |revision, has_event: bool| {
+            let event =
+                cri::start_events::StartEvent { is_warning: true, reason: "Lost".to_owned(), message: String::new() };
+            let health = Some(Box::new(Health { revision, is_ready: false, event: has_event.then_some(event) }));
+            let containers = vec![ObservedContainer { health, ..container("a", "s", 0, Phase::Running) }];
+            ObservedPod { sandboxes: Vec::new(), containers }
+        };
+        let mut observed = with(1, false);
+
+        observed.replace(with(1, true));
+        assert_eq!(observed, with(1, false));
+        observed.replace(with(2, true));
+        assert_eq!(observed, with(2, true));
     }
 
     #[test]
