@@ -41,7 +41,7 @@ fn spin_app_is_served_scaled_and_collected() {
     let note = "/api/v1/namespaces/default/services/notes:80/proxy/notes/a";
     cluster.kubectl_with(&["replace", "--raw", note, "-f", "-"], "milk");
     assert_eq!(cluster.kubectl(&["get", "--raw", note]), "milk");
-    assert!(dir.path().join("key-value.db").exists());
+    assert!(dir.path().join("notes.db.coracle").exists());
     let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["scale", "notes", "3"]));
     assert!(stderr.contains("notes is controlled by SpinApp notes"), "{stderr}");
 

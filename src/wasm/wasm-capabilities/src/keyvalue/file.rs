@@ -24,7 +24,8 @@ use rusqlite::{
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage, VALUE_BYTES_MAX};
 use crate::{Host, data_dir::DataDir, sqlite_file::SqliteFile, sqlite_quota::with_quota};
 
-const FILE_NAME: &str = "key-value.db";
+/// The name of the database in the directory that the Pod's annotation selects.
+pub(super) const FILE_NAME: &str = "key-value.db";
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS entries (
         store TEXT NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (store, key)
@@ -57,14 +58,14 @@ impl From<Error> for BackendError {
     fn from(error: Error) -> Self {
         match error {
             Error::Rejected(error) => error,
-            error => Self::Other(format!("failed to access {FILE_NAME}: {error}")),
+            error => Self::Other(format!("failed to access the key-value file: {error}")),
         }
     }
 }
 
 impl FileBackend {
-    pub(super) fn new(dir: DataDir, host: Arc<dyn Host>) -> Self {
-        Self { database: Arc::new(tokio::sync::Mutex::new(Database { dir, host })) }
+    pub(super) fn new(dir: DataDir, file_name: String, host: Arc<dyn Host>) -> Self {
+        Self { database: Arc::new(tokio::sync::Mutex::new(Database { dir, file_name, host })) }
     }
 
     /// Runs `operation` on the entries of `store` in one transaction. Writers must be [`Immediate`].
@@ -178,6 +179,7 @@ fn parse_counter(value: &[u8]) -> Option<i64> {
 
 struct Database {
     dir: DataDir,
+    file_name: String,
     host: Arc<dyn Host>,
 }
 
@@ -194,7 +196,7 @@ impl Database {
 
         let quota = self.host.disk_quota();
         with_quota(quota, || {
-            let mut file = open(dir, quota)?;
+            let mut file = open(dir, &self.file_name, quota)?;
             let entries = Entries { transaction: file.transaction_with_behavior(behavior)?, store };
             let result = operation(&entries)?;
             entries.transaction.commit()?;
@@ -203,7 +205,7 @@ impl Database {
     }
 }
 
-/// Returns the lock on which this process's containers queue for the database in `dir`. SQLite's own locks are polled,
+/// Returns the lock on which this process's containers queue for the databases in `dir`. SQLite's own locks are polled,
 /// so a busy replica would starve the others.
 fn directory_lock(dir: &OwnedFd) -> io::Result<Arc<FairMutex<()>>> {
     type ByInode = BTreeMap<(u64, u64), Weak<FairMutex<()>>>;
@@ -218,8 +220,8 @@ fn directory_lock(dir: &OwnedFd) -> io::Result<Arc<FairMutex<()>>> {
     Ok(lock)
 }
 
-fn open(dir: OwnedFd, quota: &DiskQuota) -> Result<SqliteFile, Error> {
-    let mut file = SqliteFile::open(dir, FILE_NAME, quota)?;
+fn open(dir: OwnedFd, name: &str, quota: &DiskQuota) -> Result<SqliteFile, Error> {
+    let mut file = SqliteFile::open(dir, name, quota)?;
     file.busy_timeout(TIMEOUT)?;
 
     // The guest can replace the file with one whose schema runs code or whose rows are huge.

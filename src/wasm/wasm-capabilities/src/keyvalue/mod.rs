@@ -132,7 +132,8 @@ fn select_backend(context: &ContainerContext<'_>, host: Arc<dyn Host>) -> Result
             return Ok(Arc::new(ClusterBackend::new(context)));
         }
         Some(("file", path)) => {
-            return Ok(Arc::new(FileBackend::new(DataDir::on_volume(context, ANNOTATION, path)?, host)));
+            let dir = DataDir::on_volume(context, ANNOTATION, path)?;
+            return Ok(Arc::new(FileBackend::new(dir, file::FILE_NAME.to_owned(), host)));
         }
         Some(("env", name)) => {
             context.env_var(name).ok_or_else(|| invalid(AnnotationError::VariableNotSet(name.to_owned())))?
@@ -155,9 +156,9 @@ fn configured_stores(
             KeyValueStore::Spin { path: None } => continue,
             // The file has another schema than Spin's, and so also another name.
             KeyValueStore::Spin { path: Some(path) } => {
-                let (dir, _) =
+                let (dir, name) =
                     DataDir::of_file(context, path).map_err(|error| ConfigError::runtime_config(table, error))?;
-                Arc::new(FileBackend::new(dir, host.clone()))
+                Arc::new(FileBackend::new(dir, format!("{name}.coracle"), host.clone()))
             }
             KeyValueStore::Redis { url } => {
                 let address = RedisAddress::parse(url).map_err(|error| ConfigError::runtime_config(table, error))?;

@@ -70,6 +70,23 @@ async fn file_backend_meets_the_contract() {
 }
 
 #[tokio::test]
+async fn runtime_config_paths_in_one_directory_are_separate_stores() {
+    let mut container = TestContainer::new().volume("/data", false);
+    let mut open_at = |path: &str| {
+        let mut spin = SpinContext { key_value_stores: vec![DEFAULT_STORE.to_owned()], ..SpinContext::default() };
+        let store = KeyValueStore::Spin { path: Some(path.to_owned()) };
+        spin.runtime_config.key_value_stores.insert(DEFAULT_STORE.to_owned(), store);
+        container.spin = Some(spin);
+        open(&container, DEFAULT_STORE)
+    };
+
+    open_at("/data/shop.db").set("cart", b"milk".to_vec()).await.expect("set key");
+
+    assert_eq!(keys(&open_at("/data/shop.db")).await, ["cart"]);
+    assert_eq!(keys(&open_at("/data/blog.db")).await, [""; 0]);
+}
+
+#[tokio::test]
 async fn redis_backend_meets_the_contract() {
     let server = redis_with_password("secret");
     let url = format!("rediss://:secret@127.0.0.1:{}/2", server.tls_port);
