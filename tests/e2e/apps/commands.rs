@@ -2,9 +2,11 @@
 
 use std::{net::TcpListener, path::Path};
 
+use serde_json::Value;
+
 use super::cli;
 use crate::{
-    cluster::{Cluster, guest},
+    cluster::{Cluster, coracle, guest},
     developer_loop::{deploy, expect_exit, get, run},
     http,
     ports::free_node_port,
@@ -41,6 +43,44 @@ fn app_is_listed_scaled_rolled_back_and_deleted() {
     cluster.stop();
     let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["list"]));
     assert!(stderr.starts_with("error: failed to reach any server") && stderr.lines().count() == 1, "{stderr}");
+}
+
+#[test]
+fn rollback_restores_the_previous_secrets() {
+    let cluster = Cluster::up();
+    let deploy = |arguments: &[&str]| deploy(&cluster, &guest("probe-http.wasm"), arguments);
+    let secrets = || cluster.kubectl(&["get", "secrets", "-l", "coracle.dev/app", "-o", "name"]).lines().count();
+    deploy(&["--secret", "KEY=good"]);
+    deploy(&["--secret", "KEY=good", "--env", "VERSION=2"]);
+    assert_eq!(secrets(), 1);
+    let address = deploy(&["--secret", "KEY=bad"]);
+    assert_eq!(get(address, "/env/KEY"), "bad");
+
+    expect_exit(0, &mut cli(&cluster, &["rollback", "probe-http"]));
+    cluster.poll(|| {
+        http::get(address, "/env/KEY").ok().filter(|response| response.body == "good").ok_or_else(String::new)
+    });
+
+    // Without its ReplicaSet, the bad revision cannot return.
+    let idle = r#"jsonpath={.items[?(@.spec.replicas==0)].metadata.name}"#;
+    for name in cluster.kubectl(&["get", "replicasets", "-o", idle]).split_whitespace() {
+        cluster.kubectl(&["delete", "replicaset", name]);
+    }
+    deploy(&["--secret", "KEY=good"]);
+    assert_eq!(secrets(), 1);
+}
+
+#[test]
+fn revision_label_is_not_derived_from_secrets() {
+    let revision = |secret| {
+        let arguments = ["run", "shop:v1", "--secret", secret, "--dry-run", "-o", "json"];
+        let list: Value = serde_json::from_str(&expect_exit(0, coracle().args(arguments)).0).unwrap();
+        let deployment = list["items"].as_array().unwrap().last().unwrap();
+        deployment["spec"]["template"]["metadata"]["labels"]["coracle.dev/revision"].as_str().unwrap().to_owned()
+    };
+
+    // Anyone who can list Pods could otherwise test guesses against the label.
+    assert_eq!(revision("PIN=1234"), revision("PIN=5678"));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::mounts::MountOptions;
+use super::{Target, mounts::MountOptions};
 use crate::{CliError, help::heading, values};
 
 /// The label whose value is the app's name. All of the app's objects and Pods have it.
@@ -34,7 +34,7 @@ pub struct WorkloadOptions {
     #[arg(long, conflicts_with_all = ["port", "replicas", "node_port", "port_forward", "host"], help_heading = heading::WORKLOAD)]
     job: bool,
     #[command(flatten)]
-    mounts: MountOptions,
+    pub(super) mounts: MountOptions,
     /// Container port. A command that is given one runs as a server instead of a Job [default: 8080]
     #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..), help_heading = heading::NETWORKING)]
     port: Option<u16>,
@@ -105,17 +105,19 @@ impl WorkloadOptions {
         Err(CliError::Usage(reason.to_owned()))
     }
 
-    /// Builds the objects that run `image`.
-    pub fn workload(&self, kind: Kind, namespace: &str, name: &str, image: &str) -> Workload {
+    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`.
+    pub(super) fn workload(&self, kind: Kind, target: &Target, image: &str, secret: &str) -> Workload {
+        let Target { namespace, name } = target;
         let selector = json!({APP_LABEL: name});
         let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
         let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
-        let (template, revision) = self.template(kind, name, image);
+        let (template, revision) = self.template(kind, name, image, secret);
         let replicas = self.replicas.unwrap_or(1);
 
         let mut objects: Vec<Value> = self.mounts.claims(namespace).collect();
         let data = self.mounts.secret_data();
         if !data.is_empty() {
+            let metadata = json!({"name": secret, "namespace": namespace, "labels": selector});
             objects.push(json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}));
         }
         if kind.is_server() {
@@ -140,16 +142,15 @@ impl WorkloadOptions {
         Workload { kind, replicas: replicas.into(), revision, objects }
     }
 
-    /// Returns the Pod template and its revision, which also changes with the Secret.
-    fn template(&self, kind: Kind, name: &str, image: &str) -> (Value, String) {
-        let mut pod = self.pod_spec(kind, name, image);
-        self.mounts.mount(&mut pod, name);
+    /// Returns the Pod template and its revision.
+    fn template(&self, kind: Kind, name: &str, image: &str, secret: &str) -> (Value, String) {
+        let mut pod = self.pod_spec(kind, name, image, secret);
+        self.mounts.mount(&mut pod, secret);
         let mut annotations = self.mounts.annotations();
         annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
 
         let mut hash = Sha256::new_with_prefix(pod.to_string());
         annotations.iter().for_each(|entry| hash.update(json!(entry).to_string()));
-        self.mounts.secret_data().iter().for_each(|entry| hash.update(json!(entry).to_string()));
         let revision = hex::encode(&hash.finalize()[..5]);
 
         let mut metadata = json!({"labels": {APP_LABEL: name, REVISION_LABEL: revision}});
@@ -159,8 +160,8 @@ impl WorkloadOptions {
         (json!({"metadata": metadata, "spec": pod}), revision)
     }
 
-    fn pod_spec(&self, kind: Kind, name: &str, image: &str) -> Value {
-        let mut container = json!({"name": name, "image": image, "env": self.env(name)});
+    fn pod_spec(&self, kind: Kind, name: &str, image: &str, secret: &str) -> Value {
+        let mut container = json!({"name": name, "image": image, "env": self.env(secret)});
         if !self.arguments.is_empty() {
             container["args"] = self.arguments.iter().map(|argument| escape(argument)).collect();
         }
@@ -245,7 +246,8 @@ mod tests {
     fn workload(serves_http: bool, arguments: &[&str]) -> Result<Workload, CliError> {
         let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
         let exports = if serves_http { images::Kind::Http } else { images::Kind::Command };
-        Ok(options.workload(options.kind(Some(exports))?, "shop", "cart", "image"))
+        let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
+        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret"))
     }
 
     fn container(workload: &Workload) -> &Value {

@@ -20,6 +20,7 @@ mod observer;
 mod port_forward;
 mod project;
 mod rollout;
+mod secrets;
 mod session;
 mod sources;
 
@@ -237,7 +238,7 @@ impl Run {
             Image::Built { artifact, .. } => push::reference(artifact, &target.repository())?,
             Image::Reference(reference) => reference.clone(),
         };
-        let objects = self.workload.workload(build.kind, &target.namespace, &target.name, &image).objects;
+        let objects = self.workload.workload(build.kind, target, &image, &target.name).objects;
         if self.output.as_deref() == Some("json") {
             print_line(&format!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": objects})));
         } else {

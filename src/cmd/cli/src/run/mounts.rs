@@ -36,11 +36,11 @@ pub struct MountOptions {
 
 impl MountOptions {
     /// Returns the data of the app's Secret.
-    pub fn secret_data(&self) -> BTreeMap<&str, ByteString> {
+    pub fn secret_data(&self) -> BTreeMap<String, ByteString> {
         let files = [(SCHEMA_KEY, &self.sqlite_schema), (RUNTIME_CONFIG_KEY, &self.runtime_config)];
         let files = files.into_iter().filter_map(|(key, content)| Some((key, content.as_ref()?)));
         let secrets = self.secret.iter().map(|(name, value)| (name.as_str(), value));
-        secrets.chain(files).map(|(key, value)| (key, ByteString(value.clone().into_bytes()))).collect()
+        secrets.chain(files).map(|(key, value)| (key.to_owned(), ByteString(value.clone().into_bytes()))).collect()
     }
 
     /// Returns the names given to `--secret`.

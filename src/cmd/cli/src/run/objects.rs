@@ -1,5 +1,7 @@
 //! Applies and deletes an app's objects. Objects that `coracle run` did not create are never changed.
 
+use std::fmt::Debug;
+
 use futures::future::try_join_all;
 use k8s_openapi::api::{
     apps::v1::Deployment,
@@ -8,22 +10,25 @@ use k8s_openapi::api::{
     networking::v1::Ingress,
 };
 use kube::{
-    Api, Client, ResourceExt,
+    Api, Client, Resource, ResourceExt,
     api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, Preconditions},
 };
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{RunError, manifests::Workload};
+use super::{RunError, manifests::Workload, secrets::Secrets};
 use crate::CliError;
 
 /// The field manager, which also marks an object as created by `coracle run`.
 const MANAGER: &str = "coracle-run";
 
-/// The Secret, Service, Ingress, Deployment and Job that have the app's name.
+/// The Service, Ingress, Deployment and Job that have the app's name, and its Secrets.
 pub struct Objects {
     client: Client,
     namespace: String,
     name: String,
+    /// The app's Secrets.
+    pub secrets: Secrets,
 }
 
 /// Values that the API server assigned to the applied objects.
@@ -47,7 +52,8 @@ struct Slot {
 impl Objects {
     /// Creates a handle. It sends no request.
     pub fn new(client: Client, namespace: &str, name: &str) -> Self {
-        Self { client, namespace: namespace.to_owned(), name: name.to_owned() }
+        let secrets = Secrets::new(&client, namespace, name);
+        Self { client, namespace: namespace.to_owned(), name: name.to_owned(), secrets }
     }
 
     /// Applies `workload` with server-side apply, and deletes the app's objects that it does not contain. A Job is
@@ -66,6 +72,7 @@ impl Objects {
         }
 
         self.create_claims(workload).await?;
+        let secret = self.apply_secret(workload).await?;
         let mut applied = Applied::default();
         for mut slot in slots {
             let manifest = manifest(&slot);
@@ -85,6 +92,8 @@ impl Objects {
                 _ => {}
             }
         }
+
+        self.secrets.prune(secret).await?;
         Ok(applied)
     }
 
@@ -98,7 +107,16 @@ impl Objects {
         for mut slot in slots.into_iter().rev() {
             slot.delete().await?;
         }
-        Ok(existed)
+        Ok(self.secrets.delete_all().await? || existed)
+    }
+
+    /// Returns the Secret's name, if the workload has one.
+    async fn apply_secret<'a>(&self, workload: &'a Workload) -> Result<Option<&'a str>, kube::Error> {
+        let Some(secret) = workload.objects.iter().find(|object| object["kind"] == "Secret") else { return Ok(None) };
+        let name = secret["metadata"]["name"].as_str().unwrap_or_default();
+        let api = Api::<Secret>::namespaced(self.client.clone(), &self.namespace);
+        api.patch(name, &PatchParams::apply(MANAGER), &Patch::Apply(secret)).await?;
+        Ok(Some(name))
     }
 
     /// Existing claims are used as they are.
@@ -115,7 +133,6 @@ impl Objects {
 
     async fn read(&self) -> Result<Vec<Slot>, kube::Error> {
         let resources = [
-            ApiResource::erase::<Secret>(&()),
             ApiResource::erase::<Service>(&()),
             ApiResource::erase::<Ingress>(&()),
             ApiResource::erase::<Deployment>(&()),
@@ -124,12 +141,8 @@ impl Objects {
         try_join_all(resources.map(|resource| async move {
             let api = Api::namespaced_with(self.client.clone(), &self.namespace, &resource);
             let existing = match api.get_opt(&self.name).await {
-                // Only some options need access to these, and then the write reports the error.
-                Err(kube::Error::Api(status))
-                    if status.code == 403 && matches!(&*resource.kind, "Ingress" | "Secret") =>
-                {
-                    None
-                }
+                // Only `--host` needs access to Ingresses, and then the write reports the error.
+                Err(kube::Error::Api(status)) if status.code == 403 && resource.kind == "Ingress" => None,
                 result => result?,
             };
             Ok(Slot { existing, kind: resource.kind, api })
@@ -140,9 +153,7 @@ impl Objects {
 
 impl Slot {
     fn is_foreign(&self) -> bool {
-        self.existing.as_ref().is_some_and(|object| {
-            !object.managed_fields().iter().any(|entry| entry.manager.as_deref() == Some(MANAGER))
-        })
+        self.existing.as_ref().is_some_and(|object| !is_managed(object))
     }
 
     /// Conflicts are overridden only in the object whose owner was checked, which the UID identifies.
@@ -156,16 +167,27 @@ impl Slot {
     }
 
     async fn delete(&mut self) -> Result<(), kube::Error> {
-        if self.is_foreign() {
-            return Ok(());
+        match self.existing.take_if(|object| is_managed(object)) {
+            Some(object) => delete_object(&self.api, &object).await,
+            None => Ok(()),
         }
-        let Some(object) = self.existing.take() else { return Ok(()) };
+    }
+}
 
-        let preconditions = Preconditions { uid: object.uid(), resource_version: None };
-        match self.api.delete(&object.name_any(), &DeleteParams::background().preconditions(preconditions)).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-            result => result.map(drop),
-        }
+/// Returns whether `coracle run` created the object.
+pub(super) fn is_managed(object: &impl Resource) -> bool {
+    object.managed_fields().iter().any(|entry| entry.manager.as_deref() == Some(MANAGER))
+}
+
+/// Deletes `object`, but not a later one with its name.
+pub(super) async fn delete_object<K>(api: &Api<K>, object: &K) -> Result<(), kube::Error>
+where
+    K: Resource + Clone + Debug + DeserializeOwned,
+{
+    let preconditions = Preconditions { uid: object.uid(), resource_version: None };
+    match api.delete(&object.name_any(), &DeleteParams::background().preconditions(preconditions)).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        result => result.map(drop),
     }
 }
 

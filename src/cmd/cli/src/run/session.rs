@@ -143,8 +143,11 @@ impl<'a> Session<'a> {
             Image::Built { artifact, .. } => push(&self.client, &artifact, &self.target.repository()).await?,
             Image::Reference(reference) => reference,
         };
-        let workload = self.options.workload.workload(build.kind, namespace, name, &image);
-        let applied = Objects::new(self.client.clone(), namespace, name).apply(&workload).await?;
+        let objects = Objects::new(self.client.clone(), namespace, name);
+        let options = &self.options.workload;
+        let secret = objects.secrets.name_for(&options.mounts.secret_data()).await?;
+        let workload = options.workload(build.kind, self.target, &image, &secret);
+        let applied = objects.apply(&workload).await?;
         self.delete_stale_pods().await?;
 
         print_hint(&format!("Starting {image}"));
