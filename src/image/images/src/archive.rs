@@ -105,7 +105,8 @@ impl Store {
         let mut lease = self.lease();
         let (manifest, config) = run_blocking(|| {
             let registries = self.config.registries.clone();
-            let remote = RemoteSources { cache: None, blobs: Some(self.blobs.dir().to_owned()), registries };
+            let blobs = Some(self.blobs.dir().to_owned());
+            let remote = RemoteSources { blobs, registries, ..RemoteSources::default() };
             let artifact = Artifact::with_sources(file, &remote)?;
             for layer in &artifact.layers {
                 lease.add(&layer.digest);

@@ -34,7 +34,7 @@ pub use progress::Phase;
 pub(crate) use {
     failure::RequestError,
     progress::Progress,
-    remote::{RemoteClient, read_limited, read_message},
+    remote::{RemoteClient, check, client_builder, read_limited, read_message},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

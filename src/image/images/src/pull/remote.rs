@@ -37,13 +37,7 @@ pub struct RemoteClient {
 
 impl RemoteClient {
     pub fn new(endpoint: Endpoint, tls: rustls::ClientConfig, idle_timeout: Duration) -> Result<Self, RequestError> {
-        let builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(idle_timeout)
-            .user_agent(concat!("coracle/", env!("CARGO_PKG_VERSION")));
-        // A proxy's loopback is not this host's.
-        let http = if endpoint.is_loopback() { builder.no_proxy() } else { builder }.build()?;
+        let http = client_builder(&endpoint, tls, idle_timeout).build()?;
 
         let authorization = match &endpoint.credentials {
             Some(Credentials::Bearer(token)) => Some(token::authorization("Bearer", token)?),
@@ -84,11 +78,6 @@ impl RemoteClient {
     /// Fetches the repository's list of tags.
     pub async fn tags(&self) -> Result<Bytes, RequestError> {
         read_message(self.send(Method::GET, "tags/list?n=1000", HeaderMap::new()).await?).await
-    }
-
-    /// Requests a URL without credentials.
-    pub async fn get_url(&self, url: Url) -> Result<Response, RequestError> {
-        check(self.http.get(url).send().await?).await
     }
 
     /// Requests an absolute path on the endpoint's host without credentials.
@@ -142,6 +131,21 @@ impl RemoteClient {
         }
         Ok(url)
     }
+}
+
+/// Returns the settings of an HTTP client for the endpoint's host. They include no credentials.
+pub fn client_builder(
+    endpoint: &Endpoint,
+    tls: rustls::ClientConfig,
+    idle_timeout: Duration,
+) -> reqwest::ClientBuilder {
+    let builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(idle_timeout)
+        .user_agent(concat!("coracle/", env!("CARGO_PKG_VERSION")));
+    // A proxy's loopback is not this host's.
+    if endpoint.is_loopback() { builder.no_proxy() } else { builder }
 }
 
 fn accept_manifests() -> HeaderMap {

@@ -16,7 +16,8 @@ use crate::{
     ImageError, Registries,
     blobs::Digest,
     manifest::Manifest,
-    pull::{RemoteClient, RequestError, read_limited, read_message},
+    pull::{RemoteClient, RequestError, check, client_builder, read_limited, read_message},
+    registries::Scheme,
     store::PROGRAM_BYTES_MAX,
 };
 
@@ -35,6 +36,9 @@ pub struct RemoteSources {
     pub blobs: Option<PathBuf>,
     /// CAs for all hosts, and credentials and mirrors for registries.
     pub registries: Registries,
+    /// Whether a URL and its redirects need HTTPS, unless `registries` allows plain HTTP for its host. A node sets this for the URLs in
+    /// an image, since metadata services and other unauthenticated endpoints of its network use plain HTTP.
+    pub requires_https: bool,
 }
 
 /// The reason why a component cannot be downloaded.
@@ -42,6 +46,8 @@ pub struct RemoteSources {
 pub enum DownloadError {
     #[error("expected an http or https URL")]
     InvalidUrl,
+    #[error("a URL in an image needs HTTPS, unless the node's --insecure-registry lists {0}")]
+    PlainHttp(String),
     #[error("a package name is NAMESPACE:NAME")]
     InvalidPackage,
     #[error("invalid version: {0}")]
@@ -81,8 +87,16 @@ impl RemoteSources {
                 return Ok(content);
             }
 
-            let client = self.client(&url[url::Position::BeforeHost..url::Position::AfterPort])?;
-            self.receive(client.get_url(url).await?, digest).await
+            let endpoint = self.registries.host_endpoint(&url[url::Position::BeforeHost..url::Position::AfterPort])?;
+            let is_https_only = self.requires_https && endpoint.scheme != Scheme::Http;
+            if is_https_only && url.scheme() != "https" {
+                return Err(DownloadError::PlainHttp(endpoint.host));
+            }
+
+            let tls = endpoint.tls.client_config()?;
+            let client = client_builder(&endpoint, tls, IDLE_TIMEOUT).https_only(is_https_only).build();
+            let response = client.map_err(RequestError::from)?.get(url).send().await.map_err(RequestError::from)?;
+            self.receive(check(response).await?, digest).await
         })
     }
 

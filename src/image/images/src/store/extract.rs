@@ -112,7 +112,8 @@ impl Extractor<'_, '_> {
         let roots = self.store.blobs.scratch_dir()?;
         let mut writer = RootWriter::default();
         // Without `blobs`, because an image must not obtain the content of another by naming its digest.
-        let remote = RemoteSources { registries: self.store.config.registries.clone(), ..RemoteSources::default() };
+        let registries = self.store.config.registries.clone();
+        let remote = RemoteSources { registries, requires_https: true, ..RemoteSources::default() };
         for component in &mut app.components {
             let binary = self.store_blob(&dir.binary(component, &remote).map_err(invalid)?)?;
 

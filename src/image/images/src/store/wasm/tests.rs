@@ -248,6 +248,26 @@ async fn faults_of_a_spin_scratch_image_are_named() {
 }
 
 #[tokio::test]
+async fn url_source_in_an_image_needs_https_unless_its_host_is_listed_as_insecure() {
+    let server = test_support::RecordingServer::start(|_| Some(COMPONENT.into()));
+    let source = format!("{{ url = 'http://{}/web', digest = '{}' }}", server.address, digest(COMPONENT));
+    let manifest = SPIN_TOML.replace("\"web.wasm\"", &source);
+    let mut files = SPIN_FILES;
+    files[0].1 = &manifest;
+
+    let error = Node::new().import_scratch(json!({}), &files).await.expect_err("plain HTTP").to_string();
+    assert!(error.contains("--insecure-registry"), "{error}");
+    assert!(server.requests("/web").is_empty());
+
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
+    let insecure = crate::Registry { plain_http: true, ..crate::Registry::default() };
+    config.registries.registries.insert(server.address.to_string(), insecure);
+    let node = Node { store: Store::open(config).expect("a store"), dir };
+    assert_is_shop(&node.import_scratch(json!({}), &files).await.expect("import succeeds"));
+}
+
+#[tokio::test]
 async fn spin_files_come_from_layers_bundles_and_inline_content() {
     let locked = locked_app(json!([
         {"path": "layer", "digest": digest("one")},
