@@ -15,7 +15,7 @@ const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 const WASM: &str = "application/vnd.wasm.content.layer.v1+wasm";
 const DATA: &str = "application/vnd.wasm.content.layer.v1+data";
 const LOCKED: &str = "application/vnd.fermyon.spin.application.v1+config";
-const TAR: &str = "application/vnd.oci.image.layer.v1.tar";
+pub const TAR: &str = "application/vnd.oci.image.layer.v1.tar";
 
 const SPIN_TOML: &str = r#"spin_manifest_version = 2
 [application]
@@ -71,7 +71,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 80}}]}}
 }
 
 /// Serves a `wasi/wasm` image as `name:latest`, and returns its reference.
-fn publish(registry: &FakeRegistry, name: &str, layers: &[(&str, &[u8])]) -> String {
+pub fn publish(registry: &FakeRegistry, name: &str, layers: &[(&str, &[u8])]) -> String {
     let add = |(kind, content): &(&str, &[u8])| {
         registry.put(format!("/v2/{name}/blobs/{}", digest(content)), "application/octet-stream", content.to_vec());
         json!({"mediaType": kind, "digest": digest(content), "size": content.len()})
@@ -83,7 +83,7 @@ fn publish(registry: &FakeRegistry, name: &str, layers: &[(&str, &[u8])]) -> Str
     format!("{}/{name}:latest", registry.host())
 }
 
-fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
+pub fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (path, content) in files {
         let mut header = tar::Header::new_gnu();

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use serde_json::json;
-use test_support::RecordingServer;
+use test_support::{FakeRegistry, RecordingServer};
 
 use super::{http_component, spin_project};
 use crate::{
@@ -11,6 +11,7 @@ use crate::{
     developer_loop::{expect_exit, run, serve},
     ports::free_port,
     registry::digest,
+    spin_images::{TAR, archive, publish},
 };
 
 /// Exits with the result of its dependency.
@@ -107,6 +108,27 @@ fn dependency_of_a_command_inherits_permissions_only_on_request() {
         let (_, stderr) = expect_exit(code, &mut run(&cluster, &project, &[]));
         assert_eq!(stderr.contains("app exited with code 1\n"), !inherits, "{stderr}");
     }
+}
+
+#[test]
+fn node_composes_the_dependencies_of_a_pulled_image() {
+    let registry = FakeRegistry::start();
+    let cluster = Cluster::up_with(&["--insecure-registry", registry.host()]);
+    let [main, lib] = [CALLER, DEPENDENCY].map(|text| wat::parse_str(text).unwrap());
+    let run_image = |name: &str, import: &str, code| {
+        let manifest = format!(
+            "spin_manifest_version = 2\napplication.name = 'app'\ntrigger.command = [{{ component = 'main' }}]\n\
+             [component.main]\nsource = 'main.wasm'\ndependencies_inherit_configuration = true\n\
+             dependencies.'{import}'.path = 'lib.wasm'"
+        );
+        let layer = archive(&[("spin.toml", manifest.as_bytes()), ("main.wasm", &main), ("lib.wasm", &lib)]);
+        let image = publish(&registry, name, &[(TAR, &layer)]);
+        expect_exit(code, &mut run(&cluster, Path::new(&image), &["--job"])).1
+    };
+
+    run_image("fitting", "test:lib/check", 0);
+    let stderr = run_image("unfitting", "test:lib/other", 1);
+    assert!(stderr.contains("dependency \"test:lib/other\": the component has no matching import"), "{stderr}");
 }
 
 #[test]

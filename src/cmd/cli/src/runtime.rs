@@ -47,6 +47,9 @@ pub enum Runtime {
         #[arg(default_value_t = images::MEMORY_RESERVATION_MAX)]
         memory_reservation: u64,
     },
+    /// Compose a Spin component with its dependencies, from stdin to stdout
+    #[command(hide = true)]
+    Compose,
 }
 
 /// Arguments of `coracle runtime serve`.
@@ -186,6 +189,7 @@ impl Runtime {
                 // The exit code lets the caller distinguish an invalid module from a compiler failure.
                 std::process::exit(code)
             }
+            Self::Compose => std::process::exit(images::compose_main()),
         }
     }
 }
@@ -214,7 +218,7 @@ impl Serve {
             handoff_socket: self.handoff_socket,
             pod_cidr: config.pod_cidr,
             registries,
-            compiler: Compiler::child(SELF_EXE.into()),
+            compiler: Compiler::Child(SELF_EXE.into()),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
             network,
             end_containers: self.end_containers,

@@ -6,7 +6,7 @@
 //! loads the code share [`engine_config`].
 
 use std::{
-    ffi::OsString,
+    ffi::OsStr,
     fs::{self, File},
     hash::{DefaultHasher, Hash, Hasher},
     io::{self, Write},
@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::process::Command;
+use tokio::{io::AsyncWriteExt, process::Command};
 use wasmtime::{Config, Engine, WasmBacktraceDetails};
 
 use crate::layout::{Format, detect_format};
@@ -28,16 +28,11 @@ const MESSAGE_BYTES_MAX: usize = 2000;
 /// The child's exit code when the input is not valid WebAssembly.
 const EXIT_INVALID: i32 = 65;
 
-/// Where compilation runs.
+/// Where compilation and composition run.
 #[derive(Debug, Clone)]
 pub enum Compiler {
-    /// In a child process, run as `program arguments... INPUT OUTPUT MEMORY_RESERVATION`.
-    Child {
-        /// The executable, usually this process's own.
-        program: PathBuf,
-        /// Arguments before the paths: `runtime compile` for the `coracle` binary.
-        arguments: Vec<OsString>,
-    },
+    /// In a child process, which runs the `coracle` binary at this path.
+    Child(PathBuf),
     /// On a blocking thread of this process. For tests and one-shot tools.
     InProcess,
 }
@@ -89,17 +84,12 @@ pub enum CompileError {
 }
 
 impl CompileError {
-    fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }
 }
 
 impl Compiler {
-    /// Compiles by running the `coracle` binary at `program`.
-    pub fn child(program: PathBuf) -> Self {
-        Self::Child { program, arguments: vec!["runtime".into(), "compile".into()] }
-    }
-
     pub(crate) async fn compile(
         &self,
         input: &Path,
@@ -107,8 +97,11 @@ impl Compiler {
         memory_reservation: u64,
     ) -> Result<(), CompileError> {
         match self {
-            Self::Child { program, arguments } => {
-                compile_in_child(program, arguments, input, output, memory_reservation).await
+            Self::Child(program) => {
+                let memory_reservation = memory_reservation.to_string();
+                let arguments =
+                    ["compile".as_ref(), input.as_os_str(), output.as_os_str(), memory_reservation.as_ref()];
+                run_child(program, &arguments, &[]).await.map(drop)
             }
             Self::InProcess => {
                 let input = input.to_owned();
@@ -119,26 +112,26 @@ impl Compiler {
     }
 }
 
-async fn compile_in_child(
-    program: &Path,
-    arguments: &[OsString],
-    input: &Path,
-    output: &Path,
-    memory_reservation: u64,
-) -> Result<(), CompileError> {
-    let child = Command::new(program)
+/// Runs a subcommand of `coracle runtime` that handles untrusted binaries, and returns its stdout.
+pub(crate) async fn run_child(program: &Path, arguments: &[&OsStr], stdin: &[u8]) -> Result<Vec<u8>, CompileError> {
+    let mut child = Command::new(program)
+        .arg("runtime")
         .args(arguments)
-        .args([input, output])
-        .arg(memory_reservation.to_string())
         .env_clear()
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .map_err(CompileError::io("start", program))?;
 
-    let result = tokio::time::timeout(COMPILE_TIMEOUT, child.wait_with_output())
+    let mut pipe = child.stdin.take().expect("stdin is piped");
+    let write = async move {
+        // If the child exits early, its status has the cause.
+        let _ = pipe.write_all(stdin).await;
+    };
+    let finish = async { tokio::join!(write, child.wait_with_output()).1 };
+    let result = tokio::time::timeout(COMPILE_TIMEOUT, finish)
         .await
         .map_err(|_| CompileError::Timeout)?
         .map_err(CompileError::Wait)?;
@@ -146,7 +139,7 @@ async fn compile_in_child(
     let stderr =
         String::from_utf8_lossy(&result.stderr[..result.stderr.len().min(MESSAGE_BYTES_MAX)]).trim().to_owned();
     match result.status.code() {
-        Some(0) => Ok(()),
+        Some(0) => Ok(result.stdout),
         Some(EXIT_INVALID) => Err(CompileError::Invalid(stderr)),
         Some(code) => Err(CompileError::Exited { code, stderr }),
         None => Err(CompileError::Killed { status: result.status, stderr }),
@@ -155,10 +148,15 @@ async fn compile_in_child(
 
 /// Entry point of the compiler child. Prints errors to stderr and returns the exit code.
 pub fn compile_main(input: &Path, output: &Path, memory_reservation: u64) -> i32 {
+    child_main(|| compile_file(input, output, memory_reservation))
+}
+
+/// The other side of [`run_child`].
+pub(crate) fn child_main(work: impl FnOnce() -> Result<(), CompileError>) -> i32 {
     // Best effort: if either fails, other workloads merely run slower.
     let _ = rustix::process::nice(19);
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
-    match compile_file(input, output, memory_reservation) {
+    match work() {
         Ok(()) => 0,
         Err(error) => {
             let _ = writeln!(io::stderr(), "{error}");

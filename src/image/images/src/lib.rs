@@ -53,6 +53,6 @@ pub use pull::Phase;
 pub use record::{ImageRecord, Layout};
 pub use registries::{Credentials, InvalidAuth, Registries, Registry};
 pub use root::IdMapping;
-pub use spin::{ContentError, RemoteSources, SpinError};
+pub use spin::{ContentError, RemoteSources, SpinError, compose_main};
 pub use store::{Config, ResolvedImage, Store};
 pub use wasm::{Entry, Modules, Program, SpinComponent, SpinImage, WasmImage};

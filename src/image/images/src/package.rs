@@ -160,7 +160,8 @@ impl Artifact {
         let mut interfaces = BTreeMap::new();
         for component in &mut app.components {
             let failed = |source| PackageError::Component { component: component.id.clone(), source: Box::new(source) };
-            let (binary, interface) = binary_layer(dir.binary(component, remote)?, WASM_CONTENT).map_err(failed)?;
+            let composed = spin::compose(component, |source| dir.binary(source, remote))?;
+            let (binary, interface) = binary_layer(composed, WASM_CONTENT).map_err(failed)?;
             let (files, bundle) = bundle(dir.files(component)?).map_err(failed)?;
 
             component.source = Source::Digest(binary.digest.to_string());

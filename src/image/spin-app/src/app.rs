@@ -74,7 +74,7 @@ pub struct Component {
 }
 
 /// The location of a component's Wasm binary.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Source {
     /// A path relative to the manifest's directory.
     Path(String),

@@ -10,7 +10,7 @@ use crate::Source;
 const DENIED_PREFIX: &str = "denied-";
 
 /// An entry of a component's `dependencies`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependency {
     /// The location of the Wasm binary.
     pub source: Source,

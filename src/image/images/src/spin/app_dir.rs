@@ -50,14 +50,14 @@ impl<'a> AppDir<'a> {
         Ok(App::from_manifest(&text)?)
     }
 
-    /// Returns a component's Wasm binary, with its dependencies composed into it.
-    pub fn binary(&self, component: &Component, remote: &RemoteSources) -> Result<Vec<u8>, SpinError> {
-        super::compose(component, |source| match source {
+    /// Reads or downloads the binary of a component or a dependency.
+    pub fn binary(&self, source: &Source, remote: &RemoteSources) -> Result<Vec<u8>, ContentError> {
+        match source {
             Source::Path(path) => self.read_source(path),
             Source::Url { url, digest } => remote.url(url, digest),
             Source::Package { registry, package, version } => remote.package(registry.as_deref(), package, version),
             Source::Digest(_) => Err(ContentError::SourceNotAPath),
-        })
+        }
     }
 
     fn read_source(&self, source: &str) -> Result<Vec<u8>, ContentError> {

@@ -3,7 +3,10 @@
 //! All parts of the result share one instance's host state. A dependency is confined by renaming the imports for which it has no
 //! permission; see [`Dependency::restrict_import`].
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
 use spin_app::{Component, Dependency, Source};
 use wac_graph::{
@@ -13,7 +16,7 @@ use wac_graph::{
 use wasm_compat::binary::{Extern, rename_externs};
 
 use super::{ContentError, SpinError};
-use crate::{layout::detect_format, store::PROGRAM_BYTES_MAX};
+use crate::{compile::CompileError, layout::detect_format, store::PROGRAM_BYTES_MAX};
 
 /// The reason why dependencies do not fit a component.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +29,8 @@ pub enum ComposeError {
     TooLarge,
     #[error("failed to compose: {0}")]
     Invalid(String),
+    #[error(transparent)]
+    Child(CompileError),
 }
 
 /// An instance in the composition.
@@ -46,29 +51,37 @@ pub fn compose(
     component: &Component,
     read: impl Fn(&Source) -> Result<Vec<u8>, ContentError>,
 ) -> Result<Vec<u8>, SpinError> {
+    compose_sources(&component.source, &component.dependencies, read).map_err(SpinError::content(component))
+}
+
+pub(super) fn compose_sources(
+    source: &Source,
+    dependencies: &BTreeMap<String, Dependency>,
+    read: impl Fn(&Source) -> Result<Vec<u8>, ContentError>,
+) -> Result<Vec<u8>, ContentError> {
     let read = |source: &Source| {
         Some(read(source)?).filter(|binary| detect_format(binary).is_some()).ok_or(ContentError::SourceNotWasm)
     };
-    let composed = if component.dependencies.is_empty() {
-        read(&component.source)
-    } else {
-        // wac panics on valid components that use features which it lacks.
-        catch_unwind(AssertUnwindSafe(|| compose_all(component, read)))
-            .unwrap_or_else(|_| Err(ComposeError::Invalid("a component uses an unsupported feature".to_owned()).into()))
-    };
-    composed.map_err(SpinError::content(component))
+    if dependencies.is_empty() {
+        return read(source);
+    }
+
+    // wac panics on valid components that use features which it lacks.
+    catch_unwind(AssertUnwindSafe(|| compose_all(source, dependencies, read)))
+        .unwrap_or_else(|_| Err(ComposeError::Invalid("a component uses an unsupported feature".to_owned()).into()))
 }
 
 fn compose_all(
-    component: &Component,
+    source: &Source,
+    dependencies: &BTreeMap<String, Dependency>,
     read: impl Fn(&Source) -> Result<Vec<u8>, ContentError>,
 ) -> Result<Vec<u8>, ContentError> {
     let mut composition = Composition::default();
-    let root = composition.add(&read(&component.source)?, None)?;
+    let root = composition.add(&read(source)?, None)?;
 
     // Entries with the same source and permissions share an instance, since its interfaces may share resource types.
     let mut parts: Vec<(&Dependency, Part)> = Vec::new();
-    for (name, dependency) in &component.dependencies {
+    for (name, dependency) in dependencies {
         let mut plug = || -> Result<(), ContentError> {
             let is_same =
                 |other: &Dependency| other.source == dependency.source && other.inherits == dependency.inherits;
@@ -78,7 +91,7 @@ fn compose_all(
             }
             Ok(composition.plug(&root, name, &parts[index].1, dependency.export.as_deref())?)
         };
-        plug().map_err(|error| ContentError::Dependency { name: name.clone(), source: Box::new(error) })?;
+        plug().map_err(ContentError::dependency(name))?;
     }
     Ok(composition.encode(&root)?)
 }

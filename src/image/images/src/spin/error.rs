@@ -138,6 +138,11 @@ pub enum ContentError {
 }
 
 impl ContentError {
+    /// Returns a `map_err` closure for problems with the dependency `name`.
+    pub(super) fn dependency(name: &str) -> impl Fn(Self) -> Self {
+        move |source| Self::Dependency { name: name.to_owned(), source: Box::new(source) }
+    }
+
     /// Returns a `map_err` closure that wraps an I/O error on `path`.
     pub(super) fn io(action: &'static str, path: &Path) -> impl Fn(io::Error) -> Self + Copy {
         move |source| Self::Io { action, path: path.to_owned(), source }

@@ -2,11 +2,12 @@
 
 mod app_dir;
 mod compose;
+mod compose_child;
 mod error;
 mod remote;
 mod roots;
 
-use std::path::Path;
+use std::{io, path::Path, thread};
 
 use spin_app::Component;
 
@@ -14,6 +15,7 @@ use crate::image_root::read_format;
 
 pub use app_dir::AppDir;
 pub use compose::compose;
+pub use compose_child::compose_main;
 pub use error::{ContentError, SpinError};
 pub use remote::RemoteSources;
 pub use roots::{LayerContent, RootWriter};
@@ -31,4 +33,13 @@ pub fn check_format(component: &Component, binary: &Path) -> Result<(), SpinErro
         Err(error) => ContentError::SourceUnreadable(error),
     };
     Err(SpinError::content(component)(problem))
+}
+
+/// Runs `future` on a thread of its own, because the caller may be blocking a tokio runtime.
+fn on_own_thread<T: Send>(future: impl Future<Output = T> + Send) -> io::Result<T> {
+    let complete = || Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future));
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, complete)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }

@@ -11,7 +11,7 @@ use semver::{Version, VersionReq};
 use serde_json::Value;
 use url::Url;
 
-use super::ContentError;
+use super::{ContentError, on_own_thread};
 use crate::{
     ImageError, Registries,
     blobs::Digest,
@@ -225,20 +225,11 @@ impl RemoteSources {
     }
 }
 
-/// Runs a download on a thread of its own, because the caller may be blocking a tokio runtime.
 fn run(
     location: &str,
     download: impl Future<Output = Result<Vec<u8>, DownloadError>> + Send,
 ) -> Result<Vec<u8>, ContentError> {
-    let complete = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
-            tokio::time::timeout(TOTAL_TIMEOUT, download).await.map_err(|_| RequestError::timeout())?
-        })
-    };
-    let result = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, complete)?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    });
+    let limited = async { tokio::time::timeout(TOTAL_TIMEOUT, download).await.map_err(|_| RequestError::timeout())? };
+    let result = on_own_thread(limited).map_err(DownloadError::from).flatten();
     result.map_err(|error| ContentError::Download { location: location.to_owned(), source: Box::new(error) })
 }

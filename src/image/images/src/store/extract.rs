@@ -115,7 +115,8 @@ impl Extractor<'_, '_> {
         let registries = self.store.config.registries.clone();
         let remote = RemoteSources { registries, requires_https: true, ..RemoteSources::default() };
         for component in &mut app.components {
-            let binary = self.store_blob(&dir.binary(component, &remote).map_err(invalid)?)?;
+            let composed = self.store.config.compiler.compose(component, |source| dir.binary(source, &remote));
+            let binary = self.store_blob(&composed.map_err(invalid)?)?;
 
             let component_root = roots.path().join(&component.id);
             for (guest, host) in dir.files(component).map_err(invalid)? {
@@ -169,7 +170,8 @@ impl Extractor<'_, '_> {
                 fs::read(blobs.path(&content.source(source)?)).map_err(ContentError::SourceUnreadable)
             };
             for component in &mut app.components {
-                let binary = self.store_blob(&spin::compose(component, read).map_err(invalid)?)?;
+                let composed = self.store.config.compiler.compose(component, read);
+                let binary = self.store_blob(&composed.map_err(invalid)?)?;
                 component.source = Source::Digest(binary.to_string());
                 component.dependencies.clear();
             }
