@@ -18,6 +18,8 @@ const PORT_DEFAULT: u16 = 8080;
 const SPIN_PORT_DEFAULT: u16 = 80;
 const CONCURRENT_REQUESTS_DEFAULT: NonZeroU32 = NonZeroU32::new(16).expect("not zero");
 const REQUEST_TIMEOUT_SECONDS_DEFAULT: u32 = 60;
+/// No client waits for the handler of a message or timer, and applications move their long jobs there.
+const HANDLER_TIMEOUT_SECONDS_DEFAULT: u32 = 900;
 
 /// An invalid annotation or variable.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +56,8 @@ pub fn http_options(
 ) -> Result<HttpOptions, HttpOptionsError> {
     let count = |key| parse::<NonZeroU32>(annotations, key, "a positive integer");
     let seconds = parse(annotations, labels::REQUEST_TIMEOUT_SECONDS, "a number of seconds")?;
-    let seconds = seconds.unwrap_or(REQUEST_TIMEOUT_SECONDS_DEFAULT);
+    let timeout =
+        |default: u32| Some(Duration::from_secs(seconds.unwrap_or(default).into())).filter(|it| !it.is_zero());
     let spin_port = if is_spin { spin_port(config)? } else { None };
 
     Ok(HttpOptions {
@@ -62,7 +65,8 @@ pub fn http_options(
         requests_per_instance: count(labels::REQUESTS_PER_INSTANCE)?.unwrap_or(NonZeroU32::MIN),
         concurrent_requests_per_instance: count(labels::CONCURRENT_REQUESTS_PER_INSTANCE)?
             .unwrap_or(CONCURRENT_REQUESTS_DEFAULT),
-        request_timeout: (seconds > 0).then(|| Duration::from_secs(seconds.into())),
+        request_timeout: timeout(REQUEST_TIMEOUT_SECONDS_DEFAULT),
+        handler_timeout: timeout(HANDLER_TIMEOUT_SECONDS_DEFAULT),
         local_calls: parse(annotations, LOCAL_CALLS, "true or false")?.unwrap_or(true),
     })
 }
@@ -98,6 +102,18 @@ fn declared_port(config: &v1::ContainerConfig) -> Result<Option<u16>, HttpOption
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn handlers_have_a_longer_timeout_than_requests_unless_the_pod_sets_one() {
+        let timeouts = |seconds: Option<&str>| {
+            let annotation = seconds.map(|seconds| (labels::REQUEST_TIMEOUT_SECONDS.to_owned(), seconds.to_owned()));
+            let options = http_options(&Default::default(), &annotation.into_iter().collect(), false).expect("valid");
+            [options.request_timeout, options.handler_timeout].map(|timeout| timeout.map(|it| it.as_secs()))
+        };
+        assert_eq!(timeouts(None), [Some(60), Some(900)]);
+        assert_eq!(timeouts(Some("5")), [Some(5); 2]);
+        assert_eq!(timeouts(Some("0")), [None; 2]);
+    }
 
     #[test]
     fn http_port_is_named_port_or_first_tcp_port() {

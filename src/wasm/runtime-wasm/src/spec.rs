@@ -120,6 +120,8 @@ pub struct HttpOptions {
     pub concurrent_requests_per_instance: NonZeroU32,
     /// The limit on the time until the response head, and again on work after the response.
     pub request_timeout: Option<Duration>,
+    /// The limit on the time until the handler of a message or timer returns.
+    pub handler_timeout: Option<Duration>,
     /// Whether outgoing requests to HTTP components on this node may bypass TCP.
     pub local_calls: bool,
 }

@@ -83,7 +83,8 @@ impl Callee {
                 call(store, instance).await
             });
 
-            let returned = invoker.wait_for_guest(guest).await?.map_err(|error| self.record_error(&error))?;
+            let returned = invoker.wait_within(invoker.handler_timeout, guest).await?;
+            let returned = returned.map_err(|error| self.record_error(&error))?;
             returned.map_err(|error| {
                 invoker.failures.record(FailureReason::NoResponse, format_args!("the guest returned an error: {error}"))
             })

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     environment::ContainerResources,
     exit::{self, ExitStatus},
+    spec::HttpOptions,
 };
 
 /// Maximum queued and running requests per container. Further requests fail as [`FailureReason::Overloaded`].
@@ -50,6 +51,8 @@ pub(crate) struct Invoker {
     pub container: Arc<ContainerResources>,
     /// The limit on the time until the guest responds.
     pub request_timeout: Option<Duration>,
+    /// The limit on the time until the handler of a message or timer returns.
+    pub(super) handler_timeout: Option<Duration>,
     pub failures: Failures,
     /// The time until the guest responds, without probes.
     pub latency: LatencyHistogram,
@@ -65,15 +68,12 @@ pub(crate) struct Invoker {
 }
 
 impl Invoker {
-    pub fn new(
-        container: Arc<ContainerResources>,
-        request_timeout: Option<Duration>,
-        kill: &CancellationToken,
-    ) -> Arc<Self> {
+    pub fn new(container: Arc<ContainerResources>, options: &HttpOptions, kill: &CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             failures: Failures::new(container.clone()),
             container,
-            request_timeout,
+            request_timeout: options.request_timeout,
+            handler_timeout: options.handler_timeout,
             latency: LatencyHistogram::default(),
             drain: kill.child_token(),
             kill: kill.clone(),
@@ -129,9 +129,20 @@ impl Invoker {
     }
 
     /// Bounds the time until the guest starts its response.
-    pub async fn wait_for_guest<T>(&self, response: impl Future<Output = T>) -> Result<T, FailureReason> {
+    pub fn wait_for_guest<T>(
+        &self,
+        response: impl Future<Output = T>,
+    ) -> impl Future<Output = Result<T, FailureReason>> {
+        self.wait_within(self.request_timeout, response)
+    }
+
+    pub(super) async fn wait_within<T>(
+        &self,
+        timeout: Option<Duration>,
+        response: impl Future<Output = T>,
+    ) -> Result<T, FailureReason> {
         let expired = async {
-            let Some(timeout) = self.request_timeout else { return pending().await };
+            let Some(timeout) = timeout else { return pending().await };
             sleep(timeout).await;
             self.failures.record(FailureReason::Timeout, format_args!("no response within {timeout:?}"))
         };

@@ -80,7 +80,7 @@ impl TriggerContext<'_> {
     /// them calls this.
     pub fn invoker(&self) -> Arc<Invoker> {
         let container = &self.guests.environment().container;
-        self.invoker.get_or_init(|| Invoker::new(container.clone(), self.spec.http.request_timeout, self.kill)).clone()
+        self.invoker.get_or_init(|| Invoker::new(container.clone(), &self.spec.http, self.kill)).clone()
     }
 }
 

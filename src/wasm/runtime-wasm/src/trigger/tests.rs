@@ -111,7 +111,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn start(on_start: &str, request_timeout: Duration) -> Self {
+    fn start(on_start: &str, handler_timeout: Duration) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let compiler = Engine::new(&images::engine_config(POOL.slot_bytes)).expect("an engine");
         let code = compiler.precompile_component(&component(on_start)).expect("compilation succeeds");
@@ -124,7 +124,7 @@ impl Fixture {
             socket_dir: dir.path().to_owned(),
             disks: NodeDisks::new(Default::default(), Vec::new()),
         });
-        let container = runtime.create(spec(&dir, request_timeout)).expect("a container");
+        let container = runtime.create(spec(&dir, handler_timeout)).expect("a container");
         container.start().expect("the container starts");
         Self { container, _runtime: runtime, dir }
     }
@@ -147,7 +147,7 @@ impl Fixture {
     }
 }
 
-fn spec(dir: &TempDir, request_timeout: Duration) -> ContainerSpec {
+fn spec(dir: &TempDir, handler_timeout: Duration) -> ContainerSpec {
     ContainerSpec {
         id: "container".to_owned(),
         name: "container".to_owned(),
@@ -178,7 +178,8 @@ fn spec(dir: &TempDir, request_timeout: Duration) -> ContainerSpec {
             port: 0,
             requests_per_instance: NonZeroU32::MIN,
             concurrent_requests_per_instance: NonZeroU32::MIN,
-            request_timeout: Some(request_timeout),
+            request_timeout: None,
+            handler_timeout: Some(handler_timeout),
             local_calls: false,
         },
         log_path: Some(dir.path().join("log")),
@@ -222,7 +223,7 @@ async fn failure_affects_only_its_message() {
 }
 
 #[tokio::test]
-async fn busy_handler_is_preempted_at_the_request_timeout() {
+async fn busy_handler_is_preempted_at_its_timeout() {
     let fixture = Fixture::start("", Duration::from_millis(50));
 
     assert_eq!(fixture.publish(SPIN).await, Err(FailureReason::Timeout));
