@@ -5,7 +5,7 @@
 #   setup.sh rocksdb a prebuilt RocksDB for the dev profile, if conda-forge is available
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also nextest, containerd, runc, etcd, oras, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
+#   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
 #   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime and nginx
 #   setup.sh verify  cargo-deny, lychee, actionlint, shellcheck and the examples' linters
 #   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
@@ -218,18 +218,12 @@ etcd_tools() {
     rm -rf "$work"
 }
 
-# The cluster registry is tested with a real client. Without one, that test is skipped.
-oras_client() {
-    [ -x .tools/bin/oras ] && return
-    mkdir -p .tools/bin
-    if command -v oras >/dev/null; then
-        ln -sf "$(command -v oras)" .tools/bin/oras
-    elif command -v micromamba >/dev/null; then
-        log "fetching oras from conda-forge"
-        micromamba create -y -q -p "$PWD/.tools/oras" -c conda-forge 'oras>=1.2'
-        ln -sf ../oras/bin/oras .tools/bin/oras
+# optional_tool PROGRAM CONDA-PACKAGE: like native_tool, for a program whose test is skipped without it.
+optional_tool() {
+    if [ -x ".tools/bin/$1" ] || command -v "$1" >/dev/null || command -v micromamba >/dev/null; then
+        native_tool "$@"
     else
-        log "install oras 1.2 or micromamba to test the cluster registry with oras"
+        log "install $2 or micromamba to run the test that uses it"
     fi
 }
 
@@ -338,7 +332,8 @@ case ${1:-} in
         python_packages test
         kubernetes_clients
         etcd_tools
-        oras_client
+        optional_tool oras 'oras>=1.2'
+        optional_tool vault 'vault>=1.15'
         go_toolchain
         dashboard_libraries
         ;;

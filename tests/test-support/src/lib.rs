@@ -2,7 +2,7 @@
 //!
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
-//! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`] and [`NatsServer`] run real servers.
+//! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`], [`NatsServer`] and [`VaultServer`] run real servers.
 //! - [`RecordingServer`] serves fixed responses and records the requests.
 //! - [`enter_shared_mount_namespace`] gives a test binary shared mounts, as under systemd.
 //! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
@@ -17,6 +17,7 @@ mod registry;
 mod server_process;
 mod skip;
 mod slot;
+mod vault;
 
 pub use brokers::{MqttBroker, NatsServer};
 pub use databases::{MariaDbServer, PostgresServer, RedisServer};
@@ -25,3 +26,4 @@ pub use recording_server::RecordingServer;
 pub use registry::FakeRegistry;
 pub use skip::{check_precondition, check_root};
 pub use slot::Slot;
+pub use vault::VaultServer;

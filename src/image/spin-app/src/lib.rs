@@ -23,6 +23,7 @@ mod router;
 mod runtime_config;
 mod template;
 mod trigger;
+mod variables_provider;
 
 pub use allowed_hosts::{AllowedHosts, AllowedHostsError, service_chaining_target};
 pub use app::{App, Build, Component, Executor, FileMount, Source, Variable};
@@ -35,3 +36,4 @@ pub use route_match::RouteMatch;
 pub use router::{RouteTarget, Router};
 pub use runtime_config::{KeyValueStore, LlmServer, RUNTIME_CONFIG_PATH, RuntimeConfig};
 pub use template::{Template, TemplateError};
+pub use variables_provider::{AzureCloud, AzureKeyVaultConfig, VariablesProvider, VaultConfig};

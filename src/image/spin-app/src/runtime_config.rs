@@ -1,10 +1,10 @@
-//! `runtime-config.toml`, with which an operator selects the backends of an application's stores and models.
+//! `runtime-config.toml`, with which an operator selects the backends of an application's stores, models and variables.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, de::DeserializeOwned};
 
-use crate::{App, AppError, Component, manifest::parse_toml};
+use crate::{App, AppError, Component, VariablesProvider, manifest::parse_toml};
 
 /// The path in the container, as in SpinKube.
 pub const RUNTIME_CONFIG_PATH: &str = "/runtime-config.toml";
@@ -18,6 +18,8 @@ pub struct RuntimeConfig {
     pub sqlite_databases: BTreeMap<String, String>,
     /// The server for all models.
     pub llm: Option<LlmServer>,
+    /// In order of decreasing precedence.
+    pub variables_providers: Vec<VariablesProvider>,
     /// The settings that tune Spin's own process, and so have no effect.
     pub ignored: Vec<String>,
 }
@@ -76,12 +78,6 @@ enum LlmCompute {
     },
 }
 
-#[derive(Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
-enum VariablesProvider {
-    Env {},
-}
-
 impl RuntimeConfig {
     /// Parses the file. Only the backends that a component of `app` may open are checked, so applications can share one file.
     ///
@@ -112,7 +108,7 @@ impl RuntimeConfig {
             config.llm = Some(LlmServer { url, auth_token });
         }
         for table in document.variables_provider {
-            let VariablesProvider::Env {} = backend("variables_provider", table, &["env"])?;
+            config.variables_providers.push(backend("variables_provider", table, VariablesProvider::TYPES)?);
         }
 
         for (key, _) in document.others {
@@ -163,7 +159,9 @@ mod tests {
             ("key_value_store.default.type = 'redis'", "\"key_value_store.default\": missing field `url`"),
             ("sqlite_database.default.type = 'libsql'", "type \"libsql\" is not supported"),
             ("llm_compute = { type = 'remote_http', url = 'http://a' }", "only api_type"),
-            ("[[config_provider]]\ntype = 'vault'", "type \"vault\" is not supported"),
+            ("[[config_provider]]\ntype = 'consul'", "type \"consul\" is not supported"),
+            ("[[config_provider]]\ntype = 'vault'\nurl = 'u'\ntoken = 't'", "missing field `mount`"),
+            ("[[variables_provider]]\ntype = 'env'\ndotenv_path = '.env'", "unknown field `dotenv_path`"),
             ("outbound_networking.block_networks = ['private']", "key \"outbound_networking\": it is not supported"),
         ] {
             let error = parse(text).err().expect(text).to_string();

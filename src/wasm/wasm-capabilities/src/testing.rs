@@ -1,7 +1,7 @@
 //! A [`Host`] and a container spec for unit tests.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     fs, io,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
@@ -12,6 +12,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use disk_quota::{DiskQuota, NodeDisks, SizeLimit};
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -52,6 +53,8 @@ impl TestContainer {
                 quota: NodeDisks::new(Default::default(), Vec::new()).quota(Vec::new()),
                 log: Mutex::default(),
                 denied_ports: Mutex::default(),
+                responses: Mutex::default(),
+                requests: Mutex::default(),
                 roots: Mutex::new(rustls::RootCertStore::empty()),
                 memory_limit: AtomicUsize::new(usize::MAX),
                 reserved: Arc::default(),
@@ -124,6 +127,10 @@ pub(crate) struct TestHost {
     pub(crate) log: Mutex<Vec<String>>,
     /// The ports for which [`Host::allows_outbound`] is false.
     pub(crate) denied_ports: Mutex<Vec<u16>>,
+    /// The statuses and bodies with which [`Host::fetch`] responds, in order.
+    pub(crate) responses: Mutex<VecDeque<(u16, &'static str)>>,
+    /// The arguments of [`Host::fetch`].
+    pub(crate) requests: Mutex<Vec<http::Request<Bytes>>>,
     /// The trusted CAs.
     pub(crate) roots: Mutex<rustls::RootCertStore>,
     memory_limit: AtomicUsize,
@@ -166,8 +173,10 @@ impl Host for TestHost {
         TcpStream::connect((host, port)).await
     }
 
-    async fn fetch(&self, _: http::Request<bytes::Bytes>, _: usize) -> io::Result<http::Response<bytes::Bytes>> {
-        Err(io::Error::other("the HTTP client is part of the runtime, whose tests cover it"))
+    async fn fetch(&self, request: http::Request<Bytes>, _: usize) -> io::Result<http::Response<Bytes>> {
+        self.requests.lock().push(request);
+        let (status, body) = self.responses.lock().pop_front().ok_or(io::ErrorKind::ConnectionRefused)?;
+        http::Response::builder().status(status).body(body.into()).map_err(io::Error::other)
     }
 
     fn allows_outbound(&self, _scheme: &str, _host: &str, port: u16) -> bool {

@@ -63,7 +63,9 @@ macro_rules! impl_from_error {
                 match error {
                     Error::InvalidName(_) => Self::InvalidName(error.to_string()),
                     Error::Undefined(_) => Self::Undefined(error.to_string()),
-                    Error::Required(_) | Error::Read { .. } => Self::Provider(error.to_string()),
+                    Error::Required(_) | Error::Read { .. } | Error::Provider { .. } => {
+                        Self::Provider(error.to_string())
+                    }
                     _ => Self::Other(error.to_string()),
                 }
             }

@@ -1,6 +1,7 @@
-//! Configuration: `wasi:config` and Spin's variables, from the environment and from mounted ConfigMaps and Secrets.
+//! Configuration: `wasi:config` and Spin's variables, from the environment, mounted ConfigMaps and Secrets, and Spin's providers.
 
 mod adapters;
+mod providers;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -9,10 +10,15 @@ mod variables;
 use std::{io, path::PathBuf, sync::Arc};
 
 use spin_app::{Template, TemplateError};
+use tokio::sync::Semaphore;
 use wasmtime::component::Linker;
 
 pub(crate) use self::sources::{open_keys, read_key};
-use self::{sources::Sources, variables::Variables};
+use self::{
+    providers::{Providers, RequestError},
+    sources::Sources,
+    variables::Variables,
+};
 use crate::{CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, charge::ChargeError};
 
 mod bindings {
@@ -21,9 +27,11 @@ mod bindings {
 
 /// Maximum size of a value, which is also that of a ConfigMap.
 const VALUE_BYTES_MAX: usize = 1 << 20;
+/// Maximum concurrent lookups of a component, so that a provider's hung server cannot occupy the runtime's blocking threads.
+const BLOCKING_LOOKUPS_MAX: usize = 8;
 
 /// Substitutes the variables in `template`, such as an entry of `allowed_outbound_hosts`. This reads
-/// the container's mounted configuration through [`Host::open_dir`], and blocks.
+/// the container's mounted configuration through [`Host::open_dir`], queries its providers, and blocks.
 ///
 /// # Errors
 /// Fails if the template is malformed, or a variable is undeclared or has no value.
@@ -32,10 +40,10 @@ pub fn resolve_template(
     context: &ContainerContext<'_>,
     host: Arc<dyn Host>,
 ) -> Result<String, ConfigError> {
-    let sources = Sources::new(context, host)?;
+    let sources = Sources::new(context, host.clone())?;
     let resolved = match context.spin {
         Some(spin) => {
-            let variables = Variables::new(spin, &sources)?;
+            let variables = Variables::new(spin, Providers::new(spin, context, &host)?, &sources)?;
             variables.parse(template).and_then(|template| variables.resolve(&template, &sources))
         }
         None => Template::parse(template)
@@ -64,6 +72,8 @@ enum Error {
     Template(#[from] TemplateError),
     #[error("failed to read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
+    #[error("failed to read variable {name:?} from {provider}: {source}")]
+    Provider { name: String, provider: &'static str, source: RequestError },
     #[error(transparent)]
     Memory(#[from] ChargeError),
 }
@@ -73,6 +83,7 @@ pub(crate) struct Config {
     sources: Sources,
     /// Set for a Spin component, which sees only its own variables through every interface.
     spin: Option<Variables>,
+    blocking_lookups: Arc<Semaphore>,
 }
 
 impl Capability for Config {
@@ -94,21 +105,28 @@ impl Capability for Config {
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
         let sources = Sources::new(context, host.clone())?;
-        let spin = context.spin.map(|spin| Variables::new(spin, &sources)).transpose()?;
-        Ok(Self { sources, spin })
+        let variables = |spin| Variables::new(spin, Providers::new(spin, context, host)?, &sources);
+        let spin = context.spin.map(variables).transpose()?;
+        Ok(Self { sources, spin, blocking_lookups: Arc::new(Semaphore::new(BLOCKING_LOOKUPS_MAX)) })
     }
 }
 
 impl Config {
-    /// Runs `lookup`, on a blocking thread if it may read files.
+    /// Runs `lookup`, on a blocking thread if it may read files or query a server.
     async fn read<R: Send + 'static>(
         self: Arc<Self>,
         lookup: impl FnOnce(&Self) -> R + Send + 'static,
     ) -> wasmtime::Result<R> {
-        if !self.sources.has_files() {
+        if !self.sources.has_files() && !self.spin.as_ref().is_some_and(|spin| spin.providers.has_server()) {
             return Ok(lookup(&self));
         }
-        Ok(tokio::task::spawn_blocking(move || lookup(&self)).await?)
+
+        let permit = self.blocking_lookups.clone().acquire_owned().await?;
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            lookup(&self)
+        });
+        Ok(task.await?)
     }
 
     fn get(&self, key: &str) -> Result<Option<String>, Error> {

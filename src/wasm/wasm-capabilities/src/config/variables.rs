@@ -1,11 +1,11 @@
-//! Spin's variables. An application's variables come from the [`Sources`] or their defaults, and a component's are
-//! templates over those.
+//! Spin's variables. An application's variables come from the [`Providers`], the [`Sources`] or their defaults, and a
+//! component's are templates over those.
 
 use std::collections::BTreeMap;
 
 use spin_app::Template;
 
-use super::{Error, VALUE_BYTES_MAX, sources::Sources};
+use super::{Error, VALUE_BYTES_MAX, providers::Providers, sources::Sources};
 use crate::{ConfigError, SpinContext};
 
 /// The variables of one component of a Spin application.
@@ -13,12 +13,13 @@ pub(super) struct Variables {
     /// The application's variables and their defaults.
     defaults: BTreeMap<String, Option<String>>,
     pub(super) templates: BTreeMap<String, Template>,
+    pub(super) providers: Providers,
 }
 
 impl Variables {
     /// Checks the templates, and that every required variable has a value.
-    pub(super) fn new(spin: &SpinContext, sources: &Sources) -> Result<Self, ConfigError> {
-        let mut variables = Self { defaults: spin.app_variables.clone(), templates: BTreeMap::new() };
+    pub(super) fn new(spin: &SpinContext, providers: Providers, sources: &Sources) -> Result<Self, ConfigError> {
+        let mut variables = Self { defaults: spin.app_variables.clone(), templates: BTreeMap::new(), providers };
         for (name, template) in &spin.variables {
             let template = variables
                 .parse(template)
@@ -26,6 +27,10 @@ impl Variables {
             variables.templates.insert(name.clone(), template);
         }
 
+        // A container must start while a server is unreachable. The guest gets the error when it reads the variable.
+        if variables.providers.has_server() {
+            return Ok(variables);
+        }
         for (name, _) in variables.defaults.iter().filter(|(_, default)| default.is_none()) {
             variables
                 .application_variable(name, sources)
@@ -39,6 +44,7 @@ impl Variables {
         Self {
             defaults: template.variables().map(|name| (name.to_owned(), None)).collect(),
             templates: BTreeMap::new(),
+            providers: Providers::default(),
         }
     }
 
@@ -66,6 +72,10 @@ impl Variables {
     }
 
     fn application_variable(&self, name: &str, sources: &Sources) -> Result<String, Error> {
+        if let Some(value) = self.providers.get(name)? {
+            return Ok(value);
+        }
+
         let value = lookup(name, sources)?.or_else(|| self.defaults.get(name).cloned().flatten());
         value.ok_or_else(|| Error::Required(name.to_owned()))
     }
