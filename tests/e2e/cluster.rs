@@ -299,8 +299,7 @@ impl Cluster {
     /// Simulates a node shutdown by stopping the agent, the runtime and all containers.
     pub fn shut_down_node(&mut self) {
         self.stop_agent();
-        let killed = Command::new("kill").args(["-9", &self.runtime_pid().to_string()]).status();
-        assert!(killed.expect("run command").success());
+        self.kill_runtime();
         if let Some(host_resources) = self.host_resources() {
             host_resources.clear();
         }
@@ -340,9 +339,13 @@ impl Cluster {
     pub fn crash_runtime_without_resuming(&self) {
         std::fs::remove_dir_all(self.data().join("agent/runtime/service-env"))
             .expect("a container has Service variables");
-        assert!(
-            Command::new("kill").args(["-9", &self.runtime_pid().to_string()]).status().expect("run kill").success()
-        );
+        self.kill_runtime();
+    }
+
+    /// Sends SIGKILL to the runtime.
+    pub fn kill_runtime(&self) {
+        let killed = Command::new("kill").args(["-9", &self.runtime_pid().to_string()]).status();
+        assert!(killed.expect("run kill").success());
     }
 
     /// Returns the API server's base URL.

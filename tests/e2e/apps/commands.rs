@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::cli;
 use crate::{
     cluster::{Cluster, coracle, guest},
-    developer_loop::{deploy, expect_exit, get, run},
+    developer_loop::{Process, deploy, expect_exit, get, run},
     http,
     ports::free_node_port,
 };
@@ -81,6 +81,19 @@ fn revision_label_is_not_derived_from_secrets() {
 
     // Anyone who can list Pods could otherwise test guesses against the label.
     assert_eq!(revision("PIN=1234"), revision("PIN=5678"));
+}
+
+#[test]
+fn followed_logs_include_the_pods_of_a_later_revision() {
+    let cluster = Cluster::up();
+    let deploy = |version| deploy(&cluster, &guest("probe-http.wasm"), &["--env", version]);
+    get(deploy("VERSION=1"), "/log/first-line");
+    let logs = Process::spawn(cli(&cluster, &["logs", "probe-http", "--follow"]));
+    logs.wait_for("first-line");
+
+    get(deploy("VERSION=2"), "/log/second-line");
+
+    assert!(logs.wait_for("-line").ends_with("second-line"));
 }
 
 #[test]

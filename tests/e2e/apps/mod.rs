@@ -7,6 +7,7 @@ mod services;
 mod spin_app;
 mod tracing;
 mod triggers;
+mod variables;
 
 use std::{
     fs,
@@ -15,7 +16,10 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{cluster::Cluster, developer_loop::cli};
+use crate::{
+    cluster::Cluster,
+    developer_loop::{cli, expect_exit},
+};
 
 /// Writes a Spin manifest with `body` to `parent/app`, and returns that directory.
 fn spin_project(parent: &Path, body: &str) -> PathBuf {
@@ -24,6 +28,11 @@ fn spin_project(parent: &Path, body: &str) -> PathBuf {
     let manifest = format!("spin_manifest_version = 2\napplication.name = 'app'\n{body}");
     fs::write(dir.join("spin.toml"), manifest).expect("write manifest");
     dir
+}
+
+/// Pushes a project to the cluster's registry, and returns the image's reference.
+fn push(cluster: &Cluster, project: &Path) -> String {
+    expect_exit(0, cli(cluster, &["image", "push"]).arg(project).arg("default/app")).0.trim().to_owned()
 }
 
 /// Returns the manifest's tables for one HTTP component.

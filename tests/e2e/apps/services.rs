@@ -12,7 +12,8 @@ use crate::{
     ports::free_port,
 };
 
-fn serve(site: &Site, annotations: &Value, env: &[(&str, &str)]) -> SocketAddr {
+/// Runs `probe-services`, and returns its address.
+pub(super) fn serve(site: &Site, annotations: &Value, env: &[(&str, &str)]) -> SocketAddr {
     let port = free_port();
     site.cluster.import("probe-services.wasm", "services:v1");
     let mut client = deployment("client", "services:v1", site.dir.path(), annotations, env);
@@ -40,12 +41,40 @@ fn guest_publishes_and_gets_one_reply_from_a_queue_group() {
 }
 
 #[test]
+fn async_handlers_reply_and_reject() {
+    let site = Site::start();
+    let nats = NatsServer::start();
+    let redis = RedisServer::start();
+    let triggers = json!([
+        {"type": "nats", "address": nats.url(), "subject": "orders.*"},
+        {"type": "redis", "address": redis.url(), "channel": "news"},
+    ]);
+    site.cluster.import("probe-async.wasm", "async:v1");
+    let mut handler = site.handler("app", 1, &triggers);
+    handler["spec"]["template"]["spec"]["containers"][0]["image"] = "async:v1".into();
+    roll_out(&site.cluster, &handler);
+    let address = serve(&site, &json!({"coracle.dev/messaging": nats.url()}), &[]);
+
+    assert_eq!(["/nats", "/nats-async"].map(|path| get(address, path)), ["ping", "pong"]);
+    redis.publish("news", "one");
+    assert_eq!(site.wait_for_lines(3), ["orders.new ping", "orders.new pong", "redis one"]);
+
+    get(address, "/nats-reject");
+    site.cluster.wait_for_events(&["MessageDropped: dropped a message on \"orders.bad\" after 1 failed attempts"]);
+}
+
+#[test]
 fn guest_reaches_mysql_a_model_and_a_tls_server() {
     let site = Site::start();
     let mysql = MariaDbServer::start();
     let redis = RedisServer::start();
-    let completion = json!({"choices": [{"message": {"content": "Hello"}}]}).to_string();
-    let model = RecordingServer::start(move |_| Some(completion.clone().into_bytes()));
+    let model = RecordingServer::start(|path| {
+        let response = match path {
+            "/v1/embeddings" => json!({"data": [{"index": 1, "embedding": [2]}, {"index": 0, "embedding": [0.5]}]}),
+            _ => json!({"choices": [{"message": {"content": "Hello"}}]}),
+        };
+        Some(response.to_string().into_bytes())
+    });
     fs::write(site.dir.path().join("ca.pem"), &redis.ca_pem).unwrap();
 
     let annotations = json!({"coracle.dev/llm": format!("http://{}/v1", model.address), "coracle.dev/llm-models": "llama2-chat=tiny"});
@@ -56,6 +85,7 @@ fn guest_reaches_mysql_a_model_and_a_tls_server() {
     let address = serve(&site, &annotations, &env);
 
     assert_eq!(["/mysql", "/tls", "/llm"].map(|path| get(address, path)), ["Some(7)", "+OK\r\n", "Hello"]);
+    assert_eq!(get(address, "/embeddings"), "[[0.5], [2.0]]");
     let rejected = get(address, "/tls-wrong-name");
     assert!(rejected.contains("invalid peer certificate"), "{rejected}");
     let request = model.requests("/v1/chat/completions").remove(0);
@@ -70,5 +100,6 @@ fn guest_reads_secrets_and_devices() {
     let address = deploy(&cluster, &guest("probe-services.wasm"), &["--secret", "token=abc"]);
 
     assert_eq!(get(address, "/secret"), r#"SecretValue::String("abc") Some(SecretsError::NotFound)"#);
+    assert_eq!(get(address, "/secret-async"), r#"SecretValue::String("abc")"#);
     assert_eq!(get(address, "/devices"), "[] 0 true");
 }

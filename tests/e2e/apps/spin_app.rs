@@ -1,8 +1,10 @@
 //! The `SpinApp` resource.
 
+use std::path::Path;
+
 use serde_json::json;
 
-use super::{cli, http_component, spin_project};
+use super::{cli, deployment, http_component, push, spin_project};
 use crate::{
     cluster::{Cluster, guest},
     developer_loop::expect_exit,
@@ -18,12 +20,11 @@ fn spin_app_is_served_scaled_and_collected() {
         source.display()
     );
     let body = format!("variables.text.required = true\n{}", http_component("notes", "/notes/:title", &keys));
-    let image =
-        expect_exit(0, cli(&cluster, &["image", "push"]).arg(spin_project(dir.path(), &body)).arg("default/notes")).0;
+    let image = push(&cluster, &spin_project(dir.path(), &body));
 
     let store = json!({"name": "default", "type": "spin", "options": [{"name": "path", "value": "/data/notes.db"}]});
     let mut app = json!({"apiVersion": "core.spinkube.dev/v1alpha1", "kind": "SpinApp", "metadata": {"name": "notes"}, "spec": {
-        "image": image.trim(),
+        "image": image,
         "executor": "containerd-shim-spin",
         "replicas": 1,
         "variables": [{"name": "text", "value": "nothing"}],
@@ -48,4 +49,31 @@ fn spin_app_is_served_scaled_and_collected() {
     cluster.kubectl(&["delete", "spinapp", "notes"]);
     cluster.wait_for("delete", "deployment/notes");
     cluster.wait_for("delete", "service/notes");
+}
+
+#[test]
+fn controller_stands_aside_while_spin_operator_is_installed() {
+    let cluster = Cluster::up();
+    let app = |name: &str| {
+        let spec = json!({"image": "shop:v1", "executor": "containerd-shim-spin", "replicas": 1});
+        json!({"apiVersion": "core.spinkube.dev/v1alpha1", "kind": "SpinApp", "metadata": {"name": name}, "spec": spec})
+    };
+    cluster.wait_for("create", "crd/spinapps.core.spinkube.dev");
+    cluster.wait_for("condition=Established", "crd/spinapps.core.spinkube.dev");
+    // A Deployment's status shows that the controllers have seen it, and everything before it.
+    let create_deployment = |name: &str, label: &str| {
+        let mut object = deployment(name, "unused:v1", Path::new("/"), &json!({}), &[]);
+        object["metadata"]["labels"] = json!({"app.kubernetes.io/name": label});
+        object["spec"]["replicas"] = 0.into();
+        cluster.apply(&object.to_string());
+        cluster.wait_for("condition=Available", &format!("deployment/{name}"));
+    };
+
+    create_deployment("operator", "spin-operator");
+    cluster.apply(&app("shop").to_string());
+    create_deployment("later", "other");
+    assert_eq!(cluster.kubectl(&["get", "deployment/shop", "service/shop", "--ignore-not-found"]), "");
+
+    cluster.kubectl(&["delete", "deployment", "operator"]);
+    cluster.wait_for("create", "deployment/shop");
 }

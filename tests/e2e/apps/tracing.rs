@@ -1,14 +1,24 @@
-//! One trace across the ingress proxy, two components and a database.
+//! Exports over OTLP: one trace across the ingress proxy, two components and a database, and a guest's own telemetry.
 
-use opentelemetry_proto::tonic::{collector::trace::v1::ExportTraceServiceRequest, trace::v1::Span};
+use std::{collections::BTreeMap, process::Command};
+
+use opentelemetry_proto::tonic::{
+    collector::{
+        logs::v1::ExportLogsServiceRequest, metrics::v1::ExportMetricsServiceRequest,
+        trace::v1::ExportTraceServiceRequest,
+    },
+    common::v1::any_value::Value,
+    metrics::v1::{metric::Data, number_data_point},
+    trace::v1::Span,
+};
 use prost::Message;
 use serde_json::json;
 use test_support::{RecordingServer, RedisServer, require_root};
 
-use super::{cli, deployment, http_component, roll_out, spin_project};
+use super::{deployment, http_component, push, roll_out, services::serve, spin_project, triggers::Site};
 use crate::{
-    cluster::{Cluster, guest},
-    developer_loop::{enter_own_lan, expect_exit, get},
+    cluster::{Cluster, guest, root},
+    developer_loop::{Process, enter_own_lan, get},
     http,
     ports::free_port,
 };
@@ -46,10 +56,9 @@ fn trace_spans_the_ingress_two_components_and_a_database_call() {
     let dir = tempfile::tempdir().unwrap();
     let project =
         spin_project(dir.path(), &components.map(|(id, route, name)| http_component(id, route, &keys(name))).concat());
-    let image = expect_exit(0, cli(&cluster, &["image", "push"]).arg(project).arg("default/shop")).0;
+    let image = push(&cluster, &project);
 
-    let mut shop =
-        deployment("shop", image.trim(), dir.path(), &json!({}), &[otel[0], otel[1], ("ADDRESS", &redis.url())]);
+    let mut shop = deployment("shop", &image, dir.path(), &json!({}), &[otel[0], otel[1], ("ADDRESS", &redis.url())]);
     shop["spec"]["template"]["spec"]["containers"][0]["ports"] = json!([{"containerPort": port}]);
     roll_out(&cluster, &shop);
     cluster.kubectl(&["expose", "deployment", "shop", "--port=80", &format!("--target-port={port}")]);
@@ -74,4 +83,44 @@ fn trace_spans_the_ingress_two_components_and_a_database_call() {
     // The proxy, `front`, its request, `back` and its call.
     assert_eq!(names, ["Server GET", "Server GET", "Client GET", "Server GET", "Client redis command"]);
     assert!(spans(&collector).iter().any(|span| hex::encode(&span.trace_id) == trace_id), "wasi:otel gave {trace_id}");
+}
+
+#[test]
+fn guest_telemetry_reaches_a_grpc_collector() {
+    let mut command = Command::new("python3");
+    command.arg(root().join("tests/e2e/apps/collector.py")).env("PYTHONPATH", root().join(".tools/python"));
+    let collector = Process::spawn(command);
+    let endpoint = collector.wait_for("http://");
+    let env = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.as_str()),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "50"),
+    ];
+    let site = Site::start();
+    let trace_id = get(serve(&site, &json!({}), &env), "/telemetry");
+
+    // Concatenated protobuf messages decode as their merge.
+    let mut exports = BTreeMap::<String, Vec<u8>>::new();
+    while exports.len() < 3 {
+        let line = collector.wait_for("/Export ");
+        let (method, message) = line.split_once(' ').unwrap();
+        exports.entry(method.to_owned()).or_default().extend(hex::decode(message).unwrap());
+    }
+    let export = |service: &str| &exports[&format!("/opentelemetry.proto.collector.{service}/Export")][..];
+
+    let traces = ExportTraceServiceRequest::decode(export("trace.v1.TraceService")).unwrap();
+    let mut spans = traces.resource_spans.iter().flat_map(|it| &it.scope_spans).flat_map(|it| &it.spans);
+    let span = spans.find(|span| span.name == "checkout").expect("the guest's span");
+    assert_eq!(hex::encode(&span.trace_id), trace_id);
+    assert_eq!(span.attributes[0].value.clone().unwrap().value, Some(Value::IntValue(3)));
+
+    let logs = ExportLogsServiceRequest::decode(export("logs.v1.LogsService")).unwrap();
+    let record = &logs.resource_logs[0].scope_logs[0].log_records[0];
+    assert_eq!(record.body.clone().unwrap().value, Some(Value::StringValue("paid".to_owned())));
+    assert_eq!(record.span_id, span.span_id);
+
+    let metrics = ExportMetricsServiceRequest::decode(export("metrics.v1.MetricsService")).unwrap();
+    let metric = &metrics.resource_metrics[0].scope_metrics[0].metrics[0];
+    let Some(Data::Sum(sum)) = &metric.data else { panic!("{metric:?}") };
+    assert_eq!((&*metric.name, sum.data_points[0].value), ("orders", Some(number_data_point::Value::AsInt(7))));
 }

@@ -127,14 +127,42 @@ fn redis_and_mqtt_3_deliver_to_one_component() {
     ]);
     roll_out(&site.cluster, &site.handler("app", 1, &triggers));
 
-    expect_exit(
-        0,
-        Command::new("redis-cli").args(["-p", &redis.port.to_string(), "-a", "secret", "publish", "news", "one"]),
-    );
+    redis.publish("news", "one");
     assert_eq!(site.wait_for_lines(1), ["redis one"]);
     let topic = format!("mqtt://app:secret@127.0.0.1:{}/old", nats.mqtt_port);
     expect_exit(0, Command::new("mosquitto_pub").args(["-L", &topic, "-q", "1", "-m", "two"]));
     assert_eq!(site.wait_for_lines(2), ["redis one", "old two"]);
+}
+
+#[test]
+fn brokers_are_reached_over_tls_only_with_their_cas() {
+    let site = Site::start();
+    let broker = MqttBroker::start();
+    let nats = NatsServer::start();
+    let redis = RedisServer::start();
+    fs::write(site.dir.path().join("ca.pem"), [&*broker.ca_pem, &nats.ca_pem, &redis.ca_pem].concat()).unwrap();
+    let triggers = [
+        json!({"type": "mqtt", "address": broker.tls_url(), "topic": "in"}),
+        json!({"type": "nats", "address": nats.url().replace("nats:", "tls:"), "subject": "in"}),
+        json!({"type": "redis", "address": redis.tls_url(), "channel": "in"}),
+    ];
+
+    let mut handler = site.handler("app", 1, &json!(triggers));
+    let env = handler["spec"]["template"]["spec"]["containers"][0]["env"].as_array_mut().unwrap();
+    env.push(json!({"name": "SSL_CERT_FILE", "value": "/host/ca.pem"}));
+    roll_out(&site.cluster, &handler);
+    broker.publish("in", "one\n");
+    site.wait_for_lines(1);
+    redis.publish("in", "two");
+    assert_eq!(site.wait_for_lines(2), ["in one", "redis two"]);
+
+    for trigger in &triggers {
+        site.cluster.apply(&site.handler(trigger["type"].as_str().unwrap(), 1, &json!([trigger])).to_string());
+    }
+    let ports = [broker.tls_port, nats.port, redis.tls_port];
+    site.cluster.watch_events(ports.into(), |port, event| {
+        event.contains(&format!(":{port}")) && event.contains("invalid peer certificate")
+    });
 }
 
 #[test]
@@ -160,7 +188,7 @@ fn no_message_is_lost_across_a_broker_restart_a_runtime_kill_and_an_update() {
         broker.publish("in", &numbers(batch * BATCH..(batch + 1) * BATCH));
         match batch {
             1 => broker.restart(),
-            2 => drop(expect_exit(0, Command::new("kill").args(["-9", &site.cluster.runtime_pid().to_string()]))),
+            2 => site.cluster.kill_runtime(),
             3 => {
                 handler["spec"]["template"]["metadata"]["labels"]["version"] = "2".into();
                 roll_out(&site.cluster, &handler);

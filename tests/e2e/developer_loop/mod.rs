@@ -96,13 +96,13 @@ pub fn enter_own_lan() -> &'static str {
 }
 
 /// A running process whose stdout and stderr are read by line. Dropping it kills the process.
-struct Process {
+pub struct Process {
     child: Child,
     lines: mpsc::Receiver<String>,
 }
 
 impl Process {
-    fn spawn(mut command: Command) -> Self {
+    pub fn spawn(mut command: Command) -> Self {
         let (reader, writer) = io::pipe().expect("create pipe");
         let child = command.stdout(writer.try_clone().expect("clone pipe")).stderr(writer).spawn();
         let (sender, lines) = mpsc::channel();
@@ -124,7 +124,7 @@ impl Process {
     }
 
     /// Returns the next line that contains `part`.
-    fn wait_for(&self, part: &str) -> String {
+    pub fn wait_for(&self, part: &str) -> String {
         self.read_until(|line| line.contains(part)).pop().expect("the matching line")
     }
 

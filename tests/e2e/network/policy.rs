@@ -5,7 +5,8 @@ mod random;
 
 use std::{
     fs,
-    net::{IpAddr, SocketAddr},
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr, TcpListener},
     thread,
     time::Duration,
 };
@@ -29,11 +30,42 @@ fn network_policies_are_enforced() {
     new_pods::wait_while_their_policies_cannot_be_applied(&lab);
     new_pods::are_isolated_from_their_first_packet(&lab, &manifests);
     thread::scope(|scope| {
+        scope.spawn(|| triggers_connect_as_their_pod(&lab));
         scope.spawn(|| dns_is_selected_as_kube_dns(&lab));
         scope.spawn(|| ingress_proxy_is_selected_as_coracle_ingress(&lab));
     });
     random::policies_agree_with_the_model(&lab);
     policies_follow_labels_and_outlast_the_agent_and_the_server(&mut lab);
+}
+
+fn triggers_connect_as_their_pod(lab: &Lab) {
+    create_namespace(lab, "events");
+    let ports = [1883, 1884];
+    let [allowed, denied] = ports.map(|port| {
+        let listener = lab.client.enter(|| TcpListener::bind((lab.client.ipv4, port))).expect("listen");
+        listener.set_nonblocking(true).expect("set option");
+        listener
+    });
+    let wait_for_connection =
+        |listener: &TcpListener| lab.poll(|| listener.accept().map_err(|error| error.to_string()));
+
+    lab.import("probe-events.wasm", "events:v1");
+    let triggers = ports
+        .map(|port| json!({"type": "mqtt", "address": format!("mqtt://{}:{port}", lab.client.ipv4), "topic": "in"}));
+    let pod = json!({"apiVersion": "v1", "kind": "Pod",
+        "metadata": {"namespace": "events", "name": "app", "annotations": {"coracle.dev/triggers": json!(triggers).to_string()}},
+        "spec": {"containers": [{"name": "app", "image": "events:v1"}]}});
+    let egress = json!({"podSelector": {}, "egress": [{"ports": [{"port": ports[0]}]}]});
+    apply(lab, &[policy("events", "one-broker", egress), pod]);
+
+    // The second connection follows a backoff, so the other trigger has had its turn.
+    wait_for_connection(&allowed);
+    wait_for_connection(&allowed);
+    assert_eq!(denied.accept().expect_err("the policy drops it").kind(), ErrorKind::WouldBlock);
+
+    lab.kubectl(&["delete", "--namespace=events", "networkpolicy", "one-broker"]);
+    wait_for_connection(&denied);
+    lab.kubectl(&["delete", "--namespace=events", "pod", "app"]);
 }
 
 fn dns_is_selected_as_kube_dns(lab: &Lab) {

@@ -11,7 +11,7 @@ use std::{
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::server_process::{Process, system_command};
+use crate::server_process::{Process, system_command, write_server_certificate};
 
 const MOSQUITTO_READY: &str = " running";
 
@@ -19,8 +19,12 @@ const MOSQUITTO_READY: &str = " running";
 pub struct MqttBroker {
     process: Option<Process>,
     dir: TempDir,
-    /// The port on 127.0.0.1.
+    /// The plaintext port on 127.0.0.1.
     pub port: u16,
+    /// The TLS port on 127.0.0.1.
+    pub tls_port: u16,
+    /// The CA of the broker's certificate, which is valid for 127.0.0.1 only.
+    pub ca_pem: String,
 }
 
 impl MqttBroker {
@@ -30,19 +34,26 @@ impl MqttBroker {
     /// Panics if the broker is not installed or fails to start.
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("create temp dir");
+        let ca_pem = write_server_certificate(dir.path());
         let passwords = Command::new("mosquitto_passwd")
             .current_dir(&dir)
             .args(["-c", "-b", "passwords", "app", "secret"])
             .status();
         assert!(passwords.expect("run mosquitto_passwd; run `scripts/setup.sh test`").success());
 
-        let (process, [port]) = Process::start(MOSQUITTO_READY, Signal::TERM, |[port]| mosquitto(dir.path(), port));
-        Self { process: Some(process), dir, port }
+        let (process, [port, tls_port]) =
+            Process::start(MOSQUITTO_READY, Signal::TERM, |ports| mosquitto(dir.path(), ports));
+        Self { process: Some(process), dir, port, tls_port, ca_pem }
     }
 
     /// Returns the `mqtt://` URL, with the credentials.
     pub fn url(&self) -> String {
         format!("mqtt://app:secret@127.0.0.1:{}", self.port)
+    }
+
+    /// Returns the `mqtts://` URL, with the credentials.
+    pub fn tls_url(&self) -> String {
+        format!("mqtts://app:secret@127.0.0.1:{}", self.tls_port)
     }
 
     /// Shuts the broker down.
@@ -53,7 +64,7 @@ impl MqttBroker {
     /// Starts the broker again, with its ports and sessions.
     pub fn restart(&mut self) {
         self.stop();
-        let command = |[]: [u16; 0]| mosquitto(self.dir.path(), self.port);
+        let command = |[]: [u16; 0]| mosquitto(self.dir.path(), [self.port, self.tls_port]);
         self.process = Some(Process::start(MOSQUITTO_READY, Signal::TERM, command).0);
     }
 
@@ -70,10 +81,10 @@ impl MqttBroker {
     }
 }
 
-fn mosquitto(dir: &Path, port: u16) -> Command {
+fn mosquitto(dir: &Path, [port, tls_port]: [u16; 2]) -> Command {
     let config = format!(
         "user root\npassword_file passwords\npersistence true\nmax_queued_messages 0\nset_tcp_nodelay true\n\
-         listener {port} 127.0.0.1\n"
+         listener {port} 127.0.0.1\nlistener {tls_port} 127.0.0.1\ncertfile server.crt\nkeyfile server.key\n"
     );
     fs::write(dir.join("mosquitto.conf"), config).expect("write configuration");
 
@@ -86,7 +97,9 @@ fn mosquitto(dir: &Path, port: u16) -> Command {
 pub struct NatsServer {
     _process: Process,
     _dir: TempDir,
-    /// The NATS port on 127.0.0.1.
+    /// The CA of the server's certificate, which is valid for 127.0.0.1 only.
+    pub ca_pem: String,
+    /// The NATS port on 127.0.0.1, on which TLS is optional.
     pub port: u16,
     /// The MQTT port on 127.0.0.1.
     pub mqtt_port: u16,
@@ -99,9 +112,11 @@ impl NatsServer {
     /// Panics if the server is not installed or fails to start.
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("create temp dir");
+        let ca_pem = write_server_certificate(dir.path());
         let (process, [port, mqtt_port]) = Process::start("Server is ready", Signal::KILL, |[port, mqtt_port]| {
             let config = format!(
                 "server_name: test\nlisten: 127.0.0.1:{port}\nauthorization {{ user: app, password: secret }}\n\
+                 tls {{ cert_file: server.crt, key_file: server.key, timeout: 30 }}\nallow_non_tls: true\n\
                  jetstream {{ store_dir: store }}\nmqtt {{ listen: 127.0.0.1:{mqtt_port} }}\n"
             );
             fs::write(dir.path().join("nats.conf"), config).expect("write configuration");
@@ -110,7 +125,7 @@ impl NatsServer {
             command.current_dir(&dir).args(["-c", "nats.conf"]);
             command
         });
-        Self { _process: process, _dir: dir, port, mqtt_port }
+        Self { _process: process, _dir: dir, ca_pem, port, mqtt_port }
     }
 
     /// Returns the `nats://` URL, with the credentials.

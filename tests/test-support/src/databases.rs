@@ -55,6 +55,16 @@ impl RedisServer {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
+    /// Publishes a message.
+    ///
+    /// # Panics
+    /// Panics if the client fails.
+    pub fn publish(&self, channel: &str, message: &str) {
+        let client =
+            Command::new("redis-cli").args(["-p", &self.port.to_string(), "publish", channel, message]).output();
+        assert!(client.expect("run redis-cli").status.success());
+    }
+
     /// Returns the `rediss://` URL.
     pub fn tls_url(&self) -> String {
         format!("rediss://127.0.0.1:{}", self.tls_port)
