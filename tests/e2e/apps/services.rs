@@ -1,4 +1,4 @@
-//! MySQL, outbound MQTT, NATS requests, language models, secrets, TLS and devices.
+//! MySQL, outbound MQTT, NATS requests, language models, blobs, secrets, TLS and devices.
 
 use std::{fs, net::SocketAddr};
 
@@ -102,4 +102,16 @@ fn guest_reads_secrets_and_devices() {
     assert_eq!(get(address, "/secret"), r#"SecretValue::String("abc") Some(SecretsError::NotFound)"#);
     assert_eq!(get(address, "/secret-async"), r#"SecretValue::String("abc")"#);
     assert_eq!(get(address, "/devices"), "[] 0 true");
+}
+
+#[test]
+fn guest_streams_objects_through_the_async_blobstore() {
+    let cluster = Cluster::up();
+    let address = deploy(&cluster, &guest("probe-services.wasm"), &[]);
+
+    assert_eq!(
+        get(address, "/blobstore"),
+        "true [1, 2, 3] 300000 [\"b\", \"c\"]\n\
+         Some(Error::NoSuchObject) Some(Error::ContainerAlreadyExists) Some(Error::NoSuchContainer)"
+    );
 }

@@ -56,7 +56,7 @@ impl Permission {
             | ("wasi:sockets", "ip-name-lookup" | "tcp-create-socket" | "udp-create-socket" | "types")
             | ("wasmcloud:messaging", "consumer") => Self::AllowedOutboundHosts,
             ("wasi:cli", "environment") => Self::Environment,
-            ("wasi:filesystem", "preopens") | ("wasi:blobstore", "blobstore") => Self::Files,
+            ("wasi:filesystem", "preopens") | ("wasi:blobstore" | "wasmcloud:blobstore", "blobstore") => Self::Files,
             ("fermyon:spin", "key-value") | ("spin:key-value" | "wasi:keyvalue", _) => Self::KeyValueStores,
             ("fermyon:spin", "sqlite") | ("spin:sqlite", _) => Self::SqliteDatabases,
             ("fermyon:spin", "config" | "variables") | ("spin:variables" | "wasi:config" | "wasmcloud:secrets", _) => {

@@ -1,5 +1,6 @@
-//! Calls MySQL, MQTT, NATS, a language model, secrets, variables, TLS, telemetry and devices. `GET /NAME` returns the result.
+//! Calls MySQL, MQTT, NATS, a language model, a blobstore, secrets, variables, TLS, telemetry and devices. `GET /NAME` returns the result.
 
+mod blobstore;
 mod telemetry;
 mod tls;
 
@@ -12,11 +13,13 @@ use spin_sdk::{
 
 spin_sdk::wit_bindgen::generate!({
     path: [
+        "../../../src/wasm/wasm-capabilities/wit/blobstore",
         "../../../src/wasm/wasm-capabilities/wit/messaging",
         "../../../src/wasm/wasm-capabilities/wit/otel",
         "../../../src/wasm/wasm-capabilities/wit/secrets",
     ],
     inline: "package probe:services; world probe {
+        import wasmcloud:blobstore/blobstore@0.1.0;
         import wasmcloud:messaging/consumer@0.2.0;
         import wasmcloud:messaging/consumer@0.3.0;
         import wasi:otel/logs@0.2.0-rc.2;
@@ -78,6 +81,7 @@ async fn call(path: &str) -> Result<String, Box<dyn Error>> {
             use wasmcloud::secrets2_1_0::{reveal::reveal, store::get};
             format!("{:?}", reveal(&get("token".to_owned()).await?).await)
         }
+        "/blobstore" => blobstore::exercise().await?,
         "/variable" => variables::get("text").await?,
         "/telemetry" => telemetry::emit()?,
         "/tls" => tls::exchange(var("TLS_PORT")?.parse()?, "127.0.0.1")?,

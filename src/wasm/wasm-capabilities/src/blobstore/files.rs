@@ -55,6 +55,20 @@ impl Files {
         Ok(time.duration_since(std::time::UNIX_EPOCH).map_or(0, |age| age.as_secs()))
     }
 
+    pub(super) fn has_container(&self, container: &Name) -> Result<bool, Error> {
+        match self.open_container(container) {
+            Err(Error::NoSuchContainer(_)) => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    pub(super) fn has_object(&self, container: &Name, object: &Name) -> Result<bool, Error> {
+        match self.open_object(container, object) {
+            Err(Error::NoSuchObject(_)) => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
     pub(super) fn delete_container(&self, container: &Name) -> Result<(), Error> {
         match self.clear(container) {
             Err(Error::NoSuchContainer(_)) => return Ok(()),

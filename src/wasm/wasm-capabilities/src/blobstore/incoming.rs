@@ -4,6 +4,7 @@ use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::{Stream, stream};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use wasmtime_wasi::p2::{DynInputStream, InputStream, Pollable, StreamError, StreamResult};
 
@@ -46,6 +47,16 @@ impl IncomingValue {
 
     pub(super) fn into_stream(self) -> DynInputStream {
         Box::new(BodyReader(Arc::new(Mutex::new(Download { value: self, chunk: Ok(Bytes::new()) }))))
+    }
+
+    /// Returns the bytes in chunks, each of which a blocking thread reads on demand.
+    pub(super) fn into_chunks(self) -> impl Stream<Item = io::Result<Vec<u8>>> {
+        stream::try_unfold(self, |mut value| async move {
+            if value.size() == 0 {
+                return Ok(None);
+            }
+            tokio::task::spawn_blocking(move || Ok(Some((value.read(CHUNK_BYTES)?, value)))).await?
+        })
     }
 
     /// Reads the next bytes, at most `limit`. This blocks.

@@ -1,4 +1,4 @@
-//! `wasi:blobstore` on a directory.
+//! `wasi:blobstore` and `wasmcloud:blobstore` on a directory.
 
 mod files;
 mod incoming;
@@ -7,13 +7,18 @@ mod outgoing;
 #[cfg(test)]
 mod tests;
 mod wasi;
+mod wasmcloud;
 
 use std::{io, sync::Arc};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::Linker;
 
-use self::{bindings::wasi::blobstore as wit, files::Files, names::FILE_NAME_BYTES_MAX};
+use self::{
+    bindings::{wasi::blobstore as wit, wasmcloud::blobstore as async_wit},
+    files::Files,
+    names::FILE_NAME_BYTES_MAX,
+};
 use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::{Charge, ChargeError},
@@ -31,6 +36,7 @@ mod bindings {
             "wasi:blobstore/types.outgoing-value": crate::blobstore::outgoing::OutgoingValue,
             "wasi:blobstore/container.container": crate::blobstore::names::Name,
             "wasi:blobstore/container.stream-object-names": crate::blobstore::wasi::ObjectNames,
+            "wasmcloud:blobstore/container.container": crate::blobstore::names::Name,
         },
     });
 }
@@ -50,6 +56,8 @@ enum Error {
     InvalidName,
     #[error("container {0:?} does not exist")]
     NoSuchContainer(String),
+    #[error("container {0:?} already exists")]
+    ContainerExists(String),
     #[error("object {0:?} does not exist")]
     NoSuchObject(String),
     #[error("invalid range: start {first} is after end {last}")]
@@ -97,6 +105,9 @@ impl Capability for Blobstore {
         "wasi:blobstore/blobstore@0.2.0-draft",
         "wasi:blobstore/container@0.2.0-draft",
         "wasi:blobstore/types@0.2.0-draft",
+        "wasmcloud:blobstore/blobstore@0.1.0",
+        "wasmcloud:blobstore/container@0.1.0",
+        "wasmcloud:blobstore/types@0.1.0",
     ];
 
     type InstanceState = ();
@@ -105,7 +116,10 @@ impl Capability for Blobstore {
         // The world's own function would also define `wasi:io`.
         wit::types::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
         wit::container::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
-        wit::blobstore::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
+        wit::blobstore::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
+        async_wit::types::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
+        async_wit::container::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)?;
+        async_wit::blobstore::add_to_linker::<T, HasCapabilities>(linker, T::capabilities)
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {

@@ -23,7 +23,7 @@ pub struct ObjectNames {
 }
 
 impl CapabilitiesCtxView<'_> {
-    fn blobstore(&self) -> wasmtime::Result<Blobstore> {
+    pub(super) fn blobstore(&self) -> wasmtime::Result<Blobstore> {
         Ok(Blobstore::clone(configured(&self.state.container.blobstore)?))
     }
 
@@ -67,11 +67,7 @@ impl blobstore::Host for CapabilitiesCtxView<'_> {
     }
 
     async fn container_exists(&mut self, name: String) -> Outcome<bool, String> {
-        self.with_files(|files| match files.container_created_at(&Name::new(name)?) {
-            Err(Error::NoSuchContainer(_)) => Ok(false),
-            result => result.map(|_| true),
-        })
-        .await
+        self.with_files(|files| files.has_container(&Name::new(name)?)).await
     }
 
     async fn copy_object(&mut self, from: ObjectId, to: ObjectId) -> Outcome<(), String> {
@@ -135,11 +131,7 @@ impl container::HostContainer for CapabilitiesCtxView<'_> {
     }
 
     async fn has_object(&mut self, this: Resource<Name>, name: String) -> Outcome<bool, String> {
-        self.with_container(this, |files, container| match files.open_object(&container, &Name::new(name)?) {
-            Err(Error::NoSuchObject(_)) => Ok(false),
-            result => result.map(|_| true),
-        })
-        .await
+        self.with_container(this, |files, container| files.has_object(&container, &Name::new(name)?)).await
     }
 
     async fn object_info(&mut self, this: Resource<Name>, name: String) -> Outcome<ObjectMetadata, String> {

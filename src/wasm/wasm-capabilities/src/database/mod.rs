@@ -13,7 +13,7 @@ pub(crate) use self::{
     exclusive::{Client, Exclusive},
     pool::{ACQUIRE_TIMEOUT, Lease, MAX_CONNECTIONS, Pool, Poolable, TooManyConnections},
     registry::Registry,
-    row_stream::{Batch, row_stream},
+    row_stream::{Batch, row_stream, try_row_stream},
     server_url::{InvalidUrl, Scheme, ServerUrl},
     socket::{CONNECT_TIMEOUT, Keepalive, Metered, ReadMeter, Stream, open_stream, start_tls},
 };

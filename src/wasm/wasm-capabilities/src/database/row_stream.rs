@@ -24,11 +24,18 @@ pub(crate) struct Batch<R> {
 pub(crate) fn row_stream<D, R: Send + Sync + Unpin + 'static>(
     batches: impl Stream<Item = Batch<R>> + Send + 'static,
 ) -> impl StreamProducer<D, Item = R> {
+    try_row_stream(batches.map(Ok))
+}
+
+/// Like [`row_stream`], for an interface that cannot report an error. The guest traps, since it would take the end for success.
+pub(crate) fn try_row_stream<D, R: Send + Sync + Unpin + 'static>(
+    batches: impl Stream<Item = wasmtime::Result<Batch<R>>> + Send + 'static,
+) -> impl StreamProducer<D, Item = R> {
     RowStream { batches: batches.boxed(), rows: Vec::new().into_iter(), charge: None }
 }
 
 struct RowStream<R> {
-    batches: BoxStream<'static, Batch<R>>,
+    batches: BoxStream<'static, wasmtime::Result<Batch<R>>>,
     rows: vec::IntoIter<R>,
     charge: Option<Charge>,
 }
@@ -48,7 +55,7 @@ impl<D, R: Send + Sync + Unpin + 'static> StreamProducer<D> for RowStream<R> {
             self.rows = Vec::new().into_iter();
             self.charge = None;
 
-            match self.batches.poll_next_unpin(cx) {
+            match self.batches.poll_next_unpin(cx)? {
                 Poll::Ready(Some(batch)) => {
                     self.rows = batch.rows.into_iter();
                     self.charge = Some(batch.charge);
