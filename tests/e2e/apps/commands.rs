@@ -4,7 +4,7 @@ use std::{net::TcpListener, path::Path};
 
 use serde_json::Value;
 
-use super::cli;
+use super::{cli, http_component, spin_project};
 use crate::{
     cluster::{Cluster, coracle, guest},
     developer_loop::{Process, deploy, expect_exit, get, run},
@@ -94,6 +94,18 @@ fn followed_logs_include_the_pods_of_a_later_revision() {
     get(deploy("VERSION=2"), "/log/second-line");
 
     assert!(logs.wait_for("-line").ends_with("second-line"));
+}
+
+#[test]
+fn prebuilt_app_runs_without_its_toolchain() {
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    let keys = format!("source = '{}'\nbuild.command = 'absent-compiler'", guest("probe-http.wasm").display());
+    let project = spin_project(dir.path(), &http_component("web", "/...", &keys));
+
+    let (_, stderr) = expect_exit(1, &mut run(&cluster, &project, &["--detach"]));
+    assert!(stderr.contains("pass --no-build"), "{stderr}");
+    assert_eq!(get(deploy(&cluster, &project, &["--no-build"]), "/"), "probe\n");
 }
 
 #[test]

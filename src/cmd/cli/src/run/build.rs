@@ -7,6 +7,7 @@ use std::{
 };
 
 use serde::Deserialize;
+use spin_app::Source;
 use tokio::process::Command;
 
 use super::project::{Language, Project, parent, read_spin_manifest};
@@ -70,7 +71,7 @@ pub enum Built {
 pub async fn build(project: &Project) -> Result<Built, CliError> {
     let file = match project {
         Project::Image(reference) => return Ok(Built::Reference(reference.clone())),
-        Project::Binary(file) => Ok(file.clone()),
+        Project::Binary(file) | Project::PrebuiltSpin(file) => Ok(file.clone()),
         Project::Spin(manifest) => build_spin(manifest).await.map(|()| manifest.clone()),
         Project::Directory(dir, Language::Rust) => Ok(build_rust(dir).await?),
         Project::Directory(dir, Language::JavaScript) => build_javascript(dir).await,
@@ -94,7 +95,13 @@ async fn build_spin(manifest: &Path) -> Result<(), CliError> {
         for line in build.commands {
             let mut step = Step::new(&workdir, "/bin/sh", &["-c", &line], "install a POSIX shell");
             step.line.clone_from(&line);
-            step.run().await.map_err(|error| match error {
+            let result = step.run().await;
+            if result.is_err()
+                && matches!(&component.source, Source::Path(path) if parent(manifest).join(path).exists())
+            {
+                print_hint("To deploy the existing binaries, pass --no-build");
+            }
+            result.map_err(|error| match error {
                 BuildError::Command { status, .. } if status.code() == Some(COMMAND_NOT_FOUND) => {
                     let fix = line.split_whitespace().find_map(|word| match word {
                         "cargo" => Some(INSTALL_RUST),

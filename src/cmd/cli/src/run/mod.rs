@@ -69,6 +69,9 @@ pub struct Run {
     namespace: Option<String>,
     #[command(flatten)]
     workload: WorkloadOptions,
+    /// Deploy the existing binaries of a Spin application, without running its build commands
+    #[arg(long)]
+    no_build: bool,
     /// Rebuild and redeploy whenever a source file changes
     #[arg(short, long)]
     watch: bool,
@@ -124,6 +127,7 @@ impl Target {
 impl Run {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let project = Project::detect(&self.path)?;
+        let project = if self.no_build { project.without_build()? } else { project };
         let target = Target {
             namespace: self.namespace.clone().unwrap_or_else(|| self.cluster.default_namespace()),
             name: self.name.clone().map_or_else(|| project.default_name(), Ok)?,

@@ -28,6 +28,8 @@ pub enum Project {
     Image(String),
     /// A Spin manifest.
     Spin(PathBuf),
+    /// A Spin manifest whose components are not to be built.
+    PrebuiltSpin(PathBuf),
     /// A directory with sources.
     Directory(PathBuf, Language),
 }
@@ -75,6 +77,18 @@ impl Project {
         }
     }
 
+    /// Applies `--no-build`.
+    ///
+    /// # Errors
+    /// Fails for a directory with sources, whose binary only its build identifies.
+    pub fn without_build(self) -> Result<Self, CliError> {
+        match self {
+            Self::Spin(manifest) => Ok(Self::PrebuiltSpin(manifest)),
+            Self::Directory(..) => Err(CliError::Usage("--no-build needs a spin.toml or a .wasm file".to_owned())),
+            built => Ok(built),
+        }
+    }
+
     /// Derives the app's name from the name of the file or directory.
     ///
     /// # Errors
@@ -85,7 +99,7 @@ impl Project {
                 reference.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).map(Into::into)
             }
             Self::Binary(file) => file.file_stem().map(ToOwned::to_owned),
-            Self::Spin(manifest) => {
+            Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
                 fs::canonicalize(parent(manifest)).ok().and_then(|dir| dir.file_name().map(ToOwned::to_owned))
             }
             Self::Directory(dir, _) => dir.file_name().map(ToOwned::to_owned),
@@ -106,10 +120,11 @@ impl Project {
             Self::Image(_) => Vec::new(),
             Self::Binary(file) => vec![Source::Path(file.clone())],
             Self::Directory(dir, _) => vec![Source::Project(dir.clone())],
-            Self::Spin(manifest) => {
+            Self::Spin(manifest) | Self::PrebuiltSpin(manifest) => {
                 // The build reports an invalid manifest.
                 let app = read_spin_manifest(manifest);
-                let mut sources = app.map(|app| spin_sources(&app, parent(manifest))).unwrap_or_default();
+                let is_built = matches!(self, Self::Spin(_));
+                let mut sources = app.map(|app| spin_sources(&app, parent(manifest), is_built)).unwrap_or_default();
                 sources.push(Source::Path(manifest.clone()));
                 sources
             }
@@ -142,11 +157,11 @@ fn is_image_reference(text: &str) -> bool {
     !text.starts_with(['.', '/']) && text.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
-fn spin_sources(app: &App, dir: &Path) -> Vec<Source> {
+fn spin_sources(app: &App, dir: &Path, is_built: bool) -> Vec<Source> {
     let mut sources = Vec::new();
     for component in &app.components {
         match (&component.build, &component.source) {
-            (Some(build), _) if !build.commands.is_empty() => {
+            (Some(build), _) if is_built && !build.commands.is_empty() => {
                 let workdir = dir.join(build.workdir.as_deref().unwrap_or_default());
                 sources.extend(build.watch.iter().map(|glob| Source::glob(&workdir, glob)));
                 sources.extend(build.watch.is_empty().then_some(Source::Project(workdir)));
