@@ -1,15 +1,19 @@
 //! Operating an app with the `coracle` binary alone.
 
-use std::{net::TcpListener, path::Path};
+use std::{
+    net::{SocketAddr, TcpListener},
+    path::Path,
+};
 
 use serde_json::Value;
+use test_support::RecordingServer;
 
 use super::{cli, http_component, spin_project};
 use crate::{
     cluster::{Cluster, coracle, guest},
     developer_loop::{Process, deploy, expect_exit, get, run},
     http,
-    ports::free_node_port,
+    ports::{free_node_port, free_port},
 };
 
 #[test]
@@ -106,6 +110,22 @@ fn prebuilt_app_runs_without_its_toolchain() {
     let (_, stderr) = expect_exit(1, &mut run(&cluster, &project, &["--detach"]));
     assert!(stderr.contains("pass --no-build"), "{stderr}");
     assert_eq!(get(deploy(&cluster, &project, &["--no-build"]), "/"), "probe\n");
+}
+
+#[test]
+fn app_in_the_host_network_reaches_localhost_and_is_updated_on_its_port() {
+    let cluster = Cluster::up();
+    let database = RecordingServer::start(|_| Some(b"rows".to_vec()));
+    let port = free_port();
+    let address = SocketAddr::from(([127, 0, 0, 1], port));
+
+    for version in ["1", "2"] {
+        let arguments = ["-d", "--host-network", "--port", &port.to_string(), "--env", &format!("VERSION={version}")];
+        let (url, _) = expect_exit(0, &mut run(&cluster, &guest("probe-http.wasm"), &arguments));
+        assert_eq!(url, format!("http://{address}\n"));
+        assert_eq!(get(address, "/env/VERSION"), version);
+    }
+    assert_eq!(get(address, &format!("/fetch/http/localhost:{}/", database.address.port())), "rows");
 }
 
 #[test]

@@ -47,6 +47,9 @@ pub struct WorkloadOptions {
     /// Serve the app at this host name through an Ingress, instead of on a node port
     #[arg(long, value_name = "NAME", value_parser = values::ingress_host, conflicts_with_all = ["node_port", "port_forward"], help_heading = heading::NETWORKING)]
     pub host: Option<String>,
+    /// Run in the node's network, where localhost is the node. A server listens on --port there, and gets no Service
+    #[arg(long, conflicts_with_all = ["node_port", "port_forward", "host"], help_heading = heading::NETWORKING)]
+    host_network: bool,
     /// Arguments for a command
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -72,6 +75,8 @@ pub struct Workload {
     pub kind: Kind,
     /// The desired number of Pods.
     pub replicas: usize,
+    /// The port on the node, for a server in the host's network.
+    pub host_port: Option<u16>,
     /// The value of [`REVISION_LABEL`].
     pub revision: String,
     /// The manifests, in the order in which they are applied.
@@ -113,6 +118,7 @@ impl WorkloadOptions {
         let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
         let (template, revision) = self.template(kind, name, image, secret);
         let replicas = self.replicas.unwrap_or(1);
+        let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
 
         let mut objects: Vec<Value> = self.mounts.claims(namespace).collect();
         let data = self.mounts.secret_data();
@@ -120,7 +126,7 @@ impl WorkloadOptions {
             let metadata = json!({"name": secret, "namespace": namespace, "labels": selector});
             objects.push(json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}));
         }
-        if kind.is_server() {
+        if kind.is_server() && host_port.is_none() {
             objects.push(object("v1", "Service", self.service_spec(kind, &selector)));
         }
         if let Some(host) = &self.host {
@@ -130,21 +136,30 @@ impl WorkloadOptions {
         objects.push(if kind == Kind::Job {
             object("batch/v1", "Job", json!({"backoffLimit": 0, "template": template}))
         } else {
+            // A new Pod needs the host port of an old one. Otherwise all new Pods start at once, and an old one is deleted only
+            // when its replacement is ready.
+            let rolling_update = match host_port {
+                Some(_) => json!({"maxSurge": 0, "maxUnavailable": 1}),
+                None => json!({"maxSurge": "100%", "maxUnavailable": 0}),
+            };
             let deployment = json!({
                 "replicas": replicas,
                 "selector": {"matchLabels": selector},
-                // All new Pods start at once, and an old one is deleted only when its replacement is ready.
-                "strategy": {"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}},
+                "strategy": {"rollingUpdate": rolling_update},
                 "template": template,
             });
             object("apps/v1", "Deployment", deployment)
         });
-        Workload { kind, replicas: replicas.into(), revision, objects }
+        Workload { kind, replicas: replicas.into(), host_port, revision, objects }
     }
 
     /// Returns the Pod template and its revision.
     fn template(&self, kind: Kind, name: &str, image: &str, secret: &str) -> (Value, String) {
         let mut pod = self.pod_spec(kind, name, image, secret);
+        if self.host_network {
+            pod["hostNetwork"] = true.into();
+            pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
+        }
         self.mounts.mount(&mut pod, secret);
         let mut annotations = self.mounts.annotations();
         annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
@@ -209,7 +224,7 @@ impl WorkloadOptions {
 }
 
 impl Kind {
-    /// Whether the app has a Service.
+    /// Whether the app listens on a port.
     pub fn is_server(self) -> bool {
         matches!(self, Self::Http | Self::TcpServer)
     }

@@ -24,10 +24,14 @@ const RESET_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of nodes that are tried.
 const NODES_MAX: usize = 8;
 
+/// Returns the IP of the Pod's node, once the Pod's status has it.
+pub fn host_ip(pod: &Pod) -> Option<IpAddr> {
+    pod.status.as_ref()?.host_ip.as_ref()?.parse().ok()
+}
+
 /// Connects to `port` on the nodes of `pods`, and returns the first address that forwards to a Pod.
 pub async fn find_reachable(pods: &[Arc<Pod>], port: u16) -> Option<SocketAddr> {
-    let ips: BTreeSet<IpAddr> =
-        pods.iter().filter_map(|pod| pod.status.as_ref()?.host_ip.as_ref()?.parse().ok()).collect();
+    let ips: BTreeSet<IpAddr> = pods.iter().filter_map(|pod| host_ip(pod)).collect();
     let attempts: FuturesUnordered<_> = ips.into_iter().take(NODES_MAX).map(|ip| connect((ip, port).into())).collect();
     let mut reachable = attempts.filter_map(std::future::ready);
     timeout(CONNECT_TIMEOUT, reachable.next()).map(Result::ok).await.flatten()

@@ -78,7 +78,7 @@ impl Rollout {
             return Status::Failed(failure);
         }
 
-        if self.workload.kind == Kind::Worker {
+        if self.workload.kind == Kind::Worker || self.workload.host_port.is_some() {
             let ready = pods.iter().filter(|pod| container(pod).is_some_and(|container| container.ready)).count();
             return if ready >= self.workload.replicas { Status::Ready } else { Status::Progressing };
         }
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     fn rollout(kind: Kind, replicas: usize) -> Rollout {
-        let workload = Workload { kind, replicas, revision: "new".to_owned(), objects: Vec::new() };
+        let workload = Workload { kind, replicas, host_port: None, revision: "new".to_owned(), objects: Vec::new() };
         let job_uid = (kind == Kind::Job).then(|| "new".to_owned());
         Rollout { workload, applied: Applied { job_uid, ..Applied::default() } }
     }

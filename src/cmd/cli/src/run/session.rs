@@ -249,9 +249,13 @@ impl<'a> Session<'a> {
             return Ok(flow);
         }
 
-        let url = match &self.options.workload.host {
-            Some(host) => Some(ingress::url(&self.client, self.target, host).await?),
-            None => self.address(pods, node_port).await?.map(|address| format!("{scheme}://{address}")),
+        let url = match (&self.options.workload.host, current.rollout.workload.host_port) {
+            (Some(host), _) => Some(ingress::url(&self.client, self.target, host).await?),
+            (None, Some(port)) => {
+                let ip = pods.iter().find_map(|pod| node_port::host_ip(pod));
+                ip.map(|ip| format!("{scheme}://{}", SocketAddr::new(ip, port)))
+            }
+            (None, None) => self.address(pods, node_port).await?.map(|address| format!("{scheme}://{address}")),
         };
         if let Some(url) = url.as_ref().filter(|_| url != self.url) {
             print_line(url);
