@@ -66,9 +66,55 @@ impl<D, R: Send + Sync + Unpin + 'static> StreamProducer<D> for RowStream<R> {
             }
         }
 
-        // A read of zero rows only waits until one is available.
-        let capacity = destination.remaining(store).unwrap_or(1);
+        // A read of zero rows only waits until one is available. A reader in the host, such as an HTTP body, states no capacity.
+        let capacity = destination.remaining(store).unwrap_or(usize::MAX);
         destination.set_buffer(self.rows.by_ref().take(capacity).collect::<Vec<_>>().into());
         Poll::Ready(Ok(StreamResult::Completed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+    use wasmtime::{
+        Config, Engine, Store,
+        component::{Source, StreamConsumer, StreamReader},
+    };
+
+    use super::*;
+    use crate::testing::TestContainer;
+
+    /// Reports the size of each read.
+    struct Sizes(mpsc::UnboundedSender<usize>);
+
+    impl StreamConsumer<()> for Sizes {
+        type Item = u8;
+
+        fn poll_consume(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            store: StoreContextMut<'_, ()>,
+            source: Source<'_, u8>,
+            _finish: bool,
+        ) -> Poll<wasmtime::Result<StreamResult>> {
+            let mut source = source.as_direct(store);
+            let size = source.remaining().len();
+            source.mark_read(size);
+            self.0.send(size)?;
+            Poll::Ready(Ok(StreamResult::Completed))
+        }
+    }
+
+    #[tokio::test]
+    async fn reader_in_the_host_gets_a_whole_batch_at_once() {
+        let engine = Engine::new(Config::new().wasm_component_model_async(true)).expect("an engine");
+        let mut store = Store::new(&engine, ());
+        let batch = Batch { rows: vec![0_u8; 1000], charge: Charge::new(&TestContainer::new().dyn_host()) };
+        let (sender, mut sizes) = mpsc::unbounded_channel();
+
+        let reader = StreamReader::new(&mut store, row_stream(futures::stream::iter([batch]))).expect("a stream");
+        reader.pipe(&mut store, Sizes(sender)).expect("a pipe");
+
+        assert_eq!(store.run_concurrent(async |_| sizes.recv().await).await.expect("no trap"), Some(1000));
     }
 }
