@@ -165,9 +165,12 @@ impl fmt::Debug for WasmRuntime {
     }
 }
 
+/// Sets the calling thread's niceness to `nice` above that of the main thread, which `nice` or systemd may have changed.
 pub(crate) fn lower_thread_priority(nice: i32) {
-    // Linux applies this to the calling thread. If it fails, guests merely compete with the runtime.
-    let _ = rustix::process::setpriority_process(None, nice);
+    use rustix::process::{getpid, getpriority_process, setpriority_process};
+
+    // Linux applies these to single threads, and clamps the value. If they fail, guests merely compete with the runtime.
+    let _ = getpriority_process(Some(getpid())).and_then(|main| setpriority_process(None, main + nice));
 }
 
 fn executor(name: &str, nice: i32) -> io::Result<Runtime> {
