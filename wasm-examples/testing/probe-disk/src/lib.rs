@@ -21,6 +21,8 @@ use self::wasi::blobstore::{blobstore, types::OutgoingValue};
 
 wit_bindgen::generate!({
     path: "../../../src/wasm/wasm-capabilities/wit/blobstore",
+    inline: "package probe:blobs; world probe { import wasi:blobstore/blobstore@0.2.0-draft; }",
+    world: "probe:blobs/probe",
     with: { "wasi:io/streams@0.2.2": wasip2::io::streams },
     generate_all,
 });
