@@ -118,6 +118,7 @@ fn app_in_the_host_network_reaches_localhost_and_is_updated_on_its_port() {
     let database = RecordingServer::start(|_| Some(b"rows".to_vec()));
     let port = free_port();
     let address = SocketAddr::from(([127, 0, 0, 1], port));
+    deploy(&cluster, &guest("probe-http.wasm"), &[]);
 
     for version in ["1", "2"] {
         let arguments = ["-d", "--host-network", "--port", &port.to_string(), "--env", &format!("VERSION={version}")];

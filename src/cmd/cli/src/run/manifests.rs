@@ -136,16 +136,16 @@ impl WorkloadOptions {
         objects.push(if kind == Kind::Job {
             object("batch/v1", "Job", json!({"backoffLimit": 0, "template": template}))
         } else {
-            // A new Pod needs the host port of an old one. Otherwise all new Pods start at once, and an old one is deleted only
-            // when its replacement is ready.
-            let rolling_update = match host_port {
-                Some(_) => json!({"maxSurge": 0, "maxUnavailable": 1}),
-                None => json!({"maxSurge": "100%", "maxUnavailable": 0}),
+            let strategy = match host_port {
+                // A new Pod cannot be scheduled until the old one has released the port.
+                Some(_) => json!({"type": "Recreate"}),
+                // All new Pods start at once, and an old one is deleted only when its replacement is ready.
+                None => json!({"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}}),
             };
             let deployment = json!({
                 "replicas": replicas,
                 "selector": {"matchLabels": selector},
-                "strategy": {"rollingUpdate": rolling_update},
+                "strategy": strategy,
                 "template": template,
             });
             object("apps/v1", "Deployment", deployment)
