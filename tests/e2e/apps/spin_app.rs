@@ -22,7 +22,7 @@ fn spin_app_is_served_scaled_and_collected() {
     let body = format!("variables.text.required = true\n{}", http_component("notes", "/notes/:title", &keys));
     let image = push(&cluster, &spin_project(dir.path(), &body));
 
-    let store = json!({"name": "default", "type": "spin", "options": [{"name": "path", "value": "/data/notes.db"}]});
+    let store = json!({"name": "default", "type": "spin", "options": [{"name": "path", "value": "../data/notes.db"}]});
     let mut app = json!({"apiVersion": "core.spinkube.dev/v1alpha1", "kind": "SpinApp", "metadata": {"name": "notes"}, "spec": {
         "image": image,
         "executor": "containerd-shim-spin",

@@ -4,7 +4,9 @@ use std::{io, path::Path};
 
 use spin_app::{App, KeyValueStore, RUNTIME_CONFIG_PATH, RuntimeConfig};
 
-use crate::{environment::Environment, error::RuntimeError, memory::InstanceLimit, spec::ContainerSpec};
+use crate::{
+    environment::Environment, error::RuntimeError, filesystem::normalize, memory::InstanceLimit, spec::ContainerSpec,
+};
 
 const MAX_INSTANCE_MEMORY: &str = "SPIN_MAX_INSTANCE_MEMORY";
 /// The size limit of a Secret.
@@ -36,9 +38,13 @@ pub(crate) fn runtime_config(
     let mut config = RuntimeConfig::parse(&text, app).map_err(|error| RuntimeError::SpinRuntimeConfig(error.into()))?;
 
     // Spin would lose a file outside the volumes with the container, so the Pod's own backend is no worse.
-    let mut is_on_volume = |path: &str| {
-        let is_mounted = spec.mounts.iter().any(|mount| Path::new("/").join(path).starts_with(&mount.container));
-        if !is_mounted {
+    let mut is_on_volume = |path: &mut String| {
+        // A relative path starts at the file's directory.
+        let absolute = normalize(Path::new("/"), Path::new(path));
+        let is_mounted = spec.mounts.iter().any(|mount| absolute.starts_with(&mount.container));
+        if is_mounted {
+            *path = absolute.to_string_lossy().into_owned();
+        } else {
             config.ignored.push(format!("path {path:?}, which is not on a volume"));
         }
         is_mounted

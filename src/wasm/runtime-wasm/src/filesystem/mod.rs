@@ -393,7 +393,7 @@ fn permissions(read_only: bool) -> FsPerms {
 }
 
 /// Joins `path` to the absolute `base` and removes `.` and `..` lexically.
-fn normalize(base: &Path, path: &Path) -> PathBuf {
+pub(crate) fn normalize(base: &Path, path: &Path) -> PathBuf {
     let mut normalized = base.to_owned();
     for component in path.components() {
         match component {
