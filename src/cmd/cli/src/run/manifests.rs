@@ -1,13 +1,16 @@
 //! The Kubernetes objects that run an app.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{Target, mounts::MountOptions};
-use crate::{CliError, help::heading, values};
+use super::{
+    Target,
+    mounts::{MountOptions, file_content},
+};
+use crate::{CliError, context::print_hint, help::heading, values};
 
 /// The label whose value is the app's name. All of the app's objects and Pods have it.
 pub const APP_LABEL: &str = "coracle.dev/app";
@@ -24,8 +27,8 @@ pub struct WorkloadOptions {
     /// Environment variable. May be repeated
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
     env: Vec<(String, String)>,
-    /// Spin variable. May be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
+    /// Spin variable. A VALUE of @FILE reads a file. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = variable, help_heading = heading::WORKLOAD)]
     variable: Vec<(String, String)>,
     /// Pod annotation. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = values::assignment, help_heading = heading::WORKLOAD)]
@@ -235,6 +238,17 @@ impl Kind {
     }
 }
 
+/// Reads `@FILE` as `spin up` does. Any other value that starts with `@` is text.
+fn variable(text: &str) -> Result<(String, String), String> {
+    let (name, value) = values::assignment(text)?;
+    match value.strip_prefix('@') {
+        Some(path) if Path::new(path).exists() => return Ok((name, file_content(path)?)),
+        Some(path) => print_hint(&format!("warning: there is no file {path:?}, so the variable {name} is {value:?}")),
+        None => {}
+    }
+    Ok((name, value))
+}
+
 fn ingress_spec(kind: Kind, service: &str, host: &str) -> Value {
     let backend = json!({"service": {"name": service, "port": {"name": kind.scheme()}}});
     json!({"rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}]})
@@ -305,6 +319,15 @@ mod tests {
             {"name": "SPIN_VARIABLE_API_KEY", "value": "k"},
         ]);
         assert_eq!(container(&workload(true, &arguments).unwrap())["env"], expected);
+    }
+
+    #[test]
+    fn variable_is_read_from_a_file_that_exists() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "[1]").unwrap();
+
+        assert_eq!(variable(&format!("rules=@{}", file.path().display())).unwrap().1, "[1]");
+        assert_eq!(variable("owner=@alice").unwrap().1, "@alice");
     }
 
     #[test]

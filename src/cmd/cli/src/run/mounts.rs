@@ -99,7 +99,7 @@ impl MountOptions {
     }
 }
 
-fn file_content(path: &str) -> Result<String, String> {
+pub(super) fn file_content(path: &str) -> Result<String, String> {
     fs_utils::text::read(Path::new(path)).map_err(|error| error.to_string())
 }
 
