@@ -134,7 +134,7 @@ describe("dashboard", () => {
     );
     await shows(region("Volumes"), /scratch\s+\/scratch\s+emptyDir/);
     await page.getByRole("link", { name: "Logs" }).click();
-    await page.getByLabel("Container").selectOption("init");
+    await page.getByLabel("Container", { exact: true }).selectOption("init");
     await shows(region("Log"), /(\[\S+\]) .*prepared[\s\S]*\n(?!\1)\[\S+\] .*prepared/);
 
     const size = page.viewportSize();
