@@ -12,6 +12,9 @@ use crate::{
     developer_loop::expect_exit,
 };
 
+/// The number of messages that restarts a timeout.
+const PROGRESS_MESSAGES: usize = 2000;
+
 /// A cluster with `probe-events`, whose replicas append to one file.
 pub(super) struct Site {
     pub cluster: Cluster,
@@ -43,11 +46,16 @@ impl Site {
         })
     }
 
+    /// Times out only when messages stop arriving, since their rate depends on the host's load.
     fn wait_for_distinct_lines(&self, count: usize) {
-        self.cluster.poll(|| {
-            let distinct = self.lines().into_iter().collect::<HashSet<_>>().len();
-            (distinct >= count).then_some(()).ok_or(format!("{distinct} of {count} messages arrived"))
-        });
+        let mut arrived = 0;
+        while arrived < count {
+            arrived = self.cluster.poll(|| {
+                let distinct = self.lines().into_iter().collect::<HashSet<_>>().len();
+                let has_advanced = distinct >= count.min(arrived + PROGRESS_MESSAGES);
+                has_advanced.then_some(distinct).ok_or(format!("{distinct} of {count} messages arrived"))
+            });
+        }
     }
 }
 
