@@ -66,6 +66,10 @@ fn node_restarts_its_pods_without_a_server() {
     cluster.start();
     let pod = cluster.kubectl(&["get", "pods", "-l", "app=web", "-o", "name"]).trim().to_owned();
     cluster.wait_for("condition=Ready", &pod);
+    cluster.poll(|| {
+        let is_replaced = http::get_until_ok(service, token).0.body != before;
+        is_replaced.then_some(()).ok_or_else(|| "the Pod still has the cached token, which may have expired".to_owned())
+    });
     cluster.kubectl(&["scale", "deployment/web", "--replicas=0"]);
     cluster.wait_for("delete", &pod);
     assert_eq!(cluster.field("pod/once", ".status.phase"), "Succeeded");

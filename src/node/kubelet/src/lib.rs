@@ -249,7 +249,7 @@ fn build_context(
         extensions: Mutex::default(),
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
         images: Images::new(cri.clone(), recorder.clone(), &config),
-        tokens: Tokens::new(config.client.clone(), clock.clone()),
+        tokens: Tokens::new(&config),
         deferrals: Deferrals::default(),
         local_volumes,
         config_maps: ObjectCache::new(config.client.clone()),

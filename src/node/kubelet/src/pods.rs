@@ -277,6 +277,11 @@ impl Pods {
     fn replace_api_pods(&self, pods: Vec<Arc<Pod>>, is_live: bool) {
         let mut state = self.state.lock();
         let listing: HashSet<&str> = pods.iter().map(|pod| pod.uid()).collect();
+        if is_live && !state.api_listed {
+            // These Pods started offline, and must replace their cached tokens.
+            state.workers.values().for_each(|worker| worker.mailbox.objects_changed());
+        }
+
         state.api_listed |= is_live;
         state.waiting.retain(|uid, pod| pod.is_static() || listing.contains(uid.as_str()));
         for (uid, worker) in &state.workers {

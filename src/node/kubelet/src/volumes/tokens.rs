@@ -11,7 +11,7 @@ use k8s_openapi::api::{
 use kube::{Api, Client, api::PostParams};
 use parking_lot::Mutex;
 
-use crate::pod::traits::PodExt;
+use crate::{Config, pod::traits::PodExt};
 
 /// The token lifetime to request if the volume specifies none.
 const SECONDS_DEFAULT: i64 = 3_600;
@@ -25,6 +25,8 @@ pub struct Token {
     pub token: String,
     /// When to request a new token.
     pub renew_at: Timestamp,
+    /// Whether it may come from the offline cache, and so may have expired or been signed by a retired key.
+    is_provisional: bool,
 }
 
 /// The audience and lifetime of a token.
@@ -37,20 +39,29 @@ type PodTokens = Vec<(Key, Token)>;
 pub struct Tokens {
     client: Client,
     clock: SharedClock,
+    is_online: Arc<dyn Fn() -> bool + Send + Sync>,
     cache: Arc<Mutex<HashMap<String, PodTokens>>>,
 }
 
 impl Tokens {
     /// Creates an empty cache.
-    pub fn new(client: Client, clock: SharedClock) -> Self {
-        Self { client, clock, cache: Arc::default() }
+    pub fn new(config: &Config) -> Self {
+        Self {
+            client: config.client.clone(),
+            clock: config.clock.clone(),
+            is_online: config.has_listed_pods.clone(),
+            cache: Arc::default(),
+        }
     }
 
     /// Returns a token for the Pod's service account, bound to the Pod. Requests a new one if needed.
     pub async fn get(&self, pod: &Pod, audience: Option<&str>, seconds: Option<i64>) -> Result<Token, kube::Error> {
         let key = (audience.map(str::to_owned), seconds);
         let now = self.clock.now();
-        let is_valid = |(known, token): &&(Key, Token)| *known == key && now < token.renew_at;
+        let is_online = (self.is_online)();
+        let is_valid = |(known, token): &&(Key, Token)| {
+            *known == key && now < token.renew_at && !(token.is_provisional && is_online)
+        };
         if let Some((_, token)) = self.cache.lock().get(pod.uid()).and_then(|tokens| tokens.iter().find(is_valid)) {
             return Ok(token.clone());
         }
@@ -78,7 +89,7 @@ impl Tokens {
         // Refresh at 80 % of the lifetime.
         let lifetime = expires.duration_since(now);
         let renew_at = now + (lifetime * 4 / 5).min(AGE_MAX);
-        let token = Token { token: status.token.unwrap_or_default(), renew_at };
+        let token = Token { token: status.token.unwrap_or_default(), renew_at, is_provisional: !is_online };
 
         let mut cache = self.cache.lock();
         let tokens = cache.entry(pod.uid().to_owned()).or_insert_with(|| Vec::with_capacity(1));

@@ -89,7 +89,7 @@ impl Mailbox {
         self.notify.notify_one();
     }
 
-    /// Signals that a referenced ConfigMap or Secret changed.
+    /// Signals that a referenced ConfigMap or Secret changed, or that tokens may need renewing.
     pub fn objects_changed(&self) {
         self.mail.lock().objects_changed = true;
         self.notify.notify_one();
