@@ -68,7 +68,15 @@ pub async fn v4_async(address: &str) -> Lines {
     let connection = Connection::open(address).await?;
     let mut result = connection.query("SELECT generate_series(1, 50000) AS n", []).await?;
     record!(out: result.columns(), result.next().await.and_then(|row| row.get::<i32>("n")));
-    record!(out: connection.execute(SELECT, [ParameterValue::Int64(7)]).await?, result.collect().await?.len());
+    let executed = connection.execute(SELECT, [ParameterValue::Int64(7)]).await?;
+
+    // The SDK's `collect` makes one host call per row, which takes seconds on an unoptimised host, so it reads only the end.
+    let mut count = 0;
+    while count < 48_000 {
+        let (_, rows) = result.rows().read(Vec::with_capacity(1000)).await;
+        count += rows.len();
+    }
+    record!(out: executed, count + result.collect().await?.len());
 
     let options = OpenOptions { ca_root: Some(Certificate::Text(std::env::var("CA")?)) };
     let connection = Connection::open_with_options(address.replace("disable", "require"), options).await?;
