@@ -131,6 +131,8 @@ impl RaftStore {
     /// depending on `options`. On a sole voter, this returns once all acknowledged writes are readable. With peers it
     /// returns immediately, and requests wait for a leader.
     ///
+    /// The store's tasks and outgoing connections run on the current tokio runtime, whichever runtime its callers use.
+    ///
     /// # Errors
     /// Fails on an I/O error, on corruption (the error names the file or record), or if the store belongs to another
     /// member or cluster.
@@ -199,6 +201,7 @@ impl RaftStore {
         let local = Arc::new(LocalNode {
             identity,
             connect: options.connect,
+            runtime: tokio::runtime::Handle::current(),
             removed: published.removed,
             log_end: published.log_end,
             service: published.service,

@@ -159,6 +159,8 @@ impl LogEnd {
 pub(crate) struct LocalNode {
     pub(crate) identity: Identity,
     pub(crate) connect: Arc<dyn Connect>,
+    /// The runtime on which the store was opened.
+    pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) removed: RemovedIds,
     pub(crate) log_end: LogEnd,
     pub(crate) disk: Disk,

@@ -96,7 +96,7 @@ impl Peer {
                 State::Up(_) | State::Down => {
                     let this = self.this.upgrade().expect("a `Peer` is always inside an `Arc`");
                     // Dial in a separate task, so that the attempt continues for the next caller if this one times out.
-                    let dialling = tokio::spawn(async move { this.dial(channel).await });
+                    let dialling = self.local.runtime.spawn(async move { this.dial(channel).await });
                     let dialled = dialling
                         .map(|done| done.unwrap_or_else(|_| Err(Arc::new(PeerError::Closing))))
                         .boxed()

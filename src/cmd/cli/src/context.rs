@@ -4,10 +4,12 @@ use std::{
     future::Future,
     io::{self, Write},
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use component_base::errors::error_chain;
+use tokio::runtime::{Builder, Handle, Runtime};
 
 /// The reason a subcommand failed. Messages name the fix where there is one.
 #[derive(Debug, thiserror::Error)]
@@ -194,17 +196,31 @@ pub fn print_error(error: &(dyn std::error::Error + 'static)) {
 pub fn block_on<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     // rustls needs a default provider when more than one is compiled in.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .on_thread_park(crate::allocator::collect_thread)
-        .build()
-        .map_err(|source| CliError::System { action: "start the async runtime", source })?;
+    let runtime = start_runtime(&mut Builder::new_multi_thread())?;
     runtime.spawn(crate::allocator::purge_periodically());
 
     let result = runtime.block_on(future);
     // Do not wait for blocking tasks, such as a pending read.
     runtime.shutdown_background();
     result
+}
+
+/// Returns the runtime that is reserved for Raft, which lasts as long as the process.
+pub fn raft_runtime() -> Result<Handle, CliError> {
+    static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
+
+    let mut slot = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let runtime = match slot.take() {
+        Some(runtime) => runtime,
+        // One thread can send heartbeats while the other encodes a large entry.
+        None => start_runtime(Builder::new_multi_thread().worker_threads(2).thread_name("raft"))?,
+    };
+    Ok(slot.insert(runtime).handle().clone())
+}
+
+fn start_runtime(builder: &mut Builder) -> Result<Runtime, CliError> {
+    let runtime = builder.enable_all().on_thread_park(crate::allocator::collect_thread).build();
+    runtime.map_err(|source| CliError::System { action: "start the async runtime", source })
 }
 
 /// Returns the path of this executable, which the agent runs again as the runtime.

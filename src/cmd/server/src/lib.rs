@@ -135,6 +135,9 @@ pub struct Config {
     pub clock: SharedClock,
     /// The source of randomness.
     pub entropy: SharedEntropy,
+    /// The runtime for Raft and its connections. On a shared one, heartbeats wait behind API requests and controllers, and a slow
+    /// host loses its leadership as soon as it starts those.
+    pub raft_runtime: tokio::runtime::Handle,
 }
 
 /// The reason a server failed to start or stopped.

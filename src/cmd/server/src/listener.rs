@@ -2,7 +2,7 @@
 //!
 //! Peers use mutual TLS under a separate CA.
 
-use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, os::fd::AsFd, pin::pin, sync::Arc, time::Duration};
 
 use apiserver::ApiServer;
 use cluster_pki::Rotation;
@@ -17,6 +17,7 @@ use rustls::{ServerConfig, server::Acceptor};
 use secret_encryption::Encryption;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
+    runtime::Handle,
     sync::watch,
 };
 use tokio_rustls::LazyConfigAcceptor;
@@ -60,6 +61,7 @@ pub struct Dispatcher {
     /// The API server, once it is ready. Peers must be able to connect before then.
     pub api: watch::Receiver<Option<ApiServer>>,
     pub connections: ConnectionLimiter,
+    pub raft_runtime: Handle,
     pub tasks: Tasks,
 }
 
@@ -101,7 +103,7 @@ impl Dispatcher {
             let config = if is_peer { self.peer_tls.clone() } else { self.wait_for_api_tls().await? };
             Ok::<_, io::Error>((is_peer, hello.into_stream(config).await?))
         };
-        let (is_peer, stream) = tokio::select! {
+        let (is_peer, mut stream) = tokio::select! {
             result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => result??,
             // A client that has connected may already have sent a request, and must learn that it was not processed.
             () = async { stopping.cancelled().await; tokio::time::sleep(SHUTDOWN_HANDSHAKE_TIMEOUT).await } => return Ok(()),
@@ -142,14 +144,22 @@ impl Dispatcher {
             return self.discovery.serve_peer(stream, from).await;
         }
 
+        move_to_runtime(stream.get_mut().0, &self.raft_runtime)?;
         // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating
         // and responding.
         let store = self.store.clone();
-        tokio::spawn(async move {
+        self.raft_runtime.spawn(async move {
             if let Err(error) = store.serve_peer(stream, from).await {
                 tracing::debug!(from, %error, "peer connection failed");
             }
         });
         Ok(())
     }
+}
+
+/// Registers a socket with another runtime's I/O driver, so that a busy current one does not delay its readiness events.
+fn move_to_runtime(socket: &mut TcpStream, runtime: &Handle) -> io::Result<()> {
+    let _entered = runtime.enter();
+    *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    Ok(())
 }

@@ -21,6 +21,7 @@ use rustls::ServerConfig;
 use secret_encryption::Encryption;
 use storage::{DataDir, StoreError};
 use tokio::{net::TcpListener, sync::watch};
+use tokio_util::context::TokioContext;
 
 use crate::{
     Config, Network, NodeSetup, Server, ServerError, alarms,
@@ -276,8 +277,10 @@ async fn open_store(
     };
     let limits = raft::Limits { lazy_prefixes: apiserver::keys::LAZY_PREFIXES, ..raft::Limits::DEFAULT };
     let mut has_logged = false;
+    let path = dirs.store.database();
     loop {
-        match RaftStore::open_with_limits(&dirs.store.database(), options.clone(), limits).await {
+        let opening = RaftStore::open_with_limits(&path, options.clone(), limits);
+        match TokioContext::new(opening, config.raft_runtime.clone()).await {
             Err(error @ StoreError::DiskFull(_)) => {
                 if !std::mem::replace(&mut has_logged, true) {
                     tracing::error!(%error, "waiting for free space");
@@ -357,6 +360,7 @@ impl Startup {
             peer_tls: self.peers.server.clone(),
             api,
             connections: Default::default(),
+            raft_runtime: self.config.raft_runtime.clone(),
             tasks: self.tasks.clone(),
         });
         self.tasks.spawn_graceful("listener", dispatcher.clone().run(listener));

@@ -53,6 +53,7 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         manifests_dir: None,
         clock,
         entropy: Arc::new(OsEntropy),
+        raft_runtime: tokio::runtime::Handle::current(),
     }
 }
 
