@@ -8,5 +8,8 @@ export PATH=${CARGO_TARGET_DIR:-target}/cargo-nextest/bin:$PATH
 # Tests of clusters often wait, so one thread per core would leave cores idle.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 
+# The tests start kubectl thousands of times, and each start spends a quarter of its time collecting garbage.
+export GOGC=${GOGC:-800}
+
 cargo nextest run --locked --workspace --tests --profile "$@"
 sed -n 's/.*\(SKIPPED [^<]*\).*/\1/p' "target/nextest/$1/junit.xml"
