@@ -16,13 +16,20 @@ for argument; do
     [[ $argument != extra-filename=* ]] || suffix=${argument#*=}
     previous=$argument
 done
-[[ -n $out_dir && -n $suffix ]] || exec "$@"
+[ -n "$out_dir" ] || exec "$@"
 
 "$@"
 
 # Libraries and tests go to PROFILE/deps, build scripts to PROFILE/build/PACKAGE-HASH.
 profile_dir=${out_dir%/*}
 fingerprint=${profile_dir%/build}/.fingerprint/$CARGO_PKG_NAME$suffix
+if [ -z "$suffix" ]; then
+    # All variants of a cdylib overwrite one file without a hash. Cargo has just stamped the one that it is building.
+    for variant in "$fingerprint"-????????????????; do
+        rm -f "$variant/sources.sha256"
+        [ ! "$variant/invoked.timestamp" -nt "$fingerprint/invoked.timestamp" ] || fingerprint=$variant
+    done
+fi
 dep_info=$out_dir/$CARGO_CRATE_NAME$suffix.d
 [[ -f $dep_info && -d $fingerprint ]] || exit 0
 

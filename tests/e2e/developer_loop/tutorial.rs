@@ -139,6 +139,8 @@ impl<'a> Home<'a> {
             ("CARGO_HOME", in_real_home("CARGO_HOME", ".cargo")),
             ("RUSTUP_HOME", in_real_home("RUSTUP_HOME", ".rustup")),
             ("CARGO_TARGET_DIR", target_dir.display().to_string()),
+            // Caches the dependencies of a template that passes `--target-dir`.
+            ("CARGO_BUILD_BUILD_DIR", target_dir.display().to_string()),
             // `make guests` has downloaded the crates.
             ("CARGO_NET_OFFLINE", "true".to_owned()),
             ("no_proxy", node_ip.clone()),
