@@ -7,7 +7,7 @@ mod delete;
 #[cfg(test)]
 mod fuzz;
 pub mod gojson;
-mod json_patch;
+pub(crate) mod json_patch;
 mod list;
 pub mod negotiate;
 pub mod options;

@@ -168,8 +168,7 @@ fn invoke(
 fn apply_json_patch(eval: &EvalContext<'_>, expression: &Expression, object: &Value) -> Result<Value, MutationError> {
     let operations = eval.run(expression)?.to_json()?;
     let patch: json_patch::Patch = serde_json::from_value(operations).map_err(MutationError::InvalidPatch)?;
-    let mut changed = object.clone();
-    json_patch::patch(&mut changed, &patch)?;
+    let changed = crate::endpoints::json_patch::apply_trusted(object, patch)?;
     if !changed.is_object() {
         return Err(MutationError::NotAnObject);
     }

@@ -127,7 +127,7 @@ impl AdmissionResponse {
 
 fn apply_patch(object: &mut Value, encoded: &str) -> Result<(), PatchError> {
     let patch: json_patch::Patch = serde_json::from_slice(&STANDARD.decode(encoded)?)?;
-    json_patch::patch(object, &patch)?;
+    *object = crate::endpoints::json_patch::apply_trusted(object, patch)?;
     if object.is_object() { Ok(()) } else { Err(PatchError::NotAnObject) }
 }
 
