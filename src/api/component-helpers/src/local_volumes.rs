@@ -13,3 +13,7 @@ pub const NODE: &str = "coracle.dev/node";
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Kubelet API route prefix: `DELETE {PATH}/{name}` removes a volume.
 pub const PATH: &str = "/localVolumes";
+/// StorageClass parameter that makes each volume a filesystem image of the requested size.
+pub const ENFORCE_SIZE: &str = "enforceSize";
+/// Ends the `local.path` of a volume that is a filesystem image. Nodes that predate images reject such a path.
+pub const IMAGE_SUFFIX: &str = ".img";

@@ -4,6 +4,8 @@ use k8s_openapi::api::core::v1::{Taint, Toleration};
 
 /// The annotation, with the value `true`, of a Node that gets no `NoExecute` taint while it is not ready.
 pub const AUTONOMOUS: &str = "coracle.dev/autonomous";
+/// The taint with which an administrator confirms that a node is shut down, so that its Pods and volumes may move.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Returns whether `toleration` matches `taint`. An empty key or effect matches any.
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
