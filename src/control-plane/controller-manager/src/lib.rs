@@ -8,6 +8,7 @@
 //! writes and never creates an object twice. There is no periodic resync: timers are used only for deadlines, schedules
 //! and backoff.
 
+mod attachdetach;
 mod bootstrapsigner;
 mod bootstraptoken;
 mod certificates;
@@ -116,6 +117,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     bootstrapsigner::start(&context);
     serviceaccounttoken::start(&context);
     persistentvolume::start(&context);
+    attachdetach::start(&context);
     localvolume::start(&context);
     ephemeralvolume::start(&context);
     pvcprotection::start(&context);

@@ -410,7 +410,7 @@ fn released(volume: &PersistentVolume) -> Step {
     let provisioner = annotation(annotations(volume), PROVISIONED_BY);
     let cause = match spec.persistent_volume_reclaim_policy.as_deref() {
         // The external provisioner deletes the PV.
-        Some("Delete") if provisioner.is_some_and(|name| !name.starts_with("kubernetes.io/")) => {
+        Some("Delete") if spec.csi.is_some() || provisioner.is_some_and(|name| !name.starts_with("kubernetes.io/")) => {
             return Step::Done(None);
         }
         Some("Delete") => match &spec.host_path {

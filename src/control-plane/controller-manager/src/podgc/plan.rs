@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use component_helpers::taints::OUT_OF_SERVICE;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::{nodelifecycle, pods};
 
 /// Number of terminated Pods to keep, as with the default `--terminated-pod-gc-threshold`.
 pub const TERMINATED_POD_THRESHOLD: usize = 12_500;
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// The state of a Pod's node.
 #[derive(Debug, Clone, Copy)]
