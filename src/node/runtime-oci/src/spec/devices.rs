@@ -54,13 +54,15 @@ pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, SpecError> {
     Ok(found)
 }
 
-/// Lists all host devices, for a privileged container.
+/// Adds all host devices, for a privileged container. A requested device replaces the one at its path.
 ///
 /// # Errors
 /// Fails if `/dev` cannot be read.
-pub fn all() -> Result<Vec<Device>, SpecError> {
+pub fn with_host_devices(requested: Vec<Device>) -> Result<Vec<Device>, SpecError> {
     let mut found = Vec::new();
     collect(Path::new("/dev"), Path::new("/dev"), "rwm", &mut found).map_err(SpecError::HostDevices)?;
+    found.retain(|device| requested.iter().all(|other| other.destination != device.destination));
+    found.extend(requested);
     Ok(found)
 }
 
@@ -166,7 +168,7 @@ mod tests {
 
     #[test]
     fn host_ptys_are_not_listed_as_devices() {
-        let all = all().expect("devices");
+        let all = with_host_devices(Vec::new()).expect("devices");
         assert!(all.iter().any(|device| device.destination == Path::new("/dev/null")));
         assert!(!all.iter().any(|device| device.destination.starts_with("/dev/pts")));
     }

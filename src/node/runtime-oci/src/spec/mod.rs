@@ -98,7 +98,8 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, SpecError> {
         bounds: inputs.bounds,
     };
 
-    let devices = if privileged { devices::all()? } else { devices::requested(&config.devices)? };
+    let devices = devices::requested(&config.devices)?;
+    let devices = if privileged { devices::with_host_devices(devices)? } else { devices };
     let mut resources = resources::limits(&requested_resources, cgroup.swap());
     resources["devices"] = devices::rules(&devices, privileged);
     let root_read_only = security.readonly_rootfs;
