@@ -44,7 +44,7 @@ impl Trigger for CommandTrigger {
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
         let run = container.command(&container.programs[self.program], self.environment.clone(), None)?;
-        Ok(Task { executor: container.resources().runtime.command_executor.clone(), run: run.boxed() })
+        Ok(Task { executor: container.resources().executors.commands.clone(), run: run.boxed() })
     }
 }
 

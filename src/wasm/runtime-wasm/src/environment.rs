@@ -16,6 +16,7 @@ use crate::{
     capability_host::CapabilityHost,
     cpu::CpuMeter,
     error::{RuntimeError, SpinComponentError},
+    executors::Executors,
     fairness::{PodAccount, PodDescriptors},
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
     loader::LinkedProgram,
@@ -34,6 +35,7 @@ const SPIN_VARIABLE_PREFIX: &str = "SPIN_VARIABLE_";
 /// The resources that all instances of a container share.
 pub(crate) struct ContainerResources {
     pub runtime: Arc<RuntimeState>,
+    pub executors: Arc<Executors>,
     pub pod: Arc<PodAccount>,
     pub log: Arc<CriLog>,
     pub console: Arc<Console>,
@@ -76,6 +78,7 @@ impl ContainerResources {
         let console = Arc::new(Console::new(log.clone(), spec.stdin, spec.stdin_once));
         let instance_limit = spin_config::instance_limit(spec, runtime.pool.slot_bytes)?;
         let mut resources = Self {
+            executors: runtime.executors.for_container(spec).map_err(RuntimeError::Thread)?,
             runtime,
             pod,
             log,
@@ -92,7 +95,7 @@ impl ContainerResources {
             Ok(None) => {}
             Ok(Some(config)) => {
                 let transport = PodTransport { network: resources.network.clone(), log: resources.log.clone() };
-                let executor = resources.runtime.http_executor.clone();
+                let executor = resources.runtime.executors.shared.http.clone();
                 let crate::Config { clock, entropy, .. } = resources.runtime.config.clone();
                 resources.tracer = Some(Tracer::new(config, transport, executor, clock, entropy));
             }

@@ -16,9 +16,9 @@ use wasm_shell::{Command, Host, Input, LookupError, Output, ResolvedPath, Stdio}
 use crate::{
     container::Container,
     error::RuntimeError,
+    executors::{COMMAND_NICE, lower_thread_priority},
     exit::{self, ExitStatus},
     instance::ConfigureWasi,
-    runtime::{COMMAND_NICE, lower_thread_priority},
     spec::{ContainerSpec, Entrypoint},
     stdio::connect_session,
 };
@@ -94,7 +94,7 @@ impl Container {
         let working_dir = environment.filesystem.working_dir().to_owned();
         let command = Command { args, env, working_dir, stdio };
         let container = self.clone();
-        let handle = environment.container.runtime.command_executor.clone();
+        let handle = environment.container.executors.commands.clone();
         let (mut sender, receiver) = oneshot::channel();
 
         let session = move || {
@@ -181,7 +181,7 @@ impl ExecHost {
         let run = self.0.command(&program, environment, Some(configure_wasi))?;
         let run =
             async move { broken_pipe.run_until_cancelled(run).await.unwrap_or(ExitStatus::new(exit::BROKEN_PIPE, "")) };
-        Ok(AbortOnDropHandle::new(runtime.command_executor.spawn(run)))
+        Ok(AbortOnDropHandle::new(self.0.resources().executors.commands.spawn(run)))
     }
 }
 

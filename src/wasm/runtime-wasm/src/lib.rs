@@ -36,6 +36,7 @@ mod epoch;
 mod error;
 mod events;
 mod exec;
+mod executors;
 mod exit;
 mod fairness;
 mod filesystem;

@@ -38,7 +38,7 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    /// Listens on the Pod's `port` in each of its IP families. Must be called on the HTTP executor.
+    /// Listens on the Pod's `port` in each of its IP families. Must be called on the shared HTTP executor.
     pub fn open(network: &PodNetwork, port: u16, server: &Arc<HttpServer>) -> io::Result<Self> {
         let mut listeners = Self::default();
         for address in network.listen_addresses(port) {

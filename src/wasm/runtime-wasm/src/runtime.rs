@@ -1,10 +1,7 @@
 //! The state that all Wasm containers of a node share.
-//!
-//! Guests run on their own low-priority threads, so they delay neither CRI nor connection handoff. Commands have a lower
-//! priority than HTTP components, so that the kernel prefers a request to a busy loop. The [`Scheduler`] spans both.
 
 use std::{
-    fmt, io,
+    fmt,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     time::Instant,
@@ -14,10 +11,7 @@ use component_base::{SharedClock, SharedEntropy};
 use disk_quota::NodeDisks;
 use images::Program;
 use parking_lot::Mutex;
-use tokio::{
-    runtime::{Builder, Handle, Runtime},
-    sync::Semaphore,
-};
+use tokio::sync::Semaphore;
 use wasmtime::Engine;
 
 use crate::{
@@ -25,15 +19,13 @@ use crate::{
     container::Container,
     engine,
     error::RuntimeError,
+    executors::NodeExecutors,
     fairness::{DescriptorPool, FairPool, PodAccounts, Resource, Scheduler},
     loader::Loader,
     network::local_calls::LocalCalls,
     pool_size::PoolSize,
     spec::ContainerSpec,
 };
-
-const HTTP_NICE: i32 = 5;
-pub(crate) const COMMAND_NICE: i32 = 10;
 
 /// The configuration of a [`WasmRuntime`].
 #[derive(Debug, Clone)]
@@ -55,7 +47,7 @@ pub struct WasmRuntime {
     config: Config,
     state: OnceLock<Arc<RuntimeState>>,
     /// Locked while the engine starts.
-    executors: Mutex<Vec<Runtime>>,
+    starting: Mutex<()>,
 }
 
 /// The part of a [`WasmRuntime`] that its containers use.
@@ -65,6 +57,7 @@ pub(crate) struct RuntimeState {
     pub engine: Engine,
     pub loader: Loader,
     pub pods: PodAccounts,
+    /// Spans all executors.
     pub scheduler: Arc<Scheduler>,
     pub descriptors: Arc<DescriptorPool>,
     pub local_calls: Arc<LocalCalls>,
@@ -73,19 +66,18 @@ pub(crate) struct RuntimeState {
     /// A command needs one of these too. There are fewer, which leaves slots to requests.
     pub command_slots: Arc<Semaphore>,
     pub pool: PoolSize,
-    pub http_executor: Handle,
-    pub command_executor: Handle,
+    pub executors: NodeExecutors,
 }
 
 impl WasmRuntime {
     /// Creates a runtime without containers.
     pub fn new(config: Config) -> Self {
-        Self { config, state: OnceLock::new(), executors: Mutex::default() }
+        Self { config, state: OnceLock::new(), starting: Mutex::default() }
     }
 
     /// Fails if the host refuses the address space or the threads.
     fn started(&self) -> Result<Arc<RuntimeState>, RuntimeError> {
-        let mut executors = self.executors.lock();
+        let _starting = self.starting.lock();
         if let Some(state) = self.state.get() {
             return Ok(state.clone());
         }
@@ -93,10 +85,9 @@ impl WasmRuntime {
         let config = self.config.clone();
         let (engine, pool) = engine::new(config.pool).map_err(RuntimeError::Engine)?;
         let loader = Loader::new(&engine).map_err(RuntimeError::Engine)?;
-        let http = executor("guest-http", HTTP_NICE).map_err(RuntimeError::Thread)?;
-        let commands = executor("guest-command", COMMAND_NICE).map_err(RuntimeError::Thread)?;
+        let executors = NodeExecutors::start().map_err(RuntimeError::Thread)?;
 
-        let scheduler = Scheduler::new(http.metrics().num_workers());
+        let scheduler = Scheduler::new(executors.shared.http.metrics().num_workers());
         let ticked = scheduler.clone();
         scheduler.ticker.start(&engine, move || ticked.tick(Instant::now())).map_err(RuntimeError::Thread)?;
 
@@ -112,13 +103,11 @@ impl WasmRuntime {
             slots: FairPool::new(Resource::Slots, pool.slots),
             command_slots: Arc::new(Semaphore::new(pool.command_slots() as usize)),
             pool,
-            http_executor: http.handle().clone(),
-            command_executor: commands.handle().clone(),
+            executors,
         });
         let unloader = state.clone();
-        commands.spawn(async move { unloader.loader.unload_idle().await });
+        state.executors.shared.commands.spawn(async move { unloader.loader.unload_idle().await });
 
-        *executors = vec![http, commands];
         Ok(self.state.get_or_init(|| state).clone())
     }
 
@@ -137,7 +126,7 @@ impl WasmRuntime {
 
     /// Resolves once a trivial task has run on the HTTP executor, or at once if the engine has not started.
     pub fn ping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let task = self.state.get().map(|state| state.http_executor.spawn(async {}));
+        let task = self.state.get().map(|state| state.executors.shared.http.spawn(async {}));
         async move {
             if let Some(task) = task {
                 // The task fails only if the runtime has been dropped.
@@ -154,8 +143,9 @@ impl WasmRuntime {
 
 impl Drop for WasmRuntime {
     fn drop(&mut self) {
-        // A guest may never finish, so do not wait.
-        self.executors.get_mut().drain(..).for_each(Runtime::shutdown_background);
+        if let Some(state) = self.state.get() {
+            state.executors.shut_down();
+        }
     }
 }
 
@@ -163,23 +153,4 @@ impl fmt::Debug for WasmRuntime {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("WasmRuntime").field("usage", &self.usage()).finish_non_exhaustive()
     }
-}
-
-/// Sets the calling thread's niceness to `nice` above that of the main thread, which `nice` or systemd may have changed.
-pub(crate) fn lower_thread_priority(nice: i32) {
-    use rustix::process::{getpid, getpriority_process, setpriority_process};
-
-    // Linux applies these to single threads, and clamps the value. If they fail, guests merely compete with the runtime.
-    let _ = getpriority_process(Some(getpid())).and_then(|main| setpriority_process(None, main + nice));
-}
-
-fn executor(name: &str, nice: i32) -> io::Result<Runtime> {
-    Builder::new_multi_thread()
-        .thread_name(name)
-        .enable_all()
-        // A task is a whole time slice, so poll for I/O after each one.
-        .event_interval(1)
-        .global_queue_interval(1)
-        .on_thread_start(move || lower_thread_priority(nice))
-        .build()
 }

@@ -2,7 +2,7 @@
 
 use std::{
     os::fd::{AsFd, OwnedFd},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -101,7 +101,7 @@ impl Pods {
         };
 
         let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
-        let is_quick = self.is_quick_to_create(&image, &config);
+        let is_quick = self.is_quick_to_create(&image, &config, &deferred);
         let pods = self.clone();
         let create = move || {
             let _image_guard = image_guard;
@@ -147,11 +147,18 @@ impl Pods {
     }
 
     /// Returns whether there is nothing to mount, copy or link. A blocking thread would then cost more than the work.
-    fn is_quick_to_create(&self, image: &ResolvedImage, config: &v1::ContainerConfig) -> bool {
+    fn is_quick_to_create(
+        &self,
+        image: &ResolvedImage,
+        config: &v1::ContainerConfig,
+        deferred: &DeferredFiles,
+    ) -> bool {
         let ResolvedImage::Wasm(WasmImage { entry: Entry::Program(program), files: None, .. }) = image else {
             return false;
         };
-        self.wasm.is_linked(program) && config.mounts.iter().all(|mount| mount.image.is_none())
+        // Even inspecting any other mount can block, because it may be on a file server.
+        let is_deferred = |path| deferred.file(path).is_some() || deferred.pending_volume(path).is_some();
+        self.wasm.is_linked(program) && config.mounts.iter().all(|mount| is_deferred(Path::new(&mount.container_path)))
     }
 
     pub(super) fn create_wasm(

@@ -83,7 +83,7 @@ impl Trigger for EventTriggers {
     }
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
-        Ok(Task { executor: container.resources().runtime.http_executor.clone(), run: self.run().boxed() })
+        Ok(Task { executor: container.resources().executors.http.clone(), run: self.run().boxed() })
     }
 }
 

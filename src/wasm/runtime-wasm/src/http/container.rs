@@ -37,7 +37,7 @@ impl Container {
     pub fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
         let server = self.accepting_server()?;
 
-        let _executor = self.resources().runtime.http_executor.enter();
+        let _executor = self.resources().executors.http.enter();
         stream.set_nonblocking(true)?;
         server.spawn_connection(tokio::net::TcpStream::from_std(stream)?);
         Ok(())

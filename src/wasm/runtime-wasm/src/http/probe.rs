@@ -30,7 +30,7 @@ impl HttpServer {
         request.extensions_mut().insert(Probe);
 
         let local = self.address;
-        let executor = self.invoker.container.runtime.http_executor.clone();
+        let executor = self.invoker.container.executors.http.clone();
         let exchange = executor.spawn(async move {
             let (head, mut body) =
                 connection::respond(&self, request, local, SocketAddr::new(local.ip(), 0)).await.into_parts();

@@ -75,7 +75,7 @@ impl Trigger for HttpServer {
 
     fn start(self: Arc<Self>, container: &Container) -> Result<Task, RuntimeError> {
         let resources = container.resources();
-        let executor = &resources.runtime.http_executor;
+        let executor = &resources.runtime.executors.shared.http;
         let _executor = executor.enter();
         let listeners =
             Listeners::open(&resources.network, self.address.port(), &self).map_err(RuntimeError::Listen)?;
@@ -118,7 +118,7 @@ impl HttpServer {
     }
 
     pub fn spawn_connection(self: &Arc<Self>, stream: TcpStream) {
-        tokio::spawn(connection::serve(self.clone(), stream));
+        self.invoker.container.executors.http.spawn(connection::serve(self.clone(), stream));
     }
 
     /// Handles a request with an absolute URI.

@@ -52,8 +52,15 @@ impl Instance {
 /// A guest's own task cannot do that, so `is_nested` spawns at once: wasmtime's event loops do not nest, and the caller would be
 /// charged for the CPU time too.
 pub(super) fn start(handler: Arc<Handler>, instance: Instance, job: Job, is_nested: bool) {
+    if is_nested {
+        // The caller may have another executor.
+        let executor = handler.callee.invoker.container.executors.http.clone();
+        executor.spawn(Box::pin(run(handler, instance, job)));
+        return;
+    }
+
     let mut work = Box::pin(run(handler, instance, job));
-    if is_nested || work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+    if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         tokio::spawn(work);
     }
 }

@@ -124,7 +124,7 @@ impl Triggers {
         Ok(match <[Task; 1]>::try_from(tasks) {
             Ok([task]) => task,
             Err(tasks) => Task {
-                executor: container.resources().runtime.http_executor.clone(),
+                executor: container.resources().runtime.executors.shared.http.clone(),
                 run: supervise(tasks, container.kill.clone()).boxed(),
             },
         })

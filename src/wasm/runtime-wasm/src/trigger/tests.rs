@@ -64,7 +64,7 @@ impl Trigger for QueueTrigger {
             }
             invoker.finish().await
         };
-        Ok(Task { executor: container.resources().runtime.http_executor.clone(), run: run.boxed() })
+        Ok(Task { executor: container.resources().executors.http.clone(), run: run.boxed() })
     }
 }
 

@@ -1,0 +1,120 @@
+//! The tokio runtimes on which guests run.
+//!
+//! Guests run on their own low-priority threads, so they delay neither CRI nor connection handoff. Commands have a lower
+//! priority than HTTP components, so that the kernel prefers a request to a busy loop.
+//!
+//! A file operation on an unresponsive file server cannot be cancelled, and keeps its thread. Containers with remote volumes
+//! therefore share executors only with those that use the same filesystems.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    os::unix::fs::MetadataExt,
+    path::Path,
+    sync::{Arc, Weak},
+};
+
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use crate::spec::ContainerSpec;
+
+const HTTP_NICE: i32 = 5;
+pub(crate) const COMMAND_NICE: i32 = 10;
+
+/// The `statfs` types of NFS, FUSE, CIFS, SMB2, Ceph and 9P.
+const REMOTE_FILESYSTEMS: [u32; 6] = [0x6969, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0102_1997];
+
+/// One executor for each priority.
+pub(crate) struct Executors {
+    pub http: Handle,
+    pub commands: Handle,
+    runtimes: Mutex<Vec<Runtime>>,
+}
+
+impl Executors {
+    fn start() -> io::Result<Self> {
+        let http = executor("guest-http", HTTP_NICE)?;
+        let commands = executor("guest-command", COMMAND_NICE)?;
+        Ok(Self {
+            http: http.handle().clone(),
+            commands: commands.handle().clone(),
+            runtimes: Mutex::new(vec![http, commands]),
+        })
+    }
+
+    fn shut_down(&self) {
+        // A guest may never finish, so do not wait.
+        self.runtimes.lock().drain(..).for_each(Runtime::shutdown_background);
+    }
+}
+
+impl Drop for Executors {
+    fn drop(&mut self) {
+        self.shut_down();
+    }
+}
+
+/// All executors of a node.
+pub(crate) struct NodeExecutors {
+    /// For listeners, and for containers without remote volumes.
+    pub shared: Arc<Executors>,
+    /// By the device numbers of the remote filesystems. They stop with their last container.
+    isolated: Mutex<BTreeMap<BTreeSet<u64>, Weak<Executors>>>,
+}
+
+impl NodeExecutors {
+    pub fn start() -> io::Result<Self> {
+        Ok(Self { shared: Arc::new(Executors::start()?), isolated: Mutex::default() })
+    }
+
+    /// Returns the executors for a new container. This blocks while one of its volumes is unresponsive.
+    pub fn for_container(&self, spec: &ContainerSpec) -> io::Result<Arc<Executors>> {
+        let is_deferred = |path| spec.deferred.file(path).is_some() || spec.deferred.pending_volume(path).is_some();
+        let existing = spec.mounts.iter().filter(|mount| !is_deferred(Path::new(&mount.container)));
+        let devices: BTreeSet<u64> = existing.filter_map(|mount| remote_device(&mount.host)).collect();
+        if devices.is_empty() {
+            return Ok(self.shared.clone());
+        }
+
+        let mut isolated = self.isolated.lock();
+        if let Some(executors) = isolated.get(&devices).and_then(Weak::upgrade) {
+            return Ok(executors);
+        }
+
+        let executors = Arc::new(Executors::start()?);
+        isolated.retain(|_, executors| executors.strong_count() > 0);
+        isolated.insert(devices, Arc::downgrade(&executors));
+        Ok(executors)
+    }
+
+    /// Drops all tasks, which hold references to their own executors.
+    pub fn shut_down(&self) {
+        self.shared.shut_down();
+        self.isolated.lock().values().filter_map(Weak::upgrade).for_each(|executors| executors.shut_down());
+    }
+}
+
+fn remote_device(path: &Path) -> Option<u64> {
+    let kind = u32::try_from(rustix::fs::statfs(path).ok()?.f_type).ok()?;
+    if REMOTE_FILESYSTEMS.contains(&kind) { Some(path.metadata().ok()?.dev()) } else { None }
+}
+
+/// Sets the calling thread's niceness to `nice` above that of the main thread, which `nice` or systemd may have changed.
+pub(crate) fn lower_thread_priority(nice: i32) {
+    use rustix::process::{getpid, getpriority_process, setpriority_process};
+
+    // Linux applies these to single threads, and clamps the value. If they fail, guests merely compete with the runtime.
+    let _ = getpriority_process(Some(getpid())).and_then(|main| setpriority_process(None, main + nice));
+}
+
+fn executor(name: &str, nice: i32) -> io::Result<Runtime> {
+    Builder::new_multi_thread()
+        .thread_name(name)
+        .enable_all()
+        // A task is a whole time slice, so poll for I/O after each one.
+        .event_interval(1)
+        .global_queue_interval(1)
+        .on_thread_start(move || lower_thread_priority(nice))
+        .build()
+}
