@@ -100,6 +100,8 @@ pub struct Config {
     pub ingress: Option<IngressPorts>,
     /// Whether the node provisions local PersistentVolumes dynamically.
     pub local_volumes: bool,
+    /// The absolute path of the directory for the sockets and mount points of CSI drivers.
+    pub kubelet_dir: PathBuf,
     /// Whether the node's Pods are exempt from eviction while it is not ready.
     pub autonomous: bool,
     /// Whether the node probes silent peers and avoids their endpoints.
@@ -330,6 +332,7 @@ impl Agent {
             node_ip: config.node_ip,
             node_ipv6: config.node_ipv6,
             root_dir: config.data_dir.path().join(KUBELET_DIR),
+            kubelet_dir: config.kubelet_dir,
             volumes_dir: config.data_dir.path().join("volumes"),
             local_volumes: config.local_volumes,
             autonomous: config.autonomous,

@@ -113,6 +113,9 @@ pub struct AgentOptions {
     /// Provision PersistentVolumes for unbound PVCs as directories under --data-dir
     #[arg(long, env = "CORACLE_LOCAL_VOLUMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::STORAGE)]
     pub local_volumes: bool,
+    /// Directory in which CSI drivers register and mount volumes. It is created when a Pod first needs it
+    #[arg(long, env = "CORACLE_KUBELET_DIR", default_value = "/var/lib/kubelet", value_name = "DIR", help_heading = heading::STORAGE)]
+    pub kubelet_dir: PathBuf,
     /// Keep this node's Pods bound to it while it is offline or not ready, instead of evicting them after five minutes
     #[arg(long, env = "CORACLE_AUTONOMOUS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
     pub autonomous: bool,
@@ -400,6 +403,8 @@ async fn config(
             .ingress
             .then_some(::agent::IngressPorts { http: options.ingress_http_port, https: options.ingress_https_port }),
         local_volumes: options.local_volumes,
+        kubelet_dir: std::path::absolute(&options.kubelet_dir)
+            .map_err(|source| CliError::System { action: "resolve --kubelet-dir", source })?,
         autonomous: options.autonomous,
         peer_health: options.peer_health,
         shutdown_grace_period: options.shutdown_grace_period,

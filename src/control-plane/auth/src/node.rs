@@ -75,6 +75,8 @@ impl NodeRequest<'_> {
                 require(matches!(verb, "update" | "patch"), "can only get/update/patch this type")?;
                 self.related()
             }
+            // Upstream's kubelet polls its PVCs for expansions. A watch of one name reveals no more than that.
+            ("", "persistentvolumeclaims") if matches!(verb, "list" | "watch") && !name.is_empty() => self.related(),
             ("", "serviceaccounts") if verb != "get" => {
                 require(
                     verb == "create" && !name.is_empty(),

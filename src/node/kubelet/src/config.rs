@@ -30,6 +30,8 @@ pub struct Config {
     pub node_ipv6: Option<Ipv6Addr>,
     /// The directory for Pod volumes, logs and termination messages.
     pub root_dir: PathBuf,
+    /// The absolute path of the directory for the sockets and mount points of CSI drivers.
+    pub kubelet_dir: PathBuf,
     /// The directory for provisioned local volumes, which outlive their Pods.
     pub volumes_dir: PathBuf,
     /// Whether to provision new local volumes.

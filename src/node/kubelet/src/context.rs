@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cri::extensions::Extensions;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Secret};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -18,12 +18,14 @@ use crate::{
     metrics::KubeletMetrics,
     node::NodeLimits,
     object_cache::ObjectCache,
+    plugins::Plugins,
     pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo},
     probes::Prober,
     services::Services,
     static_pods::Mirrors,
     throttle::Throttles,
-    volumes::{Deferrals, LocalVolumes, Tokens},
+    volume_manager::VolumeManager,
+    volumes::{Deferrals, DirectoryUsers, LocalVolumes, Tokens},
 };
 
 /// The clients, caches and managers that Pod workers and node-level tasks share.
@@ -48,6 +50,14 @@ pub struct Context {
     pub deferrals: Deferrals,
     /// The node's provisioned local volumes.
     pub local_volumes: LocalVolumes,
+    /// The Pods that use the directories of `local` volumes.
+    pub directory_users: DirectoryUsers,
+    /// The mounts of CSI, NFS and image-backed volumes.
+    pub volume_manager: VolumeManager,
+    /// The registered CSI drivers.
+    pub plugins: Plugins,
+    /// The PVCs of mounted volumes that can be expanded.
+    pub claims: ObjectCache<PersistentVolumeClaim>,
     /// The ConfigMaps that Pods reference.
     pub config_maps: ObjectCache<ConfigMap>,
     /// The Secrets that Pods reference.

@@ -30,6 +30,7 @@ mod metrics;
 mod network_policy;
 mod node;
 mod object_cache;
+mod plugins;
 mod pod;
 mod pods;
 mod probes;
@@ -46,10 +47,16 @@ mod single_flight;
 mod static_pods;
 mod status;
 mod throttle;
+mod volume_manager;
 mod volumes;
 mod wasm_image;
 
-use std::{net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use component_base::Tasks;
@@ -82,6 +89,7 @@ use crate::{
     metrics::KubeletMetrics,
     node::{Capacity, NodeLimits, NodeManager, RuntimeLink, node_labels},
     object_cache::ObjectCache,
+    plugins::Plugins,
     pod::{admission::Admission, dns::DnsSettings, fields::NodeInfo, predicates::NodeView},
     pods::Pods,
     probes::Prober,
@@ -89,6 +97,7 @@ use crate::{
     services::Services,
     static_pods::Mirrors,
     throttle::Throttles,
+    volume_manager::VolumeManager,
     volumes::{Deferrals, LocalVolumes, Tokens},
 };
 
@@ -99,7 +108,7 @@ pub enum KubeletError {
     #[error("failed to create kubelet directory {path}: {source}")]
     Directory {
         /// The directory.
-        path: std::path::PathBuf,
+        path: PathBuf,
         /// The underlying I/O error.
         source: std::io::Error,
     },
@@ -168,8 +177,11 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let extended = config.extended_resources.clone();
     let capacity = Capacity { extended, ..Capacity::read(&root, config.max_pods, &config.eviction) };
     let (recorder, writing) = Recorder::new(config.client.clone(), config.clock.clone(), &config.node_name);
-    let context =
-        Arc::new(build_context(config, &capacity, recorder, admission, local_volumes).map_err(KubeletError::Files)?);
+    let context = build_context(config, &capacity, recorder, admission, local_volumes, tasks, &files);
+    let context = Arc::new(context.map_err(KubeletError::Files)?);
+    context.volume_manager.reconstruct(&context).await;
+    plugins::resume(&context).await;
+
     let (stale_statuses, stale_status) = watch::channel(());
     let pods = Pods::new(context.clone(), tasks.clone(), stale_status);
     metrics::register_collector(&context, &pods);
@@ -222,12 +234,21 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     Ok(Kubelet { context, pods, stale_statuses })
 }
 
+/// Returns the directories below which the kubelet with the root directory `root` mounts the volumes of Pods.
+pub fn mount_dirs(root: &Path) -> Vec<PathBuf> {
+    let of_drivers =
+        plugins::claimed_kubelet_dir(root).into_iter().flat_map(|dir| [dir.join("pods"), dir.join("plugins")]);
+    [root.join("pods"), root.join(volume_manager::MOUNTS_DIR)].into_iter().chain(of_drivers).collect()
+}
+
 fn build_context(
     config: Config,
     capacity: &Capacity,
     recorder: Recorder,
     admission: Admission,
     local_volumes: LocalVolumes,
+    tasks: &Tasks,
+    files: &FsWatch,
 ) -> std::io::Result<Context> {
     let metrics = Arc::new(KubeletMetrics::new(&config.metrics));
     let cri = cri::client::connect_observed(&config.cri_socket, Some(metrics.clone()));
@@ -252,6 +273,10 @@ fn build_context(
         tokens: Tokens::new(&config),
         deferrals: Deferrals::default(),
         local_volumes,
+        directory_users: Default::default(),
+        volume_manager: VolumeManager::new(tasks.clone()),
+        plugins: Plugins::new(tasks.clone(), files.clone()),
+        claims: ObjectCache::new(config.client.clone()),
         config_maps: ObjectCache::new(config.client.clone()),
         secrets: ObjectCache::new(config.client.clone()),
         services: Services::new(hex::encode(epoch)),

@@ -1,4 +1,4 @@
-//! A watch-based cache of the ConfigMaps and Secrets that this node's Pods reference.
+//! A watch-based cache of the ConfigMaps, Secrets and PVCs that this node's Pods reference.
 //!
 //! A kubelet may read only objects that its Pods reference, so it cannot use one informer for all of them. Each object
 //! has its own watch, which its Pods share and which ends with the last of them. A change wakes those Pods.

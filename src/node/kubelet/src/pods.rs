@@ -354,7 +354,8 @@ impl Pods {
 
         state.stale_status = None;
         let pods = self.clone();
-        let unclaimed = std::mem::take(&mut state.unclaimed);
+        let mut orphans: HashSet<String> = std::mem::take(&mut state.unclaimed).into_keys().collect();
+        orphans.extend(self.context.volume_manager.pods().into_iter().filter(|uid| !state.workers.contains_key(uid)));
         self.tasks.spawn("orphans", async move {
             let context = &pods.context;
             let remove = |uid: String| async move {
@@ -363,7 +364,7 @@ impl Pods {
                     tracing::warn!(%status, uid, "failed to remove orphaned pod");
                 }
             };
-            stream::iter(unclaimed.into_keys()).for_each_concurrent(MAX_CONCURRENT_REMOVALS, remove).await;
+            stream::iter(orphans).for_each_concurrent(MAX_CONCURRENT_REMOVALS, remove).await;
 
             // The orphans' containers are gone, so nothing writes to their directories any more.
             if let Err(error) = pods.remove_orphaned_dirs().await {

@@ -87,6 +87,35 @@ pub fn is_shared(path: &Path, table: &[MountInfo]) -> bool {
     containing.max_by_key(|mount| mount.mount_point.as_os_str().len()).is_some_and(|mount| mount.peer_group.is_some())
 }
 
+/// Gives `dir` shared propagation if it lacks it, by bind-mounting it onto itself.
+///
+/// # Errors
+/// Fails if `dir` does not exist or the process may not mount.
+pub fn ensure_shared(dir: &Path) -> io::Result<()> {
+    let dir = dir.canonicalize()?;
+    if is_shared(&dir, &mount_table()?) {
+        return Ok(());
+    }
+
+    if !is_mount_point(&dir)? {
+        rustix::mount::mount_bind_recursive(&dir, &dir)?;
+    }
+    Ok(rustix::mount::mount_change(&dir, MountPropagationFlags::SHARED | MountPropagationFlags::REC)?)
+}
+
+/// Whether something is mounted at `path`. It does not access that filesystem, which may be unresponsive.
+///
+/// # Errors
+/// Fails if the mount table or the parent of `path` cannot be read.
+pub fn is_mount_point(path: &Path) -> io::Result<bool> {
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(path == Path::new("/")) };
+    let path = match parent.canonicalize() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        parent => parent?.join(name),
+    };
+    Ok(mount_table()?.iter().any(|mount| mount.mount_point == path))
+}
+
 /// Parses a line such as `36 35 98:0 /root /mount-point options shared:1 - fstype source options`.
 fn parse(line: &[u8]) -> Option<MountInfo> {
     let mut fields = line.split(|byte| *byte == b' ');

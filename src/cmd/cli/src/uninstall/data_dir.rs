@@ -167,7 +167,8 @@ impl DataDir {
 
 /// Every mount below these directories belongs to a Pod. The user may mount disks anywhere else.
 fn pod_mount_dirs(node: &Path) -> impl Iterator<Item = PathBuf> {
-    let dirs = ::runtime::mount_dirs(&node.join("runtime")).into_iter().chain([node.join("kubelet/pods")]);
+    let dirs =
+        ::runtime::mount_dirs(&node.join("runtime")).into_iter().chain(kubelet::mount_dirs(&node.join("kubelet")));
     dirs.filter_map(|dir| fs::canonicalize(dir).ok())
 }
 

@@ -74,7 +74,7 @@ pub fn writable_volumes(root: &Path, pod: &Pod, volumes: &PodVolumes) -> Vec<Pat
     };
 
     let mut paths = Vec::new();
-    for (name, volume) in &volumes.volumes {
+    for (name, volume) in volumes.volumes.iter().filter(|(name, _)| volumes.mount(name).is_none()) {
         let path = &volume.path;
         let is_shared_with_host = path.starts_with(root) || root.starts_with(path) || path == Path::new(HOST_LOGS);
         if !volume.read_only && !is_shared_with_host && is_mounted_writable(name) && device(path) == device(root) {

@@ -1,33 +1,31 @@
 //! The gauges of `/metrics`, which are computed from the Pods' snapshots during a scrape.
 
-use std::{collections::BTreeMap, fmt, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeLabelSet},
     metrics::MetricType,
 };
-use rustix::fs::{StatVfs, statvfs};
 
 use crate::{
     context::Context,
     pod::{observed_pod::Phase, traits::PodExt, worker::Snapshot},
     pods::Pods,
+    volume_manager::Usage,
     volumes,
 };
 
 type Encode = fn(&Context, &[Snapshot], &mut DescriptorEncoder<'_>) -> fmt::Result;
-type VolumeStat = fn(&StatVfs) -> u64;
+type VolumeStat = fn(&Usage) -> u64;
 
 const VOLUME_STATS: [(&str, &str, VolumeStat); 6] = [
-    ("volume_stats_capacity_bytes", "Size of a PVC's file system", |fs| fs.f_blocks.saturating_mul(fs.f_frsize)),
-    ("volume_stats_available_bytes", "Free space of a PVC's file system", |fs| fs.f_bavail.saturating_mul(fs.f_frsize)),
-    ("volume_stats_used_bytes", "Used space of a PVC's file system", |fs| {
-        fs.f_blocks.saturating_sub(fs.f_bfree).saturating_mul(fs.f_frsize)
-    }),
-    ("volume_stats_inodes", "Inodes of a PVC's file system", |fs| fs.f_files),
-    ("volume_stats_inodes_free", "Free inodes of a PVC's file system", |fs| fs.f_ffree),
-    ("volume_stats_inodes_used", "Used inodes of a PVC's file system", |fs| fs.f_files.saturating_sub(fs.f_ffree)),
+    ("volume_stats_capacity_bytes", "Size of a PVC's file system", |usage| usage.capacity_bytes),
+    ("volume_stats_available_bytes", "Free space of a PVC's file system", |usage| usage.available_bytes),
+    ("volume_stats_used_bytes", "Used space of a PVC's file system", |usage| usage.used_bytes),
+    ("volume_stats_inodes", "Inodes of a PVC's file system", |usage| usage.inodes),
+    ("volume_stats_inodes_free", "Free inodes of a PVC's file system", |usage| usage.inodes_free),
+    ("volume_stats_inodes_used", "Used inodes of a PVC's file system", |usage| usage.inodes_used),
 ];
 
 struct PodCollector {
@@ -95,8 +93,7 @@ fn encode_kubelet(context: &Context, pods: &[Snapshot], encoder: &mut Descriptor
         gauge(encoder, "certificate_manager_server_ttl_seconds", help, expiry - config.clock.now().as_second())?;
     }
 
-    let claims = claim_paths(pods).into_iter().filter_map(|(claim, path)| Some((claim, statvfs(path).ok()?)));
-    let claims: Vec<_> = claims.collect();
+    let claims = claim_usage(pods);
     for (name, help, stat) in VOLUME_STATS {
         let series = claims.iter().map(|((namespace, claim), fs)| {
             ([("namespace", *namespace), ("persistentvolumeclaim", claim.as_str())], stat(fs))
@@ -106,18 +103,20 @@ fn encode_kubelet(context: &Context, pods: &[Snapshot], encoder: &mut Descriptor
     Ok(())
 }
 
-/// Returns the host path of each PVC that a Pod uses, by namespace and name.
-fn claim_paths(pods: &[Snapshot]) -> BTreeMap<(&str, String), &Path> {
-    let mut paths = BTreeMap::new();
+/// Returns the usage of each PVC that a Pod uses, by namespace and name.
+fn claim_usage(pods: &[Snapshot]) -> BTreeMap<(&str, String), Usage> {
+    let mut claims = BTreeMap::new();
     for Snapshot { pod, volumes: prepared, .. } in pods.iter().filter(|snapshot| !snapshot.is_terminal()) {
         for volume in volumes::specified(pod) {
-            let host = prepared.as_ref().and_then(|prepared| prepared.volumes.get(&volume.name));
-            if let Some((claim, host)) = volumes::claim(pod, volume).zip(host) {
-                paths.insert((pod.namespace(), claim), host.path.as_path());
-            }
+            let (Some(claim), Some(prepared)) = (volumes::claim(pod, volume), prepared) else { continue };
+            let usage = match prepared.mount(&volume.name) {
+                Some(mount) => mount.usage(),
+                None => prepared.volumes.get(&volume.name).and_then(|host| Usage::of_filesystem(&host.path).ok()),
+            };
+            claims.extend(usage.map(|usage| ((pod.namespace(), claim), usage)));
         }
     }
-    paths
+    claims
 }
 
 fn encode_volume_counts(_: &Context, pods: &[Snapshot], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {

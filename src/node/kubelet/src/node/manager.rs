@@ -121,6 +121,7 @@ impl NodeManager {
         let mut pressures = self.context.pressures.subscribe();
         let mut shortages = self.context.limits.subscribe();
         let mut shutting_down = self.context.shutting_down.subscribe();
+        let mut volumes_in_use = self.context.volume_manager.subscribe_in_use();
         let mut load_balancer = self.context.config.load_balancer.clone();
         let mut ingress = self.context.config.ingress.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
@@ -165,6 +166,7 @@ impl NodeManager {
                 Ok(()) = pressures.changed() => {}
                 Ok(()) = shortages.changed() => {}
                 Ok(()) = shutting_down.changed() => {}
+                Ok(()) = volumes_in_use.changed() => {}
                 Some(()) = changed(load_balancer.as_mut()) => {}
                 Some(()) = changed(ingress.as_mut()) => {}
                 () = self.context.images.pulled(), if images_at.is_none() => {
@@ -220,6 +222,7 @@ impl NodeManager {
 
     fn set_node(&mut self, node: Node) {
         self.context.allocations.update_node(&node);
+        self.context.volume_manager.observe_node(&node);
         self.node = Some(node);
     }
 
@@ -245,6 +248,7 @@ impl NodeManager {
                 pressures: self.context.pressures.borrow().clone(),
                 shortage: self.context.limits.shortage(),
                 runtime: &self.runtime,
+                volumes_in_use: self.context.volume_manager.volumes_in_use(),
                 not_ready,
                 now: config.clock.now(),
             },

@@ -36,6 +36,7 @@ pub(super) struct StatusInputs<'a> {
     pub shortage: Option<AdmissionRejection>,
     /// The runtime's status, including its handlers and features.
     pub runtime: &'a StatusResponse,
+    pub volumes_in_use: Vec<String>,
     /// The reason that the node is not ready, if any.
     pub not_ready: Option<String>,
     pub now: Timestamp,
@@ -88,6 +89,7 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(inputs.port) }),
         }),
         images: images.filter(|images| !images.is_empty()),
+        volumes_in_use: Some(inputs.volumes_in_use.clone()).filter(|volumes| !volumes.is_empty()),
         node_info: Some(inputs.info.clone()),
         runtime_handlers: Some(handlers.collect()).filter(|handlers: &Vec<_>| !handlers.is_empty()),
         features: features
@@ -151,8 +153,10 @@ pub(super) fn patch(old: &Node, desired: &NodeStatus, heartbeat: bool) -> Option
         }
     }
 
-    if desired.images.is_none() && before.contains_key("images") {
-        fields.insert("images".to_owned(), Value::Null);
+    for (name, is_empty) in [("images", desired.images.is_none()), ("volumesInUse", desired.volumes_in_use.is_none())] {
+        if is_empty && before.contains_key(name) {
+            fields.insert(name.to_owned(), Value::Null);
+        }
     }
 
     if let Some(Value::Array(addresses)) = fields.get_mut("addresses")
@@ -188,6 +192,7 @@ mod tests {
             images: None,
             pressures: Pressures::new(),
             shortage: None,
+            volumes_in_use: Vec::new(),
             runtime: &runtime,
             not_ready: not_ready.map(str::to_owned),
             now: Timestamp::from_second(second).expect("a small number of seconds"),

@@ -31,7 +31,8 @@ use crate::{
     images::ImageError,
     network_policy::EnforcementError,
     object_cache::Subscription,
-    volumes::{self, PodVolumes, VolumeError},
+    plugins,
+    volumes::{self, ExternalVolumes, PodVolumes, VolumeError},
 };
 
 /// The result of an operation, delivered to the worker that spawned it.
@@ -177,19 +178,30 @@ async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::
     }
 }
 
-/// Reads the Pod's ConfigMaps and Secrets and sets up its volumes.
-pub async fn prepare_volumes(context: &Context, pod: &Arc<Pod>, watched: &ObjectWatches) -> OperationResult {
+/// Reads the Pod's ConfigMaps and Secrets and sets up its volumes. `resolved` has the external volumes of an earlier call, which
+/// never change. `is_running` is set if the Pod has containers already.
+pub async fn prepare_volumes(
+    context: &Arc<Context>,
+    pod: &Arc<Pod>,
+    watched: &ObjectWatches,
+    resolved: Option<ExternalVolumes>,
+    is_running: bool,
+) -> OperationResult {
+    let external = match resolved {
+        Some(external) => Ok(external),
+        None => {
+            plugins::activate_for(context, pod).await;
+            volumes::resolve(context, pod, is_running).await
+        }
+    };
+
+    // Mounting can take minutes, so the objects are read afterwards.
     let objects = Arc::new(watched.read().await);
     let preparing = async {
-        let (pod, read_only) = volumes::with_claims(&context.config.client, &context.local_volumes, pod).await?;
-        let mut prepared = volumes::prepare(context, &pod, &objects).await?;
-        for (_, volume) in prepared.volumes.iter_mut().filter(|(name, _)| read_only.contains(*name)) {
-            volume.read_only = true;
-        }
-        context
-            .volume_baselines
-            .add(crate::eviction::writable_volumes(&context.config.root_dir, &pod, &prepared))
-            .await;
+        let external = external?;
+        let mut prepared = volumes::prepare(context, pod, &objects).await?;
+        prepared.add_external(external);
+        context.volume_baselines.add(crate::eviction::writable_volumes(&context.config.root_dir, pod, &prepared)).await;
         Ok(Arc::new(prepared))
     };
     let prepared = preparing.await;
@@ -343,6 +355,9 @@ fn pods_endpoint(pod: &Pod) -> kube::core::Request {
 
 /// Deletes the Pod object with a zero grace period, once its containers have stopped.
 pub async fn delete(context: &Context, pod: &Pod) -> Result<(), kube::Error> {
+    // The Pod object keeps its PVCs from being deleted, or used by its successor, while they are mounted.
+    Box::pin(context.volume_manager.unmounted(pod.uid())).await;
+
     let _slot = context.throttles.writes.acquire().await;
     let preconditions = Preconditions { uid: pod.metadata.uid.clone(), ..Default::default() };
     let request =
@@ -372,6 +387,7 @@ pub async fn remove_pod(context: &Context, uid: &str, logs: Option<std::path::Pa
     Box::pin(remove_from_runtime(context, uid)).await?;
     context.deferrals.remove(uid).await;
     volumes::remove(&context.config.root_dir, uid).await;
+    volumes::release(context, uid);
     // The directory does not exist if nothing was logged.
     if let Some(logs) = logs.filter(|logs| logs.exists()) {
         let _ = tokio::fs::remove_dir_all(logs).await;

@@ -23,7 +23,7 @@ use crate::{
     context::Context,
     events::{Recorder, Severity},
     probes::Target,
-    volumes::{ImageMountError, MountError, PodVolumes, SubPathError, bind_subpaths, image_mounts, mounts},
+    volumes::{ImageMountError, MountError, PodVolumes, SubPathError, bind_subpaths, devices, image_mounts, mounts},
     wasm_image,
 };
 
@@ -73,6 +73,8 @@ enum ContainerConfigError {
     Files(#[from] FilesError),
     #[error(transparent)]
     UserNamespace(io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
 }
 
 /// A failed container start, reported as the container's waiting reason.
@@ -276,8 +278,16 @@ async fn configure(
     let ips = if pod.is_host_network() { node.ips.clone() } else { start.sandbox.ips.clone() };
     let sources = EnvSources { objects: &start.objects, services, node: &node, pod_ips: &ips };
     let environment = environment(pod, container, &sources)?;
-    let runtime_name = context.runtime_name.load();
-    let mut mounts = mounts(container, &start.volumes, &environment, &runtime_name)?;
+    let runtime_name = context.runtime_name.load_full();
+    let mut mounts = if start.volumes.external.is_empty() {
+        mounts(container, &start.volumes, &environment, &runtime_name)?
+    } else {
+        // Resolving a subPath blocks while a file server is down.
+        let container = container.clone();
+        let volumes = start.volumes.clone();
+        let environment = environment.clone();
+        tokio::task::spawn_blocking(move || mounts(&container, &volumes, &environment, &runtime_name)).await??
+    };
     bind_subpaths(&context.cri, &pod_directory(root, pod.uid()), &container.name, &mut mounts).await?;
     mounts.extend(image_mounts(&context.images, container, &start.volumes, &environment).await?);
 
@@ -293,6 +303,7 @@ async fn configure(
         oom_group: context.oom_group,
         root,
     });
+    config.devices = devices(container, &start.volumes)?;
     if context.has_selinux {
         security_modules::label_container(pod, container, &mut config);
     }

@@ -117,6 +117,7 @@ async fn healthz(State(api): ApiState) -> &'static str {
 }
 
 async fn metrics(State(api): ApiState) -> Response {
+    api.context.volume_manager.refresh_usage(&api.context).await;
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     match tokio::task::spawn_blocking(move || api.context.config.metrics.render()).await {
         Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
@@ -133,6 +134,11 @@ async fn metrics_slis(State(api): ApiState) -> Response {
 }
 
 async fn stats_summary(State(api): ApiState, Query(filter): Query<PodFilter>) -> Response {
+    // Filtered queries come from autoscalers, which need only CPU and memory.
+    if filter.uids().is_none() {
+        api.context.volume_manager.refresh_usage(&api.context).await;
+    }
+
     match stats::summary(&api, &filter).await {
         Ok(summary) => Json(summary).into_response(),
         Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)).into_response(),

@@ -138,6 +138,7 @@ mod tests {
             pod_ref: PodReference { name: "p".to_owned(), namespace: "n".to_owned(), uid: "u".to_owned() },
             start_time: None,
             usage: usage(None, Some(3)),
+            volumes: Vec::new(),
             containers: vec![
                 container(Some("c"), usage(Some(20_000_000), Some(3))),
                 container(None, usage(Some(1), None)),

@@ -1,4 +1,4 @@
-//! `/stats/summary`: CPU and memory usage of the node and its Pods.
+//! `/stats/summary`: CPU, memory and volume usage of the node and its Pods.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,10 @@ use parking_lot::Mutex;
 use super::{
     handlers::Api,
     pod_filter::PodFilter,
-    summary::{ContainerStats, Cpu, Memory, NodeStats, PodReference, PodStats, ResourceUsage, Summary},
+    summary::{
+        ContainerStats, Cpu, Memory, NodeStats, PodReference, PodStats, PvcReference, ResourceUsage, Summary,
+        VolumeStats,
+    },
     traffic::RequestMeters,
 };
 use crate::{
@@ -20,6 +23,7 @@ use crate::{
     node,
     pod::{traits::PodExt, worker::Snapshot},
     status::seconds,
+    volumes,
 };
 
 /// Concurrent CRI calls for the stats of single Pods.
@@ -140,12 +144,18 @@ fn pod_stats(snapshot: &Snapshot, containers: &[v1::ContainerStats], time: &Time
         }
     };
     let containers: Vec<_> = containers.iter().map(container_stats).collect();
+    let volumes = volumes::specified(pod).iter().filter_map(|volume| {
+        let usage = snapshot.volumes.as_ref()?.mount(&volume.name)?.usage()?;
+        let pvc_ref = volumes::claim(pod, volume).map(|name| PvcReference { name, namespace: pod.namespace().into() });
+        Some(VolumeStats { name: volume.name.clone(), time: time.clone(), pvc_ref, usage })
+    });
 
     PodStats {
         pod_ref: PodReference { name: pod.name().into(), namespace: pod.namespace().into(), uid: pod.uid().into() },
         start_time: snapshot.status().and_then(|status| status.start_time.clone()),
         usage: ResourceUsage::sum(time, &containers),
         containers,
+        volumes: volumes.collect(),
     }
 }
 

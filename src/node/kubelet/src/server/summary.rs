@@ -1,7 +1,9 @@
-//! The response of `/stats/summary`: the CPU and memory fields of upstream's Summary API.
+//! The response of `/stats/summary`: the CPU, memory and volume fields of upstream's Summary API.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
+
+use crate::volume_manager::Usage;
 
 #[derive(Serialize)]
 pub struct Summary {
@@ -25,6 +27,25 @@ pub struct PodStats {
     #[serde(flatten)]
     pub usage: ResourceUsage,
     pub containers: Vec<ContainerStats>,
+    #[serde(rename = "volume", skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeStats>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeStats {
+    pub name: String,
+    pub time: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pvc_ref: Option<PvcReference>,
+    #[serde(flatten)]
+    pub usage: Usage,
+}
+
+#[derive(Serialize)]
+pub struct PvcReference {
+    pub name: String,
+    pub namespace: String,
 }
 
 #[derive(Serialize)]

@@ -1,14 +1,9 @@
-//! Resolves PVC-backed volumes to host directories: `hostPath` PVs, `local` PVs and provisioned local volumes.
+//! Looks up the PV behind a PVC-backed volume.
 
-use std::{collections::BTreeSet, sync::Arc};
-
-use component_helpers::local_volumes::{PROVISIONED_BY, PROVISIONER};
-use k8s_openapi::api::core::v1::{
-    HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume,
-};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kube::{Api, Client};
 
-use super::{LocalVolumes, SetupError, VolumeError, VolumeSource, ownership::Owners, specified};
+use super::VolumeSource;
 use crate::pod::traits::PodExt;
 
 /// The reason that a PVC cannot be mounted.
@@ -22,36 +17,10 @@ pub enum ClaimError {
     NotBound,
     #[error("failed to fetch PV {name} from API server: {source}")]
     GetVolume { name: String, source: Box<kube::Error> },
-    #[error("failed to mount persistent volume {0}: only hostPath and local filesystem volumes are supported")]
+    #[error("failed to mount persistent volume {0}: only csi, hostPath, local and nfs volumes are supported")]
     UnsupportedVolume(String),
-}
-
-/// Returns `pod` with its PVC volumes replaced by `hostPath` volumes, and the names of those that are read-only.
-///
-/// # Errors
-/// Fails on the first PVC that is not bound to a volume that this node can mount.
-pub async fn with_claims(
-    client: &Client,
-    local: &LocalVolumes,
-    pod: &Arc<Pod>,
-) -> Result<(Arc<Pod>, BTreeSet<String>), VolumeError> {
-    let mut read_only = BTreeSet::new();
-    if specified(pod).iter().all(|volume| claim(pod, volume).is_none()) {
-        return Ok((pod.clone(), read_only));
-    }
-
-    let mut resolved = (**pod).clone();
-    for volume in resolved.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten()) {
-        let Some(name) = claim(pod, volume) else { continue };
-        let dir = resolve_claim(client, local, pod, volume, &name).await;
-        let dir = dir.map_err(|source| VolumeError { volume: volume.name.clone(), source })?;
-        if matches!(VolumeSource::of(volume), VolumeSource::PersistentVolumeClaim(claim) if claim.read_only == Some(true))
-        {
-            read_only.insert(volume.name.clone());
-        }
-        *volume = Volume { name: volume.name.clone(), host_path: Some(dir), ..Default::default() };
-    }
-    Ok((Arc::new(resolved), read_only))
+    #[error("failed to map persistent volume {0}: only csi and local volumes support volumeMode Block")]
+    UnsupportedBlock(String),
 }
 
 /// Returns the name of the PVC behind a volume, if there is one.
@@ -63,48 +32,29 @@ pub fn claim(pod: &Pod, volume: &Volume) -> Option<String> {
     }
 }
 
-async fn resolve_claim(
+/// Returns the PVC `name` of a Pod's volume, and the PV that it is bound to.
+pub(super) async fn fetch(
     client: &Client,
-    local: &LocalVolumes,
     pod: &Pod,
     volume: &Volume,
     name: &str,
-) -> Result<HostPathVolumeSource, SetupError> {
+) -> Result<(PersistentVolumeClaim, PersistentVolume), ClaimError> {
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), pod.namespace());
     let claim = claims.get(name).await.map_err(ClaimError::GetClaim)?;
     let is_owner = claim.metadata.owner_references.iter().flatten().any(|owner| owner.uid == pod.uid());
     if matches!(VolumeSource::of(volume), VolumeSource::Ephemeral) && !is_owner {
         let namespace = pod.namespace().to_owned();
-        return Err(ClaimError::NotOwner { namespace, claim: name.to_owned(), pod: pod.name().to_owned() }.into());
+        return Err(ClaimError::NotOwner { namespace, claim: name.to_owned(), pod: pod.name().to_owned() });
     }
 
-    let bound = claim.status.is_some_and(|status| status.phase.as_deref() == Some("Bound"));
-    let name = claim.spec.and_then(|spec| spec.volume_name).filter(|name| bound && !name.is_empty());
+    let bound = claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"));
+    let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|name| bound && !name.is_empty());
     let name = name.ok_or(ClaimError::NotBound)?;
 
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
     let volume = volumes.get(&name).await;
     let volume = volume.map_err(|error| ClaimError::GetVolume { name: name.clone(), source: Box::new(error) })?;
-
-    let provisioner = volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(PROVISIONED_BY));
-    let is_local_provisioner = provisioner.is_some_and(|name| name == PROVISIONER);
-    let mut source = source(&volume.spec.unwrap_or_default()).ok_or(ClaimError::UnsupportedVolume(name))?;
-    if is_local_provisioner {
-        let dir = local.ensure_dir(&source.path, Owners::applicable(pod).group).await?;
-        source.path = dir.to_string_lossy().into_owned();
-    }
-    Ok(source)
-}
-
-fn source(volume: &PersistentVolumeSpec) -> Option<HostPathVolumeSource> {
-    if volume.volume_mode.as_deref() == Some("Block") {
-        return None;
-    }
-    // The directory of a `local` PV must already exist.
-    let local = volume.local.as_ref();
-    let local =
-        local.map(|local| HostPathVolumeSource { path: local.path.clone(), type_: Some("Directory".to_owned()) });
-    volume.host_path.clone().or(local)
+    Ok((claim, volume))
 }
 
 #[cfg(test)]
@@ -112,15 +62,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-
-    #[test]
-    fn only_host_path_and_local_filesystems_are_supported() {
-        let found = |spec: Value| source(&serde_json::from_value(spec).expect("a volume")).map(|source| source.path);
-        assert_eq!(found(json!({"hostPath": {"path": "/a"}})).as_deref(), Some("/a"));
-        assert_eq!(found(json!({"local": {"path": "/b"}})).as_deref(), Some("/b"));
-        assert_eq!(found(json!({"local": {"path": "/dev/sda"}, "volumeMode": "Block"})), None);
-        assert_eq!(found(json!({"nfs": {"path": "/c", "server": "s"}})), None);
-    }
 
     #[test]
     fn ephemeral_volume_claim_is_named_after_pod() {

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::HostPathVolumeSource;
 
 use super::{SetupError, source::Setup};
 
-/// A `hostPath` volume, or a resolved PVC.
+/// A `hostPath` volume.
 pub(super) struct HostPath(pub HostPathVolumeSource);
 
 impl Setup for HostPath {
@@ -24,7 +24,7 @@ impl Setup for HostPath {
 }
 
 /// Checks that `path` has the `hostPath` type `kind`, and creates it if that type allows it.
-fn check_type(path: &Path, kind: &str) -> Result<(), SetupError> {
+pub(super) fn check_type(path: &Path, kind: &str) -> Result<(), SetupError> {
     let found = fs::metadata(path).ok().map(|metadata| metadata.file_type());
     let require = |has_type: fn(&FileType) -> bool, expected| match found {
         Some(found) if has_type(&found) => Ok(()),

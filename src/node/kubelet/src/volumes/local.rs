@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   <data-dir>/volumes/<id>/pvc-<PVC UID>/
+//!   <data-dir>/volumes/<id>/pvc-<PVC UID>.img     with an enforced size
 //! ```
 //!
 //! A volume's directory is created empty when its first Pod starts. A restarting database must never get an empty
@@ -16,6 +17,7 @@ use std::{
 };
 
 use component_base::Entropy;
+use component_helpers::local_volumes::IMAGE_SUFFIX;
 use fs_utils::files;
 use mount_utils::mounts;
 
@@ -84,6 +86,12 @@ impl LocalVolumes {
         Ok(dir)
     }
 
+    /// Returns the current path of the image that was provisioned at `path`. It need not exist yet.
+    pub(super) fn image_path(&self, path: &str) -> Result<PathBuf, SetupError> {
+        let dir = path.strip_suffix(IMAGE_SUFFIX).and_then(|dir| self.find(Path::new(dir)));
+        dir.as_deref().map(image_of).ok_or_else(|| SetupError::Lost(path.to_owned()))
+    }
+
     /// Removes a volume and its contents. Succeeds if the volume does not exist.
     ///
     /// # Errors
@@ -93,7 +101,7 @@ impl LocalVolumes {
             return Err(RemoveError::Name(name.to_owned()));
         }
         let dirs: Vec<PathBuf> = self.id_dirs.iter().map(|id_dir| id_dir.join(name)).collect();
-        let removing = tokio::task::spawn_blocking(move || dirs.into_iter().try_for_each(remove_volume_dir));
+        let removing = tokio::task::spawn_blocking(move || dirs.into_iter().try_for_each(remove_volume));
         let removed = removing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         removed.map_err(|error| RemoveError::Disk(name.to_owned(), error))
     }
@@ -107,13 +115,21 @@ impl LocalVolumes {
     }
 }
 
-fn remove_volume_dir(dir: PathBuf) -> io::Result<()> {
+fn image_of(dir: &Path) -> PathBuf {
+    dir.with_extension(IMAGE_SUFFIX.trim_start_matches('.'))
+}
+
+fn remove_volume(dir: PathBuf) -> io::Result<()> {
     // Detach mounts first, so that their contents are not deleted.
     mounts::unmount_under(&dir)?;
-    [dir.with_extension(ownership::STAGING_EXTENSION), dir].iter().try_for_each(|dir| match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    })
+
+    for path in [dir.with_extension(ownership::STAGING_EXTENSION), image_of(&dir), dir] {
+        match if path.is_file() { fs::remove_file(path) } else { fs::remove_dir_all(path) } {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _removed => {}
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether `name` could be a generated ID. IDs contain no vowels or vowel-like digits, which rules out words

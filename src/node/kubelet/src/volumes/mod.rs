@@ -14,6 +14,8 @@ mod atomic_writer;
 mod claims;
 mod deferred;
 mod empty_dir;
+mod external;
+mod fs_group;
 mod host_path;
 mod images;
 mod local;
@@ -39,13 +41,16 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use tokio::task::JoinError;
 
-pub use claims::{claim, with_claims};
+pub use claims::claim;
 pub use deferred::{Deferral, Deferrals, prepare, serve_requests};
+pub use external::{ExternalVolumes, release, resolve};
+pub use fs_group::{DirectoryUsers, FsGroup};
 pub use images::{ImageMountError, image_mounts, image_sources, image_volumes};
 pub use local::{LocalVolumes, RemoveError};
-pub use mounts::{MountError, is_recursive_read_only, mounts};
+pub use mounts::{MountError, devices, is_recursive_read_only, mounts};
+pub use ownership::STAGING_EXTENSION;
 pub use source::VolumeSource;
-pub use subpath::{SubPathError, bind as bind_subpaths};
+pub use subpath::{SubPathError, bind as bind_subpaths, release_all as release_subpaths};
 pub use tokens::Tokens;
 
 use crate::{
@@ -71,6 +76,8 @@ pub struct HostVolume {
 pub struct PodVolumes {
     /// Host volumes by name.
     pub volumes: BTreeMap<String, HostVolume>,
+    /// The volumes that were resolved first. All but block volumes are in `volumes` too.
+    pub external: ExternalVolumes,
     /// Image references by volume name. Image volumes have no host path.
     pub images: BTreeMap<String, String>,
     /// The earliest time at which a projected token must be refreshed.
@@ -96,6 +103,8 @@ pub enum SetupError {
     Unsupported(&'static str),
     #[error(transparent)]
     Claim(#[from] ClaimError),
+    #[error(transparent)]
+    Mount(#[from] crate::volume_manager::Error),
     #[error(transparent)]
     Payload(#[from] PayloadError),
     #[error("failed to fetch token: {0}")]
@@ -128,7 +137,7 @@ enum Scope {
     All,
     /// The volumes that cannot be deferred.
     Immediate,
-    /// The other volumes. The Pod's claims need not be resolved.
+    /// The other volumes.
     Deferrable,
 }
 
@@ -159,6 +168,7 @@ async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope
         let plan = source.plan(context, pod, objects, is_written.then_some(&mut prepared.renew_at)).await;
         let setup = match plan.map_err(|source| VolumeError { volume: name.clone(), source })? {
             Plan::Host(setup) => setup,
+            Plan::External => continue,
             Plan::Image(reference) => {
                 prepared.images.insert(name.clone(), reference);
                 continue;

@@ -1,4 +1,4 @@
-//! Builds a container's CRI mounts from its Pod's volumes.
+//! Builds a container's CRI mounts and devices from its Pod's volumes.
 
 use std::{
     cell::RefCell,
@@ -22,6 +22,12 @@ pub enum MountError {
     /// The Pod has no volume with this name.
     #[error("cannot find volume \"{0}\" to mount into container \"{1}\"")]
     NoVolume(String, String),
+    /// A block volume is mounted as a filesystem.
+    #[error("volume {0} has volumeMode Block, but is specified in volumeMounts")]
+    NotFilesystem(String),
+    /// A filesystem volume is mapped as a device.
+    #[error("volume {0} has volumeMode Filesystem, but is specified in volumeDevices")]
+    NotBlock(String),
     /// The subPath escapes the volume.
     #[error("subPath \"{0}\" must not be absolute or contain \"..\"")]
     InvalidSubPath(String),
@@ -53,6 +59,10 @@ pub fn mounts(
     let mut result = Vec::new();
     let is_image = |mount: &&VolumeMount| volumes.images.contains_key(&mount.name);
     for mount in container.volume_mounts.iter().flatten().filter(|mount| !is_image(mount)) {
+        if volumes.external.get(&mount.name).is_some_and(|volume| volume.is_block) {
+            return Err(MountError::NotFilesystem(mount.name.clone()));
+        }
+
         let volume = volumes
             .volumes
             .get(&mount.name)
@@ -88,6 +98,20 @@ pub fn mounts(
     }
 
     Ok(result)
+}
+
+/// Builds the devices for the `volumeDevices` of `container`.
+pub fn devices(container: &Container, volumes: &PodVolumes) -> Result<Vec<v1::Device>, MountError> {
+    let devices = container.volume_devices.iter().flatten().map(|device| {
+        let volume = volumes.external.get(&device.name).filter(|volume| volume.is_block);
+        let host = &volume.ok_or_else(|| MountError::NotBlock(device.name.clone()))?.host;
+        Ok(v1::Device {
+            container_path: device.device_path.clone(),
+            host_path: host.path.to_string_lossy().into_owned(),
+            permissions: if host.read_only { "r" } else { "mrw" }.to_owned(),
+        })
+    });
+    devices.collect()
 }
 
 /// Returns whether the mount's submounts are read-only too (`recursiveReadOnly`).

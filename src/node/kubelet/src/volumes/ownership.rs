@@ -22,8 +22,8 @@ use crate::{
     quantity,
 };
 
-/// The extension of a directory that is still being set up. Volume names contain no dot, so it cannot collide.
-pub(super) const STAGING_EXTENSION: &str = "new";
+/// The extension of a directory or an image that is still being set up. Volume names contain no dot, so it cannot collide.
+pub const STAGING_EXTENSION: &str = "new";
 
 /// The ownership to apply to a Pod's volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

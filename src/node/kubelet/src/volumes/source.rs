@@ -1,15 +1,16 @@
 //! The volume types, and everything that depends on the type of a volume.
 //!
 //! To add a type, implement [`Setup`] in a module of its own and return a new variant from [`VolumeSource::of`]. No match here has a
-//! wildcard, so the compiler lists what remains. Teardown has only the Pod directory and no spec: a type that mounts something
-//! there must also be unmounted in `unmount_and_remove`, or its contents are deleted with the directory.
+//! wildcard, so the compiler lists what remains. The Pod directory is deleted recursively, so a type that mounts persistent data
+//! belongs in the [volume manager](crate::volume_manager) instead.
 
 use std::path::Path;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    ConfigMapVolumeSource, DownwardAPIVolumeSource, EmptyDirVolumeSource, HostPathVolumeSource, ImageVolumeSource,
-    PersistentVolumeClaimVolumeSource, Pod, ProjectedVolumeSource, SecretVolumeSource, Volume,
+    CSIVolumeSource, ConfigMapVolumeSource, DownwardAPIVolumeSource, EmptyDirVolumeSource, HostPathVolumeSource,
+    ImageVolumeSource, NFSVolumeSource, PersistentVolumeClaimVolumeSource, Pod, ProjectedVolumeSource,
+    SecretVolumeSource, Volume,
 };
 
 use super::{
@@ -29,6 +30,8 @@ use crate::{
 pub enum VolumeSource<'a> {
     /// `configMap`.
     ConfigMap(&'a ConfigMapVolumeSource),
+    /// `csi`, an inline ephemeral volume.
+    Csi(&'a CSIVolumeSource),
     /// `downwardAPI`.
     DownwardApi(&'a DownwardAPIVolumeSource),
     /// `emptyDir`.
@@ -39,14 +42,16 @@ pub enum VolumeSource<'a> {
     HostPath(&'a HostPathVolumeSource),
     /// `image`.
     Image(&'a ImageVolumeSource),
+    /// `nfs`.
+    Nfs(&'a NFSVolumeSource),
     /// `persistentVolumeClaim`.
     PersistentVolumeClaim(&'a PersistentVolumeClaimVolumeSource),
     /// `projected`.
     Projected(&'a ProjectedVolumeSource),
     /// `secret`.
     Secret(&'a SecretVolumeSource),
-    /// Any other type, with its name in the `FailedMount` event.
-    Unsupported(&'static str),
+    /// Any other type.
+    Unsupported,
 }
 
 /// How a volume reaches its containers.
@@ -55,6 +60,8 @@ pub(super) enum Plan {
     Image(String),
     /// The kubelet prepares a path on the host.
     Host(Box<dyn Setup>),
+    /// The volume has been [resolved](super::resolve) already.
+    External,
 }
 
 /// The on-disk setup of a validated volume.
@@ -78,32 +85,34 @@ impl<'a> VolumeSource<'a> {
     pub fn of(volume: &'a Volume) -> Self {
         let sources = [
             volume.config_map.as_ref().map(Self::ConfigMap),
-            volume.csi.as_ref().map(|_| Self::Unsupported("csi")),
+            volume.csi.as_ref().map(Self::Csi),
             volume.downward_api.as_ref().map(Self::DownwardApi),
             volume.empty_dir.as_ref().map(Self::EmptyDir),
             volume.ephemeral.as_ref().map(|_| Self::Ephemeral),
             volume.host_path.as_ref().map(Self::HostPath),
             volume.image.as_ref().map(Self::Image),
-            volume.nfs.as_ref().map(|_| Self::Unsupported("nfs")),
+            volume.nfs.as_ref().map(Self::Nfs),
             volume.persistent_volume_claim.as_ref().map(Self::PersistentVolumeClaim),
             volume.projected.as_ref().map(Self::Projected),
             volume.secret.as_ref().map(Self::Secret),
         ];
-        sources.into_iter().flatten().next().unwrap_or(Self::Unsupported("this kind of volume"))
+        sources.into_iter().flatten().next().unwrap_or(Self::Unsupported)
     }
 
     /// Returns the name of the upstream plugin, without `kubernetes.io/`. It appears in metrics and in the volume's path.
     pub fn plugin_name(self) -> &'static str {
         match self {
             Self::ConfigMap(_) => "configmap",
+            Self::Csi(_) => "csi",
             Self::DownwardApi(_) => "downward-api",
             Self::EmptyDir(_) => "empty-dir",
             Self::Ephemeral | Self::PersistentVolumeClaim(_) => "local-volume",
             Self::HostPath(_) => "host-path",
             Self::Image(_) => "image",
+            Self::Nfs(_) => "nfs",
             Self::Projected(_) => "projected",
             Self::Secret(_) => "secret",
-            Self::Unsupported(_) => "unsupported",
+            Self::Unsupported => "unsupported",
         }
     }
 
@@ -113,6 +122,9 @@ impl<'a> VolumeSource<'a> {
             Self::ConfigMap(source) => {
                 references.config_maps.insert(source.name.clone());
             }
+            Self::Csi(source) => {
+                references.secrets.extend(source.node_publish_secret_ref.iter().map(|secret| secret.name.clone()))
+            }
             Self::Projected(source) => projected::add_references(source, references),
             Self::Secret(source) => references.secrets.extend(source.secret_name.clone()),
             Self::DownwardApi(_)
@@ -120,8 +132,9 @@ impl<'a> VolumeSource<'a> {
             | Self::Ephemeral
             | Self::HostPath(_)
             | Self::Image(_)
+            | Self::Nfs(_)
             | Self::PersistentVolumeClaim(_)
-            | Self::Unsupported(_) => {}
+            | Self::Unsupported => {}
         }
     }
 
@@ -131,13 +144,15 @@ impl<'a> VolumeSource<'a> {
             Self::DownwardApi(_) => true,
             Self::Projected(source) => projected::uses_downward_api(source),
             Self::ConfigMap(_)
+            | Self::Csi(_)
             | Self::EmptyDir(_)
             | Self::Ephemeral
             | Self::HostPath(_)
             | Self::Image(_)
+            | Self::Nfs(_)
             | Self::PersistentVolumeClaim(_)
             | Self::Secret(_)
-            | Self::Unsupported(_) => false,
+            | Self::Unsupported => false,
         }
     }
 
@@ -146,11 +161,13 @@ impl<'a> VolumeSource<'a> {
         match self {
             Self::ConfigMap(_) | Self::DownwardApi(_) | Self::Projected(_) | Self::Secret(_) => true,
             Self::EmptyDir(source) => empty_dir::is_on_disk(source),
-            Self::Ephemeral
+            Self::Csi(_)
+            | Self::Ephemeral
             | Self::HostPath(_)
             | Self::Image(_)
+            | Self::Nfs(_)
             | Self::PersistentVolumeClaim(_)
-            | Self::Unsupported(_) => false,
+            | Self::Unsupported => false,
         }
     }
 
@@ -184,10 +201,10 @@ impl<'a> VolumeSource<'a> {
                 let name = source.secret_name.as_deref().unwrap_or_default();
                 Box::new(payload::secret(objects, name, optional, source.items.as_deref(), mode)?)
             }
-            // `with_claims` replaces these two with the source of their PV.
-            Self::Ephemeral => return Err(SetupError::Unsupported("ephemeral")),
-            Self::PersistentVolumeClaim(_) => return Err(SetupError::Unsupported("persistentVolumeClaim")),
-            Self::Unsupported(name) => return Err(SetupError::Unsupported(name)),
+            Self::Csi(_) | Self::Ephemeral | Self::Nfs(_) | Self::PersistentVolumeClaim(_) => {
+                return Ok(Plan::External);
+            }
+            Self::Unsupported => return Err(SetupError::Unsupported("this kind of volume")),
         };
         Ok(Plan::Host(setup))
     }
@@ -215,24 +232,11 @@ mod tests {
             ("persistentVolumeClaim", json!({"claimName": "c"}), "local-volume"),
             ("projected", json!({}), "projected"),
             ("secret", json!({}), "secret"),
-            ("csi", json!({"driver": "d"}), "unsupported"),
-        ] {
-            assert_eq!(VolumeSource::of(&volume(field, source)).plugin_name(), expected, "{field}");
-        }
-    }
-
-    #[test]
-    fn unsupported_types_are_named_for_the_event() {
-        for (field, source, expected) in [
             ("csi", json!({"driver": "d"}), "csi"),
             ("nfs", json!({"server": "s", "path": "/"}), "nfs"),
-            ("gitRepo", json!({"repository": "r"}), "this kind of volume"),
+            ("gitRepo", json!({"repository": "r"}), "unsupported"),
         ] {
-            let volume = volume(field, source);
-            assert!(
-                matches!(VolumeSource::of(&volume), VolumeSource::Unsupported(name) if name == expected),
-                "{field}"
-            );
+            assert_eq!(VolumeSource::of(&volume(field, source)).plugin_name(), expected, "{field}");
         }
     }
 

@@ -23,6 +23,8 @@ const AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
 pub struct Token {
     /// The JWT.
     pub token: String,
+    /// When the token becomes invalid.
+    pub expires_at: Timestamp,
     /// When to request a new token.
     pub renew_at: Timestamp,
     /// Whether it may come from the offline cache, and so may have expired or been signed by a retired key.
@@ -84,12 +86,12 @@ impl Tokens {
         let api: Api<ServiceAccount> = Api::namespaced(self.client.clone(), pod.namespace());
         let response: TokenRequest = api.create_subresource("token", account, &PostParams::default(), &request).await?;
         let status = response.status.unwrap_or_default();
-        let expires =
+        let expires_at =
             status.expiration_timestamp.map_or(now + SignedDuration::from_secs(SECONDS_DEFAULT), |time| time.0);
         // Refresh at 80 % of the lifetime.
-        let lifetime = expires.duration_since(now);
+        let lifetime = expires_at.duration_since(now);
         let renew_at = now + (lifetime * 4 / 5).min(AGE_MAX);
-        let token = Token { token: status.token.unwrap_or_default(), renew_at, is_provisional: !is_online };
+        let token = Token { token: status.token.unwrap_or_default(), expires_at, renew_at, is_provisional: !is_online };
 
         let mut cache = self.cache.lock();
         let tokens = cache.entry(pod.uid().to_owned()).or_insert_with(|| Vec::with_capacity(1));

@@ -98,6 +98,14 @@ pub fn dependencies(key: &str, object: &str) -> Box<[String]> {
             let claim: Value = serde_json::from_str(object).unwrap_or_default();
             [format!("persistentvolumes//{}", claim["spec"]["volumeName"].as_str().unwrap_or_default())].into()
         }
+        "persistentvolumes" => {
+            let volume: Value = serde_json::from_str(object).unwrap_or_default();
+            let secrets = ["nodeStageSecretRef", "nodePublishSecretRef"].map(|field| &volume["spec"]["csi"][field]);
+            let key = |secret: &Value| {
+                Some(format!("secrets/{}/{}", secret["namespace"].as_str()?, secret["name"].as_str()?))
+            };
+            secrets.into_iter().filter_map(key).collect()
+        }
         "networkpolicies" if object.starts_with('{') => [POLICY_PEERS.to_owned(), "namespaces//".to_owned()].into(),
         _ => Box::default(),
     }

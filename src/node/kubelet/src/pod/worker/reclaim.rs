@@ -25,6 +25,8 @@ pub(super) enum LocalData {
 impl Worker {
     /// Removes the volumes of a stopped Pod. Everything else is removed if it was evicted, or under disk pressure.
     pub(super) fn reclaim_disk(&mut self) {
+        volumes::release(&self.context, self.pod.uid());
+
         let is_evicted = !self.rejected && self.failure.as_ref().is_some_and(|(reason, _)| *reason == EVICTED);
         match self.local_data {
             LocalData::Present if is_evicted => self.remove_local_data(),

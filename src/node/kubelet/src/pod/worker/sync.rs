@@ -182,7 +182,9 @@ impl Worker {
         let context = self.context.clone();
         let pod = self.pod.clone();
         let watched = self.watched.clone();
-        self.spawn(async move { operations::prepare_volumes(&context, &pod, &watched).await });
+        let resolved = self.volumes.ready.as_ref().map(|volumes| volumes.external.clone());
+        let is_running = self.observed.alive().next().is_some();
+        self.spawn(async move { operations::prepare_volumes(&context, &pod, &watched, resolved, is_running).await });
     }
 
     pub(super) fn on_volumes_prepared(
