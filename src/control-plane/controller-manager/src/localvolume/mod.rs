@@ -8,10 +8,12 @@
 //! The PV is created before its directory and deleted after it. A crash between two steps therefore leaks nothing, and
 //! the next leader resumes the work.
 
+mod expansion;
 pub mod plan;
 
 use std::sync::Arc;
 
+use component_base::SharedClock;
 use component_helpers::local_volumes::{NODE, PATH};
 use k8s_openapi::api::{
     core::v1::{Node, PersistentVolume, PersistentVolumeClaim},
@@ -20,7 +22,7 @@ use k8s_openapi::api::{
 use kube::{Client, ResourceExt};
 use serde_json::json;
 
-use self::plan::{FINALIZER, ProvisionAction, ReclaimAction};
+use self::plan::{FINALIZER, K3S_CLASS, ProvisionAction, ReclaimAction};
 use crate::{
     framework::{
         CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, error_message, is_conflict,
@@ -52,6 +54,7 @@ struct Provisioner {
     volumes: CachedApi<PersistentVolume>,
     missing: MissingNodes,
     recorder: Recorder,
+    clock: SharedClock,
 }
 
 /// Starts the local volume provisioner.
@@ -86,7 +89,13 @@ pub fn start(context: &Context) {
     });
 
     let claim_queue = provision_queue.clone();
-    claims.on_change(move |change| claim_queue.add(Work::Claim(Key::of(&**change.object()))));
+    claims.on_change(move |change| {
+        if awaits_k3s_class(change.object()) {
+            claim_queue.add(Work::Class);
+        }
+        claim_queue.add(Work::Claim(Key::of(&**change.object())));
+    });
+
     let deleted_queue = provision_queue.clone();
     let volume_queue = reclaim_queue.clone();
     volumes.on_change(move |change| {
@@ -104,14 +113,18 @@ pub fn start(context: &Context) {
         missing: MissingNodes::new(client.clone(), context.clock.clone()),
         client,
         recorder,
+        clock: context.clock.clone(),
     });
     let worker = provisioner.clone();
     spawn_workers(context, NAME, 1, &provision_queue, move |work| {
         let worker = worker.clone();
         async move {
             match work {
-                Work::Class => worker.ensure_storage_class().await?,
-                Work::Claim(key) => worker.provision(&key).await?,
+                Work::Class => worker.ensure_storage_classes().await?,
+                Work::Claim(key) => {
+                    worker.provision(&key).await?;
+                    worker.expand(&key).await?;
+                }
             }
             Ok(Outcome::Done)
         }
@@ -129,14 +142,32 @@ fn claim_of(volume: &PersistentVolume) -> Option<Key> {
     Some(Key::new(claim.namespace.as_deref()?, claim.name.as_deref()?))
 }
 
+fn awaits_k3s_class(claim: &PersistentVolumeClaim) -> bool {
+    class_of_claim(claim) == Some(K3S_CLASS) && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_none())
+}
+
 impl Provisioner {
-    /// Creates the `local` StorageClass if it is needed.
-    async fn ensure_storage_class(&self) -> Result<(), SyncError> {
-        let Some(class) = plan::class(&self.nodes.list(), &self.classes.cache().list()) else { return Ok(()) };
-        match self.classes.create("", &class).await {
-            Err(error) if !is_conflict(&error) => Err(error.into()),
-            _ => Ok(()),
+    /// Creates the built-in StorageClasses that are needed.
+    async fn ensure_storage_classes(&self) -> Result<(), SyncError> {
+        let nodes = self.nodes.list();
+        let mut missing = Vec::from_iter(plan::class(&nodes, &self.classes.cache().list()));
+
+        // A class's provisioner is immutable, so creating this one unasked would break the installation of local-path-provisioner.
+        if self.classes.cache().get(&Key::new("", K3S_CLASS)).is_none()
+            && nodes.iter().any(|node| plan::volumes_dir(node).is_some())
+            && self.claims.cache().list().iter().any(|claim| awaits_k3s_class(claim))
+        {
+            missing.push(plan::class_named(K3S_CLASS));
         }
+
+        for class in missing {
+            if let Err(error) = self.classes.create("", &class).await
+                && !is_conflict(&error)
+            {
+                return Err(error.into());
+            }
+        }
+        Ok(())
     }
 
     async fn provision(&self, key: &Key) -> Result<(), SyncError> {

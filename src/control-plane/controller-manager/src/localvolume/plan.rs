@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use component_helpers::local_volumes::{DIRECTORY, NODE, PROVISIONED_BY, PROVISIONER};
+use component_helpers::expansion::{STORAGE, storage_bytes};
+use component_helpers::local_volumes::{DIRECTORY, ENFORCE_SIZE, IMAGE_SUFFIX, NODE, PROVISIONED_BY, PROVISIONER};
 use component_helpers::storage::topology_allows;
 use k8s_openapi::{
     api::{
@@ -13,7 +14,7 @@ use k8s_openapi::{
         },
         storage::v1::StorageClass,
     },
-    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
 };
 use kube::ResourceExt;
 
@@ -24,6 +25,10 @@ use crate::{
 
 /// The name of the StorageClass for local volumes.
 pub const CLASS: &str = "local";
+/// The name of k3s's default StorageClass, which is created when a PVC first needs it.
+pub const K3S_CLASS: &str = "local-path";
+/// Smaller images have no space for an ext4 journal.
+const IMAGE_MIB_MIN: i64 = 16;
 /// The finalizer that keeps a PV until its data has been removed.
 pub const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
@@ -71,13 +76,20 @@ pub fn class(nodes: &[Arc<Node>], classes: &[Arc<StorageClass>]) -> Option<Stora
 
     let is_default = |class: &Arc<StorageClass>| class.annotations().get(DEFAULT_CLASS).is_some_and(|is| is == "true");
     let annotations = (!classes.iter().any(is_default)).then(|| [(DEFAULT_CLASS.to_owned(), "true".to_owned())].into());
-    Some(StorageClass {
-        metadata: ObjectMeta { name: Some(CLASS.to_owned()), annotations, ..Default::default() },
+    let mut class = class_named(CLASS);
+    class.metadata.annotations = annotations;
+    Some(class)
+}
+
+/// Returns a StorageClass of directories.
+pub fn class_named(name: &str) -> StorageClass {
+    StorageClass {
+        metadata: ObjectMeta { name: Some(name.to_owned()), ..Default::default() },
         provisioner: PROVISIONER.to_owned(),
         reclaim_policy: Some("Delete".to_owned()),
         volume_binding_mode: Some(WAIT_FOR_FIRST_CONSUMER.to_owned()),
         ..Default::default()
-    })
+    }
 }
 
 /// Returns the action for a PVC, given its StorageClass and selected node if they exist.
@@ -113,6 +125,7 @@ fn unsupported_feature(spec: &PersistentVolumeClaimSpec, class: &StorageClass) -
         ));
     }
 
+    let is_known = |(name, value): (&String, &String)| name == ENFORCE_SIZE && value.parse::<bool>().is_ok();
     let unsupported = [
         (spec.volume_mode.as_deref() == Some("Block"), "volumeMode Block"),
         (spec.selector.is_some(), "a selector on the claim"),
@@ -122,9 +135,11 @@ fn unsupported_feature(spec: &PersistentVolumeClaimSpec, class: &StorageClass) -
             class.volume_binding_mode.as_deref() != Some(WAIT_FOR_FIRST_CONSUMER),
             "a storage class without volumeBindingMode WaitForFirstConsumer",
         ),
-        (class.parameters.as_ref().is_some_and(|all| !all.is_empty()), "a storage class with parameters"),
+        (
+            !class.parameters.iter().flatten().all(is_known),
+            "a storage class with parameters other than enforceSize (true or false)",
+        ),
         (class.mount_options.as_ref().is_some_and(|all| !all.is_empty()), "a storage class with mountOptions"),
-        (class.allow_volume_expansion == Some(true), "a storage class with allowVolumeExpansion"),
     ];
     unsupported.iter().find(|(used, _)| *used).map(|(_, feature)| format!("{feature} is not supported"))
 }
@@ -140,13 +155,21 @@ fn build_volume(
     let policy = class.reclaim_policy.clone().unwrap_or_else(|| "Delete".to_owned());
     let annotations = [(PROVISIONED_BY, PROVISIONER.to_owned()), (NODE, node.name_any())];
     let requests = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    let storage = requests.and_then(|requests| requests.get_key_value("storage"));
+
+    let is_image = class.parameters.as_ref().and_then(|all| all.get(ENFORCE_SIZE)).is_some_and(|is| is == "true");
+    let suffix = if is_image { IMAGE_SUFFIX } else { "" };
+    let size = if is_image && storage_bytes(requests) < IMAGE_MIB_MIN << 20 {
+        Some(Quantity(format!("{IMAGE_MIB_MIN}Mi")))
+    } else {
+        requests.and_then(|requests| requests.get(STORAGE)).cloned()
+    };
+
     PersistentVolume {
         spec: Some(PersistentVolumeSpec {
             access_modes: spec.access_modes.clone(),
-            capacity: Some(storage.map(|(key, size)| (key.clone(), size.clone())).into_iter().collect()),
+            capacity: Some(size.map(|size| (STORAGE.to_owned(), size)).into_iter().collect()),
             claim_ref: Some(ObjectReference { field_path: None, ..object_reference(claim) }),
-            local: Some(LocalVolumeSource { path: format!("{volumes_dir}/{name}"), fs_type: None }),
+            local: Some(LocalVolumeSource { path: format!("{volumes_dir}/{name}{suffix}"), fs_type: None }),
             node_affinity: Some(VolumeNodeAffinity { required: Some(node_selector_for(node)) }),
             persistent_volume_reclaim_policy: Some(policy.clone()),
             storage_class_name: class.metadata.name.clone(),
@@ -316,7 +339,9 @@ mod tests {
             (json!({}), json!({"volumeBindingMode": "Immediate"}), "reject: a storage class without"),
             (json!({}), json!({"parameters": {"a": "b"}}), "reject: a storage class with parameters"),
             (json!({}), json!({"mountOptions": ["ro"]}), "reject: a storage class with mountOptions"),
-            (json!({}), json!({"allowVolumeExpansion": true}), "reject: a storage class with allowVolumeExpansion"),
+            (json!({}), json!({"allowVolumeExpansion": true}), "create"),
+            (json!({}), json!({"parameters": {ENFORCE_SIZE: "true"}}), "create"),
+            (json!({}), json!({"parameters": {ENFORCE_SIZE: "yes"}}), "reject: a storage class with parameters"),
             (json!({}), json!({"allowedTopologies": node_selector_for}), "reschedule: node \"n1\" is not among"),
         ] {
             let decided = decide(overrides.clone(), class.clone(), Some(&provider_node));
