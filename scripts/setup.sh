@@ -39,6 +39,10 @@ packages() {
         # The root file system of the tests' Linux containers.
         [ -x /bin/busybox ] || missing+=(busybox-static)
         [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)
+        # Volumes on loop devices.
+        [ -x /sbin/mkfs.ext4 ] || missing+=(e2fsprogs)
+        # A file server that the tests can freeze.
+        command -v bindfs >/dev/null || missing+=(bindfs)
         # The kubelet is also tested against containerd.
         command -v containerd >/dev/null || missing+=(containerd)
         command -v runc >/dev/null || missing+=(runc)

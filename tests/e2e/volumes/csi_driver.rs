@@ -1,0 +1,180 @@
+//! A CSI node plugin and its registrar, served over gRPC. Each volume is an ext4 image on a loop device.
+
+use std::{
+    any::Any,
+    convert::Infallible,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::{Arc, Mutex},
+};
+
+use csi::{Request, registration::*, v1::*};
+use mount_utils::mounts::is_mount_point;
+use tokio::{net::UnixListener, runtime::Runtime, sync::watch};
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::{Status, body::Body, codegen::http, server::Grpc, transport::Server};
+use tonic_prost::ProstCodec;
+
+pub const NAME: &str = "loop.example.com";
+
+/// A running driver. Dropping it leaves its mounts, as a crash would.
+pub struct Driver {
+    state: Arc<State>,
+    socket: PathBuf,
+    _runtime: Runtime,
+}
+
+struct State {
+    images: PathBuf,
+    requests: Mutex<Vec<Box<dyn Any + Send>>>,
+    is_hung: watch::Sender<bool>,
+}
+
+impl Driver {
+    /// Starts the driver in a kubelet directory.
+    pub fn start(kubelet_dir: &Path) -> Self {
+        let registry = kubelet_dir.join("plugins_registry");
+        fs::create_dir_all(&registry).expect("create directory");
+        let socket = registry.join("loop.sock");
+        let state = Arc::new(State {
+            images: kubelet_dir.to_owned(),
+            requests: Mutex::default(),
+            is_hung: watch::Sender::default(),
+        });
+
+        let runtime = Runtime::new().expect("start runtime");
+        let listener = runtime.block_on(async { UnixListener::bind(&socket) }).expect("bind socket");
+        let shared = state.clone();
+        let service = tower::service_fn(move |request| shared.clone().route(request));
+        runtime.spawn(Server::builder().serve_with_incoming(service, UnixListenerStream::new(listener)));
+        Self { state, socket, _runtime: runtime }
+    }
+
+    /// Returns the received requests of one method.
+    pub fn requests<R: Request + Clone>(&self) -> Vec<R> {
+        self.state
+            .requests
+            .lock()
+            .expect("no panic")
+            .iter()
+            .filter_map(|request| request.downcast_ref().cloned())
+            .collect()
+    }
+
+    /// Holds back all responses, or releases them.
+    pub fn set_hung(&self, is_hung: bool) {
+        self.state.is_hung.send_replace(is_hung);
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        // The directory may have been removed already.
+        let _ = fs::remove_file(&self.socket);
+    }
+}
+
+impl State {
+    async fn route(self: Arc<Self>, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+        self.is_hung.subscribe().wait_for(|is_hung| !is_hung).await.expect("the sender exists");
+
+        Ok(match request.uri().path() {
+            InfoRequest::PATH => self.serve(request, Self::plugin_info).await,
+            RegistrationStatus::PATH => self.serve(request, |_, _: RegistrationStatus| Ok(())).await,
+            NodeGetInfoRequest::PATH => self.serve(request, Self::node_info).await,
+            NodeGetCapabilitiesRequest::PATH => self.serve(request, Self::capabilities).await,
+            NodeStageVolumeRequest::PATH => self.serve(request, Self::stage).await,
+            NodePublishVolumeRequest::PATH => self.serve(request, Self::publish).await,
+            NodeUnpublishVolumeRequest::PATH => self.serve(request, Self::unpublish).await,
+            NodeUnstageVolumeRequest::PATH => self.serve(request, Self::unstage).await,
+            NodeExpandVolumeRequest::PATH => self.serve(request, Self::expand).await,
+            NodeGetVolumeStatsRequest::PATH => self.serve(request, Self::stats).await,
+            other => Status::unimplemented(other).into_http(),
+        })
+    }
+
+    async fn serve<R: Request + Clone>(
+        self: Arc<Self>,
+        request: http::Request<Body>,
+        method: fn(&Self, R) -> Result<R::Response, Status>,
+    ) -> http::Response<Body> {
+        let service = tower::service_fn(move |request: tonic::Request<R>| {
+            self.requests.lock().expect("no panic").push(Box::new(request.get_ref().clone()));
+            std::future::ready(method(&self, request.into_inner()).map(tonic::Response::new))
+        });
+        Grpc::new(ProstCodec::default()).unary(service, request).await
+    }
+
+    fn plugin_info(&self, _: InfoRequest) -> Result<PluginInfo, Status> {
+        Ok(PluginInfo {
+            kind: CSI_PLUGIN.into(),
+            name: NAME.into(),
+            endpoint: String::new(),
+            supported_versions: vec!["1.0.0".into()],
+        })
+    }
+
+    fn node_info(&self, _: NodeGetInfoRequest) -> Result<NodeGetInfoResponse, Status> {
+        let topology = Topology { segments: [("rack".to_owned(), "r1".to_owned())].into() };
+        Ok(NodeGetInfoResponse { node_id: "id-1".into(), max_volumes_per_node: 5, accessible_topology: Some(topology) })
+    }
+
+    fn capabilities(&self, _: NodeGetCapabilitiesRequest) -> Result<NodeGetCapabilitiesResponse, Status> {
+        let kinds = [Capability::StageUnstageVolume, Capability::GetVolumeStats, Capability::ExpandVolume];
+        let capabilities = kinds.map(|kind| NodeServiceCapability { rpc: Some(RpcCapability { kind: kind.into() }) });
+        Ok(NodeGetCapabilitiesResponse { capabilities: capabilities.into() })
+    }
+
+    fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
+        self.run(&request.volume_id, "", "[ -e $image ] || mkfs.ext4 -q $image 16M")?;
+        // A block volume is mounted too, so that its loop device is freed even if the test is killed.
+        self.run(&request.volume_id, &request.staging_target_path, "mountpoint -q $path || mount -o loop $image $path")
+    }
+
+    fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
+        let script = match request.staging_target_path.as_str() {
+            _ if is_mount_point(request.target_path.as_ref())? => return Ok(()),
+            _ if request.volume_capability.is_some_and(|volume| volume.block.is_some()) => {
+                "touch $path; mount --bind $(device) $path".to_owned()
+            }
+            "" => "mkdir $path; mount -t tmpfs inline $path; echo inline >$path/x".to_owned(),
+            staging => format!("mountpoint -q {staging}; mkdir -p $path; mount --bind {staging} $path"),
+        };
+        self.run(&request.volume_id, &request.target_path, &script)
+    }
+
+    fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> Result<(), Status> {
+        self.run(&request.volume_id, &request.target_path, "! mountpoint -q $path || umount $path")
+    }
+
+    fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), Status> {
+        self.run(&request.volume_id, &request.staging_target_path, "! mountpoint -q $path || umount $path")
+    }
+
+    fn expand(&self, request: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse, Status> {
+        let capacity_bytes = request.capacity_range.unwrap_or_default().required_bytes;
+        if capacity_bytes > 1 << 30 {
+            return Err(Status::out_of_range("the limit is 1Gi"));
+        }
+        self.run(&request.volume_id, "", &format!("truncate -s {capacity_bytes} $image; losetup -c $(device)"))?;
+        Ok(NodeExpandVolumeResponse { capacity_bytes })
+    }
+
+    fn stats(&self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, Status> {
+        let total = self.images.join(request.volume_id).metadata()?.len().cast_signed();
+        Ok(NodeGetVolumeStatsResponse {
+            usage: vec![VolumeUsage { total, unit: Unit::Bytes.into(), ..Default::default() }],
+        })
+    }
+
+    fn run(&self, volume: &str, path: &str, script: &str) -> Result<(), Status> {
+        let script = format!("device() {{ losetup -nO NAME -j $image; }}; {script}");
+        let output = Command::new("sh")
+            .args(["-ec", &script])
+            .env("image", self.images.join(volume))
+            .env("path", path)
+            .output()?;
+        if output.status.success() { Ok(()) } else { Err(Status::internal(String::from_utf8_lossy(&output.stderr))) }
+    }
+}

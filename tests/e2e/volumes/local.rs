@@ -1,0 +1,189 @@
+//! Dynamic provisioning of local PersistentVolumes.
+
+use std::path::{Path, PathBuf};
+
+use super::{PVC_MOUNT, Unmounter, mounts_under, resize, run, shell, start_shell};
+use crate::{cluster::Cluster, linux, pods::probe};
+
+fn pvc(extra: &str) -> String {
+    format!(
+        "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: data}}\n\
+         spec: {{resources: {{requests: {{storage: 1Mi}}}}, {extra}}}\n"
+    )
+}
+
+/// Waits for the default StorageClass and creates a PVC that names no class.
+fn create_default_pvc(cluster: &Cluster) {
+    cluster.wait_for("create", "storageclass/local");
+    cluster.apply(&pvc("accessModes: [ReadWriteOnce]"));
+}
+
+/// Returns the PVC's bound volume, as `pv/NAME`, and its directory.
+fn volume(cluster: &Cluster) -> (String, PathBuf) {
+    let volume = format!("pv/{}", cluster.field("pvc/data", ".spec.volumeName"));
+    let dir = cluster.field(&volume, ".spec.local.path").into();
+    (volume, dir)
+}
+
+#[test]
+fn provisioned_volume_outlives_pods_and_is_deleted_with_its_pvc() {
+    let cluster = Cluster::up();
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    create_default_pvc(&cluster);
+    run(&cluster, "writes", &["write", "/data/x", "kept"]);
+    cluster.kubectl(&["delete", "pod", "writes", "--timeout=60s"]);
+    run(&cluster, "reads", &["cat", "/data/x"]);
+    assert!(cluster.kubectl(&["logs", "reads"]).contains("kept"));
+
+    let (volume, dir) = volume(&cluster);
+    assert_eq!(std::fs::read_to_string(dir.join("x")).expect("read file").trim(), "kept");
+    let events = ["data Provisioning: ", "data ProvisioningSucceeded: Successfully provisioned volume pvc-"];
+    cluster.wait_for_events(&events);
+
+    // A deleted StorageClass is re-created.
+    cluster.kubectl(&["delete", "storageclass", "local"]);
+    cluster.wait_for("create", "storageclass/local");
+    cluster.kubectl(&["delete", "pod", "reads", "--timeout=60s"]);
+    cluster.kubectl(&["delete", "pvc", "data", "--timeout=60s"]);
+    cluster.wait_for("delete", &volume);
+    assert!(!dir.exists() && dir.parent().is_some_and(Path::exists));
+}
+
+#[test]
+fn unsupported_access_mode_fails_provisioning() {
+    let cluster = Cluster::up();
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    cluster.wait_for("create", "storageclass/local");
+    cluster.apply(&pvc("accessModes: [ReadWriteMany]"));
+    cluster.apply(&probe("p", "Never", &["env"], PVC_MOUNT));
+    let message =
+        "data ProvisioningFailed: failed to provision volume with StorageClass \"local\": access mode ReadWriteMany";
+    cluster.wait_for_events(&[message]);
+}
+
+#[test]
+fn released_volume_is_deleted_when_its_node_returns() {
+    let mut cluster = Cluster::split();
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    create_default_pvc(&cluster);
+    run(&cluster, "writes", &["write", "/data/x", "kept"]);
+    let (volume, dir) = volume(&cluster);
+    cluster.kubectl(&["delete", "pod", "writes", "--timeout=60s"]);
+    cluster.stop_agent();
+    cluster.kubectl(&["delete", "pvc", "data", "--timeout=60s"]);
+    cluster.wait_for_events(&[&format!("{} VolumeFailedDelete: ", volume.trim_start_matches("pv/"))]);
+    assert_eq!((cluster.field(&volume, ".status.phase").as_str(), dir.exists()), ("Released", true));
+
+    cluster.start_agent();
+    cluster.wait_for("delete", &volume);
+    assert!(!dir.exists());
+}
+
+#[test]
+fn local_volumes_can_be_disabled() {
+    let cluster = Cluster::up_with(&["--local-volumes=false"]);
+    cluster.wait_for("condition=Ready", "node/node");
+    assert_eq!(cluster.field("node/node", ".metadata.annotations.coracle\\.dev/local-volumes"), "");
+    assert_eq!(cluster.kubectl(&["get", "storageclass", "-o", "name"]), "");
+}
+
+#[test]
+fn volume_is_writable_by_non_root_containers() {
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
+    create_default_pvc(&cluster);
+    let users = "  securityContext: {runAsUser: 1234, runAsGroup: 1234, fsGroup: 4321}\n";
+    let script = "echo kept >/data/x && stat -c '%u %g' /data/x";
+    cluster.apply(&linux::pod("p", &image, "Never", script, &format!("{PVC_MOUNT}{users}")));
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/p");
+    assert_eq!(cluster.kubectl(&["logs", "p"]).trim(), "1234 4321");
+}
+
+#[test]
+fn fs_group_applies_to_existing_files_unless_another_pod_uses_them() {
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
+    create_default_pvc(&cluster);
+    start_shell(&cluster, &image, "root", PVC_MOUNT);
+    shell(&cluster, "root", "umask 077; mkdir /data/dir; echo kept >/data/dir/x");
+
+    let with_group = format!("{PVC_MOUNT}  securityContext: {{runAsUser: 1234, fsGroup: 4321}}\n");
+    start_shell(&cluster, &image, "beside", &with_group);
+    assert_eq!(shell(&cluster, "beside", "stat -c '%g %a' /data/dir"), "0 700");
+
+    cluster.kubectl(&["delete", "pods", "--all", "--timeout=60s"]);
+    start_shell(&cluster, &image, "after", &with_group);
+    assert_eq!(shell(&cluster, "after", "cat /data/dir/x; stat -c '%g %a' /data/dir/x"), "kept\n4321 660");
+}
+
+#[test]
+fn class_name_of_k3s_is_provisioned_and_can_be_expanded() {
+    let cluster = Cluster::up();
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    cluster.apply(&pvc("accessModes: [ReadWriteOnce], storageClassName: local-path"));
+    run(&cluster, "writes", &["write", "/data/x", "kept"]);
+
+    cluster.kubectl(&["patch", "storageclass/local-path", "-p", r#"{"allowVolumeExpansion": true}"#]);
+    resize(&cluster, "2Mi");
+    cluster.wait_for("jsonpath={.status.capacity.storage}=2Mi", "pvc/data");
+    assert_eq!(cluster.field(&volume(&cluster).0, ".spec.capacity.storage"), "2Mi");
+}
+
+/// Creates a PVC whose size is enforced, and a Linux Pod `linux` that uses it.
+fn with_sized_volume() -> (Cluster, Unmounter) {
+    let (cluster, image) = linux::cluster();
+    cluster.apply(
+        "apiVersion: storage.k8s.io/v1\nkind: StorageClass\nmetadata: {name: sized}\nprovisioner: coracle.dev/local\n\
+         volumeBindingMode: WaitForFirstConsumer\nallowVolumeExpansion: true\nparameters: {enforceSize: 'true'}\n",
+    );
+    cluster.apply(&pvc("accessModes: [ReadWriteOnce], storageClassName: sized"));
+
+    let mounts = Unmounter(cluster.data().join("agent/kubelet/mounts"));
+    start_shell(&cluster, &image, "linux", PVC_MOUNT);
+    (cluster, mounts)
+}
+
+#[test]
+fn full_sized_volume_rejects_writes_and_keeps_its_data() {
+    test_support::require_root!();
+    let (cluster, mounts) = with_sized_volume();
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    assert_eq!(cluster.field("pvc/data", ".status.capacity.storage"), "16Mi", "the minimum size");
+    assert_eq!(shell(&cluster, "linux", "ls -A /data; stat -c %a /data"), "777");
+    run(&cluster, "writes", &["write", "/data/x", "kept"]);
+
+    let output = shell(&cluster, "linux", "! dd if=/dev/zero of=/data/large bs=1M count=17 2>&1");
+    assert!(output.contains("No space left on device"), "{output}");
+    cluster.kubectl(&["delete", "pods", "--all", "--timeout=60s"]);
+    assert_eq!(mounts_under(&mounts.0), 0);
+    run(&cluster, "reads", &["cat", "/data/x"]);
+    assert!(cluster.kubectl(&["logs", "reads"]).contains("kept"));
+
+    let (volume, image) = volume(&cluster);
+    assert_eq!(image.metadata().expect("the image exists").len(), 16 << 20);
+    cluster.kubectl(&["delete", "pod/reads", "pvc/data", "--timeout=60s"]);
+    cluster.wait_for("delete", &volume);
+    assert!(!image.exists());
+}
+
+#[test]
+fn sized_volume_is_expanded_online_or_reports_why_not() {
+    use rustix::thread::{CapabilitySet, capabilities};
+
+    test_support::require_root!();
+    let (cluster, _mounts) = with_sized_volume();
+    shell(&cluster, "linux", "echo kept >/data/x");
+    resize(&cluster, "1Pi");
+    cluster.wait_for_events(&["linux FileSystemResizeFailed: ", "failed to allocate the volume"]);
+
+    resize(&cluster, "64Mi");
+    // The kernel resizes ext4 only with this capability, which sandboxes often lack.
+    if capabilities(None).expect("read capabilities").effective.contains(CapabilitySet::SYS_RESOURCE) {
+        cluster.wait_for("jsonpath={.status.capacity.storage}=64Mi", "pvc/data");
+        shell(&cluster, "linux", "dd if=/dev/zero of=/data/large bs=1M count=40");
+    } else {
+        cluster.wait_for_events(&["resize2fs failed"]);
+        assert_eq!(cluster.field("pvc/data", ".status.capacity.storage"), "16Mi");
+    }
+    assert_eq!(shell(&cluster, "linux", "cat /data/x"), "kept");
+}

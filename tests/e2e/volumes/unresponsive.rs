@@ -1,0 +1,74 @@
+//! A volume whose file server has stopped responding.
+
+use std::{
+    fs,
+    io::Write,
+    net::{SocketAddr, TcpStream},
+    path::Path,
+    process::{Child, Command},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{Unmounter, mounts_under};
+use crate::{cluster::Cluster, http};
+
+/// The size of tokio's pool of blocking threads.
+const BLOCKING_THREADS: usize = 512;
+
+/// A FUSE daemon. Killing it fails all pending operations.
+struct FileServer(Child);
+
+impl Drop for FileServer {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).expect("kill bindfs");
+    }
+}
+
+fn serve(cluster: &Cluster, name: &str, volume: &Path) -> SocketAddr {
+    cluster.apply(&format!(
+        "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  volumes: [{{name: d, hostPath: {{path: {}}}}}]\n  \
+         containers: [{{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}], \
+         volumeMounts: [{{name: d, mountPath: /data}}]}}]\n",
+        volume.display()
+    ));
+    cluster.wait_for("condition=Ready", &format!("pod/{name}"));
+    SocketAddr::new(cluster.field(&format!("pod/{name}"), ".status.podIP").parse().expect("valid address"), 8080)
+}
+
+#[test]
+fn hung_file_server_does_not_block_the_files_of_other_wasm_pods() {
+    test_support::require_root!();
+    let cluster = Cluster::up();
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    let [local, remote] = ["local", "remote"].map(|name| cluster.data().join(name));
+    fs::create_dir(&local).and_then(|()| fs::create_dir(&remote)).expect("create directories");
+    fs::write(local.join("x"), "data").expect("write file");
+
+    let _mounts = Unmounter(remote.clone());
+    let server = FileServer(Command::new("bindfs").arg("-f").args([&local, &remote]).spawn().expect("run bindfs"));
+    cluster.poll(|| (mounts_under(&remote) == 1).then_some(()).ok_or_else(|| "not mounted".to_owned()));
+    let affected = ["a", "b", "c"].map(|name| serve(&cluster, name, &remote));
+    let neighbour = serve(&cluster, "neighbour", &local);
+
+    kill_process(Pid::from_child(&server.0), Signal::STOP).expect("stop bindfs");
+    let send = |address| {
+        let mut stream = TcpStream::connect(address).expect("connect");
+        stream.write_all(b"GET /cat/data/x HTTP/1.1\r\nhost: pod\r\n\r\n").expect("send request");
+        stream
+    };
+    let requests: Vec<_> = affected.iter().cycle().take(BLOCKING_THREADS + 50).map(send).collect();
+    cluster.poll(|| {
+        match fs::read_dir(format!("/proc/{}/task", cluster.runtime_pid())).expect("list threads").count() {
+            threads if threads > BLOCKING_THREADS => Ok(()),
+            threads => Err(format!("the runtime has only {threads} threads")),
+        }
+    });
+    for _ in 0..10 {
+        assert_eq!(http::get(neighbour, "/cat/data/x").expect("get response").body, "data");
+    }
+
+    drop(requests);
+    kill_process(Pid::from_child(&server.0), Signal::CONT).expect("resume bindfs");
+    assert_eq!(http::get_until_ok(affected[0], "/cat/data/x").0.body, "data");
+}
