@@ -23,12 +23,17 @@ async fn more_idle_pods_than_instance_slots_serve_requests() {
         assert_eq!((code, text.as_str()), (200, "Hello from a WebAssembly component\n"));
     }
 
-    let filter = v1::ListContainerStatsRequest { filter: None };
-    let stats = node.cri.runtime.clone().list_container_stats(filter).await.expect("stats").into_inner().stats;
-    assert_eq!(stats.len(), pods.len());
+    // A guest sends its response before it returns, so the last Pod may not be idle yet.
+    until("idle Pods hold no guest memory", || async {
+        let filter = v1::ListContainerStatsRequest { filter: None };
+        let stats = node.cri.runtime.clone().list_container_stats(filter).await.expect("stats").into_inner().stats;
+        assert_eq!(stats.len(), pods.len());
 
-    let alive: u64 = stats.iter().filter_map(|stats| stats.memory?.rss_bytes).map(|bytes| bytes.value).sum();
-    assert_eq!(alive, 0, "an idle Pod holds no guest memory");
+        let bytes: u64 = stats.iter().filter_map(|stats| stats.memory?.rss_bytes).map(|bytes| bytes.value).sum();
+        (bytes == 0).then_some(())
+    })
+    .await;
+
     for (sandbox, _) in &pods {
         node.remove_sandbox(sandbox).await;
     }
