@@ -183,6 +183,26 @@ fn each_cron_tick_runs_on_one_replica() {
 }
 
 #[test]
+fn backlog_of_a_killed_replica_is_handled_by_another() {
+    // More than a subscriber reads ahead, so some are unacknowledged and some still queued.
+    const BACKLOG: usize = 300;
+    let site = Site::start();
+    let broker = MqttBroker::start();
+    let handler = site.handler("app", 1, &mqtt(&broker.url(), "$share/app/in"));
+
+    let mut stuck = handler.clone();
+    let pod = &mut stuck["spec"]["template"];
+    pod["metadata"]["annotations"]["coracle.dev/message-attempts"] = "1000".into();
+    pod["spec"]["containers"][0]["env"] = json!([{"name": "OUT", "value": "/absent/out"}]);
+    pod["spec"]["terminationGracePeriodSeconds"] = 1.into();
+    roll_out(&site.cluster, &stuck);
+    broker.publish("in", &numbers(0..BACKLOG));
+
+    roll_out(&site.cluster, &handler);
+    site.wait_for_distinct_lines(BACKLOG);
+}
+
+#[test]
 fn no_message_is_lost_across_a_broker_restart_a_runtime_kill_and_an_update() {
     const BATCH: usize = 20_000;
     let site = Site::start();

@@ -47,7 +47,7 @@ pub use self::{
     config::resolve_template,
     error::ConfigError,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume},
-    keyvalue::TickClaims,
+    keyvalue::{SessionLeases, TickClaims},
 };
 
 // Each line names a field of `Container` and of `CapabilitiesState`, and the `Capability` that it belongs to.

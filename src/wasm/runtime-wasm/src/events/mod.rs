@@ -8,6 +8,7 @@
 //! `wasm_capabilities::broker` has the protocols, and `status` reports to the kubelet.
 
 mod cron;
+mod shared_session;
 mod status;
 mod subscriber;
 mod target;
@@ -18,9 +19,11 @@ use cri::health::Health;
 use futures::FutureExt;
 use spin_app::{CronSchedule, EventSource, TRIGGERS_ANNOTATION};
 use tokio::{sync::watch, task::JoinSet};
-use wasm_capabilities::{ContainerContext, Host, TickClaims, broker::Subscription, handlers, resolve_template};
+use wasm_capabilities::{
+    ContainerContext, Host, SessionLeases, TickClaims, broker::Subscription, handlers, resolve_template,
+};
 
-use self::{cron::Cron, status::Status, subscriber::Subscriber, target::Target};
+use self::{cron::Cron, shared_session::SharedSession, status::Status, subscriber::Subscriber, target::Target};
 use crate::{
     capability_host::CapabilityHost,
     container::Container,
@@ -107,7 +110,12 @@ impl EventTriggers {
         let identity = format!("{}/{}/{}/{}", pod.namespace, pod.name, spec.name, self.subscribers.len());
         if let Some(subscription) = Subscription::new(&source, &identity)? {
             let count = |name| annotation::<NonZeroU16>(spec, name, "a number from 1 to 65535");
+            let shared_session = subscription.shared_session().map(|id| {
+                let identity = format!("{}/{}/{}/{subscription}", pod.workload, spec.name, declared.component);
+                SharedSession { id, leases: SessionLeases::new(settings, &identity) }
+            });
             self.subscribers.push(Arc::new(Subscriber {
+                shared_session,
                 subscription,
                 target,
                 host: host.clone(),

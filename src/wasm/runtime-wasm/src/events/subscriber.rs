@@ -23,6 +23,7 @@ use wasm_capabilities::{
 };
 
 use super::{
+    shared_session::SharedSession,
     status::{Connection, Status},
     target::Target,
 };
@@ -37,6 +38,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration
 
 pub(super) struct Subscriber {
     pub subscription: Subscription,
+    pub shared_session: Option<SharedSession>,
     pub target: Target,
     pub host: Arc<dyn Host>,
     pub status: Arc<Status>,
@@ -64,23 +66,30 @@ impl Subscriber {
                 invoker.kill.cancelled().await;
             }
         };
-        tokio::select! {
+        let is_finished = tokio::select! {
             biased;
-            () = aborted => {}
-            () = self.reconnect(&inbox) => {}
+            () = aborted => false,
+            is_finished = self.reconnect(&inbox) => is_finished,
+            never = self.maintain_sessions(&inbox) => match never {},
+        };
+
+        if let Some(session) = self.shared_session.as_ref().filter(|_| is_finished && !self.has_successor()) {
+            session.leases.release(session.id).await;
         }
     }
 
-    async fn reconnect(&self, inbox: &Inbox) {
+    /// Returns whether the subscription has stopped gracefully.
+    async fn reconnect(&self, inbox: &Inbox) -> bool {
         let drain = &self.target.callee.invoker.drain;
         let mut backoff = RECONNECT_BACKOFF;
         let mut deadline = None;
         loop {
             let started_at = Instant::now();
-            let Err(error) = self.subscription.run(inbox).await else { return };
+            let Err(error) = self.subscription.run(inbox).await else { return true };
             // The next runtime has connected with the same client ID.
             if is_handed_over() {
-                return drain.cancelled().await;
+                drain.cancelled().await;
+                return false;
             }
 
             self.status.disconnected(self.connection, format!("failed to subscribe to {}: {error}", self.subscription));
@@ -92,7 +101,7 @@ impl Subscriber {
             } else if Instant::now() < *deadline.get_or_insert(Instant::now() + RECONNECT_TO_DRAIN_TIMEOUT) {
                 backoff.wait().await;
             } else {
-                return;
+                return false;
             }
         }
     }

@@ -91,6 +91,9 @@ impl From<TooManyConnections> for BrokerError {
     }
 }
 
+/// The unique part of an MQTT client ID.
+pub type SessionId = [u8; 8];
+
 /// The validated settings of a subscription. `Display` gives its topic and broker.
 pub struct Subscription(Protocol);
 
@@ -127,6 +130,19 @@ impl Subscription {
             Protocol::Nats(subscription) => subscription.run(inbox).await,
             Protocol::Redis(subscription) => subscription.run(inbox).await,
         }
+    }
+
+    /// Returns the subscriber's session, if the broker queues messages in it that no other replica receives.
+    pub fn shared_session(&self) -> Option<SessionId> {
+        if let Protocol::Mqtt(subscription) = &self.0 { subscription.shared_session } else { None }
+    }
+
+    /// Delivers the messages that remain in the [session](Self::shared_session) of another replica, and ends it.
+    ///
+    /// # Errors
+    /// Fails if the connection does, as when that replica reconnects.
+    pub async fn drain(&self, session: SessionId, inbox: &Inbox) -> Result<(), BrokerError> {
+        if let Protocol::Mqtt(subscription) = &self.0 { subscription.drain(session, inbox).await } else { Ok(()) }
     }
 }
 

@@ -6,6 +6,7 @@ mod backend;
 mod cluster;
 mod file;
 mod redis;
+mod session_leases;
 mod spin;
 mod store;
 #[cfg(test)]
@@ -18,7 +19,6 @@ use std::{collections::BTreeMap, sync::Arc};
 use spin_app::KeyValueStore;
 use wasmtime::component::Linker;
 
-pub use self::tick_claims::TickClaims;
 use self::{
     backend::{Backend, STORE_NAME_BYTES_MAX},
     cluster::ClusterBackend,
@@ -27,6 +27,7 @@ use self::{
     spin::StoreHandles,
     store::{Error, Store},
 };
+pub use self::{session_leases::SessionLeases, tick_claims::TickClaims};
 use crate::{
     CapabilitiesCtxView, CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     configured, data_dir::DataDir, redis_client::RedisAddress,

@@ -8,7 +8,7 @@ use tokio::{io::BufReader, time::timeout};
 use self::packet::{FAILURE, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, Version, WRONG_VERSION};
 pub(super) use self::subscription::Subscription;
 use super::{
-    BrokerError, MESSAGE_BYTES_MAX, Message,
+    BrokerError, MESSAGE_BYTES_MAX, Message, SessionId,
     wire::{self, Socket},
 };
 use crate::{
@@ -37,7 +37,7 @@ pub(crate) struct Options {
 
 impl Options {
     /// The client ID is the URL's `client_id` parameter, or else derived from `unique`.
-    pub fn new(address: &str, username: &str, password: &str, unique: [u8; 8]) -> Result<Self, BrokerError> {
+    pub fn new(address: &str, username: &str, password: &str, unique: SessionId) -> Result<Self, BrokerError> {
         let mut url = ServerUrl::parse(address, SCHEMES, &["client_id"])?;
         for (field, value) in [(&mut url.username, username), (&mut url.password, password)] {
             if value.len() > STRING_BYTES_MAX {
@@ -47,9 +47,7 @@ impl Options {
             }
         }
 
-        // Every broker accepts 23 letters and digits.
-        let client_id =
-            url.parameter("client_id").map_or_else(|| format!("coracle{}", hex::encode(unique)), str::to_owned);
+        let client_id = url.parameter("client_id").map_or_else(|| client_id(unique), str::to_owned);
         Ok(Self { url, client_id, keep_alive_seconds: KEEP_ALIVE_SECONDS_DEFAULT, session_seconds: 0 })
     }
 }
@@ -120,6 +118,11 @@ impl Client {
             _ => Err(BrokerError::Protocol),
         }
     }
+}
+
+/// Every broker accepts 23 letters and digits.
+fn client_id(unique: SessionId) -> String {
+    format!("coracle{}", hex::encode(unique))
 }
 
 fn is_valid_string(text: &str) -> bool {

@@ -2,7 +2,8 @@
 //!
 //! The session is persistent and its client ID stable, so the broker sends unacknowledged messages again after a restart of either
 //! side. A replacement Pod has another ID, and brokers do not move queued messages between the members of a shared subscription.
-//! A subscriber that stops therefore first handles everything in its session.
+//! A subscriber that stops therefore first handles everything in its session, and another replica drains the session if it is
+//! killed before that.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -15,11 +16,11 @@ use tokio::{
 };
 
 use super::{
-    Client, KEEP_ALIVE_SECONDS_DEFAULT, Options, is_valid_string,
+    Client, KEEP_ALIVE_SECONDS_DEFAULT, Options, client_id, is_valid_string,
     packet::{self, FAILURE, PINGREQ, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, SUBACK, Version},
 };
 use crate::broker::{
-    BrokerError, Inbox,
+    BrokerError, Inbox, SessionId,
     inbox::Acknowledgement,
     wire::{self, Outbox},
 };
@@ -34,7 +35,16 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Subscription {
     pub options: Options,
     pub filter: String,
+    pub shared_session: Option<SessionId>,
     qos: u8,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Subscribes, and runs until the inbox is stopped.
+    Owner,
+    /// Unsubscribes at once, and runs until the session is empty.
+    Drainer,
 }
 
 /// The state of one connection.
@@ -69,7 +79,8 @@ impl Subscription {
 
         // A session keeps its subscriptions, so another filter needs another session.
         let digest = Sha256::digest(format!("{identity} {topic}"));
-        let mut options = Options::new(address, username, password, *digest.first_chunk().expect("it has 32 bytes"))?;
+        let session = *digest.first_chunk().expect("it has 32 bytes");
+        let mut options = Options::new(address, username, password, session)?;
         if !keep_alive_interval.is_empty() {
             options.keep_alive_seconds = (keep_alive_interval.parse())
                 .map_err(|_| invalid("keep_alive_interval", keep_alive_interval, "expected up to 65535 seconds"))?;
@@ -78,24 +89,36 @@ impl Subscription {
             options.session_seconds =
                 if topic.starts_with(SHARED_PREFIX) { SHARED_SESSION_SECONDS } else { SESSION_SECONDS };
         }
-        Ok(Self { options, filter: topic.clone(), qos })
+
+        let is_shared = qos > 0 && topic.starts_with(SHARED_PREFIX) && options.client_id == client_id(session);
+        Ok(Self { options, filter: topic.clone(), shared_session: is_shared.then_some(session), qos })
     }
 
+    /// A subscriber that is already stopping still connects, for the messages in its session.
     pub async fn run(&self, inbox: &Inbox) -> Result<(), BrokerError> {
-        // A subscriber that is already stopping still connects, for the messages in its session.
-        let Client { socket, version, keep_alive_seconds } = Client::connect(&*inbox.host, &self.options).await?;
+        self.connect(&self.options, Role::Owner, inbox).await
+    }
+
+    pub async fn drain(&self, session: SessionId, inbox: &Inbox) -> Result<(), BrokerError> {
+        self.connect(&Options { client_id: client_id(session), ..self.options.clone() }, Role::Drainer, inbox).await
+    }
+
+    async fn connect(&self, options: &Options, role: Role, inbox: &Inbox) -> Result<(), BrokerError> {
+        let Client { socket, version, keep_alive_seconds } = Client::connect(&*inbox.host, options).await?;
         let (reader, mut writer) = tokio::io::split(socket);
         let seconds = if keep_alive_seconds == 0 { KEEP_ALIVE_SECONDS_DEFAULT } else { keep_alive_seconds };
         let keep_alive = Duration::from_secs(seconds.into());
         let session =
             Session { inbox, outbox: Outbox::default(), version, keep_alive, progress: watch::Sender::default() };
-        session.outbox.send(version.subscribe(&self.filter, self.qos));
+        if role == Role::Owner {
+            session.outbox.send(version.subscribe(&self.filter, self.qos));
+        }
 
         let has_unsubscribed = tokio::select! {
             Err(error) = session.receive(reader) => return Err(error),
             error = session.outbox.write_to(&mut writer) => return Err(error),
             never = session.ping_periodically() => match never {},
-            has_unsubscribed = session.stop(&self.filter) => has_unsubscribed,
+            has_unsubscribed = session.stop(&self.filter, role) => has_unsubscribed,
         };
         wire::write(&mut writer, &version.disconnect(has_unsubscribed)).await
     }
@@ -143,14 +166,18 @@ impl Session<'_> {
         }
     }
 
-    /// Waits for the stop, and then until the session is empty. Returns whether it has unsubscribed.
-    async fn stop(&self, filter: &str) -> bool {
+    /// Waits for the owner's stop, and returns whether it must unsubscribe.
+    async fn owner_stopped(&self, filter: &str) -> bool {
         self.inbox.stop.cancelled().await;
 
         // A session that stays subscribed collects messages for the container's next start. One in a group would take them from
         // the other members, and one of MQTT 3.1.1 would never expire.
-        let unsubscribes = (filter.starts_with(SHARED_PREFIX) || self.version == Version::V311)
-            && !self.inbox.observer.has_successor();
+        (filter.starts_with(SHARED_PREFIX) || self.version == Version::V311) && !self.inbox.observer.has_successor()
+    }
+
+    /// Waits until the session is stopped and empty. Returns whether it has unsubscribed.
+    async fn stop(&self, filter: &str, role: Role) -> bool {
+        let unsubscribes = role == Role::Drainer || self.owner_stopped(filter).await;
         if unsubscribes {
             self.outbox.send(self.version.unsubscribe(filter));
         }
