@@ -108,6 +108,11 @@ impl DeferredFiles {
         self.files.iter().find(|(path, _)| path == mount).map(|(_, content)| content.as_str())
     }
 
+    /// Returns whether the file or volume at `mount` may not exist on the host yet.
+    pub fn is_deferred(&self, mount: &Path) -> bool {
+        self.file(mount).is_some() || self.pending_volume(mount).is_some()
+    }
+
     /// Returns the volumes if one of them is mounted at `mount` and may not exist yet.
     pub fn pending_volume(&self, mount: &Path) -> Option<&DeferredVolumes> {
         let volumes = self.volumes.as_ref().filter(|volumes| !volumes.is_written.load(Ordering::Acquire))?;

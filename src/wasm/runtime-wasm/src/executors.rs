@@ -70,8 +70,7 @@ impl NodeExecutors {
 
     /// Returns the executors for a new container. This blocks while one of its volumes is unresponsive.
     pub fn for_container(&self, spec: &ContainerSpec) -> io::Result<Arc<Executors>> {
-        let is_deferred = |path| spec.deferred.file(path).is_some() || spec.deferred.pending_volume(path).is_some();
-        let existing = spec.mounts.iter().filter(|mount| !is_deferred(Path::new(&mount.container)));
+        let existing = spec.mounts.iter().filter(|mount| !spec.deferred.is_deferred(Path::new(&mount.container)));
         let devices: BTreeSet<u64> = existing.filter_map(|mount| remote_device(&mount.host)).collect();
         if devices.is_empty() {
             return Ok(self.shared.clone());

@@ -8,7 +8,7 @@ use std::{
 
 use component_helpers::{
     attachments::{UNIQUE_NAME_PREFIX, attachment_name},
-    taints::{AUTONOMOUS, OUT_OF_SERVICE},
+    taints::OUT_OF_SERVICE,
 };
 use k8s_openapi::api::{
     core::v1::{Node, Pod},
@@ -17,7 +17,10 @@ use k8s_openapi::api::{
 use kube::{ResourceExt, api::ObjectMeta};
 use tokio::time::Instant;
 
-use crate::{nodelifecycle::plan::readiness, pods::node_name};
+use crate::{
+    nodelifecycle::plan::{is_autonomous, readiness},
+    pods::node_name,
+};
 
 /// How long a node that is not ready may keep a volume that none of its Pods needs, as in Kubernetes.
 pub const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(360);
@@ -63,7 +66,7 @@ impl NodeView {
             attached: attached.map(|volume| volume.name.clone()).collect(),
             in_use: node.status.as_ref().and_then(|status| status.volumes_in_use.clone()).unwrap_or_default(),
             is_out_of_service: taints.any(|taint| taint.key == OUT_OF_SERVICE),
-            is_running: readiness(node) == "True" || node.annotations().get(AUTONOMOUS).is_some_and(|is| is == "true"),
+            is_running: readiness(node) == "True" || is_autonomous(node),
         }
     }
 }

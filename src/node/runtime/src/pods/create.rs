@@ -157,8 +157,8 @@ impl Pods {
             return false;
         };
         // Even inspecting any other mount can block, because it may be on a file server.
-        let is_deferred = |path| deferred.file(path).is_some() || deferred.pending_volume(path).is_some();
-        self.wasm.is_linked(program) && config.mounts.iter().all(|mount| is_deferred(Path::new(&mount.container_path)))
+        self.wasm.is_linked(program)
+            && config.mounts.iter().all(|mount| deferred.is_deferred(Path::new(&mount.container_path)))
     }
 
     pub(super) fn create_wasm(
