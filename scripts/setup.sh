@@ -5,7 +5,7 @@
 #   setup.sh rocksdb a prebuilt RocksDB for the dev profile, if conda-forge is available
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
-#   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
+#   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, MinIO, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
 #   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime and nginx
 #   setup.sh verify  cargo-deny, lychee, actionlint, shellcheck and the examples' linters
 #   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
@@ -338,6 +338,7 @@ case ${1:-} in
         etcd_tools
         optional_tool oras 'oras>=1.2'
         optional_tool vault 'vault>=1.15'
+        optional_tool minio minio-server
         go_toolchain
         dashboard_libraries
         ;;

@@ -2,7 +2,8 @@
 //!
 //! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
 //! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
-//! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`], [`NatsServer`] and [`VaultServer`] run real servers.
+//! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`], [`NatsServer`], [`S3Server`] and [`VaultServer`] run
+//!   real servers.
 //! - [`RecordingServer`] serves fixed responses and records the requests.
 //! - [`enter_shared_mount_namespace`] gives a test binary shared mounts, as under systemd.
 //! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
@@ -14,6 +15,7 @@ mod mount_namespace;
 pub mod network_policy;
 mod recording_server;
 mod registry;
+mod s3;
 mod server_process;
 mod skip;
 mod slot;
@@ -24,6 +26,7 @@ pub use databases::{MariaDbServer, PostgresServer, RedisServer};
 pub use mount_namespace::enter_shared_mount_namespace;
 pub use recording_server::RecordingServer;
 pub use registry::FakeRegistry;
+pub use s3::S3Server;
 pub use skip::{check_precondition, check_root};
 pub use slot::Slot;
 pub use vault::VaultServer;
