@@ -3,7 +3,7 @@
 use std::{fs, net::SocketAddr};
 
 use serde_json::{Value, json};
-use test_support::{MariaDbServer, MqttBroker, NatsServer, RecordingServer, RedisServer};
+use test_support::{MariaDbServer, MqttBroker, NatsServer, RecordingServer, RedisServer, s3_server};
 
 use super::{deployment, roll_out, triggers::Site};
 use crate::{
@@ -104,14 +104,37 @@ fn guest_reads_secrets_and_devices() {
     assert_eq!(get(address, "/devices"), "[] 0 true");
 }
 
+const BLOBSTORE_OUTPUT: &str = "true [1, 2, 3] 300000 [\"b\", \"c\"]\n\
+    Some(Error::NoSuchObject) Some(Error::ContainerAlreadyExists) Some(Error::NoSuchContainer)";
+
 #[test]
 fn guest_streams_objects_through_the_async_blobstore() {
     let cluster = Cluster::up();
     let address = deploy(&cluster, &guest("probe-services.wasm"), &[]);
 
-    assert_eq!(
-        get(address, "/blobstore"),
-        "true [1, 2, 3] 300000 [\"b\", \"c\"]\n\
-         Some(Error::NoSuchObject) Some(Error::ContainerAlreadyExists) Some(Error::NoSuchContainer)"
-    );
+    assert_eq!(get(address, "/blobstore"), BLOBSTORE_OUTPUT);
+}
+
+#[test]
+fn both_blobstore_interfaces_store_objects_in_s3() {
+    let server = s3_server!();
+    let site = Site::start();
+    fs::write(site.dir.path().join("ca.pem"), &server.ca_pem).unwrap();
+    let variables = server.variables();
+    let mut env: Vec<_> = variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    env.push(("SSL_CERT_FILE", "/host/ca.pem"));
+    let annotations = json!({"coracle.dev/blobstore": "s3://bucket/app"});
+
+    assert_eq!(get(serve(&site, &annotations, &env), "/blobstore"), BLOBSTORE_OUTPUT);
+
+    site.cluster.import("probe-capabilities.wasm", "capabilities:v1");
+    let mut spec =
+        deployment("wasi", "capabilities:v1", site.dir.path(), &annotations, &env)["spec"]["template"]["spec"].take();
+    spec["restartPolicy"] = "Never".into();
+    spec["containers"][0]["args"] = json!(["blobstore"]);
+    let metadata = json!({"name": "wasi", "annotations": annotations});
+    site.cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}).to_string());
+    site.cluster.wait_for("jsonpath={.status.containerStatuses[0].state.terminated.reason}", "pod/wasi");
+    assert_eq!(site.cluster.kubectl(&["logs", "wasi"]), "ok\n");
+    assert_eq!(server.names("app/kept/dir"), ["note"]);
 }

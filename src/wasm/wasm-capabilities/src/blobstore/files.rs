@@ -1,4 +1,4 @@
-//! Containers as directories and objects as files. Every function here blocks.
+//! Containers as directories and objects as files. Every function here blocks, apart from [`Files::run`].
 //!
 //! The guest may also reach the directory through its file system, so no symlink in it is followed. An object is
 //! written to a locked file in `.uploads`, synced, and renamed into place.
@@ -20,7 +20,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Error, names::Name};
+use super::{Error, backend::ObjectInfo, names::Name};
 use crate::{Host, charge::Charge, data_dir::DataDir};
 
 const UPLOADS_DIR: &str = ".uploads";
@@ -32,18 +32,20 @@ pub(super) struct Files {
     stale_uploads_removed: Once,
 }
 
-/// The size of an object and the time of its last write, in seconds since the Unix epoch.
-pub(super) struct ObjectInfo {
-    pub(super) size: u64,
-    pub(super) written_at: u64,
-}
-
 impl Files {
     pub(super) fn new(dir: DataDir, host: Arc<dyn Host>) -> Self {
         Self { dir, host, stale_uploads_removed: Once::new() }
     }
 
-    /// Succeeds if the container exists, so that concurrent requests can each ensure that it does.
+    /// Runs `operation` on a blocking thread.
+    pub(super) async fn run<R: Send + 'static>(
+        self: &Arc<Self>,
+        operation: impl FnOnce(&Self) -> Result<R, Error> + Send + 'static,
+    ) -> Result<R, Error> {
+        let files = self.clone();
+        tokio::task::spawn_blocking(move || operation(&files)).await.map_err(io::Error::from)?
+    }
+
     pub(super) fn create_container(&self, container: &Name) -> Result<(), Error> {
         self.create_dir(&container.file_name).map(drop)
     }
@@ -53,20 +55,6 @@ impl Files {
         let metadata = File::from(self.open_container(container)?).metadata()?;
         let time = metadata.created().or_else(|_| metadata.modified())?;
         Ok(time.duration_since(std::time::UNIX_EPOCH).map_or(0, |age| age.as_secs()))
-    }
-
-    pub(super) fn has_container(&self, container: &Name) -> Result<bool, Error> {
-        match self.open_container(container) {
-            Err(Error::NoSuchContainer(_)) => Ok(false),
-            result => result.map(|_| true),
-        }
-    }
-
-    pub(super) fn has_object(&self, container: &Name, object: &Name) -> Result<bool, Error> {
-        match self.open_object(container, object) {
-            Err(Error::NoSuchObject(_)) => Ok(false),
-            result => result.map(|_| true),
-        }
     }
 
     pub(super) fn delete_container(&self, container: &Name) -> Result<(), Error> {
@@ -87,7 +75,6 @@ impl Files {
         Ok(fs::fsync(dir)?)
     }
 
-    /// Returns the object names in order, and the charge for them.
     pub(super) fn list(&self, container: &Name) -> Result<(Vec<String>, Charge), Error> {
         let mut names = Vec::new();
         let mut charge = Charge::new(&self.host);
@@ -115,7 +102,6 @@ impl Files {
         Ok((file, ObjectInfo { size: metadata.len(), written_at: metadata.mtime().try_into().unwrap_or(0) }))
     }
 
-    /// Missing objects are not an error.
     pub(super) fn delete_objects(&self, container: &Name, objects: Vec<String>) -> Result<(), Error> {
         let dir = self.open_container(container)?;
         for object in objects {
@@ -155,7 +141,7 @@ impl Files {
         let _reservation = quota.reserve_entry(&dir, Purpose::Data)?;
         loop {
             let name = format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
             let file = match fs::openat(&dir, &name, flags, Mode::from_raw_mode(0o644)) {
                 Err(Errno::EXIST) => continue,
                 result => File::from(result?),
@@ -172,7 +158,6 @@ impl Files {
         }
     }
 
-    /// Atomically and durably makes the upload the content of an object.
     pub(super) fn commit(&self, mut upload: UploadFile, (container, object): &(Name, Name)) -> Result<(), Error> {
         upload.file.sync_all()?;
         let dir = self.open_container(container)?;
@@ -219,6 +204,10 @@ pub(super) struct UploadFile {
 }
 
 impl UploadFile {
+    pub(super) fn file(&self) -> &File {
+        &self.file
+    }
+
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let _reservation = self.reserve(bytes.len())?;
         self.file.write_all(bytes)

@@ -1,6 +1,6 @@
 //! Reading an object.
 
-use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -8,12 +8,12 @@ use futures::{Stream, stream};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use wasmtime_wasi::p2::{DynInputStream, InputStream, Pollable, StreamError, StreamResult};
 
-use super::{Blobstore, CHUNK_BYTES, Error, Transfer, names::Name};
+use super::{Blobstore, CHUNK_BYTES, Error, Transfer, backend::Content, names::Name};
 use crate::charge::Charge;
 
-/// A byte range of an open object. Replacing or deleting the object does not affect it.
+/// A byte range of an open object.
 pub struct IncomingValue {
-    file: File,
+    content: Content,
     unread: Range<u64>,
     _transfer: Transfer,
 }
@@ -30,39 +30,40 @@ impl IncomingValue {
         if first > last {
             return Err(Error::InvalidRange { first, last });
         }
-        let _transfer = blobstore.start_transfer()?;
-        let (file, info) = blobstore.run(move |files| files.open_object(&container, &object)).await?;
-        Ok(Self { file, unread: first.min(info.size)..last.saturating_add(1).min(info.size), _transfer })
+
+        let mut transfer = blobstore.start_transfer()?;
+        let (content, info) = blobstore.backend.open_object(container, object).await?;
+        transfer.buffer.grow(content.chunk_bytes().saturating_sub(CHUNK_BYTES))?;
+        Ok(Self { content, unread: first.min(info.size)..last.saturating_add(1).min(info.size), _transfer: transfer })
     }
 
     pub(super) fn size(&self) -> u64 {
         self.unread.end - self.unread.start
     }
 
-    pub(super) async fn read_all(mut self, blobstore: &Blobstore) -> Result<Vec<u8>, Error> {
+    pub(super) async fn read_all(self, blobstore: &Blobstore) -> Result<Vec<u8>, Error> {
         let size = usize::try_from(self.size()).unwrap_or(usize::MAX);
         let _charge = Charge::of(&blobstore.host, size)?;
-        blobstore.run(move |_| Ok(self.read(size)?)).await
+        self.content.read(self.unread.start, size).await
     }
 
     pub(super) fn into_stream(self) -> DynInputStream {
         Box::new(BodyReader(Arc::new(Mutex::new(Download { value: self, chunk: Ok(Bytes::new()) }))))
     }
 
-    /// Returns the bytes in chunks, each of which a blocking thread reads on demand.
-    pub(super) fn into_chunks(self) -> impl Stream<Item = io::Result<Vec<u8>>> {
+    /// Returns the bytes in chunks, which are read on demand.
+    pub(super) fn into_chunks(self) -> impl Stream<Item = Result<Vec<u8>, Error>> {
         stream::try_unfold(self, |mut value| async move {
             if value.size() == 0 {
                 return Ok(None);
             }
-            tokio::task::spawn_blocking(move || Ok(Some((value.read(CHUNK_BYTES)?, value)))).await?
+            Ok(Some((value.read_chunk().await?, value)))
         })
     }
 
-    /// Reads the next bytes, at most `limit`. This blocks.
-    fn read(&mut self, limit: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; self.size().min(limit as u64) as usize];
-        self.file.read_exact_at(&mut bytes, self.unread.start)?;
+    async fn read_chunk(&mut self) -> Result<Vec<u8>, Error> {
+        let length = self.size().min(self.content.chunk_bytes() as u64) as usize;
+        let bytes = self.content.read(self.unread.start, length).await?;
         self.unread.start += bytes.len() as u64;
         Ok(bytes)
     }
@@ -71,16 +72,16 @@ impl IncomingValue {
 struct Download {
     value: IncomingValue,
     /// The part of the last chunk that the guest has not read.
-    chunk: io::Result<Bytes>,
+    chunk: Result<Bytes, Error>,
 }
 
-/// The lock is held while a blocking thread reads the next chunk.
+/// The lock is held while a task reads the next chunk.
 struct BodyReader(Arc<Mutex<Download>>);
 
 /// Starts to read the next chunk if the last one is used up.
 fn refill(mut download: OwnedMutexGuard<Download>) {
     if download.chunk.as_ref().is_ok_and(Bytes::is_empty) && download.value.size() > 0 {
-        tokio::task::spawn_blocking(move || download.chunk = download.value.read(CHUNK_BYTES).map(Bytes::from));
+        tokio::spawn(async move { download.chunk = download.value.read_chunk().await.map(Bytes::from) });
     }
 }
 

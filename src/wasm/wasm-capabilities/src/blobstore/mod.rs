@@ -1,5 +1,8 @@
-//! `wasi:blobstore` and `wasmcloud:blobstore` on a directory.
+//! `wasi:blobstore` and `wasmcloud:blobstore` on a directory or in S3.
 
+mod backend;
+mod bucket;
+mod directory;
 mod files;
 mod incoming;
 mod names;
@@ -15,7 +18,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::Linker;
 
 use self::{
+    backend::Backend,
     bindings::{wasi::blobstore as wit, wasmcloud::blobstore as async_wit},
+    bucket::{BucketBackend, PodTransport},
+    directory::DirectoryBackend,
     files::Files,
     names::FILE_NAME_BYTES_MAX,
 };
@@ -41,7 +47,7 @@ mod bindings {
     });
 }
 
-/// The directory of the blobstore, on a volume.
+/// A directory on a volume, or an `s3://` URL.
 const ANNOTATION: &str = "coracle.dev/blobstore";
 
 /// The unit in which streams read and write.
@@ -72,6 +78,8 @@ enum Error {
     Memory(#[from] ChargeError),
     #[error("failed to access the blobstore's directory: {0}")]
     Io(#[from] io::Error),
+    #[error(transparent)]
+    S3(#[from] s3::Error),
 }
 
 impl From<rustix::io::Errno> for Error {
@@ -90,6 +98,8 @@ impl From<Error> for String {
 #[derive(Clone)]
 pub(crate) struct Blobstore {
     host: Arc<dyn Host>,
+    backend: Arc<dyn Backend>,
+    /// Holds the uploads of either backend until they are committed.
     files: Arc<Files>,
     transfers: Arc<Semaphore>,
 }
@@ -97,7 +107,7 @@ pub(crate) struct Blobstore {
 /// Accounts for an open object and its chunk buffer.
 struct Transfer {
     _permit: OwnedSemaphorePermit,
-    _buffer: Charge,
+    buffer: Charge,
 }
 
 impl Capability for Blobstore {
@@ -123,30 +133,33 @@ impl Capability for Blobstore {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        let dir = match context.annotations.get(ANNOTATION) {
+        let annotation = context.annotations.get(ANNOTATION);
+        let location = annotation.and_then(|value| s3::Location::parse_if_url(value.trim()));
+        let dir = match annotation.filter(|_| location.is_none()) {
             Some(path) => DataDir::on_volume(context, ANNOTATION, path)?,
             None => DataDir::scratch(context, "blobstore"),
         };
-        Ok(Self {
-            host: host.clone(),
-            files: Arc::new(Files::new(dir, host.clone())),
-            transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
-        })
+        let files = Arc::new(Files::new(dir, host.clone()));
+
+        let backend: Arc<dyn Backend> = match location {
+            Some(location) => {
+                let config = location
+                    .and_then(|location| s3::Config::new(location, |name| context.env_var(name).map(str::to_owned)))
+                    .map_err(|error| ConfigError::annotation(ANNOTATION, error))?;
+                Arc::new(BucketBackend {
+                    client: s3::Client::new(config, PodTransport(host.clone())),
+                    host: host.clone(),
+                })
+            }
+            None => Arc::new(DirectoryBackend(files.clone())),
+        };
+        Ok(Self { host: host.clone(), backend, files, transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)) })
     }
 }
 
 impl Blobstore {
-    /// Runs `operation` on a blocking thread.
-    async fn run<R: Send + 'static>(
-        &self,
-        operation: impl FnOnce(&Files) -> Result<R, Error> + Send + 'static,
-    ) -> Result<R, Error> {
-        let files = self.files.clone();
-        tokio::task::spawn_blocking(move || operation(&files)).await.map_err(io::Error::from)?
-    }
-
     fn start_transfer(&self) -> Result<Transfer, Error> {
         let _permit = self.transfers.clone().try_acquire_owned().map_err(|_| Error::TooManyTransfers)?;
-        Ok(Transfer { _permit, _buffer: Charge::of(&self.host, CHUNK_BYTES)? })
+        Ok(Transfer { _permit, buffer: Charge::of(&self.host, CHUNK_BYTES)? })
     }
 }

@@ -68,7 +68,8 @@ impl OutgoingValue {
         let state = std::mem::replace(&mut self.upload.lock().await.state, State::Closed);
         let Some(Destination { id, .. }) = self.destination else { return Ok(()) };
         let blobstore = self.blobstore.clone();
-        self.blobstore.run(move |files| files.commit(state.into_file(&blobstore)?.0, &id)).await
+        let (file, _transfer) = self.blobstore.files.run(move |_| state.into_file(&blobstore)).await?;
+        self.blobstore.backend.commit(file, id).await
     }
 
     /// Handles a value that is dropped without `finish`, which aborts the write. The first revision of the draft had no

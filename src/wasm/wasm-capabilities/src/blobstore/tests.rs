@@ -1,6 +1,8 @@
-use std::{fs, os::unix::fs::symlink};
+use std::{collections::HashMap, fs, os::unix::fs::symlink};
 
 use bytes::Bytes;
+use futures::TryStreamExt;
+use test_support::{S3Server, s3_server};
 use wasmtime_wasi::p2::{DynOutputStream, StreamError};
 
 use super::{incoming::IncomingValue, names::Name, outgoing::OutgoingValue, *};
@@ -8,6 +10,13 @@ use crate::testing::TestContainer;
 
 fn name(name: &str) -> Name {
     Name::new(name.to_owned()).expect("valid name")
+}
+
+fn s3_client(server: &S3Server) -> s3::Client {
+    let variables = HashMap::from(server.variables());
+    let config = s3::Config::new("s3://bucket/app".parse().unwrap(), |name| variables.get(name).cloned()).unwrap();
+    let transport = s3::HostTransport::new(&config, server.ca_pem.as_bytes()).unwrap();
+    s3::Client::new(config, transport)
 }
 
 /// A blobstore on the volume `/data`, with the container `c`.
@@ -22,6 +31,15 @@ impl Fixture {
         let blobstore = Self::replica(&container);
         blobstore.files.create_container(&name("c")).expect("create container");
         Self { container, blobstore }
+    }
+
+    /// Like [`Self::new`], below `s3://bucket/app`.
+    async fn in_s3(server: &S3Server) -> Self {
+        let mut fixture = Self::new();
+        let host = fixture.container.dyn_host();
+        fixture.blobstore.backend = Arc::new(BucketBackend { client: s3_client(server), host });
+        fixture.blobstore.backend.create_container(name("c")).await.expect("create container");
+        fixture
     }
 
     fn replica(container: &TestContainer) -> Blobstore {
@@ -182,4 +200,55 @@ async fn open_objects_are_limited() {
     assert!(matches!(fixture.open("object", 0, 0).await, Err(Error::TooManyTransfers)));
     values.pop();
     assert!(fixture.open("object", 0, 0).await.is_ok());
+}
+
+#[tokio::test]
+async fn s3_object_larger_than_the_memory_limit_is_transferred_in_parts() {
+    let server = s3_server!();
+    let fixture = Fixture::in_s3(&server).await;
+    fixture.container.host.set_memory_limit(5_500_000);
+    let content = b"0123456".repeat(800_000);
+    fixture.put("dir/large", &content).await;
+
+    let chunks = fixture.open("dir/large", 3, u64::MAX).await.expect("open object").into_chunks();
+    assert!(chunks.try_concat().await.expect("read") == content[3..]);
+    assert_eq!(server.names("app/c/dir"), ["large"]);
+    assert_eq!(fixture.container.host.reserved(), 0);
+    assert!(fixture.files("/data/.uploads").is_empty());
+}
+
+#[tokio::test]
+async fn s3_move_to_itself_or_out_of_its_container_keeps_the_object() {
+    let server = s3_server!();
+    let fixture = Fixture::in_s3(&server).await;
+    fixture.put("object", b"kept").await;
+    let backend = &fixture.blobstore.backend;
+    let move_to = |container, object| backend.move_object((name("c"), name("object")), (name(container), name(object)));
+
+    move_to("c", "object").await.expect("move");
+    assert!(matches!(move_to("..", "object").await, Err(Error::NoSuchContainer(_))));
+    assert!(matches!(move_to("c", "../../other").await, Err(Error::S3(s3::Error::InvalidName(_)))));
+    assert_eq!(fixture.get("object").await.expect("read"), b"kept");
+}
+
+#[tokio::test]
+async fn s3_objects_of_another_client_are_listed_across_pages() {
+    let server = s3_server!();
+    let client = s3_client(&server);
+    let names: Vec<_> = (0..=1000).map(|number| format!("{number:04}")).collect();
+    for batch in names.chunks(16) {
+        let puts = batch.iter().map(async |object| client.put(&format!("other/{object}"), Bytes::new()).await);
+        futures::future::try_join_all(puts).await.expect("put objects");
+    }
+
+    let backend = Fixture::in_s3(&server).await.blobstore.backend;
+    assert!(backend.has_container(name("other")).await.expect("find container"));
+    assert_eq!(backend.list(name("other")).await.expect("list").0, names);
+}
+
+#[test]
+fn s3_without_credentials_fails_the_configuration() {
+    let container = TestContainer::new().annotation(ANNOTATION, "s3://bucket");
+    let error = Blobstore::configure(&container.context(), &container.dyn_host()).err().expect("an error");
+    assert_eq!(error.to_string(), "invalid annotation coracle.dev/blobstore: AWS_ACCESS_KEY_ID is not set");
 }

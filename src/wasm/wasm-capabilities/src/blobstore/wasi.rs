@@ -1,11 +1,13 @@
 //! The adapter for `wasi:blobstore@0.2.0-draft`.
 
+use std::sync::Arc;
+
 use wasmtime::component::Resource;
 use wasmtime_wasi::p2::{DynInputStream, DynOutputStream};
 
 use super::{
     Blobstore, Error,
-    files::Files,
+    backend::Backend,
     incoming::IncomingValue,
     names::Name,
     outgoing::OutgoingValue,
@@ -27,21 +29,21 @@ impl CapabilitiesCtxView<'_> {
         Ok(Blobstore::clone(configured(&self.state.container.blobstore)?))
     }
 
-    async fn with_files<R: Send + 'static>(
+    async fn with_backend<R, F: Future<Output = Result<R, Error>>>(
         &mut self,
-        operation: impl FnOnce(&Files) -> Result<R, Error> + Send + 'static,
+        operation: impl FnOnce(Arc<dyn Backend>) -> F,
     ) -> Outcome<R, String> {
-        let blobstore = self.blobstore()?;
-        Ok(blobstore.run(operation).await.map_err(Into::into))
+        let backend = self.blobstore()?.backend;
+        Ok(operation(backend).await.map_err(Into::into))
     }
 
-    async fn with_container<R: Send + 'static>(
+    async fn with_container<R, F: Future<Output = Result<R, Error>>>(
         &mut self,
         container: Resource<Name>,
-        operation: impl FnOnce(&Files, Name) -> Result<R, Error> + Send + 'static,
+        operation: impl FnOnce(Arc<dyn Backend>, Name) -> F,
     ) -> Outcome<R, String> {
         let container = self.table.get(&container)?.clone();
-        self.with_files(move |files| operation(files, container)).await
+        self.with_backend(move |backend| operation(backend, container)).await
     }
 }
 
@@ -51,31 +53,37 @@ fn object_id(id: ObjectId) -> Result<(Name, Name), Error> {
 
 impl blobstore::Host for CapabilitiesCtxView<'_> {
     async fn create_container(&mut self, name: String) -> Outcome<Resource<Name>, String> {
-        let create = |files: &Files| Name::new(name).and_then(|name| files.create_container(&name).map(|()| name));
-        let container = self.with_files(create).await?;
+        let create = |backend: Arc<dyn Backend>| async move {
+            let name = Name::new(name)?;
+            backend.create_container(name.clone()).await.map(|()| name)
+        };
+        let container = self.with_backend(create).await?;
         self.push_ok(container)
     }
 
     async fn get_container(&mut self, name: String) -> Outcome<Resource<Name>, String> {
-        let find = |files: &Files| Name::new(name).and_then(|name| files.container_created_at(&name).map(|_| name));
-        let container = self.with_files(find).await?;
+        let find = |backend: Arc<dyn Backend>| async move {
+            let name = Name::new(name)?;
+            backend.container_created_at(name.clone()).await.map(|_| name)
+        };
+        let container = self.with_backend(find).await?;
         self.push_ok(container)
     }
 
     async fn delete_container(&mut self, name: String) -> Outcome<(), String> {
-        self.with_files(|files| files.delete_container(&Name::new(name)?)).await
+        self.with_backend(async |backend| backend.delete_container(Name::new(name)?).await).await
     }
 
     async fn container_exists(&mut self, name: String) -> Outcome<bool, String> {
-        self.with_files(|files| files.has_container(&Name::new(name)?)).await
+        self.with_backend(async |backend| backend.has_container(Name::new(name)?).await).await
     }
 
     async fn copy_object(&mut self, from: ObjectId, to: ObjectId) -> Outcome<(), String> {
-        self.with_files(|files| files.copy_object(&object_id(from)?, &object_id(to)?)).await
+        self.with_backend(async |backend| backend.copy_object(object_id(from)?, object_id(to)?).await).await
     }
 
     async fn move_object(&mut self, from: ObjectId, to: ObjectId) -> Outcome<(), String> {
-        self.with_files(|files| files.move_object(&object_id(from)?, &object_id(to)?)).await
+        self.with_backend(async |backend| backend.move_object(object_id(from)?, object_id(to)?).await).await
     }
 }
 
@@ -87,8 +95,11 @@ impl container::HostContainer for CapabilitiesCtxView<'_> {
     }
 
     async fn info(&mut self, this: Resource<Name>) -> Outcome<ContainerMetadata, String> {
-        self.with_container(this, |files, container| {
-            Ok(ContainerMetadata { created_at: files.container_created_at(&container)?, name: container.name })
+        self.with_container(this, async |backend, container| {
+            Ok(ContainerMetadata {
+                created_at: backend.container_created_at(container.clone()).await?,
+                name: container.name,
+            })
         })
         .await
     }
@@ -118,7 +129,7 @@ impl container::HostContainer for CapabilitiesCtxView<'_> {
     }
 
     async fn list_objects(&mut self, this: Resource<Name>) -> Outcome<Resource<ObjectNames>, String> {
-        let listing = self.with_container(this, |files, container| files.list(&container)).await?;
+        let listing = self.with_container(this, async |backend, container| backend.list(container).await).await?;
         self.push_ok(listing.map(|(names, _charge)| ObjectNames { names: names.into_iter(), _charge }))
     }
 
@@ -127,17 +138,18 @@ impl container::HostContainer for CapabilitiesCtxView<'_> {
     }
 
     async fn delete_objects(&mut self, this: Resource<Name>, names: Vec<String>) -> Outcome<(), String> {
-        self.with_container(this, |files, container| files.delete_objects(&container, names)).await
+        self.with_container(this, async |backend, container| backend.delete_objects(container, names).await).await
     }
 
     async fn has_object(&mut self, this: Resource<Name>, name: String) -> Outcome<bool, String> {
-        self.with_container(this, |files, container| files.has_object(&container, &Name::new(name)?)).await
+        self.with_container(this, async |backend, container| backend.has_object(container, Name::new(name)?).await)
+            .await
     }
 
     async fn object_info(&mut self, this: Resource<Name>, name: String) -> Outcome<ObjectMetadata, String> {
-        self.with_container(this, |files, container| {
+        self.with_container(this, async |backend, container| {
             let object = Name::new(name)?;
-            let (_, info) = files.open_object(&container, &object)?;
+            let (_, info) = backend.open_object(container.clone(), object.clone()).await?;
             Ok(ObjectMetadata {
                 name: object.name,
                 container: container.name,
@@ -149,7 +161,7 @@ impl container::HostContainer for CapabilitiesCtxView<'_> {
     }
 
     async fn clear(&mut self, this: Resource<Name>) -> Outcome<(), String> {
-        self.with_container(this, |files, container| files.clear(&container)).await
+        self.with_container(this, async |backend, container| backend.clear(container).await).await
     }
 
     async fn drop(&mut self, this: Resource<Name>) -> wasmtime::Result<()> {

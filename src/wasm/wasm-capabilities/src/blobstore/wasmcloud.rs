@@ -3,6 +3,7 @@
 use std::{
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -20,6 +21,7 @@ use super::{
         blobstore, container,
         types::{self, ContainerMetadata, ObjectId, ObjectMetadata},
     },
+    backend::Backend,
     files::Files,
     incoming::IncomingValue,
     names::Name,
@@ -60,21 +62,21 @@ fn resolve<T: 'static>(
     Ok((store.with(|mut access| access.get().blobstore())?, cloned_resource(store, this)?))
 }
 
-async fn with_files<T: 'static, R: Send + 'static>(
+async fn with_backend<T: 'static, R, F: Future<Output = Result<R, Error>>>(
     store: &Accessor<T, HasCapabilities>,
-    operation: impl FnOnce(&Files) -> Result<R, Error> + Send + 'static,
+    operation: impl FnOnce(Arc<dyn Backend>) -> F,
 ) -> Reply<R> {
     let blobstore = store.with(|mut access| access.get().blobstore())?;
-    Ok(blobstore.run(operation).await.map_err(Into::into))
+    Ok(operation(blobstore.backend).await.map_err(Into::into))
 }
 
-async fn with_container<T: 'static, R: Send + 'static>(
+async fn with_container<T: 'static, R, F: Future<Output = Result<R, Error>>>(
     store: &Accessor<T, HasCapabilities>,
     this: Resource<Name>,
-    operation: impl FnOnce(&Files, Name) -> Result<R, Error> + Send + 'static,
+    operation: impl FnOnce(Arc<dyn Backend>, Name) -> F,
 ) -> Reply<R> {
     let (blobstore, container) = resolve(store, &this)?;
-    Ok(blobstore.run(move |files| operation(files, container)).await.map_err(Into::into))
+    Ok(operation(blobstore.backend, container).await.map_err(Into::into))
 }
 
 impl types::Host for CapabilitiesCtxView<'_> {}
@@ -83,37 +85,40 @@ impl blobstore::Host for CapabilitiesCtxView<'_> {}
 
 impl<T: 'static> blobstore::HostWithStore<T> for HasCapabilities {
     async fn create_container(store: &Accessor<T, Self>, name: String) -> Reply<Resource<Name>> {
-        let container = with_files(store, |files| {
+        let container = with_backend(store, async |backend| {
             let name = Name::new(name)?;
-            if files.has_container(&name)? {
+            if backend.has_container(name.clone()).await? {
                 return Err(Error::ContainerExists(name.name));
             }
-            files.create_container(&name).map(|()| name)
+            backend.create_container(name.clone()).await.map(|()| name)
         });
         let container = container.await?;
         store.with(|mut access| access.get().push_ok(container))
     }
 
     async fn get_container(store: &Accessor<T, Self>, name: String) -> Reply<Resource<Name>> {
-        let find = |files: &Files| Name::new(name).and_then(|name| files.container_created_at(&name).map(|_| name));
-        let container = with_files(store, find).await?;
+        let find = |backend: Arc<dyn Backend>| async move {
+            let name = Name::new(name)?;
+            backend.container_created_at(name.clone()).await.map(|_| name)
+        };
+        let container = with_backend(store, find).await?;
         store.with(|mut access| access.get().push_ok(container))
     }
 
     async fn delete_container(store: &Accessor<T, Self>, name: String) -> Reply<()> {
-        with_files(store, |files| files.delete_container(&Name::new(name)?)).await
+        with_backend(store, async |backend| backend.delete_container(Name::new(name)?).await).await
     }
 
     async fn container_exists(store: &Accessor<T, Self>, name: String) -> Reply<bool> {
-        with_files(store, |files| files.has_container(&Name::new(name)?)).await
+        with_backend(store, async |backend| backend.has_container(Name::new(name)?).await).await
     }
 
     async fn copy_object(store: &Accessor<T, Self>, from: ObjectId, to: ObjectId) -> Reply<()> {
-        with_files(store, |files| files.copy_object(&object_id(from)?, &object_id(to)?)).await
+        with_backend(store, async |backend| backend.copy_object(object_id(from)?, object_id(to)?).await).await
     }
 
     async fn move_object(store: &Accessor<T, Self>, from: ObjectId, to: ObjectId) -> Reply<()> {
-        with_files(store, |files| files.move_object(&object_id(from)?, &object_id(to)?)).await
+        with_backend(store, async |backend| backend.move_object(object_id(from)?, object_id(to)?).await).await
     }
 }
 
@@ -132,8 +137,9 @@ impl<T: 'static> container::HostContainerWithStore<T> for HasCapabilities {
     }
 
     async fn info(store: &Accessor<T, Self>, this: Resource<Name>) -> Reply<ContainerMetadata> {
-        with_container(store, this, |files, container| {
-            let created_at = files.container_created_at(&container)?.saturating_mul(NANOSECONDS_PER_SECOND);
+        with_container(store, this, async |backend, container| {
+            let created_at =
+                backend.container_created_at(container.clone()).await?.saturating_mul(NANOSECONDS_PER_SECOND);
             Ok(ContainerMetadata { name: container.name, created_at })
         })
         .await
@@ -173,10 +179,11 @@ impl<T: 'static> container::HostContainerWithStore<T> for HasCapabilities {
     }
 
     async fn list_objects(store: &Accessor<T, Self>, this: Resource<Name>) -> Reply<StreamReader<String>> {
-        let (rows, charge) = match with_container(store, this, |files, container| files.list(&container)).await? {
-            Ok(listing) => listing,
-            Err(error) => return Ok(Err(error)),
-        };
+        let (rows, charge) =
+            match with_container(store, this, async |backend, container| backend.list(container).await).await? {
+                Ok(listing) => listing,
+                Err(error) => return Ok(Err(error)),
+            };
         store.with(|access| StreamReader::new(access, row_stream(stream::iter([Batch { rows, charge }])))).map(Ok)
     }
 
@@ -185,17 +192,18 @@ impl<T: 'static> container::HostContainerWithStore<T> for HasCapabilities {
     }
 
     async fn delete_objects(store: &Accessor<T, Self>, this: Resource<Name>, names: Vec<String>) -> Reply<()> {
-        with_container(store, this, |files, container| files.delete_objects(&container, names)).await
+        with_container(store, this, async |backend, container| backend.delete_objects(container, names).await).await
     }
 
     async fn has_object(store: &Accessor<T, Self>, this: Resource<Name>, name: String) -> Reply<bool> {
-        with_container(store, this, |files, container| files.has_object(&container, &Name::new(name)?)).await
+        with_container(store, this, async |backend, container| backend.has_object(container, Name::new(name)?).await)
+            .await
     }
 
     async fn object_info(store: &Accessor<T, Self>, this: Resource<Name>, name: String) -> Reply<ObjectMetadata> {
-        with_container(store, this, |files, container| {
+        with_container(store, this, async |backend, container| {
             let object = Name::new(name)?;
-            let (_, info) = files.open_object(&container, &object)?;
+            let (_, info) = backend.open_object(container.clone(), object.clone()).await?;
             let created_at = info.written_at.saturating_mul(NANOSECONDS_PER_SECOND);
             Ok(ObjectMetadata { name: object.name, container: container.name, created_at, size: info.size })
         })
@@ -203,7 +211,7 @@ impl<T: 'static> container::HostContainerWithStore<T> for HasCapabilities {
     }
 
     async fn clear(store: &Accessor<T, Self>, this: Resource<Name>) -> Reply<()> {
-        with_container(store, this, |files, container| files.clear(&container)).await
+        with_container(store, this, async |backend, container| backend.clear(container).await).await
     }
 }
 
@@ -218,11 +226,11 @@ async fn upload(
     let _transfer = blobstore.start_transfer()?;
     let _queued_chunk = Charge::of(&blobstore.host, CHUNK_BYTES)?;
 
-    let mut file = blobstore.run(Files::start_upload).await?;
+    let mut file = blobstore.files.run(Files::start_upload).await?;
     while let Some(chunk) = chunks.recv().await {
-        file = blobstore.run(move |_| Ok(file.append(&chunk).map(|()| file)?)).await?;
+        file = blobstore.files.run(move |_| Ok(file.append(&chunk).map(|()| file)?)).await?;
     }
-    blobstore.run(move |files| files.commit(file, &id)).await
+    blobstore.backend.commit(file, id).await
 }
 
 /// Passes a guest's stream to [`upload`], at the pace of the disk. wasmtime drops it at the end of the stream.
