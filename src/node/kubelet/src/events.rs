@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use component_base::SharedClock;
 pub use event_recorder::Severity;
 use event_recorder::{Broadcaster, Source, object_reference};
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolumeClaim, Pod};
 use kube::Client;
 use parking_lot::Mutex;
 
@@ -91,6 +91,11 @@ impl Recorder {
     pub fn runtime_event(&self, pod: &Pod, container: &str, event: cri::start_events::StartEvent) {
         let severity = if event.is_warning { Severity::Warning } else { Severity::Normal };
         self.container(pod, container, severity, event.reason, event.message);
+    }
+
+    /// Records an event about a PVC.
+    pub fn claim(&self, claim: &PersistentVolumeClaim, severity: Severity, reason: &'static str, message: String) {
+        self.inner.record(object_reference(claim), severity, reason, message);
     }
 
     /// Records an event about this node. Without a Node object, the node name serves as the UID, as upstream.

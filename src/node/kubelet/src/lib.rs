@@ -77,6 +77,7 @@ pub use pod::{
     objects::required_objects,
 };
 pub use server::{ServingCertificate, TlsError};
+pub use volumes::MARKER_FILES as VOLUME_MARKER_FILES;
 
 use crate::{
     allocations::Allocations,

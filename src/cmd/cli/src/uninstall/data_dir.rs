@@ -151,6 +151,10 @@ impl DataDir {
 
             for id_dir in entries_named(&node.join(VOLUMES), |name| name.len() == VOLUMES_ID_LENGTH) {
                 let volumes = entries_named(&id_dir, |name| name.starts_with("pvc-"));
+                let markers = kubelet::VOLUME_MARKER_FILES.map(|name| id_dir.join(name));
+                if delete_volumes || volumes.is_empty() {
+                    layout.owned.extend(markers);
+                }
                 match delete_volumes {
                     true => layout.owned.extend(volumes),
                     false => layout.kept.extend(volumes.into_iter().map(|volume| (volume, Reason::Volume))),

@@ -15,9 +15,8 @@ use axum::{
     http::{StatusCode, header},
     middleware,
     response::{IntoResponse, Response},
-    routing::{any, delete, get},
+    routing::{any, get},
 };
-use component_helpers::local_volumes;
 use fs_utils::watch::FsWatch;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
@@ -27,8 +26,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    access, health_metrics, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats, streams, tls::Caller,
-    traffic,
+    access, health_metrics, local_volumes, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats, streams,
+    tls::Caller, traffic,
 };
 use crate::{
     context::Context,
@@ -39,7 +38,6 @@ use crate::{
         worker::Snapshot,
     },
     pods::Pods,
-    volumes::RemoveError,
 };
 
 /// The state shared by all handlers.
@@ -56,7 +54,7 @@ pub struct Api {
     pub usage: stats::Usage,
 }
 
-type ApiState = State<Arc<Api>>;
+pub(super) type ApiState = State<Arc<Api>>;
 
 pub(super) fn router(api: Arc<Api>) -> Router {
     Router::new()
@@ -76,7 +74,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/attach/{namespace}/{pod}/{container}", get(streams::attach).post(streams::attach))
         .route("/portForward/{namespace}/{pod}", get(streams::port_forward).post(streams::port_forward))
         .route("/run/{*rest}", any(run_not_implemented))
-        .route(&format!("{}/{{name}}", local_volumes::PATH), delete(remove_volume))
+        .merge(local_volumes::routes())
         .layer(middleware::from_fn_with_state(api.clone(), access::check))
         // Health checks need no authentication, so they are added after the layer.
         .route("/healthz", get(healthz))
@@ -96,14 +94,6 @@ async fn run_not_implemented() -> Response {
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": "run is not supported by this node; use exec instead", "reason": "NotImplemented", "code": 501});
     (StatusCode::NOT_IMPLEMENTED, Json(status)).into_response()
-}
-
-async fn remove_volume(State(api): ApiState, Path(name): Path<String>) -> Response {
-    match api.context.local_volumes.remove(&name).await {
-        Ok(()) => "".into_response(),
-        Err(error @ RemoveError::Name(_)) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
-        Err(error @ RemoveError::Disk(..)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-    }
 }
 
 async fn all_pods(State(api): ApiState) -> Response {

@@ -7,6 +7,7 @@ mod access;
 mod connect;
 mod handlers;
 mod health_metrics;
+mod local_volumes;
 mod pod_filter;
 mod resource_metrics;
 mod runtime_metrics;

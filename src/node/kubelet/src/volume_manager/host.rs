@@ -102,7 +102,7 @@ pub(super) async fn remove_mount_point(path: &Path, parents: usize) -> Result<()
     .await
 }
 
-pub(super) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 

@@ -7,7 +7,7 @@ use std::{
     ffi::OsStr,
     fs::{self, File, Permissions},
     io,
-    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown},
     path::Path,
 };
 
@@ -33,17 +33,20 @@ const MKFS_OPTIONS: [&str; 8] =
     ["-q", "-F", "-m", "0", "-b", "4096", "-E", "nodiscard,lazy_itable_init=0,lazy_journal_init=0"];
 
 /// Mounts the image at `staging`, creating it with a size of `bytes` if it does not exist.
+///
+/// A snapshot has the files of an image that was mounted. They are restored into a directory beside it, and moved in here.
 pub(super) async fn stage(image: &Path, bytes: u64, staging: &Path, budget: DiskBudget) -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() {
         return Err(Error::NotRoot);
     }
 
+    let restored = image.with_extension("");
     host::create_dir(staging).await?;
     if !host::blocking("inspect", image, Path::try_exists).await? {
         // The image gets its name only when it is complete, so an existing one is never formatted.
         let new = image.with_extension(STAGING_EXTENSION);
         discard(&new, staging).await?;
-        if let Err(error) = create(&new, bytes, staging, budget).await {
+        if let Err(error) = create(&new, &restored, bytes, staging, budget).await {
             discard(&new, staging).await?;
             return Err(error);
         }
@@ -54,6 +57,8 @@ pub(super) async fn stage(image: &Path, bytes: u64, staging: &Path, budget: Disk
         })
         .await?;
     }
+
+    host::blocking("delete", &restored, |dir| host::ignore_not_found(fs::remove_dir_all(dir))).await?;
     mount(image, staging).await
 }
 
@@ -83,17 +88,29 @@ pub(super) async fn expand(image: &Path, bytes: u64, mount_point: &Path, budget:
     RESIZE2FS.run(&[device.as_ref()]).await
 }
 
-async fn create(image: &Path, bytes: u64, staging: &Path, budget: DiskBudget) -> Result<(), Error> {
+async fn create(image: &Path, restored: &Path, bytes: u64, staging: &Path, budget: DiskBudget) -> Result<(), Error> {
     allocate(image, bytes, budget).await?;
-    MKFS.run(&[&MKFS_OPTIONS.map(OsStr::new)[..], &[image.as_ref()]].concat()).await?;
+    let mut arguments = Vec::from(MKFS_OPTIONS.map(OsStr::new));
+    let restored_root =
+        host::blocking("inspect", restored, |dir| dir.try_exists()?.then(|| dir.metadata()).transpose()).await?;
+    if restored_root.is_some() {
+        arguments.extend(["-d".as_ref(), restored.as_os_str()]);
+    }
+    arguments.push(image.as_ref());
+    MKFS.run(&arguments).await?;
     // mkfs zeroes blocks by punching holes on some filesystems.
     allocate(image, bytes, budget).await?;
 
     // Like a directory volume, it starts empty and writable by all. Databases reject a data directory with `lost+found`.
     mount(image, staging).await?;
-    host::blocking("initialize", staging, |root| {
-        fs::remove_dir(root.join("lost+found"))?;
-        fs::set_permissions(root, Permissions::from_mode(0o777))?;
+    host::blocking("initialize", staging, move |root| {
+        let lost_found = root.join("lost+found");
+        if fs::read_dir(&lost_found)?.next().is_none() {
+            fs::remove_dir(lost_found)?;
+        }
+        let (uid, gid, mode) = restored_root.map_or((0, 0, 0o777), |dir| (dir.uid(), dir.gid(), dir.mode()));
+        chown(root, Some(uid), Some(gid))?;
+        fs::set_permissions(root, Permissions::from_mode(mode))?;
         Ok(rustix::fs::syncfs(File::open(root)?)?)
     })
     .await

@@ -35,10 +35,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use error::Error;
+pub use host::ignore_not_found;
 pub use spec::{MOUNTS_DIR, Source, VolumeSpec};
 pub use usage::Usage;
 
-use self::{record::Record, spec::Location, usage::UsageCache};
+use self::{
+    record::Record,
+    spec::{Location, VolumeId},
+    usage::UsageCache,
+};
 use crate::context::Context;
 
 /// The mounts of this node.
@@ -154,6 +159,22 @@ impl VolumeManager {
     pub async fn unmounted(&self, pod_uid: &str) {
         for mount in self.of_pod(pod_uid) {
             mount.wait_for(Phase::Removed).await;
+        }
+    }
+
+    /// Opens the root of a local volume's image, if that is mounted.
+    pub async fn open_mounted_image(&self, name: &str) -> Result<Option<std::fs::File>, Error> {
+        let id = VolumeId::Image { name: name.to_owned() };
+        let mount = self.mounts.lock().values().flatten().find(|mount| mount.location.volume == id).cloned();
+        let Some(mount) = mount else { return Ok(None) };
+
+        // Without the lock, this could open the empty mount point.
+        let _operation = mount.volume.lock().await;
+        match &mount.location.staging {
+            Some(staging) if host::is_mounted(staging).await? => {
+                host::blocking("open", staging, |root| std::fs::File::open(root).map(Some)).await
+            }
+            _ => Ok(None),
         }
     }
 

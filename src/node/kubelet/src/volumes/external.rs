@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     context::Context,
+    events::Severity,
     pod::traits::PodExt,
     volume_manager::{Mount, Source, VolumeSpec},
 };
@@ -120,13 +121,22 @@ async fn resolve_claim(
     let mut uses = specified(pod).iter().filter(|other| claims::claim(pod, other).as_ref() == Some(&claim_name));
     let read_only = uses.all(is_read_only_claim);
     let on_host = |path| ExternalVolume { host: HostVolume { path, read_only }, is_block, mount: None };
+    let report_lost = |error| {
+        if let SetupError::Lost(_) = error {
+            context.recorder.claim(&claim, Severity::Warning, "VolumeDataMissing", error.to_string());
+        }
+        error
+    };
 
     let source = match backing(&name, &pv)? {
         Backing::Mounted(source) => source,
         Backing::Local(path) if is_provisioned && path.ends_with(IMAGE_SUFFIX) => {
             // The PV's capacity may include an expansion for which there is no space.
             let bytes = storage_bytes(claim.status.as_ref().and_then(|status| status.capacity.as_ref()));
-            Source::Image { path: context.local_volumes.image_path(&path)?, bytes: bytes.unsigned_abs() }
+            Source::Image {
+                path: context.local_volumes.image_path(&path).await.map_err(report_lost)?,
+                bytes: bytes.unsigned_abs(),
+            }
         }
         Backing::HostPath(source) => {
             return check_type(source.path, source.type_.unwrap_or_default()).await.map(on_host);
@@ -134,7 +144,7 @@ async fn resolve_claim(
         Backing::Local(path) if is_block => return check_type(path, "BlockDevice".to_owned()).await.map(on_host),
         Backing::Local(path) => {
             let dir = if is_provisioned {
-                context.local_volumes.ensure_dir(&path, Owners::applicable(pod).group).await?
+                context.local_volumes.ensure_dir(&path, Owners::applicable(pod).group).await.map_err(report_lost)?
             } else {
                 check_type(path, "Directory".to_owned()).await?
             };

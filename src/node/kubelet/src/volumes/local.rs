@@ -3,36 +3,54 @@
 //! ```text
 //!   <data-dir>/volumes/<id>/pvc-<PVC UID>/
 //!   <data-dir>/volumes/<id>/pvc-<PVC UID>.img     with an enforced size
+//!   <data-dir>/volumes/<id>/.deleted              the names of the deleted volumes, one per line
+//!   <data-dir>/volumes/<id>/.restored             marks an ID that came from a snapshot
 //! ```
 //!
 //! A volume's directory is created empty when its first Pod starts. A restarting database must never get an empty
 //! directory because the node lost its disk. A new random ID is therefore generated whenever no ID directory exists,
 //! and each volume belongs to the ID under which it was provisioned. Parent directories are ignored, so the data
 //! directory can be moved.
+//!
+//! A restored snapshot brings back PVs without their data. So a volume is also never created if it was deleted, or under a
+//! restored ID.
 
 use std::{
-    fs, io,
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Write},
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use component_base::Entropy;
 use component_helpers::local_volumes::IMAGE_SUFFIX;
 use fs_utils::files;
 use mount_utils::mounts;
+use tokio::task::spawn_blocking;
 
 use super::{SetupError, ownership};
+use crate::volume_manager::ignore_not_found;
 
 const ID_LENGTH: usize = 8;
+const DELETED_FILE: &str = ".deleted";
+pub(super) const RESTORED_FILE: &str = ".restored";
+/// The files in an ID directory that are not volumes.
+pub const MARKER_FILES: [&str; 2] = [DELETED_FILE, RESTORED_FILE];
+/// The extension of the directory into which a volume is restored.
+pub(super) const RESTORE_EXTENSION: &str = "restore";
 
 /// The provisioned local volumes of this node.
 #[derive(Debug, Clone)]
 pub struct LocalVolumes {
-    /// The ID directories. There are none if provisioning was never enabled, and several after a late restore of a
-    /// backup.
-    id_dirs: Arc<[PathBuf]>,
-    /// Whether new volumes may be provisioned.
-    provisioning: bool,
+    root: PathBuf,
+    provisioning_dir: Option<PathBuf>,
+}
+
+/// The location of one volume, which need not exist. All methods block.
+#[derive(Debug, Clone)]
+pub struct LocalVolume {
+    pub(super) id_dir: PathBuf,
+    name: String,
 }
 
 /// An error removing a local volume.
@@ -47,39 +65,55 @@ pub enum RemoveError {
 }
 
 impl LocalVolumes {
-    /// Finds the ID directories in `root`, and creates one if there is none and `provisioning` is enabled.
+    /// If `provisioning` is enabled, finds or creates the node's own ID directory in `root`.
     ///
     /// # Errors
     /// Fails on an I/O error.
     pub fn open(root: &Path, provisioning: bool, entropy: &dyn Entropy) -> io::Result<Self> {
-        let mut found: Vec<PathBuf> = match fs::read_dir(root) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
-        };
-
-        // Ignore other entries, such as `lost+found` on a dedicated disk or an operator's own files.
-        found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_id) && path.is_dir());
-        found.sort();
-        if found.is_empty() && provisioning {
-            found.push(root.join(entropy.suffix(ID_LENGTH)));
-            files::create_private_dir(&found[0])?;
+        let mut provisioning_dir = None;
+        if provisioning {
+            let own = id_dirs(root)?.into_iter().find(|dir| !dir.join(RESTORED_FILE).exists());
+            let dir = own.unwrap_or_else(|| root.join(entropy.suffix(ID_LENGTH)));
+            if !dir.exists() {
+                files::create_private_dir(&dir)?;
+            }
+            provisioning_dir = Some(fs::canonicalize(dir)?);
         }
-        Ok(Self { id_dirs: found.iter().map(fs::canonicalize).collect::<io::Result<_>>()?, provisioning })
+        Ok(Self { root: root.to_owned(), provisioning_dir })
     }
 
     /// Returns the parent directory for new volumes, or `None` if provisioning is disabled.
     pub fn provisioning_dir(&self) -> Option<&str> {
-        self.id_dirs.first().filter(|_| self.provisioning)?.to_str()
+        self.provisioning_dir.as_ref()?.to_str()
+    }
+
+    /// Returns `None` if the ID or the name is invalid.
+    pub fn get(&self, id: &str, name: &str) -> Option<LocalVolume> {
+        (is_id(id) && is_plain(name)).then(|| LocalVolume { id_dir: self.root.join(id), name: name.to_owned() })
+    }
+
+    /// Returns the directories and images of all volumes that have data. This blocks.
+    pub fn list(&self) -> io::Result<BTreeSet<PathBuf>> {
+        let mut paths = BTreeSet::new();
+        for id_dir in id_dirs(&self.root)? {
+            for entry in fs::read_dir(id_dir)? {
+                let entry = entry?;
+                if entry.file_name().to_str().is_some_and(|name| is_plain(name.trim_end_matches(IMAGE_SUFFIX))) {
+                    paths.insert(entry.path());
+                }
+            }
+        }
+        Ok(paths)
     }
 
     /// Returns the directory of the volume provisioned at `path`, creating it for the fsGroup `group` on first use.
     pub(super) async fn ensure_dir(&self, path: &str, group: Option<u32>) -> Result<PathBuf, SetupError> {
-        let dir = self.find(Path::new(path)).ok_or_else(|| SetupError::Lost(path.to_owned()))?;
-        let path_to_create = dir.clone();
-        let creating = tokio::task::spawn_blocking(move || {
-            ownership::create_dir_atomically(&path_to_create, group)?;
+        let volume = self.find(path).await?;
+        let dir = volume.dir();
+        let creating = spawn_blocking(move || {
+            ownership::create_dir_atomically(&volume.dir(), group)?;
             // Sync the parent. A database fsyncs its own files, but not the entry of the volume directory.
-            path_to_create.parent().map_or(Ok(()), |id_dir| fs::File::open(id_dir)?.sync_all())
+            File::open(&volume.id_dir)?.sync_all()
         });
 
         creating.await?.map_err(SetupError::io(&dir))?;
@@ -87,9 +121,8 @@ impl LocalVolumes {
     }
 
     /// Returns the current path of the image that was provisioned at `path`. It need not exist yet.
-    pub(super) fn image_path(&self, path: &str) -> Result<PathBuf, SetupError> {
-        let dir = path.strip_suffix(IMAGE_SUFFIX).and_then(|dir| self.find(Path::new(dir)));
-        dir.as_deref().map(image_of).ok_or_else(|| SetupError::Lost(path.to_owned()))
+    pub(super) async fn image_path(&self, path: &str) -> Result<PathBuf, SetupError> {
+        Ok(self.find(path).await?.image())
     }
 
     /// Removes a volume and its contents. Succeeds if the volume does not exist.
@@ -100,36 +133,99 @@ impl LocalVolumes {
         if !is_plain(name) {
             return Err(RemoveError::Name(name.to_owned()));
         }
-        let dirs: Vec<PathBuf> = self.id_dirs.iter().map(|id_dir| id_dir.join(name)).collect();
-        let removing = tokio::task::spawn_blocking(move || dirs.into_iter().try_for_each(remove_volume));
+
+        let root = self.root.clone();
+        let volume = name.to_owned();
+        let removing = spawn_blocking(move || {
+            id_dirs(&root)?.into_iter().try_for_each(|id_dir| LocalVolume { id_dir, name: volume.clone() }.remove())
+        });
         let removed = removing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         removed.map_err(|error| RemoveError::Disk(name.to_owned(), error))
     }
 
-    fn find(&self, provisioned: &Path) -> Option<PathBuf> {
-        let id = provisioned.parent()?.file_name()?;
-        let id_dir = self.id_dirs.iter().find(|id_dir| id_dir.ends_with(id))?;
-        let name = provisioned.file_name()?.to_str().filter(|name| is_plain(name))?;
-        // The disk may have been removed since startup.
-        id_dir.is_dir().then(|| id_dir.join(name))
+    /// Returns the volume that was provisioned at `path`, if it has data or may be created empty.
+    async fn find(&self, path: &str) -> Result<LocalVolume, SetupError> {
+        let lost = || SetupError::Lost(path.to_owned());
+        let mut components = path.trim_end_matches(IMAGE_SUFFIX).rsplit('/');
+        let name = components.next().ok_or_else(lost)?;
+        let volume = components.next().and_then(|id| self.get(id, name)).ok_or_else(lost)?;
+
+        let found = spawn_blocking(move || {
+            if volume.data().is_none() && !volume.is_new()? {
+                return Ok(None);
+            }
+            io::Result::Ok(Some(LocalVolume { id_dir: fs::canonicalize(&volume.id_dir)?, ..volume }))
+        });
+        found.await?.map_err(SetupError::io(Path::new(path)))?.ok_or_else(lost)
     }
 }
 
-fn image_of(dir: &Path) -> PathBuf {
-    dir.with_extension(IMAGE_SUFFIX.trim_start_matches('.'))
-}
+impl LocalVolume {
+    /// Returns its image or directory, if either exists.
+    pub fn data(&self) -> Option<PathBuf> {
+        [self.image(), self.dir()].into_iter().find(|path| path.exists())
+    }
 
-fn remove_volume(dir: PathBuf) -> io::Result<()> {
-    // Detach mounts first, so that their contents are not deleted.
-    mounts::unmount_under(&dir)?;
+    pub(super) fn dir(&self) -> PathBuf {
+        self.id_dir.join(&self.name)
+    }
 
-    for path in [dir.with_extension(ownership::STAGING_EXTENSION), image_of(&dir), dir] {
-        match if path.is_file() { fs::remove_file(path) } else { fs::remove_dir_all(path) } {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _removed => {}
+    pub(super) fn image(&self) -> PathBuf {
+        self.id_dir.join(format!("{}{IMAGE_SUFFIX}", self.name))
+    }
+
+    /// Returns whether a volume without data has never had any.
+    fn is_new(&self) -> io::Result<bool> {
+        if !self.id_dir.is_dir() || self.id_dir.join(RESTORED_FILE).try_exists()? {
+            return Ok(false);
         }
+
+        let deleted = match File::open(self.id_dir.join(DELETED_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+            file => BufReader::new(file?),
+        };
+        for line in deleted.split(b'\n') {
+            // A power cut may have left a part of an earlier line.
+            if line?.ends_with(self.name.as_bytes()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
-    Ok(())
+
+    fn remove(&self) -> io::Result<()> {
+        // Detach mounts first, so that their contents are not deleted.
+        let dir = fs::canonicalize(&self.id_dir)?.join(&self.name);
+        mounts::unmount_under(&dir)?;
+
+        let staged = [ownership::STAGING_EXTENSION, RESTORE_EXTENSION].map(|extension| dir.with_extension(extension));
+        for path in staged.into_iter().chain([self.image(), dir]) {
+            remove_if_exists(&path)?;
+        }
+
+        // This comes last, so that it succeeds on a disk that was full. After a crash, the controller repeats the removal.
+        let mut deleted = File::options().append(true).create(true).open(self.id_dir.join(DELETED_FILE))?;
+        deleted.write_all(format!("{}\n", self.name).as_bytes())?;
+        deleted.sync_all()?;
+        File::open(&self.id_dir)?.sync_all()
+    }
+}
+
+pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
+    ignore_not_found(if path.is_file() { fs::remove_file(path) } else { fs::remove_dir_all(path) })
+}
+
+/// There are none if provisioning was never enabled, and several after a restore.
+fn id_dirs(root: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found: Vec<PathBuf> = match fs::read_dir(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
+    };
+
+    // Ignore other entries, such as `lost+found` on a dedicated disk or an operator's own files.
+    found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_id) && path.is_dir());
+    found.sort();
+    Ok(found)
 }
 
 /// Returns whether `name` could be a generated ID. IDs contain no vowels or vowel-like digits, which rules out words
@@ -196,6 +292,31 @@ mod tests {
         let cause = volumes.ensure_dir(&provisioned, None).await.expect_err("the volume is lost");
         assert!(cause.to_string().contains("no longer exists on this node"), "{cause}");
         assert!(open(&data.path().join("none"), false).ensure_dir(&provisioned, None).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn deleted_volume_is_not_created_again() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let volumes = open(data.path(), true);
+        let path = provisioned(&volumes);
+        volumes.ensure_dir(&path, None).await.expect("creation succeeds");
+        volumes.remove("pvc-1").await.expect("removal succeeds");
+
+        assert!(matches!(volumes.ensure_dir(&path, None).await, Err(SetupError::Lost(_))));
+        assert!(matches!(volumes.image_path(&format!("{path}.img")).await, Err(SetupError::Lost(_))));
+        volumes.ensure_dir(&format!("{path}2"), None).await.expect("another volume is created");
+    }
+
+    #[tokio::test]
+    async fn marker_files_of_format_1_are_read() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        for (id, marker, content) in [("bbbbbbbb", ".deleted", "pvc-0\npvpvc-1\n"), ("cccccccc", ".restored", "")] {
+            fs::create_dir(data.path().join(id)).expect("creation succeeds");
+            fs::write(data.path().join(id).join(marker), content).expect("write succeeds");
+
+            let result = open(data.path(), false).ensure_dir(&format!("/{id}/pvc-1"), None).await;
+            assert!(matches!(result, Err(SetupError::Lost(_))), "{marker}");
+        }
     }
 
     #[tokio::test]

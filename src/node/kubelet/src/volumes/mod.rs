@@ -19,6 +19,7 @@ mod fs_group;
 mod host_path;
 mod images;
 mod local;
+mod local_restore;
 mod mounts;
 mod ownership;
 mod payload;
@@ -46,7 +47,7 @@ pub use deferred::{Deferral, Deferrals, prepare, serve_requests};
 pub use external::{ExternalVolumes, release, resolve};
 pub use fs_group::{DirectoryUsers, FsGroup};
 pub use images::{ImageMountError, image_mounts, image_sources, image_volumes};
-pub use local::{LocalVolumes, RemoveError};
+pub use local::{LocalVolume, LocalVolumes, MARKER_FILES, RemoveError};
 pub use mounts::{MountError, devices, is_recursive_read_only, mounts};
 pub use ownership::STAGING_EXTENSION;
 pub use source::VolumeSource;
@@ -115,8 +116,11 @@ pub enum SetupError {
     Tmpfs(#[source] io::Error),
     #[error("hostPath type check failed: {} is not {expected}", path.display())]
     HostPathType { path: PathBuf, expected: &'static str },
-    /// The disk of the provisioned local volume at this path is missing.
-    #[error("{0} no longer exists on this node: its disk or data directory has been replaced")]
+    /// The data of the provisioned local volume at this path is missing.
+    #[error(
+        "{0} no longer exists on this node: it was deleted, or its disk or data directory has been replaced; run \
+         `coracle snapshot restore-volumes`, or delete the PVC"
+    )]
     Lost(String),
     /// Deferred volumes were requested before their validation, or after the Pod's removal.
     #[error("the pod's volumes are not valid")]
