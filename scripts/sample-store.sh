@@ -10,9 +10,11 @@ data=$(mktemp -d)
 trap 'kill "${SERVER_PID:-}" 2>/dev/null || true; rm -rf "$data"' EXIT
 export CORACLE_CONFIG=/dev/null CORACLE_DATAPATH=userspace KUBECONFIG=$data/admin.kubeconfig PATH=$PWD/.tools/bin:$PATH
 
+role=(server)
+[[ ${2:-} != snapshot-* ]] || role=(up --node-name node --kubelet-listen 127.0.0.1:0)
 start() {
-    coproc SERVER { exec "$coracle" server --server-name s0 --listen 127.0.0.1:0 --data-dir "$data"; }
-    grep -q "^export KUBECONFIG=" <&"${SERVER[0]}"
+    coproc SERVER { exec "$coracle" "${role[@]}" --server-name s0 --listen 127.0.0.1:0 --data-dir "$data"; }
+    grep -q "export KUBECONFIG=" <&"${SERVER[0]}"
 }
 stop_with() {
     kill "$1" "$SERVER_PID"
@@ -35,8 +37,14 @@ if [[ ${2:-} == snapshot-* ]]; then
     sample=tests/e2e/servers/formats/$2
     printf '\0asm\1\0\0\0' >"$data/empty.wasm"
     "$coracle" image push "$data/empty.wasm" sample:v1
-    "$coracle" snapshot save "$sample.snapshot"
+    kubectl apply -f tests/e2e/servers/formats/snapshot-2.yaml
+    volume=$data/agent/volumes/bbbbbbbb/pvc-sample
+    mkdir -p "$volume/dir"
+    echo kept >"$volume/dir/file"
+    ln -s dir/file "$volume/link"
+    "$coracle" snapshot save --volumes "$sample.snapshot"
     cp "$data/server/encryption/keys" "$sample.keys"
+    stop_with -TERM
     exit
 fi
 stop_with -KILL

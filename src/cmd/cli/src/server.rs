@@ -155,7 +155,7 @@ impl ServerOptions {
             ingress_controller: self.ingress_controller,
             audit: self.audit.config()?,
             raft_runtime: crate::context::raft_runtime()?,
-            snapshots: self.snapshots.schedule(&self.data_dir),
+            snapshots: self.snapshots.schedule(&self.data_dir)?,
             manifests_dir: manifests_dir.map_err(|source| CliError::OptionPath { flag: "--manifests-dir", source })?,
             auth: AuthOptions::clone(&self.auth).into(),
             tls_sans: self.tls_san.clone(),

@@ -150,7 +150,7 @@ pub async fn run(
     startup.wait_for_leader().await;
     startup.tasks.spawn("keyring", startup.rotation.clone().catch_up());
     startup.start_encryption().await?;
-    let snapshots = startup.snapshot_source(network, registry.clone());
+    let snapshots = startup.snapshot_source(network, registry.clone(), pending_api.clone());
     let api = startup.start_api_server(network, node_address, pending_api, snapshots.clone()).await?;
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
     api_ready.send_replace(Some(image_registry::mount(&api, &registry)));
@@ -608,8 +608,14 @@ impl Startup {
         self.tasks.spawn_graceful("leader", task);
     }
 
-    fn snapshot_source(&self, network: &Network, registry: Arc<Registry>) -> Arc<backup::Source> {
+    fn snapshot_source(
+        &self,
+        network: &Network,
+        registry: Arc<Registry>,
+        api: watch::Receiver<Option<ApiServer>>,
+    ) -> Arc<backup::Source> {
         Arc::new(backup::Source {
+            api: Box::new(move || api.borrow().as_ref().map(loopback_client)),
             store: self.store.clone(),
             encryption: self.encryption.clone(),
             registry,

@@ -9,13 +9,15 @@ use apiserver::{fail, respond};
 use axum::{
     Router,
     body::Body,
-    extract::State,
+    extract::{Query, State},
     response::{IntoResponse, Response},
     routing::post,
 };
 use bytes::Bytes;
 use http::header;
+use serde::Deserialize;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use crate::{SnapshotError, Source};
 
@@ -27,24 +29,35 @@ pub fn routes(source: Arc<Source>) -> Router {
     Router::new().route(PATH, post(save)).with_state(source)
 }
 
-async fn save(State(source): State<Arc<Source>>) -> Response {
-    let snapshot = match source.take().await {
+#[derive(Deserialize)]
+struct Parameters {
+    #[serde(default)]
+    volumes: bool,
+}
+
+async fn save(State(source): State<Arc<Source>>, Query(parameters): Query<Parameters>) -> Response {
+    let snapshot = match source.take(parameters.volumes).await {
         Ok(snapshot) => snapshot,
         Err(SnapshotError::Store(error)) => return respond::status(&fail::store(&error)),
         Err(error) => return respond::status(&fail::unavailable(format!("failed to take a snapshot: {error}"))),
     };
 
     let (sender, mut chunks) = mpsc::channel(2);
+    let disconnected = CancellationToken::new();
+    let guard = disconnected.clone().drop_guard();
     tokio::task::spawn_blocking(move || {
         let mut body = BodyWriter(sender);
-        if let Err(error) = snapshot.write_to(&mut body) {
+        if let Err(error) = snapshot.write_to(&mut body, &disconnected) {
             tracing::warn!(%error, "failed to send a snapshot");
             // This aborts the response, unless the client has already disconnected.
             let _ = body.0.blocking_send(Err(io::Error::other(error)));
         }
     });
 
-    let body = Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context)));
+    let body = Body::from_stream(futures::stream::poll_fn(move |context| {
+        let _owned_by_body = &guard;
+        chunks.poll_recv(context)
+    }));
     ([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response()
 }
 

@@ -3,17 +3,18 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
+    iter,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
 use fs_utils::disk_budget::{BudgetedFile, DiskBudget, Writer};
-use jiff::Timestamp;
 
 use crate::{Header, SnapshotError, format::Reader};
 
 /// The directory for snapshots under the data directory, unless another is configured.
 pub const DEFAULT_DIR: &str = "snapshots";
+pub(crate) const MANUAL_PREFIX: &str = "manual-";
 const EXTENSION: &str = "snapshot";
 
 /// A snapshot file.
@@ -45,14 +46,15 @@ pub fn list(path: &Path) -> Result<Vec<Entry>, SnapshotError> {
 
     let paths: io::Result<Vec<_>> = fs::read_dir(path).and_then(|dir| dir.map(|entry| Ok(entry?.path())).collect());
     let mut paths = paths.map_err(SnapshotError::file("list", path))?;
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
+    paths.retain(|path| is_snapshot(path));
 
-    // Revisions and PKI versions increase even on a host whose clock is wrong.
     let mut entries: Vec<Entry> = paths.into_iter().map(Entry::read).collect();
-    entries.sort_by_key(|entry| {
-        entry.header.as_ref().ok().map(|header| (header.revision, header.pki_version, header.created))
-    });
+    entries.sort_by_key(|entry| entry.header.as_ref().ok().map(Header::order));
     Ok(entries)
+}
+
+pub(crate) fn is_snapshot(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == EXTENSION)
 }
 
 /// Compares the checksum of a snapshot, which needs no key, and returns its header.
@@ -73,13 +75,15 @@ pub(crate) fn open(path: &Path) -> Result<Reader<File>, SnapshotError> {
     Reader::open(File::open(path).map_err(SnapshotError::file("open", path))?)
 }
 
-/// Returns the default file name of a snapshot that an operator saves.
-pub fn manual_name(header: &Header) -> String {
-    file_name("manual-", header.created, header.revision)
+/// Returns an unused file name for a snapshot that an operator saves. Two with the same time and revision can have different volumes.
+pub fn manual_name(header: &Header, exists: impl Fn(&str) -> bool) -> String {
+    let suffixes = iter::once(String::new()).chain((2_u64..).map(|number| format!("-{number}")));
+    let mut names = suffixes.map(|suffix| file_name(MANUAL_PREFIX, header, &suffix));
+    names.find(|name| !exists(name)).expect("a directory has finitely many entries")
 }
 
-pub(crate) fn file_name(prefix: &str, created: Timestamp, revision: u64) -> String {
-    format!("{prefix}{}-{revision}.{EXTENSION}", created.strftime("%Y%m%dT%H%M%SZ"))
+pub(crate) fn file_name(prefix: &str, header: &Header, suffix: &str) -> String {
+    format!("{prefix}{}-{}{suffix}.{EXTENSION}", header.created.strftime("%Y%m%dT%H%M%SZ"), header.revision)
 }
 
 /// A snapshot file that is being written. Dropping it deletes the file, unless it was persisted.

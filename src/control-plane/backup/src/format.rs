@@ -1,7 +1,7 @@
 //! The snapshot file.
 //!
 //! ```text
-//! "coracle-snapshot 1\n"   Header as JSON, "\n"
+//! "coracle-snapshot VERSION\n"   Header as JSON, "\n"
 //! chunks: length, encrypted value (see the `encryption` crate)
 //! SHA-256 of everything before
 //! ```
@@ -10,10 +10,13 @@
 //! own index, so neither can be changed. The decrypted chunks form one gzip stream, whose trailer marks the end:
 //!
 //! ```text
-//! length, Metadata as JSON   the keyspace (see `storage::keyspace`)   the registry's blobs, concatenated
+//! length, Metadata as JSON
+//! the volumes, each in frames (see `volume_archive`)
+//! the keyspace (see `storage::keyspace`)
+//! the registry's blobs, concatenated
 //! ```
 //!
-//! Lengths are 4 bytes, big-endian.
+//! Lengths are 4 bytes, big-endian. Version 2 adds the volumes. A snapshot without any has version 1, which every release reads.
 
 use std::{
     collections::BTreeMap,
@@ -33,9 +36,12 @@ use sha2::{Digest, Sha256};
 use crate::SnapshotError;
 
 const MAGIC: &str = "coracle-snapshot ";
-const VERSION: u32 = 1;
+const VERSION_WITHOUT_VOLUMES: u32 = 1;
+const VERSION: u32 = 2;
 const LINE_BYTES_MAX: u64 = 4096;
 const CHECKSUM_BYTES: usize = 32;
+/// [`Reader::open`] needs no more of a file than this.
+pub(crate) const HEAD_BYTES_MAX: usize = 2 * LINE_BYTES_MAX as usize + CHECKSUM_BYTES;
 /// The size of a chunk before encryption.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Gathers the keyspace's many small reads and writes, because each call into the compressor is expensive.
@@ -58,6 +64,16 @@ pub struct Header {
     pub pki_version: u64,
     /// The number of the registry's files that were left out, because no reachable server had them.
     pub missing_blobs: usize,
+    /// The number of local volumes, including any that could not be copied.
+    #[serde(default)]
+    pub volumes: usize,
+}
+
+impl Header {
+    /// Sorts from oldest to newest. Revisions and PKI versions increase even on a host whose clock is wrong.
+    pub(crate) fn order(&self) -> (u64, u64, Timestamp) {
+        (self.revision, self.pki_version, self.created)
+    }
 }
 
 /// The state of a server outside its store.
@@ -72,6 +88,9 @@ pub(crate) struct Metadata<N = Value> {
     pub network: N,
     pub members: Vec<Member>,
     pub blobs: Vec<Blob>,
+    /// The names of the PVs.
+    #[serde(default)]
+    pub volumes: Vec<String>,
 }
 
 /// Writes a snapshot. `content` writes everything that follows the metadata.
@@ -83,7 +102,8 @@ pub(crate) fn write(
     entropy: &dyn Entropy,
     content: impl FnOnce(&mut dyn Write) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
-    let head = format!("{MAGIC}{VERSION}\n{}\n", serde_json::to_string(header).map_err(io::Error::from)?);
+    let version = if metadata.volumes.is_empty() { VERSION_WITHOUT_VOLUMES } else { VERSION };
+    let head = format!("{MAGIC}{version}\n{}\n", serde_json::to_string(header).map_err(io::Error::from)?);
     out.write_all(head.as_bytes())?;
     let checksum = Sha256::new_with_prefix(&head);
     let contexts = Contexts::new(head.as_bytes());
@@ -121,7 +141,7 @@ impl<R: Read + Seek> Reader<R> {
         let first_line = input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
         let version = str::from_utf8(&head).ok().and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
         match version {
-            Some(VERSION) => {}
+            Some(VERSION_WITHOUT_VOLUMES | VERSION) => {}
             Some(version) if version > VERSION => return Err(SnapshotError::TooNew),
             _ => return Err(SnapshotError::NotASnapshot),
         }
@@ -251,13 +271,13 @@ fn modified() -> io::Error {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use component_base::entropy::SeededEntropy;
 
     use super::*;
 
-    /// Returns a snapshot of `bytes` random bytes, its keys, and those bytes.
-    fn snapshot(seed: u64, bytes: usize) -> (Vec<u8>, Keyring, Vec<u8>) {
+    /// Returns a snapshot of `bytes` random bytes, its keys, and those bytes. Its revision is `seed`.
+    pub fn snapshot(seed: u64, bytes: usize) -> (Vec<u8>, Keyring, Vec<u8>) {
         let entropy = SeededEntropy::new(seed);
         let key = Key::generate(&entropy);
         let mut content = vec![0; bytes];
@@ -265,13 +285,22 @@ mod tests {
         entropy.fill(&mut content);
 
         let created = Timestamp::UNIX_EPOCH;
-        let header = Header { created, revision: 7, store_format: 3, key: key.id(), pki_version: 1, missing_blobs: 0 };
+        let header = Header {
+            created,
+            revision: seed,
+            store_format: 3,
+            key: key.id(),
+            pki_version: 1,
+            missing_blobs: 0,
+            volumes: 0,
+        };
         let metadata = Metadata {
             pki: BTreeMap::new(),
             encryption_keys: String::new(),
             network: serde_json::json!({"domain": "cluster.local"}),
             members: Vec::new(),
             blobs: Vec::new(),
+            volumes: Vec::new(),
         };
         write(&mut file, &header, &metadata, &key, &entropy, |out| Ok(out.write_all(&content)?)).unwrap();
         (file, Keyring::from_iter([key]), content)
@@ -327,7 +356,7 @@ mod tests {
         };
         assert!(assemble(&head, &[0, 1, 2, 3]) == file);
 
-        let other_head = String::from_utf8(head.clone()).unwrap().replace("\"revision\":7", "\"revision\":8");
+        let other_head = String::from_utf8(head.clone()).unwrap().replace("\"revision\":2", "\"revision\":8");
         let modified = [
             assemble(other_head.as_bytes(), &[0, 1, 2, 3]),
             assemble(&head, &[0, 2, 1, 3]),
@@ -343,6 +372,6 @@ mod tests {
     #[test]
     fn other_files_and_newer_versions_are_named() {
         assert!(matches!(verify(b"PK\x03\x04"), Err(SnapshotError::NotASnapshot)));
-        assert!(matches!(verify(b"coracle-snapshot 2\n"), Err(SnapshotError::TooNew)));
+        assert!(matches!(verify(b"coracle-snapshot 3\n"), Err(SnapshotError::TooNew)));
     }
 }

@@ -4,6 +4,9 @@
 //!  format      the file: a readable header, encrypted chunks and a checksum
 //!  save        takes a snapshot of the running server; `api` streams one to a client
 //!  schedule    saves snapshots into a directory at an interval, and deletes old ones
+//!  uploader    copies scheduled snapshots to S3; `bucket` lists and downloads them
+//!  record      the ConfigMap that names the latest snapshot outside the cluster
+//!  volumes     copies local volumes from their nodes into a snapshot, and back
 //!  directory   names, lists and atomically creates snapshot files
 //!  restore     unpacks a snapshot for a stopped server; `staging` replaces the server's state with the result
 //!  probe       checks that the servers of the previous cluster are stopped
@@ -16,13 +19,19 @@
 //! the active key of encryption at rest.
 
 mod api;
+mod bucket;
 mod directory;
+mod env_file;
 mod format;
 mod probe;
+mod record;
 mod restore;
+mod retention;
 mod save;
 mod schedule;
 mod staging;
+mod uploader;
+pub mod volumes;
 
 use std::{
     error::Error,
@@ -37,9 +46,11 @@ use storage::{DataDirError, StoreError, keyspace};
 
 pub use self::{
     api::{PATH, routes},
+    bucket::{Bucket, S3Settings},
     directory::{DEFAULT_DIR, Entry, PartialFile, list, manual_name, verify},
     format::Header,
     probe::find_reachable,
+    record::BackupRecord,
     restore::{Restore, Restored},
     save::Source,
     schedule::Schedule,
@@ -94,6 +105,31 @@ pub enum SnapshotError {
     /// The server is running, or its store cannot be locked.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// The settings for S3 are invalid.
+    #[error("invalid S3 settings in {origin}: {source}")]
+    S3Config {
+        /// The file or the environment.
+        origin: String,
+        /// The invalid setting.
+        source: Box<dyn Error + Send + Sync>,
+    },
+    /// A request to S3 failed.
+    #[error(transparent)]
+    S3(#[from] s3::Error),
+    /// There is no snapshot at this URL.
+    #[error("no snapshot found at {0}")]
+    NotFound(String),
+    /// Two clusters have used one prefix, or a clock was wrong.
+    #[error("{by_revision} has the highest revision, but {by_time} was saved later; pass the URL of one snapshot")]
+    Ambiguous {
+        /// The URL of the snapshot with the highest revision.
+        by_revision: String,
+        /// The URL of one with a later time.
+        by_time: String,
+    },
+    /// A request to the API server failed.
+    #[error("API request failed: {0}")]
+    Api(#[from] kube::Error),
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),

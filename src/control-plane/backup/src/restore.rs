@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use storage::DataDir;
 use tokio::{runtime::Handle, task::spawn_blocking};
+use volume_archive::FrameReader;
 
 use crate::{Header, SnapshotError, directory, find_reachable, format::Metadata, staging::Staging};
 
@@ -78,7 +79,7 @@ impl Restore {
             return Err(SnapshotError::TooNew);
         }
 
-        let (metadata, content) = reader.decrypt::<N>(self.find_key(&header)?)?;
+        let (metadata, content) = reader.decrypt::<N>(find_key(&header, self.key_file.as_deref(), server_dir)?)?;
         let keys = Keyring::decode(metadata.encryption_keys.as_bytes())
             .map_err(|error| SnapshotError::Corrupt(format!("invalid encryption keys: {error}")))?;
         Staging::check(server_dir)?;
@@ -97,23 +98,23 @@ impl Restore {
         let replaced = staging.commit()?;
         Ok(Restored { header, revision, servers: metadata.members.len(), replaced })
     }
+}
 
-    fn find_key(&self, header: &Header) -> Result<Keyring, SnapshotError> {
-        let (keys, path) = match self.key_file.clone() {
-            // A copy may have passed through a password manager or an editor.
-            Some(path) => {
-                let text = fs_utils::text::read(&path).map_err(SnapshotError::file("read", &path))?;
-                let keys = Keyring::decode(text.trim().as_bytes());
-                (keys.map_err(|source| KeyFileError::Corrupt { path: path.clone(), source })?, path)
-            }
-            None => {
-                let path = self.server_dir.join(KEY_FILE);
-                (Keyring::read(&path)?, path)
-            }
-        };
+pub(crate) fn find_key(header: &Header, key_file: Option<&Path>, server_dir: &Path) -> Result<Keyring, SnapshotError> {
+    let (keys, path) = match key_file.map(Path::to_owned) {
+        // A copy may have passed through a password manager or an editor.
+        Some(path) => {
+            let text = fs_utils::text::read(&path).map_err(SnapshotError::file("read", &path))?;
+            let keys = Keyring::decode(text.trim().as_bytes());
+            (keys.map_err(|source| KeyFileError::Corrupt { path: path.clone(), source })?, path)
+        }
+        None => {
+            let path = server_dir.join(KEY_FILE);
+            (Keyring::read(&path)?, path)
+        }
+    };
 
-        if keys.get(header.key).is_ok() { Ok(keys) } else { Err(SnapshotError::MissingKey { id: header.key, path }) }
-    }
+    if keys.get(header.key).is_ok() { Ok(keys) } else { Err(SnapshotError::MissingKey { id: header.key, path }) }
 }
 
 /// Writes the store, the registry and the PKI into `dir`, and returns the lock on the store.
@@ -123,6 +124,11 @@ fn unpack<N>(
     revision: u64,
     dir: &Path,
 ) -> Result<DataDir, SnapshotError> {
+    // Volumes are restored later, through their nodes.
+    for _ in &metadata.volumes {
+        FrameReader::new(&mut content).finish()?;
+    }
+
     let store = DataDir::open(dir.join("store"))?;
     raft::restore(&store.database(), &mut content, revision)?;
 

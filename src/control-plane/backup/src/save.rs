@@ -11,10 +11,12 @@ use registry::{Export, Registry};
 use secret_encryption::Encryption;
 use storage::{Alarm, DataDir, Store, keyspace::PinnedSnapshot};
 use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     SnapshotError,
     format::{self, Header, Metadata},
+    volumes::{self, save::Problems},
 };
 
 /// The components whose state a snapshot contains.
@@ -29,6 +31,8 @@ pub struct Source {
     pub pki: Arc<Pki>,
     /// The network configuration, which [`Restore::run`](crate::Restore::run) passes back to the server.
     pub network: serde_json::Value,
+    /// Returns an administrator's API client, once the API server is ready.
+    pub api: Box<dyn Fn() -> Option<kube::Client> + Send + Sync>,
     /// The wall clock, for the time of a snapshot.
     pub clock: SharedClock,
     /// The source of nonces.
@@ -42,12 +46,17 @@ pub(crate) struct Snapshot {
     key: Key,
     keyspace: PinnedSnapshot,
     blobs: Export,
+    volumes: Option<volumes::save::Export>,
     entropy: SharedEntropy,
 }
 
 impl Source {
-    /// Pins the current state. It includes every write that was acknowledged before the call.
-    pub(crate) async fn take(&self) -> Result<Snapshot, SnapshotError> {
+    pub(crate) fn client(&self) -> Result<kube::Client, SnapshotError> {
+        (self.api)().ok_or(SnapshotError::Unavailable("the API is not ready yet"))
+    }
+
+    /// Pins the current state. It includes every write that was acknowledged before the call. Volumes are not pinned.
+    pub(crate) async fn take(&self, with_volumes: bool) -> Result<Snapshot, SnapshotError> {
         // A linearizable read, which also fails if this replica is out of service.
         self.store.current_revision().await?;
         if self.store.keyspace().is_alarmed(Alarm::CLUSTER_CORRUPT) {
@@ -64,24 +73,34 @@ impl Source {
         let blobs = self.registry.export(revision).await?;
         let (pki_version, pki) = self.pki.read_key_files()?;
 
+        let volumes = if with_volumes { Some(volumes::save::Export::new(self.client()?).await?) } else { None };
+        let names: Vec<_> =
+            volumes.iter().flat_map(|export| &export.volumes).map(|volume| volume.name.clone()).collect();
+
         let store_format = DataDir::FORMAT;
         let missing_blobs = blobs.missing;
-        let header = Header { created, revision, store_format, key: key.id(), pki_version, missing_blobs };
+        let header =
+            Header { created, revision, store_format, key: key.id(), pki_version, missing_blobs, volumes: names.len() };
         let metadata = Metadata {
             pki,
             encryption_keys: keys.encode(),
             network: self.network.clone(),
             members: self.store.members(),
             blobs: blobs.blobs.clone(),
+            volumes: names,
         };
-        Ok(Snapshot { header, metadata, key, keyspace, blobs, entropy: self.entropy.clone() })
+        Ok(Snapshot { header, metadata, key, keyspace, blobs, volumes, entropy: self.entropy.clone() })
     }
 }
 
 impl Snapshot {
     /// Serializes the snapshot. This must run on one of tokio's blocking threads.
-    pub fn write_to(&self, out: &mut dyn Write) -> Result<(), SnapshotError> {
+    pub fn write_to(&self, out: &mut dyn Write, stopping: &CancellationToken) -> Result<Problems, SnapshotError> {
+        let mut problems = Problems::default();
         format::write(out, &self.header, &self.metadata, &self.key, &*self.entropy, |out| {
+            if let Some(volumes) = &self.volumes {
+                problems = volumes.write_to(out, stopping)?;
+            }
             self.keyspace.write_to(&mut *out)?;
 
             let runtime = Handle::current();
@@ -92,6 +111,7 @@ impl Snapshot {
                 }
             }
             Ok(())
-        })
+        })?;
+        Ok(problems)
     }
 }

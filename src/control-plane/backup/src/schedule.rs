@@ -17,17 +17,32 @@ use component_base::Backoff;
 use encryption::KeyId;
 use event_recorder::{Recorder, Severity};
 use fs_utils::disk_budget::DiskBudget;
-use futures::{FutureExt, future::BoxFuture};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, OptionFuture},
+};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use storage::Store;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::{
+    sync::Notify,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Header, PartialFile, SnapshotError, Source, directory, save::Snapshot};
+use crate::{
+    Header, PartialFile, S3Settings, SnapshotError, Source, directory,
+    retention::{self, INCOMPLETE_SUFFIX},
+    save::Snapshot,
+    uploader::Uploader,
+    volumes::{self, save::Problems},
+};
 
 /// The delay after the first failure. It doubles up to the interval.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A snapshot is often due at start-up. It waits this long for the nodes to start too, or for their volumes to be restored.
+const NODES_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The settings of scheduled snapshots.
 #[derive(Debug, Clone)]
@@ -38,6 +53,10 @@ pub struct Schedule {
     pub interval: Duration,
     /// The number of this server's scheduled snapshots to retain.
     pub retention: NonZeroUsize,
+    /// Whether the snapshots include local volumes.
+    pub volumes: bool,
+    /// The prefix to which they are also uploaded.
+    pub s3: Option<S3Settings>,
 }
 
 impl Schedule {
@@ -52,30 +71,46 @@ impl Schedule {
         stopping: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         let files = Files { schedule: self, disk_budget, prefix: format!("scheduled-{server}-") };
-        files.run(source, events, stopping).boxed()
+        let uploader = files.schedule.s3.clone().map(|settings| Uploader { files: files.clone(), settings });
+        async move {
+            let saved = Notify::new();
+            let uploading = OptionFuture::from(uploader.map(|uploader| uploader.run(&source, &saved, &events)));
+            tokio::select! {
+                () = files.run(&source, &saved, &events, stopping) => {}
+                Some(never) = uploading => match never {},
+            }
+        }
+        .boxed()
     }
 }
 
 /// The scheduled snapshots of one server.
 #[derive(Clone)]
-struct Files {
-    schedule: Schedule,
-    disk_budget: DiskBudget,
-    prefix: String,
+pub(crate) struct Files {
+    pub schedule: Schedule,
+    pub disk_budget: DiskBudget,
+    pub prefix: String,
 }
 
 impl Files {
-    async fn run(self, source: Arc<Source>, events: Recorder, stopping: CancellationToken) {
+    async fn run(self, source: &Source, saved: &Notify, events: &Recorder, stopping: CancellationToken) {
         let mut backoff = Backoff::new(RETRY_DELAY, self.schedule.interval);
-        while stopping.run_until_cancelled(self.wait_until_due(&source)).await.is_some() {
-            match self.save(&source, &stopping).await {
-                Ok(()) => backoff.reset(),
+        let started_at = Instant::now();
+        while stopping.run_until_cancelled(self.wait_until_due(source)).await.is_some() {
+            if self.schedule.volumes {
+                stopping.run_until_cancelled(volumes::wait_for_data(source, started_at + NODES_TIMEOUT)).await;
+            }
+
+            match self.save(source, &stopping).await {
+                Ok(problems) => {
+                    problems.warnings.into_iter().for_each(|warning| warn(events, "VolumeBackupWarning", warning));
+                    saved.notify_one();
+                    backoff.reset();
+                }
                 Err(_) if stopping.is_cancelled() => return,
                 Err(error) => {
                     let message = format!("failed to save a snapshot in {}: {error}", self.schedule.dir.display());
-                    tracing::error!("{message}");
-                    events.record(kube_system(), Severity::Warning, "SnapshotFailed", message);
-
+                    warn(events, "SnapshotFailed", message);
                     stopping.run_until_cancelled(backoff.wait()).await;
                 }
             }
@@ -103,38 +138,41 @@ impl Files {
         }
     }
 
-    async fn save(&self, source: &Source, stopping: &CancellationToken) -> Result<(), SnapshotError> {
-        let snapshot = stopping.run_until_cancelled(source.take()).await.ok_or_else(shutting_down)??;
+    async fn save(&self, source: &Source, stopping: &CancellationToken) -> Result<Problems, SnapshotError> {
+        let snapshot =
+            stopping.run_until_cancelled(source.take(self.schedule.volumes)).await.ok_or_else(shutting_down)??;
         let files = self.clone();
         let stopping = stopping.clone();
         spawn_blocking(move || files.write(&snapshot, stopping)).await.map_err(io::Error::other)?
     }
 
     /// Old snapshots are deleted only once the new one is durable.
-    fn write(&self, snapshot: &Snapshot, stopping: CancellationToken) -> Result<(), SnapshotError> {
+    fn write(&self, snapshot: &Snapshot, stopping: CancellationToken) -> Result<Problems, SnapshotError> {
         let Schedule { dir, retention, .. } = &self.schedule;
-        let header = &snapshot.header;
-        let path = dir.join(directory::file_name(&self.prefix, header.created, header.revision));
-        let mut out = CancellableFile { file: PartialFile::create(dir, &self.prefix, self.disk_budget)?, stopping };
-        snapshot.write_to(&mut out)?;
+        let file = PartialFile::create(dir, &self.prefix, self.disk_budget)?;
+        let mut out = CancellableFile { file, stopping: stopping.clone() };
+        let problems = snapshot.write_to(&mut out, &stopping)?;
+
+        let suffix = if problems.is_incomplete { INCOMPLETE_SUFFIX } else { "" };
+        let name = directory::file_name(&self.prefix, &snapshot.header, suffix);
+        let path = dir.join(&name);
         out.file.persist(&path)?;
         tracing::info!(path = %path.display(), "saved a snapshot");
 
-        let mut others = self.list()?;
-        others.retain(|(other, _)| *other != path);
-        for (old, _) in others.iter().rev().skip(retention.get() - 1) {
-            fs::remove_file(old).map_err(SnapshotError::file("delete", old))?;
+        let older: Vec<_> = self.list()?.into_iter().map(|(name, _)| name).filter(|other| *other != name).collect();
+        for old in retention::expired(&older, &name, *retention).into_iter().map(|old| dir.join(old)) {
+            fs::remove_file(&old).map_err(SnapshotError::file("delete", &old))?;
         }
-        Ok(())
+        Ok(problems)
     }
 
-    /// Lists the snapshots from oldest to newest.
-    fn list(&self) -> Result<Vec<(PathBuf, Header)>, SnapshotError> {
-        let mut entries = directory::list(&self.schedule.dir)?;
-        entries.retain(|entry| {
-            entry.path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(self.prefix.as_bytes()))
+    /// Lists the file names from oldest to newest.
+    pub fn list(&self) -> Result<Vec<(String, Header)>, SnapshotError> {
+        let own = directory::list(&self.schedule.dir)?.into_iter().filter_map(|entry| {
+            let name = entry.path.file_name()?.to_str().filter(|name| name.starts_with(&self.prefix))?;
+            Some((name.to_owned(), entry.header.ok()?))
         });
-        Ok(entries.into_iter().filter_map(|entry| Some((entry.path, entry.header.ok()?))).collect())
+        Ok(own.collect())
     }
 }
 
@@ -153,6 +191,11 @@ fn delay(newest: &Header, active_key: Option<KeyId>, pki_version: u64, now: Time
     // The age is negative on a host that has booted without a clock.
     let age = Duration::try_from(now.duration_since(newest.created)).unwrap_or_default();
     interval.saturating_sub(age)
+}
+
+pub(crate) fn warn(events: &Recorder, reason: &'static str, message: String) {
+    tracing::error!("{message}");
+    events.record(kube_system(), Severity::Warning, reason, message);
 }
 
 /// A server is no API object, so its Events refer to the control plane's namespace.
@@ -195,7 +238,15 @@ mod tests {
     fn snapshot_is_due_after_the_interval_or_a_key_rotation() {
         let [key, other] = ["0000000000000001", "0000000000000002"].map(|id| id.parse::<KeyId>().unwrap());
         let at = |second| Timestamp::from_second(second).unwrap();
-        let newest = Header { created: at(1000), revision: 5, store_format: 3, key, pki_version: 2, missing_blobs: 0 };
+        let newest = Header {
+            created: at(1000),
+            revision: 5,
+            store_format: 3,
+            key,
+            pki_version: 2,
+            missing_blobs: 0,
+            volumes: 0,
+        };
         let seconds = |key, now| delay(&newest, Some(key), 2, at(now), Duration::from_secs(100)).as_secs();
 
         assert_eq!([seconds(key, 1000), seconds(key, 1030), seconds(key, 9000)], [100, 70, 0]);

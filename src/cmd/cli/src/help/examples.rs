@@ -113,6 +113,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("snapshot save", &[
         ("Save to the snapshot directory of the server on this host", "coracle snapshot save"),
         ("Save to a file", "coracle snapshot save /mnt/backup/cluster.snapshot"),
+        ("Save to S3, with the local volumes", "coracle snapshot save --volumes s3://bucket/site"),
     ]),
     ("snapshot list", &[
         ("List the snapshots in a directory, and verify their checksums", "coracle snapshot list --verify /mnt/backup"),
@@ -121,6 +122,9 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Restore on a stopped server", "coracle snapshot restore /mnt/backup/cluster.snapshot"),
         ("Restore on a new host, with a copy of the encryption keys",
          "coracle snapshot restore cluster.snapshot --key-file cluster.keys"),
+    ]),
+    ("snapshot restore-volumes", &[
+        ("Restore the volumes of a node with a new disk", "coracle snapshot restore-volumes /mnt/backup/cluster.snapshot"),
     ]),
     ("certificate list", &[
         ("Show when the keys and certificates expire", "coracle certificate list"),

@@ -6,7 +6,8 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 pub use backup::{
-    DEFAULT_DIR, Entry, Header, PATH, PartialFile, Restored, Schedule, SnapshotError, list, manual_name, verify,
+    BackupRecord, Bucket, DEFAULT_DIR, Entry, Header, PATH, PartialFile, Restored, S3Settings, Schedule, SnapshotError,
+    list, manual_name, verify, volumes,
 };
 use component_base::{SharedClock, SharedEntropy};
 
@@ -15,6 +16,11 @@ use crate::{
     identity::{Identity, SERVER_DIR},
     network::record::Record,
 };
+
+/// Returns the directory of the server's state, which has the default key file.
+pub fn server_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(SERVER_DIR)
+}
 
 /// The arguments of a restore into the data directory of a stopped server.
 pub struct Restore {
@@ -44,7 +50,7 @@ impl Restore {
             Identity::bootstrap(&*entropy).mark_store_opened(dir)
         };
 
-        let server_dir = data_dir.join(SERVER_DIR);
+        let server_dir = server_dir(&data_dir);
         backup::Restore { file, server_dir, key_file, force, clock }.run(write_server_files).await
     }
 }

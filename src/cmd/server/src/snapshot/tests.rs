@@ -42,8 +42,13 @@ async fn schedule_follows_the_clock_and_key_rotations_and_deletes_only_its_own_f
     let data = TempDir::new().unwrap();
     let manual = Arc::new(ManualClock::new(SystemClock.now()));
     let dir = data.path().join(DEFAULT_DIR);
-    let schedule =
-        Schedule { dir: dir.clone(), interval: HOUR.unsigned_abs(), retention: NonZeroUsize::new(2).unwrap() };
+    let schedule = Schedule {
+        dir: dir.clone(),
+        interval: HOUR.unsigned_abs(),
+        retention: NonZeroUsize::new(2).unwrap(),
+        volumes: false,
+        s3: None,
+    };
     let server = start(Config { snapshots: Some(schedule), ..config(&data, manual.clone(), None) }).await.unwrap();
 
     let start = wait_for_files(&dir, |files| files.len() == 1).await[0].created;

@@ -1,0 +1,132 @@
+//! `coracle snapshot restore` and `restore-volumes`.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use ::server::snapshot::{
+    self, PartialFile,
+    volumes::{self, VolumeResult},
+};
+use clap::Args;
+use component_base::{OsEntropy, SystemClock};
+use fs_utils::disk_budget::DiskBudget;
+
+use super::{LocalServer, blocking, warn_about_missing_blobs};
+use crate::{
+    CliError,
+    cluster::ClusterOptions,
+    context::{print_hint, print_line, printable},
+};
+
+/// A download with volumes is kept in the data directory under this name, for `restore-volumes`.
+const DOWNLOAD_NAME: &str = "downloaded.snapshot";
+
+#[derive(Debug, Args)]
+struct Source {
+    /// The snapshot's path or s3:// URL. The URL of a prefix selects its newest snapshot
+    file: PathBuf,
+    /// Copy of a server's server/encryption/keys. Defaults to that file in the data directory
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    server: LocalServer,
+}
+
+#[derive(Debug, Args)]
+pub struct Restore {
+    #[command(flatten)]
+    source: Source,
+    /// Proceed even if a server of the snapshot's cluster appears to be reachable
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreVolumes {
+    #[command(flatten)]
+    source: Source,
+    /// Kubeconfig file to use
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+}
+
+impl Source {
+    /// Returns the snapshot's path. One in S3 is downloaded into `dir`, and exists as long as the second value.
+    async fn fetch(&self, dir: &Path) -> Result<(PathBuf, Option<PartialFile>), CliError> {
+        let Some(bucket) = self.server.bucket(Some(&self.file))? else { return Ok((self.file.clone(), None)) };
+
+        let mut download =
+            PartialFile::create(dir, &format!("download-{}", std::process::id()), DiskBudget::default())?;
+        let url = bucket.download_newest(&mut download).await?;
+        print_hint(&format!("downloaded {}", printable(&url)));
+        Ok((download.path().to_owned(), Some(download)))
+    }
+}
+
+impl Restore {
+    pub async fn run(self) -> Result<(), CliError> {
+        let data_dir = self.source.server.data_dir()?;
+        let (mut file, download) = self.source.fetch(&data_dir).await?;
+        let restore = snapshot::Restore {
+            file: file.clone(),
+            data_dir: data_dir.clone(),
+            key_file: self.source.key_file,
+            force: self.force,
+            clock: Arc::new(SystemClock),
+            entropy: Arc::new(OsEntropy),
+        };
+
+        let restored = restore.run().await?;
+        print_line(&format!("restored the snapshot of {:.0} into {}", restored.header.created, data_dir.display()));
+        warn_about_missing_blobs(&restored.header);
+
+        if let Some(replaced) = restored.replaced {
+            print_hint(&format!("The previous state is in {}. Delete it once the cluster works.", replaced.display()));
+        }
+        print_hint("Start the server.");
+        if restored.servers > 1 {
+            print_hint("It is the only member. Never start the other servers with their old data.");
+            print_hint("Move their server/ directories away, then join them again with `coracle member add`.");
+        }
+
+        if restored.header.volumes > 0 {
+            if let Some(download) = download {
+                file = data_dir.join(DOWNLOAD_NAME);
+                download.persist(&file)?;
+            }
+            print_hint(&format!("Once the nodes run, use `coracle snapshot restore-volumes {}`.", file.display()));
+        }
+        Ok(())
+    }
+}
+
+impl RestoreVolumes {
+    pub async fn run(self) -> Result<(), CliError> {
+        let server = &self.source.server;
+        let client = ClusterOptions::new(self.kubeconfig, server.data_dir.clone()).client()?;
+        let server_dir = snapshot::server_dir(&server.data_dir()?);
+        let (file, _download) = self.source.fetch(&server.transfer_dir()).await?;
+
+        let restoring = blocking(move || {
+            let mut has_failed = false;
+            volumes::restore(&file, self.source.key_file.as_deref(), &server_dir, &client, |claim, result| {
+                has_failed |= matches!(result, VolumeResult::Failed(_));
+                print_line(&printable(&format!("{claim}: {}", describe(result))));
+            })?;
+            Ok(has_failed)
+        });
+        if restoring.await? { Err(CliError::Exit(1)) } else { Ok(()) }
+    }
+}
+
+fn describe(result: VolumeResult) -> String {
+    match result {
+        VolumeResult::Restored { is_consistent: true } => "restored".to_owned(),
+        VolumeResult::Restored { .. } => "restored, but its files changed during the backup; check them".to_owned(),
+        VolumeResult::HasData => "skipped, because it has data".to_owned(),
+        VolumeResult::Deleted => "skipped, because the PersistentVolume was deleted".to_owned(),
+        VolumeResult::Failed(cause) => format!("failed: {cause}"),
+    }
+}

@@ -1,0 +1,137 @@
+//! `coracle snapshot save`.
+
+use std::{
+    fs,
+    io::Write,
+    path::{Path, PathBuf},
+    pin::pin,
+};
+
+use ::server::snapshot::{self, BackupRecord, Bucket, Header, PartialFile, volumes::Volume};
+use clap::Args;
+use fs_utils::disk_budget::DiskBudget;
+use futures::AsyncReadExt;
+use http::Request;
+use kube::Client;
+
+use super::{LocalServer, warn_about_missing_blobs};
+use crate::{
+    CliError,
+    cluster::ClusterOptions,
+    context::{print_hint, print_line, printable},
+};
+
+#[derive(Debug, Args)]
+pub struct Save {
+    /// A new file, an existing directory, or s3://BUCKET/PREFIX. Defaults to the snapshot directory of the server on this host
+    path: Option<PathBuf>,
+    /// Include the data of local PersistentVolumes
+    #[arg(long)]
+    volumes: bool,
+    /// Tell `coracle doctor` that the file leaves the servers, as on a workstation or a network share. Implied for S3
+    #[arg(long)]
+    off_host: bool,
+    /// Kubeconfig file to use
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    server: LocalServer,
+}
+
+impl Save {
+    pub async fn run(self) -> Result<(), CliError> {
+        let bucket = self.server.bucket(self.path.as_deref())?;
+        let (location, header) = match &bucket {
+            Some(bucket) => self.save_to_bucket(bucket).await?,
+            None => self.save_to_file().await?,
+        };
+
+        print_line(&location);
+        print_hint(&format!(
+            "Restoring it needs encryption key {}. Keep a copy of a server's server/encryption/keys apart from it.",
+            header.key
+        ));
+        warn_about_missing_blobs(&header);
+
+        if self.volumes {
+            warn_about_volumes(&header, Volume::list(&self.client()?).await?);
+        }
+
+        if (bucket.is_some() || self.off_host)
+            && let Err(error) = BackupRecord::write(&self.client()?, location, &header).await
+        {
+            print_hint(&format!(
+                "warning: failed to record the backup for `coracle doctor`: {}",
+                CliError::from(error)
+            ));
+        }
+        Ok(())
+    }
+
+    fn client(&self) -> Result<Client, CliError> {
+        ClusterOptions::new(self.kubeconfig.clone(), self.server.data_dir.clone()).client()
+    }
+
+    async fn save_to_file(&self) -> Result<(String, Header), CliError> {
+        let (dir, file) = match &self.path {
+            Some(path) => split_target(path)?,
+            None => (self.server.snapshot_dir()?, None),
+        };
+
+        let (partial, header) = self.download(&dir).await?;
+        let file = file.unwrap_or_else(|| dir.join(snapshot::manual_name(&header, |name| dir.join(name).exists())));
+        partial.persist(&file)?;
+        Ok((file.display().to_string(), header))
+    }
+
+    async fn save_to_bucket(&self, bucket: &Bucket) -> Result<(String, Header), CliError> {
+        if let Some(url) = bucket.find_conflict().await? {
+            return Err(CliError::SnapshotExists(url.into()));
+        }
+
+        let (partial, header) = self.download(&self.server.transfer_dir()).await?;
+        Ok((bucket.upload(partial.path(), &header).await?, header))
+    }
+
+    async fn download(&self, dir: &Path) -> Result<(PartialFile, Header), CliError> {
+        let request = Request::post(format!("{}?volumes={}", snapshot::PATH, self.volumes)).body(Vec::new())?;
+        let mut body = pin!(self.client()?.request_stream(request).await?);
+
+        let mut partial = PartialFile::create(dir, &format!("manual-{}", std::process::id()), DiskBudget::default())?;
+        let mut buffer = vec![0; 256 << 10];
+        loop {
+            match body.read(&mut buffer).await {
+                Ok(0) => break,
+                Ok(count) => partial.write_all(&buffer[..count]).map_err(CliError::file(dir))?,
+                Err(source) => return Err(CliError::System { action: "download the snapshot", source }),
+            }
+        }
+
+        let header = snapshot::verify(partial.path())?;
+        Ok((partial, header))
+    }
+}
+
+/// Returns the directory to save into, and the file unless `path` is that directory.
+fn split_target(path: &Path) -> Result<(PathBuf, Option<PathBuf>), CliError> {
+    if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        return Ok((path.to_owned(), None));
+    }
+    if fs::symlink_metadata(path).is_ok() {
+        return Err(CliError::SnapshotExists(path.to_owned()));
+    }
+
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    Ok((dir.to_owned(), Some(path.to_owned())))
+}
+
+fn warn_about_volumes(header: &Header, volumes: Vec<Volume>) {
+    if header.volumes == 0 && !volumes.is_empty() {
+        print_hint("warning: the snapshot has no volumes: all PVCs are excluded, or the server needs an upgrade");
+    }
+    for Volume { claim, warning, .. } in volumes {
+        if let Some(warning) = warning {
+            print_hint(&printable(&format!("warning: volume {claim}: {warning}")));
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Copies a server's newest scheduled snapshot to S3, and deletes its oldest there.
+//!
+//! This runs beside the schedule, so a slow or absent link delays no snapshot. A hidden file beside the snapshots has the progress
+//! of the current upload, which therefore resumes after an outage or a restart.
+
+use std::{
+    convert::Infallible,
+    fs::{self, File},
+    io,
+    path::PathBuf,
+    time::Duration,
+};
+
+use component_base::Backoff;
+use event_recorder::Recorder;
+use s3::Upload;
+use tokio::{sync::Notify, task::spawn_blocking};
+
+use crate::{
+    BackupRecord, Bucket, Header, S3Settings, SnapshotError, Source, directory, retention,
+    schedule::{Files, warn},
+};
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
+
+#[derive(Clone)]
+pub(crate) struct Uploader {
+    pub files: Files,
+    pub settings: S3Settings,
+}
+
+impl Uploader {
+    /// `saved` announces each new snapshot.
+    pub async fn run(self, source: &Source, saved: &Notify, events: &Recorder) -> Infallible {
+        let mut backoff = BACKOFF;
+        loop {
+            if let Err(error) = self.sync_and_record(source).await {
+                let message = format!("failed to upload a snapshot to {}: {error}", self.settings.location);
+                warn(events, "SnapshotUploadFailed", message);
+                backoff.wait().await;
+            } else {
+                backoff.reset();
+                saved.notified().await;
+            }
+        }
+    }
+
+    async fn sync_and_record(&self, source: &Source) -> Result<(), SnapshotError> {
+        // Reading the credentials each time lets them be rotated without a restart.
+        let bucket = self.blocking(|this| this.settings.open()).await?;
+        let Some((name, header)) = self.upload_newest(&bucket).await? else { return Ok(()) };
+
+        BackupRecord::write(&source.client()?, bucket.url(&name), &header).await?;
+        self.delete_expired(&bucket, &name).await
+    }
+
+    async fn upload_newest(&self, bucket: &Bucket) -> Result<Option<(String, Header)>, SnapshotError> {
+        // An older upload is finished first. On a slow link, none might ever complete otherwise.
+        let progress = tokio::fs::read(self.progress_path()).await.unwrap_or_default();
+        if let Ok(upload) = serde_json::from_slice(&progress) {
+            self.finish(bucket, upload).await?;
+        }
+
+        // If the directory is unusable, the schedule reports it.
+        let Ok(Some((name, header))) = self.blocking(|this| Ok(this.files.list()?.pop())).await else {
+            return Ok(None);
+        };
+        if bucket.objects(&name).await?.is_empty() {
+            // A file that the disk has corrupted must not displace a good one.
+            let path = self.files.schedule.dir.join(&name);
+            let size =
+                self.blocking(move |_| directory::verify(&path).and_then(|_| Ok(path.metadata()?.len()))).await?;
+            self.finish(bucket, bucket.client.start_upload(&name, size).await?).await?;
+        }
+        Ok(Some((name, header)))
+    }
+
+    async fn finish(&self, bucket: &Bucket, mut upload: Upload) -> Result<(), SnapshotError> {
+        let sent = self.send_parts(bucket, &mut upload).await;
+        match &sent {
+            Ok(()) => tracing::info!(url = bucket.url(&upload.name), "uploaded a snapshot"),
+            Err(SnapshotError::S3(error)) if error.is_transient() => return sent,
+            // The upload cannot be resumed: its file may have expired, or a lifecycle rule may have aborted it.
+            Err(_) => {
+                if let Err(error) = bucket.client.abort_upload(&upload).await {
+                    tracing::debug!(%error, "failed to abort an upload");
+                }
+            }
+        }
+
+        // On a full disk, the file does not exist.
+        let _ = self.blocking(|this| Ok(fs::remove_file(this.progress_path())?)).await;
+        sent
+    }
+
+    async fn send_parts(&self, bucket: &Bucket, upload: &mut Upload) -> Result<(), SnapshotError> {
+        let path = self.files.schedule.dir.join(&upload.name);
+        let file = self.blocking(move |_| File::open(&path).map_err(SnapshotError::file("open", &path))).await?;
+        loop {
+            // A full disk must not keep the snapshot on the host.
+            let progress = serde_json::to_vec(upload).map_err(io::Error::from)?;
+            let saving =
+                self.blocking(move |this| Ok(fs_utils::files::write_private(&this.progress_path(), &progress)?));
+            if let Err(error) = saving.await {
+                tracing::debug!(%error, "failed to save the progress of an upload");
+            }
+
+            if bucket.client.advance_upload(upload, &file).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn delete_expired(&self, bucket: &Bucket, newest: &str) -> Result<(), SnapshotError> {
+        let mut older = bucket.headers(&self.files.prefix).await?;
+        older.retain(|(object, header)| header.is_ok() && object.name != newest);
+        let older: Vec<_> = older.into_iter().map(|(object, _)| object.name).collect();
+
+        for name in retention::expired(&older, newest, self.files.schedule.retention) {
+            bucket.client.delete(name).await?;
+        }
+        Ok(())
+    }
+
+    fn progress_path(&self) -> PathBuf {
+        self.files.schedule.dir.join(format!(".{}upload", self.files.prefix))
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Self) -> Result<T, SnapshotError> + Send + 'static,
+    ) -> Result<T, SnapshotError> {
+        let this = self.clone();
+        spawn_blocking(move || work(this)).await.map_err(io::Error::other)?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroUsize;
+
+    use tempfile::TempDir;
+    use test_support::{S3Server, s3_server};
+
+    use super::*;
+    use crate::{Schedule, format::tests::snapshot};
+
+    /// Returns an uploader that retains two snapshots.
+    fn uploader(server: &S3Server, dir: &TempDir) -> (Uploader, Bucket) {
+        let env_file = dir.path().join("s3.env");
+        fs::write(&env_file, server.env_file()).unwrap();
+        let settings = S3Settings { location: "s3://bucket/site".parse().unwrap(), env_file: Some(env_file) };
+        let bucket = settings.open().unwrap();
+
+        let retention = NonZeroUsize::new(2).unwrap();
+        let schedule =
+            Schedule { dir: dir.path().into(), interval: Duration::MAX, retention, volumes: false, s3: None };
+        let files = Files { schedule, disk_budget: Default::default(), prefix: "own-".to_owned() };
+        (Uploader { files, settings }, bucket)
+    }
+
+    #[tokio::test]
+    async fn interrupted_upload_is_finished_before_a_newer_one() {
+        let mut server = s3_server!();
+        let dir = TempDir::new().unwrap();
+        let (uploader, bucket) = uploader(&server, &dir);
+        let older = snapshot(1, 100).0;
+        fs::write(dir.path().join("own-1.snapshot"), &older).unwrap();
+        let upload = bucket.client.start_upload("own-1.snapshot", older.len() as u64).await.unwrap();
+
+        server.stop();
+        let error = uploader.finish(&bucket, upload).await.unwrap_err();
+        assert!(error.to_string().starts_with("failed to reach the S3 server"), "{error}");
+        fs::write(dir.path().join("own-2.snapshot"), snapshot(2, 100).0).unwrap();
+        server.restart();
+
+        uploader.upload_newest(&bucket).await.unwrap();
+        let revisions = bucket.list(true).await.unwrap().into_iter().map(|entry| entry.header.unwrap().revision);
+        assert_eq!(revisions.collect::<Vec<_>>(), [1, 2]);
+        assert!(!uploader.progress_path().exists());
+    }
+
+    #[tokio::test]
+    async fn newest_snapshot_is_downloaded_only_if_revisions_and_times_agree() {
+        let server = s3_server!();
+        let (_, bucket) = uploader(&server, &TempDir::new().unwrap());
+        let rehearsal = snapshot(9, 100).0;
+        let mut real = snapshot(1, 100).0;
+        bucket.client.put("a.snapshot", rehearsal.clone().into()).await.unwrap();
+        bucket.client.put("b.snapshot", real.clone().into()).await.unwrap();
+        let mut downloaded = Vec::new();
+        bucket.download_newest(&mut downloaded).await.unwrap();
+        assert_eq!(downloaded, rehearsal);
+
+        let year = real.windows(4).position(|text| text == b"1970").unwrap();
+        real[year..year + 4].copy_from_slice(b"1971");
+        bucket.client.put("b.snapshot", real.into()).await.unwrap();
+        assert!(matches!(bucket.download_newest(&mut downloaded).await, Err(SnapshotError::Ambiguous { .. })));
+    }
+
+    #[tokio::test]
+    async fn only_own_snapshots_expire_and_no_corrupt_one_is_uploaded() {
+        let server = s3_server!();
+        let dir = TempDir::new().unwrap();
+        let (uploader, bucket) = uploader(&server, &dir);
+        bucket.client.put("other-1.snapshot", snapshot(1, 100).0.into()).await.unwrap();
+
+        for revision in [9, 10, 11] {
+            fs::write(dir.path().join(format!("own-{revision}.snapshot")), snapshot(revision, 100).0).unwrap();
+            let (name, _) = uploader.upload_newest(&bucket).await.unwrap().unwrap();
+            uploader.delete_expired(&bucket, &name).await.unwrap();
+        }
+        fs::write(dir.path().join("own-12.snapshot"), &snapshot(12, 1000).0[..900]).unwrap();
+
+        assert!(matches!(uploader.upload_newest(&bucket).await, Err(SnapshotError::Corrupt(_))));
+        assert_eq!(server.names("site"), ["other-1.snapshot", "own-10.snapshot", "own-11.snapshot"]);
+    }
+}

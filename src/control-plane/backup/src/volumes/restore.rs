@@ -1,0 +1,115 @@
+//! Sends the volumes of a snapshot to the nodes that lack their data.
+
+use std::{
+    io::{self, Read},
+    path::Path,
+    time::Duration,
+};
+
+use kube::Client;
+use serde::de::IgnoredAny;
+use tokio::{runtime::Handle, time::Instant};
+use volume_archive::{FrameReader, Outcome};
+
+use super::{NODES_BACKOFF, Volume, describe, paths_on_node};
+use crate::{SnapshotError, directory, restore::find_key};
+
+/// Below the kubelet's limit for a request body.
+const UPLOAD_BYTES: u64 = 1 << 20;
+/// The nodes of a cluster that was just restored have their old addresses until they register.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The result for one volume.
+#[derive(Debug)]
+pub enum VolumeResult {
+    /// The node now has the snapshot's copy.
+    Restored {
+        /// False if files changed while the snapshot was saved.
+        is_consistent: bool,
+    },
+    /// The node has data of the volume, which is left as it is.
+    HasData,
+    /// The cluster no longer has the PV.
+    Deleted,
+    /// The volume still has no data, for this reason.
+    Failed(String),
+}
+
+/// Restores the volumes in the snapshot `file`, and calls `report` with the PVC and the result of each. The key is found as in a
+/// [`Restore`](crate::Restore). This must run on one of tokio's blocking threads.
+///
+/// # Errors
+/// Fails if the snapshot is unusable, or the PVs cannot be listed.
+pub fn restore(
+    file: &Path,
+    key_file: Option<&Path>,
+    server_dir: &Path,
+    client: &Client,
+    mut report: impl FnMut(&str, VolumeResult),
+) -> Result<(), SnapshotError> {
+    let mut reader = directory::open(file)?;
+    reader.verify()?;
+    if reader.header.volumes == 0 {
+        return Err(SnapshotError::Unavailable(
+            "the snapshot has no volumes; they are saved only with --volumes or the option snapshot-volumes",
+        ));
+    }
+
+    let keys = find_key(&reader.header, key_file, server_dir)?;
+    let (metadata, mut content) = reader.decrypt::<IgnoredAny>(keys)?;
+    let volumes = Handle::current().block_on(Volume::list(client))?;
+    let deadline = Instant::now() + REGISTRATION_TIMEOUT;
+
+    for name in &metadata.volumes {
+        let archive = FrameReader::new(&mut content);
+        if let Some(volume) = volumes.iter().find(|volume| volume.name == *name) {
+            Handle::current().block_on(wait_for_node(client, &volume.node, deadline));
+            report(&volume.claim, send(client, volume, archive)?);
+        } else {
+            archive.finish()?;
+            report(name, VolumeResult::Deleted);
+        }
+    }
+    Ok(())
+}
+
+async fn wait_for_node(client: &Client, node: &str, deadline: Instant) {
+    let mut backoff = NODES_BACKOFF;
+    while Instant::now() < deadline
+        && matches!(paths_on_node(client, node).await, Err(kube::Error::Api(status)) if status.code >= 500)
+    {
+        backoff.wait().await;
+    }
+}
+
+/// Reads the whole archive, and fails only if that does.
+fn send(client: &Client, volume: &Volume, mut archive: FrameReader<impl Read>) -> io::Result<VolumeResult> {
+    let post =
+        |action, offset, body| Handle::current().block_on(client.request_text(volume.request(action, offset, body)?));
+
+    let mut size = 0;
+    let uploaded = loop {
+        let mut bytes = Vec::new();
+        let count = archive.by_ref().take(UPLOAD_BYTES).read_to_end(&mut bytes)? as u64;
+        let response = post("upload", size, bytes);
+        size += count;
+        if response.is_err() || count < UPLOAD_BYTES {
+            break response;
+        }
+    };
+
+    let outcome = archive.finish()?;
+    let restored = match (uploaded, &outcome) {
+        (Err(kube::Error::Api(status)), _) if status.code == 409 => return Ok(VolumeResult::HasData),
+        (_, Outcome::Failed(cause)) => {
+            // This frees the space of the partial archive. If it fails, the next attempt does that.
+            let _ = post("upload", 0, Vec::new());
+            return Ok(VolumeResult::Failed(format!("this snapshot has no copy of it ({cause}); try an older one")));
+        }
+        (uploaded, _) => uploaded.and_then(|_| post("restore", size, Vec::new())),
+    };
+    Ok(match restored {
+        Ok(_) => VolumeResult::Restored { is_consistent: outcome == Outcome::Consistent },
+        Err(error) => VolumeResult::Failed(format!("node {}: {}", volume.node, describe(&error))),
+    })
+}
