@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use server::{Alarms, CertificateList, Members};
 
 use super::{
-    Doctor,
+    Doctor, backups,
     installation::Installation,
     objects,
     report::{Report, Status},
@@ -44,6 +44,8 @@ pub async fn check(doctor: &Doctor, installation: &Installation, now: Timestamp,
         list(&client, |pod: Pod| objects::stuck_pod(&pod, now)),
     );
 
+    let is_ready = readiness.is_ok();
+    let ready_nodes = nodes.as_deref().map(objects::ready_nodes).unwrap_or_default();
     match readiness {
         Ok(_) => report.ok("api", "ready"),
         Err(error) => report
@@ -58,6 +60,9 @@ pub async fn check(doctor: &Doctor, installation: &Installation, now: Timestamp,
         objects::check_versions(&version.git_version, &nodes, report);
     });
     run("pods", pods, report, |stuck, report| objects::report_stuck_pods(&stuck, report));
+    if is_ready {
+        backups::check(&client, &ready_nodes, now, report).await;
+    }
 }
 
 async fn connect(doctor: &Doctor, installation: &Installation, report: &mut Report) -> Option<(Client, Info)> {
@@ -103,7 +108,12 @@ fn start_command(doctor: &Doctor, installation: &Installation) -> String {
 }
 
 /// Runs a check on a response. A user who may not read it is no fault of the cluster.
-fn run<T>(name: &'static str, response: Result<T, CliError>, report: &mut Report, check: impl FnOnce(T, &mut Report)) {
+pub fn run<T>(
+    name: &'static str,
+    response: Result<T, CliError>,
+    report: &mut Report,
+    check: impl FnOnce(T, &mut Report),
+) {
     match response {
         Ok(response) => check(response, report),
         Err(CliError::Cluster(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => {
@@ -113,7 +123,7 @@ fn run<T>(name: &'static str, response: Result<T, CliError>, report: &mut Report
     }
 }
 
-async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, CliError> {
+pub async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, CliError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         // The usual conversion drops the status code.
         Ok(Err(error @ kube::Error::Api(_))) => Err(CliError::Cluster(error)),
@@ -126,7 +136,7 @@ async fn get_text(client: &Client, path: &'static str) -> Result<String, CliErro
     with_timeout(client.request_text(Request::get(path).body(Vec::new()).expect("a valid request"))).await
 }
 
-async fn get<T: DeserializeOwned>(client: &Client, path: &'static str) -> Result<T, CliError> {
+pub async fn get<T: DeserializeOwned>(client: &Client, path: &'static str) -> Result<T, CliError> {
     Ok(serde_json::from_str(&get_text(client, path).await?).map_err(kube::Error::SerdeError)?)
 }
 

@@ -41,6 +41,10 @@ impl Installation {
     /// # Errors
     /// Returns the first invalid option or file.
     pub fn validate(&self) -> Result<(), CliError> {
+        if let Some(server) = &self.server {
+            server.snapshots.schedule(&self.data_dir)?;
+        }
+
         let Some(node) = &self.node else { return Ok(()) };
         node.eviction.read()?;
         node.host()?;

@@ -2,6 +2,7 @@
 //!
 //! Where start-up has a check of its own, the doctor calls that one, so that the two cannot disagree.
 
+mod backups;
 mod cluster;
 mod data_dir;
 mod host;

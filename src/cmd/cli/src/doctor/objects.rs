@@ -10,7 +10,7 @@ use super::report::{Report, Status};
 use crate::version::VERSION;
 
 /// Each check names at most this many objects.
-const LISTED_MAX: usize = 10;
+pub const LISTED_MAX: usize = 10;
 /// A Pod that takes longer than this to start or to terminate is stuck.
 const STUCK_AFTER: SignedDuration = SignedDuration::from_mins(5);
 /// The reasons of a waiting container that is not in trouble.
@@ -38,6 +38,11 @@ pub fn check_nodes(nodes: &[Node], report: &mut Report) {
     }
     report_unlisted("nodes", problems.len(), "kubectl describe nodes", report);
     report.otherwise_ok("nodes", format!("{} ready", nodes.len()));
+}
+
+pub fn ready_nodes(nodes: &[Node]) -> Vec<String> {
+    let is_ready = |node: &&Node| node_problems(node).iter().all(|(status, ..)| *status != Status::Fail);
+    nodes.iter().filter(is_ready).map(ResourceExt::name_any).collect()
 }
 
 fn node_problems(node: &Node) -> Vec<(Status, String, &'static str)> {
@@ -140,7 +145,7 @@ pub fn report_stuck_pods(stuck: &[StuckPod], report: &mut Report) {
     report.otherwise_ok("pods", "none is stuck");
 }
 
-fn report_unlisted(check: &'static str, total: usize, command: &str, report: &mut Report) {
+pub fn report_unlisted(check: &'static str, total: usize, command: &str, report: &mut Report) {
     if total > LISTED_MAX {
         report.add(check, Status::Warn, format!("and {} more", total - LISTED_MAX)).fix(format!("see `{command}`"));
     }
