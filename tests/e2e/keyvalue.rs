@@ -1,6 +1,7 @@
 //! The default key-value backend of Wasm guests, which is replicated in the cluster's store.
 
 use std::{
+    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Command,
@@ -16,7 +17,8 @@ use nemesis::{
 use tokio::runtime::Runtime;
 
 use crate::{
-    cluster::{Cluster, guest, kubectl_path},
+    cluster::{Cluster, coracle, guest, kubectl_path},
+    cluster_registry::{assert_fails, succeeded},
     http,
     poll::{TIMEOUT, poll},
 };
@@ -50,6 +52,74 @@ fn read_secret_as(cluster: &Cluster, user: &str, group: &str, namespace: &str) -
     let arguments = ["--as", user, "--as-group", group, "create", "--raw", "/coracle/v1/keyvalue", "-f", "-"];
     let output = cluster.try_kubectl_with(&arguments, &request);
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+/// Returns `coracle kv` with the words of `arguments`, in the cluster's data directory.
+fn kv(cluster: &Cluster, arguments: &str) -> Command {
+    let mut command = coracle();
+    command
+        .current_dir(cluster.data())
+        .arg("kv")
+        .args(arguments.split_whitespace())
+        .arg("--data-dir")
+        .arg(cluster.data());
+    command
+}
+
+#[test]
+fn cli_shares_stores_with_guests_and_exports_to_the_file_backend() {
+    let cluster = Cluster::up();
+    cluster.import("probe-keyvalue.wasm", IMAGE);
+    let shop = start_guest(&cluster, "shop");
+    let run = |arguments| kv(&cluster, arguments).output().expect("run command");
+    call(shop, "/set/colour/green");
+    assert_eq!(run("get colour -n shop").stdout, b"green");
+    assert_fails(run("get colour"), "key \"colour\" does not exist");
+    assert_fails(run("list -n absent"), "namespace \"absent\" does not exist");
+
+    let script = cluster.data().join("script");
+    fs::write(&script, "set name 'two words'\r\n\ndelete colour\nlist\nunknown\nset never 1\n").unwrap();
+    let output = kv(&cluster, "-n shop").stdin(fs::File::open(script).unwrap()).output().expect("run command");
+    assert_eq!(output.stdout, b"name\n");
+    assert_fails(output, "unrecognized subcommand 'unknown'");
+    assert_eq!(call(shop, "/keys"), "name");
+
+    let dir = cluster.data().join("export");
+    fs::create_dir(&dir).unwrap();
+    succeeded(run("export export/key-value.db -n shop"));
+    cluster.apply(&format!(
+        "apiVersion: v1\nkind: Pod\nmetadata: {{name: file, annotations: {{coracle.dev/key-value: 'file:/data'}}}}\nspec:\n  \
+         containers: [{{name: c, image: '{IMAGE}', volumeMounts: [{{name: d, mountPath: /data}}]}}]\n  \
+         volumes: [{{name: d, hostPath: {{path: {dir:?}}}}}]\n"
+    ));
+    cluster.wait_for("condition=Ready", "pod/file");
+    let file_guest = format!("{}:8080", cluster.field("pod/file", ".status.podIP")).parse().expect("valid address");
+    assert_eq!(call(file_guest, "/get/name"), "two words");
+}
+
+#[test]
+fn import_and_export_preserve_every_entry_and_reject_bad_files() {
+    let cluster = Cluster::server();
+    cluster.wait_for("create", "namespace/default");
+    let run = |arguments| kv(&cluster, arguments).output().expect("run command");
+    // More than one page of keys, and an empty value.
+    let sql = "CREATE TABLE entries AS WITH RECURSIVE ids(id) AS (VALUES (1) UNION SELECT id + 1 FROM ids LIMIT 1100)
+        SELECT 'a' AS store, 'key ' || id AS key, randomblob(9) AS value FROM ids;
+        INSERT INTO entries VALUES ('a', 'empty', x''), ('b', 'small', x'00'), ('b', 'large', zeroblob(2000000))";
+    let source = rusqlite::Connection::open(cluster.data().join("in.db")).unwrap();
+    source.execute_batch(sql).unwrap();
+
+    assert_fails(run("import admin.kubeconfig"), "not a database");
+    assert_fails(run("import in.db"), r#"pass --store with one of ["a", "b"]"#);
+    assert_fails(run("import in.db --store b"), "the value has 2000000 bytes");
+    assert_eq!(succeeded(run("list --store b")).0, "");
+
+    succeeded(run("import in.db --store a"));
+    assert_fails(run("export in.db --store a"), "already exists");
+    succeeded(run("export out.db --store a"));
+    source.execute("ATTACH ? AS copy", [cluster.data().join("out.db").to_str()]).unwrap();
+    let equal = "SELECT count(*) FROM main.entries AS a NATURAL JOIN copy.entries AS b";
+    assert_eq!(source.query_row(equal, [], |row| row.get::<_, i64>(0)).unwrap(), 1101);
 }
 
 #[test]

@@ -74,6 +74,9 @@ pub enum CliError {
     /// The network options conflict with the cluster or the host.
     #[error(transparent)]
     Network(#[from] ::server::NetworkError),
+    /// `coracle kv` failed.
+    #[error(transparent)]
+    Kv(#[from] crate::kv::KvError),
     /// `coracle token` failed.
     #[error(transparent)]
     Token(#[from] crate::token::TokenError),

@@ -23,6 +23,7 @@ mod image;
 mod image_options;
 mod keyvalue;
 mod kubeconfig;
+mod kv;
 mod local_cluster;
 mod member;
 mod network;
@@ -89,6 +90,8 @@ enum Command {
     Run(Box<run::Run>),
     #[command(flatten)]
     Apps(apps::Apps),
+    /// Read, write, export and import a key-value store. Without a subcommand, opens a prompt
+    Kv(kv::Kv),
     /// Stop the local cluster that `coracle run` started
     Down,
     /// Open the cluster's web dashboard, with the credentials of your kubeconfig
@@ -234,6 +237,7 @@ impl Command {
             Self::New(command) => command.run(),
             Self::Run(command) => context::block_on(command.run()),
             Self::Apps(command) => context::block_on(command.run()),
+            Self::Kv(command) => context::block_on(command.run()),
             Self::Down => context::block_on(local_cluster::LocalCluster::locate()?.stop()),
             Self::Dashboard(command) => context::block_on(command.run()),
             Self::Doctor(command) => context::block_on(command.run()),

@@ -13,7 +13,7 @@ mod client;
 use bytes::Bytes;
 use futures::FutureExt;
 
-pub use self::client::{Client, Error};
+pub use self::client::{Client, Error, Transport};
 use crate::{
     protocol::{RelayKeyValue, RelayedKeyValue},
     rpc::Server,

@@ -62,7 +62,7 @@ pub struct Scope {
     #[arg(short, long, value_parser = values::namespace)]
     namespace: Option<String>,
     #[command(flatten)]
-    cluster: ClusterOptions,
+    pub cluster: ClusterOptions,
 }
 
 /// Arguments that select an app.
@@ -95,7 +95,7 @@ impl Apps {
 }
 
 impl Scope {
-    fn namespace(&self) -> String {
+    pub fn namespace(&self) -> String {
         self.namespace.clone().unwrap_or_else(|| self.cluster.default_namespace())
     }
 }

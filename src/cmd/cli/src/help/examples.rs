@@ -110,6 +110,12 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("member transfer-leader", &[
         ("Make server 2 the leader", "coracle member transfer-leader 2"),
     ]),
+    ("kv list", &[("List the keys of a store", "coracle kv list --namespace shop --store carts")]),
+    ("kv get", &[("Save a value of the default store", "coracle kv get logo > logo.png")]),
+    ("kv set", &[("Reset a counter", "coracle kv set visits 0")]),
+    ("kv delete", &[("Delete a key", "coracle kv delete visits")]),
+    ("kv export", &[("Export the default store", "coracle kv export entries.db")]),
+    ("kv import", &[("Import it into another namespace", "coracle kv import entries.db --namespace staging")]),
     ("snapshot save", &[
         ("Save to the snapshot directory of the server on this host", "coracle snapshot save"),
         ("Save to a file", "coracle snapshot save /mnt/backup/cluster.snapshot"),

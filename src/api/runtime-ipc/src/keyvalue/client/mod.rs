@@ -1,17 +1,14 @@
-//! The runtime's client for one namespace: batching, backpressure and retries.
+//! The client for one namespace: batching, backpressure and retries.
 //!
 //! Reads and writes have separate queues, each with at most one batch in flight. Operations that arrive in the meantime
 //! form the next batch, so the load on the servers does not grow with the number of guests. A queue has a task and a
 //! connection only while it is not empty.
 
-use std::{
-    collections::VecDeque,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use component_base::Backoff;
+use futures::{FutureExt, future::BoxFuture};
 use keyvalue_proto::{
     BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, Failure, Operation, Outcome, Output, Reply, Request, Session,
 };
@@ -62,6 +59,9 @@ pub enum Error {
     UnknownOutcome(Box<Error>),
 }
 
+/// Sends an encoded request once. Returns the reply, and whether the request may have reached a server.
+pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, bool)> + Send + Sync;
+
 /// A client for one namespace. Share it between all guests of the namespace, so that their operations are batched.
 pub struct Client {
     reads: Arc<Queue>,
@@ -71,9 +71,15 @@ pub struct Client {
 impl Client {
     /// Creates a client that uses the agent's socket at `socket`. It does not connect yet.
     pub fn new(socket: &Path, namespace: &str) -> Self {
+        let socket: Arc<Path> = socket.into();
+        Self::with_transport(Arc::new(move |request| call_agent(socket.clone(), request).boxed()), namespace)
+    }
+
+    /// Creates a client that reaches the servers in another way.
+    pub fn with_transport(transport: Arc<Transport>, namespace: &str) -> Self {
         let queue = || {
             Arc::new(Queue {
-                socket: socket.to_owned(),
+                transport: transport.clone(),
                 namespace: namespace.to_owned(),
                 capacity: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
                 state: Mutex::default(),
@@ -106,7 +112,7 @@ impl Client {
 }
 
 struct Queue {
-    socket: PathBuf,
+    transport: Arc<Transport>,
     namespace: String,
     capacity: Arc<Semaphore>,
     state: Mutex<State>,
@@ -260,14 +266,18 @@ impl Queue {
         }
     }
 
-    /// Sends `request` once. Also returns whether it may have reached a server.
     async fn attempt(&self, request: &Request, deadline: Instant) -> (Reply, bool) {
-        let call = RelayKeyValue { request: request.encode_to_vec().into() };
-        match timeout_at(deadline, rpc::call(Peer::Agent, &self.socket, &call)).await {
-            Ok(Ok(relayed)) => (Reply::from_response(relayed.response), true),
-            Ok(Err(error)) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
-            Err(_) => (Reply::Unavailable(format!("no server responded within {} s", TIMEOUT.as_secs())), true),
-        }
+        let attempt = timeout_at(deadline, (self.transport)(request.encode_to_vec().into())).await;
+        attempt.unwrap_or_else(|_| {
+            (Reply::Unavailable(format!("no server responded within {} s", TIMEOUT.as_secs())), true)
+        })
+    }
+}
+
+async fn call_agent(socket: Arc<Path>, request: Bytes) -> (Reply, bool) {
+    match rpc::call(Peer::Agent, &socket, &RelayKeyValue { request }).await {
+        Ok(relayed) => (Reply::from_response(relayed.response), true),
+        Err(error) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
     }
 }
 

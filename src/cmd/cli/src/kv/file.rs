@@ -1,0 +1,100 @@
+//! Exports and imports, as SQLite files that the file backend can also open.
+
+use std::{io, path::Path, pin::pin};
+
+use bytes::Bytes;
+use futures::{TryStreamExt, future::try_join_all};
+use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, Operation, VALUE_BYTES_MAX};
+use rusqlite::{Connection, OpenFlags, Row};
+use tempfile::NamedTempFile;
+
+use super::{KvError, store::Store};
+use crate::CliError;
+
+const SCHEMA: &str = "
+    CREATE TABLE entries (store TEXT NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (store, key));
+    PRAGMA user_version = 1;";
+/// Even the largest values arrive before the client's timeout, at the default read rate.
+const CONCURRENT_READS: usize = 32;
+
+/// Returns the number of entries. The file appears only when it is complete.
+pub async fn export(store: &Store, path: &Path) -> Result<usize, CliError> {
+    if path.exists() {
+        return Err(CliError::file(path)(io::Error::other("the file already exists")));
+    }
+
+    let partial = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(CliError::file(path))?;
+    let count = write_entries(store, partial.path()).await?;
+    partial.persist_noclobber(path).map_err(|failure| CliError::file(path)(failure.error))?;
+    Ok(count)
+}
+
+async fn write_entries(store: &Store, path: &Path) -> Result<usize, KvError> {
+    let file = Connection::open(path)?;
+    file.execute_batch(&format!("BEGIN; {SCHEMA}"))?;
+    let mut insert = file.prepare("INSERT INTO entries VALUES (?, ?, ?)")?;
+
+    let mut count = 0;
+    let reads = store.keys().map_ok(|key| async move { Ok((store.get(&key).await?, key)) });
+    let mut entries = pin!(reads.try_buffered(CONCURRENT_READS));
+    while let Some((value, key)) = entries.try_next().await? {
+        // A guest may have deleted the key since it was listed.
+        if let Some(value) = value {
+            insert.execute((&store.name, key, &value[..]))?;
+            count += 1;
+        }
+    }
+
+    file.execute_batch("COMMIT")?;
+    Ok(count)
+}
+
+/// Returns the number of entries. All are validated before the first is written.
+pub async fn import(store: &Store, path: &Path) -> Result<usize, KvError> {
+    let file = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    let mut stores = file.prepare("SELECT DISTINCT store FROM entries")?;
+    let found: Vec<String> = stores.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    if !found.is_empty() && !found.contains(&store.name) {
+        return Err(KvError::NoSuchStore { wanted: store.name.clone(), found });
+    }
+
+    let mut select = file.prepare("SELECT key, CAST(value AS BLOB) FROM entries WHERE store = ?")?;
+    for entry in select.query_map([&store.name], read_entry)? {
+        let (key, value) = entry?;
+        Operation::new(&store.name, &key, Action::Set(value)).validate()?;
+    }
+
+    let mut entries = select.query_map([&store.name], read_entry)?;
+    let mut imported = 0;
+    loop {
+        let batch = next_batch(&mut entries)?;
+        if batch.is_empty() {
+            return Ok(imported);
+        }
+
+        let writes = batch.iter().map(|(key, value)| store.write(key, Action::Set(value.clone())));
+        try_join_all(writes).await.map_err(|error| KvError::PartialImport { imported, source: error.into() })?;
+        imported += batch.len();
+    }
+}
+
+fn read_entry(row: &Row<'_>) -> rusqlite::Result<(String, Bytes)> {
+    Ok((row.get(0)?, row.get::<_, Vec<u8>>(1)?.into()))
+}
+
+/// With more in flight, writes would time out while they wait for the rate limit.
+fn next_batch(
+    entries: impl Iterator<Item = rusqlite::Result<(String, Bytes)>>,
+) -> rusqlite::Result<Vec<(String, Bytes)>> {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    for entry in entries.take(BATCH_OPERATIONS_MAX) {
+        let (key, value) = entry?;
+        bytes += value.len();
+        batch.push((key, value));
+        if bytes >= VALUE_BYTES_MAX / 2 {
+            break;
+        }
+    }
+    Ok(batch)
+}

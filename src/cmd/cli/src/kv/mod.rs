@@ -1,0 +1,133 @@
+//! `coracle kv`: reads and writes a key-value store of the cluster backend.
+
+mod file;
+mod prompt;
+mod store;
+
+use std::{
+    ffi::OsString,
+    io::{self, IsTerminal, Write},
+    os::unix::ffi::OsStringExt,
+    path::PathBuf,
+    pin::pin,
+};
+
+use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
+use futures::TryStreamExt;
+use keyvalue_proto::Action;
+
+use self::store::Store;
+use crate::{
+    CliError,
+    apps::Scope,
+    context::{print_hint, print_line, printable},
+};
+
+/// Arguments of `coracle kv`.
+#[derive(Debug, Args)]
+#[command(mut_args = |option: clap::Arg| option.global(true))]
+pub struct Kv {
+    /// Name of the store, as guests open it
+    #[arg(long, default_value = "default", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    store: String,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(subcommand)]
+    operation: Option<Operation>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Operation {
+    /// Print the keys
+    List,
+    /// Print the value of a key
+    Get(Key),
+    /// Set the value of a key
+    Set {
+        #[command(flatten)]
+        key: Key,
+        /// The new value
+        #[arg(allow_negative_numbers = true)]
+        value: OsString,
+    },
+    /// Delete a key
+    Delete(Key),
+    /// Write all entries to an SQLite file, in the format of the file backend
+    Export {
+        /// A new file
+        file: PathBuf,
+    },
+    /// Set the entries that an SQLite file has for the store. Other keys stay
+    Import {
+        /// An export, or the key-value.db of the file backend
+        file: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Key {
+    /// The key
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    key: String,
+}
+
+/// A failure of `coracle kv`.
+#[derive(Debug, thiserror::Error)]
+pub enum KvError {
+    #[error(transparent)]
+    Store(#[from] runtime_ipc::keyvalue::Error),
+    #[error("the server returned a result of the wrong type")]
+    UnexpectedOutput,
+    #[error("key {0:?} does not exist")]
+    NoSuchKey(String),
+    #[error("failed to use the SQLite file: {0}")]
+    Sqlite(#[from] rusqlite::Error),
+    #[error("the file has no entries of store {wanted:?}; pass --store with one of {found:?}")]
+    NoSuchStore { wanted: String, found: Vec<String> },
+    #[error("the file has an invalid entry, so nothing was imported: {0}")]
+    InvalidEntry(#[from] keyvalue_proto::ValidationError),
+    #[error("failed to import all entries, after at least {imported}: {source}")]
+    PartialImport { imported: usize, source: Box<KvError> },
+}
+
+impl Kv {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
+        let store = Store::new(self.scope.cluster.client()?, &self.scope.namespace(), self.store);
+        match self.operation {
+            Some(operation) => operation.run(&store).await,
+            None => prompt::run(&store).await,
+        }
+    }
+}
+
+impl Operation {
+    async fn run(self, store: &Store) -> Result<(), CliError> {
+        match self {
+            Self::List => {
+                let mut keys = pin!(store.keys());
+                while let Some(key) = keys.try_next().await? {
+                    print_line(&printable(&key));
+                }
+            }
+            Self::Get(Key { key }) => print_value(&store.get(&key).await?.ok_or(KvError::NoSuchKey(key))?)?,
+            Self::Set { key: Key { key }, value } => store.write(&key, Action::Set(value.into_vec().into())).await?,
+            Self::Delete(Key { key }) => store.write(&key, Action::Delete(())).await?,
+            Self::Export { file } => print_hint(&format!("exported {} entries", file::export(store, &file).await?)),
+            Self::Import { file } => print_hint(&format!("imported {} entries", file::import(store, &file).await?)),
+        }
+        Ok(())
+    }
+}
+
+/// A pipe or a file gets the exact bytes.
+fn print_value(value: &[u8]) -> Result<(), CliError> {
+    let mut stdout = io::stdout();
+    if stdout.is_terminal() {
+        String::from_utf8_lossy(value).lines().for_each(|line| print_line(&printable(line)));
+        return Ok(());
+    }
+    stdout
+        .write_all(value)
+        .and_then(|()| stdout.flush())
+        .map_err(|source| CliError::System { action: "print the value", source })
+}
