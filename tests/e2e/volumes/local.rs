@@ -13,13 +13,13 @@ fn pvc(extra: &str) -> String {
 }
 
 /// Waits for the default StorageClass and creates a PVC that names no class.
-fn create_default_pvc(cluster: &Cluster) {
+pub(super) fn create_default_pvc(cluster: &Cluster) {
     cluster.wait_for("create", "storageclass/local");
     cluster.apply(&pvc("accessModes: [ReadWriteOnce]"));
 }
 
 /// Returns the PVC's bound volume, as `pv/NAME`, and its directory.
-fn volume(cluster: &Cluster) -> (String, PathBuf) {
+pub(super) fn volume(cluster: &Cluster) -> (String, PathBuf) {
     let volume = format!("pv/{}", cluster.field("pvc/data", ".spec.volumeName"));
     let dir = cluster.field(&volume, ".spec.local.path").into();
     (volume, dir)
@@ -130,7 +130,7 @@ fn class_name_of_k3s_is_provisioned_and_can_be_expanded() {
 }
 
 /// Creates a PVC whose size is enforced, and a Linux Pod `linux` that uses it.
-fn with_sized_volume() -> (Cluster, Unmounter) {
+pub(super) fn with_sized_volume() -> (Cluster, Unmounter) {
     let (cluster, image) = linux::cluster();
     cluster.apply(
         "apiVersion: storage.k8s.io/v1\nkind: StorageClass\nmetadata: {name: sized}\nprovisioner: coracle.dev/local\n\

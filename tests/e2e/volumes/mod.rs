@@ -1,8 +1,10 @@
 //! Persistent volumes.
 
+mod backup;
 mod csi;
 mod csi_driver;
 mod local;
+mod off_site_docs;
 mod unresponsive;
 
 use std::path::{Path, PathBuf};

@@ -1,0 +1,202 @@
+//! Local volumes in snapshots.
+
+use std::{
+    fs,
+    path::Path,
+    process::Output,
+    sync::mpsc::{self, TryRecvError},
+    thread,
+};
+
+use rusqlite::Connection;
+use test_support::s3_server;
+
+use super::{
+    PVC_MOUNT,
+    local::{create_default_pvc, volume, with_sized_volume},
+    run, shell, start_shell,
+};
+use crate::{
+    cluster::{Cluster, coracle, root},
+    cluster_registry::{assert_fails, succeeded},
+    doctor::Report,
+    pods::probe,
+};
+
+fn snapshot(cluster: &Cluster, arguments: &[&str]) -> Output {
+    coracle().arg("snapshot").args(arguments).arg("--data-dir").arg(cluster.data()).output().expect("run command")
+}
+
+/// Saves a snapshot with a consistent copy of each volume, and returns its path.
+fn save(cluster: &Cluster) -> String {
+    let (file, hints) = succeeded(snapshot(cluster, &["save", "--volumes"]));
+    assert!(!hints.contains("warning"), "{hints}");
+    file
+}
+
+fn restore_volumes(cluster: &Cluster, file: &str) -> String {
+    succeeded(snapshot(cluster, &["restore-volumes", file])).0
+}
+
+/// Creates the PVC `data` with the file `x`.
+fn write_file(cluster: &Cluster, content: &str) {
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    create_default_pvc(cluster);
+    run(cluster, "writes", &["write", "/data/x", content]);
+    cluster.kubectl(&["delete", "pod/writes", "--timeout=60s"]);
+}
+
+fn remove_disk_of(volume: &Path) {
+    fs::remove_dir_all(volume.parent().expect("an ID directory")).expect("remove directory");
+}
+
+#[test]
+fn volume_that_was_deleted_after_a_snapshot_is_reported_until_it_is_restored() {
+    let mut cluster = Cluster::up();
+    write_file(&cluster, "saved");
+    let file = save(&cluster);
+    let (deleted, _) = volume(&cluster);
+    cluster.kubectl(&["delete", "pvc/data", "--timeout=60s"]);
+    cluster.wait_for("delete", &deleted);
+    write_file(&cluster, "newer");
+    let (_, orphan) = volume(&cluster);
+
+    cluster.stop();
+    succeeded(snapshot(&cluster, &["restore", &file]));
+    cluster.start();
+    cluster.apply(&probe("reads", "Never", &["cat", "/data/x"], PVC_MOUNT));
+    cluster.wait_for_events(&["data VolumeDataMissing: ", "reads FailedMount: "]);
+    cluster.wait_for("condition=Ready", "node/node");
+    let report = Report::of(coracle(), cluster.data());
+    report.assert("volumes", "warn", "volume default/data has no data on node node");
+    report.assert("volumes", "warn", &format!("{} on node node is orphaned", orphan.display()));
+
+    assert_eq!(restore_volumes(&cluster, &file), "default/data: restored");
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/reads");
+    assert!(cluster.kubectl(&["logs", "reads"]).contains("saved"));
+    assert_eq!(restore_volumes(&cluster, &file), "default/data: skipped, because it has data");
+}
+
+#[test]
+fn stopped_node_costs_a_snapshot_only_its_volumes() {
+    let mut cluster = Cluster::split();
+    write_file(&cluster, "saved");
+    let complete = save(&cluster);
+    cluster.kill_agent();
+
+    let (incomplete, hints) = succeeded(snapshot(&cluster, &["save", "--volumes"]));
+    let warning = "volume default/data: failed to back it up from node node";
+    assert!(hints.contains(warning), "{hints}");
+    let (pv, dir) = volume(&cluster);
+    remove_disk_of(&dir);
+    cluster.start_agent();
+    Report::of(coracle(), cluster.data()).assert("backup", "warn", warning);
+
+    let output = snapshot(&cluster, &["restore-volumes", &incomplete]);
+    assert!(!output.status.success() && output.stdout.ends_with(b"try an older one\n"), "{output:?}");
+    assert_eq!(restore_volumes(&cluster, &complete), "default/data: restored");
+    assert_eq!(fs::read_to_string(dir.join("x")).expect("read file").trim(), "saved");
+
+    cluster.kubectl(&["annotate", "pvc/data", "coracle.dev/backup=false"]);
+    let excluded = succeeded(snapshot(&cluster, &["save", "--volumes"])).0;
+    assert_fails(snapshot(&cluster, &["restore-volumes", &excluded]), "the snapshot has no volumes");
+    assert_eq!(cluster.field(&pv, r".metadata.annotations.coracle\.dev/backup-warning"), "");
+}
+
+#[test]
+fn sqlite_database_under_writes_is_restored_consistently() {
+    let cluster = Cluster::up();
+    write_file(&cluster, "saved");
+    let (_, dir) = volume(&cluster);
+    let bank = Connection::open(dir.join("bank.db")).unwrap();
+    let schema =
+        "CREATE TABLE accounts AS WITH RECURSIVE ids(id) AS (VALUES (1) UNION SELECT id + 1 FROM ids LIMIT 600)
+        SELECT id, 0 AS balance, randomblob(3000) FROM ids";
+    bank.execute_batch(schema).unwrap();
+
+    let (running, stopped) = mpsc::channel::<()>();
+    let transfers = thread::spawn(move || {
+        while stopped.try_recv() == Err(TryRecvError::Empty) {
+            bank.execute_batch("UPDATE accounts SET balance = balance + iif(id = 1, 1, -1) WHERE id IN (1, 600)")
+                .unwrap();
+        }
+    });
+    let file = save(&cluster);
+    drop(running);
+    transfers.join().expect("every transfer succeeds");
+
+    remove_disk_of(&dir);
+    assert_eq!(restore_volumes(&cluster, &file), "default/data: restored");
+    let check = "SELECT sum(balance) || ' ' || (SELECT * FROM pragma_integrity_check) FROM accounts";
+    let result: String = Connection::open(dir.join("bank.db")).unwrap().query_row(check, [], |row| row.get(0)).unwrap();
+    assert_eq!(result, "0 ok");
+}
+
+#[test]
+fn sized_volume_is_restored_whether_or_not_it_was_mounted() {
+    test_support::require_root!();
+    let (cluster, _mounts) = with_sized_volume();
+    let image = cluster.field("pod/linux", ".spec.containers[0].image");
+    shell(&cluster, "linux", "echo saved >/data/x; chown 12:34 /data /data/x; chmod 750 /data /data/x");
+    let mounted = save(&cluster);
+    cluster.kubectl(&["delete", "pod/linux", "--now", "--timeout=60s"]);
+    let unmounted = save(&cluster);
+
+    let (_, path) = volume(&cluster);
+    for file in [mounted, unmounted] {
+        remove_disk_of(&path);
+        assert_eq!(restore_volumes(&cluster, &file), "default/data: restored");
+
+        start_shell(&cluster, &image, "linux", PVC_MOUNT);
+        assert_eq!(
+            shell(&cluster, "linux", "cat /data/*; stat -c '%u %g %a' /data /data/x"),
+            "saved\n12 34 750\n12 34 750"
+        );
+        assert!(path.is_file() && !path.with_extension("").exists());
+        cluster.kubectl(&["delete", "pod/linux", "--now", "--timeout=60s"]);
+    }
+}
+
+#[test]
+fn manual_snapshot_is_uploaded_and_never_replaced() {
+    let server = s3_server!();
+    let cluster = Cluster::up();
+    write_file(&cluster, "saved");
+    let with_credentials = |arguments: &[&str]| {
+        let mut command = coracle();
+        command.envs(server.variables()).env("CORACLE_DATA_DIR", cluster.data());
+        command.arg("snapshot").args(arguments).output().expect("run command")
+    };
+    let url = "s3://bucket/before-upgrade.snapshot";
+
+    assert_fails(
+        with_credentials(&["restore-volumes", url]),
+        "no snapshot found at s3://bucket/before-upgrade.snapshot",
+    );
+    assert_eq!(succeeded(with_credentials(&["save", "--volumes", url])).0, url);
+    assert_fails(with_credentials(&["save", url]), "already exists");
+    Report::of(coracle(), cluster.data()).assert("backup", "ok", url);
+
+    remove_disk_of(&volume(&cluster).1);
+    assert_eq!(succeeded(with_credentials(&["restore-volumes", url])).0, "default/data: restored");
+    assert_eq!(fs::read_dir(cluster.data().join("snapshots")).expect("list directory").count(), 0);
+}
+
+/// `scripts/sample-store.sh` wrote the sample, which must never be regenerated.
+#[test]
+fn snapshot_of_format_2_is_restored() {
+    let cluster = Cluster::up();
+    let formats = root().join("tests/e2e/servers/formats");
+    let [sample, keys, pv] =
+        ["snapshot", "keys", "yaml"].map(|kind| format!("{}/snapshot-2.{kind}", formats.display()));
+    cluster.kubectl(&["apply", "-f", &pv]);
+
+    succeeded(snapshot(&cluster, &["restore-volumes", &sample, "--key-file", &keys]));
+    assert_eq!(fs::read(cluster.data().join("agent/volumes/bbbbbbbb/pvc-sample/link")).expect("read file"), b"kept\n");
+
+    let server = tempfile::tempdir().expect("create directory");
+    let mut restore = coracle();
+    restore.args(["snapshot", "restore", &sample, "--key-file", &keys, "--force", "--data-dir"]).arg(server.path());
+    succeeded(restore.output().expect("run command"));
+    assert_eq!(fs::read_dir(server.path().join("server/registry/blobs/sha256")).expect("list blobs").count(), 3);
+}
