@@ -5,11 +5,13 @@
 //!   the controller's challenge ─┴─► monitor ─► detector (per peer) ─┴─► PeerReport ─► the node's Lease
 //! ```
 //!
-//! After its first response, a peer is probed only when traffic to it gets none, so neither an idle nor a busy link carries probes.
+//! After its first response, a peer is probed only when traffic to it gets none or its neighbour entry is lost, so neither an
+//! idle nor a busy link carries probes.
 //! None of this needs the API server. See [`api_client::failure_detection`] for the control plane's part.
 
 mod detector;
 mod monitor;
+mod neighbours;
 mod node_table;
 mod node_watch;
 mod outages;

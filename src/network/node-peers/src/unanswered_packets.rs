@@ -1,7 +1,8 @@
 //! Finds the traffic of the kernel datapath that gets no response, with the nftables table `coracle-peers`.
 //!
 //! A packet from a remote Pod keeps its IP in a set for [`RESPONSE_TIMEOUT`]. A packet to a remote Pod that is not in the set is
-//! copied to an NFLOG group, and adds the IP itself, which limits the rate of copies.
+//! copied to an NFLOG group, and adds the IP itself, which limits the rate of copies. Traffic to node IPs is covered, more
+//! slowly, by [`Neighbours`].
 
 use std::{io, net::IpAddr, time::Duration};
 
@@ -10,7 +11,7 @@ use component_base::Backoff;
 use nftables::{Chain, Family, Field, Hook, PacketLog, Rule, SetSpec, Table, Value, priority};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Peers, RESPONSE_TIMEOUT};
+use crate::{Peers, RESPONSE_TIMEOUT, neighbours::Neighbours};
 
 const TABLE: &str = "coracle-peers";
 const GROUP: u16 = 0x6370;
@@ -45,6 +46,7 @@ async fn observe(
     stopping: &CancellationToken,
 ) -> io::Result<()> {
     let mut log = PacketLog::open(GROUP).map_err(io::Error::other)?;
+    let mut neighbours = Neighbours::open()?;
     table.commit().await.map_err(io::Error::other)?;
     problems.clear(PROBLEM);
 
@@ -53,6 +55,7 @@ async fn observe(
             () = stopping.cancelled() => return Ok(()),
             () = table.drifted() => table.commit().await.map_err(io::Error::other)?,
             ips = log.destination_ips() => ips?.into_iter().for_each(|ip| suspect(peers, ip)),
+            ips = neighbours.lost_ips() => ips?.into_iter().for_each(|ip| suspect_neighbour(peers, ip)),
         }
     }
 }
@@ -62,6 +65,17 @@ fn suspect(peers: &Peers, ip: IpAddr) {
     let owner = peers.state.nodes.borrow().owner(ip).filter(|node| !node.gateway_ips.contains(&ip)).cloned();
     if let Some(owner) = owner {
         peers.suspect_node(&owner.name);
+    }
+}
+
+fn suspect_neighbour(peers: &Peers, ip: IpAddr) {
+    let nodes = peers.state.nodes.borrow().clone();
+    for node in nodes.iter().filter(|node| node.node_ips.contains(&ip)) {
+        // The probes of an unreachable peer fail its entry again, which must not cut their backoff short.
+        let is_known = peers.state.report.borrow().0.contains_key(&node.name);
+        if !is_known {
+            peers.suspect_node(&node.name);
+        }
     }
 }
 
