@@ -24,6 +24,9 @@ use crate::{
     small_disk::SmallDisk,
 };
 
+/// As in Kubernetes, a new CRD has `conditions: null`, on which `kubectl wait --for=condition` fails. Wait for this first.
+pub const CRD_HAS_STATUS: &str = "jsonpath={.status.acceptedNames.listKind}";
+
 /// A running single-node cluster. Dropping it kills its processes and containers.
 pub struct Cluster {
     /// Mounted on `data`, and unmounted before that is removed.
@@ -441,6 +444,12 @@ impl Cluster {
                 self.last_logs()
             );
         }
+    }
+
+    /// Waits until `crd/NAME` is served.
+    pub fn wait_until_established(&self, crd: &str) {
+        self.wait_for(CRD_HAS_STATUS, crd);
+        self.wait_for("condition=Established", crd);
     }
 
     /// Waits until each string is a substring of some event, formatted as `OBJECT REASON: MESSAGE`.

@@ -138,7 +138,7 @@ fn dependents_are_collected_when_crd_is_deleted_but_not_when_unserved() {
                 "spec": {"group": "example.test", "scope": "Namespaced", "names": {"plural": plural, "kind": kind},
                     "versions": [version]}})],
         );
-        cluster.wait_for("condition=Established", &format!("crd/{plural}.example.test"));
+        cluster.wait_until_established(&format!("crd/{plural}.example.test"));
     };
 
     let create_with_dependent = |kind: &str, name: &str| {

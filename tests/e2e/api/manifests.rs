@@ -68,7 +68,7 @@ fn discovery_orders_custom_groups_by_name_and_versions_by_priority() {
             "spec": {"group": group, "scope": "Cluster", "names": {"plural": plural, "kind": kind}, "versions": [version]},
         });
         cluster.apply(&crd.to_string());
-        cluster.wait_for("condition=Established", &format!("crd/{name}"));
+        cluster.wait_until_established(&format!("crd/{name}"));
     }
 
     let discovery: Value = serde_json::from_str(&cluster.kubectl(&["get", "--raw", "/apis"])).expect("valid JSON");

@@ -86,7 +86,7 @@ spec:
 fn policy_status_reports_type_errors_for_each_generation() {
     let cluster = Cluster::server();
     cluster.apply(CRD);
-    cluster.wait_for("condition=Established", "crd/things.example.test");
+    cluster.wait_until_established("crd/things.example.test");
     let type_checking = |generation: u32, rules: Value, validation: Value| -> Value {
         let spec = json!({"matchConstraints": {"resourceRules": rules}, "validations": [validation]});
         bind(&cluster, "Validating", "p", spec);

@@ -106,7 +106,7 @@ fn json_is_preferred_where_both_are_accepted_and_custom_resources_have_only_meta
     let cluster = Cluster::server();
     let client = Client::new(&cluster);
     cluster.apply(super::policies::CRD);
-    cluster.wait_for("condition=Established", "crd/things.example.test");
+    cluster.wait_until_established("crd/things.example.test");
     let pods = "/api/v1/pods";
     let things = "/apis/example.test/v1/things";
 

@@ -59,7 +59,7 @@ fn controller_stands_aside_while_spin_operator_is_installed() {
         json!({"apiVersion": "core.spinkube.dev/v1alpha1", "kind": "SpinApp", "metadata": {"name": name}, "spec": spec})
     };
     cluster.wait_for("create", "crd/spinapps.core.spinkube.dev");
-    cluster.wait_for("condition=Established", "crd/spinapps.core.spinkube.dev");
+    cluster.wait_until_established("crd/spinapps.core.spinkube.dev");
     // A Deployment's status shows that the controllers have seen it, and everything before it.
     let create_deployment = |name: &str, label: &str| {
         let mut object = deployment(name, "unused:v1", Path::new("/"), &json!({}), &[]);

@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::lab::{Lab, items};
+use crate::cluster::CRD_HAS_STATUS;
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -117,6 +118,7 @@ fn class_appears_with_the_crds(lab: &Lab) {
         })
     });
     lab.apply(&json!({"apiVersion": "v1", "kind": "List", "items": crds}).to_string());
+    lab.kubectl(&["wait", "--for", CRD_HAS_STATUS, "crds", "--all"]);
     lab.kubectl(&["wait", "--for=condition=Established", "crds", "--all"]);
 
     lab.wait_for("create", "gatewayclass/coracle");
@@ -206,6 +208,7 @@ fn access_policy_closes_its_route(lab: &Lab) {
     });
     let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": name}, "spec": spec});
     lab.apply(&crd.to_string());
+    lab.wait_for(CRD_HAS_STATUS, &format!("crd/{name}"));
     lab.wait_for("condition=Established", &format!("crd/{name}"));
 
     let spec = json!({"targetRefs": [{"group": GROUP, "kind": "HTTPRoute", "name": "web"}], "basicAuth": {}});
