@@ -197,6 +197,18 @@ impl RaftStore {
         self.wait_applied(index).await.map_err(|error| Response::Unavailable(error.to_string()))
     }
 
+    /// A read barrier that also proves that no later leader than this member's `term` had been elected when it was called.
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader in `term`, or cannot reach a quorum.
+    pub async fn confirm_leadership(&self, term: u64) -> Result<(), StoreError> {
+        self.local.service.check()?;
+        if self.leader_read_barrier().await.is_ok() && *self.leadership.own.borrow() == Some(term) {
+            return Ok(());
+        }
+        Err(StoreError::Unavailable(format!("this server is no longer the leader in term {term}")))
+    }
+
     /// Waits until the log is applied up to `index`.
     async fn wait_applied(&self, index: u64) -> Result<(), StoreError> {
         let applied = self.raft.wait(Some(LEADER_WAIT)).applied_index_at_least(Some(index), "to read").await;

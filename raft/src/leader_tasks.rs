@@ -130,6 +130,7 @@ pub(crate) async fn run(
     mut changes: mpsc::UnboundedReceiver<LeaseChange>,
     mut lease_calls: mpsc::UnboundedReceiver<LeaseCall>,
     limits: Limits,
+    promotes_learners: bool,
 ) {
     let raft = &store.raft;
     let keyspace = &store.keyspace;
@@ -153,7 +154,7 @@ pub(crate) async fn run(
             let server = server.borrow_watched();
             let membership = server.membership_config.membership();
             leader_id = (server.state == ServerState::Leader).then_some(server.vote.leader_id);
-            learners = membership.learner_ids().next().is_some();
+            learners = promotes_learners && membership.learner_ids().next().is_some();
             joint = membership.get_joint_config().len() > 1;
             // Elections and heartbeats are needed only with peers, or by a sole voter that is not yet the leader.
             let needs_election = leader_id.is_none() && membership.voter_ids().any(|voter| voter == store.id());

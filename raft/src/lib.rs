@@ -22,7 +22,7 @@
 //!  erase                removes every copy of compacted values from the disk
 //!  leader_tasks         lease expiry, history compaction and learner promotion
 //!  survivor             disaster recovery: turns one surviving member into a new single-member cluster
-//!  restore              disaster recovery: creates a single-member cluster from a backup
+//!  restore              creates a single-member cluster from a backup, or an empty one of several members
 //! ```
 //!
 //! The log and the keyspace are column families of one RocksDB database, whose WAL orders all writes. The state after a
@@ -80,7 +80,7 @@ pub use self::{
     member::{LEVEL, Member, Server},
     network::{Connect, NoPeers, PeerError, PeerStream, RejectReason},
     progress::Progress,
-    restore::restore,
+    restore::{create, restore},
     snapshot::SnapshotData,
     store::{Limits, Options, RaftStore},
     survivor::Survivor,

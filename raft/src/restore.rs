@@ -1,4 +1,4 @@
-//! Creates the store of a new single-member cluster from a backup of the keyspace.
+//! Creates the store of a new cluster: of a single member from a backup of the keyspace, or an empty one of several.
 //!
 //! [`restore()`] installs the keyspace and leaves a marker. The first start replaces the marker with the Raft state,
 //! because only then are the member's addresses known. That state describes a log whose only entry has been purged, so
@@ -41,15 +41,29 @@ pub fn restore(path: &Path, snapshot: impl Read, revision: u64) -> Result<(), Sn
     Ok(session.commit_synced()?)
 }
 
+/// Creates an empty store in the directory `path` for member `id`, one of the `voters` of a new cluster. Each of them creates the
+/// same state, so the cluster has its full quorum from the first write. It is durable when this returns, and can be repeated until
+/// the store is opened. Without `voters`, the store waits to be added to a cluster.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn create(path: &Path, id: u64, voters: BTreeMap<u64, Server>) -> Result<(), StoreError> {
+    let database = open_database(path, &[LOG, RAFT])?;
+    if voters.is_empty() { Ok(()) } else { write_first_membership(&database, id, voters) }
+}
+
 /// If the store has just been restored, makes `id` its only member.
 pub(crate) fn initialize(database: &Database, id: u64, server: Server) -> Result<(), StoreError> {
     if records::read::<bool>(database, RESTORED)?.is_none() {
         return Ok(());
     }
+    write_first_membership(database, id, BTreeMap::from([(id, server)]))
+}
 
-    let log_id = LogId { leader_id: LeaderId { term: 1, node_id: id }, index: 1 };
-    let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, server)]))
-        .map_err(|error| StoreError::Invalid(error.to_string()))?;
+fn write_first_membership(database: &Database, id: u64, voters: BTreeMap<u64, Server>) -> Result<(), StoreError> {
+    let ids: BTreeSet<u64> = voters.keys().copied().collect();
+    let log_id = LogId { leader_id: LeaderId { term: 1, node_id: ids.first().copied().unwrap_or(id) }, index: 1 };
+    let membership = Membership::new(vec![ids], voters).map_err(|error| StoreError::Invalid(error.to_string()))?;
 
     let mut batch = WriteBatch::default();
     for name in [APPLIED, INSTALLED, PURGED] {

@@ -94,6 +94,8 @@ pub struct Options {
     pub connect: Arc<dyn Connect>,
     /// Whether an empty store bootstraps a single-member cluster. Otherwise it waits to be added to one.
     pub bootstrap: bool,
+    /// Whether the leader promotes learners that have caught up. A group that mirrors another's membership must not.
+    pub promotes_learners: bool,
     /// Settings for the quota and corruption checks.
     pub guard: GuardOptions,
 }
@@ -270,8 +272,9 @@ impl RaftStore {
             return Err(error);
         }
 
+        let duties = leader_tasks::run(store.clone(), lease_changes, lease_queue, limits, options.promotes_learners);
         store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposal_queue));
-        store.tasks.spawn("raft-duties", leader_tasks::run(store.clone(), lease_changes, lease_queue, limits));
+        store.tasks.spawn("raft-duties", duties);
         store.tasks.spawn("raft-reclaim", reclaim(store.clone()));
         store.tasks.spawn("raft-lazy", lazy::run(store.clone(), published.lazy));
         store.tasks.spawn("raft-retention", retention::run(store.clone(), limits.retained_bytes));

@@ -22,6 +22,7 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
         server,
         connect: Arc::new(NoPeers),
         bootstrap: true,
+        promotes_learners: true,
         guard: GuardOptions::default(),
     };
     let store = RaftStore::open(&dir.join("coracle"), options).await.map_err(|error| other(&error))?;

@@ -56,6 +56,11 @@ impl RaftStore {
         members.chain(self.local.removed.all()).max().unwrap_or(0) + 1
     }
 
+    /// Whether this member has applied the removal of member `id`.
+    pub fn is_removed(&self, id: u64) -> bool {
+        self.local.removed.contains(id)
+    }
+
     /// Adds a server as a learner. It is promoted automatically once it has caught up, provided that the number of
     /// voters becomes odd.
     ///

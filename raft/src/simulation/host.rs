@@ -93,6 +93,7 @@ impl Host {
             server: self.server(id),
             connect,
             bootstrap,
+            promotes_learners: true,
             guard: GuardOptions::default(),
         };
 

@@ -184,7 +184,15 @@ impl TestCluster {
 
     pub(super) fn options(&self, id: u64) -> Options {
         let connect = Arc::new(TestConnector { id, network: self.network.clone() });
-        Options { id, cluster: "test".to_owned(), server: server(id), connect, bootstrap: id == 1, guard: self.guard }
+        Options {
+            id,
+            cluster: "test".to_owned(),
+            server: server(id),
+            connect,
+            bootstrap: id == 1,
+            promotes_learners: true,
+            guard: self.guard,
+        }
     }
 
     pub(super) fn dir(&self, id: u64) -> &Path {

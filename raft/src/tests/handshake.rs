@@ -186,6 +186,7 @@ async fn unjoined_server_reports_no_leader() {
         server: server(7),
         connect: Arc::new(NoPeers),
         bootstrap: false,
+        promotes_learners: true,
         guard: GuardOptions::default(),
     };
     let store = RaftStore::open_with_limits(dir.path(), options, SMALL_LIMITS).await.unwrap();

@@ -35,6 +35,7 @@ fn single_server() -> Options {
         server: Server::default(),
         connect: Arc::new(NoPeers),
         bootstrap: true,
+        promotes_learners: true,
         guard: GuardOptions::default(),
     }
 }

@@ -64,6 +64,7 @@ async fn serve(config: &WriterConfig) -> Result<(), WriterError> {
         server: Server::default(),
         connect: Arc::new(NoPeers),
         bootstrap: true,
+        promotes_learners: true,
         guard: GuardOptions::default(),
     };
 

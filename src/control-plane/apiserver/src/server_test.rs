@@ -71,6 +71,7 @@ impl Cluster {
             server: raft::Server::default(),
             connect: Arc::new(raft::NoPeers),
             bootstrap: true,
+            promotes_learners: true,
             guard: raft::GuardOptions::default(),
         };
         let store = raft::RaftStore::open(&dir.path().join("db"), options).await.unwrap();

@@ -23,6 +23,7 @@ async fn open_store(dir: &TempDir, level: u32) -> RaftStore {
         server: Server { level, ..Server::default() },
         connect: Arc::new(NoPeers),
         bootstrap: true,
+        promotes_learners: true,
         guard: raft::GuardOptions::default(),
     };
     let store = RaftStore::open(&dir.path().join("db"), options).await.unwrap();

@@ -108,6 +108,7 @@ impl Cluster {
             server: raft::Server::default(),
             connect: Arc::new(raft::NoPeers),
             bootstrap: true,
+            promotes_learners: true,
             guard: raft::GuardOptions::default(),
         };
         let store = RaftStore::open(&dir.path().join("store"), options).await.unwrap();

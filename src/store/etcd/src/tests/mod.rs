@@ -99,8 +99,15 @@ impl TestServer {
     async fn start_with_guard(reserved: Option<&str>, guard: GuardOptions) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let server = Server { name: "ours".to_owned(), ..Server::default() };
-        let options =
-            Options { id: 1, cluster: "test".to_owned(), server, connect: Arc::new(NoPeers), bootstrap: true, guard };
+        let options = Options {
+            id: 1,
+            cluster: "test".to_owned(),
+            server,
+            connect: Arc::new(NoPeers),
+            bootstrap: true,
+            promotes_learners: true,
+            guard,
+        };
         let store = RaftStore::open(&dir.path().join("store"), options).await.unwrap();
         let certificates = Certificates::new();
         let tls = server_config(&certificates.server.0, &certificates.server.1, &certificates.ca).unwrap();
