@@ -32,6 +32,7 @@ use storage::{KeyRange, RangeRequest, SharedStore, Store, StoreError};
 pub use self::{
     api::{EncryptionStatus, routes},
     state::{PREFIX, Phase},
+    store::WRAPPED_KEYS,
 };
 use self::{
     key_file::KeyFile,

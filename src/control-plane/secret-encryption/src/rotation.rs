@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::{
     Encryption, EncryptionError,
     state::{PREFIX, Phase, Records, State},
-    store::SECRETS,
+    store::ENCRYPTED,
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
@@ -171,7 +171,9 @@ impl Encryption {
     /// Performs the leader's part of the phase, and starts the next one.
     async fn complete_phase(&self, records: &Records) -> Result<(), EncryptionError> {
         if records.state.phase == Phase::Reencrypting {
-            self.reencrypt_all(records).await?;
+            for prefix in ENCRYPTED {
+                self.reencrypt_all(prefix, records).await?;
+            }
             match self.store.compact(self.store.current_revision().await?).await {
                 Ok(()) | Err(StoreError::Compacted { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -185,9 +187,9 @@ impl Encryption {
         Ok(())
     }
 
-    /// Rewrites every Secret that is not encrypted with the active key. One that fails does not hold back the others.
-    async fn reencrypt_all(&self, records: &Records) -> Result<(), EncryptionError> {
-        let mut range = KeyRange::prefix(SECRETS);
+    /// Rewrites every value under `prefix` that is not encrypted with the active key. One that fails does not hold back the others.
+    async fn reencrypt_all(&self, prefix: &'static str, records: &Records) -> Result<(), EncryptionError> {
+        let mut range = KeyRange::prefix(prefix);
         let mut result = Ok(());
         loop {
             let page = self.store.range(RangeRequest { limit: PAGE_SIZE, ..RangeRequest::new(range.clone()) }).await?;

@@ -18,8 +18,11 @@ use crate::{
     state::{Records, STATE},
 };
 
-/// The prefix of the keys whose values are encrypted.
+/// The prefix of the data encryption keys of other stores. They are encrypted like Secrets, so a rotation wraps them again.
+pub const WRAPPED_KEYS: &str = "/coracle/wrapped-keys/";
 pub(crate) const SECRETS: &str = "/registry/core/secrets/";
+/// The prefixes of the keys whose values are encrypted.
+pub(crate) const ENCRYPTED: [&str; 2] = [SECRETS, WRAPPED_KEYS];
 
 /// Comparisons of values see ciphertext. The API server compares only revisions.
 pub(crate) struct EncryptedStore {
@@ -75,7 +78,7 @@ impl EncryptedStore {
 }
 
 fn is_secret(key: &[u8]) -> bool {
-    key.starts_with(SECRETS.as_bytes())
+    ENCRYPTED.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 
 fn writes_secret(txn: &Txn) -> bool {

@@ -7,13 +7,17 @@
 //! The cipher is ChaCha20-Poly1305, because many edge devices lack AES instructions. Nonces are random, which is safe
 //! for 2³² values per key. The associated data is a context that the caller chooses, such as the value's store key, so
 //! a value cannot be moved to another one.
+//!
+//! The data of Wasm guests is encrypted with a [`DataKey`] instead.
 
+mod data_key;
 mod key;
 mod keyring;
 #[cfg(test)]
 mod tests;
 
 pub use self::{
+    data_key::DataKey,
     key::{Key, KeyId},
     keyring::{DecryptError, KeyFileError, Keyring, ParseError},
 };

@@ -64,3 +64,25 @@ fn key_file_is_private_and_debug_output_has_no_secret() {
     let keyring = Keyring::read(&path).unwrap();
     assert_eq!(format!("{keyring:?}"), format!("Keyring([Key({})])", keyring.keys()[0].id()));
 }
+
+#[test]
+fn data_key_round_trips_values_and_detects_every_modification() {
+    let entropy = SeededEntropy::new(1);
+    let key = DataKey::new(&[1; DataKey::BYTES]);
+
+    for length in [0, 1, 64, 65] {
+        let plaintext = vec![7; length];
+        let value = key.encrypt(b"here", &plaintext, &entropy);
+        assert_eq!(key.decrypt(b"here", &value).as_ref(), Ok(&plaintext));
+        assert_eq!(key.decrypt(b"there", &value), Err(DecryptError::Corrupt));
+        assert_eq!(DataKey::new(&[2; DataKey::BYTES]).decrypt(b"here", &value), Err(DecryptError::Corrupt));
+        assert_ne!(key.encrypt(b"here", &plaintext, &entropy), value, "nonces must not repeat");
+
+        for index in 0..value.len() {
+            let mut modified = value.clone();
+            modified[index] ^= 1;
+            assert!(key.decrypt(b"here", &modified).is_err(), "byte {index} of {length}");
+            assert!(key.decrypt(b"here", &value[..index]).is_err(), "{index} bytes of {length}");
+        }
+    }
+}
