@@ -14,7 +14,8 @@ use crate::types::StoredMembership;
 /// |---|---|
 /// | 1 | alarms in the log; digest comparisons; resumable snapshot transfers |
 /// | 2 | encrypted Secrets |
-pub const LEVEL: u32 = 2;
+/// | 3 | the guest store |
+pub const LEVEL: u32 = 3;
 
 /// A server's metadata, as stored in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

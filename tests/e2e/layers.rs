@@ -29,7 +29,7 @@ const FORBIDDEN: &[(&[&str], &[&str])] = &[
     (&["controller-manager", "scheduler"], &["storage", "apiserver", "admission", "auth"]),
     (&["agent", "dashboard"], &["storage", "apiserver", "server"]),
     // The API server sees the store only through the `Store` trait.
-    (&["apiserver", "etcd", "keyvalue", "registry"], &["raft"]),
+    (&["apiserver", "etcd", "keyvalue", "sqlite-store", "registry"], &["raft"]),
     // The kubelet needs only CRI from a runtime.
     (&["kubelet", "agent", "server"], &["runtime", "runtime-wasm", "runtime-oci", "images"]),
     // The runtime has no credentials for the API.

@@ -5,7 +5,8 @@
 //!
 //! ```text
 //!   kubelet, CLI ── probe, import ───────────────────► cri.ipc ─────► runtime
-//!   agent ◄─────── agent.sock ◄── deferred_files, keyvalue, mesh ──── runtime
+//!   agent ◄─────── agent.sock ◄── deferred_files, keyvalue, ───────── runtime
+//!                                  sqlite, mesh
 //!   kube-proxy ──── handoff ─────────────────────────► handoff.sock ► runtime
 //! ```
 //!
@@ -22,6 +23,7 @@ pub mod probe;
 pub mod protocol;
 pub mod rpc;
 pub mod service_env;
+pub mod sqlite;
 pub mod storage_limits;
 
 pub use config::{NetworkPlugins, RuntimeConfig};

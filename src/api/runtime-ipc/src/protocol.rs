@@ -41,6 +41,8 @@ pub enum Method {
     RelayKeyValue = 5,
     /// [`Ping`].
     Ping = 6,
+    /// [`RelaySqlite`].
+    RelaySqlite = 7,
 }
 
 /// The error that a server returns instead of a response.
@@ -250,13 +252,27 @@ impl Call for RelayKeyValue {
     const METHOD: Method = Method::RelayKeyValue;
     /// The field's tag and length take up to five bytes.
     const BYTES_MAX: usize = keyvalue_proto::MESSAGE_BYTES_MAX + 5;
-    type Response = RelayedKeyValue;
+    type Response = Relayed;
 }
 
-/// The result of [`RelayKeyValue`].
+/// To the agent: relays a call on a replicated database to a server. See [`crate::sqlite`].
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct RelayedKeyValue {
-    /// An encoded [`keyvalue_proto::Response`].
+pub struct RelaySqlite {
+    /// An encoded [`sqlite_proto::Request`], which the agent does not decode.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request: Bytes,
+}
+
+impl Call for RelaySqlite {
+    const METHOD: Method = Method::RelaySqlite;
+    const BYTES_MAX: usize = sqlite_proto::MESSAGE_BYTES_MAX + 5;
+    type Response = Relayed;
+}
+
+/// The result of [`RelayKeyValue`] and [`RelaySqlite`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Relayed {
+    /// The server's encoded response.
     #[prost(bytes = "bytes", tag = "1")]
     pub response: Bytes,
 }

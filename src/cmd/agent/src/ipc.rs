@@ -8,14 +8,14 @@ use runtime_ipc::{
     rpc::{AGENT_SOCKET, Peer, Server},
 };
 
-/// Serves the socket in `runtime_root`, with the key-value relay as its first handler. `client` must bypass the offline cache.
+/// Serves the socket in `runtime_root`, with the relays of guests' data as its first handlers. `client` must bypass the offline cache.
 ///
 /// A failure is only logged, because the node can run most Pods without the socket.
 pub fn start(runtime_root: &Path, client: kube::Client, tasks: &Tasks) -> Option<Server> {
     let (server, serving) = match Server::bind(Peer::Agent, &runtime_root.join(AGENT_SOCKET)) {
         Ok(bound) => bound,
         Err(error) => {
-            tracing::error!(%error, "failed to serve the runtime; guests cannot use the key-value store");
+            tracing::error!(%error, "failed to serve the runtime; guests cannot use the key-value store or replicated SQLite");
             return None;
         }
     };
@@ -23,7 +23,7 @@ pub fn start(runtime_root: &Path, client: kube::Client, tasks: &Tasks) -> Option
         tracing::warn!(%error, "failed to clean up after the previous agent");
     }
 
-    crate::keyvalue::serve(&server, client);
+    crate::guest_data::serve(&server, client);
     tasks.spawn("runtime-calls", serving);
     Some(server)
 }

@@ -3,8 +3,8 @@
 //! service proxy and the kubelet.
 
 mod claim;
+mod guest_data;
 mod ipc;
-mod keyvalue;
 mod local_server;
 mod network;
 mod registry_relay;

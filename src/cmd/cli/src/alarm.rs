@@ -49,10 +49,6 @@ impl Alarm {
 fn print_table(alarms: &Alarms) {
     print_line("ALARM    SCOPE");
     for alarm in &alarms.alarms {
-        let scope = match alarm.member {
-            0 => "the cluster".to_owned(),
-            member => format!("server {member}"),
-        };
-        print_line(&format!("{:<9}{scope}", alarm.alarm));
+        print_line(&format!("{:<9}{}", alarm.alarm, alarm.scope()));
     }
 }

@@ -18,10 +18,10 @@ mod eviction;
 mod failover;
 #[cfg(test)]
 mod generated_docs;
+mod guest_data;
 mod help;
 mod image;
 mod image_options;
-mod keyvalue;
 mod kubeconfig;
 mod kv;
 mod local_cluster;

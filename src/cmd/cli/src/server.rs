@@ -19,8 +19,8 @@ use crate::{
     config::ConfigFile,
     context::print_line,
     failover::FailoverOptions,
+    guest_data::GuestDataOptions,
     help::heading,
-    keyvalue::KeyValueOptions,
     network::{
         NetworkOptions,
         address_tracker::AddressTracker,
@@ -86,7 +86,7 @@ pub struct ServerOptions {
     #[arg(long, env = "CORACLE_MAX_MUTATING_REQUESTS_INFLIGHT", default_value_t = 200, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(0..=100_000), help_heading = heading::API_SERVER)]
     pub max_mutating_requests_inflight: u32,
     #[command(flatten)]
-    pub keyvalue: KeyValueOptions,
+    pub guest_data: GuestDataOptions,
     /// Size limit of the cluster registry in bytes; 0 is unlimited. Above it, pushes are rejected until images are deleted
     #[arg(long, env = "CORACLE_REGISTRY_QUOTA", default_value_t = 8 << 30, value_name = "BYTES", help_heading = heading::STORAGE)]
     pub registry_quota: u64,
@@ -148,7 +148,8 @@ impl ServerOptions {
             etcd_listen: self.etcd_listen.map(|address| addresses.configured_address("--etcd-listen", address)),
             store_quota: self.store_quota,
             api_seats: self.max_requests_inflight + self.max_mutating_requests_inflight,
-            keyvalue: self.keyvalue.limits(),
+            keyvalue: self.guest_data.keyvalue_limits(),
+            sqlite: self.guest_data.sqlite_limits(),
             registry_quota: self.registry_quota,
             disk_budget: Default::default(),
             join,

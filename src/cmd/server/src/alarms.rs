@@ -1,9 +1,12 @@
-//! The `/coracle/v1/alarms` route: `GET` lists the store's active alarms, and `DELETE` disarms them.
+//! The `/coracle/v1/alarms` route: `GET` lists the active alarms of the cluster's store and the guest store, and `DELETE` disarms them.
 //!
 //! Servers clear alarms themselves, except when only an operator can decide which replica is correct.
 
+use std::sync::Arc;
+
 use apiserver::{fail, respond};
 use axum::{Router, body::Body, extract::State, routing::get};
+use guest_store::GuestStore;
 use http::{Response, StatusCode};
 use raft::RaftStore;
 use serde::{Deserialize, Serialize};
@@ -13,7 +16,7 @@ use storage::{Alarm, Store};
 /// The response body of the alarm routes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarms {
-    /// The alarms, ordered by member ID.
+    /// The alarms of the cluster's store and then of the guest store, each ordered by member ID.
     pub alarms: Vec<ActiveAlarm>,
 }
 
@@ -24,36 +27,68 @@ pub struct ActiveAlarm {
     pub member: u64,
     /// etcd's name for the alarm type, such as `NOSPACE`.
     pub alarm: String,
+    /// Whether it is an alarm of the guest store.
+    #[serde(default, rename = "guestStore", skip_serializing_if = "std::ops::Not::not")]
+    pub guest_store: bool,
 }
 
-impl FromIterator<Alarm> for Alarms {
-    fn from_iter<I: IntoIterator<Item = Alarm>>(alarms: I) -> Self {
-        let convert = |Alarm { member, kind }| ActiveAlarm { member, alarm: kind.name().to_owned() };
-        Self { alarms: alarms.into_iter().map(convert).collect() }
+impl ActiveAlarm {
+    /// Describes what the alarm affects, such as `server 2`.
+    pub fn scope(&self) -> String {
+        match (self.guest_store, self.member) {
+            (false, 0) => "the cluster".to_owned(),
+            (false, member) => format!("server {member}"),
+            (true, 0) => "the guest store".to_owned(),
+            (true, member) => format!("the guest store of server {member}"),
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Stores {
+    cluster: RaftStore,
+    guests: Arc<GuestStore>,
+}
+
+impl Stores {
+    /// Returns each active alarm with its store and its description.
+    fn alarms(&self) -> Vec<(RaftStore, Alarm, ActiveAlarm)> {
+        let mut active = Vec::new();
+        for (store, guest_store) in
+            [(self.cluster.clone(), false)].into_iter().chain(self.guests.store().map(|store| (store, true)))
+        {
+            for alarm in store.keyspace().alarms() {
+                let description =
+                    ActiveAlarm { member: alarm.member, alarm: alarm.kind.name().to_owned(), guest_store };
+                active.push((store.clone(), alarm, description));
+            }
+        }
+        active
     }
 }
 
 /// Builds the router.
-pub fn routes(store: RaftStore) -> Router {
-    Router::new().route("/coracle/v1/alarms", get(list).delete(disarm)).with_state(store)
+pub fn routes(cluster: RaftStore, guests: Arc<GuestStore>) -> Router {
+    Router::new().route("/coracle/v1/alarms", get(list).delete(disarm)).with_state(Stores { cluster, guests })
 }
 
-async fn list(State(store): State<RaftStore>) -> Response<Body> {
-    alarm_response(store.keyspace().alarms())
+async fn list(State(stores): State<Stores>) -> Response<Body> {
+    alarm_response(stores.alarms().into_iter().map(|(_, _, description)| description).collect())
 }
 
 /// Disarms all alarms and returns them.
-async fn disarm(State(store): State<RaftStore>) -> Response<Body> {
-    let alarms = store.keyspace().alarms();
-    for alarm in &alarms {
-        if let Err(error) = store.set_alarm(*alarm, false).await {
+async fn disarm(State(stores): State<Stores>) -> Response<Body> {
+    let mut disarmed = Vec::new();
+    for (store, alarm, description) in stores.alarms() {
+        if let Err(error) = store.set_alarm(alarm, false).await {
             return respond::status(&fail::store(&error));
         }
-        tracing::warn!(%alarm, "alarm disarmed through the API");
+        tracing::warn!(%alarm, guest_store = description.guest_store, "alarm disarmed through the API");
+        disarmed.push(description);
     }
-    alarm_response(alarms)
+    alarm_response(disarmed)
 }
 
-fn alarm_response(alarms: impl IntoIterator<Item = Alarm>) -> Response<Body> {
-    respond::json(StatusCode::OK, &json!(alarms.into_iter().collect::<Alarms>()))
+fn alarm_response(alarms: Vec<ActiveAlarm>) -> Response<Body> {
+    respond::json(StatusCode::OK, &json!(Alarms { alarms }))
 }

@@ -24,6 +24,7 @@ use axum::{
 use cluster_pki::key_files;
 use component_base::SharedClock;
 use futures::future::join_all;
+use guest_store::GuestStore;
 use http::{Response, StatusCode};
 use k8s_openapi::api::{coordination::v1::Lease, core::v1::Node};
 use kube::{Api, Client, api::DeleteParams};
@@ -51,12 +52,16 @@ pub struct Members {
     /// Why the list may be stale. Set when the responding server is currently cut off from the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outdated: Option<String>,
+    /// The responding server's view of the guest store, once that exists.
+    #[serde(default, rename = "guestStore", skip_serializing_if = "Option::is_none")]
+    pub guest_store: Option<guest_store::Status>,
 }
 
 /// The state shared by the handlers.
 #[derive(Clone)]
 pub struct Cluster {
     pub store: RaftStore,
+    pub guest_store: Arc<GuestStore>,
     /// The cluster ID.
     pub cluster: String,
     /// The PKI directory, whose keys a joining server receives.
@@ -236,7 +241,7 @@ async fn list(State(cluster): State<Cluster>) -> Response<Body> {
     let peers_to_probe = members.iter_mut().filter(|member| !is_leader && member.id != store.id());
     let probes: Vec<_> = peers_to_probe.map(|member| probe(peers, member)).collect();
     join_all(probes).await;
-    into_response(Ok(json!(Members { members, outdated })))
+    into_response(Ok(json!(Members { members, outdated, guest_store: cluster.guest_store.status() })))
 }
 
 /// Records whether `member` accepts a peer connection.
@@ -245,7 +250,7 @@ async fn probe(peers: &Peers, member: &mut Member) {
 }
 
 async fn remove(State(cluster): State<Cluster>, Path(id): Path<u64>) -> Response<Body> {
-    status_response(cluster.store.remove(id).await)
+    status_response(cluster.guest_store.remove_member(id).await)
 }
 
 #[derive(Debug, Deserialize)]
@@ -259,7 +264,7 @@ async fn promote(
     Path(id): Path<u64>,
     Query(query): Query<PromoteQuery>,
 ) -> Response<Body> {
-    status_response(cluster.store.promote(id, query.force).await)
+    status_response(cluster.guest_store.promote_member(id, query.force).await)
 }
 
 async fn transfer_leader(State(cluster): State<Cluster>, Path(id): Path<u64>) -> Response<Body> {

@@ -10,6 +10,7 @@ use cluster_pki::{ClockTime, Pki};
 use component_base::Tasks;
 use etcd::{EtcdServer, MemberError, MemberStatus, Members};
 use futures::FutureExt;
+use guest_store::GuestStore;
 use net_utils::listen;
 use raft::RaftStore;
 use storage::StoreError;
@@ -29,8 +30,7 @@ pub async fn serve(
     config: &Config,
     network: &Network,
     pki: &Arc<Pki>,
-    store: &RaftStore,
-    cluster: &str,
+    members: EtcdMembers,
     tasks: &Tasks,
 ) -> Result<(), ServerError> {
     let (listener, address) = listen(address, "the etcd API", "--etcd-listen").await?;
@@ -44,14 +44,21 @@ pub async fn serve(
     or_keep_existing(client.write(), &client.dir.join("client.key"))?;
     tasks.spawn("etcd-client", client.keep_updated(config.clock.clone()));
 
-    let members =
-        Arc::new(EtcdMembers { store: store.clone(), cluster: etcd_cluster_id(cluster), port: address.port() });
+    let store = members.store.clone();
+    let members = Arc::new(EtcdMembers { port: address.port(), ..members });
     let etcd_server = EtcdServer::new(
         Arc::new(store.clone()),
         store.keyspace().clone(),
         members,
         config.entropy.clone(),
-        &[apiserver::keys::ROOT, keyvalue::PREFIX, registry::PREFIX, secret_encryption::PREFIX],
+        &[
+            apiserver::keys::ROOT,
+            keyvalue::PREFIX,
+            registry::PREFIX,
+            secret_encryption::PREFIX,
+            secret_encryption::WRAPPED_KEYS,
+            guest_store::PREFIX,
+        ],
         tasks.clone(),
     );
     tasks.spawn_graceful("etcd", etcd::serve(listener, Arc::new(tls), etcd_server, tasks.clone()));
@@ -65,14 +72,19 @@ fn etcd_cluster_id(cluster: &str) -> u64 {
 }
 
 /// Exposes Raft membership through etcd's cluster API.
-struct EtcdMembers {
+pub struct EtcdMembers {
     store: RaftStore,
+    guest_store: Arc<GuestStore>,
     cluster: u64,
     /// The port of the etcd API, assumed to be the same on every server.
     port: u16,
 }
 
 impl EtcdMembers {
+    pub fn new(store: RaftStore, guest_store: Arc<GuestStore>, cluster: &str) -> Self {
+        Self { store, guest_store, cluster: etcd_cluster_id(cluster), port: 0 }
+    }
+
     fn member(&self, member: raft::Member) -> etcd::Member {
         let host = member.server.api_address.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
         etcd::Member {
@@ -127,7 +139,7 @@ impl Members for EtcdMembers {
 
     async fn remove(&self, id: u64) -> Result<(), MemberError> {
         self.find_member(id)?;
-        self.store.remove(id).await.map_err(member_error)
+        self.guest_store.remove_member(id).await.map_err(member_error)
     }
 
     async fn update(&self, id: u64, _: Vec<String>) -> Result<(), MemberError> {

@@ -1,7 +1,8 @@
 //! The control plane in one process: PKI, Raft store, API server, controllers and scheduler.
 //!
 //! This crate starts the components and connects them. Besides [`apiserver`], [`controller_manager`], [`scheduler`] and
-//! [`raft`], they are [`cluster_pki`], [`secret_encryption`], [`backup`], [`manifests`], [`registry`] and [`keyvalue_api`].
+//! [`raft`], they are [`cluster_pki`], [`secret_encryption`], [`backup`], [`manifests`], [`registry`], [`guest_store`] and
+//! [`guest_api`].
 //!
 //! ```text
 //!  startup           the start-up sequence
@@ -59,6 +60,7 @@ use auth::UserInfo;
 use cluster_pki::{OpenError, Pki, key_files::KeyFilesError};
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use futures::{FutureExt, future::BoxFuture};
+use guest_store::GuestStore;
 use net_utils::ListenError;
 use raft::RaftStore;
 use storage::DataDir;
@@ -72,6 +74,7 @@ pub use cluster_pki::{CertificateList, KeyInfo, LeafInfo, RotateRequest};
 pub use controller_manager::NodeGracePeriods;
 pub use credentials::{NodeCredentials, issue_node_credentials};
 pub use failover::FailoverConfig;
+pub use guest_store::Status as GuestStoreStatus;
 pub use identity::{has_state, is_running};
 pub use join::{Join, JoinError};
 pub use keyvalue::Limits as KeyValueLimits;
@@ -85,6 +88,7 @@ pub use raft::Member;
 pub use reachability::is_loopback;
 pub use reset::{ResetError, reset_members};
 pub use secret_encryption::{EncryptionError, EncryptionStatus, Phase as RotationPhase};
+pub use sqlite_store::Limits as SqliteLimits;
 
 /// The configuration of a server.
 #[derive(Clone)]
@@ -105,6 +109,8 @@ pub struct Config {
     pub api_seats: u32,
     /// The quotas and rate limits of the key-value service.
     pub keyvalue: KeyValueLimits,
+    /// The quotas of replicated SQLite databases.
+    pub sqlite: SqliteLimits,
     /// The size limit of the cluster registry's blobs on this server, in bytes. 0 means unlimited.
     pub registry_quota: u64,
     /// The free space that the registry and snapshots must leave.
@@ -289,6 +295,7 @@ impl From<KeyFilesError> for ServerError {
 pub struct Server {
     tasks: Tasks,
     store: RaftStore,
+    guest_store: Arc<GuestStore>,
     api: ApiServer,
     pki: Arc<Pki>,
     config: Config,
@@ -362,6 +369,7 @@ impl Server {
         LocalApi {
             api: self.api.clone(),
             store: self.store.clone(),
+            guest_store: self.guest_store.clone(),
             tasks: self.tasks.clone(),
             virtual_ip: self.config.failover.virtual_ip,
         }
@@ -377,11 +385,12 @@ impl Server {
         self.store.failed().await.into()
     }
 
-    /// Gives up leadership, stops every component and closes the store.
+    /// Gives up leadership, stops every component and closes the stores.
     pub async fn stop(self) {
         self.local_api().resign().await;
         self.tasks.drain().await;
         self.api.flush_audit_log().await;
+        self.guest_store.close().await;
         self.store.close().await;
     }
 }

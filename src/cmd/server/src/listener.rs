@@ -7,6 +7,7 @@ use std::{io, net::SocketAddr, os::fd::AsFd, pin::pin, sync::Arc, time::Duration
 use apiserver::ApiServer;
 use cluster_pki::Rotation;
 use component_base::Tasks;
+use guest_store::GuestStore;
 use net_utils::{
     accept_inheritable,
     connections::{Connection, ConnectionLimiter, Trust},
@@ -24,7 +25,7 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use crate::{
     peer_discovery::PeerDiscovery,
-    peers::{self, ADDRESSES_ALPN, ENCRYPTION_ALPN, KEYRING_ALPN, REGISTRY_ALPN},
+    peers::{self, ADDRESSES_ALPN, ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, REGISTRY_ALPN},
 };
 
 /// Time limit for a TLS handshake.
@@ -47,9 +48,10 @@ pub fn listen_freely(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Terminates TLS and hands each connection to the API server, the Raft store or the registry.
+/// Terminates TLS and hands each connection to the API server, a Raft store or the registry.
 pub struct Dispatcher {
     pub store: RaftStore,
+    pub guest_store: Arc<GuestStore>,
     pub registry: Arc<Registry>,
     pub encryption: Arc<Encryption>,
     pub rotation: Arc<Rotation>,
@@ -148,8 +150,14 @@ impl Dispatcher {
         // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating
         // and responding.
         let store = self.store.clone();
+        let guest_store =
+            (stream.get_ref().1.alpn_protocol() == Some(GUEST_STORE_ALPN)).then(|| self.guest_store.clone());
         self.raft_runtime.spawn(async move {
-            if let Err(error) = store.serve_peer(stream, from).await {
+            let served = match guest_store {
+                Some(guest_store) => guest_store.serve_peer(stream, from).await,
+                None => store.serve_peer(stream, from).await,
+            };
+            if let Err(error) = served {
                 tracing::debug!(from, %error, "peer connection failed");
             }
         });

@@ -7,6 +7,7 @@ use auth::UserInfo;
 use cluster_network::DualStack;
 use cluster_pki::Pki;
 use component_base::{SharedClock, Tasks};
+use guest_store::GuestStore;
 use raft::RaftStore;
 
 use crate::{Network, NodeCredentials, ServerError, credentials, failover::holder, loopback_client, node_role};
@@ -39,6 +40,7 @@ impl NodeSetup {
 pub struct LocalApi {
     pub(crate) api: ApiServer,
     pub(crate) store: RaftStore,
+    pub(crate) guest_store: Arc<GuestStore>,
     pub(crate) tasks: Tasks,
     pub(crate) virtual_ip: Option<IpAddr>,
 }
@@ -57,7 +59,7 @@ impl LocalApi {
 
     /// Transfers leadership, and with it the virtual IP, to another server. If none can take over, this server keeps both.
     pub async fn resign(&self) {
-        holder::resign(&self.store, self.virtual_ip).await;
+        tokio::join!(holder::resign(&self.store, self.virtual_ip), self.guest_store.resign());
     }
 
     /// Returns a source of clients for the node `name`. It yields them only while this is the cluster's only server.

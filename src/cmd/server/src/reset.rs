@@ -22,6 +22,12 @@ pub enum ResetError {
         data. Otherwise stop the running servers, or pass --force if something else listens at that address"
     )]
     PeerReachable(String),
+    /// This server has no usable copy of the guests' data.
+    #[error(
+        "failed to open the guest store: {0}. Reset another server or restore a snapshot, or pass --force to continue without \
+        the key-value and SQLite data"
+    )]
+    GuestStore(StoreError),
     /// The data directory is in use or could not be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -31,7 +37,7 @@ pub enum ResetError {
 }
 
 /// Makes the stopped server in `data_dir` the only member of its cluster, and returns the removed members. With
-/// `force`, proceeds even if one of them is reachable.
+/// `force`, proceeds even if one of them is reachable or the guest store is unusable.
 ///
 /// # Errors
 /// Fails if the server is running or already alone, its store is unusable, or another member is reachable.
@@ -42,14 +48,21 @@ pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, 
 
     let store_dir = DataDir::open(data_dir.join(identity::SERVER_DIR).join("store"))?;
     let survivor = Survivor::open(&store_dir.database())?;
-    let others = survivor.others();
-    if others.is_empty() {
-        return Err(ResetError::AlreadyAlone);
+    let guests = guest_store::Survivor::open(&store_dir);
+    let is_alone = survivor.others().is_empty();
+    let others = if is_alone { guests.others() } else { survivor.others() };
+    match &guests {
+        guest_store::Survivor::Unchanged if is_alone => return Err(ResetError::AlreadyAlone),
+        guest_store::Survivor::Unusable(error) if !force => return Err(ResetError::GuestStore(error.clone())),
+        _ => {}
     }
     if !force && let Some(reachable) = backup::find_reachable(&others).await {
         return Err(ResetError::PeerReachable(reachable));
     }
 
-    survivor.force_new_cluster()?;
+    guests.force_new_cluster(&store_dir, survivor.id())?;
+    if !is_alone {
+        survivor.force_new_cluster()?;
+    }
     Ok(others)
 }

@@ -14,6 +14,7 @@ use cluster_pki::{ClockTime, ISSUER, Pki, RotatingCert, Rotation, tls};
 use component_base::{Tasks, metrics::Metrics};
 use event_recorder::{Broadcaster, Recorder};
 use fs_utils::files;
+use guest_store::GuestStore;
 use net_utils::listen;
 use raft::RaftStore;
 use registry::Registry;
@@ -26,7 +27,7 @@ use tokio_util::context::TokioContext;
 use crate::{
     Config, Network, NodeSetup, Server, ServerError, alarms,
     cluster_api::{self, Cluster},
-    etcd_endpoint,
+    etcd_endpoint::{self, EtcdMembers},
     failover::{
         self,
         holder::{self, Holder},
@@ -40,7 +41,7 @@ use crate::{
     loopback_client,
     network::{cluster_info, migration, record::Record},
     peer_discovery::PeerDiscovery,
-    peers::{ENCRYPTION_ALPN, KEYRING_ALPN, Peers, REGISTRY_ALPN},
+    peers::{ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, Peers, REGISTRY_ALPN},
     reachability, subject_alt_names,
 };
 
@@ -59,12 +60,16 @@ pub struct Cleanup {
     tasks: Tasks,
     /// The store, once it is open, and the lock on its directory.
     store: OnceLock<(RaftStore, Arc<DataDir>)>,
+    guest_store: OnceLock<Arc<GuestStore>>,
 }
 
 impl Cleanup {
-    /// Stops the tasks, then closes the store.
+    /// Stops the tasks, then closes the stores.
     pub async fn shut_down(&self) {
         self.tasks.drain().await;
+        if let Some(guest_store) = self.guest_store.get() {
+            guest_store.close().await;
+        }
         if let Some((store, _)) = self.store.get() {
             store.close().await;
         }
@@ -112,6 +117,26 @@ pub async fn run(
     let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
     let rotation = Rotation::new(pki.clone(), store.clone(), peers.connector(KEYRING_ALPN));
 
+    let metrics = Metrics::new();
+    store.register(&metrics);
+    let guest_store = GuestStore::start(guest_store::Config {
+        cluster_store: store.clone(),
+        store_quota: config.store_quota,
+        namespaces_prefix: apiserver::keys::prefix("", "namespaces"),
+        encryption: encryption.clone(),
+        data_dir: dirs.store.clone(),
+        cluster: identity.cluster.clone(),
+        server: addresses.member(&config),
+        connect: peers.connector(GUEST_STORE_ALPN),
+        runtime: config.raft_runtime.clone(),
+        keyvalue: config.keyvalue,
+        sqlite: config.sqlite,
+        disk_budget: config.disk_budget,
+        entropy: config.entropy.clone(),
+        metrics: metrics.clone(),
+    });
+    cleanup.guest_store.get_or_init(|| guest_store.clone());
+
     // Raft peers share the port with API clients, so it is served before the API server exists.
     let startup = Startup {
         config,
@@ -123,7 +148,9 @@ pub async fn run(
         peers,
         rotation,
         store,
+        guest_store,
         encryption,
+        metrics,
         auditor,
         tasks: cleanup.tasks.clone(),
     };
@@ -177,6 +204,16 @@ impl Addresses {
     /// The address at which hosts of the local subnet connect. It is a wildcard if a DNS name is advertised for one.
     fn lan(&self) -> SocketAddr {
         self.advertised.parse().ok().filter(|_| self.local.ip().is_unspecified()).unwrap_or(self.local)
+    }
+
+    /// This server's entry in a Raft membership.
+    fn member(&self, config: &Config) -> raft::Server {
+        raft::Server {
+            name: config.name.clone(),
+            peer_address: self.advertised.clone(),
+            api_address: self.advertised.clone(),
+            ..raft::Server::default()
+        }
     }
 }
 
@@ -260,14 +297,10 @@ async fn open_store(
     let options = raft::Options {
         id: identity.id,
         cluster: identity.cluster.clone(),
-        server: raft::Server {
-            name: config.name.clone(),
-            peer_address: addresses.advertised.clone(),
-            api_address: addresses.advertised.clone(),
-            ..raft::Server::default()
-        },
+        server: addresses.member(config),
         connect: peers.clone(),
         bootstrap: identity.bootstrapped,
+        promotes_learners: true,
         guard: raft::GuardOptions {
             quota_bytes: config.store_quota,
             ballast_bytes: storage::Ballast::capped_size(dirs.store.path(), BALLAST_BYTES),
@@ -310,7 +343,9 @@ struct Startup {
     peers: Arc<Peers>,
     rotation: Arc<Rotation>,
     store: RaftStore,
+    guest_store: Arc<GuestStore>,
     encryption: Arc<Encryption>,
+    metrics: Metrics,
     auditor: Option<Arc<Auditor>>,
     tasks: Tasks,
 }
@@ -352,6 +387,7 @@ impl Startup {
 
         let dispatcher = Arc::new(Dispatcher {
             store: self.store.clone(),
+            guest_store: self.guest_store.clone(),
             registry,
             encryption: self.encryption.clone(),
             rotation: self.rotation.clone(),
@@ -499,18 +535,13 @@ impl Startup {
         let front_proxy = pki.leaf("front-proxy-client", KeyName::FrontProxy, |ca, _, now| {
             ca.client(apiserver::aggregator::FRONT_PROXY, &[], now)
         })?;
-        let metrics = Metrics::new();
-        store.register(&metrics);
 
         let forwarder = self.client_certificate("keyvalue-forwarder", "system:apiserver", &["system:masters"])?;
-        let keyvalue = keyvalue_api::start(keyvalue_api::Config {
-            store: store.clone(),
-            store_quota: config.store_quota,
-            limits: config.keyvalue,
+        let guests = guest_api::routes(guest_api::Config {
+            cluster_store: store.clone(),
+            guest_store: self.guest_store.clone(),
             api: api.clone(),
             tls: tls::client(forwarder, pki.trust(KeyName::Cluster), &[b"h2"], &config.clock),
-            entropy: config.entropy.clone(),
-            metrics: metrics.clone(),
             tasks: self.tasks.clone(),
         });
 
@@ -520,6 +551,7 @@ impl Startup {
 
         let cluster = Cluster {
             store: store.clone(),
+            guest_store: self.guest_store.clone(),
             cluster: self.identity.cluster.clone(),
             keys: self.dirs.pki.clone(),
             network: network.clone(),
@@ -550,14 +582,14 @@ impl Startup {
             clock: config.clock.clone(),
             entropy: config.entropy.clone(),
             tasks: self.tasks.clone(),
-            metrics,
+            metrics: self.metrics.clone(),
             tokens: pki.tokens.clone(),
             extra_routes: cluster_api::routes(cluster)
-                .merge(alarms::routes(store.clone()))
+                .merge(alarms::routes(store.clone(), self.guest_store.clone()))
                 .merge(secret_encryption::routes(self.encryption.clone()))
                 .merge(backup::routes(snapshots))
                 .merge(certificates)
-                .merge(keyvalue),
+                .merge(guests),
         };
 
         // The API server waits for a quorum, which a failed store never reaches.
@@ -570,16 +602,8 @@ impl Startup {
     /// Serves the etcd API if `--etcd-listen` is set.
     async fn serve_etcd_api(&self, network: &Network) -> Result<(), ServerError> {
         let Some(address) = self.config.etcd_listen else { return Ok(()) };
-        etcd_endpoint::serve(
-            address,
-            &self.config,
-            network,
-            &self.pki,
-            &self.store,
-            &self.identity.cluster,
-            &self.tasks,
-        )
-        .await
+        let members = EtcdMembers::new(self.store.clone(), self.guest_store.clone(), &self.identity.cluster);
+        etcd_endpoint::serve(address, &self.config, network, &self.pki, members, &self.tasks).await
     }
 
     /// Writes the admin kubeconfig, spawns the task that keeps it current, and returns its path.
@@ -617,6 +641,7 @@ impl Startup {
         Arc::new(backup::Source {
             api: Box::new(move || api.borrow().as_ref().map(loopback_client)),
             store: self.store.clone(),
+            guest_store: self.guest_store.clone(),
             encryption: self.encryption.clone(),
             registry,
             pki: self.pki.clone(),
@@ -669,6 +694,7 @@ impl Startup {
         Server {
             tasks: self.tasks,
             store: self.store,
+            guest_store: self.guest_store,
             api,
             pki: self.pki,
             config: self.config,

@@ -38,6 +38,7 @@ pub(crate) fn config(dir: &TempDir, clock: SharedClock, advertise: Option<&str>)
         store_quota: 0,
         api_seats: 600,
         keyvalue: KeyValueLimits::default(),
+        sqlite: SqliteLimits::default(),
         registry_quota: 0,
         disk_budget: Default::default(),
         join: None,

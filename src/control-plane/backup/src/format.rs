@@ -13,10 +13,12 @@
 //! length, Metadata as JSON
 //! the volumes, each in frames (see `volume_archive`)
 //! the keyspace (see `storage::keyspace`)
+//! the guest store's keyspace, if the header has its revision
 //! the registry's blobs, concatenated
 //! ```
 //!
-//! Lengths are 4 bytes, big-endian. Version 2 adds the volumes. A snapshot without any has version 1, which every release reads.
+//! Lengths are 4 bytes, big-endian. Version 2 adds the volumes, and version 3 the guest store. A snapshot has the lowest version that
+//! can hold it, so that as many releases as possible read it.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +39,8 @@ use crate::SnapshotError;
 
 const MAGIC: &str = "coracle-snapshot ";
 const VERSION_WITHOUT_VOLUMES: u32 = 1;
-const VERSION: u32 = 2;
+const VERSION_WITHOUT_GUEST_STORE: u32 = 2;
+const VERSION: u32 = 3;
 const LINE_BYTES_MAX: u64 = 4096;
 const CHECKSUM_BYTES: usize = 32;
 /// [`Reader::open`] needs no more of a file than this.
@@ -67,6 +70,9 @@ pub struct Header {
     /// The number of local volumes, including any that could not be copied.
     #[serde(default)]
     pub volumes: usize,
+    /// The revision of the guest store, if the cluster has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest_revision: Option<u64>,
 }
 
 impl Header {
@@ -102,7 +108,11 @@ pub(crate) fn write(
     entropy: &dyn Entropy,
     content: impl FnOnce(&mut dyn Write) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
-    let version = if metadata.volumes.is_empty() { VERSION_WITHOUT_VOLUMES } else { VERSION };
+    let version = match header.guest_revision {
+        Some(_) => VERSION,
+        None if metadata.volumes.is_empty() => VERSION_WITHOUT_VOLUMES,
+        None => VERSION_WITHOUT_GUEST_STORE,
+    };
     let head = format!("{MAGIC}{version}\n{}\n", serde_json::to_string(header).map_err(io::Error::from)?);
     out.write_all(head.as_bytes())?;
     let checksum = Sha256::new_with_prefix(&head);
@@ -141,7 +151,7 @@ impl<R: Read + Seek> Reader<R> {
         let first_line = input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
         let version = str::from_utf8(&head).ok().and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
         match version {
-            Some(VERSION_WITHOUT_VOLUMES | VERSION) => {}
+            Some(VERSION_WITHOUT_VOLUMES..=VERSION) => {}
             Some(version) if version > VERSION => return Err(SnapshotError::TooNew),
             _ => return Err(SnapshotError::NotASnapshot),
         }
@@ -293,6 +303,7 @@ pub(crate) mod tests {
             pki_version: 1,
             missing_blobs: 0,
             volumes: 0,
+            guest_revision: None,
         };
         let metadata = Metadata {
             pki: BTreeMap::new(),
@@ -372,6 +383,6 @@ pub(crate) mod tests {
     #[test]
     fn other_files_and_newer_versions_are_named() {
         assert!(matches!(verify(b"PK\x03\x04"), Err(SnapshotError::NotASnapshot)));
-        assert!(matches!(verify(b"coracle-snapshot 3\n"), Err(SnapshotError::TooNew)));
+        assert!(matches!(verify(b"coracle-snapshot 4\n"), Err(SnapshotError::TooNew)));
     }
 }

@@ -75,7 +75,7 @@ impl Restore {
         let mut reader = directory::open(&self.file)?;
         reader.verify()?;
         let header = reader.header.clone();
-        if header.store_format > DataDir::FORMAT {
+        if header.store_format > DataDir::GUEST_FORMAT {
             return Err(SnapshotError::TooNew);
         }
 
@@ -91,7 +91,8 @@ impl Restore {
 
         let staging = Staging::begin(server_dir)?;
         let revision = next_revision(header.revision, self.clock.now());
-        let _store_lock = unpack(&metadata, content, revision, &staging.dir())?;
+        let guest_revision = header.guest_revision.map(|revision| next_revision(revision, self.clock.now()));
+        let _store_lock = unpack(&metadata, content, revision, guest_revision, &staging.dir())?;
         write_server_files(metadata.network, &staging.dir()).map_err(|error| SnapshotError::Server(error.into()))?;
 
         add_keys(&server_dir.join(KEY_FILE), &keys)?;
@@ -117,11 +118,12 @@ pub(crate) fn find_key(header: &Header, key_file: Option<&Path>, server_dir: &Pa
     if keys.get(header.key).is_ok() { Ok(keys) } else { Err(SnapshotError::MissingKey { id: header.key, path }) }
 }
 
-/// Writes the store, the registry and the PKI into `dir`, and returns the lock on the store.
+/// Writes the stores, the registry and the PKI into `dir`, and returns the lock on the store.
 fn unpack<N>(
     metadata: &Metadata<N>,
     mut content: impl Read,
     revision: u64,
+    guest_revision: Option<u64>,
     dir: &Path,
 ) -> Result<DataDir, SnapshotError> {
     // Volumes are restored later, through their nodes.
@@ -131,6 +133,10 @@ fn unpack<N>(
 
     let store = DataDir::open(dir.join("store"))?;
     raft::restore(&store.database(), &mut content, revision)?;
+    if let Some(revision) = guest_revision {
+        raft::restore(&store.guest_database(), &mut content, revision)?;
+        store.mark_guest_store()?;
+    }
 
     let registry = dir.join("registry");
     registry::import(&registry, &metadata.blobs, &mut content).map_err(SnapshotError::file("restore", &registry))?;

@@ -6,6 +6,7 @@ use cluster_pki::Pki;
 use component_base::{SharedClock, SharedEntropy};
 use encryption::Key;
 use futures::TryStreamExt;
+use guest_store::GuestStore;
 use raft::RaftStore;
 use registry::{Export, Registry};
 use secret_encryption::Encryption;
@@ -23,6 +24,8 @@ use crate::{
 pub struct Source {
     /// This server's replica.
     pub store: RaftStore,
+    /// The key-value and SQLite data.
+    pub guest_store: Arc<GuestStore>,
     /// The keys of the stored Secrets. The active one also encrypts the snapshot.
     pub encryption: Arc<Encryption>,
     /// The cluster registry, for its blobs.
@@ -45,6 +48,7 @@ pub(crate) struct Snapshot {
     metadata: Metadata,
     key: Key,
     keyspace: PinnedSnapshot,
+    guest_keyspace: Option<PinnedSnapshot>,
     blobs: Export,
     volumes: Option<volumes::save::Export>,
     entropy: SharedEntropy,
@@ -70,6 +74,8 @@ impl Source {
         let key = keys.keys().first().cloned().ok_or(SnapshotError::Unavailable(
             "the cluster has no encryption key until all servers are upgraded; see `coracle encryption status`",
         ))?;
+        // Second, so that it has all data that a migration has deleted from the first.
+        let guest_keyspace = self.guest_store.pin(revision).await?;
         let blobs = self.registry.export(revision).await?;
         let (pki_version, pki) = self.pki.read_key_files()?;
 
@@ -77,10 +83,19 @@ impl Source {
         let names: Vec<_> =
             volumes.iter().flat_map(|export| &export.volumes).map(|volume| volume.name.clone()).collect();
 
-        let store_format = DataDir::FORMAT;
+        let guest_revision = guest_keyspace.as_ref().map(PinnedSnapshot::revision);
+        let store_format = if guest_keyspace.is_some() { DataDir::GUEST_FORMAT } else { DataDir::FORMAT };
         let missing_blobs = blobs.missing;
-        let header =
-            Header { created, revision, store_format, key: key.id(), pki_version, missing_blobs, volumes: names.len() };
+        let header = Header {
+            created,
+            revision,
+            store_format,
+            key: key.id(),
+            pki_version,
+            missing_blobs,
+            volumes: names.len(),
+            guest_revision,
+        };
         let metadata = Metadata {
             pki,
             encryption_keys: keys.encode(),
@@ -89,7 +104,7 @@ impl Source {
             blobs: blobs.blobs.clone(),
             volumes: names,
         };
-        Ok(Snapshot { header, metadata, key, keyspace, blobs, volumes, entropy: self.entropy.clone() })
+        Ok(Snapshot { header, metadata, key, keyspace, guest_keyspace, blobs, volumes, entropy: self.entropy.clone() })
     }
 }
 
@@ -102,6 +117,9 @@ impl Snapshot {
                 problems = volumes.write_to(out, stopping)?;
             }
             self.keyspace.write_to(&mut *out)?;
+            if let Some(keyspace) = &self.guest_keyspace {
+                keyspace.write_to(&mut *out)?;
+            }
 
             let runtime = Handle::current();
             for blob in &self.metadata.blobs {

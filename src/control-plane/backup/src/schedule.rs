@@ -246,6 +246,7 @@ mod tests {
             pki_version: 2,
             missing_blobs: 0,
             volumes: 0,
+            guest_revision: None,
         };
         let seconds = |key, now| delay(&newest, Some(key), 2, at(now), Duration::from_secs(100)).as_secs();
 

@@ -1,4 +1,4 @@
-//! The replicated key-value service for Wasm guests, on top of the cluster's store.
+//! The replicated key-value service for Wasm guests, on top of the guest store.
 //!
 //! ```text
 //!  reads    any server    read barrier ─► local keyspace                                    (`read`)
@@ -13,26 +13,27 @@
 //! - Quotas are exact, because one task plans all writes.
 //! - Data belongs to a namespace's UID, so a re-created namespace starts empty. The leader deletes the old data.
 //!
-//! The keys are outside `/registry/`, so the watch cache does not hold them and API watches never see them.
+//! Until all servers support the guest store, a second instance serves the same keys from the cluster's store. They are outside
+//! `/registry/`, so the watch cache does not hold them and API watches never see them.
 
 mod layout;
 mod metrics;
 mod plan;
 mod rate_limit;
 mod read;
-mod view;
 mod writer;
 
 use std::sync::Arc;
 
-use component_base::{SharedEntropy, metrics::Metrics};
+use component_base::SharedEntropy;
+use guest_data::{Namespaces, Replica};
 use keyvalue_proto::{Reply, Request};
 use parking_lot::Mutex;
-use storage::{Keyspace, SharedStore, StoreError};
+use storage::SharedStore;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-pub use self::layout::PREFIX;
-use self::{metrics::ServiceMetrics, rate_limit::RateLimiter, view::View, writer::Job};
+pub use self::{layout::PREFIX, metrics::ServiceMetrics};
+use self::{rate_limit::RateLimiter, writer::Job};
 
 /// Maximum number of read batches that a server runs at once.
 const CONCURRENT_READS: usize = 2;
@@ -54,26 +55,30 @@ pub struct Limits {
 
 /// The dependencies of a [`Service`].
 pub struct Parts {
-    /// The cluster's store.
+    /// The store that has the data.
     pub store: SharedStore,
     /// This server's replica of it.
-    pub keyspace: Keyspace,
+    pub replica: Replica,
     /// The store's size limit in bytes, or 0. The last quarter is reserved for API objects.
     pub store_quota: u64,
-    /// The prefix of the store keys of Namespace objects.
-    pub namespaces_prefix: String,
+    /// Added to the store's revisions in sessions, so that they keep increasing when the data moves to another store.
+    pub revision_offset: u64,
+    /// The owners of the data.
+    pub namespaces: Namespaces,
     /// Quotas and rate limits.
     pub limits: Limits,
     /// The source of session IDs.
     pub entropy: SharedEntropy,
-    /// The process-wide metrics registry.
-    pub metrics: Metrics,
+    /// The counters, which outlive the service.
+    pub metrics: ServiceMetrics,
 }
 
 /// One server's part of the key-value service.
 pub struct Service {
     store: SharedStore,
-    view: View,
+    replica: Replica,
+    namespaces: Namespaces,
+    revision_offset: u64,
     store_quota: u64,
     limits: Limits,
     entropy: SharedEntropy,
@@ -86,16 +91,18 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates the service and registers its metrics. It accepts writes only while [`Service::run_writer`] runs.
+    /// Creates the service. It accepts writes only while [`Service::run_writer`] runs.
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { store, keyspace, store_quota, namespaces_prefix, limits, entropy, metrics } = parts;
+        let Parts { store, replica, store_quota, revision_offset, namespaces, limits, entropy, metrics } = parts;
         Arc::new(Self {
             store,
-            view: View { keyspace, namespaces_prefix },
+            replica,
+            namespaces,
+            revision_offset,
             store_quota,
             limits,
             entropy,
-            metrics: ServiceMetrics::register(&metrics),
+            metrics,
             read_slots: Arc::new(Semaphore::new(CONCURRENT_READS)),
             read_limiter: RateLimiter::new(limits.read_rate),
             write_limiter: RateLimiter::new(limits.write_rate),
@@ -132,18 +139,10 @@ impl Service {
         writer::run(self, fenced, jobs).await;
     }
 
-    /// Counts a node's request and its reply in the metrics.
-    pub fn observe(&self, is_write: bool, reply: &Reply) {
-        self.metrics.observe(is_write, reply);
+    /// Returns the local revision, as sessions count it.
+    fn revision(&self) -> u64 {
+        self.revision_offset + self.replica.keyspace.revision()
     }
-}
-
-/// Runs reads of the keyspace on a blocking thread.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, StoreError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| StoreError::Unavailable(format!("failed to read the keyspace: {error}")))?
 }
 
 #[cfg(test)]

@@ -8,17 +8,19 @@ use crate::layout::Usage;
 
 type Counters = Family<[(&'static str, &'static str); 1], Counter>;
 
-#[derive(Default)]
-pub(crate) struct ServiceMetrics {
+/// A shared handle to the metrics.
+#[derive(Clone, Default)]
+pub struct ServiceMetrics {
     requests: Counters,
     operations: Counters,
     rejections: Counters,
-    pub commits: Counter,
+    pub(crate) commits: Counter,
     bytes: Gauge,
     keys: Gauge,
 }
 
 impl ServiceMetrics {
+    /// Registers the metrics under the prefix `keyvalue`.
     pub fn register(metrics: &Metrics) -> Self {
         let this = Self::default();
         metrics.register("keyvalue", |registry| {
@@ -32,6 +34,7 @@ impl ServiceMetrics {
         this
     }
 
+    /// Counts a node's request and its reply.
     pub fn observe(&self, is_write: bool, reply: &Reply) {
         let kind = [("type", if is_write { "write" } else { "read" })];
         self.requests.get_or_create(&kind).inc();
@@ -56,7 +59,7 @@ impl ServiceMetrics {
         }
     }
 
-    pub fn set_usage(&self, usage: Usage) {
+    pub(crate) fn set_usage(&self, usage: Usage) {
         self.bytes.set(i64::try_from(usage.bytes).unwrap_or(i64::MAX));
         self.keys.set(i64::try_from(usage.keys).unwrap_or(i64::MAX));
     }

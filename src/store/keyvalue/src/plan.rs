@@ -9,15 +9,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use guest_data::{Replica, decode};
 use keyvalue_proto::{Action, Failure, Operation, Outcome, Output, Reason, Reply, Request, Results, Session, Swap};
 use prost::Message;
-use storage::{AlarmKind, KeyRange, Op, RangeRequest, StoreError};
+use storage::{KeyRange, Op, RangeRequest, StoreError};
 
 use crate::{
     Limits, Service,
     layout::{self, NamespaceRecord, SessionRecord, Usage, entry_size},
     rate_limit::KEY_COST,
-    view::{View, decode},
 };
 
 /// Maximum session records per namespace. There is one live session per node that runs a guest of the namespace.
@@ -53,14 +53,14 @@ struct Namespace {
 
 /// The keyspace, overlaid with the changes of the transaction being planned.
 struct Overlay<'a> {
-    view: &'a View,
+    replica: &'a Replica,
     /// `None` deletes the key.
     changes: BTreeMap<Bytes, Option<Bytes>>,
 }
 
 impl Overlay<'_> {
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
-        self.changes.get(key).map_or_else(|| self.view.get(key), |changed| Ok(changed.clone()))
+        self.changes.get(key).map_or_else(|| self.replica.get(key), |changed| Ok(changed.clone()))
     }
 
     fn put_record(&mut self, key: Bytes, record: &impl Message) {
@@ -70,12 +70,12 @@ impl Overlay<'_> {
 
 impl Planner {
     pub fn load(service: Arc<Service>) -> Result<Self, StoreError> {
-        let view = &service.view;
+        let replica = &service.replica;
         let prefix = layout::namespaces();
         let mut namespaces = HashMap::new();
-        for kv in view.keyspace.range(&RangeRequest::new(KeyRange::prefix(prefix.clone())))?.kvs {
+        for kv in replica.range(&RangeRequest::new(KeyRange::prefix(prefix.clone())))? {
             let uid = String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned();
-            let namespace = Namespace { record: decode(&kv.key, kv.value)?, usage: load_usage(view, &uid)? };
+            let namespace = Namespace { record: decode(&kv.key, kv.value)?, usage: load_usage(replica, &uid)? };
             namespaces.insert(uid, namespace);
         }
         Ok(Self { service, namespaces, garbage: Vec::new() })
@@ -89,17 +89,18 @@ impl Planner {
         })
     }
 
-    /// Plans `requests` in order. With `collect`, also deletes some data of deleted namespaces.
+    /// Plans `requests` in order. With `collect`, also deletes some data of deleted namespaces. That requires a sync of the namespaces
+    /// since the previous plan.
     pub fn plan(&mut self, requests: &[Request], collect: bool) -> Result<Plan, StoreError> {
         let service = self.service.clone();
-        let mut overlay = Overlay { view: &service.view, changes: BTreeMap::new() };
+        let mut overlay = Overlay { replica: &service.replica, changes: BTreeMap::new() };
         // First, so that no request writes to a namespace that this transaction considers deleted.
         let more_garbage = collect && self.collect_garbage(&mut overlay)?;
         let replies = requests.iter().map(|request| self.plan_batch(&mut overlay, request));
         let replies = replies.collect::<Result<_, _>>()?;
 
         let operations = overlay.changes.into_iter().map(|(key, value)| match value {
-            Some(value) => Op::Put { key, value, lease: 0 },
+            Some(value) => service.replica.put(key, value),
             None => Op::DeleteRange { range: KeyRange::key(key) },
         });
         Ok(Plan { operations: operations.collect(), replies, more_garbage })
@@ -109,7 +110,7 @@ impl Planner {
     fn collect_garbage(&mut self, overlay: &mut Overlay<'_>) -> Result<bool, StoreError> {
         if self.garbage.is_empty() {
             let Some(uid) = self.find_deleted_namespace()? else { return Ok(false) };
-            let found = overlay.view.keys(KeyRange::prefix(layout::data(&uid)), GARBAGE_LIST_KEYS)?;
+            let found = overlay.replica.keys(KeyRange::prefix(layout::data(&uid)), GARBAGE_LIST_KEYS)?;
             self.garbage = found.kvs.into_iter().map(|kv| kv.key).collect();
             if self.garbage.is_empty() {
                 self.garbage.push(layout::namespace(&uid));
@@ -124,7 +125,7 @@ impl Planner {
 
     fn find_deleted_namespace(&self) -> Result<Option<String>, StoreError> {
         for (uid, namespace) in &self.namespaces {
-            if self.service.view.is_deleted(&namespace.record.name, uid)? {
+            if self.service.namespaces.is_deleted(&namespace.record.name, uid)? {
                 return Ok(Some(uid.clone()));
             }
         }
@@ -133,7 +134,7 @@ impl Planner {
 
     fn plan_batch(&mut self, overlay: &mut Overlay<'_>, request: &Request) -> Result<Reply, StoreError> {
         let uid = &request.namespace_uid;
-        if overlay.view.is_deleted(&request.namespace, uid)? {
+        if self.service.namespaces.is_deleted(&request.namespace, uid)? {
             return Ok(namespace_deleted(request));
         }
 
@@ -176,7 +177,8 @@ impl Planner {
             return Ok(results(record.outcomes));
         }
 
-        let evicted = if latest.is_none() { evict_sessions(overlay, uid)? } else { 0 };
+        let evicted = if latest.is_none() { evict_sessions(overlay, uid)? } else { None };
+        let evicted = evicted.map_or(0, |revision| self.service.revision_offset + revision);
         let evicted_revision = evicted.max(before.record.evicted_revision);
         let after = Namespace { record: NamespaceRecord { name: request.namespace.clone(), evicted_revision }, usage };
         if after.record != before.record {
@@ -193,16 +195,15 @@ impl Planner {
     fn new_session(&self) -> Reply {
         let mut id = [0; 8];
         self.service.entropy.fill(&mut id);
-        let since = self.service.view.keyspace.revision();
+        let since = self.service.revision();
         Reply::NewSession(Session { id: u64::from_be_bytes(id), sequence: 1, since })
     }
 
     /// Whether the store has no space for guests. They stop early, so that they never raise the `NOSPACE` alarm.
     fn is_store_full(&self) -> bool {
-        let keyspace = &self.service.view.keyspace;
+        let replica = &self.service.replica;
         let quota = self.service.store_quota;
-        exceeds(*keyspace.size_changes().borrow(), quota - quota / 4)
-            || keyspace.alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace)
+        exceeds(*replica.keyspace.size_changes().borrow(), quota - quota / 4) || replica.is_full()
     }
 }
 
@@ -283,30 +284,30 @@ fn increment(value: Option<&[u8]>, delta: i64) -> Result<i64, Reason> {
     current.checked_add(delta).ok_or(Reason::Overflow)
 }
 
-/// Evicts the least recently written sessions to make space for a new one. Returns their highest revision, or 0.
-fn evict_sessions(overlay: &mut Overlay<'_>, uid: &str) -> Result<u64, StoreError> {
+/// Evicts the least recently written sessions to make space for a new one. Returns their highest revision.
+fn evict_sessions(overlay: &mut Overlay<'_>, uid: &str) -> Result<Option<u64>, StoreError> {
     let prefix = layout::sessions(uid);
-    let mut unchanged = overlay.view.keys(KeyRange::prefix(prefix.clone()), 0)?.kvs;
+    let mut unchanged = overlay.replica.keys(KeyRange::prefix(prefix.clone()), 0)?.kvs;
     unchanged.retain(|kv| !overlay.changes.contains_key(&kv.key));
     let written = overlay.changes.iter().filter(|(key, value)| value.is_some() && key.starts_with(prefix.as_bytes()));
     let excess = (unchanged.len() + written.count() + 1).saturating_sub(SESSIONS_MAX);
 
     unchanged.sort_by_key(|kv| kv.mod_revision);
     unchanged.truncate(excess);
-    let revision = unchanged.last().map_or(0, |kv| kv.mod_revision);
+    let revision = unchanged.last().map(|kv| kv.mod_revision);
     overlay.changes.extend(unchanged.into_iter().map(|kv| (kv.key, None)));
     Ok(revision)
 }
 
-fn load_usage(view: &View, uid: &str) -> Result<Usage, StoreError> {
+fn load_usage(replica: &Replica, uid: &str) -> Result<Usage, StoreError> {
     let key = layout::usage(uid);
-    if let Some(record) = view.get(&key)? {
+    if let Some(record) = replica.get(&key)? {
         return decode(&key, record);
     }
 
     let mut usage = Usage::default();
-    for kv in view.keys(KeyRange::prefix(layout::entries(uid)), 0)?.kvs {
-        usage.bytes += entry_size(&kv.key, &view.get(&kv.key)?.unwrap_or_default());
+    for kv in replica.keys(KeyRange::prefix(layout::entries(uid)), 0)?.kvs {
+        usage.bytes += entry_size(&kv.key, &replica.get(&kv.key)?.unwrap_or_default());
         usage.keys += 1;
     }
     Ok(usage)

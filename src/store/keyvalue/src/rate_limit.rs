@@ -18,22 +18,22 @@ const TOTAL_RATE_FACTOR: u32 = 4;
 
 /// A token bucket, represented by the time at which it is full again (GCRA).
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bucket {
+struct Bucket {
     full_at: Instant,
 }
 
 impl Bucket {
-    pub fn full(now: Instant) -> Self {
+    fn full(now: Instant) -> Self {
         Self { full_at: now }
     }
 
     /// Returns the time until the bucket is out of debt, if it holds the tokens of `burst`.
-    pub fn delay(self, burst: Duration, now: Instant) -> Duration {
+    fn delay(self, burst: Duration, now: Instant) -> Duration {
         self.full_at.saturating_duration_since(now).saturating_sub(burst)
     }
 
     /// Removes the tokens that the bucket gains in `time`.
-    pub fn charge(&mut self, time: Duration, now: Instant) {
+    fn charge(&mut self, time: Duration, now: Instant) {
         self.full_at = self.full_at.max(now) + time;
     }
 }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use guest_data::{Replica, blocking};
 use keyvalue_proto::{Action, KeyPage, List, Operation, Output, Reply, Request, Results};
 use storage::{KeyRange, StoreError};
 
-use crate::{Service, blocking, layout, rate_limit::KEY_COST, view::View};
+use crate::{Service, layout, rate_limit::KEY_COST};
 
 /// Maximum number of keys in a page.
 const PAGE_KEYS: usize = 1000;
@@ -36,7 +37,7 @@ fn read_batch(service: &Service, request: &Request) -> Result<Reply, StoreError>
     let mut outcomes = Vec::new();
     let mut cost = REQUEST_COST;
     for operation in &request.operations {
-        let (output, bytes) = read(&service.view, &request.namespace_uid, operation)?;
+        let (output, bytes) = read(&service.replica, &request.namespace_uid, operation)?;
         outcomes.push(output.into());
         cost += KEY_COST + bytes;
         if cost >= BATCH_COST_MAX {
@@ -46,33 +47,33 @@ fn read_batch(service: &Service, request: &Request) -> Result<Reply, StoreError>
     service.read_limiter.charge(&request.namespace, cost);
 
     // Checked last, so that the results never show partly deleted data.
-    if service.view.is_deleted(&request.namespace, &request.namespace_uid)? {
+    if service.namespaces.is_deleted(&request.namespace, &request.namespace_uid)? {
         return Ok(crate::plan::namespace_deleted(request));
     }
     Ok(Reply::Results(Results { outcomes, revision: 0 }))
 }
 
 /// Runs one read, and returns its output and its cost in bytes.
-fn read(view: &View, uid: &str, operation: &Operation) -> Result<(Output, u64), StoreError> {
+fn read(replica: &Replica, uid: &str, operation: &Operation) -> Result<(Output, u64), StoreError> {
     let key = || layout::entry(uid, &operation.bucket, &operation.key);
     match &operation.action {
-        Some(Action::Get(())) => Ok(match view.get(&key())? {
+        Some(Action::Get(())) => Ok(match replica.get(&key())? {
             Some(value) => (Output::Value(value.clone()), value.len() as u64),
             None => (Output::Empty(()), 0),
         }),
-        Some(Action::Exists(())) => Ok((Output::Boolean(view.keys(KeyRange::key(key()), 1)?.count > 0), 0)),
-        Some(Action::List(list)) => list_keys(view, &layout::bucket(uid, &operation.bucket), list),
+        Some(Action::Exists(())) => Ok((Output::Boolean(replica.keys(KeyRange::key(key()), 1)?.count > 0), 0)),
+        Some(Action::List(list)) => list_keys(replica, &layout::bucket(uid, &operation.bucket), list),
         _ => Err(StoreError::Invalid("the operation is not a read".to_owned())),
     }
 }
 
-fn list_keys(view: &View, prefix: &str, list: &List) -> Result<(Output, u64), StoreError> {
+fn list_keys(replica: &Replica, prefix: &str, list: &List) -> Result<(Output, u64), StoreError> {
     let mut range = KeyRange::prefix(prefix.to_owned());
     if let Some(after) = &list.after {
         range.start = format!("{prefix}{after}\0").into();
     }
 
-    let found = view.keys(range, PAGE_KEYS)?;
+    let found = replica.keys(range, PAGE_KEYS)?;
     let keys: Vec<_> =
         found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned()).collect();
     let cost = found.count * SCAN_COST + keys.iter().map(|key| key.len() as u64).sum::<u64>();

@@ -6,30 +6,20 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures::StreamExt;
+use guest_data::{Deletions, blocking};
 use keyvalue_proto::{BATCH_BYTES_MAX, Reply, Request};
-use storage::{EventKind, KeyRange, Op, SharedStore, StoreError, Txn, WatchRequest};
+use storage::{KeyRange, Op, SharedStore, StoreError, Txn};
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{Instant, sleep},
+    time::sleep,
 };
 
 use crate::{
-    Service, blocking, layout,
+    Service, layout,
     plan::{Plan, Planner},
-    rate_limit::Bucket,
 };
 
-/// Minimum sustained interval between transactions. Each costs an fsync on every server and a revision. At this rate
-/// guests use at most half of the revisions that the store retains, so they do not shorten the history for API watches.
-const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(5);
-/// The interval is this multiple of a round's duration, so that a slow disk or CPU is also mostly free for the API.
-const COMMIT_INTERVAL_FACTOR: u32 = 4;
-/// Maximum interval, for rounds that are slow because the servers are far apart.
-const COMMIT_INTERVAL_MAX: Duration = Duration::from_millis(100);
-/// Intervals that an idle writer may save up.
-const COMMIT_BURST: Duration = Duration::from_millis(250);
-/// Maximum operations per transaction, which bounds how long an API write waits behind it.
+/// Maximum operations per transaction, which bounds how long other writes wait behind it.
 const ROUND_OPERATIONS_MAX: usize = 256;
 /// Delay after a store error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -48,7 +38,9 @@ struct Writer {
     next_job: Option<Job>,
     /// `None` until the first round, and after a failed one.
     planner: Option<Planner>,
-    commits: Bucket,
+    deletions: Deletions,
+    /// Whether there may be data of a deleted namespace.
+    has_garbage: bool,
 }
 
 impl Drop for Writer {
@@ -59,8 +51,8 @@ impl Drop for Writer {
 
 /// Runs until the future is dropped or a newer writer replaces this one.
 pub(crate) async fn run(service: Arc<Service>, store: SharedStore, jobs: mpsc::UnboundedReceiver<Job>) {
-    let commits = Bucket::full(Instant::now());
-    let mut writer = Writer { service, store, jobs, next_job: None, planner: None, commits };
+    let deletions = service.namespaces.deletions();
+    let mut writer = Writer { service, store, jobs, next_job: None, planner: None, deletions, has_garbage: false };
     let mut last_error = String::new();
     while let Err(error) = writer.serve().await {
         let error = error.to_string();
@@ -77,45 +69,42 @@ pub(crate) async fn run(service: Arc<Service>, store: SharedStore, jobs: mpsc::U
     }
 }
 
+/// Without data, a round would only write its barrier to the log.
+async fn has_data(service: &Service) -> Result<bool, StoreError> {
+    let replica = service.replica.clone();
+    Ok(blocking(move || replica.keys(KeyRange::prefix(layout::namespaces()), 1)).await?.count > 0)
+}
+
 impl Writer {
     /// Runs rounds until the store fails.
     async fn serve(&mut self) -> Result<(), StoreError> {
-        let range = KeyRange::prefix(self.service.view.namespaces_prefix.clone());
-        let mut namespaces = self.store.watch(WatchRequest { range, start_revision: None })?;
-        // Namespaces may have been deleted before the watch started, or under a leader that died while cleaning up.
-        let service = self.service.clone();
-        let mut collect =
-            blocking(move || service.view.keys(KeyRange::prefix(layout::namespaces()), 1)).await?.count > 0;
-
         loop {
             tokio::select! {
                 biased;
-                batch = namespaces.next() => {
-                    let batch = batch.unwrap_or_else(|| Err(StoreError::Unavailable("the store is closed".to_owned())))?;
-                    collect |= batch.events.iter().any(|event| event.kind == EventKind::Delete);
-                    continue;
+                // The first event covers the deletions under earlier leaders.
+                () = self.deletions.next() => {
+                    self.has_garbage = true;
+                    if self.next_job.is_none() && !has_data(&self.service).await? {
+                        self.has_garbage = false;
+                        continue;
+                    }
                 }
-                () = async {}, if collect || self.next_job.is_some() => {}
+                () = async {}, if self.has_garbage || self.next_job.is_some() => {}
                 job = self.jobs.recv() => match job {
                     Some(job) => self.next_job = Some(job),
                     None => return Ok(()),
                 },
             }
-
-            let delay = self.commits.delay(COMMIT_BURST, Instant::now());
-            if !delay.is_zero() {
-                sleep(delay).await;
-            }
-            collect = self.round(collect).await?;
+            self.round().await?;
         }
     }
 
-    /// Commits the next jobs and replies to them. Returns whether there may be more garbage to collect.
-    async fn round(&mut self, collect: bool) -> Result<bool, StoreError> {
+    /// Commits the next jobs and replies to them.
+    async fn round(&mut self) -> Result<(), StoreError> {
         let (requests, senders): (Vec<_>, Vec<_>) =
             self.take_jobs().into_iter().map(|job| (job.request, job.reply)).unzip();
-        let (replies, result) = match self.commit(requests, collect).await {
-            Ok((replies, more)) => (replies, Ok(more)),
+        let (replies, result) = match self.commit(requests).await {
+            Ok(replies) => (replies, Ok(())),
             Err(error) => (vec![Reply::Unavailable(error.to_string()); senders.len()], Err(error)),
         };
 
@@ -126,31 +115,39 @@ impl Writer {
         result
     }
 
-    async fn commit(&mut self, requests: Vec<Request>, collect: bool) -> Result<(Vec<Reply>, bool), StoreError> {
-        let started = Instant::now();
+    async fn commit(&mut self, requests: Vec<Request>) -> Result<Vec<Reply>, StoreError> {
         // Planning changes the planner's state, so it is put back only once the transaction has committed.
         let mut planner = match self.planner.take() {
             Some(planner) => planner,
             None => self.load_planner().await?,
         };
+        let collect = self.has_garbage && self.sync_namespaces().await;
         let (Plan { operations, mut replies, more_garbage }, planner) =
             blocking(move || Ok((planner.plan(&requests, collect)?, planner))).await?;
 
         if !operations.is_empty() {
             self.store.txn(Txn { success: operations, ..Txn::default() }).await?;
             self.service.metrics.commits.inc();
-            let interval = started.elapsed() * COMMIT_INTERVAL_FACTOR;
-            self.commits.charge(interval.clamp(COMMIT_INTERVAL_MIN, COMMIT_INTERVAL_MAX), started);
         }
         self.service.metrics.set_usage(planner.total());
         self.planner = Some(planner);
+        self.has_garbage = more_garbage;
 
         for reply in &mut replies {
             if let Reply::Results(results) = reply {
-                results.revision = self.store.revision();
+                results.revision = self.service.revision();
             }
         }
-        Ok((replies, more_garbage))
+        Ok(replies)
+    }
+
+    /// Returns `false` if the cluster's store is unavailable. That postpones the garbage collection, but fails no write.
+    async fn sync_namespaces(&mut self) -> bool {
+        let is_synced = self.service.namespaces.sync().await.is_ok();
+        if !is_synced {
+            self.deletions.retry_later();
+        }
+        is_synced
     }
 
     async fn load_planner(&mut self) -> Result<Planner, StoreError> {

@@ -3,12 +3,15 @@
 //! ```text
 //! FORMAT   the format version: one line, `coracle-store N`
 //! LOCK     locked by the owning process; contains its PID, for operators
+//! db       the cluster's store
+//! guest-db the guest store, from format 4
 //! ```
 
 use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use fs_utils::{
@@ -16,9 +19,11 @@ use fs_utils::{
     pid_file::{Holder, PidFile, PidFileError},
 };
 
-/// The format version that this build writes. Version 2 added keyspace generations, which older builds cannot open.
+/// The format version of a directory without a guest store. Version 2 added keyspace generations, which older builds cannot open.
 /// Version 3 added encrypted Secrets, which older builds would skip as undecodable.
 const FORMAT: u32 = 3;
+/// The format version of a directory with a guest store, whose data older builds would not see.
+const GUEST_FORMAT: u32 = 4;
 const FORMAT_NAME: &str = "coracle-store";
 
 /// An error opening a data directory.
@@ -73,12 +78,15 @@ pub enum DataDirError {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
+    has_guest_store: AtomicBool,
     _lock: PidFile,
 }
 
 impl DataDir {
-    /// The newest format version that this build reads, and the one that it writes.
+    /// The format version that this build writes until there is a guest store.
     pub const FORMAT: u32 = FORMAT;
+    /// The format version with a guest store, and the newest that this build reads.
+    pub const GUEST_FORMAT: u32 = GUEST_FORMAT;
 
     /// Locks an existing directory without checking or upgrading its format, so that a corrupt one can be replaced.
     ///
@@ -96,13 +104,33 @@ impl DataDir {
         let path = path.into();
         files::create_private_dir(&path).map_err(io_error("create", &path))?;
         let lock = lock(&path)?;
-        check_format(&path)?;
-        Ok(Self { path, _lock: lock })
+        let has_guest_store = AtomicBool::new(check_format(&path)? == GUEST_FORMAT);
+        Ok(Self { path, has_guest_store, _lock: lock })
     }
 
     /// Returns the path of the RocksDB database.
     pub fn database(&self) -> PathBuf {
         self.path.join("db")
+    }
+
+    /// Returns the path of the guest store's RocksDB database.
+    pub fn guest_database(&self) -> PathBuf {
+        self.path.join("guest-db")
+    }
+
+    /// Whether the guest store was ever created. From then on it may hold votes and acknowledged writes.
+    pub fn has_guest_store(&self) -> bool {
+        self.has_guest_store.load(Ordering::Acquire)
+    }
+
+    /// Records durably that the guest store has been created. Older builds then reject the directory.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn mark_guest_store(&self) -> Result<(), DataDirError> {
+        write_format(&self.path, GUEST_FORMAT)?;
+        self.has_guest_store.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Returns the path of the data directory.
@@ -123,7 +151,8 @@ fn lock(directory: &Path) -> Result<PidFile, DataDirError> {
     })
 }
 
-fn check_format(directory: &Path) -> Result<(), DataDirError> {
+/// Upgrades an older format, and returns the current one.
+fn check_format(directory: &Path) -> Result<u32, DataDirError> {
     let path = directory.join("FORMAT");
     let text = match fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
@@ -132,27 +161,29 @@ fn check_format(directory: &Path) -> Result<(), DataDirError> {
             if directory.join("db").join("CURRENT").exists() {
                 return Err(DataDirError::MissingFormat { path });
             }
-            return write_format(directory, &path);
+            return write_format(directory, FORMAT).map(|()| FORMAT);
         }
         Err(source) => return Err(io_error("read", &path)(source)),
     };
     let found = text.trim().strip_prefix(FORMAT_NAME).and_then(|number| number.trim().parse::<u32>().ok());
     match found {
         None => Err(DataDirError::Format { path, found: text.chars().take(64).collect() }),
-        Some(found) if found > FORMAT => Err(DataDirError::UnsupportedFormat { path, found, supported: FORMAT }),
-        Some(FORMAT) => Ok(()),
+        Some(found) if found > GUEST_FORMAT => {
+            Err(DataDirError::UnsupportedFormat { path, found, supported: GUEST_FORMAT })
+        }
+        Some(found @ (FORMAT | GUEST_FORMAT)) => Ok(found),
         // An older format is readable as is. From now on the new format is written.
-        Some(_) => write_format(directory, &path),
+        Some(_) => write_format(directory, FORMAT).map(|()| FORMAT),
     }
 }
 
 /// Writes `FORMAT` durably, through a temporary file so that a crash cannot leave it partly written.
-fn write_format(directory: &Path, path: &Path) -> Result<(), DataDirError> {
+fn write_format(directory: &Path, format: u32) -> Result<(), DataDirError> {
     let temporary = directory.join("FORMAT.new");
     let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
-    writeln!(file, "{FORMAT_NAME} {FORMAT}").map_err(io_error("write", &temporary))?;
+    writeln!(file, "{FORMAT_NAME} {format}").map_err(io_error("write", &temporary))?;
     file.sync_all().map_err(io_error("sync", &temporary))?;
-    fs::rename(&temporary, path).map_err(io_error("rename", &temporary))?;
+    fs::rename(&temporary, directory.join("FORMAT")).map_err(io_error("rename", &temporary))?;
     File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error("sync", directory))
 }
 
@@ -177,7 +208,7 @@ mod tests {
         drop(DataDir::open(directory.path()).unwrap());
         fs::write(directory.path().join("FORMAT"), "coracle-store 7\n").unwrap();
         let error = DataDir::open(directory.path()).unwrap_err().to_string();
-        assert!(error.contains("FORMAT has format 7, this version reads up to 3"), "{error}");
+        assert!(error.contains("FORMAT has format 7, this version reads up to 4"), "{error}");
     }
 
     #[test]
@@ -186,6 +217,18 @@ mod tests {
         fs::write(directory.path().join("FORMAT"), "coracle-store 1\n").unwrap();
         drop(DataDir::open(directory.path()).unwrap());
         assert_eq!(fs::read_to_string(directory.path().join("FORMAT")).unwrap(), "coracle-store 3\n");
+    }
+
+    #[test]
+    fn guest_store_raises_the_format_for_good() {
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(directory.path()).unwrap();
+        assert!(!data_dir.has_guest_store());
+        data_dir.mark_guest_store().unwrap();
+        drop(data_dir);
+
+        assert!(DataDir::open(directory.path()).unwrap().has_guest_store());
+        assert_eq!(fs::read_to_string(directory.path().join("FORMAT")).unwrap(), "coracle-store 4\n");
     }
 
     #[test]

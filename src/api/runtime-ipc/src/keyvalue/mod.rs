@@ -15,7 +15,7 @@ use futures::FutureExt;
 
 pub use self::client::{Client, Error, Transport};
 use crate::{
-    protocol::{RelayKeyValue, RelayedKeyValue},
+    protocol::{RelayKeyValue, Relayed},
     rpc::Server,
 };
 
@@ -25,5 +25,5 @@ pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'sta
 where
     F: Future<Output = Bytes> + Send + 'static,
 {
-    server.handle(move |call: RelayKeyValue| relay(call.request).map(|response| Ok(RelayedKeyValue { response })));
+    server.handle(move |call: RelayKeyValue| relay(call.request).map(|response| Ok(Relayed { response })));
 }

@@ -11,7 +11,7 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, Resource, api::ListParams};
 use serde::de::DeserializeOwned;
-use server::{Alarms, CertificateList, Members};
+use server::{Alarms, CertificateList, GuestStoreStatus, Member, Members};
 
 use super::{
     Doctor, backups,
@@ -158,7 +158,7 @@ where
     }
 }
 
-fn check_members(Members { members, outdated }: &Members, report: &mut Report) {
+fn check_members(Members { members, outdated, guest_store }: &Members, report: &mut Report) {
     if outdated.is_some() || members.iter().all(|member| !member.leader) {
         report
             .add("members", Status::Fail, outdated.as_deref().unwrap_or("the cluster has no leader"))
@@ -180,6 +180,10 @@ fn check_members(Members { members, outdated }: &Members, report: &mut Report) {
         }
     }
 
+    if let Some(status) = guest_store.as_ref().filter(|_| outdated.is_none()) {
+        check_guest_store(status, members, report);
+    }
+
     let voters = members.iter().filter(|member| member.voter).count();
     if voters > 0 && voters.is_multiple_of(2) {
         report
@@ -189,6 +193,23 @@ fn check_members(Members { members, outdated }: &Members, report: &mut Report) {
     report.otherwise_ok("members", format!("voters: {voters}, learners: {}", members.len() - voters));
 }
 
+fn check_guest_store(status: &GuestStoreStatus, members: &[Member], report: &mut Report) {
+    if let Some(error) = &status.error {
+        report
+            .add("members", Status::Fail, format!("key-value and SQLite data are unavailable: {error}"))
+            .fix("see the servers' logs; if a majority of the guest store's voters is permanently lost, use `coracle member reset`");
+        return;
+    }
+
+    for member in members.iter().filter(|member| member.voter && !status.voters.contains(&member.id)) {
+        let message = format!(
+            "server {} ({}) has no complete copy of the key-value and SQLite data",
+            member.id, member.server.name
+        );
+        report.add("members", Status::Warn, message).fix("wait until it has caught up, or remove it and join it again");
+    }
+}
+
 fn check_alarms(alarms: &Alarms, report: &mut Report) {
     for alarm in &alarms.alarms {
         let (status, fix) = match (alarm.alarm.as_str(), alarm.member) {
@@ -196,8 +217,7 @@ fn check_alarms(alarms: &Alarms, report: &mut Report) {
             ("CORRUPT", 0) => (Status::Fail, "restore a backup, or accept the data with `coracle alarm disarm`"),
             _ => (Status::Warn, "check that server's log and disk"),
         };
-        let scope = if alarm.member == 0 { "the cluster".to_owned() } else { format!("server {}", alarm.member) };
-        report.add("alarms", status, format!("{} on {scope}", alarm.alarm)).fix(fix);
+        report.add("alarms", status, format!("{} on {}", alarm.alarm, alarm.scope())).fix(fix);
     }
     report.otherwise_ok("alarms", "none");
 }

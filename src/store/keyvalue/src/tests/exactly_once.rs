@@ -3,7 +3,9 @@
 use futures::future::join_all;
 use keyvalue_proto::Swap;
 
-use super::{faulty_store::FaultyStore, *};
+use faulty_store::FaultyStore;
+
+use super::*;
 use crate::plan::SESSIONS_MAX;
 
 /// Runs `count` increments in a row, and returns the sums.

@@ -1,7 +1,6 @@
 //! The service on a real single-member store, reached through the real client and socket.
 
 mod exactly_once;
-mod faulty_store;
 mod layout_sample;
 mod namespaces;
 mod operations;
@@ -10,7 +9,7 @@ mod quotas;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use component_base::OsEntropy;
+use component_base::{OsEntropy, metrics::Metrics};
 use futures::StreamExt;
 use keyvalue_proto::{Action, Operation, Output, Reason, Session};
 use prost::Message;
@@ -45,15 +44,7 @@ impl Fixture {
 
     async fn with_limits(limits: Limits, store_quota: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let options = raft::Options {
-            id: 1,
-            cluster: "test".into(),
-            server: raft::Server { level: raft::LEVEL, ..raft::Server::default() },
-            connect: Arc::new(raft::NoPeers),
-            bootstrap: true,
-            guard: raft::GuardOptions { quota_bytes: store_quota, ..raft::GuardOptions::default() },
-        };
-        let store = RaftStore::open(&dir.path().join("db"), options).await.unwrap();
+        let store = faulty_store::open_single_member(dir.path(), store_quota).await;
         let metrics = Metrics::new();
         let service = new_service(&store, limits, store_quota, &metrics);
 
@@ -140,25 +131,26 @@ impl Fixture {
 fn new_service(store: &RaftStore, limits: Limits, store_quota: u64, metrics: &Metrics) -> Arc<Service> {
     Service::new(Parts {
         store: Arc::new(store.clone()),
-        keyspace: store.keyspace().clone(),
+        replica: Replica { keyspace: store.keyspace().clone(), cipher: None },
         store_quota,
-        namespaces_prefix: NAMESPACES.to_owned(),
+        revision_offset: 0,
+        namespaces: Namespaces { store: Arc::new(store.clone()), prefix: NAMESPACES.to_owned() },
         limits,
         entropy: Arc::new(OsEntropy),
-        metrics: metrics.clone(),
+        metrics: ServiceMetrics::register(metrics),
     })
 }
 
 /// Stands in for the agent and the server's endpoint.
 async fn authorize_and_execute(service: Arc<Service>, request: Bytes) -> Bytes {
     let mut request = Request::decode(request).unwrap();
-    let object = service.view.get(&format!("{NAMESPACES}{}", request.namespace).into()).unwrap();
+    let object = service.replica.get(&format!("{NAMESPACES}{}", request.namespace).into()).unwrap();
     let object: serde_json::Value = serde_json::from_slice(&object.unwrap_or_default()).unwrap_or_default();
     request.namespace_uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
 
     let is_write = request.is_write();
     let reply = service.execute(request).await;
-    service.observe(is_write, &reply);
+    service.metrics.observe(is_write, &reply);
     reply.into_response()
 }
 

@@ -72,7 +72,7 @@ async fn random_batches_match_a_sequential_model() {
 
             let entries = fixture.stored(&layout::entries("uid-a")).await;
             assert_eq!(entries.into_iter().map(|kv| (kv.key, kv.value)).collect::<BTreeMap<_, _>>(), model);
-            let usage = fixture.service.view.get(&layout::usage("uid-a")).unwrap().unwrap_or_default();
+            let usage = fixture.service.replica.get(&layout::usage("uid-a")).unwrap().unwrap_or_default();
             let bytes = model.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
             assert_eq!(Usage::decode(usage).unwrap(), Usage { bytes, keys: model.len() as u64 }, "seed {seed}");
             if random.random_bool(0.2) {

@@ -1,14 +1,31 @@
-//! A store whose transactions randomly end with an unknown outcome.
+//! Stores for the tests of services: a real one, and a wrapper whose transactions randomly end with an unknown outcome.
 
-use std::time::Duration;
+use std::{path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
+use raft::RaftStore;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use storage::{Alarm, Lease, RangeResponse, TxnResponse, WatchStream};
+use storage::{
+    Alarm, Lease, RangeRequest, RangeResponse, Store, StoreError, Txn, TxnResponse, WatchRequest, WatchStream,
+};
 
-use super::*;
+/// Bootstraps a cluster of one member in `dir`. A quota of 0 is unlimited.
+pub async fn open_single_member(dir: &Path, quota_bytes: u64) -> RaftStore {
+    let options = raft::Options {
+        id: 1,
+        cluster: "test".into(),
+        server: raft::Server::default(),
+        connect: Arc::new(raft::NoPeers),
+        bootstrap: true,
+        promotes_learners: true,
+        guard: raft::GuardOptions { quota_bytes, ..raft::GuardOptions::default() },
+    };
+    RaftStore::open(&dir.join("db"), options).await.expect("the directory is empty and writable")
+}
 
-pub(super) struct FaultyStore {
+/// Fails a quarter of the transactions. Each of those is dropped, committed, or committed later.
+pub struct FaultyStore {
     store: RaftStore,
     random: Mutex<StdRng>,
     /// A transaction that commits only just before the next one, like a proposal that has timed out.
@@ -16,6 +33,7 @@ pub(super) struct FaultyStore {
 }
 
 impl FaultyStore {
+    /// Wraps `store`. `seed` selects the faults.
     pub fn new(store: RaftStore, seed: u64) -> Self {
         Self { store, random: Mutex::new(StdRng::seed_from_u64(seed)), delayed: Mutex::default() }
     }

@@ -1,4 +1,4 @@
-//! Forwards write batches to the leader's endpoint over one HTTP/2 connection.
+//! Forwards requests to the leader's endpoint over one HTTP/2 connection.
 
 use std::{error::Error, sync::Arc, time::Duration};
 
@@ -7,8 +7,6 @@ use component_base::Tasks;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use keyvalue_proto::{MESSAGE_BYTES_MAX, PATH, Reply, Request};
-use prost::Message;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{net::TcpStream, sync::Mutex, time::timeout};
 use tokio_rustls::TlsConnector;
@@ -34,24 +32,17 @@ impl Forwarder {
         Self { tls: tls.into(), tasks, connection: Mutex::default() }
     }
 
-    /// Sends `request` once to the server at `address`, given as `HOST:PORT`.
-    pub async fn send(&self, address: &str, request: &Request) -> Reply {
-        match self.post(address, request.encode_to_vec().into()).await {
-            Ok(response) => Reply::from_response(response),
-            Err(error) => Reply::Unavailable(format!("failed to forward to the leader at {address}: {error}")),
-        }
-    }
-
-    async fn post(&self, address: &str, body: Bytes) -> Result<Bytes, BoxError> {
+    /// Sends a request once to the server at `address`, given as `HOST:PORT`, and reads a response of up to `limit` bytes.
+    pub async fn post(&self, address: &str, path: &str, body: Bytes, limit: usize) -> Result<Bytes, BoxError> {
         let mut connection = timeout(CONNECT_TIMEOUT, self.connect(address)).await??;
-        let request = http::Request::post(format!("https://kubernetes{PATH}")).body(Full::new(body))?;
+        let request = http::Request::post(format!("https://kubernetes{path}")).body(Full::new(body))?;
         let response = connection.send_request(request).await?;
         if !response.status().is_success() {
             // A 401 means that the connection has outlived its client certificate.
             self.connection.lock().await.take();
             return Err(format!("it returned {}", response.status()).into());
         }
-        Ok(Limited::new(response.into_body(), MESSAGE_BYTES_MAX).collect().await?.to_bytes())
+        Ok(Limited::new(response.into_body(), limit).collect().await?.to_bytes())
     }
 
     /// Returns the open connection to `address`, or opens one.
@@ -71,7 +62,7 @@ impl Forwarder {
             .handshake(TokioIo::new(stream))
             .await?;
         // The requests in flight report a failure.
-        self.tasks.spawn("keyvalue-forward", async move { drop(driver.await) });
+        self.tasks.spawn("guest-forward", async move { drop(driver.await) });
 
         *cached = Some((address.to_owned(), connection.clone()));
         Ok(connection)

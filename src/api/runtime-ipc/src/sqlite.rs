@@ -1,0 +1,41 @@
+//! Access to the page store of replicated SQLite databases for Wasm guests.
+//!
+//! ```text
+//!  runtime: call ──► agent.sock ──► agent: serve ──► POST /coracle/v1/sqlite ──► server
+//! ```
+//!
+//! The agent relays each request unchanged, with the node's credentials, and holds no state.
+
+use std::{path::Path, sync::Arc};
+
+use bytes::Bytes;
+use futures::FutureExt;
+use sqlite_proto::Reply;
+
+use crate::{
+    protocol::{RelaySqlite, Relayed},
+    rpc::{self, CallError, Peer, Server},
+};
+
+/// The Pod annotation that selects where a guest's databases are.
+pub const ANNOTATION: &str = "coracle.dev/sqlite";
+/// The value of [`ANNOTATION`] for replicated databases. The runtime requires the form `cluster:APP`, and the kubelet adds the name of
+/// the Pod's workload if it is missing.
+pub const CLUSTER: &str = "cluster";
+
+/// Serves the runtime on the agent's socket. `relay` maps an encoded request to an encoded response, and is cancelled if the runtime
+/// disconnects.
+pub fn serve<F>(server: &Server, relay: impl Fn(Bytes) -> F + Send + Sync + 'static)
+where
+    F: Future<Output = Bytes> + Send + 'static,
+{
+    server.handle(move |call: RelaySqlite| relay(call.request).map(|response| Ok(Relayed { response })));
+}
+
+/// Sends an encoded request through the agent at `socket`. Returns the reply, and whether the request may have reached a server.
+pub async fn call(socket: Arc<Path>, request: Bytes) -> (Reply, bool) {
+    match rpc::call(Peer::Agent, &socket, &RelaySqlite { request }).await {
+        Ok(relayed) => (Reply::from_response(relayed.response), true),
+        Err(error) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
+    }
+}

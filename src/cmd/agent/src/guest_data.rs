@@ -1,0 +1,81 @@
+//! Relays the runtime's key-value and SQLite requests to a server, with the node's identity.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use http::{Request, StatusCode, header};
+use http_body_util::{BodyExt, Limited};
+use runtime_ipc::{keyvalue, rpc::Server, sqlite};
+use tokio::sync::Semaphore;
+use tower::BoxError;
+
+/// Maximum concurrent key-value requests, so that guests leave HTTP/2 streams and bandwidth for the kubelet.
+const KEY_VALUE_IN_FLIGHT_MAX: usize = 16;
+/// The same for SQLite. Up to 16 of them can be waiting for a write lock.
+const SQLITE_IN_FLIGHT_MAX: usize = 32;
+
+/// A response of the API server itself, instead of the service.
+#[derive(Debug, thiserror::Error)]
+#[error("the server returned {status}: {message}")]
+struct StatusError {
+    status: StatusCode,
+    message: String,
+}
+
+/// The servers' endpoint for one protocol.
+#[derive(Clone, Copy)]
+struct Endpoint {
+    path: &'static str,
+    response_bytes_max: usize,
+    in_flight_max: usize,
+    /// Encodes a transient failure.
+    unavailable: fn(String) -> Bytes,
+}
+
+const KEY_VALUE: Endpoint = Endpoint {
+    path: keyvalue_proto::PATH,
+    response_bytes_max: keyvalue_proto::MESSAGE_BYTES_MAX,
+    in_flight_max: KEY_VALUE_IN_FLIGHT_MAX,
+    unavailable: |cause| keyvalue_proto::Reply::Unavailable(cause).into_response(),
+};
+
+const SQLITE: Endpoint = Endpoint {
+    path: sqlite_proto::PATH,
+    response_bytes_max: sqlite_proto::MESSAGE_BYTES_MAX,
+    in_flight_max: SQLITE_IN_FLIGHT_MAX,
+    unavailable: |cause| sqlite_proto::Reply::Unavailable(cause).into_response(),
+};
+
+/// Adds the relays to the agent's socket.
+pub fn serve(server: &Server, client: kube::Client) {
+    keyvalue::serve(server, relay(client.clone(), KEY_VALUE));
+    sqlite::serve(server, relay(client, SQLITE));
+}
+
+fn relay(client: kube::Client, endpoint: Endpoint) -> impl Fn(Bytes) -> BoxFuture<'static, Bytes> {
+    let slots = Arc::new(Semaphore::new(endpoint.in_flight_max));
+    move |request| {
+        let client = client.clone();
+        let slots = slots.clone();
+        async move {
+            let _slot = slots.acquire().await;
+            post(&client, endpoint, request).await.unwrap_or_else(|error| (endpoint.unavailable)(error.to_string()))
+        }
+        .boxed()
+    }
+}
+
+async fn post(client: &kube::Client, endpoint: Endpoint, body: Bytes) -> Result<Bytes, BoxError> {
+    let request =
+        Request::post(endpoint.path).header(header::CONTENT_TYPE, "application/x-protobuf").body(body.into())?;
+    let (head, body) = client.send(request).await?.into_parts();
+    let body = Limited::new(body, endpoint.response_bytes_max).collect().await?.to_bytes();
+    if head.status.is_success() {
+        return Ok(body);
+    }
+
+    let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    let message = status["message"].as_str().unwrap_or("no details").to_owned();
+    Err(StatusError { status: head.status, message }.into())
+}

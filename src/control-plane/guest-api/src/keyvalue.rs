@@ -1,0 +1,85 @@
+//! Routes key-value batches. Every server serves reads itself, after a read barrier, and writes go to the leader.
+
+use bytes::Bytes;
+use guest_store::GuestStore;
+use keyvalue_proto::{Reply, Request};
+
+use crate::endpoint::{self, Failure, Route};
+
+/// How long a node waits before it retries when the server has too many requests.
+const OVERLOAD_DELAY_MS: u64 = 20;
+
+impl endpoint::Request for Request {
+    const PATH: &'static str = keyvalue_proto::PATH;
+    const MESSAGE_BYTES_MAX: usize = keyvalue_proto::MESSAGE_BYTES_MAX;
+    type Reply = Reply;
+
+    fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    fn namespace_uid(&mut self) -> &mut String {
+        &mut self.namespace_uid
+    }
+
+    async fn execute(self, route: Route<'_>) -> Result<Reply, Failure> {
+        let guest_store = &route.endpoint.guest_store;
+        if !guest_store.exists()?
+            && let Some(reply) = execute_unmigrated(&route, &self).await?
+        {
+            return Ok(reply);
+        }
+
+        let services = guest_store.services().await?;
+        if self.is_write()
+            && let Some(reply) = route.forward(&services.store, &self).await?
+        {
+            return Ok(reply);
+        }
+        Ok(services.keyvalue.execute(self).await)
+    }
+
+    fn observer(&self) -> fn(&GuestStore, &Reply) {
+        if self.is_write() {
+            |store, reply| store.keyvalue_metrics.observe(true, reply)
+        } else {
+            |store, reply| store.keyvalue_metrics.observe(false, reply)
+        }
+    }
+
+    fn failure_reply(failure: Failure) -> Reply {
+        match failure {
+            Failure::Invalid(message) => Reply::Invalid(message),
+            Failure::Forbidden(message) => Reply::Forbidden(message),
+            Failure::Overloaded => Reply::Throttled(OVERLOAD_DELAY_MS),
+            Failure::Unavailable(message) => Reply::Unavailable(message),
+        }
+    }
+
+    fn encode_reply(reply: Reply) -> Bytes {
+        reply.into_response()
+    }
+
+    fn decode_reply(response: Bytes) -> Reply {
+        Reply::from_response(response)
+    }
+}
+
+/// Runs a batch on the cluster's store. Returns `None` if it has to run on the guest store after all.
+async fn execute_unmigrated(route: &Route<'_>, request: &Request) -> Result<Option<Reply>, Failure> {
+    let guest_store = &route.endpoint.guest_store;
+    if !request.is_write() {
+        // The read barrier may reveal the guest store, and with it that the result is stale.
+        let reply = guest_store.unmigrated_keyvalue().execute(request.clone()).await;
+        return Ok((!guest_store.exists()?).then_some(reply));
+    }
+
+    if let Some(reply) = route.forward(&route.endpoint.cluster_store, request).await? {
+        return Ok(Some(reply));
+    }
+    if guest_store.outdated_server().is_some() {
+        return Ok(Some(guest_store.unmigrated_keyvalue().execute(request.clone()).await));
+    }
+    guest_store.request();
+    Ok(None)
+}

@@ -1,0 +1,63 @@
+//! The endpoints through which Wasm guests reach the [`guest_store`]: `POST /coracle/v1/keyvalue` and `POST /coracle/v1/sqlite`.
+//!
+//! An agent relays each request of its guests with the node's identity. RBAC admits nodes to the paths, and this crate limits a node to
+//! the namespaces of its Pods. A server forwards what it cannot serve itself to the leader of the store that has the data.
+//!
+//! The protocols' replies, including rejections, have status 200: the agent's connection pool must not retry them or fail over.
+
+mod access;
+mod endpoint;
+mod forward;
+mod keyvalue;
+mod sqlite;
+
+use std::sync::Arc;
+
+use apiserver::ApiServer;
+use axum::{Router, routing::post};
+use component_base::Tasks;
+use guest_store::GuestStore;
+use raft::RaftStore;
+use rustls::ClientConfig;
+use tokio::sync::{Semaphore, watch};
+
+use self::{
+    endpoint::{Endpoint, handle},
+    forward::Forwarder,
+};
+
+/// Maximum concurrent requests of each protocol. They must not use up the seats of the API server's flow control.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// The dependencies of the endpoints.
+pub struct Config {
+    /// This server's replica of the cluster's store.
+    pub cluster_store: RaftStore,
+    /// This server's part of the guest store.
+    pub guest_store: Arc<GuestStore>,
+    /// The API server that serves the routes, once it is ready.
+    pub api: watch::Receiver<Option<ApiServer>>,
+    /// The client configuration for the leader's API. It must offer HTTP/2 and authenticate as a member of
+    /// `system:masters`.
+    pub tls: Arc<ClientConfig>,
+    /// The task set for connections to the leader.
+    pub tasks: Tasks,
+}
+
+/// Returns the routes, whose requests must have an authenticated [`auth::UserInfo`].
+pub fn routes(config: Config) -> Router {
+    let Config { cluster_store, guest_store, api, tls, tasks } = config;
+    let endpoint = || {
+        Arc::new(Endpoint {
+            cluster_store: cluster_store.clone(),
+            guest_store: guest_store.clone(),
+            api: api.clone(),
+            forwarder: Forwarder::new(tls.clone(), tasks.clone()),
+            slots: Semaphore::new(IN_FLIGHT_MAX),
+        })
+    };
+
+    Router::new()
+        .route(keyvalue_proto::PATH, post(handle::<keyvalue_proto::Request>).with_state(endpoint()))
+        .route(sqlite_proto::PATH, post(handle::<sqlite_proto::Request>).with_state(endpoint()))
+}

@@ -1,0 +1,194 @@
+//! Opens this server's replica of the guest store, and runs its services.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use component_base::Backoff;
+use futures::FutureExt;
+use guest_data::{Cipher, Replica, blocking};
+use raft::RaftStore;
+use storage::{Ballast, DataDirError, StoreError};
+use tokio::time::sleep;
+use tokio_util::context::TokioContext;
+
+use crate::{
+    Config, GuestStore, Services, State, membership, migration,
+    records::{self, BOOTSTRAP, Bootstrap},
+    retry, while_leader,
+};
+
+/// Disk space reserved for when the disk fills up.
+const BALLAST_BYTES: u64 = 32 << 20;
+/// The delay before a replica that has failed is opened again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
+/// The delay between two attempts to give up the leadership.
+const RESIGN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Nothing watches this store, so its history only has to outlast a SQLite read. Guests write many more entries than the API does,
+/// and a follower that restarts should not need a snapshot of all databases.
+const LIMITS: raft::Limits = raft::Limits {
+    history: Duration::from_secs(5),
+    retained_entries: 100_000,
+    retained_bytes: 128 << 20,
+    ..raft::Limits::DEFAULT
+};
+
+#[derive(Debug, thiserror::Error)]
+enum ReplicaError {
+    #[error(
+        "its directory is missing. It must not rejoin under the same ID: run `coracle member remove {0}` on another server, \
+        then start this one with an empty data directory and --join. If it is the cluster's only server, restore a snapshot"
+    )]
+    Lost(u64),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Runs until the guest store is closed.
+pub(crate) async fn run(this: Arc<GuestStore>) {
+    let stopping = this.tasks.stopping();
+    let mut backoff = BACKOFF;
+    let mut last_failure = String::new();
+    while let Err(error) = open_and_serve(&this).await {
+        let failure = format!("the guest store of server {} has failed: {error}", this.config.cluster_store.id());
+        if failure != last_failure {
+            tracing::error!("{failure}");
+        }
+
+        this.state.send_replace(State::Failed(failure.clone()));
+        last_failure = failure;
+        if stopping.run_until_cancelled(backoff.wait()).await.is_none() {
+            return;
+        }
+    }
+}
+
+async fn open_and_serve(this: &GuestStore) -> Result<(), ReplicaError> {
+    let config = &this.config;
+    let stopping = this.tasks.stopping();
+    if !config.data_dir.has_guest_store() {
+        let Some(record) = stopping.run_until_cancelled(records::wait_for(&config.cluster_store, BOOTSTRAP)).await
+        else {
+            return Ok(());
+        };
+        create(config, Bootstrap::decode(&record)?).await?;
+    }
+
+    // Not cancelled, because only an open store can be closed.
+    let store = open(config).await?;
+    this.state.send_replace(State::Open(store.clone()));
+    let result = tokio::select! {
+        result = serve(this, &store) => result,
+        () = while_leader(&store, |_| membership::follow(&config.cluster_store, &store)) => Ok(()),
+        () = while_leader(&store, |_| resign_while_out_of_service(&config.cluster_store, &store)) => Ok(()),
+        error = store.failed() => Err(error),
+        () = stopping.cancelled() => Ok(()),
+    };
+
+    store.close().await;
+    this.state.send_replace(State::Closed);
+    Ok(result?)
+}
+
+/// Creates the replica's database. It takes no part in Raft before the data directory records that, so this can be repeated.
+async fn create(config: &Config, bootstrap: Bootstrap) -> Result<(), ReplicaError> {
+    let id = config.cluster_store.id();
+    let voters = if config.cluster_store.members().iter().map(|member| member.id).eq([id]) {
+        if !bootstrap.voters.keys().eq([&id]) {
+            tracing::error!("the servers that had the guest store were removed: key-value and SQLite data start empty");
+        }
+        Some(BTreeMap::from([(id, config.server.clone())]))
+    } else {
+        // Any other server waits for the group's leader to add it.
+        (bootstrap.cluster == config.cluster && bootstrap.voters.contains_key(&id)).then_some(bootstrap.voters)
+    };
+
+    let data_dir = config.data_dir.clone();
+    let create = move || {
+        raft::create(&data_dir.guest_database(), id, voters.unwrap_or_default())?;
+        Ok(data_dir.mark_guest_store())
+    };
+    Ok(blocking(create).await??)
+}
+
+async fn open(config: &Config) -> Result<RaftStore, ReplicaError> {
+    let id = config.cluster_store.id();
+    let path = config.data_dir.guest_database();
+    if !path.join("CURRENT").exists() {
+        return Err(ReplicaError::Lost(id));
+    }
+
+    let options = raft::Options {
+        id,
+        cluster: format!("{}/guests", config.cluster),
+        server: config.server.clone(),
+        connect: config.connect.clone(),
+        bootstrap: false,
+        promotes_learners: false,
+        guard: raft::GuardOptions {
+            // The services have quotas of their own.
+            quota_bytes: 0,
+            ballast_bytes: Ballast::capped_size(config.data_dir.path(), BALLAST_BYTES),
+            ..raft::GuardOptions::default()
+        },
+    };
+    Ok(TokioContext::new(RaftStore::open_with_limits(&path, options, LIMITS), config.runtime.clone()).await?)
+}
+
+async fn serve(this: &GuestStore, store: &RaftStore) -> Result<(), StoreError> {
+    let config = &this.config;
+    let created = records::wait_for(&config.cluster_store, BOOTSTRAP).await.mod_revision;
+    let key = records::wait_for_data_key(&*config.encryption.wrap(Arc::new(config.cluster_store.clone()))).await?;
+    let cipher = Arc::new(Cipher { key, entropy: config.entropy.clone() });
+    let replica = Replica { keyspace: store.keyspace().clone(), cipher: Some(cipher) };
+
+    let keyvalue = keyvalue::Service::new(keyvalue::Parts {
+        store: Arc::new(store.clone()),
+        replica: replica.clone(),
+        store_quota: 0,
+        revision_offset: created,
+        namespaces: config.namespaces(),
+        limits: config.keyvalue,
+        entropy: config.entropy.clone(),
+        metrics: this.keyvalue_metrics.clone(),
+    });
+    let sqlite = sqlite_store::Service::new(sqlite_store::Parts {
+        replica: replica.clone(),
+        namespaces: config.namespaces(),
+        limits: config.sqlite,
+        disk_budget: config.disk_budget,
+        metrics: this.sqlite_metrics.clone(),
+    });
+    let services = Arc::new(Services { store: store.clone(), keyvalue, sqlite });
+
+    let publish = async {
+        records::wait_for(store, migration::MIGRATED).await;
+        this.state.send_replace(State::Serving(services.clone()));
+    };
+    tokio::join!(publish, while_leader(store, |term| lead(config, &services, &replica, term)));
+    Ok(())
+}
+
+async fn lead(config: &Config, services: &Services, replica: &Replica, term: u64) {
+    let source = config.cluster_replica();
+    let fenced = services.store.fenced(term);
+    retry("move key-value data to the guest store", || migration::copy(&source, replica, &fenced)).await;
+
+    let store = services.store.clone();
+    let confirm = Box::new(move || {
+        let store = store.clone();
+        async move { store.confirm_leadership(term).await }.boxed()
+    });
+    let term = sqlite_store::Term { store: fenced.clone(), confirm };
+    tokio::join!(services.keyvalue.clone().run_writer(fenced), services.sqlite.lead(term));
+}
+
+/// The leader authorizes requests against its replica of the cluster's store, so it is of no use without that.
+async fn resign_while_out_of_service(cluster_store: &RaftStore, store: &RaftStore) {
+    let mut out_of_service = cluster_store.out_of_service();
+    while out_of_service.wait_for(Option::is_some).await.is_ok() {
+        store.resign().await;
+        sleep(RESIGN_INTERVAL).await;
+    }
+}

@@ -1,0 +1,22 @@
+//! A server's view of the data of Wasm guests, which the key-value and SQLite services share.
+//!
+//! The data is in a [`Replica`] of the guest store. It belongs to [`Namespaces`], which are in the cluster's store. The two are
+//! separate Raft groups, so either replica can lag behind the other.
+
+mod namespaces;
+mod replica;
+
+use storage::StoreError;
+
+pub use self::{
+    namespaces::{Deletions, Namespaces},
+    replica::{Cipher, Replica, decode},
+};
+
+/// Runs reads of a keyspace on a blocking thread.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| StoreError::Unavailable(format!("failed to read the keyspace: {error}")))?
+}

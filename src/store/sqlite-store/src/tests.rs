@@ -1,0 +1,361 @@
+//! The service on a real single-member store, driven with the protocol's messages.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use component_base::OsEntropy;
+use encryption::DataKey;
+use faulty_store::FaultyStore;
+use futures::{FutureExt, StreamExt};
+use guest_data::Cipher;
+use prost::Message;
+use raft::RaftStore;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use sqlite_proto::{
+    Begin, DATABASE_BYTES_MAX, Head, PAGE_BYTES, PART_PAGES_MAX, Page, Read, TransactionId, Write, page_count,
+};
+use storage::{KeyRange, Op, RangeRequest, Store, Txn, WatchRequest};
+use tokio::task::JoinHandle;
+
+use super::*;
+
+const NAMESPACES: &str = "/registry/core/namespaces/";
+const PREFIX: &str = "/coracle/sqlite/";
+/// Has one key and its encrypted value in hex per line. It must never change.
+const LAYOUT_SAMPLE: &str = include_str!("../testdata/layout-1.txt");
+
+struct Fixture {
+    store: RaftStore,
+    service: Arc<Service>,
+    leading: Option<JoinHandle<()>>,
+    _dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    /// Starts a service with the namespaces `a` and `b`, whose UIDs are their names.
+    async fn start(limits: Limits) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let store = faulty_store::open_single_member(dir.path(), 0).await;
+        let cipher = Cipher { key: DataKey::new(&[7; DataKey::BYTES]), entropy: Arc::new(OsEntropy) };
+        let service = Service::new(Parts {
+            replica: Replica { keyspace: store.keyspace().clone(), cipher: Some(Arc::new(cipher)) },
+            namespaces: Namespaces { store: Arc::new(store.clone()), prefix: NAMESPACES.to_owned() },
+            limits,
+            disk_budget: DiskBudget::default(),
+            metrics: ServiceMetrics::default(),
+        });
+
+        let mut fixture = Self { store, service, leading: None, _dir: dir };
+        for name in ["a", "b"] {
+            let value = format!(r#"{{"metadata": {{"uid": "{name}"}}}}"#).into();
+            fixture.apply(Op::Put { key: format!("{NAMESPACES}{name}").into(), value, lease: 0 }).await;
+        }
+        fixture.new_term(Arc::new(fixture.store.clone())).await;
+        fixture
+    }
+
+    /// Discards the leader's state. `store` must commit in order with that of the previous term.
+    async fn new_term(&mut self, store: SharedStore) {
+        if let Some(leading) = self.leading.take() {
+            leading.abort();
+            assert!(leading.await.unwrap_err().is_cancelled());
+        }
+
+        let service = self.service.clone();
+        let term = Term { store, confirm: Box::new(|| async { Ok(()) }.boxed()) };
+        let mut leading = Box::pin(async move { service.lead(term).await });
+        assert!(futures::poll!(&mut leading).is_pending());
+        self.leading = Some(tokio::spawn(leading));
+    }
+
+    async fn apply(&self, operation: Op) {
+        self.store.txn(Txn { success: vec![operation], ..Txn::default() }).await.unwrap();
+    }
+
+    async fn call_once(&self, namespace: &str, call: Call) -> Reply {
+        let namespace = namespace.to_owned();
+        let database = "app/default".to_owned();
+        self.service.execute(Request { namespace_uid: namespace.clone(), namespace, database, call: Some(call) }).await
+    }
+
+    /// Repeats a call as a client does.
+    async fn call(&self, namespace: &str, call: Call) -> Reply {
+        loop {
+            match self.call_once(namespace, call.clone()).await {
+                Reply::Busy(()) | Reply::Unavailable(_) => {}
+                reply => return reply,
+            }
+        }
+    }
+
+    async fn head(&self, namespace: &str) -> Head {
+        let Reply::Head(head) = self.call(namespace, Call::Sync(Begin::default())).await else { panic!("not a head") };
+        head
+    }
+
+    /// Returns the byte that fills each page of a version.
+    async fn content(&self, head: &Head) -> Option<Vec<u8>> {
+        let mut content = Vec::new();
+        for first in (0..page_count(head.size)).step_by(PART_PAGES_MAX as usize) {
+            let count = PART_PAGES_MAX.min(page_count(head.size) - first);
+            match self.call("a", Call::Read(Read { version: head.version, first, count })).await {
+                Reply::Pages(list) => content.extend(list.pages.iter().map(|page| page.data[PAGE_BYTES - 1])),
+                Reply::Expired(()) => return None,
+                other => panic!("{other:?}"),
+            }
+        }
+        Some(content)
+    }
+
+    /// Commits a file of `pages` pages that are filled with `byte`.
+    async fn replace(&self, namespace: &str, client: u64, pages: u32, byte: u8) -> Reply {
+        let mut reply = Reply::Done(());
+        for call in parts(client, self.head(namespace).await.version, pages, byte) {
+            reply = self.call(namespace, call).await;
+            if !matches!(reply, Reply::Done(())) {
+                break;
+            }
+        }
+        reply
+    }
+
+    async fn stored_keys(&self) -> Vec<String> {
+        let found = self.store.range(RangeRequest::new(KeyRange::prefix(PREFIX))).await.unwrap();
+        found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect()
+    }
+}
+
+/// Returns the calls of a transaction that writes every page.
+fn parts(client: u64, base_version: u64, pages: u32, byte: u8) -> Vec<Call> {
+    let transaction = TransactionId { client, sequence: base_version + 1 };
+    let size = u64::from(pages) * PAGE_BYTES as u64;
+    let data = Bytes::from(vec![byte; PAGE_BYTES]);
+    let last = pages.saturating_sub(1) / PART_PAGES_MAX;
+
+    let call = |part| {
+        let numbers = part * PART_PAGES_MAX..pages.min((part + 1) * PART_PAGES_MAX);
+        let pages = numbers.map(|number| Page { number, data: data.clone() }).collect();
+        let write = Write { transaction, base_version, size, part, pages };
+        if part == last { Call::Commit(write) } else { Call::Stage(write) }
+    };
+    (0..=last).map(call).collect()
+}
+
+#[tokio::test]
+async fn transactions_of_any_size_are_atomic_and_apply_once_despite_unknown_outcomes() {
+    for seed in 0..4 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut fixture = Fixture::start(Limits::default()).await;
+        let store: SharedStore = Arc::new(FaultyStore::new(fixture.store.clone(), seed));
+        fixture.new_term(store.clone()).await;
+        let mut expected = Vec::new();
+
+        for byte in 1..12 {
+            let pages = [0, 1, 3, PART_PAGES_MAX + 1, 2 * PART_PAGES_MAX + 9][random.random_range(0..5)];
+            let mut calls = parts(u64::from(byte % 3), fixture.head("a").await.version, pages, byte);
+            let commit = calls.pop().unwrap();
+            for stage in calls {
+                assert_eq!(fixture.call("a", stage).await, Reply::Done(()), "seed {seed}");
+            }
+            let new = vec![byte; pages as usize];
+
+            let version = loop {
+                match fixture.call_once("a", commit.clone()).await {
+                    Reply::Committed(version) => break version,
+                    Reply::Busy(()) => continue,
+                    reply => assert!(matches!(reply, Reply::Unavailable(_)), "seed {seed}: {reply:?}"),
+                }
+                let seen = fixture.content(&fixture.head("a").await).await.unwrap();
+                assert!(seen == expected || seen == new, "seed {seed}: a reader saw a part of transaction {byte}");
+
+                // A new leader starts with the outcome of all earlier entries.
+                if random.random() && store.txn(Txn::default()).await.is_ok() {
+                    fixture.new_term(store.clone()).await;
+                }
+            };
+            expected = new;
+
+            assert_eq!(fixture.call("a", commit).await, Reply::Committed(version), "seed {seed}");
+            assert_eq!(fixture.content(&fixture.head("a").await).await.unwrap(), expected, "seed {seed}");
+            assert_eq!(
+                fixture.stored_keys().await.len(),
+                expected.len() + 1,
+                "seed {seed}: only the pages and the head"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn stale_transaction_conflicts_and_a_retry_is_recognized_until_its_receipt_is_evicted() {
+    let fixture = Fixture::start(Limits::default()).await;
+    let [first, stale] = [100, 101].map(|client| parts(client, 0, 1, 1).remove(0));
+    let committed = fixture.call("a", first.clone()).await;
+    fixture.replace("a", 1, 1, 2).await;
+
+    assert_eq!(fixture.call("a", first.clone()).await, committed);
+    assert_eq!(fixture.call("a", stale).await, Reply::Conflict(()));
+
+    for client in 2..40 {
+        fixture.replace("a", client, 1, 3).await;
+    }
+    assert_eq!(fixture.call("a", first).await, Reply::Expired(()));
+}
+
+#[tokio::test]
+async fn old_version_is_readable_until_compaction_and_the_latest_one_afterwards() {
+    let fixture = Fixture::start(Limits::default()).await;
+    fixture.replace("a", 1, 3, 1).await;
+    let old = fixture.head("a").await;
+    fixture.replace("a", 1, 2, 2).await;
+    let new = fixture.head("a").await;
+    fixture.replace("b", 1, 1, 9).await;
+    assert_eq!(fixture.content(&old).await, Some(vec![1; 3]));
+
+    fixture.store.compact(fixture.store.revision()).await.unwrap();
+    assert_eq!(fixture.content(&old).await, None);
+    assert_eq!(fixture.content(&new).await, Some(vec![2; 2]));
+}
+
+#[tokio::test]
+async fn staged_parts_are_discarded_by_another_transaction_or_once_abandoned() {
+    let fixture = Fixture::start(Limits { total_bytes: 3 << 20, ..Limits::default() }).await;
+    let [stage, commit] = parts(1, 0, 2 * PART_PAGES_MAX, 1).try_into().unwrap();
+    assert_eq!(fixture.call("a", stage.clone()).await, Reply::Done(()));
+    assert_eq!(fixture.call("a", parts(2, 0, 2 * PART_PAGES_MAX, 2).remove(0)).await, Reply::Done(()));
+    assert_eq!(fixture.call("a", commit).await, Reply::Conflict(()));
+    assert!(matches!(fixture.replace("b", 3, 2 * PART_PAGES_MAX, 3).await, Reply::Full(_)), "the parts count");
+
+    let leader = fixture.service.leader.lock().clone().unwrap();
+    assert!(maintenance::discard_abandoned(&leader).await.unwrap());
+    assert!(!maintenance::discard_abandoned(&leader).await.unwrap());
+    assert_eq!(fixture.stored_keys().await, [""; 0]);
+    assert!(matches!(fixture.replace("b", 3, 2 * PART_PAGES_MAX, 3).await, Reply::Committed(_)));
+}
+
+#[tokio::test]
+async fn quotas_reject_only_growth_and_name_their_flag() {
+    let page = PAGE_BYTES as u64;
+    let mut fixture = Fixture::start(Limits { namespace_bytes: 4 * page, total_bytes: 6 * page }).await;
+    let assert_full =
+        |reply, text| assert!(matches!(&reply, Reply::Full(message) if message.contains(text)), "{reply:?}");
+    fixture.replace("a", 1, 4, 1).await;
+    fixture.new_term(Arc::new(fixture.store.clone())).await;
+
+    assert_full(fixture.replace("a", 1, 5, 2).await, "--sqlite-quota");
+    assert_full(fixture.replace("b", 1, 3, 2).await, "--sqlite-total-quota");
+    assert_full(
+        fixture.call("b", Call::Commit(Write { size: DATABASE_BYTES_MAX + 1, ..Write::default() })).await,
+        "libSQL",
+    );
+    assert_eq!(fixture.content(&fixture.head("a").await).await, Some(vec![1; 4]));
+
+    assert!(matches!(fixture.replace("a", 1, 3, 3).await, Reply::Committed(_)));
+    assert!(matches!(fixture.replace("b", 1, 3, 3).await, Reply::Committed(_)));
+}
+
+#[tokio::test]
+async fn deleting_a_namespace_deletes_only_its_databases() {
+    let fixture = Fixture::start(Limits::default()).await;
+    fixture.replace("a", 1, 1, 1).await;
+    let kept = fixture.stored_keys().await;
+    fixture.replace("b", 1, 300, 2).await;
+    fixture.call("b", parts(2, fixture.head("b").await.version, 400, 3).remove(0)).await;
+
+    let mut changes =
+        fixture.store.watch(WatchRequest { range: KeyRange::prefix(PREFIX), start_revision: None }).unwrap();
+    fixture.apply(Op::DeleteRange { range: KeyRange::key(format!("{NAMESPACES}b")) }).await;
+    while fixture.stored_keys().await != kept {
+        tokio::time::timeout(Duration::from_secs(60), changes.next()).await.expect("the deletion makes progress");
+    }
+}
+
+#[tokio::test]
+async fn commit_writes_only_its_pages_and_the_head_and_nothing_in_plaintext() {
+    let fixture = Fixture::start(Limits::default()).await;
+    fixture.replace("a", 1, 600, 1).await;
+    let head = fixture.head("a").await;
+    let pages = vec![Page { number: 300, data: vec![b'x'; PAGE_BYTES].into() }];
+    let write = Write { base_version: head.version, size: head.size, pages, ..Write::default() };
+    fixture.call("a", Call::Commit(write)).await;
+
+    let stored = fixture.store.range(RangeRequest::new(KeyRange::prefix(PREFIX))).await.unwrap().kvs;
+    assert_eq!(stored.iter().filter(|kv| kv.mod_revision > head.version).count(), 2);
+    assert!(stored.iter().all(|kv| !kv.value.windows(8).any(|bytes| bytes == b"xxxxxxxx")));
+}
+
+#[tokio::test]
+async fn sample_of_layout_1_keeps_its_pages_and_completes_its_journal() {
+    let mut fixture = Fixture::start(Limits::default()).await;
+    let put = |line: &str| {
+        let (key, value) = line.split_once(' ').unwrap();
+        Op::Put { key: key.to_owned().into(), value: hex::decode(value).unwrap().into(), lease: 0 }
+    };
+    fixture.store.txn(Txn { success: LAYOUT_SAMPLE.lines().map(put).collect(), ..Txn::default() }).await.unwrap();
+    fixture.new_term(Arc::new(fixture.store.clone())).await;
+    assert_eq!(fixture.content(&fixture.head("a").await).await, Some(vec![1]));
+
+    let Reply::Head(head) = fixture.call("a", Call::Lock(Begin::default())).await else { panic!("not a head") };
+    assert_eq!(fixture.content(&head).await, Some(vec![1, 2]));
+}
+
+#[tokio::test]
+async fn write_sample() {
+    let fixture = Fixture::start(Limits::default()).await;
+    fixture.replace("a", 1, 1, 1).await;
+    let keys = Keys { uid: "a".into(), database: "app/default".into() };
+    let replica = &fixture.service.parts.replica;
+    let journal = layout::Journal {
+        namespace: "a".into(),
+        transaction: TransactionId { client: 2, sequence: 1 },
+        size: 8192,
+        parts: 1,
+        is_committed: true,
+    };
+    fixture.apply(replica.put(keys.journal(), journal.encode_to_vec().into())).await;
+    let pages = sqlite_proto::Pages { pages: vec![Page { number: 1, data: vec![2; PAGE_BYTES].into() }] };
+    fixture.apply(replica.put(keys.part(0), pages.encode_to_vec().into())).await;
+    let stored = fixture.store.range(RangeRequest::new(KeyRange::prefix(PREFIX))).await.unwrap().kvs;
+    let text: String =
+        stored.iter().map(|kv| format!("{} {}\n", String::from_utf8_lossy(&kv.key), hex::encode(&kv.value))).collect();
+    std::fs::write("/tmp/layout-1.txt", text).unwrap();
+}
+
+mod fuzz {
+    use super::*;
+
+    #[test]
+    fn requests() {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let fixture = runtime.block_on(Fixture::start(Limits { total_bytes: 1 << 20, ..Limits::default() }));
+        let transaction = TransactionId { client: 1, sequence: 1 };
+        let calls = [
+            parts(1, 0, 2, 1).remove(0),
+            Call::Stage(Write { size: 1 << 19, ..Write::default() }),
+            Call::Read(Read { version: 1, first: u32::MAX - 1, count: 1 }),
+            Call::Sync(Begin { transaction, cached_version: 3, wants_lease: true }),
+            Call::Unlock(transaction),
+            Call::List(()),
+        ];
+        let encode =
+            |call| Request { database: "a/b".to_owned(), call: Some(call), ..Request::default() }.encode_to_vec();
+
+        fuzzer::Fuzzer::new("sqlite-requests", calls.map(encode)).iterations(500).run(|input| {
+            let request = Request::decode(input).map_err(|error| error.to_string())?;
+            // It would wait for the previous input's lock.
+            if matches!(request.call, Some(Call::Lock(_))) {
+                return Ok(());
+            }
+
+            let request = Request { namespace: "a".to_owned(), namespace_uid: "a".to_owned(), ..request };
+            match runtime.block_on(fixture.service.execute(request)) {
+                Reply::Rejected(message) | Reply::Full(message) => Err(message),
+                Reply::Unavailable(message) => {
+                    assert!(!message.contains("panic"), "{message}");
+                    Ok(())
+                }
+                _ => Ok(()),
+            }
+        });
+    }
+}

@@ -1,0 +1,168 @@
+//! A process's shared state for one database, and snapshots of it.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use component_base::Entropy;
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
+use sqlite_proto::{Begin, Call, Head, PAGE_BYTES, Page, Read, Reply, TransactionId, page_count};
+use tokio::time::timeout;
+
+use crate::{
+    Error, Transport,
+    cache::{Cache, Version},
+    rpc::{self, Rpc},
+};
+
+/// A handle to a replicated database. Share it between all connections, so that they share its cache and round trips.
+pub struct Database {
+    pub(crate) rpc: Rpc,
+    pub(crate) state: Mutex<State>,
+    /// Held by the process's one write transaction.
+    pub(crate) writer: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a sync.
+    syncer: tokio::sync::Mutex<()>,
+}
+
+pub(crate) struct State {
+    pub cache: Cache,
+    /// The latest lock or commit.
+    transaction: TransactionId,
+    /// Until this [`uptime`], the cache has the latest version.
+    lease_expiry: Duration,
+    /// The number of syncs that have started.
+    syncs_started: u64,
+    /// The number of the latest successful one.
+    last_sync: u64,
+}
+
+impl State {
+    /// Starts a lock or a commit. The servers do not wait for the leases from before it.
+    pub fn next_transaction(&mut self) -> TransactionId {
+        self.lease_expiry = Duration::ZERO;
+        self.transaction.sequence += 1;
+        self.transaction
+    }
+
+    pub fn begin(&self, transaction: TransactionId, wants_lease: bool) -> Begin {
+        Begin { transaction, cached_version: self.cache.version().id, wants_lease }
+    }
+
+    /// Updates the cache from the response to a request that had the cache at `requested`.
+    pub fn apply(&mut self, requested: u64, head: Head) {
+        // Another response may have overtaken this one. Without that, only a restore lowers the version.
+        let cached = self.cache.version().id;
+        if head.version > cached || (head.version < cached && cached == requested) {
+            self.cache.advance(head.version, head.size, head.changes.filter(|_| cached >= requested));
+        }
+    }
+}
+
+impl Database {
+    /// Creates a handle to the database `name`, which has the form `APP/LABEL`. It does not connect yet.
+    pub fn new(transport: Arc<Transport>, namespace: &str, name: &str, entropy: &dyn Entropy) -> Arc<Self> {
+        let mut client = [0; 8];
+        entropy.fill(&mut client);
+        let state = State {
+            cache: Cache::new(),
+            transaction: TransactionId { client: u64::from_be_bytes(client), sequence: 0 },
+            lease_expiry: Duration::ZERO,
+            syncs_started: 0,
+            last_sync: 0,
+        };
+
+        Arc::new(Self {
+            rpc: Rpc { transport, namespace: namespace.to_owned(), database: name.to_owned() },
+            state: Mutex::new(state),
+            writer: Arc::default(),
+            syncer: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns a version that includes every commit that was visible anywhere before the call.
+    pub async fn snapshot(self: &Arc<Self>) -> Result<Snapshot, Error> {
+        let arrival = self.state.lock().syncs_started;
+        if let Some(snapshot) = self.synced_after(arrival) {
+            return Ok(snapshot);
+        }
+
+        // Callers that arrive during a sync share the next one.
+        let waiting = timeout(rpc::TIMEOUT, self.syncer.lock()).await;
+        let _syncer = waiting.map_err(|_| Error::Unavailable(rpc::no_response()))?;
+        match self.synced_after(arrival) {
+            Some(snapshot) => Ok(snapshot),
+            None => self.sync().await,
+        }
+    }
+
+    /// Returns the cached version if a lease, or a sync that started after the one numbered `arrival`, has confirmed it.
+    fn synced_after(self: &Arc<Self>, arrival: u64) -> Option<Snapshot> {
+        let state = self.state.lock();
+        (state.last_sync > arrival || uptime() < state.lease_expiry).then(|| self.cached(&state))
+    }
+
+    async fn sync(self: &Arc<Self>) -> Result<Snapshot, Error> {
+        let sent_at = uptime();
+        let (number, begin) = {
+            let mut state = self.state.lock();
+            state.syncs_started += 1;
+            // A lease would delay this process's own commit.
+            (state.syncs_started, state.begin(state.transaction, self.writer.try_lock().is_ok()))
+        };
+        let Reply::Head(head) = self.rpc.call(Call::Sync(begin)).await? else { return Err(rpc::unexpected_reply()) };
+
+        let mut state = self.state.lock();
+        if state.transaction == begin.transaction {
+            state.lease_expiry = sent_at + Duration::from_micros(head.lease_micros);
+        }
+        state.apply(begin.cached_version, head);
+        state.last_sync = number;
+        Ok(self.cached(&state))
+    }
+
+    pub(crate) fn cached(self: &Arc<Self>, state: &State) -> Snapshot {
+        Snapshot { database: self.clone(), version: state.cache.version() }
+    }
+}
+
+/// One version of a database file. It holds nothing on the servers.
+#[derive(Clone)]
+pub struct Snapshot {
+    pub(crate) database: Arc<Database>,
+    pub(crate) version: Version,
+}
+
+impl Snapshot {
+    /// Returns the size of the file in bytes. It is 0 if the database does not exist.
+    pub fn size(&self) -> u64 {
+        self.version.size
+    }
+
+    /// Reads `count` pages from the servers, or fewer at the end of the file. This bypasses the cache.
+    pub async fn read(&self, first: u32, count: u32) -> Result<Vec<Page>, Error> {
+        let count = count.min(page_count(self.size()).saturating_sub(first));
+        let is_complete = |pages: &[Page]| {
+            pages.iter().map(|page| page.number).eq(first..first + count)
+                && pages.iter().all(|page| page.data.len() == PAGE_BYTES)
+        };
+
+        match self.database.rpc.call(Call::Read(Read { version: self.version.id, first, count })).await? {
+            Reply::Pages(list) if is_complete(&list.pages) => Ok(list.pages),
+            _ => Err(rpc::unexpected_reply()),
+        }
+    }
+
+    pub(crate) fn cached_page(&self, number: u32) -> Option<Bytes> {
+        self.database.state.lock().cache.get(self.version, number)
+    }
+
+    pub(crate) fn cache(&self, pages: &[Page]) {
+        self.database.state.lock().cache.fill(self.version, pages);
+    }
+}
+
+/// Unlike [`std::time::Instant`], this clock advances while the host is suspended.
+fn uptime() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Boottime)).expect("the time since boot is not negative")
+}

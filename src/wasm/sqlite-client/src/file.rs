@@ -1,0 +1,234 @@
+//! A file as one SQLite connection sees it: a snapshot, overlaid with the pages that its transaction has written.
+//!
+//! The rollback journal is the same without a snapshot. It never has to outlive the process, because nothing reaches the servers
+//! before the commit.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use bytes::Bytes;
+use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, Page, page_count};
+use tokio::runtime::Handle;
+
+use crate::{Access, Error, Snapshot, WriteLock, page_buffer::PageBuffer};
+
+/// A failed file operation.
+#[derive(Debug)]
+pub(crate) enum FileError {
+    OutOfMemory,
+    /// The operation needs an [`Access`] that the file does not have.
+    NoAccess,
+    Remote(Error),
+}
+
+impl From<Error> for FileError {
+    fn from(error: Error) -> Self {
+        Self::Remote(error)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct File {
+    /// The runtime on which the calls to the servers block.
+    runtime: Option<Handle>,
+    access: Option<Access>,
+    written: BTreeMap<u32, PageBuffer>,
+    size: u64,
+    /// The number of the snapshot's pages that no truncation has removed.
+    base_pages: u32,
+    /// The pages of the latest read from the servers. They also serve a snapshot that the shared cache has left behind.
+    readahead: Vec<Page>,
+    /// The version in SQLite's own page cache, if that is known.
+    sqlite_version: Option<u64>,
+    /// The cause of the latest I/O error, for which SQLite has only a code.
+    pub error: Option<Error>,
+}
+
+impl File {
+    pub fn access(&self) -> Option<&Access> {
+        self.access.as_ref()
+    }
+
+    pub fn set_access(&mut self, access: Option<(Access, Handle)>) {
+        (self.access, self.runtime) = access.unzip();
+        self.readahead = Vec::new();
+        self.discard();
+    }
+
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Returns whether the snapshot differs from the one that SQLite last read, which it is about to do now.
+    pub fn take_changed(&mut self) -> bool {
+        let version = self.snapshot().map(|snapshot| snapshot.version.id);
+        std::mem::replace(&mut self.sqlite_version, version) != version
+    }
+
+    /// Returns whether the file had enough bytes. The rest of `buffer` is zeroed.
+    pub fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, FileError> {
+        let length = buffer.len().min(usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX));
+        let is_complete = length == buffer.len();
+        buffer[length..].fill(0);
+
+        for (number, in_page, in_buffer) in spans(offset, length) {
+            let target = &mut buffer[in_buffer];
+            if let Some(page) = self.written.get(&number) {
+                target.copy_from_slice(&page[in_page]);
+            } else if let Some(page) = self.base_page(number)? {
+                target.copy_from_slice(&page[in_page]);
+            } else {
+                target.fill(0);
+            }
+        }
+        Ok(is_complete)
+    }
+
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), FileError> {
+        for (number, in_page, in_data) in spans(offset, data.len()) {
+            if let Some(page) = self.written.get_mut(&number) {
+                page[in_page].copy_from_slice(&data[in_data]);
+                continue;
+            }
+
+            let mut page = PageBuffer::zeroed().ok_or(FileError::OutOfMemory)?;
+            if in_page.len() < PAGE_BYTES
+                && let Some(base) = self.base_page(number)?
+            {
+                page.copy_from_slice(&base);
+            }
+            page[in_page].copy_from_slice(&data[in_data]);
+            self.written.insert(number, page);
+        }
+
+        self.size = self.size.max(offset + data.len() as u64);
+        Ok(())
+    }
+
+    pub fn truncate(&mut self, size: u64) {
+        self.size = size;
+        self.base_pages = self.base_pages.min(page_count(size));
+        self.written.split_off(&page_count(size));
+    }
+
+    /// Drops all changes.
+    pub fn discard(&mut self) {
+        self.written.clear();
+        self.size = self.snapshot().map_or(0, Snapshot::size);
+        self.base_pages = page_count(self.size);
+    }
+
+    /// Replicates the changes, and continues with the version that they create.
+    pub fn commit(&mut self) -> Result<(), FileError> {
+        let (Some(Access::Write(lock)), Some(runtime)) = (&mut self.access, &self.runtime) else {
+            return Err(FileError::NoAccess);
+        };
+        if self.written.is_empty() && self.size == lock.snapshot().size() {
+            return Ok(());
+        }
+
+        self.sqlite_version = None;
+        let written = std::mem::take(&mut self.written);
+        runtime.block_on(send(lock, written, self.base_pages, self.size))?;
+
+        self.sqlite_version = Some(lock.snapshot().version.id);
+        self.readahead = Vec::new();
+        self.discard();
+        Ok(())
+    }
+
+    fn snapshot(&self) -> Option<&Snapshot> {
+        self.access.as_ref().map(Access::snapshot)
+    }
+
+    /// Returns a page of the snapshot, or `None` beyond its end.
+    fn base_page(&mut self, number: u32) -> Result<Option<Bytes>, FileError> {
+        let (Some(access), Some(runtime), true) = (&self.access, &self.runtime, number < self.base_pages) else {
+            return Ok(None);
+        };
+        let snapshot = access.snapshot();
+        let first_ahead = self.readahead.first().map_or(0, |page| page.number);
+        let ahead = number.checked_sub(first_ahead).and_then(|index| self.readahead.get(index as usize));
+        if let Some(data) = ahead.map(|page| page.data.clone()).or_else(|| snapshot.cached_page(number)) {
+            return Ok(Some(data));
+        }
+
+        // A scan's pages mostly ascend, but skip those of other tables and indexes. The window doubles while it continues.
+        let window = u32::try_from(self.readahead.len()).unwrap_or(PART_PAGES_MAX);
+        let is_scan = (first_ahead + window..=first_ahead + 2 * window).contains(&number);
+        let count = if is_scan { (2 * window).clamp(1, PART_PAGES_MAX) } else { 1 };
+
+        self.readahead = runtime.block_on(snapshot.read(number, count))?;
+        snapshot.cache(&self.readahead);
+        Ok(self.readahead.first().map(|page| page.data.clone()))
+    }
+}
+
+async fn send(
+    lock: &mut WriteLock,
+    mut overwritten: BTreeMap<u32, PageBuffer>,
+    base_pages: u32,
+    size: u64,
+) -> Result<(), Error> {
+    // SQLite does not write free pages and its lock-byte page, but the servers need every page of the file.
+    let mut appended = overwritten.split_off(&base_pages);
+    let appended = (base_pages..page_count(size)).map(|number| (number, appended.remove(&number)));
+
+    let mut commit = lock.begin_commit(size);
+    for (number, page) in overwritten.into_iter().map(|(number, page)| (number, Some(page))).chain(appended) {
+        let data = page.map_or(Bytes::from_static(&[0; PAGE_BYTES]), |page| Bytes::copy_from_slice(&page));
+        commit.write(Page { number, data }).await?;
+    }
+    commit.finish().await
+}
+
+/// Splits `length` bytes at `offset` into pages. Yields each page's number, and the span within it and within the bytes.
+fn spans(offset: u64, length: usize) -> impl Iterator<Item = (u32, Range<usize>, Range<usize>)> {
+    let mut done = 0;
+    std::iter::from_fn(move || {
+        let position = offset + done as u64;
+        let start = (position % PAGE_BYTES as u64) as usize;
+        let count = (PAGE_BYTES - start).min(length - done);
+        let number = u32::try_from(position / PAGE_BYTES as u64).unwrap_or(u32::MAX);
+
+        done += count;
+        (count > 0).then_some((number, start..start + count, done - count..done))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{Rng, SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn unaligned_reads_and_writes_behave_like_a_vector() {
+        for seed in 0..20 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut file = File::default();
+            let mut model = Vec::new();
+            for _ in 0..200 {
+                let offset = random.random_range(0..5 * PAGE_BYTES);
+                let mut data = vec![random.random(); random.random_range(1..2 * PAGE_BYTES)];
+                let end = offset + data.len();
+                match random.random_range(0..5) {
+                    0 => {
+                        let size = (offset - offset % PAGE_BYTES).min(model.len());
+                        file.truncate(size as u64);
+                        model.truncate(size);
+                    }
+                    1 | 2 => {
+                        file.write(offset as u64, &data).unwrap();
+                        model.resize(model.len().max(end), 0);
+                        model[offset..end].copy_from_slice(&data);
+                    }
+                    _ => {
+                        assert_eq!(file.read(offset as u64, &mut data).unwrap(), end <= model.len(), "seed {seed}");
+                        let expected = (offset..end).map(|index| model.get(index).copied().unwrap_or(0));
+                        assert!(data.into_iter().eq(expected), "seed {seed}");
+                    }
+                }
+            }
+        }
+    }
+}

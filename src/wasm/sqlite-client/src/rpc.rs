@@ -1,0 +1,105 @@
+//! Sends calls to the page store, and retries them through a leader election or an agent restart.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use component_base::Backoff;
+use futures::future::BoxFuture;
+use prost::Message;
+use sqlite_proto::{Call, DatabaseInfo, Reply, Request};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::Error;
+
+/// How long a call is retried without a response from a working server.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
+/// The delay between attempts while no server is available.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
+/// The delay after [`Reply::Busy`]. The server has usually waited already.
+const BUSY_DELAY: Duration = Duration::from_millis(10);
+
+/// Sends an encoded request once. Returns the reply, and whether the request may have reached a server.
+pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, bool)> + Send + Sync;
+
+/// Lists the databases of a namespace that are not empty.
+pub async fn list(transport: Arc<Transport>, namespace: &str) -> Result<Vec<DatabaseInfo>, Error> {
+    let rpc = Rpc { transport, namespace: namespace.to_owned(), database: String::new() };
+    match rpc.call(Call::List(())).await? {
+        Reply::Databases(list) => Ok(list.databases),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+/// The calls on one database. None takes a namespace, so a guest cannot name another.
+pub(crate) struct Rpc {
+    pub transport: Arc<Transport>,
+    pub namespace: String,
+    pub database: String,
+}
+
+impl Rpc {
+    /// Sends `call` until it has a final reply. It waits as long as the database is busy.
+    pub async fn call(&self, call: Call) -> Result<Reply, Error> {
+        let is_commit = matches!(call, Call::Commit(_));
+        let mut in_doubt = false;
+        let result = self.retry(self.encode(call), &mut in_doubt).await;
+        result.map_err(|error| if is_commit && in_doubt { Error::UnknownOutcome(error.into()) } else { error })
+    }
+
+    /// Sends `call` once, and ignores the reply.
+    pub async fn notify(&self, call: Call, timeout: Duration) {
+        self.attempt(self.encode(call), Instant::now() + timeout).await;
+    }
+
+    /// Sets `in_doubt` once a failed attempt may have had an effect.
+    async fn retry(&self, request: Bytes, in_doubt: &mut bool) -> Result<Reply, Error> {
+        let mut deadline = Instant::now() + TIMEOUT;
+        let mut backoff = BACKOFF;
+        loop {
+            let (reply, sent) = self.attempt(request.clone(), deadline).await;
+            let cause = match reply {
+                Reply::Busy(()) => {
+                    *in_doubt = true;
+                    deadline = Instant::now() + TIMEOUT;
+                    sleep(BUSY_DELAY).await;
+                    continue;
+                }
+                Reply::Unavailable(cause) => {
+                    *in_doubt |= sent;
+                    cause
+                }
+                Reply::Overloaded(()) => "the server has too many requests".to_owned(),
+                Reply::Full(message) => return Err(Error::Full(message)),
+                Reply::Rejected(message) => return Err(Error::Rejected(message)),
+                Reply::Expired(()) => return Err(Error::SnapshotTooOld),
+                reply => return Ok(reply),
+            };
+
+            let delay = backoff.next_delay();
+            if Instant::now() + delay >= deadline {
+                return Err(Error::Unavailable(cause));
+            }
+            sleep(delay).await;
+        }
+    }
+
+    async fn attempt(&self, request: Bytes, deadline: Instant) -> (Reply, bool) {
+        timeout_at(deadline, (self.transport)(request))
+            .await
+            .unwrap_or_else(|_| (Reply::Unavailable(no_response()), true))
+    }
+
+    fn encode(&self, call: Call) -> Bytes {
+        let namespace = self.namespace.clone();
+        let database = self.database.clone();
+        Request { namespace, namespace_uid: String::new(), database, call: Some(call) }.encode_to_vec().into()
+    }
+}
+
+pub(crate) fn no_response() -> String {
+    format!("no server responded within {} s", TIMEOUT.as_secs())
+}
+
+pub(crate) fn unexpected_reply() -> Error {
+    Error::Unavailable("the server returned a result of the wrong type".to_owned())
+}
