@@ -20,7 +20,7 @@ use std::{
 
 use disk_quota::{DiskQuota, Purpose};
 use fs_utils::confined_dir::proc_fd_path;
-use rusqlite::{Connection, OpenFlags, config::DbConfig, ffi};
+use rusqlite::{Connection, OpenFlags, ffi};
 use rustix::fs::{AtFlags, FileType};
 
 const VFS_NAME: &CStr = c"confined";
@@ -41,7 +41,7 @@ impl SqliteFile {
         if name.contains('/') {
             return Err(rusqlite::Error::InvalidPath(name.into()));
         }
-        LazyLock::force(&UNIX);
+        initialize();
 
         let is_new = rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_err();
         let full = |_| rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), None);
@@ -49,12 +49,14 @@ impl SqliteFile {
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs(proc_fd_path(&dir).join(name), flags, VFS_NAME)?;
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
-        connection.pragma_update(None, "cell_size_check", true)?;
-        connection.pragma_update(None, "temp_store", "memory")?;
+        sqlite_client::harden(&connection)?;
         Ok(Self { connection, _dir: dir })
     }
+}
+
+/// Configures SQLite for the process. Call it before opening any connection.
+pub(crate) fn initialize() {
+    LazyLock::force(&UNIX);
 }
 
 impl Deref for SqliteFile {
@@ -80,7 +82,7 @@ struct UnixVfs {
 
 /// Configures SQLite and registers the VFS on first use.
 static UNIX: LazyLock<UnixVfs> = LazyLock::new(|| {
-    // SAFETY: Every connection in the process is opened by `SqliteFile::open`, which waits for this initializer.
+    // SAFETY: Every connection in the process is opened after `initialize`, which waits for this initializer.
     unsafe { crate::sqlite::heap::install() };
 
     // SAFETY: SQLite returns null or a pointer to a static VFS.

@@ -1,8 +1,8 @@
 //! Runs a guest's statements on blocking threads, and cancels them when the call is dropped.
 //!
 //! Every guest connection is a new SQLite connection, so no session state passes between requests. A statement first runs
-//! optimistically. If it writes, is part of a transaction or finds the file locked, it queues for the file's write lock and
-//! runs again. All containers on the node share that lock, so they never see `SQLITE_BUSY` from each other, and a
+//! optimistically. If it writes, is part of a transaction or finds the file locked, it queues for the database's write lock and
+//! runs again. All containers on the node share that lock, and for a replicated database those on other nodes too. So they never see `SQLITE_BUSY` from each other, and a
 //! queued statement holds no thread.
 
 use std::sync::{
@@ -11,6 +11,7 @@ use std::sync::{
 };
 
 use rusqlite::ErrorCode;
+use sqlite_client::{Access, Database};
 use tokio::{
     runtime::Handle,
     sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit},
@@ -19,12 +20,16 @@ use tokio::{
 };
 
 use super::{
-    Error, Sqlite,
+    Error, Location, Sqlite,
     bindings::Value,
+    handle::Grant,
     schema::Schema,
     session::{LOCK_TIMEOUT, Output, Query, Session},
 };
-use crate::database::{ACQUIRE_TIMEOUT, Registry, TooManyConnections};
+use crate::{
+    data_dir::DataDir,
+    database::{ACQUIRE_TIMEOUT, Registry, TooManyConnections},
+};
 
 /// The write locks, by the device and inode of the directory and the file's name.
 static WRITE_LOCKS: Registry<(u64, u64, String), Mutex<()>> = Registry::new();
@@ -34,7 +39,15 @@ static WRITE_LOCKS: Registry<(u64, u64, String), Mutex<()>> = Registry::new();
 pub struct Connection {
     sqlite: Arc<Sqlite>,
     slot: Arc<Mutex<SessionSlot>>,
-    write_lock: Arc<Mutex<()>>,
+    shared: SharedDatabase,
+}
+
+/// The state that all connections to a database share.
+#[derive(Clone)]
+enum SharedDatabase {
+    /// The write lock.
+    File(Arc<Mutex<()>>),
+    Replicated(Arc<Database>),
 }
 
 /// Closes the session on a blocking thread, because closing can roll back a transaction.
@@ -100,13 +113,15 @@ impl Connection {
             _ => None,
         };
 
-        let (dir, file) =
-            sqlite.files.get(&name).cloned().unwrap_or_else(|| (sqlite.dir.clone(), format!("{name}.db")));
-        let dir = dir.open(&*sqlite.host).map_err(Error::OpenDir)?;
-        let stat = rustix::fs::fstat(&dir).map_err(|error| Error::OpenDir(error.into()))?;
-        let session = Session::open(&sqlite.host, dir, &file, permit)?;
+        let (session, shared) = match (sqlite.files.get(&name), &sqlite.location) {
+            (Some((dir, file)), _) => open_file(&sqlite, dir, file.clone(), permit)?,
+            (None, Location::Dir(dir)) => open_file(&sqlite, dir, format!("{name}.db"), permit)?,
+            (None, Location::Cluster(cluster)) => {
+                (Session::open_replicated(&sqlite.host, permit)?, SharedDatabase::Replicated(cluster.database(&name)))
+            }
+        };
         let slot = Arc::new(Mutex::new(SessionSlot { session: Some(session), runtime: Handle::current() }));
-        Ok((Self { sqlite, slot, write_lock: WRITE_LOCKS.get((stat.st_dev, stat.st_ino, file)) }, schema))
+        Ok((Self { sqlite, slot, shared }, schema))
     }
 
     async fn apply(&self, schema: Schema) -> Result<(), Error> {
@@ -128,9 +143,10 @@ impl Connection {
 
     async fn run_query(&self, query: &Arc<Query>) -> Result<Output, Error> {
         let mut slot = self.slot.clone().lock_owned().await;
+        self.prepare_first_attempt(slot.session()?, query).await?;
         loop {
             // The lock holder needs no permit, because long reads must not delay its commit.
-            let permit = match slot.session()?.write_lock.is_some() {
+            let permit = match slot.session()?.handle.is_locked() {
                 true => None,
                 false => self.sqlite.shared.reader_threads.clone().acquire_owned().await.ok(),
             };
@@ -156,11 +172,45 @@ impl Connection {
         self.slot.lock().await.session.as_ref().map_or(0, Session::changes)
     }
 
-    async fn lock_for_writing(&self, session: &mut Session) -> Result<(), Error> {
-        let guard = timeout(LOCK_TIMEOUT, self.write_lock.clone().lock_owned()).await.map_err(|_| Error::Locked)?;
-        session.write_lock = Some(guard);
+    /// A replicated database needs a snapshot for an optimistic attempt. That costs a round trip, which an obvious write skips.
+    async fn prepare_first_attempt(&self, session: &mut Session, query: &Query) -> Result<(), Error> {
+        let SharedDatabase::Replicated(database) = &self.shared else { return Ok(()) };
+        if session.handle.is_locked() {
+            return Ok(());
+        }
+        if query.is_obviously_write() || !session.handle.is_autocommit() {
+            return self.lock_for_writing(session).await;
+        }
+
+        let snapshot = database.snapshot().await?;
+        session.handle.begin(Grant::Replicated(Access::Read(snapshot)));
         Ok(())
     }
+
+    async fn lock_for_writing(&self, session: &mut Session) -> Result<(), Error> {
+        let grant = match &self.shared {
+            SharedDatabase::File(lock) => {
+                Grant::FileLock(timeout(LOCK_TIMEOUT, lock.clone().lock_owned()).await.map_err(|_| Error::Locked)?)
+            }
+            SharedDatabase::Replicated(database) => {
+                Grant::Replicated(Access::Write(database.lock(LOCK_TIMEOUT).await?))
+            }
+        };
+        session.handle.begin(grant);
+        Ok(())
+    }
+}
+
+fn open_file(
+    sqlite: &Sqlite,
+    dir: &DataDir,
+    file: String,
+    permit: OwnedSemaphorePermit,
+) -> Result<(Session, SharedDatabase), Error> {
+    let dir = dir.open(&*sqlite.host).map_err(Error::OpenDir)?;
+    let stat = rustix::fs::fstat(&dir).map_err(|error| Error::OpenDir(error.into()))?;
+    let session = Session::open_file(&sqlite.host, dir, &file, permit)?;
+    Ok((session, SharedDatabase::File(WRITE_LOCKS.get((stat.st_dev, stat.st_ino, file)))))
 }
 
 /// Runs `work` on a blocking thread, which owns `slot` until it is done. Dropping the future sets the flag.

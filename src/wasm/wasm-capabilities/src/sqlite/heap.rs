@@ -125,7 +125,7 @@ pub(crate) unsafe fn install() {
         methods.xFree = Some(free);
         ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const methods)
     };
-    assert_eq!(status, ffi::SQLITE_OK, "open every SQLite database through SqliteFile");
+    assert_eq!(status, ffi::SQLITE_OK, "SQLite was used before sqlite_file::initialize");
 }
 
 unsafe extern "C" fn malloc(size: c_int) -> *mut c_void {

@@ -1,4 +1,4 @@
-//! Spin's SQLite interface, on database files in a volume.
+//! Spin's SQLite interface, on database files in a volume or on the [replicated databases](cluster) of an app.
 //!
 //! The guest's SQL runs in the runtime's process, outside the Wasm sandbox. [`authorizer`] restricts the statements,
 //! [`crate::sqlite_file`] the files, [`crate::sqlite_quota`] their size and [`heap`] the memory.
@@ -6,7 +6,9 @@
 
 mod authorizer;
 mod bindings;
+mod cluster;
 mod connection;
+mod handle;
 pub(crate) mod heap;
 mod schema;
 mod session;
@@ -21,10 +23,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
 use rusqlite::ErrorCode;
 use tokio::sync::Semaphore;
 use wasmtime::component::Linker;
 
+use self::cluster::Cluster;
 use crate::{
     CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     charge::ChargeError,
@@ -32,9 +36,6 @@ use crate::{
     database::{MAX_CONNECTIONS, Registry, TooManyConnections},
     error::PathError,
 };
-
-/// Names the directory of the database files.
-const DIR_ANNOTATION: &str = "coracle.dev/sqlite";
 
 /// Names the directory of the schema files.
 const SCHEMA_ANNOTATION: &str = "coracle.dev/sqlite-schema";
@@ -51,13 +52,19 @@ static CONTAINERS: Registry<PathBuf, Shared> = Registry::new();
 /// The SQLite configuration of one component.
 pub(crate) struct Sqlite {
     host: Arc<dyn Host>,
-    dir: DataDir,
+    location: Location,
     /// The directory and file name of each database that a Spin runtime configuration places elsewhere.
     files: BTreeMap<String, (DataDir, String)>,
     schema_dir: Option<PathBuf>,
     /// `None` outside a Spin application, where every name is allowed.
     allowed: Option<Vec<String>>,
     shared: Arc<Shared>,
+}
+
+/// The default location of a component's databases.
+enum Location {
+    Dir(DataDir),
+    Cluster(Cluster),
 }
 
 /// The state that all components of a container share.
@@ -103,6 +110,8 @@ enum Error {
     #[error(transparent)]
     TooManyConnections(#[from] TooManyConnections),
     #[error(transparent)]
+    Cluster(#[from] sqlite_client::Error),
+    #[error(transparent)]
     Memory(#[from] ChargeError),
     #[error("{}", message(.0))]
     Sqlite(#[from] rusqlite::Error),
@@ -122,6 +131,7 @@ impl Error {
     fn code(&self) -> Option<ErrorCode> {
         match self {
             Self::Sqlite(error) => error.sqlite_error_code(),
+            Self::Cluster(sqlite_client::Error::Full(_)) => Some(ErrorCode::DiskFull),
             _ => None,
         }
     }
@@ -139,9 +149,14 @@ impl Capability for Sqlite {
     }
 
     fn configure(context: &ContainerContext<'_>, host: &Arc<dyn Host>) -> Result<Self, ConfigError> {
-        let dir = match context.annotations.get(DIR_ANNOTATION) {
-            Some(path) => DataDir::on_volume(context, DIR_ANNOTATION, path)?,
-            None => DataDir::scratch(context, "sqlite"),
+        let location = match context.annotations.get(ANNOTATION) {
+            Some(value) => match value.split_once(':').unwrap_or((value, "")) {
+                (CLUSTER, app) => Location::Cluster(
+                    Cluster::new(context, app).map_err(|error| ConfigError::annotation(ANNOTATION, error))?,
+                ),
+                _ => Location::Dir(DataDir::on_volume(context, ANNOTATION, value)?),
+            },
+            None => Location::Dir(DataDir::scratch(context, "sqlite")),
         };
 
         let mut files = BTreeMap::new();
@@ -157,7 +172,7 @@ impl Capability for Sqlite {
 
         Ok(Self {
             host: host.clone(),
-            dir,
+            location,
             files,
             schema_dir: schema_dir.map(PathBuf::from),
             allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),

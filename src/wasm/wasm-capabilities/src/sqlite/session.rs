@@ -11,18 +11,26 @@ use std::{
 };
 
 use rusqlite::{
-    ErrorCode, Statement, fallible_iterator::FallibleIterator, limits::Limit, params_from_iter, types::ValueRef,
+    Connection, ErrorCode, Statement, fallible_iterator::FallibleIterator, limits::Limit, params_from_iter,
+    types::ValueRef,
 };
-use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
     Error,
     authorizer::{self, Transactions},
     bindings::{RowResult, Value},
+    handle::Handle,
     heap::{Heap, with_overdraft},
     schema::Schema,
 };
-use crate::{Host, charge::Charge, database::Batch, sqlite_file::SqliteFile, sqlite_quota::with_quota};
+use crate::{
+    Host,
+    charge::Charge,
+    database::Batch,
+    sqlite_file::{self, SqliteFile},
+    sqlite_quota::with_quota,
+};
 
 /// How long a statement waits for a lock.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,6 +58,12 @@ impl Query {
         let sizes = parameters.iter().map(|value| size_of_value(value.as_sqlite()));
         Ok(Self { _charge: Charge::of(host, sql.len() + sizes.sum::<usize>())?, sql, parameters })
     }
+
+    /// Whether the statement's first keyword shows that it will need the write lock.
+    pub(super) fn is_obviously_write(&self) -> bool {
+        let keyword = self.sql.split_ascii_whitespace().next().unwrap_or_default();
+        ["BEGIN", "INSERT", "UPDATE", "DELETE", "REPLACE"].iter().any(|write| write.eq_ignore_ascii_case(keyword))
+    }
 }
 
 pub(super) struct Output {
@@ -57,43 +71,57 @@ pub(super) struct Output {
     pub(super) batch: Batch<RowResult>,
 }
 
-/// An open database. The file is declared first, so that it rolls back and closes before the lock is released.
+/// An open database.
 pub(super) struct Session {
-    file: SqliteFile,
+    pub(super) handle: Handle,
     heap: Heap,
     host: Arc<dyn Host>,
-    /// Held during a write, and until the end of a transaction.
-    pub(super) write_lock: Option<OwnedMutexGuard<()>>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Session {
     /// Opens the database file `name` without reading it, so this never waits for a lock.
-    pub(super) fn open(
+    pub(super) fn open_file(
         host: &Arc<dyn Host>,
         dir: OwnedFd,
         name: &str,
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, Error> {
+        let open = || Ok(Handle::File { file: SqliteFile::open(dir, name, host.disk_quota())?, write_lock: None });
+        Self::open(host, open, permit)
+    }
+
+    /// Opens a connection for a replicated database. This makes no call to the servers.
+    pub(super) fn open_replicated(host: &Arc<dyn Host>, permit: OwnedSemaphorePermit) -> Result<Self, Error> {
+        sqlite_file::initialize();
+        Self::open(host, || Ok(Handle::Replicated(sqlite_client::Connection::open()?)), permit)
+    }
+
+    fn open(
+        host: &Arc<dyn Host>,
+        open: impl FnOnce() -> Result<Handle, Error>,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Self, Error> {
         let mut heap = Heap::new(host);
-        let file = heap.enter(|| Ok(SqliteFile::open(dir, name, host.disk_quota())?))?;
-        file.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
-        file.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, MAX_SQL_BYTES)?;
-        authorizer::install(&file, Transactions::Allow);
-        Ok(Self { file, heap, host: host.clone(), write_lock: None, _permit: permit })
+        let handle = heap.enter(open)?;
+        handle.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
+        handle.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, MAX_SQL_BYTES)?;
+        authorizer::install(&handle, Transactions::Allow);
+        Ok(Self { handle, heap, host: host.clone(), _permit: permit })
     }
 
     pub(super) fn last_insert_rowid(&self) -> i64 {
-        self.file.last_insert_rowid()
+        self.handle.last_insert_rowid()
     }
 
     pub(super) fn changes(&self) -> u64 {
-        self.file.changes()
+        self.handle.changes()
     }
 
-    /// Runs `query`. Returns `None`, with no effect, if it needs the write lock and the session does not hold it.
+    /// Runs `query`. Returns `None`, with no effect, if it has to run again under the write lock.
     pub(super) fn execute(&mut self, query: &Query, cancelled: Arc<AtomicBool>) -> Result<Option<Output>, Error> {
-        let locked = self.write_lock.is_some();
+        let locked = self.handle.is_locked();
+        let is_own_transaction = self.handle.is_autocommit();
         let charge = Charge::new(&self.host);
         let host = self.host.clone();
         let result = self.run(cancelled, |file| {
@@ -118,6 +146,9 @@ impl Session {
 
         match result {
             Err(error) if !locked && error.code() == Some(ErrorCode::DatabaseBusy) => Ok(None),
+            // Under the lock, nothing overwrites the pages of a long read.
+            Err(Error::Cluster(sqlite_client::Error::SnapshotTooOld)) if !locked => Ok(None),
+            Err(Error::Cluster(sqlite_client::Error::Conflict)) if is_own_transaction => Ok(None),
             result => result,
         }
     }
@@ -131,7 +162,7 @@ impl Session {
     fn run<T>(
         &mut self,
         cancelled: Arc<AtomicBool>,
-        work: impl FnOnce(&SqliteFile) -> Result<T, Error>,
+        work: impl FnOnce(&Connection) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let is_cancelled = move || cancelled.load(Ordering::Relaxed);
         let on_progress = {
@@ -144,8 +175,8 @@ impl Session {
         };
 
         // The lock holder waits for running readers and for other processes. Everyone else queues for the lock.
-        let locked = self.write_lock.is_some();
-        self.file.busy_handler(Some(move |retries: i32| {
+        let locked = matches!(self.handle, Handle::File { write_lock: Some(_), .. });
+        self.handle.busy_handler(Some(move |retries: i32| {
             let retry = locked && !is_cancelled() && BUSY_INTERVAL * retries.unsigned_abs() < LOCK_TIMEOUT;
             if retry {
                 thread::sleep(BUSY_INTERVAL);
@@ -153,20 +184,22 @@ impl Session {
             retry
         }))?;
 
-        self.file.progress_handler(PROGRESS_INTERVAL, Some(on_progress))?;
-        let result = with_quota(self.host.disk_quota(), || self.heap.enter(|| work(&self.file)));
-        if self.file.is_autocommit() {
-            self.write_lock = None;
+        self.handle.progress_handler(PROGRESS_INTERVAL, Some(on_progress))?;
+        let result = with_quota(self.host.disk_quota(), || self.heap.enter(|| work(&self.handle)));
+        let cause = self.handle.finish_statement();
+        // The interface's error for a full database has no message.
+        if let Some(sqlite_client::Error::Full(message)) = &cause {
+            self.host.log(&format!("sqlite: {message}"));
         }
 
         // This drops the meter on the thread that it measures.
-        self.file.progress_handler(0, None::<fn() -> bool>)?;
-        result
+        self.handle.progress_handler(0, None::<fn() -> bool>)?;
+        result.map_err(|error| cause.map_or(error, Error::Cluster))
     }
 }
 
 /// Prepares the first statement, and returns whether another follows. rusqlite's own check recurses once for each further statement.
-fn prepare<'a>(file: &'a SqliteFile, sql: &str) -> Result<(Statement<'a>, bool), Error> {
+fn prepare<'a>(file: &'a Connection, sql: &str) -> Result<(Statement<'a>, bool), Error> {
     let mut statements = rusqlite::Batch::new(file, sql);
     let first = statements.next()?.ok_or(Error::NoStatement)?;
     Ok((first, !matches!(statements.next(), Ok(None))))

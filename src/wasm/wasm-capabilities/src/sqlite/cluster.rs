@@ -1,0 +1,87 @@
+//! An app's replicated databases, reached through the node's agent.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use component_base::OsEntropy;
+use futures::FutureExt;
+use parking_lot::Mutex;
+use runtime_ipc::rpc::AGENT_SOCKET;
+use sqlite_client::Database;
+use tokio::time::sleep;
+
+use crate::ContainerContext;
+
+/// A database's page cache outlives its last connection by up to this long, so that the next request finds it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The length of a Kubernetes object's name.
+const APP_BYTES_MAX: usize = 253;
+
+/// The databases by socket, namespace and name. Containers share them, and with them the cache and the queue for the write lock.
+static DATABASES: Mutex<BTreeMap<Key, Entry>> = Mutex::new(BTreeMap::new());
+
+type Key = (Arc<Path>, String, String);
+
+struct Entry {
+    database: Weak<Database>,
+    /// Whether it was opened since the last check for idleness.
+    was_opened: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("expected cluster:NAME, with a name of up to {APP_BYTES_MAX} letters, digits or characters of `-_.`")]
+pub(super) struct InvalidApp;
+
+/// The databases of one app.
+pub(super) struct Cluster {
+    socket: Arc<Path>,
+    namespace: String,
+    app: String,
+}
+
+impl Cluster {
+    /// Selects an app in the Pod's namespace. No later call takes a namespace, so a guest cannot name another.
+    pub(super) fn new(context: &ContainerContext<'_>, app: &str) -> Result<Self, InvalidApp> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if !(1..=APP_BYTES_MAX).contains(&app.len()) || !app.bytes().all(is_allowed) {
+            return Err(InvalidApp);
+        }
+
+        let socket = context.socket_dir.join(AGENT_SOCKET).into();
+        Ok(Self { socket, namespace: context.namespace.to_owned(), app: app.to_owned() })
+    }
+
+    pub(super) fn database(&self, label: &str) -> Arc<Database> {
+        let key = (self.socket.clone(), self.namespace.clone(), format!("{}/{label}", self.app));
+        let mut databases = DATABASES.lock();
+        if let Some(entry) = databases.get_mut(&key)
+            && let Some(database) = entry.database.upgrade()
+        {
+            entry.was_opened = true;
+            return database;
+        }
+
+        let socket = self.socket.clone();
+        let transport = Arc::new(move |request| runtime_ipc::sqlite::call(socket.clone(), request).boxed());
+        let database = Database::new(transport, &key.1, &key.2, &OsEntropy);
+        databases.insert(key.clone(), Entry { database: Arc::downgrade(&database), was_opened: false });
+        tokio::spawn(retain_until_idle(key, database.clone()));
+        database
+    }
+}
+
+async fn retain_until_idle(key: Key, database: Arc<Database>) {
+    loop {
+        sleep(IDLE_TIMEOUT).await;
+        let mut databases = DATABASES.lock();
+        let was_opened = databases.get_mut(&key).is_some_and(|entry| std::mem::take(&mut entry.was_opened));
+        if !was_opened && Arc::strong_count(&database) == 1 {
+            databases.remove(&key);
+            return;
+        }
+    }
+}
