@@ -299,28 +299,6 @@ async fn sample_of_layout_1_keeps_its_pages_and_completes_its_journal() {
     assert_eq!(fixture.content(&head).await, Some(vec![1, 2]));
 }
 
-#[tokio::test]
-async fn write_sample() {
-    let fixture = Fixture::start(Limits::default()).await;
-    fixture.replace("a", 1, 1, 1).await;
-    let keys = Keys { uid: "a".into(), database: "app/default".into() };
-    let replica = &fixture.service.parts.replica;
-    let journal = layout::Journal {
-        namespace: "a".into(),
-        transaction: TransactionId { client: 2, sequence: 1 },
-        size: 8192,
-        parts: 1,
-        is_committed: true,
-    };
-    fixture.apply(replica.put(keys.journal(), journal.encode_to_vec().into())).await;
-    let pages = sqlite_proto::Pages { pages: vec![Page { number: 1, data: vec![2; PAGE_BYTES].into() }] };
-    fixture.apply(replica.put(keys.part(0), pages.encode_to_vec().into())).await;
-    let stored = fixture.store.range(RangeRequest::new(KeyRange::prefix(PREFIX))).await.unwrap().kvs;
-    let text: String =
-        stored.iter().map(|kv| format!("{} {}\n", String::from_utf8_lossy(&kv.key), hex::encode(&kv.value))).collect();
-    std::fs::write("/tmp/layout-1.txt", text).unwrap();
-}
-
 mod fuzz {
     use super::*;
 

@@ -153,12 +153,12 @@ impl Guest {
 }
 
 fn query(connection: &rusqlite::Connection, sql: &str) -> Result<Rows, Failure> {
-    let run = || {
+    let run = || -> rusqlite::Result<Rows> {
         let mut statement = connection.prepare(sql)?;
         let columns = statement.column_count();
         statement.query_map([], |row| (0..columns).map(|column| row.get(column)).collect())?.collect()
     };
-    run().map_err(|error: rusqlite::Error| Failure::Sqlite(error.sqlite_error_code()))
+    run().map_err(|error| Failure::Sqlite(error.sqlite_error_code()))
 }
 
 fn random_statement(random: &mut StdRng) -> String {
@@ -323,7 +323,8 @@ fn exceeded_quota_rolls_back_and_deleting_rows_makes_space() {
 fn snapshot_is_isolated_from_later_commits_until_their_history_is_compacted() {
     let cluster = Cluster::start(Limits::default());
     let writer = cluster.connect(&cluster.node());
-    writer.run("CREATE TABLE t AS SELECT 1 AS n");
+    // Too many pages for the servers to send with the version.
+    writer.run("CREATE TABLE t AS SELECT 1 AS n, zeroblob(200000) AS x");
     let [early, late] = [(); 2].map(|()| {
         let reader = cluster.connect(&cluster.node());
         reader.begin(Access::Read(cluster.runtime.block_on(reader.database.snapshot()).unwrap()));
