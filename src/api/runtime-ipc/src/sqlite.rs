@@ -22,6 +22,13 @@ pub const ANNOTATION: &str = "coracle.dev/sqlite";
 /// The value of [`ANNOTATION`] for replicated databases. The runtime requires the form `cluster:APP`, and the kubelet adds the name of
 /// the Pod's workload if it is missing.
 pub const CLUSTER: &str = "cluster";
+/// Marks a Node that accepts [`CLUSTER`]. One of an older release takes that value for an invalid path.
+pub const NODE_ANNOTATION: &str = "coracle.dev/replicated-sqlite";
+
+/// Returns whether a value of [`ANNOTATION`] selects replicated databases, and not a directory.
+pub fn is_replicated(value: &str) -> bool {
+    value.split(':').next() == Some(CLUSTER)
+}
 
 /// Serves the runtime on the agent's socket. `relay` maps an encoded request to an encoded response, and is cancelled if the runtime
 /// disconnects.

@@ -10,6 +10,7 @@ use super::{
     dns::{DnsSettings, dns_config},
     resources,
     traits::{API_SOURCE, PodExt},
+    workload,
 };
 use crate::expansion::expand;
 
@@ -75,6 +76,7 @@ pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -
             .unwrap_or_default()
             .into_iter()
             .chain([(labels::CONFIG_SOURCE.to_owned(), source.to_owned()), (labels::POD_IMAGES.to_owned(), images)])
+            .chain(workload::sqlite_annotation(pod))
             .collect(),
         linux: Some(v1::LinuxPodSandboxConfig {
             security_context: Some(v1::LinuxSandboxSecurityContext {

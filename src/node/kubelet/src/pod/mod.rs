@@ -25,3 +25,4 @@ pub mod stop;
 pub mod traits;
 mod user_namespace;
 pub mod worker;
+mod workload;

@@ -1,0 +1,108 @@
+//! Derives the name of a Pod's workload, under which its replicated SQLite databases are stored.
+//!
+//! A node may not read ReplicaSets or Jobs, so the owner of the Pod's controller is inferred from the controller's name. The result
+//! selects persistent data: a change to these rules would give existing apps empty databases.
+
+use k8s_openapi::api::core::v1::Pod;
+use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
+
+use super::traits::PodExt;
+
+const TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
+/// 2020-01-01, in minutes since the epoch. A date such as `20261229` is a smaller number.
+const SCHEDULED_MINUTE_MIN: i64 = 26_297_280;
+/// Allows for a CronJob controller whose clock is ahead of the API server's.
+const CLOCK_SKEW_MINUTES: i64 = 24 * 60;
+
+/// Returns the annotation that replaces `coracle.dev/sqlite: cluster` for the runtime, which knows nothing of a Pod's owners.
+pub(super) fn sqlite_annotation(pod: &Pod) -> Option<(String, String)> {
+    let value = pod.metadata.annotations.as_ref()?.get(ANNOTATION)?;
+    (value == CLUSTER).then(|| (ANNOTATION.to_owned(), format!("{CLUSTER}:{}", name(pod))))
+}
+
+fn name(pod: &Pod) -> &str {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    let Some(controller) = owners.find(|owner| owner.controller == Some(true)) else { return pod.name() };
+
+    let parent = match controller.kind.as_str() {
+        "ReplicaSet" => deployment_name(pod, &controller.name),
+        "Job" => cron_job_name(pod, &controller.name),
+        _ => None,
+    };
+    parent.unwrap_or(&controller.name)
+}
+
+/// A Deployment names its ReplicaSets `NAME-HASH`.
+fn deployment_name<'a>(pod: &Pod, replica_set: &'a str) -> Option<&'a str> {
+    let hash = pod.metadata.labels.as_ref()?.get(TEMPLATE_HASH_LABEL)?;
+    replica_set.strip_suffix(hash.as_str())?.strip_suffix('-')
+}
+
+/// A CronJob names its Jobs `NAME-MINUTE`, after their scheduled time.
+fn cron_job_name<'a>(pod: &Pod, job: &'a str) -> Option<&'a str> {
+    let (name, minute) = job.rsplit_once('-')?;
+    let minute: i64 = minute.parse().ok()?;
+    let created = pod.metadata.creation_timestamp.as_ref()?.0.as_second() / 60;
+    (SCHEDULED_MINUTE_MIN..=created + CLOCK_SKEW_MINUTES).contains(&minute).then_some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(annotation: &str, owners: Value) -> Pod {
+        let metadata = json!({
+            "name": "pod",
+            "creationTimestamp": "2026-01-01T00:00:00Z",
+            "labels": {TEMPLATE_HASH_LABEL: "5d8f"},
+            "annotations": {ANNOTATION: annotation},
+            "ownerReferences": owners,
+        });
+        serde_json::from_value(json!({"metadata": metadata})).expect("a Pod")
+    }
+
+    fn owner(kind: &str, name: &str, is_controller: bool) -> Value {
+        json!({"apiVersion": "v1", "kind": kind, "name": name, "uid": "1", "controller": is_controller})
+    }
+
+    fn rewritten(pod: &Pod) -> Option<String> {
+        sqlite_annotation(pod).map(|(_, value)| value)
+    }
+
+    #[test]
+    fn app_is_the_top_level_workload() {
+        for (kind, controller, app) in [
+            ("ReplicaSet", "web-shop-5d8f", "web-shop"),
+            ("ReplicaSet", "web-shop", "web-shop"),
+            ("Job", "nightly-report-29453760", "nightly-report"),
+            ("StatefulSet", "db-5d8f", "db-5d8f"),
+            ("DaemonSet", "agent", "agent"),
+        ] {
+            let pod = pod(CLUSTER, json!([owner("ConfigMap", "other", false), owner(kind, controller, true)]));
+            assert_eq!(rewritten(&pod), Some(format!("cluster:{app}")), "{controller}");
+        }
+    }
+
+    #[test]
+    fn job_whose_suffix_is_not_a_scheduled_time_is_its_own_app() {
+        for job in ["migrate", "migrate-2", "migrate-20260101", "migrate-87654321", "migrate-1767225600"] {
+            let pod = pod(CLUSTER, json!([owner("Job", job, true)]));
+            assert_eq!(rewritten(&pod), Some(format!("cluster:{job}")));
+        }
+    }
+
+    #[test]
+    fn pod_without_a_controller_is_its_own_app() {
+        let pod = pod(CLUSTER, json!([owner("ConfigMap", "other", false)]));
+        assert_eq!(rewritten(&pod).as_deref(), Some("cluster:pod"));
+    }
+
+    #[test]
+    fn named_app_and_directory_are_not_rewritten() {
+        for value in ["cluster:shared", "/cluster"] {
+            assert_eq!(rewritten(&pod(value, json!([]))), None);
+        }
+    }
+}
