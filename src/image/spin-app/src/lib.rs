@@ -34,6 +34,6 @@ pub use event_trigger::{EventSource, EventTrigger, MqttSource, TRIGGERS_ANNOTATI
 pub use retain::COMPONENTS_TO_RETAIN;
 pub use route_match::RouteMatch;
 pub use router::{RouteTarget, Router};
-pub use runtime_config::{KeyValueStore, LlmServer, RUNTIME_CONFIG_PATH, RuntimeConfig};
+pub use runtime_config::{KeyValueStore, LlmServer, RUNTIME_CONFIG_PATH, RuntimeConfig, SqliteDatabase};
 pub use template::{Template, TemplateError};
 pub use variables_provider::{AzureCloud, AzureKeyVaultConfig, VariablesProvider, VaultConfig};

@@ -14,8 +14,8 @@ pub const RUNTIME_CONFIG_PATH: &str = "/runtime-config.toml";
 pub struct RuntimeConfig {
     /// By label.
     pub key_value_stores: BTreeMap<String, KeyValueStore>,
-    /// The paths of the database files, by label.
-    pub sqlite_databases: BTreeMap<String, String>,
+    /// By label.
+    pub sqlite_databases: BTreeMap<String, SqliteDatabase>,
     /// The server for all models.
     pub llm: Option<LlmServer>,
     /// In order of decreasing precedence.
@@ -40,6 +40,25 @@ pub enum KeyValueStore {
     },
 }
 
+/// The backend of a SQLite database.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+pub enum SqliteDatabase {
+    /// The host's own.
+    Spin {
+        /// The database file, if the database is not to be with the Pod's others.
+        path: Option<String>,
+    },
+    /// A database on a libSQL server.
+    Libsql {
+        /// The server's URL.
+        url: String,
+        /// The bearer token, if it is not empty.
+        #[serde(default)]
+        token: String,
+    },
+}
+
 /// A server with OpenAI's API.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LlmServer {
@@ -59,12 +78,6 @@ struct Document {
     variables_provider: Vec<toml::Table>,
     #[serde(flatten)]
     others: toml::Table,
-}
-
-#[derive(Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
-enum SqliteDatabase {
-    Spin { path: Option<String> },
 }
 
 #[derive(Deserialize)]
@@ -96,8 +109,8 @@ impl RuntimeConfig {
         }
         for (label, table) in document.sqlite_database {
             if is_used(&|component| component.sqlite_databases.contains(&label)) {
-                let SqliteDatabase::Spin { path } = backend(&format!("sqlite_database.{label}"), table, &["spin"])?;
-                config.sqlite_databases.extend(path.map(|path| (label, path)));
+                let database = backend(&format!("sqlite_database.{label}"), table, &["spin", "libsql"])?;
+                config.sqlite_databases.insert(label, database);
             }
         }
         if let Some(table) = document.llm_compute.filter(|_| is_used(&|component| !component.ai_models.is_empty())) {
@@ -147,8 +160,17 @@ mod tests {
         let config = parse(text).expect("a valid file");
 
         assert!(config.key_value_stores.is_empty());
-        assert_eq!(config.sqlite_databases["default"], "/a");
+        assert!(config.sqlite_databases["default"] == SqliteDatabase::Spin { path: Some("/a".to_owned()) });
         assert_eq!(config.ignored, ["log_dir"]);
+    }
+
+    #[test]
+    fn libsql_database_has_a_url_and_an_optional_token() {
+        for (line, token) in [("token = 't'", "t"), ("", "")] {
+            let config = parse(&format!("[sqlite_database.default]\ntype = 'libsql'\nurl = 'https://db'\n{line}"));
+            let expected = SqliteDatabase::Libsql { url: "https://db".to_owned(), token: token.to_owned() };
+            assert!(config.expect("a valid file").sqlite_databases["default"] == expected);
+        }
     }
 
     #[test]
@@ -157,7 +179,8 @@ mod tests {
             ("\n[key_value_store", "line 2 of the file"),
             ("key_value_store.default.type = 'aws_dynamo'", "type \"aws_dynamo\" is not supported; use spin or redis"),
             ("key_value_store.default.type = 'redis'", "\"key_value_store.default\": missing field `url`"),
-            ("sqlite_database.default.type = 'libsql'", "type \"libsql\" is not supported"),
+            ("sqlite_database.default.type = 'd1'", "type \"d1\" is not supported; use spin or libsql"),
+            ("sqlite_database.default.type = 'libsql'", "\"sqlite_database.default\": missing field `url`"),
             ("llm_compute = { type = 'remote_http', url = 'http://a' }", "only api_type"),
             ("[[config_provider]]\ntype = 'consul'", "type \"consul\" is not supported"),
             ("[[config_provider]]\ntype = 'vault'\nurl = 'u'\ntoken = 't'", "missing field `mount`"),

@@ -18,7 +18,6 @@ use crate::{
     command::CommandTrigger,
     environment::{ContainerResources, Environment},
     error::RuntimeError,
-    events::EventTriggers,
     exec::ExecState,
     exit::{self, Exit, ExitStatus},
     filesystem::TerminationLog,
@@ -163,9 +162,9 @@ impl Container {
         self.exit.subscribe()
     }
 
-    /// Returns the state of the message and cron triggers, if there are any.
+    /// Returns the readiness and Events that the triggers and capabilities report, if any of them does.
     pub fn health(&self) -> Option<watch::Receiver<Health>> {
-        self.triggers.get::<EventTriggers>().map(|triggers| triggers.health())
+        self.resources().watch_health()
     }
 
     /// Returns whether the container runs no command, and so has no state between requests.

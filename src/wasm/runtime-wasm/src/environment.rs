@@ -1,8 +1,12 @@
 //! The state that instances share: per container, and per component within it.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{Arc, OnceLock},
+};
 
 use cri::{
+    health::Health,
     log::{CriLog, Stream},
     start_events::StartEvent,
 };
@@ -10,6 +14,7 @@ use parking_lot::Mutex;
 use runtime_ipc::service_env::ServiceEnv;
 use spin_app::{AllowedHosts, RUNTIME_CONFIG_PATH};
 use telemetry::Tracer;
+use tokio::sync::watch;
 use wasm_capabilities::{Capabilities, ContainerContext, SpinContext, Volume};
 
 use crate::{
@@ -46,6 +51,8 @@ pub(crate) struct ContainerResources {
     pub tracer: Option<Arc<Tracer>>,
     /// Taken when the container starts.
     pub start_warnings: Mutex<Vec<StartEvent>>,
+    /// Created on demand, because watching it costs a task and a container event.
+    health: OnceLock<watch::Sender<Health>>,
 }
 
 impl ContainerResources {
@@ -89,6 +96,7 @@ impl ContainerResources {
             instance_limit,
             tracer: None,
             start_warnings: Mutex::default(),
+            health: OnceLock::new(),
         };
 
         match tracer::config(spec) {
@@ -108,6 +116,32 @@ impl ContainerResources {
     /// Adds a Warning to the Events of the container's start.
     pub fn warn_at_start(&self, reason: &str, message: String) {
         self.start_warnings.lock().push(StartEvent { is_warning: true, reason: reason.to_owned(), message });
+    }
+
+    /// Returns the channel of readiness and Events to the kubelet. It is watched only if the first call precedes the container's start.
+    pub fn health(&self) -> &watch::Sender<Health> {
+        self.health.get_or_init(|| watch::Sender::new(Health { is_ready: true, ..Health::default() }))
+    }
+
+    pub fn watch_health(&self) -> Option<watch::Receiver<Health>> {
+        self.health.get().map(watch::Sender::subscribe)
+    }
+
+    /// Has the kubelet record an Event for the running container, and changes its readiness if `is_ready` is set.
+    pub fn publish_health(&self, is_ready: Option<bool>, event: StartEvent) {
+        self.health().send_modify(|health| {
+            *health = Health {
+                revision: health.revision + 1,
+                is_ready: is_ready.unwrap_or(health.is_ready),
+                event: Some(event),
+            };
+        });
+    }
+
+    /// Reports a problem of the running container in its log and in a Warning Event.
+    pub fn warn(&self, reason: &str, message: String) {
+        self.report(&message);
+        self.publish_health(None, StartEvent { is_warning: true, reason: reason.to_owned(), message });
     }
 
     pub fn descriptors(&self) -> PodDescriptors {

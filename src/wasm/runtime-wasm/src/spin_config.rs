@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use spin_app::{App, KeyValueStore, RUNTIME_CONFIG_PATH, RuntimeConfig};
+use spin_app::{App, KeyValueStore, RUNTIME_CONFIG_PATH, RuntimeConfig, SqliteDatabase};
 
 use crate::{
     environment::Environment, error::RuntimeError, filesystem::normalize, memory::InstanceLimit, spec::ContainerSpec,
@@ -49,7 +49,10 @@ pub(crate) fn runtime_config(
         }
         is_mounted
     };
-    config.sqlite_databases.retain(|_, path| is_on_volume(path));
+    config.sqlite_databases.retain(|_, database| match database {
+        SqliteDatabase::Spin { path: Some(path) } => is_on_volume(path),
+        _ => true,
+    });
     config.key_value_stores.retain(|_, store| match store {
         KeyValueStore::Spin { path: Some(path) } => is_on_volume(path),
         _ => true,

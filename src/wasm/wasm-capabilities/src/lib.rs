@@ -46,7 +46,7 @@ use self::capability::{Capability, capabilities, configured};
 pub use self::{
     config::resolve_template,
     error::ConfigError,
-    host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume},
+    host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume, WarningRecorder},
     keyvalue::{SessionLeases, TickClaims},
 };
 

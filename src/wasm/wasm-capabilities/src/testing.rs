@@ -21,6 +21,7 @@ use tokio::net::TcpStream;
 
 use crate::{
     Capabilities, ConfigError, ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume,
+    WarningRecorder,
 };
 
 /// Builds a [`ContainerContext`] and its [`TestHost`].
@@ -55,6 +56,8 @@ impl TestContainer {
                 denied_ports: Mutex::default(),
                 responses: Mutex::default(),
                 requests: Mutex::default(),
+                server: Mutex::default(),
+                warnings: Arc::default(),
                 roots: Mutex::new(rustls::RootCertStore::empty()),
                 memory_limit: AtomicUsize::new(usize::MAX),
                 reserved: Arc::default(),
@@ -118,6 +121,9 @@ impl TestContainer {
     }
 }
 
+/// An HTTP handler, which may block.
+type HttpServer = dyn Fn(&http::Request<Bytes>) -> http::Response<Bytes> + Send + Sync;
+
 /// Uses the test process's network, and a temporary directory as the container's file system.
 pub(crate) struct TestHost {
     /// The calls of [`ThreadMeter::checkpoint`]. Each live meter holds a reference.
@@ -131,6 +137,10 @@ pub(crate) struct TestHost {
     pub(crate) responses: Mutex<VecDeque<(u16, &'static str)>>,
     /// The arguments of [`Host::fetch`].
     pub(crate) requests: Mutex<Vec<http::Request<Bytes>>>,
+    /// Responds to [`Host::fetch`] instead of `responses`.
+    pub(crate) server: Mutex<Option<Arc<HttpServer>>>,
+    /// The Warning Events, as `REASON: MESSAGE`.
+    pub(crate) warnings: Arc<Mutex<Vec<String>>>,
     /// The trusted CAs.
     pub(crate) roots: Mutex<rustls::RootCertStore>,
     memory_limit: AtomicUsize,
@@ -174,7 +184,14 @@ impl Host for TestHost {
     }
 
     async fn fetch(&self, request: http::Request<Bytes>, _: usize) -> io::Result<http::Response<Bytes>> {
-        self.requests.lock().push(request);
+        // The original body may hold a reservation.
+        let request = request.map(|body| Bytes::copy_from_slice(&body));
+        self.requests.lock().push(request.clone());
+        let server = self.server.lock().clone();
+        if let Some(server) = server {
+            return tokio::task::spawn_blocking(move || server(&request)).await.map_err(io::Error::other);
+        }
+
         let (status, body) = self.responses.lock().pop_front().ok_or(io::ErrorKind::ConnectionRefused)?;
         http::Response::builder().status(status).body(body.into()).map_err(io::Error::other)
     }
@@ -199,6 +216,11 @@ impl Host for TestHost {
 
     fn log(&self, line: &str) {
         self.log.lock().push(line.to_owned());
+    }
+
+    fn warning_recorder(&self) -> WarningRecorder {
+        let warnings = self.warnings.clone();
+        Box::new(move |reason, message| warnings.lock().push(format!("{reason}: {message}")))
     }
 
     fn meter_thread(&self) -> Box<dyn ThreadMeter> {

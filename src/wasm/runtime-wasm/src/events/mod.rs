@@ -15,10 +15,9 @@ mod target;
 
 use std::{error::Error, num::NonZeroU16, str::FromStr, sync::Arc};
 
-use cri::health::Health;
 use futures::FutureExt;
 use spin_app::{CronSchedule, EventSource, TRIGGERS_ANNOTATION};
-use tokio::{sync::watch, task::JoinSet};
+use tokio::task::JoinSet;
 use wasm_capabilities::{
     ContainerContext, Host, SessionLeases, TickClaims, broker::Subscription, handlers, resolve_template,
 };
@@ -91,10 +90,6 @@ impl Trigger for EventTriggers {
 }
 
 impl EventTriggers {
-    pub fn health(&self) -> watch::Receiver<Health> {
-        self.status.subscribe()
-    }
-
     fn add(
         &mut self,
         declared: &Declared<'_>,

@@ -1,80 +1,32 @@
-//! Runs a guest's statements on blocking threads, and cancels them when the call is dropped.
-//!
-//! Every guest connection is a new SQLite connection, so no session state passes between requests. A statement first runs
-//! optimistically. If it writes, is part of a transaction or finds the file locked, it queues for the database's write lock and
-//! runs again. All containers on the node share that lock, and for a replicated database those on other nodes too. So they never see `SQLITE_BUSY` from each other, and a
-//! queued statement holds no thread.
+//! A guest's connection, to a database of any kind.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::Arc;
 
-use rusqlite::ErrorCode;
-use sqlite_client::{Access, Database};
-use tokio::{
-    runtime::Handle,
-    sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit},
-    task::spawn_blocking,
-    time::timeout,
-};
+use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking, time::timeout};
 
 use super::{
-    Error, Location, Sqlite,
+    Error, Sqlite,
     bindings::Value,
-    handle::Grant,
+    embedded, libsql,
     schema::Schema,
-    session::{LOCK_TIMEOUT, Output, Query, Session},
+    session::{Output, Query},
 };
 use crate::{
-    data_dir::DataDir,
-    database::{ACQUIRE_TIMEOUT, Registry, TooManyConnections},
+    Host,
+    database::{ACQUIRE_TIMEOUT, TooManyConnections},
 };
-
-/// The write locks, by the device and inode of the directory and the file's name.
-static WRITE_LOCKS: Registry<(u64, u64, String), Mutex<()>> = Registry::new();
 
 /// A guest's connection. Its calls run one at a time, in order.
 #[derive(Clone)]
 pub struct Connection {
-    sqlite: Arc<Sqlite>,
-    slot: Arc<Mutex<SessionSlot>>,
-    shared: SharedDatabase,
+    host: Arc<dyn Host>,
+    backend: Backend,
 }
 
-/// The state that all connections to a database share.
 #[derive(Clone)]
-enum SharedDatabase {
-    /// The write lock.
-    File(Arc<Mutex<()>>),
-    Replicated(Arc<Database>),
-}
-
-/// Closes the session on a blocking thread, because closing can roll back a transaction.
-struct SessionSlot {
-    session: Option<Session>,
-    runtime: Handle,
-}
-
-impl SessionSlot {
-    fn session(&mut self) -> Result<&mut Session, Error> {
-        self.session.as_mut().ok_or(Error::Closed)
-    }
-}
-
-impl Drop for SessionSlot {
-    fn drop(&mut self) {
-        let session = self.session.take();
-        self.runtime.spawn_blocking(move || drop(session));
-    }
-}
-
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
+enum Backend {
+    Embedded(embedded::Connection),
+    Libsql(libsql::Connection),
 }
 
 impl Connection {
@@ -87,9 +39,9 @@ impl Connection {
         let open = {
             let sqlite = sqlite.clone();
             let name = name.clone();
-            move || Self::open_blocking(sqlite, name, permit)
+            move || Self::open_blocking(sqlite, &name, permit)
         };
-        let (connection, schema) = spawn_blocking(open).await.map_err(|_| Error::Closed)?.map_err(explain)?;
+        let (connection, schema) = spawn_blocking(open).await.map_err(|_| Error::Closed)??;
 
         if let Some(schema) = schema {
             if let Err(error) = connection.apply(schema).await {
@@ -103,131 +55,58 @@ impl Connection {
 
     fn open_blocking(
         sqlite: Arc<Sqlite>,
-        name: String,
+        name: &str,
         permit: OwnedSemaphorePermit,
     ) -> Result<(Self, Option<Schema>), Error> {
-        let _meter = sqlite.host.meter_thread();
-        let initialized = sqlite.shared.initialized.lock().contains(&name);
+        let host = sqlite.host.clone();
+        let _meter = host.meter_thread();
+        let initialized = sqlite.shared.initialized.lock().contains(name);
         let schema = match &sqlite.schema_dir {
-            Some(dir) if !initialized => Schema::read(&*sqlite.host, dir, &name)?,
+            Some(dir) if !initialized => Schema::read(&*host, dir, name)?,
             _ => None,
         };
 
-        let (session, shared) = match (sqlite.files.get(&name), &sqlite.location) {
-            (Some((dir, file)), _) => open_file(&sqlite, dir, file.clone(), permit)?,
-            (None, Location::Dir(dir)) => open_file(&sqlite, dir, format!("{name}.db"), permit)?,
-            (None, Location::Cluster(cluster)) => {
-                (Session::open_replicated(&sqlite.host, permit)?, SharedDatabase::Replicated(cluster.database(&name)))
-            }
+        let backend = match sqlite.servers.get(name).cloned() {
+            Some(server) => Backend::Libsql(libsql::Connection::new(host.clone(), server, permit)),
+            None => Backend::Embedded(embedded::Connection::open(sqlite, name, permit)?),
         };
-        let slot = Arc::new(Mutex::new(SessionSlot { session: Some(session), runtime: Handle::current() }));
-        Ok((Self { sqlite, slot, shared }, schema))
+        Ok((Self { host, backend }, schema))
     }
 
     async fn apply(&self, schema: Schema) -> Result<(), Error> {
         let path = schema.path.clone();
-        let apply = async {
-            let mut slot = self.slot.clone().lock_owned().await;
-            self.lock_for_writing(slot.session()?).await?;
-            run(slot, move |session, cancelled| session.apply(&schema, cancelled)).await.map(drop)
+        let result = match &self.backend {
+            Backend::Embedded(connection) => connection.apply(schema).await,
+            Backend::Libsql(connection) => connection.apply(&schema).await.map_err(Error::from),
         };
-        apply.await.map_err(|source| Error::ApplySchema { path, source: Box::new(source) })
+        result.map_err(|source| Error::ApplySchema { path, source: Box::new(source) })
     }
 
     /// Runs one statement to completion.
     pub(super) async fn execute(&self, sql: String, parameters: Vec<Value>) -> Result<Output, Error> {
-        let query = Arc::new(Query::new(&self.sqlite.host, sql, parameters)?);
+        let query = Arc::new(Query::new(&self.host, sql, parameters)?);
+        let execute = async {
+            match &self.backend {
+                Backend::Embedded(connection) => connection.execute(&query).await,
+                Backend::Libsql(connection) => connection.execute(&query).await.map_err(Error::from),
+            }
+        };
+
         let attributes = [("db.system.name", "sqlite"), ("db.query.text", &query.sql)];
-        telemetry::in_span("sqlite execute", &attributes, self.run_query(&query)).await
-    }
-
-    async fn run_query(&self, query: &Arc<Query>) -> Result<Output, Error> {
-        let mut slot = self.slot.clone().lock_owned().await;
-        self.prepare_first_attempt(slot.session()?, query).await?;
-        loop {
-            // The lock holder needs no permit, because long reads must not delay its commit.
-            let permit = match slot.session()?.handle.is_locked() {
-                true => None,
-                false => self.sqlite.shared.reader_threads.clone().acquire_owned().await.ok(),
-            };
-            let query = query.clone();
-            let execute = move |session: &mut Session, cancelled| {
-                let _permit = permit;
-                session.execute(&query, cancelled)
-            };
-
-            slot = match run(slot, execute).await? {
-                (_, Some(output)) => return Ok(output),
-                (slot, None) => slot,
-            };
-            self.lock_for_writing(slot.session()?).await?;
-        }
+        telemetry::in_span("sqlite execute", &attributes, execute).await
     }
 
     pub(super) async fn last_insert_rowid(&self) -> i64 {
-        self.slot.lock().await.session.as_ref().map_or(0, Session::last_insert_rowid)
+        match &self.backend {
+            Backend::Embedded(connection) => connection.last_insert_rowid().await,
+            Backend::Libsql(connection) => connection.last_insert_rowid().await,
+        }
     }
 
     pub(super) async fn changes(&self) -> u64 {
-        self.slot.lock().await.session.as_ref().map_or(0, Session::changes)
-    }
-
-    /// A replicated database needs a snapshot for an optimistic attempt. That costs a round trip, which an obvious write skips.
-    async fn prepare_first_attempt(&self, session: &mut Session, query: &Query) -> Result<(), Error> {
-        let SharedDatabase::Replicated(database) = &self.shared else { return Ok(()) };
-        if session.handle.is_locked() {
-            return Ok(());
+        match &self.backend {
+            Backend::Embedded(connection) => connection.changes().await,
+            Backend::Libsql(connection) => connection.changes().await,
         }
-        if query.is_obviously_write() || !session.handle.is_autocommit() {
-            return self.lock_for_writing(session).await;
-        }
-
-        let snapshot = database.snapshot().await?;
-        session.handle.begin(Grant::Replicated(Access::Read(snapshot)));
-        Ok(())
     }
-
-    async fn lock_for_writing(&self, session: &mut Session) -> Result<(), Error> {
-        let grant = match &self.shared {
-            SharedDatabase::File(lock) => {
-                Grant::FileLock(timeout(LOCK_TIMEOUT, lock.clone().lock_owned()).await.map_err(|_| Error::Locked)?)
-            }
-            SharedDatabase::Replicated(database) => {
-                Grant::Replicated(Access::Write(database.lock(LOCK_TIMEOUT).await?))
-            }
-        };
-        session.handle.begin(grant);
-        Ok(())
-    }
-}
-
-fn open_file(
-    sqlite: &Sqlite,
-    dir: &DataDir,
-    file: String,
-    permit: OwnedSemaphorePermit,
-) -> Result<(Session, SharedDatabase), Error> {
-    let dir = dir.open(&*sqlite.host).map_err(Error::OpenDir)?;
-    let stat = rustix::fs::fstat(&dir).map_err(|error| Error::OpenDir(error.into()))?;
-    let session = Session::open_file(&sqlite.host, dir, &file, permit)?;
-    Ok((session, SharedDatabase::File(WRITE_LOCKS.get((stat.st_dev, stat.st_ino, file)))))
-}
-
-/// Runs `work` on a blocking thread, which owns `slot` until it is done. Dropping the future sets the flag.
-async fn run<T: Send + 'static>(
-    mut slot: OwnedMutexGuard<SessionSlot>,
-    work: impl FnOnce(&mut Session, Arc<AtomicBool>) -> Result<T, Error> + Send + 'static,
-) -> Result<(OwnedMutexGuard<SessionSlot>, T), Error> {
-    let cancelled = Arc::new(AtomicBool::new(false));
-    let _cancel = CancelOnDrop(cancelled.clone());
-    let task = spawn_blocking(move || {
-        let output = work(slot.session()?, cancelled).map_err(explain)?;
-        Ok((slot, output))
-    });
-    task.await.map_err(|_| Error::Closed)?
-}
-
-/// Replaces SQLite's "unable to open database file", which gives no cause and has a host path.
-fn explain(error: Error) -> Error {
-    if error.code() == Some(ErrorCode::CannotOpen) { Error::OpenFile } else { error }
 }

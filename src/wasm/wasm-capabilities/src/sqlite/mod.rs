@@ -1,15 +1,17 @@
-//! Spin's SQLite interface, on database files in a volume or on the [replicated databases](cluster) of an app.
+//! Spin's SQLite interface, on database files, on the [replicated databases](cluster) of an app or on a [`libsql`] server.
 //!
-//! The guest's SQL runs in the runtime's process, outside the Wasm sandbox. [`authorizer`] restricts the statements,
+//! Except with libSQL, the guest's SQL runs in the runtime's process, outside the Wasm sandbox. [`authorizer`] restricts the statements,
 //! [`crate::sqlite_file`] the files, [`crate::sqlite_quota`] their size and [`heap`] the memory.
-//! [`connection`] schedules and cancels the work.
+//! [`embedded`] schedules and cancels the work.
 
 mod authorizer;
 mod bindings;
 mod cluster;
 mod connection;
+mod embedded;
 mod handle;
 pub(crate) mod heap;
+mod libsql;
 mod schema;
 mod session;
 #[cfg(test)]
@@ -19,18 +21,22 @@ use std::{
     collections::{BTreeMap, HashSet},
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use parking_lot::Mutex;
 use runtime_ipc::sqlite::{ANNOTATION, CLUSTER};
 use rusqlite::ErrorCode;
+use spin_app::SqliteDatabase;
 use tokio::sync::Semaphore;
 use wasmtime::component::Linker;
 
 use self::cluster::Cluster;
 use crate::{
-    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
+    CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host, WarningRecorder,
     charge::ChargeError,
     data_dir::DataDir,
     database::{MAX_CONNECTIONS, Registry, TooManyConnections},
@@ -55,6 +61,8 @@ pub(crate) struct Sqlite {
     location: Location,
     /// The directory and file name of each database that a Spin runtime configuration places elsewhere.
     files: BTreeMap<String, (DataDir, String)>,
+    /// The server of each database that a Spin runtime configuration places on one.
+    servers: BTreeMap<String, Arc<libsql::Server>>,
     schema_dir: Option<PathBuf>,
     /// `None` outside a Spin application, where every name is allowed.
     allowed: Option<Vec<String>>,
@@ -63,6 +71,8 @@ pub(crate) struct Sqlite {
 
 /// The default location of a component's databases.
 enum Location {
+    /// A directory that is deleted with the container.
+    Scratch(DataDir, WarningRecorder),
     Dir(DataDir),
     Cluster(Cluster),
 }
@@ -73,6 +83,7 @@ struct Shared {
     reader_threads: Arc<Semaphore>,
     /// The databases whose schema file was applied since the container started.
     initialized: Mutex<HashSet<String>>,
+    has_reported_scratch_write: AtomicBool,
 }
 
 impl Default for Shared {
@@ -81,6 +92,7 @@ impl Default for Shared {
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             reader_threads: Arc::new(Semaphore::new(MAX_READER_THREADS)),
             initialized: Mutex::default(),
+            has_reported_scratch_write: AtomicBool::new(false),
         }
     }
 }
@@ -112,18 +124,23 @@ enum Error {
     #[error(transparent)]
     Cluster(#[from] sqlite_client::Error),
     #[error(transparent)]
+    Libsql(#[from] libsql::Error),
+    #[error(transparent)]
     Memory(#[from] ChargeError),
     #[error("{}", message(.0))]
     Sqlite(#[from] rusqlite::Error),
 }
 
-/// Formats an error without the SQL text, which can be a whole schema file. The message is truncated, because the guest
-/// controls its length and can leave it in host memory as an unread future.
+/// Formats an error without the SQL text, which can be a whole schema file.
 fn message(error: &rusqlite::Error) -> String {
-    let message = match error {
-        rusqlite::Error::SqlInputError { msg, .. } => msg,
-        error => &error.to_string(),
-    };
+    match error {
+        rusqlite::Error::SqlInputError { msg, .. } => truncate(msg),
+        error => truncate(&error.to_string()),
+    }
+}
+
+/// Shortens an error message, because the guest controls its length and can leave it in host memory as an unread future.
+fn truncate(message: &str) -> String {
     message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned()
 }
 
@@ -131,7 +148,8 @@ impl Error {
     fn code(&self) -> Option<ErrorCode> {
         match self {
             Self::Sqlite(error) => error.sqlite_error_code(),
-            Self::Cluster(sqlite_client::Error::Full(_)) => Some(ErrorCode::DiskFull),
+            Self::Cluster(sqlite_client::Error::Full(_))
+            | Self::Libsql(libsql::Error::Statement { is_full: true, .. }) => Some(ErrorCode::DiskFull),
             _ => None,
         }
     }
@@ -156,13 +174,26 @@ impl Capability for Sqlite {
                 ),
                 _ => Location::Dir(DataDir::on_volume(context, ANNOTATION, value)?),
             },
-            None => Location::Dir(DataDir::scratch(context, "sqlite")),
+            None => Location::Scratch(DataDir::scratch(context, "sqlite"), host.warning_recorder()),
         };
 
         let mut files = BTreeMap::new();
-        for (label, path) in context.spin.iter().flat_map(|spin| &spin.runtime_config.sqlite_databases) {
-            let invalid = |error| ConfigError::runtime_config(format!("sqlite_database.{label}"), error);
-            files.insert(label.clone(), DataDir::of_file(context, path).map_err(invalid)?);
+        let mut servers = BTreeMap::new();
+        for (label, database) in context.spin.iter().flat_map(|spin| &spin.runtime_config.sqlite_databases) {
+            let table = format!("sqlite_database.{label}");
+            match database {
+                SqliteDatabase::Spin { path: None } => {}
+                SqliteDatabase::Spin { path: Some(path) } => {
+                    let file =
+                        DataDir::of_file(context, path).map_err(|error| ConfigError::runtime_config(table, error))?;
+                    files.insert(label.clone(), file);
+                }
+                SqliteDatabase::Libsql { url, token } => {
+                    let server =
+                        libsql::Server::new(url, token).map_err(|error| ConfigError::runtime_config(table, error))?;
+                    servers.insert(label.clone(), Arc::new(server));
+                }
+            }
         }
 
         let schema_dir = context.annotations.get(SCHEMA_ANNOTATION);
@@ -174,6 +205,7 @@ impl Capability for Sqlite {
             host: host.clone(),
             location,
             files,
+            servers,
             schema_dir: schema_dir.map(PathBuf::from),
             allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),
             shared: CONTAINERS.get(context.scratch_dir.to_owned()),
@@ -182,6 +214,20 @@ impl Capability for Sqlite {
 }
 
 impl Sqlite {
+    /// Warns of the container's first write to a database that is deleted with it.
+    fn report_write(&self, name: &str) {
+        if let Location::Scratch(_, warn) = &self.location
+            && !self.files.contains_key(name)
+            && !self.shared.has_reported_scratch_write.swap(true, Ordering::Relaxed)
+        {
+            let message = format!(
+                "The SQLite database {name:?} is deleted when this container restarts or is removed. To persist databases, set \
+                 the Pod annotation {ANNOTATION} to {CLUSTER:?} or to a directory on a volume"
+            );
+            warn("EphemeralDatabase", message);
+        }
+    }
+
     /// Checks that the component may open `name`, and that it is safe as the stem of a file name.
     fn check_name(&self, name: &str) -> Result<(), Error> {
         if self.allowed.as_ref().is_some_and(|allowed| !allowed.iter().any(|allowed| allowed == name)) {

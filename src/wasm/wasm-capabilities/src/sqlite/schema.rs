@@ -17,11 +17,18 @@ use super::{
 };
 use crate::Host;
 
+/// Begins the transaction of a schema file. Dumps turn foreign keys off while they load, which has no effect inside a transaction.
+pub(super) const BEGIN: &str = "BEGIN IMMEDIATE;
+    PRAGMA defer_foreign_keys = ON;
+    CREATE TABLE IF NOT EXISTS _coracle_schema (sha256 BLOB PRIMARY KEY) WITHOUT ROWID";
+/// Takes a file's checksum, and changes a row unless the file has run before.
+pub(super) const RECORD: &str = "INSERT OR IGNORE INTO _coracle_schema VALUES (?)";
+
 /// The statements that initialize one database.
 pub(super) struct Schema {
     /// The path in the container.
     pub(super) path: PathBuf,
-    sql: String,
+    pub(super) sql: String,
 }
 
 impl Schema {
@@ -35,18 +42,15 @@ impl Schema {
         }
     }
 
+    pub(super) fn digest(&self) -> Vec<u8> {
+        Sha256::digest(&self.sql).to_vec()
+    }
+
     /// Runs the statements in one transaction, unless the database records that it ran the same ones before. After an
     /// error, close the connection to roll back.
     pub(super) fn apply(&self, connection: &Connection) -> Result<(), Error> {
-        // Dumps turn foreign keys off while they load, which has no effect inside a transaction.
-        connection.execute_batch(
-            "BEGIN IMMEDIATE;
-             PRAGMA defer_foreign_keys = ON;
-             CREATE TABLE IF NOT EXISTS _coracle_schema (sha256 BLOB PRIMARY KEY) WITHOUT ROWID",
-        )?;
-
-        let digest = Sha256::digest(&self.sql).to_vec();
-        if connection.execute("INSERT OR IGNORE INTO _coracle_schema VALUES (?)", [digest])? == 1 {
+        connection.execute_batch(BEGIN)?;
+        if connection.execute(RECORD, [self.digest()])? == 1 {
             authorizer::install(connection, Transactions::Skip);
             let mut statements = Batch::new(connection, &self.sql);
             while let Some(mut statement) = statements.next()? {

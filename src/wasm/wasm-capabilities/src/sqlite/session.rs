@@ -49,7 +49,7 @@ pub(super) const MAX_SQL_BYTES: i32 = 4 << 20;
 /// A statement and its parameters.
 pub(super) struct Query {
     pub(super) sql: String,
-    parameters: Vec<Value>,
+    pub(super) parameters: Vec<Value>,
     _charge: Charge,
 }
 
@@ -71,9 +71,17 @@ pub(super) struct Output {
     pub(super) batch: Batch<RowResult>,
 }
 
+impl Output {
+    pub(super) fn empty(charge: Charge) -> Self {
+        Self { columns: Vec::new(), batch: Batch { rows: Vec::new(), charge } }
+    }
+}
+
 /// An open database.
 pub(super) struct Session {
     pub(super) handle: Handle,
+    /// Whether the last statement of the guest was a write.
+    pub(super) has_written: bool,
     heap: Heap,
     host: Arc<dyn Host>,
     _permit: OwnedSemaphorePermit,
@@ -107,7 +115,7 @@ impl Session {
         handle.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
         handle.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, MAX_SQL_BYTES)?;
         authorizer::install(&handle, Transactions::Allow);
-        Ok(Self { handle, heap, host: host.clone(), _permit: permit })
+        Ok(Self { handle, has_written: false, heap, host: host.clone(), _permit: permit })
     }
 
     pub(super) fn last_insert_rowid(&self) -> i64 {
@@ -124,6 +132,7 @@ impl Session {
         let is_own_transaction = self.handle.is_autocommit();
         let charge = Charge::new(&self.host);
         let host = self.host.clone();
+        let mut is_write = false;
         let result = self.run(cancelled, |file| {
             // Even a read in a transaction needs the lock. SQLite fails a later write instead of waiting.
             if !locked && !file.is_autocommit() {
@@ -135,7 +144,8 @@ impl Session {
                 Err(error) if !locked && error.to_string().starts_with("no such ") => return Ok(None),
                 statement => statement?,
             };
-            if !locked && !statement.readonly() {
+            is_write = !statement.readonly();
+            if !locked && is_write {
                 return Ok(None);
             }
             if has_more {
@@ -143,6 +153,7 @@ impl Session {
             }
             read_rows(&mut statement, &query.parameters, charge).map(Some)
         });
+        self.has_written = is_write;
 
         match result {
             Err(error) if !locked && error.code() == Some(ErrorCode::DatabaseBusy) => Ok(None),

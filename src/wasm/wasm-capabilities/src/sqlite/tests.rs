@@ -12,33 +12,33 @@ const MOMENT: Duration = Duration::from_millis(100);
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
 fn on_volume() -> TestContainer {
-    TestContainer::new().volume("/data", false).annotation(DIR_ANNOTATION, "/data")
+    TestContainer::new().volume("/data", false).annotation(ANNOTATION, "/data")
 }
 
-fn configure(container: &TestContainer) -> Arc<Sqlite> {
+pub(super) fn configure(container: &TestContainer) -> Arc<Sqlite> {
     Arc::new(Sqlite::configure(&container.context(), &container.dyn_host()).expect("valid configuration"))
 }
 
-async fn open(sqlite: &Arc<Sqlite>) -> Connection {
+pub(super) async fn open(sqlite: &Arc<Sqlite>) -> Connection {
     Connection::open(sqlite.clone(), "default".to_owned()).await.expect("open database")
 }
 
-async fn open_error(sqlite: &Arc<Sqlite>, name: &str) -> Error {
+pub(super) async fn open_error(sqlite: &Arc<Sqlite>, name: &str) -> Error {
     Connection::open(sqlite.clone(), name.to_owned()).await.err().expect(name)
 }
 
 /// Returns the values of all rows in `Debug` format.
-async fn try_run(connection: &Connection, sql: &str) -> Result<String, Error> {
+pub(super) async fn try_run(connection: &Connection, sql: &str) -> Result<String, Error> {
     let rows = connection.execute(sql.to_owned(), Vec::new()).await?.batch.rows;
     let values: Vec<_> = rows.iter().flat_map(|row| &row.values).map(|value| format!("{value:?}")).collect();
     Ok(values.join(" ").replace("Value::", ""))
 }
 
-async fn run(connection: &Connection, sql: &str) -> String {
+pub(super) async fn run(connection: &Connection, sql: &str) -> String {
     try_run(connection, sql).await.unwrap_or_else(|error| panic!("{sql}: {error}"))
 }
 
-async fn error(connection: &Connection, sql: &str) -> String {
+pub(super) async fn error(connection: &Connection, sql: &str) -> String {
     try_run(connection, sql).await.expect_err(sql).to_string()
 }
 
@@ -56,6 +56,37 @@ async fn values_persist_on_the_volume() {
     assert_eq!(run(&connection, "SELECT * FROM t").await, r#"Integer(-1) Real(0.5) Text("é") Blob([0]) Null"#);
     assert_eq!(run(&connection, "SELECT CAST(x'ff' AS TEXT)").await, "Blob([255])");
     assert!(container.host.path("/data/default.db").is_file());
+}
+
+#[tokio::test]
+async fn first_write_to_a_scratch_database_warns_once_per_container() {
+    let container = TestContainer::new();
+    let first = open(&configure(&container)).await;
+    for sql in ["BEGIN", "SELECT * FROM sqlite_schema", "COMMIT"] {
+        run(&first, sql).await;
+    }
+    assert!(container.host.warnings.lock().is_empty());
+
+    run(&first, "CREATE TABLE t (x)").await;
+    let other_component = open(&configure(&container)).await;
+    run(&other_component, "INSERT INTO t VALUES (1)").await;
+
+    let warnings = container.host.warnings.lock();
+    assert_eq!(warnings.len(), 1);
+    assert!(warnings[0].starts_with(r#"EphemeralDatabase: The SQLite database "default""#), "{warnings:?}");
+    assert!(warnings[0].contains(r#"coracle.dev/sqlite to "cluster""#), "{warnings:?}");
+}
+
+#[tokio::test]
+async fn write_to_a_volume_does_not_warn() {
+    let mut spin = SpinContext { sqlite_databases: vec!["default".to_owned()], ..SpinContext::default() };
+    let file = SqliteDatabase::Spin { path: Some("/data/a.db".to_owned()) };
+    spin.runtime_config.sqlite_databases.insert("default".to_owned(), file);
+
+    for container in [on_volume(), TestContainer::new().volume("/data", false).spin(spin)] {
+        run(&open(&configure(&container)).await, "CREATE TABLE t (x)").await;
+        assert!(container.host.warnings.lock().is_empty());
+    }
 }
 
 #[tokio::test]
@@ -79,7 +110,7 @@ async fn invalid_names_are_rejected() {
 
 #[test]
 fn directories_must_be_on_volumes() {
-    for annotation in [DIR_ANNOTATION, SCHEMA_ANNOTATION] {
+    for annotation in [ANNOTATION, SCHEMA_ANNOTATION] {
         let error =
             TestContainer::new().annotation(annotation, "/none").configure(Sqlite::INTERFACES).err().expect(annotation);
         assert!(error.to_string().contains(&format!("{annotation}: \"/none\" is not on a volume")), "{error}");
