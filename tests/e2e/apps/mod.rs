@@ -5,6 +5,7 @@ mod manifests;
 mod old_abis;
 mod services;
 mod spin_app;
+mod sqlite;
 mod tracing;
 mod triggers;
 mod variables;

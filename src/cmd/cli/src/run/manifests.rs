@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
+use runtime_ipc::sqlite;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -113,13 +114,25 @@ impl WorkloadOptions {
         Err(CliError::Usage(reason.to_owned()))
     }
 
-    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`.
-    pub(super) fn workload(&self, kind: Kind, target: &Target, image: &str, secret: &str) -> Workload {
+    /// Returns the location of the SQLite databases, if an option selects one.
+    pub fn sqlite(&self) -> Option<&str> {
+        self.annotations().remove(sqlite::ANNOTATION)
+    }
+
+    /// Builds the objects that run `image`. If the options need a Secret, its name is `secret`. `sqlite` is the location of the databases.
+    pub(super) fn workload(
+        &self,
+        kind: Kind,
+        target: &Target,
+        image: &str,
+        secret: &str,
+        sqlite: Option<&str>,
+    ) -> Workload {
         let Target { namespace, name } = target;
         let selector = json!({APP_LABEL: name});
         let metadata = json!({"name": name, "namespace": namespace, "labels": selector});
         let object = |api_version: &str, kind: &str, spec: Value| json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
-        let (template, revision) = self.template(kind, name, image, secret);
+        let (template, revision) = self.template(kind, name, image, secret, sqlite);
         let replicas = self.replicas.unwrap_or(1);
         let host_port = (self.host_network && kind.is_server()).then(|| self.port.unwrap_or(DEFAULT_PORT));
 
@@ -157,15 +170,15 @@ impl WorkloadOptions {
     }
 
     /// Returns the Pod template and its revision.
-    fn template(&self, kind: Kind, name: &str, image: &str, secret: &str) -> (Value, String) {
+    fn template(&self, kind: Kind, name: &str, image: &str, secret: &str, sqlite: Option<&str>) -> (Value, String) {
         let mut pod = self.pod_spec(kind, name, image, secret);
         if self.host_network {
             pod["hostNetwork"] = true.into();
             pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
         }
         self.mounts.mount(&mut pod, secret);
-        let mut annotations = self.mounts.annotations();
-        annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        let mut annotations = self.annotations();
+        annotations.extend(sqlite.map(|location| (sqlite::ANNOTATION, location)));
 
         let mut hash = Sha256::new_with_prefix(pod.to_string());
         annotations.iter().for_each(|entry| hash.update(json!(entry).to_string()));
@@ -176,6 +189,12 @@ impl WorkloadOptions {
             metadata["annotations"] = json!(annotations);
         }
         (json!({"metadata": metadata, "spec": pod}), revision)
+    }
+
+    fn annotations(&self) -> BTreeMap<&str, &str> {
+        let mut annotations = self.mounts.annotations();
+        annotations.extend(self.annotation.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        annotations
     }
 
     fn pod_spec(&self, kind: Kind, name: &str, image: &str, secret: &str) -> Value {
@@ -276,7 +295,7 @@ mod tests {
         let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
         let exports = if serves_http { images::Kind::Http } else { images::Kind::Command };
         let target = Target { namespace: "shop".to_owned(), name: "cart".to_owned() };
-        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret"))
+        Ok(options.workload(options.kind(Some(exports))?, &target, "image", "cart-secret", options.sqlite()))
     }
 
     fn container(workload: &Workload) -> &Value {
@@ -328,6 +347,18 @@ mod tests {
 
         assert_eq!(variable(&format!("rules=@{}", file.path().display())).unwrap().1, "[1]");
         assert_eq!(variable("owner=@alice").unwrap().1, "@alice");
+    }
+
+    #[test]
+    fn sqlite_annotation_overrides_the_first_volume() {
+        let sqlite = |arguments: &[&str]| {
+            let options = TestCli::parse_from([&["run"], arguments].concat()).run.workload;
+            options.sqlite().map(str::to_owned)
+        };
+
+        assert_eq!(sqlite(&[]), None);
+        assert_eq!(sqlite(&["-v", "a:/a", "-v", "b:/b"]).as_deref(), Some("/a"));
+        assert_eq!(sqlite(&["-v", "a:/a", "--annotation", "coracle.dev/sqlite=cluster"]).as_deref(), Some("cluster"));
     }
 
     #[test]

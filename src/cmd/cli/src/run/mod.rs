@@ -23,6 +23,7 @@ mod rollout;
 mod secrets;
 mod session;
 mod sources;
+mod sqlite;
 
 use std::{path::PathBuf, pin::pin};
 
@@ -242,7 +243,8 @@ impl Run {
             Image::Built { artifact, .. } => push::reference(artifact, &target.repository())?,
             Image::Reference(reference) => reference.clone(),
         };
-        let objects = self.workload.workload(build.kind, target, &image, &target.name).objects;
+        let sqlite = self.workload.sqlite().unwrap_or(runtime_ipc::sqlite::CLUSTER);
+        let objects = self.workload.workload(build.kind, target, &image, &target.name, Some(sqlite)).objects;
         if self.output.as_deref() == Some("json") {
             print_line(&format!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": objects})));
         } else {

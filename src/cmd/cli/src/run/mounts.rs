@@ -23,7 +23,7 @@ pub struct MountOptions {
     /// Spin runtime configuration, which selects stores and databases
     #[arg(long, value_name = "FILE", value_parser = file_content, help_heading = heading::WORKLOAD)]
     runtime_config: Option<String>,
-    /// Persistent volume claim to mount, created if missing. The first one holds the SQLite databases. May be repeated
+    /// Persistent volume claim to mount, created if missing. The first one holds the SQLite databases, instead of the servers. May be repeated
     #[arg(short, long, value_name = "CLAIM:DIR", value_parser = volume, help_heading = heading::STORAGE)]
     volume: Vec<(String, String)>,
     /// Size of a claim that --volume creates
@@ -60,7 +60,7 @@ impl MountOptions {
 
     /// Returns the Pod annotations that refer to the mounts.
     pub fn annotations(&self) -> BTreeMap<&str, &str> {
-        let databases = self.volume.first().map(|(_, dir)| ("coracle.dev/sqlite", dir.as_str()));
+        let databases = self.volume.first().map(|(_, dir)| (runtime_ipc::sqlite::ANNOTATION, dir.as_str()));
         let schema = self.sqlite_schema.as_ref().map(|_| ("coracle.dev/sqlite-schema", SCHEMA_DIR));
         databases.into_iter().chain(schema).collect()
     }

@@ -42,6 +42,9 @@ pub struct Applied {
     pub is_unchanged: bool,
 }
 
+/// The app's objects before a change.
+pub struct Deployed(Vec<Slot>);
+
 /// One of the objects, as last read.
 struct Slot {
     kind: String,
@@ -56,13 +59,13 @@ impl Objects {
         Self { client, namespace: namespace.to_owned(), name: name.to_owned(), secrets }
     }
 
-    /// Applies `workload` with server-side apply, and deletes the app's objects that it does not contain. A Job is
+    /// Applies `workload` with server-side apply, and deletes the objects of `deployed` that it does not contain. A Job is
     /// replaced, so that it runs again.
     ///
     /// # Errors
     /// Fails before any change if another tool created one of the workload's objects.
-    pub async fn apply(&self, workload: &Workload) -> Result<Applied, CliError> {
-        let slots = self.read().await?;
+    pub async fn apply(&self, deployed: Deployed, workload: &Workload) -> Result<Applied, CliError> {
+        let Deployed(slots) = deployed;
         let manifest = |slot: &Slot| workload.objects.iter().find(|object| object["kind"] == *slot.kind);
         if let Some(slot) = slots.iter().find(|slot| slot.is_foreign() && manifest(slot).is_some()) {
             let kind = slot.kind.clone();
@@ -102,7 +105,7 @@ impl Objects {
     /// # Errors
     /// Fails if a request fails.
     pub async fn delete(&self) -> Result<bool, CliError> {
-        let slots = self.read().await?;
+        let Deployed(slots) = self.read().await?;
         let existed = slots.iter().any(|slot| slot.existing.is_some() && !slot.is_foreign());
         for mut slot in slots.into_iter().rev() {
             slot.delete().await?;
@@ -131,7 +134,11 @@ impl Objects {
         Ok(())
     }
 
-    async fn read(&self) -> Result<Vec<Slot>, kube::Error> {
+    /// Reads the objects that have the app's name.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn read(&self) -> Result<Deployed, kube::Error> {
         let resources = [
             ApiResource::erase::<Service>(&()),
             ApiResource::erase::<Ingress>(&()),
@@ -148,6 +155,15 @@ impl Objects {
             Ok(Slot { existing, kind: resource.kind, api })
         }))
         .await
+        .map(Deployed)
+    }
+}
+
+impl Deployed {
+    /// Returns the Pod template of the Deployment or Job that `coracle run` created.
+    pub fn template(&self) -> Option<&Value> {
+        let existing = self.0.iter().filter_map(|slot| slot.existing.as_ref());
+        existing.filter(|object| is_managed(*object)).find_map(|object| object.data.pointer("/spec/template"))
     }
 }
 

@@ -19,6 +19,7 @@ use super::{
     observer::Observer,
     port_forward::PortForward,
     rollout::{self, Backend, Rollout, Status},
+    sqlite,
 };
 use crate::{
     CliError,
@@ -146,8 +147,10 @@ impl<'a> Session<'a> {
         let objects = Objects::new(self.client.clone(), namespace, name);
         let options = &self.options.workload;
         let secret = objects.secrets.name_for(&options.mounts.secret_data()).await?;
-        let workload = options.workload(build.kind, self.target, &image, &secret);
-        let applied = objects.apply(&workload).await?;
+        let deployed = objects.read().await?;
+        let sqlite = sqlite::select(&self.client, options.sqlite(), deployed.template(), self.is_cluster_new).await?;
+        let workload = options.workload(build.kind, self.target, &image, &secret, sqlite.as_deref());
+        let applied = objects.apply(deployed, &workload).await?;
         self.delete_stale_pods().await?;
 
         print_hint(&format!("Starting {image}"));

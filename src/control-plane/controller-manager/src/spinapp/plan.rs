@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use apimachinery::quantity::Quantity;
+use runtime_ipc::sqlite;
 use serde_json::{Value, json};
 
 use super::types::{AppSpec, DeploymentConfig, RuntimeConfig};
@@ -67,6 +68,16 @@ pub fn deployment(
         (true, Some(_)) => return Err(InvalidSpec::ReplicasWithAutoscaling),
     }
     Ok(json!({"metadata": {"labels": {NAME_LABEL: name}, "annotations": app.deployment_annotations}, "spec": spec}))
+}
+
+/// Returns the location of the SQLite databases for an app that does not name one. `deployment` is the existing one, whose Pods must
+/// neither roll out nor change their databases. A directory is not kept, because its volume may have been removed with it.
+pub fn default_sqlite(deployment: Option<&Value>, is_replication_supported: impl FnOnce() -> bool) -> Option<&str> {
+    match deployment.map(|it| it["spec"]["template"]["metadata"]["annotations"][sqlite::ANNOTATION].as_str()) {
+        Some(None) => None,
+        Some(Some(location)) if sqlite::is_replicated(location) => Some(location),
+        Some(Some(_)) | None => is_replication_supported().then_some(sqlite::CLUSTER),
+    }
 }
 
 fn pod_spec(name: &str, app: &AppSpec, executor: &DeploymentConfig, config_secret: &str) -> Result<Value, InvalidSpec> {
@@ -193,6 +204,32 @@ mod tests {
     fn autoscaled_app_leaves_replicas_to_the_autoscaler() {
         assert_eq!(plan(json!({"enableAutoscaling": true})).expect("valid")["spec"].get("replicas"), None);
         assert_eq!(plan(json!({"enableAutoscaling": true, "replicas": 2})), Err(InvalidSpec::ReplicasWithAutoscaling));
+    }
+
+    fn deployed(annotations: Value) -> Value {
+        json!({"spec": {"template": {"metadata": {"annotations": annotations}}}})
+    }
+
+    #[test]
+    fn new_app_gets_replicated_databases_if_all_nodes_support_them() {
+        assert_eq!(default_sqlite(None, || true), Some("cluster"));
+        assert_eq!(default_sqlite(None, || false), None);
+    }
+
+    #[test]
+    fn existing_app_keeps_its_databases() {
+        assert_eq!(default_sqlite(Some(&deployed(Value::Null)), || true), None);
+        for location in ["cluster", "cluster:shared"] {
+            assert_eq!(
+                default_sqlite(Some(&deployed(json!({sqlite::ANNOTATION: location}))), || false),
+                Some(location)
+            );
+        }
+    }
+
+    #[test]
+    fn removed_directory_is_replaced_by_replicated_databases() {
+        assert_eq!(default_sqlite(Some(&deployed(json!({sqlite::ANNOTATION: "/data"}))), || true), Some("cluster"));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use kube::{
     Api, Resource, ResourceExt,
     api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams},
 };
+use runtime_ipc::sqlite;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -94,6 +95,13 @@ impl Reconciler<'_> {
             return self.delete(&deployments, name).await;
         }
 
+        // Spin's CLI in a Linux container has its own SQLite.
+        if executor.deployment_config.spin_image.is_none() && !spec.pod_annotations.contains_key(sqlite::ANNOTATION) {
+            let existing = self.get(&deployments, name).await?;
+            let location = plan::default_sqlite(existing.as_ref().map(|it| &it.data), || self.check_sqlite_support());
+            spec.pod_annotations.extend(location.map(|location| (sqlite::ANNOTATION.to_owned(), location.to_owned())));
+        }
+
         let secret = self.sync_runtime_config(&mut spec.runtime_config).await?;
         let deployment =
             self.apply(&deployments, name, plan::deployment(name, &spec, &executor.deployment_config, secret)?).await?;
@@ -104,6 +112,30 @@ impl Reconciler<'_> {
             self.controller.api(self.key, &resource(KIND)).patch_status(name, &PatchParams::default(), &patch).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether all nodes support replicated SQLite, and records a Warning if not. An older node would fail to start every
+    /// component that imports SQLite, as most SDKs do.
+    fn check_sqlite_support(&self) -> bool {
+        let nodes = self.controller.nodes.list();
+        let Some(node) = nodes.iter().find(|node| !node.annotations().contains_key(sqlite::NODE_ANNOTATION)) else {
+            return true;
+        };
+
+        let message = format!(
+            "Node {} does not support replicated SQLite, so the app's databases are deleted with its Pods. After the upgrade, \
+             add {}: {} to podAnnotations",
+            node.name_any(),
+            sqlite::ANNOTATION,
+            sqlite::CLUSTER,
+        );
+        self.controller.recorder.record(
+            self.app.object_ref(&resource(KIND)),
+            Severity::Warning,
+            "EphemeralDatabase",
+            message,
+        );
+        false
     }
 
     async fn sync_runtime_config(&self, config: &mut RuntimeConfig) -> Result<Option<GeneratedSecret>, Error> {

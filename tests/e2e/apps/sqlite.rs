@@ -1,0 +1,190 @@
+//! Where an app's SQLite databases are: replicated, deleted with the container, or on a libSQL server.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpListener},
+    path::{Path, PathBuf},
+    thread,
+};
+
+use serde_json::{Value, json};
+
+use super::{cli, http_component, push, spin_project};
+use crate::{
+    cluster::{Cluster, guest},
+    developer_loop::{deploy, expect_exit, get, run, serve},
+    http,
+    ports::free_port,
+};
+
+/// Adds a row, and responds with the number of rows before it.
+const COUNT: &str = "/sqlite/count";
+const LOCATION: &str = r".spec.template.metadata.annotations.coracle\.dev/sqlite";
+/// Without the annotation that this release's kubelet sets.
+const OLD_NODE: &str = "{apiVersion: v1, kind: Node, metadata: {name: old}, spec: {unschedulable: true}}";
+
+/// Writes a Spin application around `probe-spin`, and returns its directory and the path of its schema file.
+fn project(parent: &Path) -> (PathBuf, String) {
+    let keys = format!("source = '{}'\nsqlite_databases = ['default']", guest("probe-spin.wasm").display());
+    let schema = parent.join("schema.sql");
+    fs::write(&schema, "CREATE TABLE t (x UNIQUE)").expect("write the schema");
+    (spin_project(parent, &http_component("probe", "/...", &keys)), schema.display().to_string())
+}
+
+/// Returns the names of the Pods that are not terminating.
+fn pods(cluster: &Cluster, selector: &str) -> BTreeSet<String> {
+    let list: Value = serde_json::from_str(&cluster.kubectl(&["get", "pods", "-l", selector, "-o", "json"])).unwrap();
+    let metadata = list["items"].as_array().unwrap().iter().map(|pod| &pod["metadata"]);
+    metadata.filter(|it| it["deletionTimestamp"].is_null()).map(|it| it["name"].as_str().unwrap().to_owned()).collect()
+}
+
+/// Calls [`COUNT`] on each Pod in turn.
+fn count_on(cluster: &Cluster, pods: &BTreeSet<String>) -> Vec<String> {
+    let count =
+        |pod| cluster.kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{pod}:8080/proxy{COUNT}")]);
+    pods.iter().map(count).collect()
+}
+
+fn ephemeral_events(cluster: &Cluster) -> String {
+    cluster.kubectl(&["get", "events", "--field-selector=reason=EphemeralDatabase", "-o", "jsonpath={.items[*].count}"])
+}
+
+#[test]
+fn replicas_share_a_database_that_survives_a_redeploy_and_deletion() {
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    let (project, schema) = project(dir.path());
+    let deploy =
+        |more: &[&str]| deploy(&cluster, &project, &[&["-p", "8080", "--sqlite-schema", &schema], more].concat());
+
+    deploy(&["--replicas", "2"]);
+    assert_eq!(cluster.field("deployment/app", LOCATION), "cluster");
+    let first = pods(&cluster, "coracle.dev/app=app");
+    assert_eq!(count_on(&cluster, &first), ["0", "1"]);
+
+    deploy(&["--replicas", "2", "--env", "VERSION=2"]);
+    let second = &pods(&cluster, "coracle.dev/app=app") - &first;
+    assert_eq!(count_on(&cluster, &second), ["2", "3"]);
+
+    assert_eq!(get(deploy(&["--name", "other"]), COUNT), "0");
+    assert_eq!(get(deploy(&["--name", "partner", "--annotation", "coracle.dev/sqlite=cluster:app"]), COUNT), "4");
+    assert_eq!(get(deploy(&["--name", "partner"]), COUNT), "5");
+
+    expect_exit(0, &mut cli(&cluster, &["delete", "app"]));
+    assert_eq!(get(deploy(&[]), COUNT), "6");
+    assert_eq!(ephemeral_events(&cluster), "");
+}
+
+#[test]
+fn app_from_before_an_upgrade_keeps_its_scratch_database_and_is_warned_once() {
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    let (project, schema) = project(dir.path());
+    let arguments = ["--sqlite-schema", &schema];
+
+    cluster.apply(OLD_NODE);
+    let (_, stderr) = expect_exit(0, serve(&cluster, &project, &arguments).arg("--detach"));
+    assert!(stderr.contains("node old does not support replicated SQLite"), "{stderr}");
+
+    cluster.kubectl(&["delete", "node", "old"]);
+    let address = deploy(&cluster, &project, &arguments);
+    assert_eq!(cluster.field("deployment/app", LOCATION), "");
+    assert_eq!(cluster.field("deployment/app", ".metadata.generation"), "1");
+
+    assert_eq!([(); 3].map(|()| get(address, COUNT)), ["0", "1", "2"]);
+    cluster.wait_for_events(&[r#"EphemeralDatabase: The SQLite database "default" is deleted when this container"#]);
+    assert_eq!(ephemeral_events(&cluster), "1");
+    assert_eq!(cluster.kubectl(&["logs", "deployment/app"]).matches("coracle.dev/sqlite").count(), 1);
+}
+
+#[test]
+fn adding_a_volume_moves_the_databases_with_a_warning() {
+    let cluster = Cluster::up();
+    let command = |more: &[&str]| run(&cluster, &guest("probe.wasm"), &[more, &["--", "exit", "0"]].concat());
+
+    expect_exit(0, &mut command(&[]));
+    assert_eq!(cluster.field("job/probe", LOCATION), "cluster");
+
+    let (_, stderr) = expect_exit(0, &mut command(&["--volume", "data:/data"]));
+    assert!(stderr.contains("add --annotation coracle.dev/sqlite=cluster"), "{stderr}");
+    assert_eq!(cluster.field("job/probe", LOCATION), "/data");
+
+    expect_exit(0, &mut command(&[]));
+    assert_eq!(cluster.field("job/probe", LOCATION), "cluster");
+}
+
+#[test]
+fn only_new_spin_apps_get_replicated_databases() {
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    let image = push(&cluster, &project(dir.path()).0);
+    cluster.wait_for("create", "crd/spinapps.core.spinkube.dev");
+    cluster.wait_until_established("crd/spinapps.core.spinkube.dev");
+    let apply = |name: &str, replicas: u32, annotations: Value| {
+        let spec = json!({"image": image, "executor": "containerd-shim-spin", "replicas": replicas, "podAnnotations": annotations});
+        let app = json!({"apiVersion": "core.spinkube.dev/v1alpha1", "kind": "SpinApp", "metadata": {"name": name}, "spec": spec});
+        cluster.apply(&app.to_string());
+        cluster.wait_for(&format!("jsonpath={{.status.readyReplicas}}={replicas}"), &format!("spinapp/{name}"));
+        cluster.field(&format!("deployment/{name}"), LOCATION)
+    };
+
+    assert_eq!(apply("new", 1, json!({})), "cluster");
+    assert_eq!(apply("named", 1, json!({"coracle.dev/sqlite": "cluster:new"})), "cluster:new");
+
+    cluster.apply(OLD_NODE);
+    cluster.wait_for_events(&["old RegisteredNode"]);
+    assert_eq!(apply("early", 1, json!({})), "");
+    cluster.wait_for_events(&["early EphemeralDatabase: Node old does not support replicated SQLite"]);
+    assert_eq!(apply("new", 2, json!({})), "cluster");
+
+    cluster.kubectl(&["delete", "node", "old"]);
+    assert_eq!(apply("early", 2, json!({})), "");
+}
+
+#[test]
+fn libsql_server_gets_the_token_and_its_errors_reach_the_guest() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let server = listener.local_addr().unwrap();
+    let request = thread::spawn(move || reject_one_request(&listener));
+
+    let cluster = Cluster::up();
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("runtime-config.toml");
+    fs::write(
+        &config,
+        format!("[sqlite_database.default]\ntype = 'libsql'\nurl = 'http://{server}'\ntoken = 'hunter2'"),
+    )
+    .unwrap();
+    let port = free_port();
+    let arguments = ["--detach", "--host-network", "--port", &port.to_string(), "--runtime-config"];
+    let (url, _) = expect_exit(0, run(&cluster, &project(dir.path()).0, &arguments).arg(&config));
+    let address: SocketAddr = url.trim().trim_start_matches("http://").parse().unwrap();
+
+    let error = http::get(address, COUNT).unwrap().body;
+    assert!(error.contains("rejected the token (401 Unauthorized: expired)"), "{error}");
+    let request = request.join().unwrap();
+    assert!(request.starts_with("POST /v3/pipeline HTTP/1.1\r\n"), "{request}");
+    assert!(request.contains("authorization: Bearer hunter2\r\n") && request.contains(r#""sql":"BEGIN""#), "{request}");
+
+    let error = http::get(address, COUNT).unwrap().body;
+    assert!(error.contains(&format!("failed to query the libSQL server {server}: ")), "{error}");
+    assert!(error.to_lowercase().contains("refused"), "{error}");
+    assert!(!cluster.kubectl(&["logs", "deployment/app"]).contains("hunter2"));
+}
+
+/// Responds with 401 to the first request, and returns it.
+fn reject_one_request(listener: &TcpListener) -> String {
+    let mut stream = BufReader::new(listener.accept().unwrap().0);
+    let mut request = String::new();
+    while !request.ends_with("\r\n\r\n") {
+        assert_ne!(stream.read_line(&mut request).unwrap(), 0, "{request}");
+    }
+    let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).expect(&request);
+    stream.by_ref().take(length).read_to_string(&mut request).unwrap();
+
+    let response = "HTTP/1.1 401 Unauthorized\r\nconnection: close\r\ncontent-length: 7\r\n\r\nexpired";
+    stream.get_mut().write_all(response.as_bytes()).unwrap();
+    request
+}
