@@ -6,7 +6,7 @@
 #   setup.sh guests  also a C compiler for Wasm
 #   setup.sh client  kubectl and helm
 #   setup.sh test    also nextest, containerd, runc, etcd, oras, Vault, MinIO, databases, brokers, Go, Chromium and Python's Kubernetes and gRPC clients
-#   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime and nginx
+#   setup.sh bench   wrk, kubectl and the peers: kube-apiserver, kube-scheduler, etcd, wasmtime, nginx and Valkey
 #   setup.sh verify  cargo-deny, lychee, actionlint, shellcheck and the examples' linters
 #   setup.sh dist ARCH     for another architecture: GCC, Rust's target, libseccomp and QEMU
 #   setup.sh test-install  debootstrap and systemd-nspawn
@@ -342,7 +342,7 @@ case ${1:-} in
         go_toolchain
         dashboard_libraries
         ;;
-    bench) packages bench; nginx_binary; kubernetes_clients; kubernetes_servers; wasmtime_cli ;;
+    bench) packages bench; nginx_binary; kubernetes_clients; kubernetes_servers; native_tool valkey-server valkey-server; wasmtime_cli ;;
     verify)
         packages verify
         rust_tool cargo-deny 0.19.0

@@ -1,11 +1,15 @@
 //! The command line.
 
-use std::{fmt, ops::RangeInclusive, path::PathBuf};
+use std::{fmt, ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum, builder::RangedU64ValueParser, parser::ValueSource};
+use clap::{
+    CommandFactory, FromArgMatches, Parser, ValueEnum,
+    builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser},
+    parser::ValueSource,
+};
 use tempfile::TempDir;
 
-use crate::{components::MAX_COMPONENTS, error::BenchError, healing::Scenario};
+use crate::{components::MAX_COMPONENTS, error::BenchError, healing::Scenario, state::Part};
 
 /// A benchmark. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -48,6 +52,8 @@ pub enum Benchmark {
     Watch,
     /// API latency while a guest writes to the key-value store as fast as it can
     Keyvalue,
+    /// Replicated SQLite and key-value rates, compared with a local file and with Valkey
+    State,
     /// Time from `coracle up` on an empty data directory to a Ready node
     Start,
     /// Time from killing the leader of three servers to the next acknowledged write
@@ -116,7 +122,8 @@ pub struct Arguments {
     #[arg(long, default_value = "docs/reference/pods.svg", value_name = "FILE")]
     pub plot: PathBuf,
 
-    /// Number of samples per latency measurement. Defaults to 100 for `first-answer` and `density`, and otherwise to 20
+    /// Number of samples per latency measurement. Defaults to 100 for `first-answer` and `density`, and otherwise to 20. In `state`,
+    /// the number of phases per figure, by default 3
     #[arg(long, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     rounds: Option<usize>,
     /// Pod counts for `pods`
@@ -164,6 +171,25 @@ pub struct Arguments {
     /// Manifest that `crds` applies. Defaults to 408 generated CRDs
     #[arg(long, value_name = "FILE", help_heading = "Sizes")]
     pub crd_manifest: Option<PathBuf>,
+
+    /// Parts of `state`
+    #[arg(
+        long,
+        default_value = "sqlite,keyvalue,api,large",
+        value_delimiter = ',',
+        value_name = "NAME,...",
+        help_heading = "State"
+    )]
+    pub parts: Vec<Part>,
+    /// Server counts for `state`, each in a cluster of its own
+    #[arg(long, default_value = "1,3", value_delimiter = ',', value_name = "COUNT,...", value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|count| count.parse::<u16>()), help_heading = "State")]
+    pub servers: Vec<u16>,
+    /// Duration of each phase of load in `state`. Those of the part `api` take twice as long
+    #[arg(long, default_value_t = 1000, value_name = "MILLISECONDS", value_parser = clap::value_parser!(u64).range(100..=60_000), help_heading = "State")]
+    phase_ms: u64,
+    /// Size of the database in the part `large`. It must fit in the namespace's default quota of 2 GiB
+    #[arg(long, default_value_t = 1024, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1900), help_heading = "State")]
+    pub database_mib: u32,
 
     /// Scenarios of `healing`. Defaults to all
     #[arg(long, value_delimiter = ',', value_name = "NAME,...", help_heading = "Faults")]
@@ -223,6 +249,9 @@ pub struct Arguments {
     /// Path to `nginx`, for `network`
     #[arg(long, default_value = ".tools/bin/nginx", value_name = "FILE", help_heading = "Binaries")]
     pub nginx: PathBuf,
+    /// Path to `valkey-server`, for `state`
+    #[arg(long, default_value = ".tools/bin/valkey-server", value_name = "FILE", help_heading = "Binaries")]
+    pub valkey: PathBuf,
     /// Path to `etcd`, for `store`
     #[arg(long, default_value = ".tools/bin/etcd", value_name = "FILE", help_heading = "Binaries")]
     pub etcd_binary: PathBuf,
@@ -250,6 +279,16 @@ impl Arguments {
     /// The number of samples for a latency whose p99 matters.
     pub fn tail_rounds(&self) -> usize {
         self.rounds.unwrap_or(100)
+    }
+
+    /// The number of phases per figure in `state`.
+    pub fn load_rounds(&self) -> usize {
+        self.rounds.unwrap_or(3)
+    }
+
+    /// The duration of a phase in `state`.
+    pub fn phase(&self) -> Duration {
+        Duration::from_millis(self.phase_ms)
     }
 
     pub fn wasmtime(&self) -> PathBuf {

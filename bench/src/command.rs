@@ -48,6 +48,14 @@ pub async fn spawn_server(mut command: Command, stderr: Stdio) -> Result<Child, 
     with_deadline("the server to start", serving).await
 }
 
+/// Writes a token to `file`, with which servers can join the server in `data_dir`.
+pub async fn create_server_token(binary: &Path, data_dir: &Path, file: &Path) -> Result<(), BenchError> {
+    let mut create = Command::new(binary);
+    create.args(["token", "create", "--role", "server", "--data-dir"]).arg(data_dir);
+    let token = output(create.env("CORACLE_CONFIG", "/dev/null")).await?;
+    fs::write(file, token).map_err(BenchError::file(file))
+}
+
 /// Sends SIGTERM and waits, so that a server also stops its container runtime.
 pub async fn terminate(child: &mut Child) -> Result<(), BenchError> {
     let Some(pid) = child.id() else { return Ok(()) };

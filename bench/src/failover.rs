@@ -14,7 +14,12 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::{
-    Arguments, cluster::connect, command::spawn_server, deadline::with_deadline, error::BenchError, report::Report,
+    Arguments,
+    cluster::connect,
+    command::{create_server_token, spawn_server},
+    deadline::with_deadline,
+    error::BenchError,
+    report::Report,
     testbed::free_address,
 };
 
@@ -61,10 +66,7 @@ impl<'a> Servers<'a> {
         servers.processes.push(Some(first));
 
         let token = servers.dir.path().join("token");
-        let mut create_token = Command::new(&arguments.coracle);
-        create_token.args(["token", "create", "--role", "server", "--data-dir"]).arg(servers.data_dir(0));
-        let output = create_token.output().await.map_err(BenchError::file(&arguments.coracle))?;
-        std::fs::write(&token, output.stdout).map_err(BenchError::file(&token))?;
+        create_server_token(&arguments.coracle, &servers.data_dir(0), &token).await?;
         for server in 1..SERVERS {
             let process = servers.start(server, Some(&token)).await?;
             servers.processes.push(Some(process));

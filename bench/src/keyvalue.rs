@@ -2,26 +2,19 @@
 //!
 //! Quiet and loaded phases alternate, so that a change in the host's speed affects both.
 
-use std::time::{Duration, Instant};
-
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{
-    Api,
-    api::{ObjectMeta, PostParams},
-};
+use std::time::Duration;
 
 use crate::{
     Arguments,
+    api_probe::{ApiProbe, Samples},
     cluster::{self, Cluster},
     error::BenchError,
     load,
-    report::{Report, p99},
+    report::Report,
 };
 
 const PHASE: Duration = Duration::from_secs(3);
 const ROUNDS: usize = 5;
-/// The pause between API requests, so that they do not load the cluster themselves.
-const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 struct Workload {
     name: &'static str,
@@ -37,58 +30,27 @@ const WORKLOADS: [Workload; 4] = [
     Workload { name: "increments, 32 at once", path: "/increment/n/20", writes_per_request: 20.0, connections: 32 },
 ];
 
-/// Latency samples of API requests.
-#[derive(Default)]
-struct Samples {
-    updates: Vec<Duration>,
-    gets: Vec<Duration>,
-}
-
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
     cluster.import(&arguments.guest_named("probe-keyvalue"), &arguments.keyvalue_image).await?;
     let writer = cluster::Workload::new("writer", &arguments.keyvalue_image, arguments.port);
     let guest = cluster.deploy_with_node_port(&writer, cluster.node_ip().await?).await?;
     load::until_ok(guest, "/get/n").await?;
-
-    let api = cluster.api::<ConfigMap>();
-    let metadata = ObjectMeta { name: Some("probe".to_owned()), ..ObjectMeta::default() };
-    api.create(&PostParams::default(), &ConfigMap { metadata, ..ConfigMap::default() }).await?;
+    let probe = ApiProbe::create(cluster).await?;
 
     for Workload { name, path, writes_per_request, connections } in WORKLOADS {
         let mut quiet = Samples::default();
         let mut loaded = Samples::default();
         let mut rate = 0.0;
         for _ in 0..ROUNDS {
-            probe(&api, &mut quiet).await?;
-            let (per_second, ()) =
-                tokio::try_join!(load::run(guest, path, connections, PHASE), probe(&api, &mut loaded))?;
+            probe.sample(PHASE, &mut quiet).await?;
+            let writes = load::run(guest, || path.to_owned(), connections, PHASE);
+            let (per_second, ()) = tokio::try_join!(writes, probe.sample(PHASE, &mut loaded))?;
             rate += per_second * writes_per_request / ROUNDS as f64;
         }
 
         report.record(format!("{name}: guest writes"), "1/s", rate);
-        for (verb, quiet, loaded) in [("update", &quiet.updates, &loaded.updates), ("get", &quiet.gets, &loaded.gets)] {
-            report.record_latencies(format!("{name}: API {verb}, quiet"), quiet);
-            report.record_latencies(format!("{name}: API {verb}, loaded"), loaded);
-            report.record(format!("{name}: API {verb}, ratio of p99"), "", p99(loaded) / p99(quiet));
-        }
-    }
-    Ok(())
-}
-
-/// Gets and updates a ConfigMap for one phase.
-async fn probe(api: &Api<ConfigMap>, samples: &mut Samples) -> Result<(), BenchError> {
-    let started = Instant::now();
-    while started.elapsed() < PHASE {
-        let before = Instant::now();
-        let mut object = api.get("probe").await?;
-        samples.gets.push(before.elapsed());
-        tokio::time::sleep(PROBE_INTERVAL).await;
-
-        object.data = object.metadata.resource_version.clone().map(|version| [("previous".to_owned(), version)].into());
-        let before = Instant::now();
-        api.replace("probe", &PostParams::default(), &object).await?;
-        samples.updates.push(before.elapsed());
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        quiet.record_quiet(report, name);
+        loaded.record_loaded(report, name, &quiet);
     }
     Ok(())
 }

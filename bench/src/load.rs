@@ -6,12 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::{TryStreamExt, stream::FuturesUnordered};
 use http_body_util::{BodyExt, Empty};
 use hyper::{Request, body::Bytes, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::{deadline::with_deadline, error::BenchError};
+use crate::{
+    deadline::{DEADLINE, with_deadline, with_timeout},
+    error::BenchError,
+};
 
 /// The pause between attempts whose latency is measured. Without one, the client would take a core from the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_micros(250);
@@ -27,6 +31,14 @@ impl Response {
     /// Whether this is a 200 whose body contains `text`.
     pub fn is_ok_with(&self, text: &str) -> bool {
         self.status == 200 && String::from_utf8_lossy(&self.body).contains(text)
+    }
+
+    /// Returns the body of a 200. For another status, the error includes the body.
+    pub fn into_ok_body(self) -> io::Result<Bytes> {
+        if self.status == 200 {
+            return Ok(self.body);
+        }
+        Err(io::Error::other(format!("unexpected status {}: {}", self.status, String::from_utf8_lossy(&self.body))))
     }
 }
 
@@ -87,33 +99,31 @@ pub async fn until_ok_every(interval: Duration, address: SocketAddr, path: &str)
     result.map_err(|error| error.with_details("last attempt", last_error.as_slice()))
 }
 
-/// Requests `path` back to back on `connections` keep-alive connections for `duration`, and returns the requests per second.
+/// Sends requests back to back on `connections` keep-alive connections for `duration`, and returns the requests per second.
+///
+/// `next_path` is called once per request. On success, every request has received a 200.
 pub async fn run(
     address: SocketAddr,
-    path: &'static str,
+    next_path: impl Fn() -> String,
     connections: usize,
     duration: Duration,
 ) -> Result<f64, BenchError> {
+    let host = address.to_string();
     let started = Instant::now();
-    let clients = (0..connections).map(|_| {
-        tokio::spawn(async move {
-            let mut connection = connect(address).await?;
-            let host = address.to_string();
-            let mut requests = 0_u32;
-            while started.elapsed() < duration {
-                let status = send(&mut connection, &host, path).await?.status;
-                if status != 200 {
-                    return Err(io::Error::other(format!("unexpected status {status}")));
-                }
-                requests += 1;
-            }
-            Ok(requests)
-        })
-    });
+    let client = async || {
+        let mut connection = connect(address).await.map_err(BenchError::file(&host))?;
+        let mut requests = 0_u32;
+        while started.elapsed() < duration {
+            let path = next_path();
+            let body = send(&mut connection, &host, &path).await.and_then(Response::into_ok_body);
+            body.map_err(|error| BenchError::Other(format!("failed to get {address}{path}: {error}")))?;
+            requests += 1;
+        }
+        Ok::<_, BenchError>(requests)
+    };
 
-    let clients =
-        async { futures::future::try_join_all(clients).await.map_err(|error| BenchError::Other(error.to_string())) };
-    let counts = with_deadline(&format!("responses from {address}{path}"), clients).await?;
-    let requests: u32 = counts.into_iter().sum::<io::Result<_>>().map_err(BenchError::file(address.to_string()))?;
-    Ok(f64::from(requests) / started.elapsed().as_secs_f64())
+    let clients: FuturesUnordered<_> = (0..connections).map(|_| client()).collect();
+    let what = format!("responses from {address}");
+    let counts: Vec<u32> = with_timeout(duration + DEADLINE, &what, clients.try_collect()).await?;
+    Ok(f64::from(counts.into_iter().sum::<u32>()) / started.elapsed().as_secs_f64())
 }

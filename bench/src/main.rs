@@ -9,6 +9,7 @@
 //! host, since results are not comparable without it.
 
 mod api;
+mod api_probe;
 mod arguments;
 mod calls;
 mod certificates;
@@ -21,6 +22,7 @@ mod crash;
 mod crds;
 mod deadline;
 mod density;
+mod disk;
 mod error;
 mod failover;
 mod fairness;
@@ -41,6 +43,7 @@ mod requests;
 mod scale_from_zero;
 mod size;
 mod start;
+mod state;
 mod store;
 mod testbed;
 mod triggers;
@@ -112,6 +115,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Pods => pods::measure(arguments, report),
         Benchmark::Density => density::measure(arguments, report),
         Benchmark::Components => components::measure(arguments, report),
+        Benchmark::State => state::measure(arguments, report),
         Benchmark::Scheduling => control_plane::scheduling::measure(arguments, report),
         Benchmark::ControlPlane => control_plane::measure(arguments, report),
         Benchmark::Crds => crds::measure(arguments, report),

@@ -8,11 +8,12 @@
 //! twice: as `Scheduled` and `Started` Events that the API lacks, and as log messages. The 429s come from
 //! `apiserver_request_total`.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Instant};
+use std::time::Instant;
 
 use crate::{
     Arguments,
     cluster::{Cluster, Workload, core_path},
+    disk::DiskUsage,
     error::BenchError,
     report::{Report, progress},
     testbed::with_any_cluster,
@@ -40,7 +41,7 @@ async fn measure_count(
     cluster.deploy(&Workload::new("first", &arguments.image, arguments.port)).await?;
     cluster.ready("first", 1).await?;
     let before = cluster.processes.settled_usage(arguments).await;
-    let disk_before = Disk::of(cluster);
+    let disk_before = node_disk(cluster);
     let throttled_before = cluster.throttled_requests().await?;
 
     progress(&format!("pods: starting {count} Pods"));
@@ -68,7 +69,7 @@ async fn measure_count(
         record("memory per Pod, runtime", "kB", runtime_memory / 1e3 / pods);
         record("file descriptors per Pod", "", (after.descriptors - before.descriptors) / pods);
     }
-    if let Some((before, after)) = disk_before.zip(Disk::of(cluster)) {
+    if let Some((before, after)) = disk_before.zip(node_disk(cluster)) {
         record("files and directories per Pod", "", (after.entries - before.entries) / pods);
         record("disk per Pod, without the store", "kB", (after.bytes - before.bytes) / 1e3 / pods);
     }
@@ -88,32 +89,7 @@ async fn measure_count(
     Ok(())
 }
 
-/// The directory entries and allocated bytes under a directory.
-#[derive(Default)]
-struct Disk {
-    entries: f64,
-    bytes: f64,
-}
-
-impl Disk {
-    /// Measures the node's part of the data directory, if it is known.
-    fn of(cluster: &Cluster) -> Option<Self> {
-        let mut disk = Self::default();
-        disk.add(&cluster.installation.as_ref()?.data_dir.join("agent"));
-        Some(disk)
-    }
-
-    fn add(&mut self, dir: &Path) {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let Ok(metadata) = entry.metadata() else { continue };
-            self.entries += 1.0;
-            if metadata.is_dir() {
-                self.bytes += metadata.blocks() as f64 * 512.0;
-                self.add(&entry.path());
-            } else {
-                // Hard links share their blocks.
-                self.bytes += metadata.blocks() as f64 * 512.0 / metadata.nlink().max(1) as f64;
-            }
-        }
-    }
+/// Measures the node's part of the data directory, if it is known.
+fn node_disk(cluster: &Cluster) -> Option<DiskUsage> {
+    Some(DiskUsage::of(&cluster.installation.as_ref()?.data_dir.join("agent")))
 }

@@ -4,12 +4,13 @@
 //! it creates is then on the node, and the host's network is left alone. A veth pair leads to a second namespace for outside clients.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+    path::Path,
     thread,
 };
 
 use nemesis::machines::namespaces::{self, Network};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use crate::{
     Arguments,
@@ -22,6 +23,7 @@ use crate::{
 };
 
 pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 10, 1);
+const API_PORT: u16 = 6443;
 const OUTSIDE_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 10, 100);
 
 /// The subcommand that runs a cluster.
@@ -115,6 +117,13 @@ pub fn free_address() -> Result<SocketAddr, BenchError> {
     TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).map_err(BenchError::file("127.0.0.1:0"))
 }
 
+/// Returns a free local address that the node can reach. Connecting a UDP socket only selects the route.
+pub async fn address_facing(cluster: &Cluster) -> Result<SocketAddr, BenchError> {
+    let node = cluster.node_ip().await?;
+    let socket = UdpSocket::bind("0.0.0.0:0").map_err(BenchError::file("a socket"))?;
+    socket.connect((node, 1)).and_then(|()| socket.local_addr()).map_err(BenchError::file("a socket"))
+}
+
 impl Testbed<'_> {
     /// Starts Coracle with additional `flags`, runs `work` against it, and stops it.
     pub async fn run(
@@ -123,53 +132,113 @@ impl Testbed<'_> {
         flags: &[&str],
         work: impl AsyncFnOnce(&Cluster) -> Result<(), BenchError>,
     ) -> Result<(), BenchError> {
+        self.run_cluster(role, flags, 1, work).await
+    }
+
+    /// Like [`Self::run`], with `servers` servers. The first one is also the only node, and the client's endpoint.
+    pub async fn run_with_servers(
+        &self,
+        servers: u16,
+        work: impl AsyncFnOnce(&Cluster) -> Result<(), BenchError>,
+    ) -> Result<(), BenchError> {
+        self.run_cluster(Role::Up, &[], servers, work).await
+    }
+
+    async fn run_cluster(
+        &self,
+        role: Role,
+        flags: &[&str],
+        servers: u16,
+        work: impl AsyncFnOnce(&Cluster) -> Result<(), BenchError>,
+    ) -> Result<(), BenchError> {
         let dir = self.arguments.temp_dir()?;
         let data_dir = dir.path().join("data");
         let (log, log_file) = Log::create(self.arguments, dir.path(), "coracle")?;
-        let mut command = self.command(role)?;
+        let address = self.listen_address(0)?;
+        let mut command = self.command(role, address);
         command.args(flags).arg("--data-dir").arg(&data_dir);
         let mut server = command::spawn_server(command, log_file.into()).await.map_err(|error| log.explain(error))?;
 
-        let processes = Processes::Trees(server.id().into_iter().collect());
-        progress(&format!("started Coracle in {}: {processes}; log in {}", data_dir.display(), log.path().display()));
+        let first_pid = server.id();
         let installation = Installation { binary: self.arguments.coracle.clone(), data_dir, log };
+        let Installation { data_dir, log, .. } = &installation;
+        let mut joined = Vec::new();
         let benchmark = async {
-            let kubeconfig = installation.data_dir.join("admin.kubeconfig");
-            let mut cluster = Cluster::connect(Some(kubeconfig), processes).await?;
+            for index in 1..servers {
+                joined.push(self.join(index, address, data_dir, dir.path()).await?);
+            }
+            let processes =
+                Processes::Trees(first_pid.into_iter().chain(joined.iter().filter_map(Child::id)).collect());
+            progress(&format!(
+                "started Coracle in {}: {processes}; log in {}",
+                data_dir.display(),
+                log.path().display()
+            ));
+
+            let mut cluster = Cluster::connect(Some(data_dir.join("admin.kubeconfig")), processes).await?;
             cluster.installation = Some(installation.clone());
             cluster.explained(work(&cluster).await).await
         };
-        let result = tokio::select! {
+        let mut result = tokio::select! {
             result = benchmark => result,
             status = server.wait() => {
                 Err(BenchError::Other(format!("Coracle exited: {}", status.map_err(BenchError::file("coracle"))?)))
             }
         };
 
-        result.and(command::terminate(&mut server).await).map_err(|error| installation.log.explain(error))
+        // The node stops first, while the cluster still has a quorum.
+        result = result.and(command::terminate(&mut server).await);
+        for mut server in joined {
+            result = result.and(server.kill().await.map_err(BenchError::file("coracle")));
+        }
+        result.map_err(|error| log.explain(error))
     }
 
-    fn command(&self, role: Role) -> Result<Command, BenchError> {
+    /// Starts server number `index` with its files in `dir`. It joins the server at `first`, whose data is in `first_data_dir`.
+    async fn join(
+        &self,
+        index: u16,
+        first: SocketAddr,
+        first_data_dir: &Path,
+        dir: &Path,
+    ) -> Result<Child, BenchError> {
+        let token = dir.join("token");
+        command::create_server_token(&self.arguments.coracle, first_data_dir, &token).await?;
+
+        let name = format!("server-{index}");
+        let (log, log_file) = Log::create(self.arguments, dir, &name)?;
+        let mut command = self.command(Role::Server, self.listen_address(index)?);
+        command.args(["--server-name", &name, "--join", &format!("https://{first}"), "--token-file"]).arg(token);
+        command.arg("--data-dir").arg(dir.join(name));
+        command::spawn_server(command, log_file.into()).await.map_err(|error| log.explain(error))
+    }
+
+    /// Returns the API address for server number `index`.
+    fn listen_address(&self, index: u16) -> Result<SocketAddr, BenchError> {
+        if self.outside.is_some() { Ok((NODE_IP, API_PORT + index).into()) } else { free_address() }
+    }
+
+    fn command(&self, role: Role, listen: SocketAddr) -> Command {
         let mut command = Command::new(&self.arguments.coracle);
         match role {
             // On a nearly full disk, imported images would be collected before their Pods start.
             Role::Up => command.args(["up", "--node-name", "node", "--image-gc-high-threshold", "100"]),
             Role::Server => command.arg("server"),
         };
+        command.args(["--listen", &listen.to_string()]);
 
         if self.outside.is_some() {
-            command.args(["--datapath", "kernel", "--listen", &format!("{NODE_IP}:6443")]);
-            return Ok(command);
+            command.args(["--datapath", "kernel"]);
+            return command;
         }
 
         // The loopback interface is shared with other clusters, so avoid the default ports and CIDRs.
         let octet = 100 + std::process::id() % 14 * 2;
-        command.args(["--listen", &free_address()?.to_string()]);
         command.args(["--cluster-cidr", &format!("127.{octet}.0.0/16")]);
         command.args(["--service-cidr", &format!("127.{}.0.0/16", octet + 1)]);
         if role == Role::Up {
             command.args(["--kubelet-listen", "127.0.0.1:0"]);
         }
-        Ok(command)
+        command
     }
 }

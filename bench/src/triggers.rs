@@ -6,7 +6,7 @@
 
 use std::{
     fs::{self, File},
-    net::{SocketAddr, TcpStream, UdpSocket},
+    net::{SocketAddr, TcpStream},
     path::Path,
     process::Stdio,
     time::Instant,
@@ -22,6 +22,7 @@ use crate::{
     deadline::{poll, with_deadline},
     error::BenchError,
     report::{Report, median},
+    testbed::address_facing,
 };
 
 /// `mosquitto_pub` has 16 bits for the IDs of its queued messages.
@@ -67,13 +68,6 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     report.record("MQTT messages, mosquitto_sub", "1/s", native);
     report.record("MQTT messages, Wasm handler / mosquitto_sub", "", wasm / native);
     Ok(())
-}
-
-/// Returns a local address that the node can reach. Connecting a UDP socket only selects the route.
-async fn address_facing(cluster: &Cluster) -> Result<SocketAddr, BenchError> {
-    let node = cluster.node_ip().await?;
-    let socket = UdpSocket::bind("0.0.0.0:0").map_err(BenchError::file("a socket"))?;
-    socket.connect((node, 1)).and_then(|()| socket.local_addr()).map_err(BenchError::file("a socket"))
 }
 
 fn handler(arguments: &Arguments, broker: SocketAddr, dir: &Path) -> Result<Workload, BenchError> {

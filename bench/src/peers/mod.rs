@@ -1,12 +1,13 @@
 //! The systems that Coracle is compared with, as child processes on the loopback interface.
 
 mod kubernetes;
+mod valkey;
 
 use std::{path::Path, process::Stdio};
 
 use tokio::process::{Child, Command};
 
-pub use self::kubernetes::Kubernetes;
+pub use self::{kubernetes::Kubernetes, valkey::Valkey};
 use crate::{Arguments, command::Log, deadline::with_deadline, error::BenchError, processes::Processes};
 
 /// A peer's process, killed on drop.

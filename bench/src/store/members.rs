@@ -15,7 +15,7 @@ use tokio::{
 use crate::{
     Arguments,
     certificates::{self, Certificates},
-    command::spawn_server,
+    command::{create_server_token, spawn_server},
     error::BenchError,
     processes::{Processes, Usage},
     testbed::free_address,
@@ -90,16 +90,7 @@ async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Resul
         ports.push(etcd_address.port());
 
         if server == 0 {
-            let mut create = Command::new(&arguments.coracle);
-            create.args(["token", "create", "--role", "server", "--data-dir"]).arg(data_dir(0));
-            let created = create.output().await.map_err(BenchError::file(&arguments.coracle))?;
-            if !created.status.success() {
-                return Err(BenchError::Other(format!(
-                    "failed to create a join token: {}",
-                    String::from_utf8_lossy(&created.stderr)
-                )));
-            }
-            fs::write(&token, created.stdout).map_err(BenchError::file(&token))?;
+            create_server_token(&arguments.coracle, &data_dir(0), &token).await?;
         }
     }
 

@@ -1,0 +1,150 @@
+//! The client of one `probe-state` Pod and one of its databases.
+//!
+//! The guest checks every row that it reads. The client counts the writes that it requests, and a failed request ends the
+//! benchmark. So the stored rows, their versions and the keys' values must match those counts exactly.
+
+use std::{cell::Cell, net::SocketAddr, time::Duration};
+
+use crate::{
+    deadline::{DEADLINE, with_timeout},
+    error::BenchError,
+    load,
+};
+
+/// Four of the guest's rows fill a page of 4 KiB.
+const ROWS_PER_MIB: u32 = 1024;
+/// A database is loaded in transactions of 4 MiB.
+const ROWS_PER_TRANSACTION: u32 = 4 * ROWS_PER_MIB;
+/// Bounds a statement that reads the whole database.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// An operation of the guest. Each is one transaction.
+#[derive(Clone, Copy)]
+pub enum Operation {
+    /// Selects a random row by its primary key.
+    Read,
+    /// Updates a random row.
+    Update,
+    /// Appends a row.
+    Insert,
+    /// Updates all rows that were loaded.
+    Rewrite,
+    /// Sets a key to 100 bytes.
+    Set,
+}
+
+/// Closed-loop clients that repeat one operation.
+#[derive(Clone, Copy)]
+pub struct Load {
+    operation: Operation,
+    per_request: u32,
+    clients: usize,
+}
+
+/// A Pod's database and key-value store, with the counts of the writes to them.
+pub struct Target {
+    pub address: SocketAddr,
+    database: &'static str,
+    /// Reads and updates choose among these rows.
+    loaded_rows: u32,
+    rows: Cell<u32>,
+    row_updates: Cell<u32>,
+    sets: Cell<u32>,
+}
+
+impl Load {
+    /// One client, whose requests run enough operations in sequence that HTTP and instantiation hardly count.
+    pub const fn sequential(operation: Operation) -> Self {
+        let per_request = match operation {
+            Operation::Read => 1000,
+            Operation::Update | Operation::Insert | Operation::Set => 50,
+            Operation::Rewrite => 1,
+        };
+        Self { operation, per_request, clients: 1 }
+    }
+
+    /// One operation per request, which also instantiates the guest and opens the database or store.
+    pub const fn concurrent(operation: Operation, clients: usize) -> Self {
+        Self { operation, per_request: 1, clients }
+    }
+}
+
+impl Target {
+    /// Creates `database` and loads it with `mib` MiB of rows.
+    pub async fn create(address: SocketAddr, database: &'static str, mib: u32) -> Result<Self, BenchError> {
+        let rows = mib * ROWS_PER_MIB;
+        let target =
+            Self { address, database, loaded_rows: rows, rows: rows.into(), row_updates: 0.into(), sets: 0.into() };
+
+        target.get(DEADLINE, &format!("/create/{database}")).await?;
+        for first in (0..rows).step_by(ROWS_PER_TRANSACTION as usize) {
+            let count = ROWS_PER_TRANSACTION.min(rows - first);
+            target.get(DEADLINE, &format!("/load/{database}/{first}/{count}")).await?;
+        }
+        Ok(target)
+    }
+
+    /// Applies `load` for `duration`, and returns the operations per second.
+    pub async fn run(&self, load: Load, duration: Duration) -> Result<f64, BenchError> {
+        let requests = load::run(self.address, || self.next_path(load), load.clients, duration).await?;
+        Ok(requests * f64::from(load.per_request))
+    }
+
+    /// Checks that every write so far was applied exactly once. This scans the table.
+    pub async fn verify_writes(&self) -> Result<(), BenchError> {
+        let totals = format!("{} {}", self.rows.get(), self.row_updates.get());
+        self.expect(&format!("/totals/{}", self.database), &totals).await?;
+        self.expect(&format!("/check-sets/{}", self.sets.get()), "").await
+    }
+
+    /// Fails unless `PRAGMA name` returns `expected`.
+    pub async fn expect_pragma(&self, name: &str, expected: &str) -> Result<(), BenchError> {
+        self.expect(&format!("/pragma/{}/{name}", self.database), expected).await
+    }
+
+    /// Returns the size of the database, as SQLite reports it.
+    pub async fn bytes(&self) -> Result<f64, BenchError> {
+        let number = async |name: &str| -> Result<f64, BenchError> {
+            Ok(serde_json::from_str(&self.get(DEADLINE, &format!("/pragma/{}/{name}", self.database)).await?)?)
+        };
+        Ok(number("page_count").await? * number("page_size").await?)
+    }
+
+    /// Returns the path of the next request, and counts its writes.
+    fn next_path(&self, load: Load) -> String {
+        let Self { database, loaded_rows, .. } = self;
+        let count = load.per_request;
+        let fetch_add = |counter: &Cell<u32>, amount: u32| counter.replace(counter.get() + amount);
+        match load.operation {
+            Operation::Read => format!("/read/{database}/{loaded_rows}/{count}"),
+            Operation::Update => {
+                fetch_add(&self.row_updates, count);
+                format!("/update/{database}/{loaded_rows}/{count}")
+            }
+            Operation::Insert => format!("/insert/{database}/{}/{count}", fetch_add(&self.rows, count)),
+            Operation::Rewrite => {
+                fetch_add(&self.row_updates, count * loaded_rows);
+                format!("/rewrite/{database}/{loaded_rows}/{count}")
+            }
+            Operation::Set => format!("/set/{}/{count}", fetch_add(&self.sets, count)),
+        }
+    }
+
+    async fn expect(&self, path: &str, expected: &str) -> Result<(), BenchError> {
+        let body = self.get(SCAN_TIMEOUT, path).await?;
+        if body == expected {
+            return Ok(());
+        }
+        Err(BenchError::Other(format!("failed to verify {}{path}: expected {expected:?}, got {body:?}", self.address)))
+    }
+
+    async fn get(&self, timeout: Duration, path: &str) -> Result<String, BenchError> {
+        let url = format!("{}{path}", self.address);
+        let response = async {
+            let body = load::get(self.address, path).await.and_then(load::Response::into_ok_body);
+            body.map_err(BenchError::file(&url))
+        };
+        let body = with_timeout(timeout, &format!("the response from {url}"), response).await?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+}
