@@ -17,7 +17,9 @@ use storage::{Command, Database, Keyspace, StoreError, keyspace::SnapshotError, 
 use crate::{
     Server,
     log::LOG,
+    network::Identity,
     records::{self, APPLIED, INSTALLED, MEMBERSHIP, PURGED, RAFT, RESTORED, VOTE},
+    store::check_identity,
     types::{LeaderId, LogId, StoredMembership, Vote},
 };
 
@@ -47,8 +49,9 @@ pub fn restore(path: &Path, snapshot: impl Read, revision: u64) -> Result<(), Sn
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn create(path: &Path, id: u64, voters: BTreeMap<u64, Server>) -> Result<(), StoreError> {
+pub fn create(path: &Path, cluster: String, id: u64, voters: BTreeMap<u64, Server>) -> Result<(), StoreError> {
     let database = open_database(path, &[LOG, RAFT])?;
+    check_identity(&database, &Identity { cluster, id })?;
     if voters.is_empty() { Ok(()) } else { write_first_membership(&database, id, voters) }
 }
 

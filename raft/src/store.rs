@@ -456,7 +456,7 @@ fn config(limits: Limits) -> Config {
 }
 
 /// Persists the store's identity, and rejects a store that belongs to another member or cluster.
-fn check_identity(database: &Database, own: &Identity) -> Result<(), StoreError> {
+pub(crate) fn check_identity(database: &Database, own: &Identity) -> Result<(), StoreError> {
     let describe = |identity: &Identity| format!("server {} of cluster {:?}", identity.id, identity.cluster);
     let found = match records::read(database, IDENTITY)? {
         Some(found) => Some(found),

@@ -70,11 +70,6 @@ impl Survivor {
         Ok(Self { database, id, members, last, log_is_behind: end < applied })
     }
 
-    /// Returns this member's ID.
-    pub fn id(&self) -> u64 {
-        self.id
-    }
-
     /// Returns the other members.
     pub fn others(&self) -> Vec<Member> {
         members(&self.members, None).into_iter().filter(|member| member.id != self.id).collect()

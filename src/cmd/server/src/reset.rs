@@ -5,7 +5,10 @@ use std::path::Path;
 use raft::{Member, Survivor};
 use storage::{DataDir, DataDirError, StoreError};
 
-use crate::identity;
+use crate::{
+    ServerError,
+    identity::{self, Identity},
+};
 
 /// The reason a membership reset was not performed. Nothing has been changed.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +31,9 @@ pub enum ResetError {
         the key-value and SQLite data"
     )]
     GuestStore(StoreError),
+    /// The server's identity could not be read.
+    #[error(transparent)]
+    Identity(#[from] Box<ServerError>),
     /// The data directory is in use or could not be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -42,11 +48,11 @@ pub enum ResetError {
 /// # Errors
 /// Fails if the server is running or already alone, its store is unusable, or another member is reachable.
 pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, ResetError> {
-    if !identity::has_state(data_dir) {
-        return Err(ResetError::NoServer(data_dir.display().to_string()));
-    }
+    let server_dir = data_dir.join(identity::SERVER_DIR);
+    let identity = Identity::read(&server_dir).map_err(Box::new)?;
+    let identity = identity.ok_or_else(|| ResetError::NoServer(data_dir.display().to_string()))?;
 
-    let store_dir = DataDir::open(data_dir.join(identity::SERVER_DIR).join("store"))?;
+    let store_dir = DataDir::open(server_dir.join("store"))?;
     let survivor = Survivor::open(&store_dir.database())?;
     let guests = guest_store::Survivor::open(&store_dir);
     let is_alone = survivor.others().is_empty();
@@ -60,7 +66,7 @@ pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, 
         return Err(ResetError::PeerReachable(reachable));
     }
 
-    guests.force_new_cluster(&store_dir, survivor.id())?;
+    guests.force_new_cluster(&store_dir, &identity.cluster, identity.id)?;
     if !is_alone {
         survivor.force_new_cluster()?;
     }

@@ -45,6 +45,11 @@ enum ReplicaError {
     Store(#[from] StoreError),
 }
 
+/// Returns the ID by which the Raft handshake distinguishes the group from its cluster.
+pub(crate) fn group_id(cluster: &str) -> String {
+    format!("{cluster}/guests")
+}
+
 /// Runs until the guest store is closed.
 pub(crate) async fn run(this: Arc<GuestStore>) {
     let stopping = this.tasks.stopping();
@@ -105,8 +110,9 @@ async fn create(config: &Config, bootstrap: Bootstrap) -> Result<(), ReplicaErro
     };
 
     let data_dir = config.data_dir.clone();
+    let group = group_id(&config.cluster);
     let create = move || {
-        raft::create(&data_dir.guest_database(), id, voters.unwrap_or_default())?;
+        raft::create(&data_dir.guest_database(), group, id, voters.unwrap_or_default())?;
         Ok(data_dir.mark_guest_store())
     };
     Ok(blocking(create).await??)
@@ -121,7 +127,7 @@ async fn open(config: &Config) -> Result<RaftStore, ReplicaError> {
 
     let options = raft::Options {
         id,
-        cluster: format!("{}/guests", config.cluster),
+        cluster: group_id(&config.cluster),
         server: config.server.clone(),
         connect: config.connect.clone(),
         bootstrap: false,

@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, fs};
 use raft::Member;
 use storage::{DataDir, StoreError};
 
+use crate::replica::group_id;
+
 /// The offline guest store of a surviving server.
 pub enum Survivor {
     /// The server has none, or it is the only member.
@@ -38,7 +40,7 @@ impl Survivor {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn force_new_cluster(self, data_dir: &DataDir, id: u64) -> Result<(), StoreError> {
+    pub fn force_new_cluster(self, data_dir: &DataDir, cluster: &str, id: u64) -> Result<(), StoreError> {
         match self {
             Self::Unchanged => Ok(()),
             Self::Member(survivor) => survivor.force_new_cluster(),
@@ -47,7 +49,7 @@ impl Survivor {
                 let mut names = (1_u64..).map(|number| path.with_extension(format!("replaced-{number}")));
                 let aside = names.find(|name| !name.exists()).expect("a directory has finitely many entries");
                 fs::rename(&path, aside).map_err(|error| StoreError::Io(format!("{}: {error}", path.display())))?;
-                raft::create(&path, id, BTreeMap::from([(id, raft::Server::default())]))
+                raft::create(&path, group_id(cluster), id, BTreeMap::from([(id, raft::Server::default())]))
             }
         }
     }
