@@ -77,6 +77,9 @@ pub enum CliError {
     /// `coracle kv` failed.
     #[error(transparent)]
     Kv(#[from] crate::kv::KvError),
+    /// `coracle sql` failed.
+    #[error(transparent)]
+    Sql(#[from] crate::sql::SqlError),
     /// `coracle token` failed.
     #[error(transparent)]
     Token(#[from] crate::token::TokenError),

@@ -15,9 +15,11 @@ mod dashboard;
 mod doctor;
 mod encryption;
 mod eviction;
+mod export_file;
 mod failover;
 #[cfg(test)]
 mod generated_docs;
+mod guest_api;
 mod guest_data;
 mod help;
 mod image;
@@ -33,6 +35,7 @@ mod node_name;
 mod oom_score;
 mod open_files;
 mod process;
+mod prompt;
 mod push;
 mod reload;
 mod restart;
@@ -41,7 +44,9 @@ mod runtime;
 mod server;
 mod shutdown;
 mod snapshot;
+mod sql;
 mod systemd;
+mod table;
 mod token;
 mod umask;
 mod uninstall;
@@ -92,6 +97,8 @@ enum Command {
     Apps(apps::Apps),
     /// Read, write, export and import a key-value store. Without a subcommand, opens a prompt
     Kv(kv::Kv),
+    /// Query, export and import a replicated SQLite database. Without SQL, opens a prompt
+    Sql(sql::Sql),
     /// Stop the local cluster that `coracle run` started
     Down,
     /// Open the cluster's web dashboard, with the credentials of your kubeconfig
@@ -238,6 +245,7 @@ impl Command {
             Self::Run(command) => context::block_on(command.run()),
             Self::Apps(command) => context::block_on(command.run()),
             Self::Kv(command) => context::block_on(command.run()),
+            Self::Sql(command) => context::block_on(command.run()),
             Self::Down => context::block_on(local_cluster::LocalCluster::locate()?.stop()),
             Self::Dashboard(command) => context::block_on(command.run()),
             Self::Doctor(command) => context::block_on(command.run()),

@@ -13,6 +13,7 @@ use crate::{
     CliError,
     context::{print_hint, print_line, printable},
     run::is_app_event,
+    table::print_table,
 };
 
 pub(super) async fn list(client: &Client, namespace: Option<&str>) -> Result<(), CliError> {
@@ -26,7 +27,7 @@ pub(super) async fn list(client: &Client, namespace: Option<&str>) -> Result<(),
         let urls = routes.urls(&app).join(" ");
         [app.name, app.namespace, app.status, urls]
     };
-    print_table(["NAME", "NAMESPACE", "STATUS", "URL"], apps.into_iter().map(row));
+    print_table(&["NAME", "NAMESPACE", "STATUS", "URL"], apps.into_iter().map(row));
     Ok(())
 }
 
@@ -42,7 +43,7 @@ pub(super) async fn status(client: &Client, app: &App) -> Result<(), CliError> {
     }
     if !pods.is_empty() {
         print_line("");
-        print_table(["POD", "STATUS", "RESTARTS", "NODE"], pods.iter().map(pod_row));
+        print_table(&["POD", "STATUS", "RESTARTS", "NODE"], pods.iter().map(pod_row));
     }
 
     // Replicas have the same Events, which are printed once.
@@ -50,7 +51,7 @@ pub(super) async fn status(client: &Client, app: &App) -> Result<(), CliError> {
     let warnings: BTreeSet<_> = events.filter_map(|event| event.reason.zip(event.message)).collect();
     if !warnings.is_empty() {
         print_line("");
-        print_table(["WARNING", "MESSAGE"], warnings.into_iter().map(Into::into));
+        print_table(&["WARNING", "MESSAGE"], warnings.into_iter().map(<[String; 2]>::from));
     }
     Ok(())
 }
@@ -69,13 +70,4 @@ fn pod_row(pod: &Pod) -> [String; 4] {
     let restarts: i64 = containers.iter().map(|container| i64::from(container.restart_count)).sum();
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
     [pod.name_any(), state, restarts.to_string(), node]
-}
-
-fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
-    let rows: Vec<_> = std::iter::once(header.map(str::to_owned)).chain(rows).collect();
-    let widths: [usize; N] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
-    for row in &rows {
-        let cells = row.iter().zip(widths).map(|(cell, width)| printable(cell) + &" ".repeat(width - cell.len() + 3));
-        print_line(cells.collect::<String>().trim_end());
-    }
 }

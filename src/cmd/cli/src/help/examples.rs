@@ -116,6 +116,15 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("kv delete", &[("Delete a key", "coracle kv delete visits")]),
     ("kv export", &[("Export the default store", "coracle kv export entries.db")]),
     ("kv import", &[("Import it into another namespace", "coracle kv import entries.db --namespace staging")]),
+    ("sql", &[
+        ("Open a prompt on the default database of the app notes", "coracle sql notes"),
+        ("List the tables of another of its databases", "coracle sql notes --database archive .tables"),
+        ("Run a script, and print the results as JSON", "cat report.sql | coracle sql notes --output json"),
+    ]),
+    ("sql list", &[("List the databases of a namespace", "coracle sql list --namespace shop")]),
+    ("sql export", &[("Export an app's default database", "coracle sql export notes notes.db")]),
+    ("sql import", &[("Import it into another namespace", "coracle sql import notes notes.db --namespace staging")]),
+    ("sql delete", &[("Delete a database without confirmation", "coracle sql delete notes --database archive --yes")]),
     ("snapshot save", &[
         ("Save to the snapshot directory of the server on this host", "coracle snapshot save"),
         ("Save to a file", "coracle snapshot save /mnt/backup/cluster.snapshot"),

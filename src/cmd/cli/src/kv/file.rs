@@ -1,15 +1,14 @@
 //! Exports and imports, as SQLite files that the file backend can also open.
 
-use std::{io, path::Path, pin::pin};
+use std::{path::Path, pin::pin};
 
 use bytes::Bytes;
 use futures::{TryStreamExt, future::try_join_all};
 use keyvalue_proto::{Action, BATCH_OPERATIONS_MAX, Operation, VALUE_BYTES_MAX};
 use rusqlite::{Connection, OpenFlags, Row};
-use tempfile::NamedTempFile;
 
 use super::{KvError, store::Store};
-use crate::CliError;
+use crate::{CliError, export_file::ExportFile};
 
 const SCHEMA: &str = "
     CREATE TABLE entries (store TEXT NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (store, key));
@@ -19,13 +18,9 @@ const CONCURRENT_READS: usize = 32;
 
 /// Returns the number of entries. The file appears only when it is complete.
 pub async fn export(store: &Store, path: &Path) -> Result<usize, CliError> {
-    if path.exists() {
-        return Err(CliError::file(path)(io::Error::other("the file already exists")));
-    }
-
-    let partial = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(CliError::file(path))?;
-    let count = write_entries(store, partial.path()).await?;
-    partial.persist_noclobber(path).map_err(|failure| CliError::file(path)(failure.error))?;
+    let out = ExportFile::create(path)?;
+    let count = write_entries(store, out.path()).await?;
+    out.persist()?;
     Ok(count)
 }
 

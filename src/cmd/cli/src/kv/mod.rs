@@ -92,10 +92,10 @@ pub enum KvError {
 
 impl Kv {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let store = Store::new(self.scope.cluster.client()?, &self.scope.namespace(), self.store);
+        let mut store = Store::new(self.scope.cluster.client()?, &self.scope.namespace(), self.store);
         match self.operation {
             Some(operation) => operation.run(&store).await,
-            None => prompt::run(&store).await,
+            None => crate::prompt::run(&mut store).await,
         }
     }
 }

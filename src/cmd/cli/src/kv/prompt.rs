@@ -1,15 +1,11 @@
-//! Runs the operations on standard input, one per line. A script stops at its first error.
+//! Parses the lines of a prompt or a script, each of which is one operation.
 
-use std::io::{self, IsTerminal, Write};
+use std::ops::ControlFlow;
 
 use clap::Parser;
-use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{Operation, store::Store};
-use crate::{
-    CliError,
-    context::{print_error, print_hint},
-};
+use crate::{CliError, context::print_hint, prompt::Interpreter};
 
 #[derive(Parser)]
 #[command(multicall = true)]
@@ -18,28 +14,19 @@ struct Line {
     operation: Operation,
 }
 
-pub async fn run(store: &Store) -> Result<(), CliError> {
-    let is_interactive = io::stdin().is_terminal();
-    if is_interactive {
-        print_hint("Type help for the commands, and Ctrl-D to exit.");
+impl Interpreter for Store {
+    const GREETING: &str = "Type help for the commands, and Ctrl-D to exit.";
+
+    fn prompt(&self) -> String {
+        format!("{}> ", self.name)
     }
 
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    loop {
-        if is_interactive {
-            let _ = write!(io::stderr(), "{}> ", store.name);
-        }
-
-        let line = lines.next_line().await.map_err(|source| CliError::System { action: "read a command", source })?;
-        let Some(line) = line else { return Ok(()) };
-        match run_line(store, &line).await {
-            Err(error) if is_interactive => print_error(&error),
-            result => result?,
-        }
+    async fn run_line(&mut self, line: &str) -> Result<ControlFlow<()>, CliError> {
+        run_operation(self, line.lines().next().unwrap_or_default()).await.map(ControlFlow::Continue)
     }
 }
 
-async fn run_line(store: &Store, line: &str) -> Result<(), CliError> {
+async fn run_operation(store: &Store, line: &str) -> Result<(), CliError> {
     let words = shlex::split(line.trim_start_matches('\u{feff}'));
     let words = words.ok_or_else(|| CliError::Usage("a quote is not closed".to_owned()))?;
     if words.is_empty() {

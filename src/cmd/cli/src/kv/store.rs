@@ -1,15 +1,14 @@
 //! One store, reached through the API server with the same client as Wasm guests use.
 
-use std::{pin::pin, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use component_base::errors::error_chain;
-use futures::{AsyncReadExt, FutureExt, Stream, StreamExt, TryStreamExt, stream};
-use http::Request;
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use keyvalue_proto::{Action, List, MESSAGE_BYTES_MAX, Operation, Output, PATH, Reply};
 use runtime_ipc::keyvalue::Client;
 
 use super::KvError;
+use crate::guest_api::{PostError, post};
 
 pub struct Store {
     client: Client,
@@ -18,7 +17,9 @@ pub struct Store {
 
 impl Store {
     pub fn new(api: kube::Client, namespace: &str, name: String) -> Self {
-        let transport = move |request| post(api.clone(), request).map(|response| (reply(response), true)).boxed();
+        let transport = move |request| {
+            post(api.clone(), PATH, request, MESSAGE_BYTES_MAX).map(|response| (reply(response), true)).boxed()
+        };
         Self { client: Client::with_transport(Arc::new(transport), namespace), name }
     }
 
@@ -53,19 +54,10 @@ impl Store {
     }
 }
 
-async fn post(api: kube::Client, request: Bytes) -> kube::Result<Vec<u8>> {
-    let request = Request::post(PATH).body(request.into()).map_err(kube::Error::HttpError)?;
-    let body = pin!(api.request_stream(request).await?);
-
-    let mut response = Vec::new();
-    body.take(MESSAGE_BYTES_MAX as u64).read_to_end(&mut response).await.map_err(kube::Error::ReadEvents)?;
-    Ok(response)
-}
-
-fn reply(response: kube::Result<Vec<u8>>) -> Reply {
+fn reply(response: Result<Bytes, PostError>) -> Reply {
     match response {
-        Ok(response) => Reply::from_response(response.into()),
-        Err(kube::Error::Api(status)) if matches!(status.code, 401..=404) => Reply::Forbidden(status.message),
-        Err(error) => Reply::Unavailable(error_chain(&crate::CliError::from(error))),
+        Ok(response) => Reply::from_response(response),
+        Err(PostError::Rejected(message)) => Reply::Forbidden(message),
+        Err(PostError::Unavailable(message)) => Reply::Unavailable(message),
     }
 }

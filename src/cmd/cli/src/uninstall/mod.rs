@@ -9,7 +9,7 @@ mod installation;
 mod step;
 
 use std::{
-    io::{self, IsTerminal},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -20,6 +20,7 @@ use crate::{
     CliError,
     config::{self, Role},
     context::{print_hint, print_line},
+    prompt::confirm,
 };
 
 const DEFAULT_PLUGIN_DIR: &str = "/opt/cni/bin";
@@ -102,7 +103,7 @@ impl Uninstall {
             print_hint("Dry run: nothing was changed");
             return Ok(());
         }
-        if !self.yes && !confirm() {
+        if !self.yes && !confirm("Continue?") {
             return Err(UninstallError::NotConfirmed.into());
         }
 
@@ -157,14 +158,4 @@ fn service_data_dirs() -> Result<Vec<DataDir>, CliError> {
         dirs.extend(found.filter(|dir| !dirs.contains(dir)));
     }
     Ok(dirs)
-}
-
-fn confirm() -> bool {
-    if !io::stdin().is_terminal() {
-        return false;
-    }
-
-    print_hint("Continue? [y/N]");
-    let mut reply = String::new();
-    io::stdin().read_line(&mut reply).is_ok() && matches!(reply.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
