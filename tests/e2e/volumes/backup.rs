@@ -9,11 +9,12 @@ use std::{
 };
 
 use rusqlite::Connection;
+use serde_json::Value;
 use test_support::s3_server;
 
 use super::{
     PVC_MOUNT,
-    local::{create_default_pvc, volume, with_sized_volume},
+    local::{create_default_pvc, pvc, volume, with_sized_volume},
     run, shell, start_shell,
 };
 use crate::{
@@ -101,6 +102,65 @@ fn stopped_node_costs_a_snapshot_only_its_volumes() {
     let excluded = succeeded(snapshot(&cluster, &["save", "--volumes"])).0;
     assert_fails(snapshot(&cluster, &["restore-volumes", &excluded]), "the snapshot has no volumes");
     assert_eq!(cluster.field(&pv, r".metadata.annotations.coracle\.dev/backup-warning"), "");
+}
+
+/// Makes every backup of a volume fail, with a path that exceeds the limit.
+fn prevent_backup(volume: &Path) {
+    fs::create_dir_all(volume.join("d/".repeat(300))).expect("create directories");
+}
+
+/// Returns the paths of the server's snapshots, from oldest to newest.
+fn saved_snapshots(cluster: &Cluster) -> Vec<String> {
+    let list: Value = serde_json::from_str(&succeeded(snapshot(cluster, &["list", "-o", "json"])).0).unwrap();
+    list["snapshots"].as_array().unwrap().iter().map(|entry| entry["path"].as_str().unwrap().to_owned()).collect()
+}
+
+fn wait_for_next_snapshot(cluster: &Cluster) {
+    let known = saved_snapshots(cluster);
+    cluster
+        .poll(|| saved_snapshots(cluster).into_iter().find(|path| !known.contains(path)).ok_or("none is new".into()));
+}
+
+#[test]
+fn last_copy_of_a_volume_is_retained_while_another_volume_keeps_failing() {
+    let mut cluster = Cluster::up();
+    write_file(&cluster, "saved");
+    cluster.apply(&pvc("accessModes: [ReadWriteOnce]").replace("name: data", "name: failing"));
+    let mount = PVC_MOUNT.replace("claimName: data", "claimName: failing");
+    cluster.apply(&probe("other", "Never", &["write", "/data/x", "never saved"], &mount));
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/other");
+    let (_, dir) = volume(&cluster);
+    prevent_backup(&dir.with_file_name(cluster.field("pvc/failing", ".spec.volumeName")));
+
+    cluster.stop();
+    cluster.add_arguments(&["--snapshot-interval=1s", "--snapshot-retention=1", "--snapshot-volumes"]);
+    cluster.start();
+    wait_for_next_snapshot(&cluster);
+    prevent_backup(&dir);
+    // The first may have started earlier, and the third proves that the retention ran after the second.
+    (0..3).for_each(|_| wait_for_next_snapshot(&cluster));
+
+    let snapshots = saved_snapshots(&cluster);
+    assert!(snapshots.len() <= 3 && snapshots.iter().all(|path| path.contains("-incomplete")), "{snapshots:?}");
+    remove_disk_of(&dir);
+    let output = snapshot(&cluster, &["restore-volumes", &snapshots[0]]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("default/data: restored"), "{output:?}");
+    assert_eq!(fs::read_to_string(dir.join("x")).expect("read file").trim(), "saved");
+}
+
+#[test]
+fn excluded_volume_without_data_does_not_delay_a_scheduled_snapshot() {
+    let mut cluster = Cluster::up();
+    write_file(&cluster, "saved");
+    cluster.kubectl(&["annotate", "pvc/data", "coracle.dev/backup=false"]);
+    let (_, dir) = volume(&cluster);
+    cluster.stop();
+    remove_disk_of(&dir);
+
+    cluster.add_arguments(&["--snapshot-interval=1h", "--snapshot-volumes"]);
+    cluster.start();
+    let saved = cluster.poll(|| saved_snapshots(&cluster).pop().ok_or("no snapshot".into()));
+    assert!(!saved.contains("-incomplete"), "{saved}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::{PVC_MOUNT, Unmounter, mounts_under, resize, run, shell, start_shell};
 use crate::{cluster::Cluster, linux, pods::probe};
 
-fn pvc(extra: &str) -> String {
+pub(super) fn pvc(extra: &str) -> String {
     format!(
         "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: data}}\n\
          spec: {{resources: {{requests: {{storage: 1Mi}}}}, {extra}}}\n"

@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Header, PartialFile, S3Settings, SnapshotError, Source, directory,
-    retention::{self, INCOMPLETE_SUFFIX},
+    retention::{self, Candidate, INCOMPLETE_SUFFIX},
     save::Snapshot,
     uploader::Uploader,
     volumes::{self, save::Problems},
@@ -148,22 +148,43 @@ impl Files {
 
     /// Old snapshots are deleted only once the new one is durable.
     fn write(&self, snapshot: &Snapshot, stopping: CancellationToken) -> Result<Problems, SnapshotError> {
-        let Schedule { dir, retention, .. } = &self.schedule;
+        let dir = &self.schedule.dir;
         let file = PartialFile::create(dir, &self.prefix, self.disk_budget)?;
         let mut out = CancellableFile { file, stopping: stopping.clone() };
         let problems = snapshot.write_to(&mut out, &stopping)?;
 
-        let suffix = if problems.is_incomplete { INCOMPLETE_SUFFIX } else { "" };
+        let suffix = if problems.inventory.missing.is_empty() { "" } else { INCOMPLETE_SUFFIX };
         let name = directory::file_name(&self.prefix, &snapshot.header, suffix);
+        if let Some(path) = retention::inventory_name(&name).map(|name| dir.join(name)) {
+            let inventory = serde_json::to_vec(&problems.inventory).map_err(io::Error::from)?;
+            fs_utils::files::write_private(&path, &inventory).map_err(SnapshotError::file("write", &path))?;
+        }
+
         let path = dir.join(&name);
         out.file.persist(&path)?;
         tracing::info!(path = %path.display(), "saved a snapshot");
 
-        let older: Vec<_> = self.list()?.into_iter().map(|(name, _)| name).filter(|other| *other != name).collect();
-        for old in retention::expired(&older, &name, *retention).into_iter().map(|old| dir.join(old)) {
-            fs::remove_file(&old).map_err(SnapshotError::file("delete", &old))?;
-        }
+        self.delete_expired(name)?;
         Ok(problems)
+    }
+
+    fn delete_expired(&self, newest: String) -> Result<(), SnapshotError> {
+        let candidate = |name: String| self.read_inventory(&name).map(|json| Candidate::new(name, json.as_deref()));
+        let older = self.list()?.into_iter().map(|(name, _)| name).filter(|name| *name != newest);
+        let older: Vec<_> = older.map(candidate).collect::<Result<_, _>>()?;
+
+        for name in retention::expired(&older, &candidate(newest)?, self.schedule.retention) {
+            let path = self.schedule.dir.join(name);
+            unless_missing(fs::remove_file(&path)).map_err(SnapshotError::file("delete", &path))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the content of a snapshot's inventory file, if it has one.
+    pub fn read_inventory(&self, snapshot: &str) -> Result<Option<Vec<u8>>, SnapshotError> {
+        let Some(name) = retention::inventory_name(snapshot) else { return Ok(None) };
+        let path = self.schedule.dir.join(name);
+        unless_missing(fs::read(&path)).map_err(SnapshotError::file("read", &path))
     }
 
     /// Lists the file names from oldest to newest.
@@ -173,6 +194,13 @@ impl Files {
             Some((name.to_owned(), entry.header.ok()?))
         });
         Ok(own.collect())
+    }
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }
 

@@ -17,11 +17,14 @@ use s3::Upload;
 use tokio::{sync::Notify, task::spawn_blocking};
 
 use crate::{
-    BackupRecord, Bucket, Header, S3Settings, SnapshotError, Source, directory, retention,
+    BackupRecord, Bucket, Header, S3Settings, SnapshotError, Source, directory,
+    retention::{self, Candidate},
     schedule::{Files, warn},
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
+/// Enough for 100,000 volumes.
+const INVENTORY_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Uploader {
@@ -70,9 +73,19 @@ impl Uploader {
             let path = self.files.schedule.dir.join(&name);
             let size =
                 self.blocking(move |_| directory::verify(&path).and_then(|_| Ok(path.metadata()?.len()))).await?;
+            self.upload_inventory(bucket, name.clone()).await?;
             self.finish(bucket, bucket.client.start_upload(&name, size).await?).await?;
         }
         Ok(Some((name, header)))
+    }
+
+    /// The inventory precedes its snapshot, so that the retention never finds the snapshot without it.
+    async fn upload_inventory(&self, bucket: &Bucket, snapshot: String) -> Result<(), SnapshotError> {
+        let Some(name) = retention::inventory_name(&snapshot) else { return Ok(()) };
+        if let Some(inventory) = self.blocking(move |this| this.files.read_inventory(&snapshot)).await? {
+            bucket.client.put(&name, inventory.into()).await?;
+        }
+        Ok(())
     }
 
     async fn finish(&self, bucket: &Bucket, mut upload: Upload) -> Result<(), SnapshotError> {
@@ -82,7 +95,7 @@ impl Uploader {
             Err(SnapshotError::S3(error)) if error.is_transient() => return sent,
             // The upload cannot be resumed: its file may have expired, or a lifecycle rule may have aborted it.
             Err(_) => {
-                if let Err(error) = bucket.client.abort_upload(&upload).await {
+                if let Err(error) = abort(bucket, &upload).await {
                     tracing::debug!(%error, "failed to abort an upload");
                 }
             }
@@ -112,12 +125,16 @@ impl Uploader {
     }
 
     async fn delete_expired(&self, bucket: &Bucket, newest: &str) -> Result<(), SnapshotError> {
-        let mut older = bucket.headers(&self.files.prefix).await?;
-        older.retain(|(object, header)| header.is_ok() && object.name != newest);
-        let older: Vec<_> = older.into_iter().map(|(object, _)| object.name).collect();
+        let mut older = Vec::new();
+        for (object, header) in bucket.headers(&self.files.prefix).await? {
+            if header.is_ok() && object.name != newest {
+                older.push(candidate(bucket, object.name).await?);
+            }
+        }
 
-        for name in retention::expired(&older, newest, self.files.schedule.retention) {
-            bucket.client.delete(name).await?;
+        let newest = candidate(bucket, newest.to_owned()).await?;
+        for name in retention::expired(&older, &newest, self.files.schedule.retention) {
+            bucket.client.delete(&name).await?;
         }
         Ok(())
     }
@@ -133,6 +150,28 @@ impl Uploader {
         let this = self.clone();
         spawn_blocking(move || work(this)).await.map_err(io::Error::other)?
     }
+}
+
+/// Reads the inventory of an uploaded snapshot.
+async fn candidate(bucket: &Bucket, snapshot: String) -> Result<Candidate, s3::Error> {
+    let mut inventory = None;
+    if let Some(name) = retention::inventory_name(&snapshot)
+        && let Some(object) = bucket.client.head(&name).await?
+    {
+        inventory = Some(bucket.client.read(&object, 0, INVENTORY_BYTES_MAX).await?);
+    }
+    Ok(Candidate::new(snapshot, inventory.as_deref()))
+}
+
+/// Deletes the parts of an upload, and its inventory unless an earlier attempt has completed it.
+async fn abort(bucket: &Bucket, upload: &Upload) -> Result<(), s3::Error> {
+    let aborted = bucket.client.abort_upload(upload).await;
+    if let Some(name) = retention::inventory_name(&upload.name)
+        && bucket.client.head(&upload.name).await?.is_none()
+    {
+        bucket.client.delete(&name).await?;
+    }
+    aborted
 }
 
 #[cfg(test)]
@@ -196,6 +235,30 @@ mod tests {
         real[year..year + 4].copy_from_slice(b"1971");
         bucket.client.put("b.snapshot", real.into()).await.unwrap();
         assert!(matches!(bucket.download_newest(&mut downloaded).await, Err(SnapshotError::Ambiguous { .. })));
+    }
+
+    #[tokio::test]
+    async fn last_uploaded_copy_of_a_volume_is_retained() {
+        let server = s3_server!();
+        let dir = TempDir::new().unwrap();
+        let (uploader, bucket) = uploader(&server, &dir);
+
+        // Volume a always fails, and b does from revision 3 on.
+        for revision in 1..=6 {
+            let name = format!("own-{revision}-incomplete.snapshot");
+            let inventory = match revision {
+                ..3 => r#"{"copied": ["b"], "missing": ["a"]}"#,
+                3.. => r#"{"copied": [], "missing": ["a", "b"]}"#,
+            };
+            fs::write(dir.path().join(&name), snapshot(revision, 100).0).unwrap();
+            fs::write(dir.path().join(format!("{name}.volumes")), inventory).unwrap();
+            uploader.upload_newest(&bucket).await.unwrap();
+            uploader.delete_expired(&bucket, &name).await.unwrap();
+        }
+
+        let files = |revision| ["", ".volumes"].map(|suffix| format!("own-{revision}-incomplete.snapshot{suffix}"));
+        assert_eq!(server.names("site"), [2, 5, 6].map(files).concat());
+        assert_eq!(bucket.list(true).await.unwrap().len(), 3);
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ mod restore;
 pub(crate) mod save;
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -14,13 +15,15 @@ use std::{
 use component_base::{Backoff, errors::error_chain};
 use component_helpers::local_volumes::{NODE, PATH};
 use http::Request;
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::{Api, Client, ResourceExt, api::ListParams};
 use tokio::time::{Instant, timeout_at};
 
 pub use self::restore::{VolumeResult, restore};
 use crate::{SnapshotError, Source};
 
+/// A PVC annotation. With `false`, snapshots leave out its volume.
+const BACKUP_ANNOTATION: &str = "coracle.dev/backup";
 /// A PV annotation that says why the latest snapshot has no consistent copy of the volume.
 const WARNING_ANNOTATION: &str = "coracle.dev/backup-warning";
 /// The delay between attempts to reach a node that is starting.
@@ -86,7 +89,15 @@ pub async fn paths_on_node(client: &Client, node: &str) -> kube::Result<Vec<Path
     client.request(request.map_err(kube::Error::HttpError)?).await
 }
 
-/// Waits until every volume has data on a reachable node, or until `deadline`.
+/// Returns the names of the PVs that snapshots leave out.
+async fn list_excluded(client: &Client) -> kube::Result<BTreeSet<String>> {
+    let claims = Api::<PersistentVolumeClaim>::all(client.clone()).list(&ListParams::default()).await?;
+    let excluded =
+        claims.into_iter().filter(|pvc| pvc.annotations().get(BACKUP_ANNOTATION).is_some_and(|is| is == "false"));
+    Ok(excluded.filter_map(|pvc| pvc.spec?.volume_name).collect())
+}
+
+/// Waits until every volume that is not excluded has data on a reachable node, or until `deadline`.
 pub(crate) async fn wait_for_data(source: &Source, deadline: Instant) {
     let mut backoff = NODES_BACKOFF;
     let waiting = async {
@@ -101,6 +112,8 @@ pub(crate) async fn wait_for_data(source: &Source, deadline: Instant) {
 async fn all_have_data(source: &Source) -> Result<bool, SnapshotError> {
     let client = source.client()?;
     let mut volumes = Volume::list(&client).await?;
+    let excluded = list_excluded(&client).await?;
+    volumes.retain(|volume| !excluded.contains(&volume.name));
     volumes.sort_by(|a, b| a.node.cmp(&b.node));
     while let Some(node) = volumes.last().map(|volume| volume.node.clone()) {
         let paths = paths_on_node(&client, &node).await?;

@@ -1,17 +1,24 @@
 //! Sends the volumes of a snapshot to the nodes that lack their data.
 
 use std::{
+    collections::BTreeSet,
     io::{self, Read},
     path::Path,
     time::Duration,
 };
 
-use kube::Client;
+use api_client::Reflector;
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, Client, runtime::watcher::Config};
 use serde::de::IgnoredAny;
-use tokio::{runtime::Handle, time::Instant};
+use tokio::{
+    runtime::Handle,
+    time::{Instant, timeout_at},
+};
 use volume_archive::{FrameReader, Outcome};
 
-use super::{NODES_BACKOFF, Volume, describe, paths_on_node};
+use super::{Volume, describe, paths_on_node};
 use crate::{SnapshotError, directory, restore::find_key};
 
 /// Below the kubelet's limit for a request body.
@@ -59,11 +66,14 @@ pub fn restore(
     let (metadata, mut content) = reader.decrypt::<IgnoredAny>(keys)?;
     let volumes = Handle::current().block_on(Volume::list(client))?;
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
+    let mut awaited_nodes = BTreeSet::new();
 
     for name in &metadata.volumes {
         let archive = FrameReader::new(&mut content);
         if let Some(volume) = volumes.iter().find(|volume| volume.name == *name) {
-            Handle::current().block_on(wait_for_node(client, &volume.node, deadline));
+            if awaited_nodes.insert(&volume.node) {
+                Handle::current().block_on(wait_for_node(client, &volume.node, deadline));
+            }
             report(&volume.claim, send(client, volume, archive)?);
         } else {
             archive.finish()?;
@@ -73,13 +83,18 @@ pub fn restore(
     Ok(())
 }
 
+/// Waits until the API server can reach the node's kubelet, or until `deadline`. A kubelet listens before it updates its Node, so
+/// only an update is a reason to try again.
 async fn wait_for_node(client: &Client, node: &str, deadline: Instant) {
-    let mut backoff = NODES_BACKOFF;
-    while Instant::now() < deadline
-        && matches!(paths_on_node(client, node).await, Err(kube::Error::Api(status)) if status.code >= 500)
-    {
-        backoff.wait().await;
-    }
+    let selector = Config::default().fields(&format!("metadata.name={node}"));
+    let mut updates = Reflector::objects(Api::<Node>::all(client.clone()), selector).into_stream();
+    let waiting = async {
+        while matches!(paths_on_node(client, node).await, Err(kube::Error::Api(status)) if status.code >= 500)
+            && updates.next().await.is_some()
+        {}
+    };
+    // The upload reports a node that is still unreachable.
+    let _ = timeout_at(deadline, waiting).await;
 }
 
 /// Reads the whole archive, and fails only if that does.

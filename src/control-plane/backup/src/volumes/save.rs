@@ -1,27 +1,26 @@
 //! Copies volumes from their nodes into a snapshot. A volume that cannot be copied does not fail the snapshot.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     io::{self, Read, Write},
     pin::Pin,
     time::Duration,
 };
 
 use futures::{AsyncRead, AsyncReadExt, TryFutureExt};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::{
-    Api, Client, ResourceExt,
-    api::{ListParams, Patch, PatchParams},
+    Api, Client,
+    api::{Patch, PatchParams},
 };
 use serde_json::json;
 use tokio::{runtime::Handle, time::timeout};
 use tokio_util::sync::CancellationToken;
 use volume_archive::{FrameReader, FrameWriter, Outcome};
 
-use super::{Volume, WARNING_ANNOTATION, describe};
+use super::{Volume, WARNING_ANNOTATION, describe, list_excluded};
+use crate::retention::Inventory;
 
-/// A PVC annotation. With `false`, snapshots leave out its volume.
-const BACKUP_ANNOTATION: &str = "coracle.dev/backup";
 /// A node sends nothing while it copies a database, or checks a volume for changes.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 const BUFFER_BYTES: usize = 256 << 10;
@@ -36,17 +35,13 @@ pub(crate) struct Export {
 #[derive(Default)]
 pub(crate) struct Problems {
     pub warnings: Vec<String>,
-    /// Whether it has no copy at all of one.
-    pub is_incomplete: bool,
+    /// Separates the volumes with any copy from those with none.
+    pub inventory: Inventory,
 }
 
 impl Export {
     pub async fn new(client: Client) -> kube::Result<Self> {
-        let claims = Api::<PersistentVolumeClaim>::all(client.clone()).list(&ListParams::default()).await?;
-        let excluded =
-            claims.iter().filter(|claim| claim.annotations().get(BACKUP_ANNOTATION).is_some_and(|is| is == "false"));
-        let excluded: BTreeSet<_> = excluded.filter_map(|claim| claim.spec.as_ref()?.volume_name.as_ref()).collect();
-
+        let excluded = list_excluded(&client).await?;
         let mut export = Self { client, volumes: Vec::new() };
         for volume in Volume::list(&export.client).await? {
             if excluded.contains(&volume.name) {
@@ -61,9 +56,10 @@ impl Export {
     /// Writes one framed archive for each volume. This must run on one of tokio's blocking threads.
     pub fn write_to(&self, out: &mut dyn Write, stopping: &CancellationToken) -> io::Result<Problems> {
         let mut problems = Problems::default();
+        let mut reachable = BTreeMap::new();
         for volume in &self.volumes {
             let mut frames = FrameWriter(&mut *out);
-            let outcome = match wait(self.open(volume), stopping) {
+            let outcome = match wait(self.open(volume, &mut reachable), stopping) {
                 Ok(body) => copy(FrameReader::new(BodyReader { body, stopping }), &mut frames)?,
                 Err(error) => Outcome::Failed(error.to_string()),
             };
@@ -80,23 +76,41 @@ impl Export {
             }
 
             problems.warnings.extend(warning.map(|warning| format!("volume {}: {warning}", volume.claim)));
-            problems.is_incomplete |= matches!(outcome, Outcome::Failed(_));
+            if matches!(outcome, Outcome::Failed(_)) {
+                problems.inventory.missing.insert(volume.name.clone());
+                // The node may have failed since it was checked.
+                reachable.retain(|node, is_reachable| *node != volume.node || !*is_reachable);
+            } else {
+                problems.inventory.copied.insert(volume.name.clone());
+            }
             frames.finish(outcome)?;
         }
         Ok(problems)
     }
 
-    async fn open(&self, volume: &Volume) -> io::Result<Pin<Box<dyn AsyncRead + '_>>> {
+    /// `reachable` caches the state of the Nodes by name.
+    async fn open(
+        &self,
+        volume: &Volume,
+        reachable: &mut BTreeMap<String, bool>,
+    ) -> io::Result<Pin<Box<dyn AsyncRead + '_>>> {
         let failed = |error| io::Error::other(describe(&error));
-        let node = Api::<Node>::all(self.client.clone()).get(&volume.node).await.map_err(failed)?;
-        let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+        if !reachable.contains_key(&volume.node) {
+            reachable.insert(volume.node.clone(), self.is_reachable(&volume.node).await.map_err(failed)?);
+        }
         // Each of its volumes would cost a timeout.
-        if conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "Unknown") {
+        if !reachable[&volume.node] {
             return Err(io::Error::other("the node is unreachable"));
         }
 
         let request = volume.request("archive", 0, Vec::new()).map_err(failed)?;
         Ok(Box::pin(self.client.request_stream(request).await.map_err(failed)?))
+    }
+
+    async fn is_reachable(&self, node: &str) -> kube::Result<bool> {
+        let node = Api::<Node>::all(self.client.clone()).get(node).await?;
+        let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+        Ok(!conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "Unknown"))
     }
 
     async fn set_warning(&self, volume: &Volume, warning: Option<&String>) -> kube::Result<()> {
