@@ -76,6 +76,13 @@ impl Site {
         })
     }
 
+    /// Exports the replicated SQLite database to `file`, and returns its bytes.
+    fn export_database(&self, file: &str) -> Vec<u8> {
+        let path = self.dir.path().join(file);
+        self.shell(&format!("coracle sql export notes '{}'", path.display()));
+        fs::read(path).expect("read the export")
+    }
+
     fn objects(&self) -> String {
         let fields = "jsonpath={range .items[*]}{.metadata.uid} {.data} {.spec}{end}";
         self.cluster.kubectl(&["get", "secrets,pvc,pv,pods", "-o", fields])
@@ -98,7 +105,9 @@ fn site_is_rebuilt_from_s3_and_its_key() {
     create_default_pvc(&site.cluster);
     let image = site.push("probe");
     site.run_probe(&image, &["write", "/data/x", "kept"]);
+    site.shell("coracle sql notes 'CREATE TABLE notes AS SELECT randomblob(2000000) AS body'");
     let objects = site.objects();
+    let database = site.export_database("before.db");
 
     Report::of(coracle(), site.cluster.data()).assert("backup", "warn", "no backup has left the servers");
     site.run_block(&upload);
@@ -112,6 +121,9 @@ fn site_is_rebuilt_from_s3_and_its_key() {
     assert_eq!(site.objects(), objects);
     assert_eq!(site.call_guest("/get/colour"), "green");
     assert!(site.run_probe(&image, &["cat", "/data/x"]).contains("kept"));
+    assert!(site.export_database("after.db") == database, "the database differs");
+    let query = "INSERT INTO notes VALUES (1); SELECT sum(length(body)) AS bytes FROM notes";
+    assert_eq!(site.shell(&format!("coracle sql notes '{query}'")), "bytes\n2000001");
 }
 
 #[test]
