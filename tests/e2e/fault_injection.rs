@@ -31,6 +31,8 @@ fn options(agents: usize, plan: Plan) -> Options {
         agents,
         plan,
         outages: Vec::new(),
+        has_bank: true,
+        failovers: 0,
         seed: 1,
     }
 }
@@ -53,6 +55,7 @@ fn run_in_namespaces(test: &str, options: &Options) -> Option<Summary> {
             // Servers send a bookmark when a watch times out, and these watches last only a few seconds.
             assert!(summary.stats.bookmarks > 0, "no watch received a bookmark: {summary:?}");
             assert!(summary.stats.leases > 0, "no lease was held: {summary:?}");
+            assert!(summary.bank.commits > 0 && summary.bank.reads > 0, "the bank did not run: {summary:?}");
             Some(summary)
         }
         Err(failure) => panic!("{}", failure.text()),

@@ -3,8 +3,10 @@
 //! A [`cluster`] of real `coracle` processes runs on unprivileged simulated [`machines`]. The [`traffic`] workload uses
 //! it as Kubernetes clients do and records a [`history`] while the nemesis injects [`faults`]. After [`recovery`],
 //! [`check`] verifies the history, including linearizability. The nodes run [`pods`] with Service traffic throughout,
-//! and each [`outage`] checks [`liveness`] during a fault that lasts. [`run`] drives these steps.
+//! and each [`outage`] checks [`liveness`] during a fault that lasts. A [`bank`] makes transfers on replicated
+//! SQLite. [`run`] drives these steps.
 
+pub mod bank;
 pub mod check;
 pub mod cluster;
 pub mod dial;

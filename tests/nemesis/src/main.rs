@@ -16,6 +16,9 @@ use nemesis::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
+/// Each failover needs a recovery, which takes time from the random faults.
+const DEFAULT_FAILOVERS: usize = 2;
+
 /// Inject faults into a three-server cluster in network namespaces, and check its consistency and availability
 #[derive(Debug, Parser)]
 #[command(name = "nemesis")]
@@ -29,9 +32,16 @@ struct Arguments {
     /// Comma-separated faults to inject [default: all]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "FAULTS")]
     faults: Vec<Fault>,
-    /// Comma-separated outages at the end of each round [default: all, or none with --faults or --rolling]
+    /// Comma-separated outages at the end of each round [default: all, or none with --faults, --failovers or --rolling]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "OUTAGES")]
     outages: Vec<Outage>,
+    /// Hosts to lose in each round, one at a time, to measure how long the bank's writes stall; 6 cover every kind
+    /// [default: 2, or 0 with --faults, --outages or --rolling]
+    #[arg(long, value_name = "COUNT")]
+    failovers: Option<usize>,
+    /// Do not run the bank on replicated SQLite, for example with a --next-binary that predates it
+    #[arg(long, conflicts_with = "failovers")]
+    no_bank: bool,
     /// Run `coracle server` instead of `coracle up` on the servers, so that they run no Pods
     #[arg(long)]
     dedicated_servers: bool,
@@ -68,9 +78,16 @@ enum RunError {
 }
 
 impl Arguments {
+    fn has_default_schedule(&self) -> bool {
+        self.outages.is_empty() && self.faults.is_empty() && self.failovers.is_none() && !self.rolling
+    }
+
     fn outages(&self) -> Vec<Outage> {
-        let is_default = self.outages.is_empty() && self.faults.is_empty() && !self.rolling;
-        if is_default { Outage::value_variants().to_vec() } else { self.outages.clone() }
+        if self.has_default_schedule() { Outage::value_variants().to_vec() } else { self.outages.clone() }
+    }
+
+    fn failovers(&self) -> usize {
+        if self.has_default_schedule() { DEFAULT_FAILOVERS } else { self.failovers.unwrap_or_default() }
     }
 
     /// Returns the command that reproduces the run.
@@ -86,6 +103,7 @@ impl Arguments {
         if !outages.is_empty() {
             words.push(format!("--outages {}", outages.join(",")));
         }
+        words.push(if self.no_bank { "--no-bank".to_owned() } else { format!("--failovers {}", self.failovers()) });
         words.push(format!("--seed {seed} --nodes {}", self.nodes));
         if self.dedicated_servers {
             words.push("--dedicated-servers".to_owned());
@@ -145,6 +163,8 @@ fn try_main(arguments: &Arguments, seed: u64) -> Result<bool, RunError> {
         agents: arguments.nodes,
         plan,
         outages: arguments.outages(),
+        has_bank: !arguments.no_bank,
+        failovers: arguments.failovers(),
         seed,
     };
     let interrupted = async {

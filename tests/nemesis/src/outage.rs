@@ -13,6 +13,7 @@ use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::sleep;
 
 use crate::{
+    bank::Bank,
     cluster::{Cluster, Host, Server},
     liveness::verify_writable,
     machines::{conditions::Condition, disk::Filler},
@@ -53,6 +54,8 @@ pub struct Site<'a> {
     pub servers: usize,
     /// Its Pods, if it has nodes.
     pub workload: Option<&'a Workload>,
+    /// Its bank, under load.
+    pub bank: Option<&'a Bank>,
     /// The start of the round. Older faults have no effects left.
     pub round_start: Instant,
 }
@@ -90,6 +93,9 @@ impl Site<'_> {
         for server in (0..self.servers).filter(|server| *server != full) {
             let writable = verify_writable(&self.cluster.client(server), DEADLINE).await;
             writable.map_err(|cause| format!("{}: {cause}", Host::Server(server)))?;
+        }
+        if let Some(bank) = self.bank {
+            bank.wait_for_commits(&[Host::Server(full)], Instant::now(), DEADLINE).await?;
         }
         self.verify_local_service(&down).await
     }

@@ -1,6 +1,9 @@
 //! Checks after the faults end: the cluster recovers within a deadline, and all replicas are identical.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use http::Method;
 use nix::sys::signal::Signal;
@@ -36,8 +39,8 @@ const COMPARED: &[&str] = &[
     "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings",
 ];
 
-/// Heals the first `servers` servers and all agents. Then waits until all servers are ready voters with one leader, all
-/// nodes are Ready without disk pressure, and no alarm is active. Returns the recovery time.
+/// Heals the first `servers` servers and all agents. Then waits until all servers are ready voters with one leader, also
+/// in the guest store, all nodes are Ready without disk pressure, and no alarm is active. Returns the recovery time.
 ///
 /// # Errors
 /// Fails if the cluster has not recovered within the deadline.
@@ -68,6 +71,7 @@ pub async fn heal(cluster: &Cluster, servers: usize) -> Result<Duration, String>
         check_nodes(&get(cluster, 0, "/api/v1/nodes").await?, &nodes)?;
         for server in 0..servers {
             check_alarms(&get(cluster, server, "/coracle/v1/alarms").await?)?;
+            check_guest_store(&get(cluster, server, "/coracle/v1/members").await?)?;
         }
         Ok(())
     };
@@ -99,6 +103,19 @@ fn check_alarms(response: &Value) -> Result<(), String> {
         Ok(())
     } else {
         Err(format!("alarms remain: {response}"))
+    }
+}
+
+/// Checks that the guest store, if it exists, is healthy and has the cluster's members as its voters.
+fn check_guest_store(list: &Value) -> Result<(), String> {
+    let Some(status) = list.get("guestStore") else { return Ok(()) };
+    let members = list["members"].as_array().into_iter().flatten();
+    let members: BTreeSet<_> = members.map(|member| member["id"].as_u64()).collect();
+    let voters: BTreeSet<_> = status["voters"].as_array().into_iter().flatten().map(Value::as_u64).collect();
+    if voters == members && !status["leader"].is_null() && status["error"].is_null() {
+        Ok(())
+    } else {
+        Err(format!("the guest store has not recovered: {list}"))
     }
 }
 
@@ -156,6 +173,15 @@ mod tests {
         assert!(check_nodes(&nodes("Unknown", "False"), &hosts).is_err());
         assert!(check_nodes(&nodes("True", "True"), &hosts).is_err());
         assert!(check_nodes(&nodes("True", "False"), &[Host::Server(0), Host::Agent(0)]).is_err());
+    }
+
+    #[test]
+    fn unhealthy_guest_store_is_detected() {
+        let check = |status| check_guest_store(&json!({"members": [{"id": 1}, {"id": 4}], "guestStore": status}));
+        assert_eq!(check(json!({"voters": [1, 4], "leader": 4, "error": null})), Ok(()));
+        assert!(check(json!({"voters": [1, 2], "leader": 1, "error": null})).is_err());
+        assert!(check(json!({"voters": [1, 4], "leader": null, "error": null})).is_err());
+        assert!(check(json!({"voters": [1, 4], "leader": 4, "error": "its directory is missing"})).is_err());
     }
 
     #[test]

@@ -11,6 +11,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{runtime::Runtime, sync::watch, time::timeout};
 
 use crate::{
+    bank::{Bank, Failover, Load},
     check::check,
     cluster::{Cluster, ClusterError},
     faults::{Fault, FaultSpec, Nemesis, inject_randomly},
@@ -30,6 +31,8 @@ const MAX_ROUND: Duration = Duration::from_secs(75);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of violations printed.
 const MAX_SHOWN: usize = 8;
+/// The share of the bank's transfers that write over 1 MiB.
+const LARGE_TRANSFER_SHARE: f64 = 0.005;
 
 /// The configuration of a run.
 #[derive(Debug, Clone)]
@@ -38,7 +41,7 @@ pub struct Options {
     pub binary: PathBuf,
     /// A second `coracle` binary. Each server switches binaries whenever it restarts.
     pub next_binary: Option<PathBuf>,
-    /// The directory with `hello-http.wasm` and `probe.wasm`, which the Pods run.
+    /// The directory with `hello-http.wasm`, `probe.wasm` and `probe-bank.wasm`, which the Pods run.
     pub guests: PathBuf,
     /// Whether the servers are whole nodes, which run `coracle up`.
     pub whole_nodes: bool,
@@ -48,6 +51,10 @@ pub struct Options {
     pub plan: Plan,
     /// The outages at the end of each round.
     pub outages: Vec<Outage>,
+    /// Whether the nodes run the [`Bank`].
+    pub has_bank: bool,
+    /// The number of the bank's [`Failover`]s in each round. The kinds take turns.
+    pub failovers: usize,
     /// Seed for all random choices.
     pub seed: u64,
 }
@@ -118,11 +125,11 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
     cluster.form(SERVERS).await.map_err(single)?;
 
     let violations = match add_nodes(options, &cluster).await {
-        Ok(workload) => {
+        Ok((workload, bank)) => {
             print_line(&format!("cluster formed in {:.1} s", started.elapsed().as_secs_f64()));
             summary.nodes = cluster.nodes().len();
             let nemesis = Arc::new(Nemesis::new(cluster.clone(), SERVERS));
-            let mut run = Run { options, cluster: &cluster, nemesis, workload, summary };
+            let mut run = Run { options, cluster: &cluster, nemesis, workload, bank, summary };
             tokio::select! {
                 violations = run.rounds() => violations,
                 Err(error) = cluster.supervise() => single(error),
@@ -139,16 +146,23 @@ async fn run_in_dir(options: &Options, dir: &Path, summary: &mut Summary) -> Res
 }
 
 /// Joins the agents, and deploys the Pods if the cluster then has nodes.
-async fn add_nodes(options: &Options, cluster: &Arc<Cluster>) -> Result<Option<Workload>, String> {
+async fn add_nodes(options: &Options, cluster: &Arc<Cluster>) -> Result<(Option<Workload>, Option<Arc<Bank>>), String> {
     if cluster.nodes().is_empty() {
-        return Ok(None);
+        return Ok((None, None));
     }
 
     let token = cluster.token(&[0], "agent").await?;
     for agent in 0..options.agents {
         cluster.start_agent(agent, Some(&token)).await?;
     }
-    Workload::deploy(cluster.clone(), &options.guests).await.map(Some)
+    let workload = Workload::deploy(cluster.clone(), &options.guests).await?;
+    if !options.has_bank {
+        return Ok((Some(workload), None));
+    }
+
+    let bank = Bank::deploy(cluster.clone(), &options.guests).await?;
+    bank.create().await?;
+    Ok((Some(workload), Some(bank)))
 }
 
 fn total_duration(plan: &Plan) -> Duration {
@@ -164,6 +178,7 @@ struct Run<'a> {
     cluster: &'a Arc<Cluster>,
     nemesis: Arc<Nemesis>,
     workload: Option<Workload>,
+    bank: Option<Arc<Bank>>,
     summary: &'a mut Summary,
 }
 
@@ -202,6 +217,7 @@ impl Run<'_> {
             Err(cause) => return vec![cause],
         };
 
+        let load = self.bank.as_ref().map(|bank| Load::start(bank, LARGE_TRANSFER_SHARE, round.seed));
         let mut violations = self.inject_faults(round, &traffic).await;
         let recovery_time = match self.recover().await {
             Ok(took) => took,
@@ -210,9 +226,14 @@ impl Run<'_> {
                 Duration::ZERO
             }
         };
+        let write_stall = self.bank.as_deref().map(Bank::longest_stall).unwrap_or_default();
+        if violations.is_empty() {
+            violations.extend(self.test_failovers(round).await.err());
+        }
         if violations.is_empty() {
             violations.extend(self.test_outages(round).await.err());
         }
+        violations.extend(self.check_bank(load, write_stall).await);
 
         let (history, missing) = traffic.end().await;
         violations.extend(missing);
@@ -266,6 +287,9 @@ impl Run<'_> {
         if let Some(workload) = &mut self.workload {
             workload.verify_recovery().await?;
         }
+        if let Some(bank) = &self.bank {
+            bank.verify_recovery().await?;
+        }
 
         let took = started.elapsed();
         self.cluster.annotate_logs("recovered");
@@ -274,13 +298,46 @@ impl Run<'_> {
         Ok(took)
     }
 
+    /// Loses one host at a time, and waits for recovery after each. Stops at the first violation.
+    async fn test_failovers(&mut self, round: &Round) -> Result<(), String> {
+        let Some(bank) = self.bank.clone() else { return Ok(()) };
+        let mut random = StdRng::seed_from_u64(round.seed);
+        let count = self.options.failovers;
+        for failover in Failover::ALL.into_iter().cycle().skip((round.number - 1) * count).take(count) {
+            let resumed = failover.test(&bank, SERVERS, &mut random).await;
+            let recovered = self.recover().await.map_err(|cause| format!("after {failover}: {cause}"));
+
+            let resumed = resumed?;
+            let took = recovered?.as_secs_f64();
+            print_line(&format!("{failover}: writes resumed in {resumed:.2?}, recovered in {took:.1} s"));
+            self.summary.failovers.entry(failover).or_default().push(resumed);
+        }
+        Ok(())
+    }
+
+    /// Stops the bank's clients, and returns the violations in their history.
+    async fn check_bank(&mut self, load: Option<Load>, write_stall: Duration) -> Vec<String> {
+        let (Some(bank), Some(load)) = (&self.bank, load) else { return Vec::new() };
+        load.stop().await;
+        let violations = bank.check().await;
+
+        let stats = bank.stats();
+        let commits = stats.commits - self.summary.bank.commits;
+        let reads = stats.reads - self.summary.bank.reads;
+        print_line(&format!("bank: {commits} commits, {reads} reads, longest write stall {write_stall:.1?}"));
+        self.summary.bank = stats;
+        self.summary.write_stall = self.summary.write_stall.max(write_stall);
+        violations
+    }
+
     /// Tests each outage in turn, and waits for recovery after each. Stops at the first violation.
     async fn test_outages(&mut self, round: &Round) -> Result<(), String> {
         let mut random = StdRng::seed_from_u64(round.seed);
         for outage in &self.options.outages {
             let started = Instant::now();
             let workload = self.workload.as_ref();
-            let site = Site { cluster: self.cluster, servers: SERVERS, workload, round_start: round.started };
+            let bank = self.bank.as_deref();
+            let site = Site { cluster: self.cluster, servers: SERVERS, workload, bank, round_start: round.started };
             let checked = site.test(*outage, &mut random).await;
             let lasted = started.elapsed().as_secs_f64();
 
@@ -337,7 +394,7 @@ impl Run<'_> {
         let mut failures = Vec::new();
         for fault in faults {
             for target in 0..SERVERS {
-                let spec = FaultSpec { fault: *fault, target, duration, seed: round.seed };
+                let spec = FaultSpec { fault: *fault, target, prefers_guest_leader: false, duration, seed: round.seed };
                 failures.extend(self.nemesis.inject(spec, traffic.recorder(), &mut stopping).await.err());
                 match recovery::heal(self.cluster, SERVERS).await {
                     Ok(took) => {

@@ -1,8 +1,12 @@
 //! The totals of a run, which show what it has checked.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use crate::{check::Stats, pods::responses::Counts};
+use crate::{
+    bank::{self, Failover},
+    check::Stats,
+    pods::responses::Counts,
+};
 
 /// Totals of a successful run.
 #[derive(Debug, Clone, Default)]
@@ -27,6 +31,12 @@ pub struct Summary {
     pub blackouts: usize,
     /// Successful requests by the retrying clients of a rolling restart.
     pub retrying_requests: u64,
+    /// Counts of what the bank's checker verified.
+    pub bank: bank::check::Stats,
+    /// The longest time without a commit of the bank during the faults, which may take away the quorum.
+    pub write_stall: Duration,
+    /// The times from the loss of a host until all other replicas of the bank committed again.
+    pub failovers: BTreeMap<Failover, Vec<Duration>>,
 }
 
 impl Summary {
@@ -69,6 +79,31 @@ impl Summary {
         if retrying_requests > 0 {
             lines.push(format!("{retrying_requests} requests by retrying clients, none failed"));
         }
+        if self.bank.audits > 0 {
+            lines.extend(self.bank_lines());
+        }
         lines.join("\n- ")
+    }
+
+    fn bank_lines(&self) -> Vec<String> {
+        let bank::check::Stats { commits, large_commits, failed, unknown, reads, audits } = self.bank;
+        let mut lines = vec![
+            format!(
+                "{commits} SQLite commits ({large_commits} over 1 MiB), {failed} failed and {unknown} indeterminate \
+                 transfers and {reads} reads are strictly serializable; no commit was lost"
+            ),
+            format!("{audits} runs of PRAGMA integrity_check passed"),
+            format!(
+                "SQLite writes stalled for at most {:.1} s during the faults, including losses of the quorum",
+                self.write_stall.as_secs_f64()
+            ),
+        ];
+
+        for (failover, times) in &self.failovers {
+            let mut seconds: Vec<_> = times.iter().map(Duration::as_secs_f64).collect();
+            seconds.sort_by(f64::total_cmp);
+            lines.push(format!("after {failover}, all other replicas committed within {seconds:.2?} s"));
+        }
+        lines
     }
 }

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::future::join_all;
 use serde_json::Value;
 
 use super::{Cluster, ClusterError, Host, STEP_TIMEOUT, Server, poll_delay};
@@ -13,6 +14,9 @@ use crate::machines::conditions::Condition;
 
 /// Timeout for one run of a `coracle` subcommand.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout for a server's response in the search for a leader, which an unreachable server must not delay.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An entry in the Raft member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -153,6 +157,18 @@ impl Cluster {
         Ok(members.iter().filter_map(parse_member).collect())
     }
 
+    /// Returns a server that reports itself as the guest store's leader. A partitioned one may have been replaced.
+    pub async fn guest_leader(&self) -> Option<Server> {
+        let if_leader = |server: Server| async move {
+            // Unlike the member list, the metrics do not wait for unreachable peers.
+            let request = http::Request::get("/metrics").body(Vec::new()).expect("a request");
+            let client = self.client(server);
+            let metrics = tokio::time::timeout(LEADER_TIMEOUT, client.request_text(request)).await.ok()?.ok()?;
+            metrics.lines().any(|line| line == "coracle_guest_store_is_leader 1").then_some(server)
+        };
+        join_all((0..self.server_slots()).map(if_leader)).await.into_iter().flatten().next()
+    }
+
     /// Waits until a server reports exactly `count` members, all voters, and one leader.
     ///
     /// # Errors
@@ -189,7 +205,7 @@ impl Cluster {
             let id = voter.map(|member| member.id.to_string());
 
             // The member list shows a promotion as soon as it is proposed, but the previous voters are needed until it
-            // commits. A repeated promotion succeeds only after the commit.
+            // commits. A repeated promotion succeeds only after the commit, in the guest store too.
             if let Some(id) = id
                 && self.try_subcommand(*other, &["member", "promote", &id]).await.is_ok()
             {

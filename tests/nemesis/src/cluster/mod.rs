@@ -47,8 +47,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// TCP ports of the Kubernetes API and the etcd API.
 const PORT: u16 = 6443;
 const ETCD_PORT: u16 = 2379;
-/// Size of each machine's disk, in megabytes. A larger one takes seconds to fill.
-const DISK_MB: u32 = 384;
+/// Size of each machine's disk, in megabytes. It must hold both stores and their Raft logs. A larger one takes seconds to
+/// fill.
+const DISK_MB: u32 = 1024;
 
 /// A cluster's machines and the server and agent processes on them.
 #[derive(Debug)]

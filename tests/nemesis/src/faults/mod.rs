@@ -68,6 +68,8 @@ pub struct FaultSpec {
     pub fault: Fault,
     /// The target's index, taken modulo the number of hosts that the fault applies to.
     pub target: usize,
+    /// Whether the fault hits the guest store's leader instead, if there is one and the fault applies to it.
+    pub prefers_guest_leader: bool,
     /// How long the fault lasts.
     pub duration: Duration,
     /// Seed for the fault's remaining random choices.
@@ -81,7 +83,8 @@ impl FaultSpec {
         let target = random.random_range(0..60);
         let duration = random.random_range(800..9000);
         let seed = random.random();
-        Self { fault, target, duration: Duration::from_millis(duration), seed }
+        let prefers_guest_leader = random.random_bool(0.25);
+        Self { fault, target, prefers_guest_leader, duration: Duration::from_millis(duration), seed }
     }
 }
 
@@ -109,7 +112,7 @@ impl Nemesis {
         stop: &mut watch::Receiver<bool>,
     ) -> Result<(), String> {
         let FaultSpec { fault, duration, .. } = spec;
-        let Some(host) = self.target(spec) else { return Ok(()) };
+        let Some(host) = self.target(spec).await else { return Ok(()) };
         let (_, process) = self.processes.iter().find(|(other, _)| *other == host).expect("every host has a flag");
         let process = FlagGuard::acquire(fault.controls_process(), process);
         let members = FlagGuard::acquire(fault.changes_members(), &self.members);
@@ -130,13 +133,19 @@ impl Nemesis {
         outcome.map_err(|cause| format!("{fault} on {host}: {cause}"))
     }
 
-    fn target(&self, spec: FaultSpec) -> Option<Host> {
+    async fn target(&self, spec: FaultSpec) -> Option<Host> {
         let candidates = match spec.fault {
             Fault::Agent => self.cluster.agents(),
             Fault::Runtime | Fault::Writer => self.cluster.nodes(),
             Fault::FullDisks | Fault::HoardDisk | Fault::PowerCut => self.cluster.hosts(self.servers),
             _ => (0..self.servers).map(Host::Server).collect(),
         };
+        if spec.prefers_guest_leader
+            && let Some(leader) = self.cluster.guest_leader().await.map(Host::Server)
+            && candidates.contains(&leader)
+        {
+            return Some(leader);
+        }
         spec.target.checked_rem(candidates.len()).map(|index| candidates[index])
     }
 

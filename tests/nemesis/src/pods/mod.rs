@@ -11,7 +11,7 @@
 //! | no workload that promises at most one instance gets a second Pod | `singletons` |
 //! | after the faults, all Pods are ready and respond through their Service on every node | both |
 
-mod manifests;
+pub(crate) mod manifests;
 mod prober;
 pub mod responses;
 mod singletons;
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// Deadline for all Pods to be ready. It exceeds the kubelet's longest backoff for restarts and pulls, five minutes.
-const READY_TIMEOUT: Duration = Duration::from_secs(330);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(330);
 /// Deadline for ready Pods to respond through their Services.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(60);
 
