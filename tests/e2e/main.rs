@@ -74,6 +74,7 @@ mod signals;
 mod small_disk;
 mod smoke;
 mod spin_images;
+mod sql;
 mod static_pods;
 mod streams;
 mod tolerant_decoding;
