@@ -20,6 +20,9 @@ use super::{
     replica::{Replica, RequestError},
 };
 
+/// An audit may fetch every page in a round trip of its own.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// The SQL that a transfer uses.
 #[derive(Debug, Clone, Copy)]
 pub enum Method {
@@ -111,6 +114,7 @@ impl Database {
 
     /// Runs `PRAGMA integrity_check`, and reads the whole database.
     pub fn audit(&self, replica: &Replica) -> Result<Audit, RequestError> {
+        let replica = Replica { timeout: AUDIT_TIMEOUT, ..replica.clone() };
         let mut lines = Vec::new();
         replica.request(&format!("/{}/audit", self.name), |_, payload| lines.push(payload.to_owned()))?;
         let [integrity, state, ledger] = &lines[..] else {

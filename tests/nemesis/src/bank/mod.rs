@@ -67,7 +67,7 @@ impl Bank {
         let daemon_sets = "/apis/apps/v1/namespaces/default/daemonsets";
         cluster.request(0, Method::POST, daemon_sets, Some(&daemon_set(&nodes))).await?;
 
-        let replica = |(index, node)| Replica { cluster: cluster.clone(), index, node };
+        let replica = |(index, node)| Replica { cluster: cluster.clone(), index, node, timeout: replica::TIMEOUT };
         let replicas = nodes.into_iter().enumerate().map(replica).collect();
         let bank = Arc::new(Self { cluster, replicas, busy: Database::new("busy"), quiet: Database::new("quiet") });
         for index in 0..bank.replicas.len() {

@@ -14,8 +14,8 @@ use crate::{
     machines::address,
 };
 
-/// Timeout for each line of a response. It exceeds the time for which the runtime retries a call to the servers.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// The usual [`Replica::timeout`]. It exceeds the time for which the runtime retries a call to the servers.
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The bank's Pod on one node.
 #[derive(Debug, Clone)]
@@ -23,6 +23,8 @@ pub struct Replica {
     pub cluster: Arc<Cluster>,
     pub index: usize,
     pub node: Host,
+    /// Timeout for each line of a response.
+    pub timeout: Duration,
 }
 
 /// A request that has not succeeded.
@@ -74,7 +76,7 @@ impl Replica {
             TcpStream::connect_timeout(&SocketAddr::from((address(self.node.port()), HOST_PORT)), TIMEOUT)
         };
         let stream = thread::scope(|scope| scope.spawn(connect).join().expect("the thread does not panic"))?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout(Some(self.timeout))?;
         Ok(stream)
     }
 }

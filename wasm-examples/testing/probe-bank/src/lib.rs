@@ -83,8 +83,9 @@ fn run(segments: &[&str], lines: &mut Lines) -> Result<(), Failure> {
             }
         }
         ["audit"] => {
-            lines.send("integrity", bank.check_integrity()?);
+            // This scan fills the page cache with readahead. The integrity check reads backwards, one page at a time.
             let (state, ledger) = bank.state_and_ledger()?;
+            lines.send("integrity", bank.check_integrity()?);
             lines.send("state", state);
             lines.send("ledger", ledger);
         }
