@@ -3,9 +3,10 @@
 
 use std::env;
 
-use power_cuts::{process, server};
+use nemesis::machines::namespaces;
+use power_cuts::{bank, process, server};
 
-use crate::cluster::{coracle, kubectl_path};
+use crate::cluster::{coracle, kubectl_path, root};
 
 const CHILD_TEST: &str = "power_cuts::power_cuts_in_namespaces";
 
@@ -26,9 +27,30 @@ fn server_recovers_from_every_power_cut() {
 #[ignore = "child process of the test above"]
 fn power_cuts_in_namespaces() {
     assert!(process::inside(), "must be run by the test above");
-    let seed = env::var("POWER_CUTS_SEED").map_or(20_261_201, |seed| seed.parse().expect("valid number"));
     let coracle = coracle().get_program().into();
-    let plan = server::Plan { seed, life: 0, cuts: 6, coracle, kubectl: kubectl_path() };
+    let plan = server::Plan { seed: seed(), life: 0, cuts: 6, coracle, kubectl: kubectl_path() };
     let tally = server::run_life(&plan).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(tally.cuts + tally.kills, 7, "{tally:?}");
+}
+
+#[test]
+fn replicated_sqlite_keeps_every_commit_when_its_servers_lose_power() {
+    if !namespaces::inside() {
+        if let Some(obstacle) = process::obstacle() {
+            test_support::skip!("{obstacle}");
+        }
+        let test = "power_cuts::replicated_sqlite_keeps_every_commit_when_its_servers_lose_power";
+        let status = namespaces::run_inside(["--exact", test, "--nocapture"]).expect("run unshare");
+        return assert!(status.success(), "the re-executed test failed, see its output above: {status}");
+    }
+
+    let coracle = coracle().get_program().into();
+    let guests = root().join("wasm-examples/target/guests");
+    let plan = bank::Plan { seed: seed(), life: 0, cuts: 6, ignore_fsync: false, coracle, guests };
+    let tally = bank::run_life(&plan).unwrap_or_else(|failure| panic!("{failure} --bank --cuts-per-life 6"));
+    assert!(tally.cuts == 6 && tally.acknowledged > 0, "{tally:?}");
+}
+
+fn seed() -> u64 {
+    env::var("POWER_CUTS_SEED").map_or(20_261_201, |seed| seed.parse().expect("valid number"))
 }

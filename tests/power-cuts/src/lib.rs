@@ -9,6 +9,7 @@
 //!
 //! ```text
 //!  main, tests     run a number of lives from a seed
+//!  bank            one life of three servers under replicated SQLite, with the hosts and the checker of `nemesis`
 //!  life, server    one life of the store, or of the whole server
 //!     ├─ history   the checker
 //!     ├─ writer    the store's process; `protocol` defines its messages
@@ -19,6 +20,7 @@
 //! All choices derive from the seed, but the store is multithreaded. A seed reproduces the kinds of cuts and their call
 //! numbers, but not always the interleaving of writes, so a failure also saves a copy of the disk.
 
+pub mod bank;
 mod disk;
 mod history;
 mod life;

@@ -58,6 +58,10 @@ pub struct Tally {
     pub kills: u64,
     /// Cuts and kills that happened during start-up.
     pub during_startup: u64,
+    /// Cuts that interrupted the creation of the guest store or of the bank's databases.
+    pub during_creation: u64,
+    /// Cuts while a SQLite transaction of over 1 MiB was running.
+    pub during_large_transfer: u64,
     /// Power cuts that may have lost unsynced changes.
     pub losses: u64,
     /// Acknowledged operations.
@@ -104,6 +108,8 @@ impl Tally {
         self.cuts += other.cuts;
         self.kills += other.kills;
         self.during_startup += other.during_startup;
+        self.during_creation += other.during_creation;
+        self.during_large_transfer += other.during_large_transfer;
         self.losses += other.losses;
         self.acknowledged += other.acknowledged;
     }

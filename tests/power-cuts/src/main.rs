@@ -3,7 +3,8 @@
 use std::{env, ffi::OsString, io, path::PathBuf, process::ExitCode, time::Instant};
 
 use clap::{Parser, Subcommand};
-use power_cuts::{Plan, Tally, WriterConfig, process, run_life, server, write};
+use nemesis::machines::namespaces;
+use power_cuts::{Plan, Tally, WriterConfig, bank, process, run_life, server, write};
 
 /// One life in this many tests the whole server instead of the store.
 const SERVERS_EVERY: u64 = 10;
@@ -41,6 +42,12 @@ struct Arguments {
     /// Test only the whole server
     #[arg(long)]
     only_servers: bool,
+    /// Test bank transfers on replicated SQLite instead, with three servers and three nodes
+    #[arg(long, conflicts_with_all = ["no_servers", "only_servers"])]
+    bank: bool,
+    /// Directory with the guests that `make guests` builds
+    #[arg(long, default_value = "wasm-examples/target/guests")]
+    guests: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
@@ -68,7 +75,17 @@ fn main() -> ExitCode {
         );
     }
 
-    if !process::inside() {
+    if arguments.bank && !namespaces::inside() {
+        return match namespaces::run_inside(env::args_os().skip(1)) {
+            Ok(status) if status.success() => ExitCode::SUCCESS,
+            Ok(_) => ExitCode::FAILURE,
+            Err(error) => {
+                eprintln!("{error}");
+                ExitCode::FAILURE
+            }
+        };
+    }
+    if !arguments.bank && !process::inside() {
         eprintln!(
             "failed to enter a mount namespace: {}",
             process::obstacle().unwrap_or_else(|| process::enter().to_string())
@@ -98,8 +115,13 @@ impl Arguments {
             }
 
             let is_server = self.only_servers || (!self.no_servers && life % SERVERS_EVERY == SERVERS_EVERY - 1);
-            let result = if is_server { server::run_life(&self.server(life)) } else { run_life(&self.store(life)) };
-            let target = if is_server { "server" } else { "store" };
+            let (target, result) = if self.bank {
+                ("bank", bank::run_life(&self.bank(life)))
+            } else if is_server {
+                ("server", server::run_life(&self.server(life)))
+            } else {
+                ("store", run_life(&self.store(life)))
+            };
             match result {
                 Ok(tally) => {
                     total.add(tally);
@@ -109,7 +131,8 @@ impl Arguments {
                     failures += 1;
                     let fsync_flag = if self.forget_fsync { " --forget-fsync" } else { "" };
                     let servers = if self.only_servers { " --only-servers" } else { "" };
-                    eprintln!("FAILED ({target}) {failure}{fsync_flag}{servers}");
+                    let bank = if self.bank { " --bank" } else { "" };
+                    eprintln!("FAILED ({target}) {failure}{fsync_flag}{servers}{bank}");
                 }
             }
         }
@@ -126,8 +149,22 @@ impl Arguments {
     }
 
     fn server(&self, life: u64) -> server::Plan {
-        let sibling = || env::current_exe().unwrap_or_default().with_file_name("coracle");
-        let coracle = self.coracle.clone().unwrap_or_else(sibling);
+        let coracle = self.coracle();
         server::Plan { seed: self.seed, life, cuts: self.cuts_per_life, coracle, kubectl: self.kubectl.clone() }
+    }
+
+    fn bank(&self, life: u64) -> bank::Plan {
+        bank::Plan {
+            seed: self.seed,
+            life,
+            cuts: self.cuts_per_life,
+            ignore_fsync: self.forget_fsync,
+            coracle: self.coracle(),
+            guests: self.guests.clone(),
+        }
+    }
+
+    fn coracle(&self) -> PathBuf {
+        self.coracle.clone().unwrap_or_else(|| env::current_exe().unwrap_or_default().with_file_name("coracle"))
     }
 }

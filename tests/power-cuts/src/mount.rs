@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 
 use crate::{
     disk::{Directory, Disk, File, Kind},
-    power::{Call, Power},
+    power::{Call, Cut, Power},
 };
 
 /// How long the kernel may cache entries and attributes. All changes go through the kernel, so they never go stale.
@@ -82,6 +82,11 @@ impl Mount {
         config.n_threads = Some(THREADS);
         let session = fuser::spawn_mount(filesystem, target, &config)?;
         Ok(Self { state, session: Some(session) })
+    }
+
+    /// Replaces the planned cut. Its calls are counted from now.
+    pub fn schedule(&self, cut: Cut) {
+        self.state.lock().power = Power::until(Some(cut));
     }
 
     /// Cuts the power now.
