@@ -11,6 +11,14 @@ use tokio::runtime::Handle;
 
 use crate::{Access, Error, Snapshot, WriteLock, page_buffer::PageBuffer};
 
+/// The offset of the schema cookie in SQLite's header.
+const SCHEMA_COOKIE: usize = 40;
+/// A file of up to this many pages is likely to fit into the cache.
+const SMALL_FILE_PAGES: u32 = 4096;
+/// A transaction that has missed the cache more often than a point read does fetches a small file in blocks.
+const POINT_READ_MISSES: u32 = 4;
+const BLOCK_PAGES: u32 = 64;
+
 /// A failed file operation.
 #[derive(Debug)]
 pub(crate) enum FileError {
@@ -37,6 +45,8 @@ pub(crate) struct File {
     base_pages: u32,
     /// The pages of the latest read from the servers. They also serve a snapshot that the shared cache has left behind.
     readahead: Vec<Page>,
+    /// The number of reads from the servers in this transaction.
+    misses: u32,
     /// The version in SQLite's own page cache, if that is known.
     sqlite_version: Option<u64>,
     /// The cause of the latest I/O error, for which SQLite has only a code.
@@ -51,6 +61,7 @@ impl File {
     pub fn set_access(&mut self, access: Option<(Access, Handle)>) {
         (self.access, self.runtime) = access.unzip();
         self.readahead = Vec::new();
+        self.misses = 0;
         self.discard();
     }
 
@@ -127,10 +138,15 @@ impl File {
         }
 
         self.sqlite_version = None;
-        let written = std::mem::take(&mut self.written);
+        let mut written = std::mem::take(&mut self.written);
+        let base = lock.snapshot().version;
+        let is_recreated = base.size == 0 && base.id != 0;
+        if is_recreated && let Some(header) = written.get_mut(&0) {
+            header[SCHEMA_COOKIE..][..4].copy_from_slice(&fresh_schema_cookie(base.id).to_be_bytes());
+        }
         runtime.block_on(send(lock, written, self.base_pages, self.size))?;
 
-        self.sqlite_version = Some(lock.snapshot().version.id);
+        self.sqlite_version = (!is_recreated).then_some(lock.snapshot().version.id);
         self.readahead = Vec::new();
         self.discard();
         Ok(())
@@ -155,12 +171,28 @@ impl File {
         // A scan's pages mostly ascend, but skip those of other tables and indexes. The window doubles while it continues.
         let window = u32::try_from(self.readahead.len()).unwrap_or(PART_PAGES_MAX);
         let is_scan = (first_ahead + window..=first_ahead + 2 * window).contains(&number);
-        let count = if is_scan { (2 * window).clamp(1, PART_PAGES_MAX) } else { 1 };
+        self.misses += 1;
+        let pages = if self.misses > POINT_READ_MISSES && self.base_pages <= SMALL_FILE_PAGES {
+            let first = number - number % BLOCK_PAGES;
+            first..first + BLOCK_PAGES
+        } else if is_scan {
+            number..number + (2 * window).clamp(1, PART_PAGES_MAX)
+        } else {
+            number..number + 1
+        };
 
-        self.readahead = runtime.block_on(snapshot.read(number, count))?;
+        self.readahead = runtime.block_on(snapshot.read(pages.start, pages.end - pages.start))?;
         snapshot.cache(&self.readahead);
-        Ok(self.readahead.first().map(|page| page.data.clone()))
+        Ok(self.readahead.get((number - pages.start) as usize).map(|page| page.data.clone()))
     }
+}
+
+/// Returns the schema cookie for a database that is created again after the deletion with this version.
+///
+/// SQLite would count from 1 again, and a connection with the old schema and the same count would write to the wrong pages.
+fn fresh_schema_cookie(version: u64) -> u32 {
+    // Fibonacci hashing spreads consecutive versions over 30 bits, far below the overflow of SQLite's signed counter.
+    (version.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 34) as u32
 }
 
 async fn send(

@@ -302,6 +302,22 @@ fn transaction_that_lost_its_lock_is_rolled_back_and_its_connection_stays_usable
 }
 
 #[test]
+fn open_connection_reloads_the_schema_of_a_database_that_was_deleted_and_created_again() {
+    let cluster = Cluster::start(Limits::default());
+    let old = cluster.connect(&cluster.node());
+    old.run("CREATE TABLE old (x)");
+
+    let node = cluster.node();
+    cluster.runtime.block_on(async { node.lock(LOCK_TIMEOUT).await?.begin_commit(0).finish().await }).unwrap();
+    let new = cluster.connect(&node);
+    new.run("CREATE TABLE new (x)");
+
+    assert!(old.try_run("INSERT INTO old VALUES (1)").is_err());
+    new.run("INSERT INTO new VALUES (2)");
+    assert_eq!(old.run("SELECT x FROM new"), [[Value::Integer(2)]]);
+}
+
+#[test]
 fn exceeded_quota_rolls_back_and_deleting_rows_makes_space() {
     let cluster = Cluster::start(Limits { namespace_bytes: 100_000, ..Limits::default() });
     let guest = cluster.connect(&cluster.node());
@@ -339,7 +355,7 @@ fn snapshot_is_isolated_from_later_commits_until_their_history_is_compacted() {
 }
 
 #[test]
-fn scan_reads_ahead_and_a_small_commit_elsewhere_keeps_the_cache() {
+fn backward_scan_fetches_blocks_and_a_small_commit_elsewhere_keeps_the_cache() {
     let cluster = Cluster::start(Limits::default());
     let writer = cluster.connect(&cluster.node());
     writer.run(
@@ -353,11 +369,36 @@ fn scan_reads_ahead_and_a_small_commit_elsewhere_keeps_the_cache() {
         Delivery::Normal
     });
 
-    assert_eq!(cluster.connect(&node).number("SELECT sum(id) FROM t"), 500_500);
+    assert_eq!(
+        cluster.connect(&node).number("SELECT sum(id) FROM (SELECT id FROM t ORDER BY rowid DESC LIMIT 1000)"),
+        500_500
+    );
     let cold = reads.swap(0, Ordering::Relaxed);
     assert!(cold < 50, "{cold} round trips for 1,000 pages");
 
     writer.run("UPDATE t SET id = 2 WHERE rowid = 1");
     assert_eq!(cluster.connect(&node).number("SELECT sum(id) FROM t"), 500_501);
     assert_eq!(reads.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn scan_of_a_large_file_reads_ahead_and_a_point_read_does_not() {
+    let cluster = Cluster::start(Limits::default());
+    cluster.connect(&cluster.node()).run(
+        "CREATE TABLE t AS WITH RECURSIVE ids(id) AS (VALUES (1) UNION SELECT id + 1 FROM ids LIMIT 4200)
+         SELECT id, zeroblob(3000) AS x FROM ids",
+    );
+    let counts = Arc::new(Mutex::new(Vec::new()));
+    let recorded = counts.clone();
+    let guest = cluster.connect(&cluster.node_with(move |call| {
+        if let Call::Read(read) = call {
+            recorded.lock().push(read.count);
+        }
+        Delivery::Normal
+    }));
+
+    assert_eq!(guest.number("SELECT id FROM t WHERE rowid = 3000"), 3000);
+    assert!(counts.lock().iter().sum::<u32>() < 8, "{counts:?}");
+    assert_eq!(guest.number("SELECT sum(id) FROM t"), 4200 * 4201 / 2);
+    assert!(counts.lock().len() < 200, "{counts:?}");
 }
