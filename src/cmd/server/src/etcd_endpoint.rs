@@ -153,7 +153,7 @@ impl Members for EtcdMembers {
         if self.find_member(id)?.voter {
             return Err(MemberError::NotLearner);
         }
-        self.store.promote(id, false).await.map_err(member_error)
+        self.guest_store.promote_member(id, false).await.map_err(member_error)
     }
 
     async fn transfer_leader(&self, id: u64) -> Result<(), MemberError> {

@@ -238,13 +238,14 @@ async fn alarms_can_be_listed_and_disarmed() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(config(&dir, Arc::new(SystemClock), None)).await.unwrap();
     server.store.set_alarm(Alarm::CLUSTER_CORRUPT, true).await.unwrap();
-    let client = kube::Client::new(alarms::routes(server.store.clone()), "default");
+    let client = kube::Client::new(alarms::routes(server.store.clone(), server.guest_store.clone()), "default");
     let call = async |method: Method| {
         let request = Request::builder().method(method).uri("/coracle/v1/alarms").body(Vec::new()).unwrap();
         client.request::<Alarms>(request).await.unwrap()
     };
 
-    let disputed = Alarms::from_iter([Alarm::CLUSTER_CORRUPT]);
+    let disputed =
+        Alarms { alarms: vec![alarms::ActiveAlarm { member: 0, alarm: "CORRUPT".to_owned(), guest_store: false }] };
     assert_eq!([call(Method::GET).await, call(Method::DELETE).await], [disputed.clone(), disputed]);
     assert!(call(Method::GET).await.alarms.is_empty());
     server.stop().await;

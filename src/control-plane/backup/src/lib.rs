@@ -133,6 +133,9 @@ pub enum SnapshotError {
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// This server's replica of the guest store has failed, or has no quorum.
+    #[error("failed to read the key-value and SQLite data: {0}")]
+    GuestStore(StoreError),
     /// This server lacks a key of the stored Secrets.
     #[error(transparent)]
     Encryption(#[from] EncryptionError),

@@ -75,7 +75,7 @@ impl Source {
             "the cluster has no encryption key until all servers are upgraded; see `coracle encryption status`",
         ))?;
         // Second, so that it has all data that a migration has deleted from the first.
-        let guest_keyspace = self.guest_store.pin(revision).await?;
+        let guest_keyspace = self.guest_store.pin(revision).await.map_err(SnapshotError::GuestStore)?;
         let blobs = self.registry.export(revision).await?;
         let (pki_version, pki) = self.pki.read_key_files()?;
 

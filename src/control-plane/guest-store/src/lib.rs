@@ -235,8 +235,8 @@ impl GuestStore {
     /// another server may be lost.
     pub async fn promote_member(&self, id: u64, force: bool) -> Result<(), StoreError> {
         self.config.cluster_store.promote(id, force).await?;
-        if self.exists()? {
-            self.open_store().await?.promote(id, true).await.map_err(in_guest_store)?;
+        if let Some(store) = self.store_for_change().await? {
+            store.promote(id, true).await.map_err(in_guest_store)?;
         }
         Ok(())
     }
@@ -245,8 +245,7 @@ impl GuestStore {
     ///
     /// The group would follow the cluster by itself. But it may still need the server's vote for that, or have data only there.
     pub async fn remove_member(&self, id: u64) -> Result<(), StoreError> {
-        if self.exists()? {
-            let store = self.open_store().await?;
+        if let Some(store) = self.store_for_change().await? {
             // A replica that has not joined the group yet knows no members.
             store.current_revision().await?;
             if store.members().iter().any(|member| member.id == id) {
@@ -271,6 +270,14 @@ impl GuestStore {
     /// Stops the services, and returns once the replica is closed.
     pub async fn close(&self) {
         self.tasks.drain().await;
+    }
+
+    /// Returns the replica through which to change the membership, or `None` if the group does not exist.
+    async fn store_for_change(&self) -> Result<Option<RaftStore>, StoreError> {
+        if let Some(cause) = self.local_failure() {
+            return Err(StoreError::Invalid(format!("send the change to another server: {cause}")));
+        }
+        if self.exists()? { self.open_store().await.map(Some) } else { Ok(None) }
     }
 
     async fn open_store(&self) -> Result<RaftStore, StoreError> {
