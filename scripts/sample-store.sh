@@ -28,8 +28,12 @@ for name in changed deleted kept; do kubectl -n sample create configmap "$name" 
 kubectl -n sample create secret generic changed --from-literal value=overwritten-Hp4iSj6KcU0eAv9RmF2nXb7TgW5y
 kubectl -n sample create secret generic deleted --from-literal value=deleted-Lt8wOd3PzI6rBy1QkV4mJh9EsC2x
 kubectl -n sample create secret generic kept --from-literal value=kept-Qm7vXz2LpR9aTc4WyH8dNf3JsB6g
+"$coracle" kv set life first -n sample
+"$coracle" sql app "CREATE TABLE t (life); INSERT INTO t VALUES ('first')" -n sample
 stop_with -TERM
 start
+"$coracle" kv set life second -n sample
+"$coracle" sql app "UPDATE t SET life = 'second'" -n sample
 kubectl -n sample patch configmap changed --type merge --patch '{"data": {"life": "second"}}'
 kubectl -n sample patch secret changed --patch '{"stringData": {"value": "changed-Zk5uEo1VbM8qGx3YtD7hCr2LwN9f"}}'
 kubectl -n sample delete configmap,secret deleted

@@ -11,6 +11,7 @@ mod auth;
 mod autonomous_nodes;
 mod bad_containers;
 mod bad_input;
+mod bank;
 mod cgroups;
 mod cluster;
 mod cluster_registry;

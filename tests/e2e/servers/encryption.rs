@@ -19,7 +19,7 @@ impl Servers {
     }
 
     /// Waits until no rotation is in progress, and returns the ID of the active key.
-    fn wait_for_rotation(&self, server: usize) -> String {
+    pub(super) fn wait_for_rotation(&self, server: usize) -> String {
         self.poll(|| {
             let output = self.subcommand(server, &["encryption", "status", "-o", "json"]);
             let status: Value = serde_json::from_slice(&output.stdout).map_err(|_| format!("{output:?}"))?;

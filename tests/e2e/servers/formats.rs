@@ -1,19 +1,13 @@
 //! Compatibility with older store formats. Each sample in `formats/` was written by the version that used that format,
 //! with `scripts/sample-store.sh`, and must never be regenerated.
 
-use std::fs::{self, File};
+use std::fs::File;
 
 use flate2::read::GzDecoder;
+use storage::DataDir;
 
 use super::Servers;
 use crate::cluster::root;
-
-/// Returns the store format that this version writes.
-fn current_format() -> u32 {
-    let servers = Servers::form(1);
-    let line = fs::read_to_string(servers.data(0).join("server/store/FORMAT")).expect("read FORMAT file");
-    line.split_whitespace().last().and_then(|number| number.parse().ok()).expect("parse format version")
-}
 
 /// Returns a cluster without running servers, whose first data directory holds the sample `name`.
 pub(super) fn unpack(name: &str) -> Servers {
@@ -26,7 +20,7 @@ pub(super) fn unpack(name: &str) -> Servers {
 
 #[test]
 fn every_store_format_opens_and_replicates_to_new_servers() {
-    for format in 1..=current_format() {
+    for format in 1..=DataDir::GUEST_FORMAT {
         let mut servers = unpack(&format.to_string());
         servers.grow_to(3);
         servers.create(2, &["-n", "sample", "configmap", "new", "--from-literal", "life=third"]);
@@ -39,6 +33,9 @@ fn every_store_format_opens_and_replicates_to_new_servers() {
         // The earlier samples have no Secrets.
         if format >= 3 {
             servers.assert_sample_secrets();
+        }
+        if format >= 4 {
+            servers.assert_guest_data("second");
         }
     }
 }

@@ -5,6 +5,7 @@ mod certificates;
 mod encryption;
 mod etcdctl;
 mod formats;
+mod guest_store;
 mod manifests;
 mod membership;
 mod registry;

@@ -46,8 +46,13 @@ fn text(path: &Path) -> &str {
 
 impl Servers {
     /// Saves a snapshot of the first server.
-    fn save(&self) -> PathBuf {
+    pub(super) fn save(&self) -> PathBuf {
         succeeded(self.subcommand(0, &["snapshot", "save"])).0.into()
+    }
+
+    /// Restores the snapshot of another cluster as the first server.
+    pub(super) fn restore_with_key(&self, file: &Path, keys: &Path) {
+        succeeded(self.subcommand(0, &["snapshot", "restore", text(file), "--key-file", text(keys), "--force"]));
     }
 
     /// Restores with the first server's key.
@@ -367,8 +372,7 @@ fn snapshot_of_a_missed_ca_rotation_is_saved_at_startup() {
 fn snapshot_of_format_1_is_restored() {
     let mut servers = Servers::form(0);
     let sample = root().join("tests/e2e/servers/formats/snapshot-1.snapshot");
-    let keys = sample.with_extension("keys");
-    succeeded(servers.subcommand(0, &["snapshot", "restore", text(&sample), "--key-file", text(&keys), "--force"]));
+    servers.restore_with_key(&sample, &sample.with_extension("keys"));
     assert_eq!(fs::read_dir(servers.data(0).join("server/registry/blobs/sha256")).expect("list blobs").count(), 3);
 
     // The sample's CAs expire. Without them, the server generates new ones.
