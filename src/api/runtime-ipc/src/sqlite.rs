@@ -6,7 +6,7 @@
 //!
 //! The agent relays each request unchanged, with the node's credentials, and holds no state.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -14,7 +14,7 @@ use sqlite_proto::Reply;
 
 use crate::{
     protocol::{RelaySqlite, Relayed},
-    rpc::{self, CallError, Peer, Server},
+    rpc::{CallError, PooledClient, Server},
 };
 
 /// The Pod annotation that selects where a guest's databases are.
@@ -39,9 +39,9 @@ where
     server.handle(move |call: RelaySqlite| relay(call.request).map(|response| Ok(Relayed { response })));
 }
 
-/// Sends an encoded request through the agent at `socket`. Returns the reply, and whether the request may have reached a server.
-pub async fn call(socket: Arc<Path>, request: Bytes) -> (Reply, bool) {
-    match rpc::call(Peer::Agent, &socket, &RelaySqlite { request }).await {
+/// Sends an encoded request through the agent. Returns the reply, and whether the request may have reached a server.
+pub async fn call(agent: Arc<PooledClient>, request: Bytes) -> (Reply, bool) {
+    match agent.call(&RelaySqlite { request }).await {
         Ok(relayed) => (Reply::from_response(relayed.response), true),
         Err(error) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
     }

@@ -4,9 +4,8 @@
 //!  runtime: Client ──► agent.sock ──► agent: serve ──► POST /coracle/v1/keyvalue ──► server
 //! ```
 //!
-//! The [`Client`] sends batches of operations, each on a connection of its own. The agent relays them unchanged, with
-//! the node's credentials. All protocol state is in the client and in the store, so a batch can be retried through a
-//! restarted agent or another server.
+//! The [`Client`] sends batches of operations. The agent relays them unchanged, with the node's credentials. All protocol
+//! state is in the client and in the store, so a batch can be retried through a restarted agent or another server.
 
 mod client;
 

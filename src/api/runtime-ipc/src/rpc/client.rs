@@ -41,11 +41,11 @@ pub fn call_blocking<C: Call>(
     decode::<C>(peer, exchange())
 }
 
-fn encode(request: &impl Call) -> Vec<u8> {
+pub(super) fn encode(request: &impl Call) -> Vec<u8> {
     frame::encode(vec![Envelope::request(0, request)])
 }
 
-fn decode<C: Call>(peer: Peer, frame: io::Result<Frame>) -> Result<C::Response, CallError> {
+pub(super) fn decode<C: Call>(peer: Peer, frame: io::Result<Frame>) -> Result<C::Response, CallError> {
     let failed = |error| CallError::Exchange(peer, error);
     let response = frame.map_err(failed)?.into_responses(peer)?.pop();
     response.ok_or_else(|| failed(io::Error::other("the frame is empty")))?.into_response::<C>(peer)

@@ -4,12 +4,13 @@
 //! therefore share their syscalls and wake-ups. A response has its request's ID and can arrive out of order, so a slow call delays no
 //! other. Closing a connection cancels its calls.
 //!
-//! [`call`] and [`call_blocking`] use one connection per call, which needs no state and no reconnection logic. [`BatchClient`] keeps a
-//! connection for frequent calls.
+//! [`call`] and [`call_blocking`] use one connection per call, which needs no state and no reconnection logic. [`PooledClient`] saves
+//! the latency of connecting. [`BatchClient`] sends many concurrent calls on one connection.
 
 mod batch_client;
 mod client;
 mod frame;
+mod pooled_client;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use std::{
 pub use self::{
     batch_client::BatchClient,
     client::{call, call_blocking},
+    pooled_client::PooledClient,
     server::Server,
 };
 use crate::protocol::{Call, Fault, RelayKeyValue, VERSION};

@@ -2,7 +2,7 @@
 
 use std::{os::unix::fs::PermissionsExt, sync::Arc, time::Duration};
 
-use futures::future::join_all;
+use futures::{FutureExt, future::join_all};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -191,4 +191,44 @@ async fn concurrent_calls_share_a_batch_and_fail_when_the_server_exits() {
 
     start_echo(&path);
     assert_eq!(client.call(probe(7)).await.unwrap().status, 7);
+}
+
+#[tokio::test]
+async fn pooled_client_reuses_its_connection() {
+    let (_dir, path) = socket();
+    start_echo(&path);
+    let client = PooledClient::new(Peer::Agent, &path);
+    assert_eq!(client.call(&probe(1)).await.unwrap().status, 1);
+
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!(client.call(&probe(2)).await.unwrap().status, 2);
+}
+
+#[tokio::test]
+async fn pooled_client_does_not_send_on_a_connection_that_the_server_has_closed() {
+    let (_dir, path) = socket();
+    let client = PooledClient::new(Peer::Agent, &path);
+    let listener = UnixListener::bind(&path).unwrap();
+    let respond_and_exit = async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        Frame::read(&mut stream, Peer::Agent).await.unwrap();
+        stream.write_all(&frame::encode(vec![Envelope::default()])).await.unwrap();
+    };
+    let request = probe(1);
+    tokio::join!(client.call(&request), respond_and_exit).0.unwrap();
+
+    assert!(matches!(client.call(&probe(2)).await, Err(CallError::Connect(..))));
+    start_echo(&path);
+    assert_eq!(client.call(&probe(3)).await.unwrap().status, 3);
+}
+
+#[tokio::test]
+async fn cancelled_pooled_call_does_not_leave_its_response_to_the_next() {
+    let (_dir, path) = socket();
+    start_echo(&path);
+    let client = PooledClient::new(Peer::Agent, &path);
+    client.call(&probe(1)).await.unwrap();
+
+    assert!(client.call(&probe(2)).now_or_never().is_none());
+    assert_eq!(client.call(&probe(3)).await.unwrap().status, 3);
 }

@@ -10,7 +10,7 @@ use std::{
 use component_base::OsEntropy;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use runtime_ipc::rpc::AGENT_SOCKET;
+use runtime_ipc::rpc::{AGENT_SOCKET, Peer, PooledClient};
 use sqlite_client::Database;
 use tokio::time::sleep;
 
@@ -65,8 +65,8 @@ impl Cluster {
             return database;
         }
 
-        let socket = self.socket.clone();
-        let transport = Arc::new(move |request| runtime_ipc::sqlite::call(socket.clone(), request).boxed());
+        let agent = Arc::new(PooledClient::new(Peer::Agent, &self.socket));
+        let transport = Arc::new(move |request| runtime_ipc::sqlite::call(agent.clone(), request).boxed());
         let database = Database::new(transport, &key.1, &key.2, &OsEntropy);
         databases.insert(key.clone(), Entry { database: Arc::downgrade(&database), was_opened: false });
         tokio::spawn(retain_until_idle(key, database.clone()));

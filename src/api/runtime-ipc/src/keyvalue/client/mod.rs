@@ -1,8 +1,8 @@
 //! The client for one namespace: batching, backpressure and retries.
 //!
 //! Reads and writes have separate queues, each with at most one batch in flight. Operations that arrive in the meantime
-//! form the next batch, so the load on the servers does not grow with the number of guests. A queue has a task and a
-//! connection only while it is not empty.
+//! form the next batch, so the load on the servers does not grow with the number of guests. A queue has a task only
+//! while it is not empty.
 
 use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{
     protocol::RelayKeyValue,
-    rpc::{self, CallError, Peer},
+    rpc::{CallError, Peer, PooledClient},
 };
 
 /// Time limit for an operation to be sent, and again for its batch to succeed. It covers a leader election and an
@@ -71,8 +71,8 @@ pub struct Client {
 impl Client {
     /// Creates a client that uses the agent's socket at `socket`. It does not connect yet.
     pub fn new(socket: &Path, namespace: &str) -> Self {
-        let socket: Arc<Path> = socket.into();
-        Self::with_transport(Arc::new(move |request| call_agent(socket.clone(), request).boxed()), namespace)
+        let agent = Arc::new(PooledClient::new(Peer::Agent, socket));
+        Self::with_transport(Arc::new(move |request| call_agent(agent.clone(), request).boxed()), namespace)
     }
 
     /// Creates a client that reaches the servers in another way.
@@ -274,8 +274,8 @@ impl Queue {
     }
 }
 
-async fn call_agent(socket: Arc<Path>, request: Bytes) -> (Reply, bool) {
-    match rpc::call(Peer::Agent, &socket, &RelayKeyValue { request }).await {
+async fn call_agent(agent: Arc<PooledClient>, request: Bytes) -> (Reply, bool) {
+    match agent.call(&RelayKeyValue { request }).await {
         Ok(relayed) => (Reply::from_response(relayed.response), true),
         Err(error) => (Reply::Unavailable(error.to_string()), matches!(error, CallError::Exchange(..))),
     }

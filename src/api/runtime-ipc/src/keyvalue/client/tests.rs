@@ -90,7 +90,10 @@ async fn largest_message_fits_into_a_frame_in_both_directions() {
     tokio::spawn(serving);
 
     let call = RelayKeyValue { request: vec![7; keyvalue_proto::MESSAGE_BYTES_MAX].into() };
-    assert!(rpc::call(Peer::Agent, server.path(), &call).await.unwrap().response == call.request);
+    let client = PooledClient::new(Peer::Agent, server.path());
+    for connection in ["new", "reused"] {
+        assert!(client.call(&call).await.unwrap().response == call.request, "{connection}");
+    }
 }
 
 #[tokio::test]
