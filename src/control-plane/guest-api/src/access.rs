@@ -34,6 +34,7 @@ pub fn authorize(cacher: &Cacher, user: &UserInfo, namespace: &str) -> Result<St
 /// Whether a Pod in the namespace is bound to `node`. Mirror Pods do not count: a node can create them anywhere.
 fn has_pod(cacher: &Cacher, node: &str, namespace: &str) -> bool {
     let Some(pods) = cacher.resource("", "pods") else { return false };
-    let bound = pods.list_on_node(&Scope::Namespace(namespace.to_owned()), node);
-    bound.iter().any(|pod| pod.object()["metadata"]["annotations"].get(MIRROR_ANNOTATION).is_none())
+    pods.any_on_node(&Scope::Namespace(namespace.to_owned()), node, |pod| {
+        pod.object()["metadata"]["annotations"].get(MIRROR_ANNOTATION).is_none()
+    })
 }

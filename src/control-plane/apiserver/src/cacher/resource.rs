@@ -219,11 +219,12 @@ impl ResourceCache {
         (entries, revision)
     }
 
-    /// Lists the objects in `scope` whose `spec.nodeName` is `node`.
-    pub fn list_on_node(&self, scope: &Scope, node: &str) -> Vec<Arc<Entry>> {
+    /// Returns whether `select` accepts an object in `scope` whose `spec.nodeName` is `node`. It stops at the first.
+    pub fn any_on_node(&self, scope: &Scope, node: &str, mut select: impl FnMut(&Entry) -> bool) -> bool {
         let index = (Index::Node, node.to_owned());
-        let query = ListQuery { index: Some(&index), ..ListQuery::new(scope) };
-        self.query(&query, &mut |entry| Index::Node.value(entry) == node).unwrap_or_default().entries
+        let query = ListQuery { index: Some(&index), limit: 1, ..ListQuery::new(scope) };
+        let listing = self.query(&query, &mut |entry| Index::Node.value(entry) == node && select(entry));
+        listing.is_some_and(|listing| !listing.entries.is_empty())
     }
 
     /// Reads the objects that `select` accepts. Returns `None` if only the store has that state.
