@@ -186,10 +186,7 @@ impl Agent {
     // Boxed, because an `async fn` is recompiled in every crate that awaits it.
     pub fn start(config: Config, cancel: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<Self, AgentError>> {
         async move {
-            let api = match config.local_server.clone() {
-                Some(local) => local_server::client(local, config.identity.client()),
-                None => config.identity.client(),
-            };
+            let api = local_server::client(config.local_server.clone(), config.identity.client());
             let claimant = Claimant::new(
                 api.clone(),
                 config.identity.node_name(),
@@ -260,7 +257,7 @@ impl Agent {
         let server_wait = if self.gate.is_offline() { Duration::ZERO } else { SERVER_WAIT };
         let cache = open_offline_cache(&config, api.clone(), server_wait, tasks);
         let client = cache.as_ref().map_or_else(|| api.clone(), OfflineCache::client);
-        let uncached_client = config.identity.client();
+        let uncached_client = local_server::client(config.local_server.clone(), config.identity.client());
         let serving = config.identity.serving();
         let offer = watch::Sender::new(offer(&config));
         let network = network::Context::start(&config, client.clone(), tasks);

@@ -8,7 +8,8 @@ use kube::Client;
 pub type LocalServer = Arc<dyn Fn() -> Option<Client> + Send + Sync>;
 
 /// Returns a client that sends each request to the local server while that is available, and otherwise to `remote`.
-pub(crate) fn client(local: LocalServer, remote: Client) -> Client {
+pub(crate) fn client(local: Option<LocalServer>, remote: Client) -> Client {
+    let Some(local) = local else { return remote };
     let send = move |request| {
         let client = local().unwrap_or_else(|| remote.clone());
         async move { client.send(request).await }
