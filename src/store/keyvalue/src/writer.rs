@@ -122,8 +122,11 @@ impl Writer {
             None => self.load_planner().await?,
         };
         let collect = self.has_garbage && self.sync_namespaces().await;
+        // The few point reads of a lone operation take less time than waking another thread and being woken by it.
+        let is_lone = !collect && matches!(&requests[..], [request] if request.operations.len() == 1);
+        let plan = move || planner.plan(&requests, collect).map(|plan| (plan, planner));
         let (Plan { operations, mut replies, more_garbage }, planner) =
-            blocking(move || Ok((planner.plan(&requests, collect)?, planner))).await?;
+            if is_lone { plan()? } else { blocking(plan).await? };
 
         if !operations.is_empty() {
             self.store.txn(Txn { success: operations, ..Txn::default() }).await?;
