@@ -242,7 +242,7 @@ pub enum Reply {
     /// The history no longer has the version to read, or the record of whether an earlier attempt committed.
     #[prost(message, tag = "7")]
     Expired(()),
-    /// The database is working on another call, or on an earlier attempt of this one. Retry.
+    /// The database is working on another call, or on an earlier attempt of this one. The server has waited, so retry at once.
     #[prost(message, tag = "8")]
     Busy(()),
     /// A quota or the disk is exhausted. This attempt had no effect.

@@ -129,7 +129,7 @@ impl Leader {
         let database = self.database(keys);
         let deadline = Instant::now() + WAIT_MAX;
         if !database.lock.try_acquire(begin.transaction) {
-            let Ok(_waiter) = self.waiters.try_acquire() else { return Ok(Reply::Busy(())) };
+            let Ok(_waiter) = self.waiters.try_acquire() else { return Ok(Reply::Overloaded(())) };
             if timeout_at(deadline, database.lock.acquire(begin.transaction)).await.is_err() {
                 return Ok(Reply::Busy(()));
             }

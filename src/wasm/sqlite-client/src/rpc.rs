@@ -15,8 +15,8 @@ use crate::Error;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay between attempts while no server is available.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
-/// The delay after [`Reply::Busy`]. The server has usually waited already.
-const BUSY_DELAY: Duration = Duration::from_millis(10);
+/// How long a call waits for a database that is busy. It covers the largest commit on a slow disk.
+const BUSY_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Sends an encoded request once. Returns the reply, and whether the request may have reached a server.
 pub type Transport = dyn Fn(Bytes) -> BoxFuture<'static, (Reply, bool)> + Send + Sync;
@@ -38,7 +38,7 @@ pub(crate) struct Rpc {
 }
 
 impl Rpc {
-    /// Sends `call` until it has a final reply. It waits as long as the database is busy.
+    /// Sends `call` until it has a final reply.
     pub async fn call(&self, call: Call) -> Result<Reply, Error> {
         let is_commit = matches!(call, Call::Commit(_));
         let mut in_doubt = false;
@@ -53,15 +53,18 @@ impl Rpc {
 
     /// Sets `in_doubt` once a failed attempt may have had an effect.
     async fn retry(&self, request: Bytes, in_doubt: &mut bool) -> Result<Reply, Error> {
-        let mut deadline = Instant::now() + TIMEOUT;
+        let started = Instant::now();
+        let mut deadline = started + TIMEOUT;
         let mut backoff = BACKOFF;
         loop {
             let (reply, sent) = self.attempt(request.clone(), deadline).await;
             let cause = match reply {
                 Reply::Busy(()) => {
                     *in_doubt = true;
+                    if started.elapsed() >= BUSY_TIMEOUT {
+                        return Err(Error::Unavailable(format!("it was busy for {} s", BUSY_TIMEOUT.as_secs())));
+                    }
                     deadline = Instant::now() + TIMEOUT;
-                    sleep(BUSY_DELAY).await;
                     continue;
                 }
                 Reply::Unavailable(cause) => {
@@ -102,4 +105,23 @@ pub(crate) fn no_response() -> String {
 
 pub(crate) fn unexpected_reply() -> Error {
     Error::Unavailable("the server returned a result of the wrong type".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use sqlite_proto::Write;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn commit_to_a_database_that_stays_busy_ends_with_an_unknown_outcome() {
+        let transport = |_| sleep(Duration::from_secs(2)).map(|()| (Reply::Busy(()), true)).boxed();
+        let rpc = Rpc { transport: Arc::new(transport), namespace: "a".to_owned(), database: "app/default".to_owned() };
+
+        let started = Instant::now();
+        let result = tokio::time::timeout(2 * BUSY_TIMEOUT, rpc.call(Call::Commit(Write::default()))).await;
+        assert!(matches!(result, Ok(Err(Error::UnknownOutcome(_)))));
+        assert_eq!(started.elapsed(), BUSY_TIMEOUT);
+    }
 }
