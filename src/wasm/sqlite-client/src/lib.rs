@@ -13,12 +13,14 @@
 //! A read costs one round trip to the leader, which concurrent reads share and a read lease saves, plus one for each run of pages
 //! that is not cached. A write costs one for the lock and one for the commit.
 
+pub mod authorizer;
 mod cache;
 mod connection;
 mod database;
 mod file;
 mod page_buffer;
 mod rpc;
+pub mod splitter;
 #[cfg(test)]
 mod tests;
 mod vfs;

@@ -1,12 +1,9 @@
 //! Denies the statements that cannot work on a replicated database, and records the reason.
 
-use std::{
-    cell::Cell,
-    ffi::{CStr, c_char, c_int, c_void},
-    ptr,
-};
+use std::{cell::Cell, ffi::c_int};
 
 use rusqlite::{Connection, ffi};
+use sqlite_client::authorizer::{self, Arguments, Authorizer};
 
 thread_local! {
     static DENIAL: Cell<Option<Denial>> = const { Cell::new(None) };
@@ -26,10 +23,8 @@ pub enum Denial {
     Encoding,
 }
 
-/// Installs the authorizer. rusqlite's wrapper would panic on a name that is not UTF-8.
 pub fn install(connection: &Connection) {
-    // SAFETY: The handle is open while `connection` is borrowed, and the callback needs no context.
-    unsafe { ffi::sqlite3_set_authorizer(connection.handle(), Some(authorize), ptr::null_mut()) };
+    authorizer::install(connection, &(authorize as Authorizer));
 }
 
 /// Returns the latest denial on this thread, and clears it.
@@ -37,16 +32,7 @@ pub fn take_denial() -> Option<Denial> {
     DENIAL.take()
 }
 
-unsafe extern "C" fn authorize(
-    _: *mut c_void,
-    action: c_int,
-    first: *const c_char,
-    second: *const c_char,
-    _database: *const c_char,
-    _trigger: *const c_char,
-) -> c_int {
-    // SAFETY: SQLite passes null or a C string that outlives this call.
-    let arguments = [first, second].map(|argument| (!argument.is_null()).then(|| unsafe { CStr::from_ptr(argument) }));
+fn authorize(action: c_int, arguments: Arguments<'_>) -> c_int {
     match check(action, arguments) {
         Ok(()) => ffi::SQLITE_OK,
         Err(denial) => {
@@ -56,11 +42,11 @@ unsafe extern "C" fn authorize(
     }
 }
 
-fn check(action: c_int, arguments: [Option<&CStr>; 2]) -> Result<(), Denial> {
-    let [first, second] = arguments.map(|text| text.map(CStr::to_str).transpose().map_err(|_| Denial::Encoding));
+fn check(action: c_int, arguments: Arguments<'_>) -> Result<(), Denial> {
+    let [first, second] = arguments.map_err(|_| Denial::Encoding)?;
     let is_fixed = |pragma: &str| ["locking_mode", "temp_store"].iter().any(|name| name.eq_ignore_ascii_case(pragma));
 
-    match (action, first?, second?) {
+    match (action, first, second) {
         // VACUUM attaches a temporary database, and VACUUM INTO its target. A computed file name is `None`.
         (ffi::SQLITE_ATTACH, Some("" | ":memory:"), _) => Ok(()),
         (ffi::SQLITE_ATTACH, ..) => Err(Denial::File),

@@ -9,7 +9,6 @@ mod import;
 mod output;
 mod session;
 mod shell;
-mod splitter;
 
 use std::{path::PathBuf, time::Duration};
 

@@ -2,7 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use super::{SqlError, output, session::Session, splitter::Splitter};
+use sqlite_client::splitter::Splitter;
+
+use super::{SqlError, output, session::Session};
 use crate::{
     CliError,
     context::print_hint,

@@ -1,12 +1,9 @@
 //! Denies the statements that could reach beyond the connection's own database file.
 
-use std::{
-    ffi::{CStr, c_char, c_int, c_void},
-    ptr,
-    str::Utf8Error,
-};
+use std::ffi::c_int;
 
 use rusqlite::{Connection, ffi};
+use sqlite_client::authorizer::{self, Arguments, Authorizer};
 
 /// The pragmas that affect only this connection or its database. The others set process-wide state, name directories,
 /// start threads, hold locks between transactions or disable defences against a corrupt file.
@@ -33,31 +30,21 @@ pub(super) enum Transactions {
     Skip,
 }
 
-/// Installs the authorizer. rusqlite's wrapper would panic on a name that is not UTF-8, which a database file can hold.
 pub(super) fn install(connection: &Connection, transactions: Transactions) {
-    let callback = match transactions {
-        Transactions::Allow => authorize::<false>,
-        Transactions::Skip => authorize::<true>,
+    let authorizer: &Authorizer = match transactions {
+        Transactions::Allow => &(authorize as Authorizer),
+        Transactions::Skip => &(skip_transactions as Authorizer),
     };
-    // SAFETY: The handle is open while `connection` is borrowed, and the callback has no state.
-    unsafe { ffi::sqlite3_set_authorizer(connection.handle(), Some(callback), ptr::null_mut()) };
+    authorizer::install(connection, authorizer);
 }
 
-unsafe extern "C" fn authorize<const SKIP_TRANSACTIONS: bool>(
-    _: *mut c_void,
-    action: c_int,
-    first: *const c_char,
-    second: *const c_char,
-    _database: *const c_char,
-    _trigger: *const c_char,
-) -> c_int {
-    let [first, second] = [first, second].map(|argument| -> Result<Option<&str>, Utf8Error> {
-        // SAFETY: SQLite passes null or a C string that outlives this call.
-        (!argument.is_null()).then(|| unsafe { CStr::from_ptr(argument) }.to_str()).transpose()
-    });
-    match (first, second) {
-        _ if SKIP_TRANSACTIONS && action == ffi::SQLITE_TRANSACTION => ffi::SQLITE_IGNORE,
-        (Ok(first), Ok(second)) if is_allowed(action, first, second) => ffi::SQLITE_OK,
+fn skip_transactions(action: c_int, arguments: Arguments<'_>) -> c_int {
+    if action == ffi::SQLITE_TRANSACTION { ffi::SQLITE_IGNORE } else { authorize(action, arguments) }
+}
+
+fn authorize(action: c_int, arguments: Arguments<'_>) -> c_int {
+    match arguments {
+        Ok([first, second]) if is_allowed(action, first, second) => ffi::SQLITE_OK,
         _ => ffi::SQLITE_DENY,
     }
 }

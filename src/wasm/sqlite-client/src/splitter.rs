@@ -3,7 +3,33 @@
 //! That function scans a statement from its start on each call, which is quadratic for a long string literal with many
 //! semicolons. This one keeps its state between lines.
 
-use std::mem;
+use std::{iter, mem};
+
+const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// Returns the statements of `sql`. Each extends from its first token to its semicolon, which the last may lack.
+pub fn statements(sql: &str) -> Vec<String> {
+    let mut splitter = Splitter::default();
+    let mut statements = splitter.push(sql);
+    statements.extend(splitter.take_rest());
+    statements
+}
+
+/// Yields the words and punctuation of `sql`. Quoted text is represented by its opening quote.
+pub fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
+    let mut splitter = Splitter::default();
+    iter::from_fn(move || {
+        while !sql.is_empty() {
+            let is_quoted = splitter.terminator.is_some();
+            let token;
+            (token, sql) = sql.split_at(splitter.scan(sql));
+            if !is_quoted && !is_blank(token) {
+                return Some(token);
+            }
+        }
+        None
+    })
+}
 
 /// Collects lines until they complete a statement.
 #[derive(Default)]
@@ -29,7 +55,7 @@ enum State {
 }
 
 impl Splitter {
-    /// Adds a whole line, and returns the statements that it completes.
+    /// Adds whole lines, and returns the statements that it completes.
     pub fn push(&mut self, line: &str) -> Vec<String> {
         let mut statements = Vec::new();
         let mut rest = line;
@@ -68,7 +94,7 @@ impl Splitter {
         }
 
         let (length, terminator) = match text.as_bytes() {
-            [b' ' | b'\t' | b'\n' | b'\r' | b'\x0c', ..] => return 1,
+            _ if text.starts_with(BYTE_ORDER_MARK) => (BYTE_ORDER_MARK.len(), None),
             [b'-', b'-', ..] => (2, Some("\n")),
             [b'/', b'*', ..] => (2, Some("*/")),
             [b'\'', ..] => (1, Some("'")),
@@ -80,7 +106,7 @@ impl Splitter {
         self.terminator = terminator;
 
         let token = &text[..length];
-        if !matches!(token, "--" | "/*") {
+        if !is_blank(token) {
             self.state = self.state.after(token);
         }
         length
@@ -106,6 +132,11 @@ impl State {
             _ => Self::Plain,
         }
     }
+}
+
+/// Whether the token is white space or starts a comment.
+fn is_blank(token: &str) -> bool {
+    matches!(token, " " | "\t" | "\n" | "\r" | "\x0c" | BYTE_ORDER_MARK | "--" | "/*")
 }
 
 /// This includes every byte of a non-ASCII character, so a token never ends within one.
