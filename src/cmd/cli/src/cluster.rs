@@ -23,6 +23,7 @@ use crate::{
     config::{self, Role},
     help::heading,
     local_cluster::LocalCluster,
+    retry::with_retries,
 };
 
 /// The `User-Agent` of admin subcommands.
@@ -99,7 +100,9 @@ impl ClusterOptions {
         let options = KubeConfigOptions::default();
         // This does no network I/O, so blocking on it is fine.
         let config = futures::executor::block_on(Config::from_custom_kubeconfig(kubeconfig, &options));
-        Ok(Client::try_from(config.map_err(|error| invalid(&path, error))?)?)
+        let mut config = config.map_err(|error| invalid(&path, error))?;
+        config.default_retry = false;
+        Ok(with_retries(Client::try_from(config)?))
     }
 
     /// Returns the namespace of the current context, or `default` if there is none.

@@ -39,6 +39,7 @@ mod prompt;
 mod push;
 mod reload;
 mod restart;
+mod retry;
 mod run;
 mod runtime;
 mod server;

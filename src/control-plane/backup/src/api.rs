@@ -39,7 +39,7 @@ async fn save(State(source): State<Arc<Source>>, Query(parameters): Query<Parame
     let snapshot = match source.take(parameters.volumes).await {
         Ok(snapshot) => snapshot,
         Err(SnapshotError::Store(error)) => return respond::status(&fail::store(&error)),
-        // Clients retry a 503 for minutes.
+        // Clients would retry a 503.
         Err(error @ SnapshotError::GuestStore(_)) => return respond::status(&fail::internal(error)),
         Err(error) => return respond::status(&fail::unavailable(format!("failed to take a snapshot: {error}"))),
     };
