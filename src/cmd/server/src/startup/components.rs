@@ -1,0 +1,124 @@
+//! The steps that start the components around the API server.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use apiserver::ApiServer;
+use event_recorder::{Broadcaster, Recorder};
+use registry::Registry;
+use tokio::sync::watch;
+
+use super::Startup;
+use crate::{
+    Config, Network, ServerError,
+    failover::{self, holder::Holder},
+    image_registry, leader, loopback_client,
+    peers::REGISTRY_ALPN,
+};
+
+impl Startup {
+    pub(super) fn open_registry(&self) -> Arc<Registry> {
+        Registry::open(registry::Config {
+            dir: self.dirs.server.join("registry"),
+            quota_bytes: self.config.registry_quota,
+            disk_budget: self.config.disk_budget,
+            store: Arc::new(self.store.clone()),
+            workload_prefixes: image_registry::workload_prefixes(),
+            member_id: self.identity.id,
+            peers: Arc::new(image_registry::RaftPeers {
+                membership: self.store.membership(),
+                connector: self.peers.connector(REGISTRY_ALPN),
+            }),
+            clock: self.config.clock.clone(),
+            entropy: self.config.entropy.clone(),
+            tasks: self.tasks.clone(),
+        })
+    }
+
+    /// Loads the keys that the API server needs to read Secrets, and spawns the task that rotates them.
+    pub(super) async fn start_encryption(&self) -> Result<(), ServerError> {
+        let load = async {
+            // A member with a full disk may stay out of service for long. An error means that the store is closed.
+            let _ = self.store.out_of_service().wait_for(Option::is_none).await;
+            self.encryption.load_keys().await
+        };
+        tokio::select! {
+            loaded = load => loaded?,
+            error = self.store.failed() => return Err(error.into()),
+        }
+        self.tasks.spawn("encryption", self.encryption.clone().run());
+        Ok(())
+    }
+
+    pub(super) fn start_failover(&self, api: &ApiServer, holder: Option<Holder>, is_new_cluster: bool) {
+        if let Some(holder) = holder {
+            self.tasks.spawn_graceful("virtual-ip", holder.run(self.store.clone(), self.tasks.clone()));
+        }
+        if let Some(is_enabled) = self.config.failover.fast_failover.or(is_new_cluster.then_some(true)) {
+            self.tasks.spawn("fast-failover", failover::set_fast_failover(loopback_client(api), is_enabled));
+        }
+    }
+
+    pub(super) fn run_controllers_while_leader(
+        &self,
+        api: ApiServer,
+        network: &Network,
+        node_address: Option<SocketAddr>,
+    ) {
+        let store = self.store.clone();
+        let config = Config { listen: self.addresses.local, ..self.config.clone() };
+        let pki = self.pki.clone();
+        let raft = store.clone();
+        let encryption = self.encryption.clone();
+        let fenced_api = move |term| api.with_store(encryption.wrap(raft.fenced(term)));
+        let task = leader::run(fenced_api, store, config, network.clone(), node_address, pki, self.tasks.clone());
+        self.tasks.spawn_graceful("leader", task);
+    }
+
+    pub(super) fn snapshot_source(
+        &self,
+        network: &Network,
+        registry: Arc<Registry>,
+        api: watch::Receiver<Option<ApiServer>>,
+    ) -> Arc<backup::Source> {
+        Arc::new(backup::Source {
+            api: Box::new(move || api.borrow().as_ref().map(loopback_client)),
+            store: self.store.clone(),
+            guest_store: self.guest_store.clone(),
+            encryption: self.encryption.clone(),
+            registry,
+            pki: self.pki.clone(),
+            network: serde_json::json!(network),
+            clock: self.config.clock.clone(),
+            entropy: self.config.entropy.clone(),
+        })
+    }
+
+    pub(super) fn schedule_snapshots(&self, api: &ApiServer, source: Arc<backup::Source>) {
+        let Some(schedule) = self.config.snapshots.clone() else { return };
+        let server = format!("{}-{}", self.identity.short_cluster_id(), self.identity.id);
+        let task = schedule.run(
+            source,
+            server,
+            self.config.disk_budget,
+            self.event_recorder(api, "snapshots"),
+            self.tasks.stopping(),
+        );
+        self.tasks.spawn_graceful("snapshots", task);
+    }
+
+    pub(super) fn apply_manifests(&self, api: &ApiServer) -> Result<(), ServerError> {
+        let Some(dir) = self.config.manifests_dir.clone() else { return Ok(()) };
+        let cluster = self.identity.short_cluster_id();
+        let events = self.event_recorder(api, "manifests");
+        let controller = manifests::Controller::new(dir, loopback_client(api), self.store.clone(), cluster, events);
+        self.tasks.spawn("manifests", controller?.run());
+        Ok(())
+    }
+
+    fn event_recorder(&self, api: &ApiServer, component: &'static str) -> Recorder {
+        let (broadcaster, writer) = Broadcaster::new(self.config.clock.clone());
+        self.tasks.spawn("events", writer);
+        let source = event_recorder::Source { component, host: Some(self.config.name.clone()) };
+        broadcaster.recorder(loopback_client(api), source)
+    }
+}

@@ -1,0 +1,253 @@
+//! The start-up sequence of a server. [`run`] lists the steps in order.
+
+mod api;
+mod components;
+mod listeners;
+mod store;
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use apiserver::{ApiServer, audit::Auditor};
+use cluster_pki::{ISSUER, Pki, Rotation};
+use component_base::{Tasks, metrics::Metrics};
+use guest_store::GuestStore;
+use raft::RaftStore;
+use secret_encryption::Encryption;
+use storage::{DataDir, StoreError};
+use tokio::sync::watch;
+
+use self::{
+    listeners::{Addresses, bind},
+    store::{Directories, check_reachable, load_or_create_identity, open_store},
+};
+use crate::{
+    Config, Network, NodeSetup, Server, ServerError,
+    failover::holder::{self, Holder},
+    identity::{self, Identity},
+    image_registry, kubeconfig,
+    network::{cluster_info, migration, record::Record},
+    peers::{ENCRYPTION_ALPN, GUEST_STORE_ALPN, KEYRING_ALPN, Peers},
+};
+
+/// Delay before the cluster info is read again from an unavailable store.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Everything that must be shut down if start-up fails or is cancelled.
+#[derive(Default)]
+pub struct Cleanup {
+    tasks: Tasks,
+    /// The store, once it is open, and the lock on its directory.
+    store: OnceLock<(RaftStore, Arc<DataDir>)>,
+    guest_store: OnceLock<Arc<GuestStore>>,
+}
+
+impl Cleanup {
+    /// Stops the tasks, then closes the stores.
+    pub async fn shut_down(&self) {
+        self.tasks.drain().await;
+        if let Some(guest_store) = self.guest_store.get() {
+            guest_store.close().await;
+        }
+        if let Some((store, _)) = self.store.get() {
+            store.close().await;
+        }
+    }
+}
+
+/// Starts a server, and registers what it starts with `cleanup`. See [`Server::start_with_node`] for `on_waiting`.
+pub async fn run(
+    config: Config,
+    cleanup: &Cleanup,
+    on_waiting: Box<dyn FnOnce(NodeSetup) + Send>,
+) -> Result<Server, ServerError> {
+    let plugins = Arc::new(auth_plugins::Plugins::load(&config.auth, ISSUER)?);
+
+    // Bind first, so that nothing on disk is touched if another process has the port.
+    let (listener, addresses) = bind(&config).await?;
+    let auditor = config.audit.as_ref().map(|audit| Auditor::open(audit, config.clock.clone(), config.entropy.clone()));
+    let auditor = auditor.transpose()?;
+
+    backup::finish_interrupted_restore(&config.data_dir.join(identity::SERVER_DIR))?;
+    let is_new_cluster = config.join.is_none() && !identity::has_state(&config.data_dir);
+    let new_network = is_new_cluster.then(|| config.network.choose(&*config.host)).transpose()?;
+    if let Some(network) = &new_network {
+        holder::check_cidrs(&config, network)?;
+    }
+    let holder =
+        config.failover.virtual_ip.map(|ip| Holder::open(ip, identity::has_state(&config.data_dir))).transpose()?;
+
+    let dirs = Directories::open(&config)?;
+    let mut identity = load_or_create_identity(&config, &dirs, &addresses, new_network).await?;
+    identity.check_store(&dirs.store.database())?;
+    let record = Record::read(&dirs.server);
+    if let Some(record) = &record {
+        config.network.adopt(record.network.clone())?;
+    }
+    let pki = Pki::open(&dirs.pki, &config.clock, config.entropy.clone())?;
+    let peers = Arc::new(Peers::new(&pki, identity.id)?);
+
+    let store = open_store(&config, &dirs, &addresses, &identity, &peers).await?;
+    cleanup.store.get_or_init(|| (store.clone(), dirs.store.clone()));
+    check_reachable(&store, &addresses, &identity)?;
+    peers.follow(store.membership());
+    identity.mark_store_opened(&dirs.server)?;
+    let key_peers = peers.connector(ENCRYPTION_ALPN);
+    let encryption = Encryption::open(&dirs.server, store.clone(), key_peers, config.entropy.clone())?;
+    let rotation = Rotation::new(pki.clone(), store.clone(), peers.connector(KEYRING_ALPN));
+
+    let metrics = Metrics::new();
+    store.register(&metrics);
+    let guest_store = GuestStore::start(guest_store::Config {
+        cluster_store: store.clone(),
+        store_quota: config.store_quota,
+        namespaces_prefix: apiserver::keys::prefix("", "namespaces"),
+        encryption: encryption.clone(),
+        data_dir: dirs.store.clone(),
+        cluster: identity.cluster.clone(),
+        server: addresses.member(&config),
+        connect: peers.connector(GUEST_STORE_ALPN),
+        runtime: config.raft_runtime.clone(),
+        keyvalue: config.keyvalue,
+        sqlite: config.sqlite,
+        disk_budget: config.disk_budget,
+        entropy: config.entropy.clone(),
+        metrics: metrics.clone(),
+    });
+    cleanup.guest_store.get_or_init(|| guest_store.clone());
+
+    // Raft peers share the port with API clients, so it is served before the API server exists.
+    let startup = Startup {
+        config,
+        plugins,
+        addresses,
+        dirs,
+        identity,
+        pki,
+        peers,
+        rotation,
+        store,
+        guest_store,
+        encryption,
+        metrics,
+        auditor,
+        tasks: cleanup.tasks.clone(),
+    };
+    let (api_ready, pending_api) = watch::channel(None);
+    let registry = startup.open_registry();
+    let (api_tls, pending_api_tls) = watch::channel(None);
+    let dispatcher = startup.accept_connections(listener, pending_api.clone(), pending_api_tls, registry.clone());
+    let record = match record {
+        Some(record) => record,
+        None => startup.recover_network().await?,
+    };
+    let network = &record.network;
+    let node_address = startup.listen_on_node_ip(network, dispatcher.clone())?;
+    startup.listen_on_virtual_ip(network, dispatcher.clone())?;
+    let lan_address = node_address.unwrap_or_else(|| startup.addresses.lan());
+    startup.tasks.spawn("lan-discovery", dispatcher.discovery.clone().respond_on_lan(lan_address));
+    api_tls.send_replace(Some(startup.api_tls(network, node_address)?));
+
+    // During a migration, the node must not see Services and Nodes before they are renumbered.
+    if startup.store.members().len() > 1 && record.migrating_from.is_none() {
+        on_waiting(startup.node_setup(network));
+    }
+
+    startup.wait_for_leader().await;
+    startup.tasks.spawn("keyring", startup.rotation.clone().catch_up());
+    startup.start_encryption().await?;
+    let snapshots = startup.snapshot_source(network, registry.clone(), pending_api.clone());
+    let api = startup.start_api_server(network, node_address, pending_api, snapshots.clone()).await?;
+    migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
+    api_ready.send_replace(Some(image_registry::mount(&api, &registry)));
+    startup.tasks.spawn("registry", registry.run_maintenance());
+    startup.start_failover(&api, holder, is_new_cluster);
+
+    startup.serve_etcd_api(network).await?;
+    let kubeconfig = startup.write_admin_kubeconfig()?;
+    startup.run_controllers_while_leader(api.clone(), network, node_address);
+    startup.schedule_snapshots(&api, snapshots);
+    startup.apply_manifests(&api)?;
+    Ok(startup.into_server(api, kubeconfig, record.network, is_new_cluster))
+}
+
+/// The state shared by the steps that follow the opening of the store.
+struct Startup {
+    config: Config,
+    plugins: Arc<auth_plugins::Plugins>,
+    addresses: Addresses,
+    dirs: Directories,
+    identity: Identity,
+    pki: Arc<Pki>,
+    peers: Arc<Peers>,
+    rotation: Arc<Rotation>,
+    store: RaftStore,
+    guest_store: Arc<GuestStore>,
+    encryption: Arc<Encryption>,
+    metrics: Metrics,
+    auditor: Option<Arc<Auditor>>,
+    tasks: Tasks,
+}
+
+impl Startup {
+    /// Replaces a missing `network.json` with the configuration that the cluster has published.
+    async fn recover_network(&self) -> Result<Record, ServerError> {
+        self.wait_for_leader().await;
+        let data = loop {
+            let read = tokio::select! {
+                read = cluster_info::read(&self.store) => read,
+                error = self.store.failed() => return Err(error.into()),
+            };
+            match read {
+                Err(error @ StoreError::Unavailable(_)) => tracing::warn!(%error, "waiting for the cluster info"),
+                read => break read?,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+
+        let options = &self.config.network;
+        let record =
+            Record::from(cluster_info::network(&data).map_or_else(|| options.legacy(), |it| options.adopt(it))?);
+        record.write_or_warn(&self.dirs.server);
+        Ok(record)
+    }
+
+    fn node_setup(&self, network: &Network) -> NodeSetup {
+        NodeSetup {
+            pki: self.pki.clone(),
+            servers: kubeconfig::urls(&self.addresses.advertised, &self.store.members()),
+            clock: self.config.clock.clone(),
+            network: network.clone(),
+            first_blocks: None,
+        }
+    }
+
+    /// Waits until Raft has a leader. Nothing can be read before that.
+    async fn wait_for_leader(&self) {
+        let mut leader = self.store.leader();
+        if leader.borrow().is_none() {
+            tracing::warn!("waiting for a quorum of the cluster's servers");
+        }
+        // An error means that the store is closed, which the next step reports.
+        let _ = leader.wait_for(Option::is_some).await;
+    }
+
+    fn into_server(self, api: ApiServer, kubeconfig: PathBuf, network: Network, is_new_cluster: bool) -> Server {
+        Server {
+            tasks: self.tasks,
+            store: self.store,
+            guest_store: self.guest_store,
+            api,
+            pki: self.pki,
+            config: self.config,
+            advertised: self.addresses.advertised,
+            kubeconfig,
+            network,
+            is_new_cluster,
+            _data_dir: self.dirs.store,
+        }
+    }
+}
