@@ -116,22 +116,36 @@ fn mode(mode: Option<&String>) -> &str {
     mode.map_or("Filesystem", String::as_str)
 }
 
-/// Returns why the PV does not satisfy the PVC, or `None` if it does.
-fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
-    let volume_spec = volume.spec.as_ref()?;
-    let claim_spec = claim.spec.as_ref()?;
-    let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
-    if capacity(volume) < requested(claim) {
-        Some("requested PV is too small")
-    } else if class_of_volume(volume) != class_of_claim(claim).unwrap_or_default() {
-        Some("storageClassName does not match")
-    } else if mode(volume_spec.volume_mode.as_ref()) != mode(claim_spec.volume_mode.as_ref()) {
-        Some("incompatible volumeMode")
-    } else if claim_spec.access_modes.iter().flatten().any(|mode| !modes.contains(mode)) {
-        Some("incompatible accessMode")
-    } else {
-        None
-    }
+/// A reason why a PV does not satisfy a PVC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum Mismatch {
+    #[error("requested PV is too small")]
+    Capacity,
+    #[error("storageClassName does not match")]
+    StorageClass,
+    #[error("volumeAttributesClassName does not match")]
+    AttributesClass,
+    #[error("incompatible volumeMode")]
+    VolumeMode,
+    #[error("incompatible accessMode")]
+    AccessMode,
+}
+
+/// Returns every reason why the PV does not satisfy the PVC, in the order in which Kubernetes checks them.
+fn mismatches(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> impl Iterator<Item = Mismatch> {
+    let checks = volume.spec.as_ref().zip(claim.spec.as_ref()).map(|(volume_spec, claim_spec)| {
+        let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
+        let offered_attributes = volume_spec.volume_attributes_class_name.as_deref().unwrap_or_default();
+        let requested_attributes = claim_spec.volume_attributes_class_name.as_deref().unwrap_or_default();
+        [
+            (Mismatch::Capacity, capacity(volume) >= requested(claim)),
+            (Mismatch::StorageClass, class_of_volume(volume) == class_of_claim(claim).unwrap_or_default()),
+            (Mismatch::AttributesClass, offered_attributes == requested_attributes),
+            (Mismatch::VolumeMode, mode(volume_spec.volume_mode.as_ref()) == mode(claim_spec.volume_mode.as_ref())),
+            (Mismatch::AccessMode, claim_spec.access_modes.iter().flatten().all(|mode| modes.contains(mode))),
+        ]
+    });
+    checks.into_iter().flatten().filter(|(_, is_met)| !is_met).map(|(mismatch, _)| mismatch)
 }
 
 /// Returns the PV that is pre-bound to the PVC, or else the smallest matching one. With `delayed` binding, only a
@@ -147,12 +161,9 @@ fn find_best_match<'a>(
     });
 
     let fits = |volume: &&Arc<PersistentVolume>| {
-        volume.metadata.deletion_timestamp.is_none()
-            && match mismatch(volume, claim) {
-                None => true,
-                // A pre-bound PV may have a different StorageClass.
-                Some(cause) => is_bound_to(volume, claim) && cause == "storageClassName does not match",
-            }
+        // A pre-bound PV may have a different StorageClass.
+        let is_tolerated = |mismatch| mismatch == Mismatch::StorageClass && is_bound_to(volume, claim);
+        volume.metadata.deletion_timestamp.is_none() && mismatches(volume, claim).all(is_tolerated)
     };
     let fitting = || view.volumes.iter().filter(fits);
     if let Some(named) = fitting().find(|volume| is_bound_to(volume, claim)) {
@@ -203,7 +214,7 @@ pub fn claim(claim: &PersistentVolumeClaim, view: &ClusterView<'_>) -> Step {
             claim,
             Some((Severity::Warning, "FailedBinding", format!("volume {name:?} already bound to a different claim."))),
         ),
-        Some(volume) => match mismatch(volume, claim) {
+        Some(volume) => match mismatches(volume, claim).next() {
             None => bind(claim, volume),
             Some(cause) => {
                 let message = format!("Cannot bind to requested volume {name:?}: {cause}");
@@ -344,6 +355,8 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
     let status = PersistentVolumeClaimStatus {
         phase: Some("Bound".to_owned()),
         access_modes: spec.access_modes,
+        // Once the PVC is bound, the external-resizer maintains this field.
+        current_volume_attributes_class_name: spec.volume_attributes_class_name,
         capacity: spec.capacity.map(|capacity| capacity.into_iter().filter(|(name, _)| name == "storage").collect()),
         ..claim.status.clone().unwrap_or_default()
     };
@@ -608,6 +621,34 @@ mod tests {
             (reason, message.as_str()),
             ("VolumeMismatch", "Cannot bind to requested volume \"free\": requested PV is too small")
         );
+    }
+
+    #[test]
+    fn claim_binds_a_volume_of_its_attributes_class_and_reports_that_class() {
+        let mut gold = pv("gold", "9Gi", "s");
+        gold.spec.get_or_insert_default().volume_attributes_class_name = Some("gold".into());
+        let mut volumes = vec![Arc::new(gold), Arc::new(pv("plain", "1Gi", "s"))];
+        let mut without_class = Some(pvc_requesting("2Gi", json!("s")));
+        assert_eq!(settle(&mut without_class, &mut volumes, &[]), ["ProvisioningFailed"]);
+
+        let mut claim = pvc_requesting("1Gi", json!("s"));
+        claim.spec.get_or_insert_default().volume_attributes_class_name = Some("gold".into());
+        let mut claim = Some(claim);
+        settle(&mut claim, &mut volumes, &[]);
+        assert_eq!(json!(claim)["spec"]["volumeName"], "gold");
+        assert_eq!(json!(claim)["status"]["currentVolumeAttributesClassName"], "gold");
+    }
+
+    #[test]
+    fn pre_bound_volume_of_another_storage_class_must_match_in_volume_mode() {
+        let mut block = pv("block", "1Gi", "other");
+        let spec = block.spec.get_or_insert_default();
+        spec.volume_mode = Some("Block".into());
+        spec.claim_ref =
+            Some(ObjectReference { name: Some("c".into()), namespace: Some("n".into()), ..Default::default() });
+
+        let mut claim = Some(pvc_requesting("1Gi", json!("")));
+        assert_eq!(settle(&mut claim, &mut vec![Arc::new(block)], &[]), ["FailedBinding"]);
     }
 
     #[test]

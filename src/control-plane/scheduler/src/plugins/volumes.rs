@@ -371,6 +371,7 @@ fn find_matching_volume<'v>(
     chosen: &BTreeSet<&str>,
 ) -> Option<&'v str> {
     let spec = claim.spec.as_ref()?;
+    let attributes_class = spec.volume_attributes_class_name.as_deref().unwrap_or_default();
     let required = requested(claim);
     let capacity = |volume: &PersistentVolume| {
         let spec = volume.spec.as_ref();
@@ -395,6 +396,7 @@ fn find_matching_volume<'v>(
             && !chosen.contains(volume.metadata.name.as_deref().unwrap_or_default())
             && volume.metadata.deletion_timestamp.is_none()
             && pv.storage_class_name.as_deref().unwrap_or_default() == class_name(claim).unwrap_or_default()
+            && pv.volume_attributes_class_name.as_deref().unwrap_or_default() == attributes_class
             && pv.volume_mode.as_deref().unwrap_or("Filesystem") == spec.volume_mode.as_deref().unwrap_or("Filesystem")
             && modes(claim).iter().all(|mode| pv_modes.contains(mode))
             && spec.selector.as_ref().is_none_or(|selector| matches_selector(Some(selector), volume.labels()))
@@ -534,6 +536,20 @@ mod tests {
         let plan_on = |name: &str| plan(&cycle, cache.node(name).unwrap());
         assert_eq!(plan_on("b"), Ok(vec![Step::Bind { volume: "fit".into(), claim: "c".into() }]));
         assert_eq!(plan_on("a").unwrap_err().reasons, ["node(s) didn't find available persistent volumes to bind"]);
+    }
+
+    #[test]
+    fn delayed_binding_selects_a_pv_of_the_requested_attributes_class() {
+        let mut gold = volume("gold", "9Gi", "b");
+        gold["spec"]["volumeAttributesClassName"] = json!("gold");
+        let mut cache = cluster("WaitForFirstConsumer", &[gold, volume("plain", "1Gi", "b")]);
+        let claim = cache.volumes.claims.get_mut(&("n".into(), "c".into())).unwrap();
+        claim.spec.as_mut().unwrap().volume_attributes_class_name = Some("gold".into());
+
+        let pod = pod();
+        let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
+        let steps = plan(&cycle, cache.node("b").unwrap());
+        assert_eq!(steps, Ok(vec![Step::Bind { volume: "gold".into(), claim: "c".into() }]));
     }
 
     #[test]
