@@ -104,11 +104,21 @@ fn collect(host: &Path, destination: &Path, access: &str, found: &mut Vec<Device
 pub fn nodes(devices: &[Device]) -> Value {
     let node = |device: &Device| {
         json!({
-            "path": device.destination, "type": device.kind, "major": device.major, "minor": device.minor,
+            "path": node_path(&device.destination), "type": device.kind, "major": device.major, "minor": device.minor,
             "fileMode": device.mode, "uid": device.uid, "gid": device.gid,
         })
     };
     devices.iter().map(node).collect()
+}
+
+/// Spells `destination` so that libcontainer accepts it. The OCI spec allows a device anywhere, but libcontainer requires the prefix
+/// `/dev`, and then resolves the path within the container's root. A bind mount is no substitute: through it, the container could
+/// change the owner and mode of the host's node.
+fn node_path(destination: &Path) -> PathBuf {
+    if destination.starts_with("/dev") {
+        return destination.to_owned();
+    }
+    Path::new("/dev/..").join(destination.strip_prefix("/").unwrap_or(destination))
 }
 
 /// Returns (container path, host path) pairs for bind-mounting the devices, omitting the default ones.
