@@ -89,6 +89,11 @@ impl Site {
     }
 }
 
+/// Like [`PVC_MOUNT`], but maps the PVC as the device `/dev/data`.
+fn pvc_device() -> String {
+    PVC_MOUNT.replace("volumeMounts", "volumeDevices").replace("mountPath: /data", "devicePath: /dev/data")
+}
+
 #[test]
 fn volume_is_attached_staged_once_for_linux_and_wasm_pods_and_released() {
     test_support::require_root!();
@@ -138,12 +143,9 @@ fn block_volume_is_mapped_and_expanded_online() {
     let site = Site::new("attachRequired: false", "Block");
     let _driver = Driver::start(site.dir());
     let cluster = &site.cluster;
-    let device =
-        PVC_MOUNT.replace("volumeMounts", "volumeDevices").replace("mountPath: /data", "devicePath: /dev/data");
+    let device = pvc_device();
     start_shell(cluster, &site.image, "plain", &device);
     start_shell(cluster, &site.image, "privileged", &format!("    securityContext: {{privileged: true}}\n{device}"));
-    cluster.apply(&probe("mounts", "Never", &["env"], PVC_MOUNT));
-    cluster.wait_for_events(&["volume d has volumeMode Block, but is specified in volumeMounts"]);
 
     site.request_node_expansion("2Gi");
     cluster.wait_for("jsonpath={.status.allocatedResourceStatuses.storage}=NodeResizeInfeasible", "pvc/data");
@@ -154,6 +156,66 @@ fn block_volume_is_mapped_and_expanded_online() {
     }
 
     cluster.kubectl(&["delete", "pods", "--all", "--timeout=60s"]);
+    assert_eq!(mounts_under(site.dir()), 0);
+}
+
+#[test]
+fn block_volume_is_mapped_outside_dev() {
+    test_support::require_root!();
+    let site = Site::new("attachRequired: false", "Block");
+    let _driver = Driver::start(site.dir());
+    let cluster = &site.cluster;
+
+    for (pod, path, security) in [
+        ("plain", "/opt/disks/0", ""),
+        ("privileged", "/devices", "privileged: true"),
+        ("read-only-root", "/disk", "readOnlyRootFilesystem: true"),
+    ] {
+        let extra = format!("    securityContext: {{{security}}}\n{}", pvc_device().replace("/dev/data", path));
+        start_shell(cluster, &site.image, pod, &extra);
+        assert_eq!(shell(cluster, pod, &format!("blockdev --getsize64 {path}")), "16777216", "{pod}");
+    }
+    cluster.kubectl(&["delete", "pods", "--all", "--timeout=60s"]);
+}
+
+#[test]
+fn volume_used_in_the_wrong_mode_fails_to_mount() {
+    test_support::require_root!();
+    for (mode, field, extra) in
+        [("Block", "volumeMounts", PVC_MOUNT.to_owned()), ("Filesystem", "volumeDevices", pvc_device())]
+    {
+        let site = Site::new("attachRequired: false", mode);
+        let driver = Driver::start(site.dir());
+        site.cluster.apply(&linux::pod("p", &site.image, "Never", "true", &extra));
+
+        site.cluster.wait_for_events(&[&format!(
+            "p FailedMount: MountVolume.SetUp failed for volume \"d\" : volume d has volumeMode {mode}, but is specified in {field}"
+        )]);
+        assert!(driver.requests::<NodeStageVolumeRequest>().is_empty(), "{mode}");
+    }
+}
+
+#[test]
+fn unused_volumes_are_not_set_up_until_a_container_mounts_them() {
+    test_support::require_root!();
+    let site = Site::new("attachRequired: false", "Filesystem");
+    let driver = Driver::start(site.dir());
+    let cluster = &site.cluster;
+    let volumes = "  volumes:\n  - {name: d, persistentVolumeClaim: {claimName: data}}\n  \
+                   - {name: login, secret: {secretName: login}}\n  - {name: absent, secret: {secretName: absent}}\n";
+    start_shell(cluster, &site.image, "p", volumes);
+    assert!(driver.requests::<NodeStageVolumeRequest>().is_empty());
+
+    let debugger = json!({
+        "name": "debugger", "image": site.image, "command": ["sh", "-c", "ls /data; cat /login/password"],
+        "volumeMounts": [{"name": "d", "mountPath": "/data"}, {"name": "login", "mountPath": "/login"}],
+    });
+    let patch = json!({"spec": {"ephemeralContainers": [debugger]}}).to_string();
+    cluster.kubectl(&["patch", "pod/p", "--subresource=ephemeralcontainers", "-p", &patch]);
+    cluster.wait_for("jsonpath={.status.ephemeralContainerStatuses[0].state.terminated.reason}=Completed", "pod/p");
+    assert_eq!(cluster.kubectl(&["logs", "p", "-c", "debugger"]).trim(), "lost+found\nhidden");
+
+    cluster.kubectl(&["delete", "pod/p", "--timeout=60s"]);
     assert_eq!(mounts_under(site.dir()), 0);
 }
 

@@ -187,13 +187,10 @@ pub async fn prepare_volumes(
     resolved: Option<ExternalVolumes>,
     is_running: bool,
 ) -> OperationResult {
-    let external = match resolved {
-        Some(external) => Ok(external),
-        None => {
-            plugins::activate_for(context, pod).await;
-            volumes::resolve(context, pod, is_running).await
-        }
-    };
+    if resolved.is_none() {
+        plugins::activate_for(context, pod).await;
+    }
+    let external = volumes::resolve(context, pod, resolved.unwrap_or_default(), is_running).await;
 
     // Mounting can take minutes, so the objects are read afterwards.
     let objects = Arc::new(watched.read().await);

@@ -18,6 +18,7 @@ use runtime_ipc::deferred_files::{self, DeferredVolumes, SERVICE_ACCOUNT_DIR};
 
 use super::{
     PodVolumes, Scope, SetupError, VolumeError, VolumeSource, mounts::container_path, set_up, source::Plan, specified,
+    uses::containers,
 };
 use crate::{
     context::Context,
@@ -187,10 +188,6 @@ fn has_exec_handlers(pod: &Pod) -> bool {
         probes.into_iter().flatten().any(|probe| probe.exec.is_some())
             || hooks.flatten().any(|hook| hook.exec.is_some())
     })
-}
-
-fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
-    pod.init_containers().iter().chain(pod.containers())
 }
 
 #[cfg(test)]

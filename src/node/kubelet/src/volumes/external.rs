@@ -15,7 +15,7 @@ use super::{
     claims::{self, ClaimError},
     host_path,
     ownership::Owners,
-    specified,
+    specified, uses,
 };
 use crate::{
     context::Context,
@@ -60,14 +60,23 @@ impl PodVolumes {
     }
 }
 
-/// Resolves a Pod's external volumes, and waits until all are mounted. `is_running` is set if it has containers already.
+/// Adds the external volumes that a Pod uses to those already in `volumes`, and waits until all are mounted. `is_running` is set if
+/// it has containers already.
 ///
 /// # Errors
 /// Fails on the first volume that cannot be resolved. Failed mounts are retried and reported by the volume manager.
-pub async fn resolve(context: &Arc<Context>, pod: &Arc<Pod>, is_running: bool) -> Result<ExternalVolumes, VolumeError> {
-    let mut volumes = ExternalVolumes::new();
-    for volume in specified(pod) {
+pub async fn resolve(
+    context: &Arc<Context>,
+    pod: &Arc<Pod>,
+    mut volumes: ExternalVolumes,
+    is_running: bool,
+) -> Result<ExternalVolumes, VolumeError> {
+    for volume in uses::used_volumes(pod) {
         let name = &volume.name;
+        if volumes.contains_key(name) {
+            continue;
+        }
+
         let resolved = match (VolumeSource::of(volume), claims::claim(pod, volume)) {
             (_, Some(claim)) => Box::pin(resolve_claim(context, pod, volume, claim, is_running)).await,
             (VolumeSource::Csi(csi), _) => {
@@ -116,10 +125,11 @@ async fn resolve_claim(
     let name = pv.name_any();
     let pv = pv.spec.unwrap_or_default();
     let is_block = is_block(&pv);
+    uses::check_mode(pod, &volume.name, is_block).map_err(SetupError::VolumeMode)?;
 
     // A Pod that names a PVC twice gets one mount.
-    let mut uses = specified(pod).iter().filter(|other| claims::claim(pod, other).as_ref() == Some(&claim_name));
-    let read_only = uses.all(is_read_only_claim);
+    let mut references = specified(pod).iter().filter(|other| claims::claim(pod, other).as_ref() == Some(&claim_name));
+    let read_only = references.all(is_read_only_claim);
     let on_host = |path| ExternalVolume { host: HostVolume { path, read_only }, is_block, mount: None };
     let report_lost = |error| {
         if let SetupError::Lost(_) = error {

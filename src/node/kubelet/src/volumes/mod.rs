@@ -8,6 +8,8 @@
 //! untouched. ConfigMap, Secret, projected and downward API volumes are written atomically, so a container sees either
 //! all old files or all new ones.
 //!
+//! Only the volumes that containers [use](uses) are set up.
+//!
 //! [`source`] lists the volume types, and describes how to add one.
 
 mod atomic_writer;
@@ -29,6 +31,7 @@ mod remove_test;
 mod source;
 mod subpath;
 mod tokens;
+mod uses;
 
 use std::{
     collections::BTreeMap,
@@ -105,6 +108,8 @@ pub enum SetupError {
     #[error(transparent)]
     Claim(#[from] ClaimError),
     #[error(transparent)]
+    VolumeMode(MountError),
+    #[error(transparent)]
     Mount(#[from] crate::volume_manager::Error),
     #[error(transparent)]
     Payload(#[from] PayloadError),
@@ -161,7 +166,7 @@ async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope
     let dir = pod_directory(&context.config.root_dir, pod.uid()).join("volumes");
     let owners = Owners::applicable(pod);
 
-    for volume in specified(pod) {
+    for volume in uses::used_volumes(pod) {
         let is_written = scope == Scope::All || deferred::is_deferrable(pod, volume) == (scope == Scope::Deferrable);
         if scope == Scope::Deferrable && !is_written {
             continue;

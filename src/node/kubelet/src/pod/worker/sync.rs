@@ -163,7 +163,10 @@ impl Worker {
 
         // Volumes that were written on demand may be outdated, and their tokens need renewing.
         let deferral = self.volumes.ready.as_ref().and_then(|volumes| volumes.deferral.as_ref());
-        let is_stale = self.volumes.stale || deferral.is_some_and(|deferral| deferral.is_written());
+        let is_written = deferral.is_some_and(|deferral| deferral.is_written());
+        // A new ephemeral container may use a volume that was skipped.
+        let is_incomplete = self.volumes.ready.as_ref().is_some_and(|volumes| !volumes.covers_pod(&self.pod));
+        let is_stale = self.volumes.stale || is_written || is_incomplete;
         if self.volumes.busy || self.volumes.ready.is_some() && !is_stale {
             return;
         }
@@ -279,7 +282,8 @@ impl Worker {
         let image = self.ensure_image(container, next_sync);
         let sandbox = self.observed.sandbox().filter(|sandbox| sandbox.ready).cloned();
         let (Some(image), Some(sandbox), Some(volumes)) = (image, sandbox, self.volumes.ready.clone()) else { return };
-        if self.volumes.busy && self.volumes.stale || !self.is_network_policy_in_force() {
+        let awaits_volumes = self.volumes.busy && self.volumes.stale || !volumes.covers_container(&self.pod, container);
+        if awaits_volumes || !self.is_network_policy_in_force() {
             return;
         }
         if let Some(finished) = finished {
