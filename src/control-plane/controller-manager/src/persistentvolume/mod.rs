@@ -2,6 +2,7 @@
 //!
 //! It never deletes data. That is the job of the volume's provisioner.
 
+mod claim_ref;
 pub mod plan;
 
 use std::sync::Arc;
@@ -119,11 +120,7 @@ impl Binder {
         let step = match work {
             Work::Volume(key) => {
                 let Some(volume) = self.volumes.cache().get(key) else { return Ok(false) };
-                let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-                let key = reference.map(|claim| {
-                    Key::new(claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref().unwrap_or_default())
-                });
-                let claim = key.and_then(|key| self.claims.cache().get(&key));
+                let claim = claim_ref::resolve(&self.claims, &volume).await?;
                 plan::volume(&volume, claim.as_deref())
             }
             Work::Claim(key) => {

@@ -79,7 +79,7 @@ fn class_of_volume(volume: &PersistentVolume) -> &str {
     annotation(annotations(volume), BETA_CLASS).or(own).unwrap_or_default()
 }
 
-fn claim_ref(volume: &PersistentVolume) -> Option<&ObjectReference> {
+pub(super) fn claim_ref(volume: &PersistentVolume) -> Option<&ObjectReference> {
     volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref())
 }
 
@@ -413,9 +413,13 @@ pub fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) 
     Step::Volume(Box::new(free))
 }
 
+pub(super) fn is_released(volume: &PersistentVolume) -> bool {
+    matches!(phase(volume), "Released" | "Failed")
+}
+
 /// Returns the next step for a PV whose claim has been deleted.
 fn released(volume: &PersistentVolume) -> Step {
-    if !matches!(phase(volume), "Released" | "Failed") {
+    if !is_released(volume) {
         return volume_phase(volume, "Released", None);
     }
 
