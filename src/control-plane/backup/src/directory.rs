@@ -48,9 +48,15 @@ pub fn list(path: &Path) -> Result<Vec<Entry>, SnapshotError> {
     let mut paths = paths.map_err(SnapshotError::file("list", path))?;
     paths.retain(|path| is_snapshot(path));
 
+    Ok(read_all(paths))
+}
+
+fn read_all(paths: Vec<PathBuf>) -> Vec<Entry> {
     let mut entries: Vec<Entry> = paths.into_iter().map(Entry::read).collect();
+    // The retention may have deleted a file since the directory was read, which does not make it corrupt.
+    entries.retain(|entry| entry.header.is_ok() || entry.path.symlink_metadata().is_ok());
     entries.sort_by_key(|entry| entry.header.as_ref().ok().map(Header::order));
-    Ok(entries)
+    entries
 }
 
 pub(crate) fn is_snapshot(path: &Path) -> bool {
@@ -139,5 +145,21 @@ impl Drop for PartialFile {
     fn drop(&mut self) {
         // The path no longer exists once the file is persisted.
         let _ = fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_expires_during_a_listing_is_omitted_but_an_unreadable_one_is_not() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let [expired, corrupt, dangling] = ["expired", "corrupt", "dangling"].map(|name| dir.path().join(name));
+        fs::write(&corrupt, "x").expect("write succeeds");
+        std::os::unix::fs::symlink(&expired, &dangling).expect("a symlink");
+
+        let entries = read_all(vec![expired, corrupt.clone(), dangling.clone()]);
+        assert_eq!(entries.into_iter().map(|entry| entry.path).collect::<Vec<_>>(), [corrupt, dangling]);
     }
 }
