@@ -3,7 +3,28 @@
 //! As in containerd, a host also runs images for older variants of its architecture, and a 64-bit host runs the 32-bit
 //! images of its family, in decreasing order of preference.
 
+use std::sync::LazyLock;
+
 use crate::manifest::{Descriptor, Platform};
+
+/// An architecture and its variant.
+type Target = (&'static str, &'static str);
+
+/// The versions of Armv8 after 8.0, each with the features in `/proc/cpuinfo` that it makes mandatory.
+const ARMV8: [(&str, &[&str]); 9] = [
+    ("v8.1", &["atomics", "asimdrdm", "crc32"]),
+    ("v8.2", &["dcpop"]),
+    ("v8.3", &["jscvt", "fcma", "lrcpc"]),
+    ("v8.4", &["uscat", "ilrcpc", "flagm"]),
+    ("v8.5", &["dcpodp", "flagm2", "frint", "sb"]),
+    ("v8.6", &["bf16", "i8mm"]),
+    ("v8.7", &["wfxt"]),
+    ("v8.8", &["mops", "hbc"]),
+    ("v8.9", &["cssc"]),
+];
+/// The versions of Armv9. The first is Armv8.5 with SVE2, the second Armv8.6 with SVE2, and so on.
+const ARMV9: [&str; 5] = ["v9", "v9.1", "v9.2", "v9.3", "v9.4"];
+const ARM64_BASELINE: &[Target] = &[("arm64", ""), ("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
 
 /// Returns whether `platform` is a Wasm platform.
 pub fn is_wasm(platform: &Platform) -> bool {
@@ -52,7 +73,12 @@ fn normalize(platform: &Platform) -> (&str, &str) {
     };
 
     let variant = match (architecture, platform.variant.as_str()) {
-        ("amd64", "v1") | ("arm64", "v8" | "8") => "",
+        ("amd64", "v1") | ("arm64", "v8" | "8" | "v8.0" | "8.0") => "",
+        ("arm64", "9" | "v9.0" | "9.0") => "v9",
+        ("arm64", other) => {
+            let mut versions = ARMV8.iter().map(|(version, _)| *version).chain(ARMV9);
+            versions.find(|version| version.strip_prefix('v') == Some(other)).unwrap_or(other)
+        }
         ("arm", "") => "v7",
         (_, other) => other,
     };
@@ -60,14 +86,15 @@ fn normalize(platform: &Platform) -> (&str, &str) {
 }
 
 /// Returns the architectures and variants that this host runs, best first.
-fn supported() -> &'static [(&'static str, &'static str)] {
+fn supported() -> &'static [Target] {
     const AMD64: &[(&str, &str)] = &[("amd64", "v4"), ("amd64", "v3"), ("amd64", "v2"), ("amd64", ""), ("386", "")];
-    const ARM64: &[(&str, &str)] = &[("arm64", ""), ("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
+    static ARM64: LazyLock<Vec<Target>> =
+        LazyLock::new(|| arm64_targets(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
 
     match std::env::consts::ARCH {
         "x86_64" => &AMD64[4 - x86_level()..],
-        "aarch64" => ARM64,
-        "arm" => &ARM64[2..],
+        "aarch64" => ARM64.as_slice(),
+        "arm" => &ARM64_BASELINE[2..],
         "x86" => &AMD64[4..],
         "riscv64" => &[("riscv64", "")],
         "s390x" => &[("s390x", "")],
@@ -75,6 +102,18 @@ fn supported() -> &'static [(&'static str, &'static str)] {
         "loongarch64" => &[("loong64", "")],
         _unsupported => &[("unsupported", "")],
     }
+}
+
+/// Returns what an arm64 host with this `/proc/cpuinfo` runs, best first. Linux lists the features that all CPUs have.
+fn arm64_targets(cpuinfo: &str) -> Vec<Target> {
+    let features = cpuinfo.lines().find_map(|line| line.strip_prefix("Features")).unwrap_or_default();
+    let has = |feature: &str| features.split_whitespace().any(|own| own == feature);
+
+    let armv8_minor = ARMV8.iter().take_while(|(_, required)| required.iter().copied().all(has)).count();
+    let armv9_versions = if has("sve2") { armv8_minor.saturating_sub(4) } else { 0 };
+    let armv8 = ARMV8[..armv8_minor].iter().map(|(version, _)| *version);
+    let versions = armv8.chain(ARMV9[..armv9_versions].iter().copied()).rev();
+    versions.map(|version| ("arm64", version)).chain(ARM64_BASELINE.iter().copied()).collect()
 }
 
 /// Returns the x86-64 microarchitecture level, from 1 to 4.
@@ -122,12 +161,30 @@ mod tests {
     }
 
     #[test]
+    fn arm64_variants_follow_the_cpu_features() {
+        let variants = |features: &str| {
+            let targets = arm64_targets(&format!("processor\t: 0\nFeatures\t: fp asimd {features}\n"));
+            let arm64 = targets.into_iter().filter(|(architecture, _)| *architecture == "arm64");
+            arm64.map(|(_, variant)| variant).collect::<Vec<_>>()
+        };
+        let cortex_a76 = "crc32 atomics asimdrdm lrcpc dcpop asimddp";
+        let armv8_5 = format!("{cortex_a76} jscvt fcma uscat ilrcpc flagm dcpodp flagm2 frint sb");
+
+        assert_eq!(variants("crc32"), [""]);
+        assert_eq!(variants(cortex_a76), ["v8.2", "v8.1", ""]);
+        assert_eq!(variants(&armv8_5)[0], "v8.5");
+        assert_eq!(variants(&format!("{armv8_5} sve2"))[..2], ["v9", "v8.5"]);
+    }
+
+    #[test]
     fn aliases_are_normalized() {
         for (written, read) in [
             ("linux/x86_64", "linux/amd64"),
             ("linux/amd64/v1", "linux/amd64"),
             ("linux/amd64/v3", "linux/amd64/v3"),
             ("linux/aarch64/v8", "linux/arm64"),
+            ("linux/arm64/8.2", "linux/arm64/v8.2"),
+            ("linux/arm64/v9.0", "linux/arm64/v9"),
             ("linux/arm", "linux/arm/v7"),
             ("/", "linux/unknown"),
         ] {
