@@ -137,12 +137,10 @@ fn check_mirror(cluster: &Cluster, registry: &FakeRegistry, write: &dyn Fn(&str,
 #[test]
 fn invalid_registry_configuration_prevents_the_start() {
     let dir = tempfile::tempdir().expect("create directory");
-    fs::write(dir.path().join("typo.yaml"), "mirrors: {a.test: {endpoints: []}}").expect("write file");
-    fs::write(dir.path().join("ca.yaml"), "configs: {a.test: {tls: {ca_file: ca.pem}}}").expect("write file");
+    fs::write(dir.path().join("typo.yaml"), "mirrors: {a.test: {endpoint: b.test}}").expect("write file");
 
     for (argument, expected) in [
-        ("--private-registry=typo.yaml", "typo.yaml: mirrors.a.test: unknown field `endpoints`"),
-        ("--private-registry=ca.yaml", "ca.pem: No such file"),
+        ("--private-registry=typo.yaml", "typo.yaml: mirrors.a.test.endpoint: expected a sequence"),
         ("--private-registry=missing.yaml", "--private-registry missing.yaml: No such file"),
         ("--image-credential-provider-config=typo.yaml", "must be set together"),
     ] {

@@ -10,6 +10,7 @@ mod download;
 mod failure;
 mod layer;
 mod progress;
+mod redirect;
 mod remote;
 mod source;
 mod token;

@@ -4,11 +4,20 @@
 
 mod endpoint;
 mod file;
+#[cfg(test)]
+mod file_tests;
+#[cfg(test)]
+mod fuzz;
 mod tls;
+mod yaml;
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use self::file::RegistriesFile;
@@ -17,6 +26,9 @@ pub(crate) use self::{
     tls::Tls,
 };
 use crate::ImageError;
+
+/// The warnings of the last `registries.yaml` that this process read, so that each pull does not repeat them.
+static LOGGED_WARNINGS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Registry settings by host (`registry.local:5000`). Unlisted registries use HTTPS and the system's CA roots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -111,18 +123,31 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Registries {
-    /// Checks `registries.yaml` and the certificates that it names, which are otherwise read only by pulls.
+    /// Checks `registries.yaml`, which is otherwise read only by pulls. Logs a warning for each setting that has no
+    /// effect, and for each unusable certificate file.
     ///
     /// # Errors
-    /// Fails if a file is unreadable or invalid.
+    /// Fails if the file is unreadable or malformed.
     pub fn validate(&self) -> Result<(), ImageError> {
         let file = self.read_file()?;
-        let mut customized = file.configs().map(|config| &config.tls).filter(|tls| **tls != Tls::default());
-        customized.try_for_each(|tls| tls.client_config().map(drop))
+        for (host, config) in file.configs().filter(|(_, config)| config.tls != Tls::default()) {
+            if let Err(error) = config.tls.client_config() {
+                tracing::warn!(host, %error, "pulls from this registry will fail");
+            }
+        }
+        Ok(())
     }
 
     fn read_file(&self) -> Result<RegistriesFile, ImageError> {
-        self.file.as_deref().map_or_else(|| Ok(RegistriesFile::default()), RegistriesFile::read)
+        let Some(path) = &self.file else { return Ok(RegistriesFile::default()) };
+        let file = RegistriesFile::read(path)?;
+
+        let mut logged = LOGGED_WARNINGS.lock();
+        for warning in file.warnings.0.difference(&logged) {
+            tracing::warn!(path = %path.display(), "{warning}");
+        }
+        logged.clone_from(&file.warnings.0);
+        Ok(file)
     }
 }
 

@@ -1,6 +1,7 @@
 //! A client for one repository of a remote registry.
 
 use std::{
+    collections::HashMap,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -9,12 +10,13 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use parking_lot::Mutex;
-use reqwest::Response;
-use url::Url;
+use reqwest::{Response, redirect::Policy};
+use url::{Origin, Position, Url};
 
 use super::{
     CONNECT_TIMEOUT, MANIFEST_BYTES_MAX,
     failure::{ErrorResponse, RequestError, may_lack_tls},
+    redirect::Redirects,
     token,
 };
 use crate::{
@@ -31,20 +33,15 @@ pub struct RemoteClient {
     http: reqwest::Client,
     pub endpoint: Endpoint,
     plain_http: AtomicBool,
-    /// The response to the most recent challenge.
-    authorization: Mutex<Option<HeaderValue>>,
+    /// The response to the most recent challenge of each server.
+    authorizations: Mutex<HashMap<Origin, HeaderValue>>,
 }
 
 impl RemoteClient {
     pub fn new(endpoint: Endpoint, tls: rustls::ClientConfig, idle_timeout: Duration) -> Result<Self, RequestError> {
-        let http = client_builder(&endpoint, tls, idle_timeout).build()?;
-
-        let authorization = match &endpoint.credentials {
-            Some(Credentials::Bearer(token)) => Some(token::authorization("Bearer", token)?),
-            _ => None,
-        };
+        let http = client_builder(&endpoint, tls, idle_timeout).redirect(Policy::none()).build()?;
         let plain_http = AtomicBool::new(endpoint.scheme == Scheme::Http);
-        Ok(Self { http, endpoint, plain_http, authorization: Mutex::new(authorization) })
+        Ok(Self { http, endpoint, plain_http, authorizations: Mutex::default() })
     }
 
     /// Resolves a tag or digest with a `HEAD` request, which does not count against Docker Hub's quota. Returns `None` if
@@ -80,52 +77,89 @@ impl RemoteClient {
         read_message(self.send(Method::GET, "tags/list?n=1000", HeaderMap::new()).await?).await
     }
 
-    /// Requests an absolute path on the endpoint's host without credentials.
+    /// Requests an absolute path on the endpoint's host.
     pub async fn get_path(&self, path: &str) -> Result<Response, RequestError> {
-        let get = |scheme| self.http.get(format!("{scheme}://{}{path}", self.endpoint.host)).send();
-        let response = match get(if self.endpoint.scheme == Scheme::Http { "http" } else { "https" }).await {
-            Err(error) if self.endpoint.scheme == Scheme::HttpsThenHttp && may_lack_tls(&error) => get("http").await,
-            response => response,
-        };
-        check(response?).await
+        self.follow(&Method::GET, || self.host_url(path), &HeaderMap::new()).await
     }
 
-    /// Sends a request, and once more after an authentication challenge. That also replaces an expired token.
-    async fn send(&self, method: Method, path: &str, headers: HeaderMap) -> Result<Response, RequestError> {
-        let request = |url: Url| {
-            let mut headers = headers.clone();
-            headers.extend(self.authorization.lock().clone().map(|value| (header::AUTHORIZATION, value)));
-            self.http.request(method.clone(), url).headers(headers).send()
-        };
+    async fn send(&self, method: Method, resource: &str, headers: HeaderMap) -> Result<Response, RequestError> {
+        self.follow(&method, || self.url(resource), &headers).await
+    }
 
-        let mut url = self.url(path)?;
-        let may_fall_back = self.endpoint.scheme == Scheme::HttpsThenHttp && url.scheme() == "https";
-        let mut response = match request(url.clone()).await {
-            Err(error) if may_fall_back && may_lack_tls(&error) && error.url() == Some(&url) => {
+    /// Sends a request, and follows its redirects. `url` is called again if the endpoint turns out to lack TLS.
+    async fn follow(
+        &self,
+        method: &Method,
+        url: impl Fn() -> Result<Url, RequestError>,
+        headers: &HeaderMap,
+    ) -> Result<Response, RequestError> {
+        let mut target = url()?;
+        let may_fall_back = self.endpoint.scheme == Scheme::HttpsThenHttp && target.scheme() == "https";
+        let mut response = match self.request(method, &target, headers)?.send().await {
+            Err(error) if may_fall_back && may_lack_tls(&error) => {
                 self.plain_http.store(true, Ordering::Relaxed);
-                url = self.url(path)?;
-                request(url.clone()).await?
+                target = url()?;
+                self.request(method, &target, headers)?.send().await?
             }
             response => response?,
         };
 
-        // The target of a redirect must not obtain the registry's credentials.
-        if response.status() == StatusCode::UNAUTHORIZED
-            && response.url().origin() == url.origin()
-            && let Some(challenges) = challenges(response.headers())
-            && let Some(authorization) = token::authenticate(&self.http, &self.endpoint, &challenges).await?
-        {
-            *self.authorization.lock() = Some(authorization);
-            response = request(url).await?;
+        let mut redirects = Redirects::default();
+        loop {
+            // Each server's challenge is answered once, which also replaces an expired token.
+            if response.status() == StatusCode::UNAUTHORIZED
+                && let Some(challenges) = challenges(response.headers())
+                && let Some(authorization) =
+                    token::authenticate(&self.http, self.credentials(&target), &self.endpoint.repository, &challenges)
+                        .await?
+            {
+                self.authorizations.lock().insert(target.origin(), authorization);
+                response = self.request(method, &target, headers)?.send().await?;
+            }
+
+            let Some(next) = redirects.next(&response)? else { return check(response).await };
+            target = next;
+            response = self.request(method, &target, headers)?.send().await?;
         }
-        check(response).await
+    }
+
+    /// Builds a request with the `Authorization` header of the server at `url`, if there is one.
+    fn request(
+        &self,
+        method: &Method,
+        url: &Url,
+        headers: &HeaderMap,
+    ) -> Result<reqwest::RequestBuilder, RequestError> {
+        let authorization = match self.credentials(url) {
+            Some(Credentials::Bearer(token)) => Some(token::authorization("Bearer", token)?),
+            _ => self.authorizations.lock().get(&url.origin()).cloned(),
+        };
+
+        let mut headers = headers.clone();
+        headers.extend(authorization.map(|value| (header::AUTHORIZATION, value)));
+        Ok(self.http.request(method.clone(), url.clone()).headers(headers))
+    }
+
+    /// Returns the credentials of the server at `url`. One that a redirect reached by a downgrade to HTTP has none.
+    fn credentials(&self, url: &Url) -> Option<&Credentials> {
+        if self.host_url("/").is_ok_and(|own| own.origin() == url.origin()) {
+            return self.endpoint.credentials.as_ref();
+        }
+
+        let is_downgrade = url.scheme() != "https" && !self.plain_http.load(Ordering::Relaxed);
+        self.endpoint.credentials_of(&url[Position::BeforeHost..Position::AfterPort]).filter(|_| !is_downgrade)
+    }
+
+    fn host_url(&self, path: &str) -> Result<Url, RequestError> {
+        let host = &self.endpoint.host;
+        let scheme = if self.plain_http.load(Ordering::Relaxed) { "http" } else { "https" };
+        Url::parse(&format!("{scheme}://{host}{path}"))
+            .map_err(|error| RequestError::Other(format!("invalid registry {host}: {error}")))
     }
 
     fn url(&self, resource: &str) -> Result<Url, RequestError> {
-        let Endpoint { host, path, repository, mirrored, .. } = &self.endpoint;
-        let scheme = if self.plain_http.load(Ordering::Relaxed) { "http" } else { "https" };
-        let mut url = Url::parse(&format!("{scheme}://{host}{path}/{repository}/{resource}"))
-            .map_err(|error| RequestError::Other(format!("invalid registry {host}: {error}")))?;
+        let Endpoint { path, repository, mirrored, .. } = &self.endpoint;
+        let mut url = self.host_url(&format!("{path}/{repository}/{resource}"))?;
         if let Some(registry) = mirrored {
             url.query_pairs_mut().append_pair("ns", registry);
         }

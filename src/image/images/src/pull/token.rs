@@ -7,9 +7,19 @@ use url::{Url, form_urlencoded};
 
 use super::{
     failure::RequestError,
+    redirect::Redirects,
     remote::{check, read_message},
 };
-use crate::{Credentials, registries::Endpoint};
+use crate::Credentials;
+
+/// The parameters of a Bearer challenge.
+#[derive(Debug, PartialEq, Eq)]
+struct BearerChallenge {
+    realm: String,
+    service: Option<String>,
+    /// Scopes separated by spaces.
+    scope: Option<String>,
+}
 
 #[derive(Deserialize)]
 struct TokenResponse {
@@ -20,10 +30,11 @@ struct TokenResponse {
 /// Returns the `Authorization` header for a `WWW-Authenticate` challenge, or `None` if there are no suitable credentials.
 pub async fn authenticate(
     http: &reqwest::Client,
-    endpoint: &Endpoint,
+    credentials: Option<&Credentials>,
+    repository: &str,
     challenge: &str,
 ) -> Result<Option<HeaderValue>, RequestError> {
-    let (basic, refresh_token) = match &endpoint.credentials {
+    let (basic, refresh_token) = match credentials {
         Some(Credentials::Bearer(_)) => return Ok(None),
         Some(Credentials::Basic { username, password }) => {
             (Some(authorization("Basic", &STANDARD.encode(format!("{username}:{password}")))?), None)
@@ -31,30 +42,57 @@ pub async fn authenticate(
         Some(Credentials::IdentityToken(token)) => (None, Some(token.as_str())),
         None => (None, None),
     };
-    let Some((realm, service)) = token_service(challenge) else { return Ok(basic) };
+    let Some(BearerChallenge { realm, service, scope }) = bearer_challenge(challenge) else { return Ok(basic) };
 
-    let scope = format!("repository:{}:pull", endpoint.repository);
-    let mut parameters = vec![("scope", scope.as_str())];
-    parameters.extend(service.as_deref().map(|service| ("service", service)));
+    // A mirror with a path, or the target of a redirect, has its own name for the repository.
+    let own_scope = format!("repository:{repository}:pull");
+    let mut scopes: Vec<&str> = scope.iter().flat_map(|scope| scope.split_whitespace()).collect();
+    if !scopes.contains(&own_scope.as_str()) {
+        scopes.push(&own_scope);
+    }
+    let service = service.as_deref().map(|service| ("service", service));
 
-    let url = Url::parse(&realm)
+    let mut url = Url::parse(&realm)
         .map_err(|error| RequestError::Other(format!("the registry names the token service {realm:?}: {error}")))?;
-    let request = match (refresh_token, basic) {
-        (Some(token), _) => {
-            parameters.extend([("grant_type", "refresh_token"), ("refresh_token", token), ("client_id", "coracle")]);
-            let form = form_urlencoded::Serializer::new(String::new()).extend_pairs(&parameters).finish();
-            http.post(url).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
-        }
-        (None, Some(basic)) => http.get(url).query(&parameters).header(header::AUTHORIZATION, basic),
-        (None, None) => http.get(url).query(&parameters),
+    let form = if let Some(token) = refresh_token {
+        let grant = [("grant_type", "refresh_token"), ("refresh_token", token), ("client_id", "coracle")];
+        let mut form = form_urlencoded::Serializer::new(String::new());
+        Some(form.append_pair("scope", &scopes.join(" ")).extend_pairs(service).extend_pairs(grant).finish())
+    } else {
+        url.query_pairs_mut().extend_pairs(scopes.iter().map(|scope| ("scope", *scope))).extend_pairs(service);
+        None
     };
 
     let failed = |cause| RequestError::TokenService { url: realm, cause: Box::new(cause) };
-    fetch_token(request).await.map(Some).map_err(failed)
+    fetch_token(http, url, basic, form).await.map(Some).map_err(failed)
 }
 
-async fn fetch_token(request: reqwest::RequestBuilder) -> Result<HeaderValue, RequestError> {
-    let body = read_message(check(request.send().await?).await?).await?;
+/// Requests a token, with `POST` if there is a `form`. Neither that nor `basic` follows a redirect to another server.
+async fn fetch_token(
+    http: &reqwest::Client,
+    mut url: Url,
+    basic: Option<HeaderValue>,
+    form: Option<String>,
+) -> Result<HeaderValue, RequestError> {
+    let service = url.origin();
+    let mut redirects = Redirects::default();
+    let response = loop {
+        let request = match (&form, &basic) {
+            _ if url.origin() != service => http.get(url),
+            (Some(form), _) => {
+                http.post(url).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.clone())
+            }
+            (None, Some(basic)) => http.get(url).header(header::AUTHORIZATION, basic),
+            (None, None) => http.get(url),
+        };
+
+        let response = request.send().await?;
+        match redirects.next(&response)? {
+            Some(next) => url = next,
+            None => break response,
+        }
+    };
+    let body = read_message(check(response).await?).await?;
 
     // The parser's message could quote a token.
     let TokenResponse { token, access_token } = serde_json::from_slice(&body)
@@ -63,14 +101,13 @@ async fn fetch_token(request: reqwest::RequestBuilder) -> Result<HeaderValue, Re
     authorization("Bearer", &token.ok_or_else(|| RequestError::Other("the response has no token".to_owned()))?)
 }
 
-/// Returns the `realm` and `service` of a Bearer challenge.
-fn token_service(header: &str) -> Option<(String, Option<String>)> {
+fn bearer_challenge(header: &str) -> Option<BearerChallenge> {
     let challenges = http_auth::parse_challenges(header).ok()?;
     let bearer = challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer"))?;
     let parameter = |name: &str| {
         bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_unescaped())
     };
-    Some((parameter("realm")?, parameter("service")))
+    Some(BearerChallenge { realm: parameter("realm")?, service: parameter("service"), scope: parameter("scope") })
 }
 
 /// Builds an `Authorization` header that is never logged.
@@ -88,10 +125,12 @@ mod tests {
     #[test]
     fn token_service_comes_from_the_bearer_challenge() {
         let both = r#"Basic realm="b", Bearer realm="https://auth.test/token",service="r.test",scope="a:b:pull,push""#;
-        assert_eq!(token_service(both), Some(("https://auth.test/token".to_owned(), Some("r.test".to_owned()))));
-        assert_eq!(token_service(r#"bearer realm="r""#), Some(("r".to_owned(), None)));
+        let BearerChallenge { realm, service, scope } = bearer_challenge(both).unwrap();
+        assert_eq!([realm, service.unwrap(), scope.unwrap()], ["https://auth.test/token", "r.test", "a:b:pull,push"]);
+        let minimal = BearerChallenge { realm: "r".to_owned(), service: None, scope: None };
+        assert_eq!(bearer_challenge(r#"bearer realm="r""#), Some(minimal));
         for other in [r#"Basic realm="b""#, "Bearer", r#"Bearer realm=""#] {
-            assert_eq!(token_service(other), None, "{other}");
+            assert_eq!(bearer_challenge(other), None, "{other}");
         }
     }
 }

@@ -1,17 +1,14 @@
 //! Resolves an image to the endpoints that may serve it.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
-use image_reference::{DOCKER_HUB, Reference, split_port};
+use image_reference::{Reference, split_port};
 
 use super::{
     Credentials, Registries, Tls,
-    file::{MirrorUrl, RegistriesFile, canonical_host},
+    file::{MirrorUrl, RegistriesFile, api_host, canonical_host},
 };
 use crate::ImageError;
-
-/// The host that serves Docker Hub's API.
-const DOCKER_HUB_API: &str = "index.docker.io";
 
 /// One repository of a registry or of a mirror.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +22,8 @@ pub struct Endpoint {
     /// The registry that this endpoint mirrors. Caching proxies read it from the `ns` query parameter.
     pub mirrored: Option<String>,
     pub credentials: Option<Credentials>,
+    /// The credentials of every host that has any, by canonical host. A redirect may lead to one of them.
+    redirect_credentials: BTreeMap<String, Credentials>,
     pub tls: Tls,
 }
 
@@ -41,6 +40,16 @@ impl Endpoint {
     pub fn is_loopback(&self) -> bool {
         is_loopback(&self.host)
     }
+
+    /// Returns the credentials that belong to `host`, which is `HOST[:PORT]`.
+    pub fn credentials_of(&self, host: &str) -> Option<&Credentials> {
+        let host = canonical_host(host);
+        if host == canonical_host(&self.host) {
+            self.credentials.as_ref()
+        } else {
+            self.redirect_credentials.get(&host)
+        }
+    }
 }
 
 impl Registries {
@@ -53,8 +62,11 @@ impl Registries {
     ) -> Result<Vec<Endpoint>, ImageError> {
         let file = self.read_file()?;
         let registry = image.registry();
+        let mut redirect_credentials = self.credentials_by_host(&file);
+        redirect_credentials.extend(credentials.map(|own| (canonical_host(registry), own.clone())));
         let endpoint = |url: &MirrorUrl, repository: String| {
             let mut endpoint = self.endpoint(&file, url, repository);
+            endpoint.redirect_credentials.clone_from(&redirect_credentials);
             if canonical_host(&url.host) != canonical_host(registry) {
                 endpoint.mirrored = Some(registry.to_owned());
             } else if credentials.is_some() {
@@ -65,6 +77,10 @@ impl Registries {
 
         let mut endpoints = Vec::new();
         if let Some(mirror) = file.mirror(registry) {
+            if self.disable_default_endpoint && mirror.lists_endpoints && mirror.endpoints.is_empty() {
+                let message = format!("registries.yaml lists no valid endpoint for {registry}");
+                return Err(ImageError::Registry { image: image.to_string(), message });
+            }
             endpoints.extend(mirror.endpoints.iter().map(|url| endpoint(url, mirror.rewrite(image.repository()))));
         }
 
@@ -88,6 +104,12 @@ impl Registries {
         Ok(endpoint)
     }
 
+    fn credentials_by_host(&self, file: &RegistriesFile) -> BTreeMap<String, Credentials> {
+        let options = self.registries.iter().map(|(host, options)| (host, options.credentials.as_ref()));
+        let configs = file.configs().map(|(host, _)| (host, file.config(host).and_then(|it| it.credentials.as_ref())));
+        options.chain(configs).filter_map(|(host, found)| Some((canonical_host(host), found?.clone()))).collect()
+    }
+
     fn endpoint(&self, file: &RegistriesFile, url: &MirrorUrl, repository: String) -> Endpoint {
         let options = self.registries.get(&url.host).cloned().unwrap_or_default();
         let config = file.config(&url.host);
@@ -103,11 +125,12 @@ impl Registries {
         tls.ca_files.extend(options.ca_file.iter().chain(&self.ca_files).cloned());
         Endpoint {
             scheme,
-            host: if url.host == DOCKER_HUB { DOCKER_HUB_API.to_owned() } else { url.host.clone() },
+            host: api_host(&url.host).to_owned(),
             path: url.path.clone(),
             repository,
             mirrored: None,
             credentials: config.and_then(|config| config.credentials.clone()).or(options.credentials),
+            redirect_credentials: BTreeMap::new(),
             tls,
         }
     }
@@ -131,6 +154,8 @@ mirrors:
   plain.test:
     endpoint: [http://plain.test]
   direct.test:
+  typo.test:
+    endpoint: ['htps://mirror.test']
   '*':
     endpoint: [all.test]
 configs:
@@ -138,12 +163,20 @@ configs:
   docker.io: {auth: {identity_token: node}}
 ";
 
-    fn endpoints(image: &str, credentials: Option<&Credentials>, disable_default_endpoint: bool) -> Vec<Endpoint> {
+    fn resolve(
+        image: &str,
+        credentials: Option<&Credentials>,
+        disable_default_endpoint: bool,
+    ) -> Result<Vec<Endpoint>, ImageError> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, FILE).unwrap();
         let registries =
             Registries { file: Some(file.path().to_owned()), disable_default_endpoint, ..Registries::default() };
-        registries.endpoints(&image.parse().unwrap(), credentials).unwrap()
+        registries.endpoints(&image.parse().unwrap(), credentials)
+    }
+
+    fn endpoints(image: &str, credentials: Option<&Credentials>, disable_default_endpoint: bool) -> Vec<Endpoint> {
+        resolve(image, credentials, disable_default_endpoint).unwrap()
     }
 
     fn urls(image: &str, disable_default_endpoint: bool) -> Vec<String> {
@@ -154,11 +187,17 @@ configs:
     #[test]
     fn mirrors_precede_the_registry_which_is_not_rewritten() {
         let mirrors = ["Http cache.test:5000/v2/official/app", "Https harbor.test/v2/hub/official/app"];
-        assert_eq!(urls("app", false), [mirrors[0], mirrors[1], "Https index.docker.io/v2/library/app"]);
+        assert_eq!(urls("app", false), [mirrors[0], mirrors[1], "Https registry-1.docker.io/v2/library/app"]);
         assert_eq!(urls("app", true), mirrors);
         assert_eq!(urls("plain.test/app", false), ["Http plain.test/v2/app"]);
         assert_eq!(urls("direct.test/app", true), ["Https direct.test/v2/app"]);
         assert_eq!(urls("other.test/app", false), ["Https all.test/v2/app", "Https other.test/v2/app"]);
+    }
+
+    #[test]
+    fn invalid_endpoint_does_not_enable_a_disabled_default_endpoint() {
+        assert_eq!(urls("typo.test/app", false), ["Https typo.test/v2/app"]);
+        assert!(resolve("typo.test/app", None, true).is_err());
     }
 
     #[test]

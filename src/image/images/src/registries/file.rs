@@ -1,73 +1,77 @@
 //! `registries.yaml`, in the format of k3s.
+//!
+//! As in k3s, only invalid YAML and values of the wrong type are errors. Any other unusable setting is skipped with a
+//! warning.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     io,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use image_reference::DOCKER_HUB;
 use regex::Regex;
-use serde::Deserialize;
-use serde_yaml_ng::Mapping;
 use url::Url;
 
-use super::{Credentials, InvalidAuth, Tls};
+use super::{
+    Credentials, Tls,
+    yaml::{self, Node, Schema},
+};
 use crate::ImageError;
 
+/// The host that serves Docker Hub's API.
+pub const DOCKER_HUB_API: &str = "registry-1.docker.io";
 /// The key of the entry for all hosts that have none.
 const WILDCARD: &str = "*";
 
+const MIRROR: Schema = Schema::Struct(&[("endpoint", Schema::Strings), ("rewrite", Schema::Map(&Schema::String))]);
+const AUTH: Schema = Schema::Struct(&[
+    ("username", Schema::String),
+    ("password", Schema::String),
+    ("auth", Schema::String),
+    ("identity_token", Schema::String),
+]);
+const TLS: Schema = Schema::Struct(&[
+    ("ca_file", Schema::String),
+    ("cert_file", Schema::String),
+    ("key_file", Schema::String),
+    ("insecure_skip_verify", Schema::String),
+]);
+const FILE: Schema = Schema::Struct(&[
+    ("mirrors", Schema::Map(&MIRROR)),
+    ("configs", Schema::Map(&Schema::Struct(&[("auth", AUTH), ("tls", TLS)]))),
+    ("auths", Schema::Map(&AUTH)),
+]);
+
 /// An invalid `registries.yaml`. No variant holds a credential, because the message ends up in Pod events.
 #[derive(Debug, thiserror::Error)]
-enum FileError {
+pub enum FileError {
     /// The parser's message, [without the offending value](without_value). Its own error would reveal that.
     #[error("{0}")]
     Syntax(String),
-    #[error("{section}: {source}")]
-    Key { section: &'static str, source: EntryError },
-    #[error("{section}.{key}: the key must be a host, without a repository")]
-    KeyWithRepository { section: &'static str, key: String },
-    #[error("{section}.{host}: {source}")]
-    Entry { section: &'static str, host: String, source: EntryError },
-    #[error("{section}: {host} has more than one entry")]
-    Duplicate { section: &'static str, host: String },
+    #[error("{0}.tls.insecure_skip_verify: expected a boolean")]
+    SkipVerify(String),
 }
 
-/// An invalid entry of `mirrors` or `configs`.
-#[derive(Debug, thiserror::Error)]
-enum EntryError {
-    #[error("{0:?} is not [http[s]://]HOST[:PORT][/PATH]")]
-    Url(String),
-    #[error("a URL must not contain credentials; put them under configs")]
-    UrlWithCredentials,
-    #[error("rewrite must map strings to strings")]
-    RewriteType,
-    #[error("invalid rewrite: {0}")]
-    RewritePattern(#[from] regex::Error),
-    #[error("rewrite applies only to endpoints, and there are none")]
-    RewriteWithoutEndpoints,
-    #[error("password needs a username")]
-    PasswordWithoutUsername,
-    #[error(transparent)]
-    Auth(#[from] InvalidAuth),
-    #[error("auth needs a host, because any Pod could otherwise send it to its own registry")]
-    WildcardAuth,
-    #[error("cert_file and key_file must be set together")]
-    IncompleteClientCertificate,
-}
-
-/// A validated `registries.yaml`. The keys are [canonical hosts](canonical_host).
+/// A parsed `registries.yaml`. The keys are hosts in lower case.
 #[derive(Debug, Default)]
 pub struct RegistriesFile {
     mirrors: BTreeMap<String, Mirror>,
     configs: BTreeMap<String, HostConfig>,
+    pub warnings: Warnings,
 }
+
+/// A message for each setting that has no effect. None holds a credential.
+#[derive(Debug, Default)]
+pub struct Warnings(pub BTreeSet<String>);
 
 /// The mirrors of one registry.
 #[derive(Debug, Default)]
 pub struct Mirror {
     pub endpoints: Vec<MirrorUrl>,
+    /// Whether the file lists any endpoint, valid or not.
+    pub lists_endpoints: bool,
     rewrites: Vec<(Regex, String)>,
 }
 
@@ -88,47 +92,6 @@ pub struct HostConfig {
     pub tls: Tls,
 }
 
-// A key without a value is null in YAML, so every field is optional.
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawFile {
-    mirrors: Option<BTreeMap<String, Option<RawMirror>>>,
-    configs: Option<BTreeMap<String, Option<RawConfig>>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawMirror {
-    endpoint: Option<Vec<String>>,
-    /// A `Mapping` keeps the order of the file.
-    rewrite: Option<Mapping>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawConfig {
-    auth: Option<RawAuth>,
-    tls: Option<RawTls>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawAuth {
-    username: Option<String>,
-    password: Option<String>,
-    auth: Option<String>,
-    identity_token: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawTls {
-    ca_file: Option<PathBuf>,
-    cert_file: Option<PathBuf>,
-    key_file: Option<PathBuf>,
-    insecure_skip_verify: Option<bool>,
-}
-
 impl RegistriesFile {
     /// Reads the file at `path`. A missing file has no entries.
     pub fn read(path: &Path) -> Result<Self, ImageError> {
@@ -141,45 +104,95 @@ impl RegistriesFile {
     }
 
     /// `dir` is the base of relative paths.
-    fn parse(text: &str, dir: &Path) -> Result<Self, FileError> {
-        let raw: Option<RawFile> =
-            serde_yaml_ng::from_str(text).map_err(|error| FileError::Syntax(without_value(&error)))?;
-        let RawFile { mirrors, configs } = raw.unwrap_or_default();
-        Ok(Self {
-            mirrors: by_host("mirrors", mirrors, |_, mirror| Mirror::new(mirror))?,
-            configs: by_host("configs", configs, |host, config| HostConfig::new(host, config, dir))?,
-        })
+    pub fn parse(text: &str, dir: &Path) -> Result<Self, FileError> {
+        let (root, has_more) = yaml::parse(text, &FILE).map_err(|error| FileError::Syntax(without_value(&error)))?;
+        let mut warnings = Warnings::default();
+        if has_more {
+            warnings.ignore("the text after ---", "only the first YAML document is read");
+        }
+        for field in root.unknown_fields() {
+            warnings.ignore(field, "unknown field");
+        }
+        if root.section("auths").next().is_some() {
+            warnings.ignore("auths", "k3s does not use it either; move each entry to configs.HOST.auth");
+        }
+
+        let mut mirrors = BTreeMap::new();
+        for (host, entry) in by_host(&root, "mirrors", &mut warnings) {
+            let mirror = Mirror::new(&format!("mirrors.{host}"), entry, &mut warnings);
+            mirrors.insert(host, mirror);
+        }
+        let mut configs = BTreeMap::new();
+        for (host, entry) in by_host(&root, "configs", &mut warnings) {
+            let config = HostConfig::new(&host, entry, dir, &mut warnings)?;
+            configs.insert(host, config);
+        }
+
+        warnings.note_docker_hub_aliases("mirrors", &mirrors, DOCKER_HUB);
+        warnings.note_docker_hub_aliases("configs", &configs, DOCKER_HUB_API);
+        Ok(Self { mirrors, configs, warnings })
     }
 
     pub fn mirror(&self, registry: &str) -> Option<&Mirror> {
-        self.mirrors.get(&canonical_host(registry)).or_else(|| self.mirrors.get(WILDCARD))
+        find(&self.mirrors, registry).map(|(_, mirror)| mirror).or_else(|| self.mirrors.get(WILDCARD))
     }
 
     pub fn config(&self, host: &str) -> Option<&HostConfig> {
-        self.configs.get(&canonical_host(host)).or_else(|| self.configs.get(WILDCARD))
+        find(&self.configs, api_host(host)).map(|(_, config)| config).or_else(|| self.configs.get(WILDCARD))
     }
 
-    pub fn configs(&self) -> impl Iterator<Item = &HostConfig> {
-        self.configs.values()
+    pub fn configs(&self) -> impl Iterator<Item = (&String, &HostConfig)> {
+        self.configs.iter()
+    }
+}
+
+impl Warnings {
+    fn ignore(&mut self, setting: impl Display, reason: impl Display) {
+        self.0.insert(format!("ignoring {setting}: {reason}"));
+    }
+
+    /// Reports the entries for Docker Hub other than the one that a lookup of `host` finds.
+    fn note_docker_hub_aliases<T>(&mut self, section: &str, entries: &BTreeMap<String, T>, host: &str) {
+        let Some((used, _)) = find(entries, host) else { return };
+        for alias in entries.keys().filter(|key| *key != used && canonical_host(key) == DOCKER_HUB) {
+            self.ignore(format_args!("{section}.{alias}"), format_args!("{section}.{used} applies to Docker Hub"));
+        }
     }
 }
 
 impl Mirror {
-    fn new(raw: RawMirror) -> Result<Self, EntryError> {
-        let endpoints = raw.endpoint.iter().flatten().map(|endpoint| MirrorUrl::parse(endpoint));
-        let endpoints: Vec<MirrorUrl> = endpoints.collect::<Result<_, _>>()?;
+    fn new(path: &str, entry: &Node, warnings: &mut Warnings) -> Self {
+        let listed = entry.strings("endpoint");
+        let mut endpoints = Vec::new();
+        for (index, text) in listed.iter().enumerate() {
+            // The text may contain a password.
+            let setting = format!("{path}.endpoint[{index}]");
+            match MirrorUrl::parse(text) {
+                None => warnings.ignore(setting, "expected [http[s]://]HOST[:PORT][/PATH]"),
+                Some((url, _)) if endpoints.contains(&url) => warnings.ignore(setting, "it is a duplicate"),
+                Some((url, has_extras)) => {
+                    if has_extras {
+                        let setting = format_args!("the user, query and fragment of {setting}");
+                        warnings.ignore(setting, "credentials belong under configs");
+                    }
+                    endpoints.push(url);
+                }
+            }
+        }
 
-        let mut rewrites = Vec::new();
-        for (pattern, replacement) in raw.rewrite.iter().flatten() {
-            let (pattern, replacement) = pattern.as_str().zip(replacement.as_str()).ok_or(EntryError::RewriteType)?;
-            let pattern = Regex::new(pattern)?;
-            rewrites.push((pattern, replacement.to_owned()));
+        let mut rewrites: Vec<(Regex, String)> = Vec::new();
+        for (pattern, replacement) in entry.section("rewrite") {
+            rewrites.retain(|(earlier, _)| earlier.as_str() != pattern);
+            match Regex::new(pattern) {
+                Ok(pattern) => rewrites.push((pattern, replacement.as_str().to_owned())),
+                Err(_) => warnings.ignore(format_args!("{path}.rewrite.{pattern:?}"), "invalid regular expression"),
+            }
         }
 
         if endpoints.is_empty() && !rewrites.is_empty() {
-            return Err(EntryError::RewriteWithoutEndpoints);
+            warnings.ignore(format_args!("{path}.rewrite"), "it applies only to endpoints, and there are none");
         }
-        Ok(Self { endpoints, rewrites })
+        Self { endpoints, lists_endpoints: !listed.is_empty(), rewrites }
     }
 
     /// Applies the first rewrite that matches.
@@ -192,90 +205,113 @@ impl Mirror {
 }
 
 impl MirrorUrl {
-    fn parse(text: &str) -> Result<Self, EntryError> {
-        if text.contains('@') {
-            return Err(EntryError::UrlWithCredentials);
-        }
-        let invalid = || EntryError::Url(text.to_owned());
+    /// Also returns whether the URL has a user, query or fragment, which containerd drops.
+    fn parse(text: &str) -> Option<(Self, bool)> {
         let (plain_http, rest) = match text.split_once("://") {
-            Some(("http", rest)) => (Some(true), rest),
-            Some(("https", rest)) => (Some(false), rest),
-            Some(_) => return Err(invalid()),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(true), rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Some(false), rest),
+            Some(_) => return None,
             None => (None, text),
         };
 
-        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        if host.is_empty() || rest.contains(['?', '#', '*']) || Url::parse(&format!("https://{rest}")).is_err() {
-            return Err(invalid());
-        }
-        let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/v2");
-        Ok(Self { plain_http, host: host.to_owned(), path: path.to_owned() })
+        // `Url` would drop port 443, which selects HTTPS for a loopback host.
+        let authority = rest.split(['/', '?', '#']).next()?;
+        let host = authority.rsplit('@').next().filter(|host| !host.is_empty() && !host.contains(['*', '\\']))?;
+        let url = Url::parse(&format!("https://{rest}")).ok()?;
+        let has_extras = host != authority || url.query().is_some() || url.fragment().is_some();
+
+        let segments: Vec<&str> = url.path().split('/').filter(|segment| !segment.is_empty()).collect();
+        let path = if segments.is_empty() { "/v2".to_owned() } else { format!("/{}", segments.join("/")) };
+        Some((Self { plain_http, host: host.to_owned(), path }, has_extras))
     }
 }
 
 impl HostConfig {
-    fn new(host: &str, raw: RawConfig, dir: &Path) -> Result<Self, EntryError> {
-        let RawAuth { username, password, auth, identity_token } = raw.auth.unwrap_or_default();
-        let [username, password, auth, identity_token] =
-            [username, password, auth, identity_token].map(Option::unwrap_or_default);
-        if username.is_empty() && !password.is_empty() {
-            return Err(EntryError::PasswordWithoutUsername);
-        }
-        let credentials = Credentials::from_docker(username, password, &auth, identity_token)?;
-        if credentials.is_some() && host == WILDCARD {
-            return Err(EntryError::WildcardAuth);
-        }
+    fn new(host: &str, entry: &Node, dir: &Path, warnings: &mut Warnings) -> Result<Self, FileError> {
+        let path = format!("configs.{host}");
+        let credentials = credentials(host, entry).unwrap_or_else(|reason| {
+            warnings.ignore(format_args!("{path}.auth"), reason);
+            None
+        });
 
-        let RawTls { ca_file, cert_file, key_file, insecure_skip_verify } = raw.tls.unwrap_or_default();
-        let [ca_file, cert_file, key_file] = [ca_file, cert_file, key_file]
-            .map(|path| path.filter(|path| !path.as_os_str().is_empty()).map(|path| dir.join(path)));
-        if cert_file.is_some() != key_file.is_some() {
-            return Err(EntryError::IncompleteClientCertificate);
+        let file = |field| Some(entry.string("tls", field)).filter(|file| !file.is_empty()).map(|file| dir.join(file));
+        let certificate = file("cert_file");
+        let key = file("key_file");
+        if certificate.is_some() != key.is_some() {
+            let setting = format_args!("the client certificate of {path}");
+            warnings.ignore(setting, "cert_file and key_file must be set together");
         }
 
         let tls = Tls {
-            ca_files: ca_file.into_iter().collect(),
-            client_certificate: cert_file.zip(key_file),
-            skip_verify: insecure_skip_verify.unwrap_or_default(),
+            ca_files: file("ca_file").into_iter().collect(),
+            client_certificate: certificate.zip(key),
+            skip_verify: yaml::parse_bool(entry.string("tls", "insecure_skip_verify"))
+                .ok_or(FileError::SkipVerify(path))?,
         };
         Ok(Self { credentials, tls })
     }
 }
 
-/// Validates the entries of a section and keys them by canonical host.
-fn by_host<Raw: Default, T>(
-    section: &'static str,
-    entries: Option<BTreeMap<String, Option<Raw>>>,
-    validate: impl Fn(&str, Raw) -> Result<T, EntryError>,
-) -> Result<BTreeMap<String, T>, FileError> {
-    let mut validated = BTreeMap::new();
-    for (key, raw) in entries.into_iter().flatten() {
-        let host = if key == WILDCARD {
-            key
-        } else {
-            let url = MirrorUrl::parse(&key).map_err(|source| FileError::Key { section, source })?;
-            if !["/v1", "/v2"].contains(&url.path.as_str()) {
-                return Err(FileError::KeyWithRepository { section, key });
-            }
-            canonical_host(&url.host)
-        };
+/// The reason that the `auth` of a host is unusable.
+#[derive(Debug, thiserror::Error)]
+enum AuthError {
+    #[error(transparent)]
+    Encoding(#[from] super::InvalidAuth),
+    #[error("password needs a username")]
+    PasswordWithoutUsername,
+    #[error("it needs a host, because any Pod could otherwise send it to its own registry")]
+    Wildcard,
+}
 
-        let entry = validate(&host, raw.unwrap_or_default()).map_err(|source| FileError::Entry {
-            section,
-            host: host.clone(),
-            source,
-        })?;
-        if validated.insert(host.clone(), entry).is_some() {
-            return Err(FileError::Duplicate { section, host });
+fn credentials(host: &str, entry: &Node) -> Result<Option<Credentials>, AuthError> {
+    let field = |name| entry.string("auth", name).to_owned();
+    let username = field("username");
+    let password = if username.is_empty() { String::new() } else { field("password") };
+
+    match Credentials::from_docker(username, password, &field("auth"), field("identity_token"))? {
+        None if !field("password").is_empty() => Err(AuthError::PasswordWithoutUsername),
+        Some(_) if host == WILDCARD => Err(AuthError::Wildcard),
+        credentials => Ok(credentials),
+    }
+}
+
+/// Keys the entries of a section by host. Of several entries for one host, the last applies.
+fn by_host<'a>(root: &'a Node, section: &'a str, warnings: &mut Warnings) -> BTreeMap<String, &'a Node> {
+    let mut entries = BTreeMap::new();
+    for (key, entry) in root.section(section) {
+        let host = match MirrorUrl::parse(key) {
+            // The second is containerd's name for the wildcard, which k3s passes on.
+            _ if key == WILDCARD || key == "_default" => WILDCARD.to_owned(),
+            Some((url, false)) if ["/v1", "/v2"].contains(&url.path.as_str()) => url.host.to_ascii_lowercase(),
+            _ => {
+                let without_user = key.rsplit('@').next().unwrap_or_default();
+                warnings.ignore(format_args!("{section}.{without_user}"), "the key must be HOST[:PORT] or \"*\"");
+                continue;
+            }
+        };
+        if entries.insert(host.clone(), entry).is_some() {
+            warnings.ignore(format_args!("an earlier entry {section}.{host}"), "the last one applies");
         }
     }
-    Ok(validated)
+    entries
+}
+
+/// Finds the entry of `host`, or else of another spelling of it.
+fn find<'a, T>(entries: &'a BTreeMap<String, T>, host: &str) -> Option<(&'a String, &'a T)> {
+    let canonical = canonical_host(host);
+    let exact = entries.get_key_value(&host.to_ascii_lowercase());
+    exact.or_else(|| entries.iter().find(|(key, _)| canonical_host(key) == canonical))
+}
+
+/// Returns the host that serves the API of `registry`.
+pub fn api_host(registry: &str) -> &str {
+    if registry == DOCKER_HUB { DOCKER_HUB_API } else { registry }
 }
 
 /// Returns one spelling for all of a host's: lower case, without port 443, and `docker.io` for Docker Hub.
 pub fn canonical_host(host: &str) -> String {
     match host.strip_suffix(":443").unwrap_or(host).to_ascii_lowercase() {
-        host if host == "index.docker.io" || host == "registry-1.docker.io" => DOCKER_HUB.to_owned(),
+        host if host == "index.docker.io" || host == DOCKER_HUB_API => DOCKER_HUB.to_owned(),
         host => host,
     }
 }
@@ -283,85 +319,9 @@ pub fn canonical_host(host: &str) -> String {
 /// Formats an error without the offending value, which may be a password. The message ends up in Pod events.
 fn without_value(error: &serde_yaml_ng::Error) -> String {
     let message = error.to_string();
-    let Some((path, rest)) = message.split_once("invalid type: ") else { return message };
+    let found = message.split_once("invalid type: ").or_else(|| message.split_once("invalid value: "));
+    let Some((path, rest)) = found else { return message };
 
     let expected = rest.rsplit_once(", expected ").map_or("another type", |(_, expected)| expected);
-    match expected.strip_prefix("struct ").and_then(|rest| rest.split_once(' ')) {
-        Some((_, position)) => format!("{path}expected a mapping {position}"),
-        None => format!("{path}expected {expected}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use component_base::errors::error_chain;
-
-    use super::*;
-
-    fn parse(text: &str) -> Result<RegistriesFile, FileError> {
-        RegistriesFile::parse(text, Path::new("/etc/coracle"))
-    }
-
-    #[test]
-    fn empty_files_and_keys_without_values_are_valid() {
-        for text in ["", "# nothing\n", "mirrors:\nconfigs:\n", "mirrors:\n  '*':\nconfigs:\n  a.test:\n    tls:\n"] {
-            parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-        }
-    }
-
-    #[test]
-    fn config_is_found_by_any_spelling_of_its_host_or_else_the_wildcard() {
-        let file = parse(
-            "configs:
-              https://index.docker.io/v2: {auth: {username: hub, password: 0123}}
-              A.test: {auth: {auth: dTpw}, tls: {ca_file: ca.pem}}
-              b.test:5000:
-              '*': {tls: {insecure_skip_verify: true}}",
-        )
-        .unwrap();
-        let config = |host| file.config(host).unwrap();
-        let basic = |username: &str, password: &str| {
-            Some(Credentials::Basic { username: username.to_owned(), password: password.to_owned() })
-        };
-
-        assert_eq!(config("docker.io").credentials, basic("hub", "0123"));
-        assert_eq!(config("a.test:443").credentials, basic("u", "p"));
-        assert_eq!(config("a.test").tls.ca_files, [Path::new("/etc/coracle/ca.pem")]);
-        assert_eq!(["b.test:5000", "b.test"].map(|host| config(host).tls.skip_verify), [false, true]);
-    }
-
-    #[test]
-    fn first_matching_rewrite_applies() {
-        let text = "mirrors: {a.test: {endpoint: [m.test], rewrite: {'^team/(.*)': 'x/$1', '^(t.*)': 'y/${1}'}}}";
-        let file = parse(text).unwrap();
-        let rewritten = ["team/app", "tool", "app"].map(|name| file.mirror("a.test").unwrap().rewrite(name));
-        assert_eq!(rewritten, ["x/app", "y/tool", "app"]);
-    }
-
-    #[test]
-    fn invalid_files_are_rejected_without_revealing_credentials() {
-        for (text, expected) in [
-            ("mirror: {}", "unknown field `mirror`"),
-            ("mirrors: {a.test: {endpoints: [b.test]}}", "unknown field `endpoints`"),
-            ("mirrors: {a.test: {endpoint: ['ftp://b.test']}}", "mirrors.a.test: \"ftp://b.test\" is not"),
-            ("mirrors: {a.test: {endpoint: ['b.test:port']}}", "is not [http[s]://]HOST"),
-            ("mirrors: {a.test: {endpoint: ['https://u:secret@b.test']}}", "must not contain credentials"),
-            ("mirrors: {a.test: {endpoint: [b.test], rewrite: {'(': x}}}", "invalid rewrite"),
-            ("mirrors: {a.test: {rewrite: {a: b}}}", "there are none"),
-            ("mirrors: {'*.test': {}}", "is not [http[s]://]HOST"),
-            ("configs: {a.test/team: {}}", "must be a host"),
-            ("configs: {docker.io: {}, index.docker.io: {}}", "more than one entry"),
-            ("configs: {a.test: {auth: 'u:secret'}}", "configs.a.test.auth: expected a mapping at line 1"),
-            ("configs: {a.test: {auth: {auth: 'u:secret'}}}", "base64"),
-            ("configs: {a.test: {auth: {password: secret}}}", "needs a username"),
-            ("configs: {'*': {auth: {username: u, password: secret}}}", "needs a host"),
-            ("configs: {a.test: {tls: {cert_file: a}}}", "must be set together"),
-        ] {
-            let error = parse(text).expect_err(text);
-            assert!(!format!("{error:?}").contains("secret"), "{text}: {error:?}");
-
-            let error = error_chain(&error);
-            assert!(error.contains(expected) && !error.contains("secret"), "{text}: {error}");
-        }
-    }
+    format!("{path}expected {expected}")
 }

@@ -151,6 +151,76 @@ async fn identity_token_is_exchanged_despite_a_transient_error() {
 }
 
 #[tokio::test]
+async fn token_is_requested_for_the_scopes_of_the_challenge() {
+    let (registry, service) = with_token_service();
+    let challenge = format!("www-authenticate: Bearer realm=\"http://{}/token\",scope=\"a b\"\r\n", service.host());
+    registry.respond_next("/manifests/", 1, "401 Unauthorized", &challenge, "");
+    Node::new().pull_app(&registry).await.expect("pull succeeds");
+    assert_eq!(service.take_request_lines(), ["GET /token?scope=a&scope=b&scope=repository%3Aapp%3Apull"]);
+}
+
+fn redirect(from: &FakeRegistry, fragment: &str, to: &FakeRegistry, path: &str) {
+    from.respond_next(fragment, 1, "307 Temporary Redirect", &format!("location: http://{}{path}\r\n", to.host()), "");
+}
+
+#[tokio::test]
+async fn challenge_of_a_redirect_target_is_answered_anonymously() {
+    let registry = wasm_registry(MODULE);
+    let (target, service) = with_token_service();
+    redirect(&registry, "/manifests/", &target, MANIFEST);
+
+    let credentials = Some(Credentials::IdentityToken("secret".to_owned()));
+    Node::new().pull(&format!("{}/app:v1", registry.host()), credentials).await.expect("pull succeeds");
+    assert_eq!(service.take_request_lines(), ["GET /token?scope=repository%3Aapp%3Apull"]);
+}
+
+#[tokio::test]
+async fn redirect_target_receives_only_its_own_credentials() {
+    let basic = Credentials::Basic { username: "user".to_owned(), password: "secret".to_owned() };
+    let bearer = Credentials::Bearer("secret".to_owned());
+    for (credentials, header) in [(bearer, "Bearer secret"), (basic, "Basic dXNlcjpzZWNyZXQ=")] {
+        let node = Node::new();
+        let registry = wasm_registry(MODULE);
+        let target = wasm_registry(MODULE);
+        target.require_authorization(header);
+        let pull = async || {
+            if matches!(credentials, Credentials::Basic { .. }) {
+                let challenge = "www-authenticate: Basic realm=\"r\"\r\n";
+                registry.respond_next("/manifests/", 1, "401 Unauthorized", challenge, "");
+            }
+            // The second redirect stays on its host, which must not bring the header back.
+            redirect(&registry, "/manifests/", &target, "/moved");
+            redirect(&target, "/moved", &target, MANIFEST);
+            node.pull(&format!("{}/app:v1", registry.host()), Some(credentials.clone())).await
+        };
+        assert!(pull().await.expect_err(header).contains("access denied"));
+
+        target.require_authorization("Basic b3duOnB3");
+        node.configure(&format!("configs: {{'{}': {{auth: {{username: own, password: pw}}}}}}", target.host()));
+        pull().await.expect("the target has credentials of its own");
+    }
+}
+
+#[tokio::test]
+async fn identity_token_does_not_follow_a_redirect_of_the_token_service() {
+    let (registry, service) = with_token_service();
+    let other = FakeRegistry::start();
+    redirect(&service, "/token", &other, "/token");
+
+    let credentials = Some(Credentials::IdentityToken("secret".to_owned()));
+    Node::new().pull(&format!("{}/app:v1", registry.host()), credentials).await.expect_err("there is no token");
+    assert_eq!(other.take_request_lines(), ["GET /token"]);
+}
+
+#[tokio::test]
+async fn redirect_loop_is_an_error() {
+    let registry = wasm_registry(MODULE);
+    registry.respond_next("/manifests/", 99, "302 Found", "location: v1\r\n", "");
+    let error = Node::new().pull_app(&registry).await.expect_err("it never ends");
+    assert!(error.ends_with("stopped after 10 redirects"), "{error}");
+}
+
+#[tokio::test]
 async fn wasm_download_is_resumed_within_a_pull_and_by_the_next() {
     let path = format!("/v2/app/blobs/{}", Digest::of(MODULE));
     let requests = |registry: &FakeRegistry| -> Vec<String> {
@@ -207,7 +277,7 @@ async fn mirrors_are_tried_in_order_with_their_own_credentials() {
     let record = node.pull(&name, None).await.expect("the changed file applies");
     assert_eq!((Vec::from_iter(record.tags), registry.take_requests()), (vec![name.clone()], Vec::new()));
 
-    node.configure("mirror: {}");
+    node.configure("mirrors: text");
     let error = node.pull(&name, None).await.expect_err("the file is invalid");
     assert!(error.contains("registries.yaml") && registry.take_requests().is_empty(), "{error}");
 }
