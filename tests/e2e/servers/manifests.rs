@@ -160,6 +160,33 @@ fn broken_and_half_written_files_are_reported_and_prune_nothing() {
 }
 
 #[test]
+fn files_from_k3s_neither_stop_pruning_nor_lose_their_objects() {
+    const CHART: &str = "---\n{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: grafana}}\n";
+    let mut servers = Servers::form(0);
+    servers.write_manifest(0, "comments.yaml", "---\n# Source: shop/templates/hpa.yaml\n");
+    servers.write_manifest(0, "boolean.yaml", &format!("{}immutable: yes\n", config_map("boolean", "one")));
+    servers.write_manifest(0, "string.yaml", &config_map("string", "yes"));
+    for name in ["chart", "emptied", "removed", "skipped"] {
+        servers.write_manifest(0, &format!("{name}.yaml"), &format!("{NAMESPACE}\n{}", config_map(name, "one")));
+    }
+    servers.start_with_manifests(0, None);
+    servers.wait_for_config_maps("boolean=one chart=one emptied=one removed=one skipped=one string=yes");
+
+    servers.write_manifest(0, "skipped.yaml.skip", "");
+    servers.write_manifest(0, "skipped.yaml", &config_map("skipped", "two"));
+    servers.write_manifest(0, "chart.yaml", &format!("{CHART}---\n{WIDGET}"));
+    servers.write_manifest(0, "emptied.yaml", "");
+    servers.remove_manifest(0, "removed.yaml");
+    servers.wait_for_manifest_event("ManifestFailed", "needs the Helm controller of k3s");
+    servers.wait_for_manifest_event("ManifestInvalid", "emptied.yaml: it is empty");
+    servers.wait_for_manifest_event("ManifestPruned", "configmaps shop/removed");
+    assert_eq!(servers.config_maps(), "boolean=one chart=one emptied=one skipped=one string=yes");
+
+    servers.remove_manifest(0, "skipped.yaml.skip");
+    servers.wait_for_config_maps("boolean=one chart=one emptied=one skipped=two string=yes");
+}
+
+#[test]
 fn servers_with_different_directories_neither_fight_nor_prune_each_others_objects() {
     let mut servers = Servers::form(0);
     let first = [config_map("first", "one"), config_map("same", "one"), config_map("shared", "one")].concat();

@@ -14,6 +14,8 @@ use sha2::{Digest, Sha256};
 use crate::parse::{self, Manifest, ParseError};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+/// As in k3s, the file `NAME.skip` disables the file `NAME`.
+const SKIP_EXTENSION: &str = "skip";
 const FILE_BYTES_MAX: u64 = 32 << 20;
 /// The maximum depth of subdirectories, which also ends a symlink loop.
 const DEPTH_MAX: usize = 8;
@@ -40,6 +42,10 @@ pub struct Scan {
     pub manifests: Vec<Manifest>,
     /// The files and directories that could not be read, with the reasons.
     pub errors: Vec<(PathBuf, ReadError)>,
+    /// The files that a `.skip` file disables.
+    pub skipped: Vec<PathBuf>,
+    /// The files that have only whitespace, as after a failed write.
+    pub empty: Vec<PathBuf>,
     /// Whether a file was skipped because it is being written.
     pub is_incomplete: bool,
     /// Changes whenever one of the fields above does.
@@ -58,7 +64,8 @@ pub fn scan(dir: &Path, files: &FsWatch) -> Scan {
     scanner.visit_dir(dir, 0);
 
     let Scanner { scan, hasher, .. } = scanner;
-    let digest = hasher.chain_update(format!("{:?}{}", scan.errors, scan.is_incomplete)).finalize().into();
+    let digest =
+        hasher.chain_update(format!("{:?}{:?}{}", scan.errors, scan.skipped, scan.is_incomplete)).finalize().into();
     Scan { digest, ..scan }
 }
 
@@ -87,12 +94,13 @@ impl Scanner<'_> {
 
         paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
         paths.sort();
+        let markers = paths.iter().filter(|path| path.extension().is_some_and(|it| it == SKIP_EXTENSION));
+        let skipped: Vec<PathBuf> = markers.map(|marker| marker.with_extension("")).collect();
         for path in paths {
             match fs::metadata(&path) {
                 Ok(metadata) if metadata.is_dir() => self.visit_dir(&path, depth + 1),
-                Ok(_) if path.extension().is_some_and(|it| EXTENSIONS.iter().any(|known| it == *known)) => {
-                    self.visit_file(&path);
-                }
+                _ if skipped.contains(&path) => self.scan.skipped.push(path),
+                Ok(_) if is_manifest(&path) => self.visit_file(&path),
                 Ok(_) => {}
                 // A broken symlink may stand for a whole directory. A plain file has just been removed.
                 Err(error) if path.is_symlink() || error.kind() != io::ErrorKind::NotFound => {
@@ -115,6 +123,9 @@ impl Scanner<'_> {
 
         self.hasher.update(format!("{path:?}{}:", text.len()));
         self.hasher.update(&text);
+        if text.trim().is_empty() {
+            self.scan.empty.push(path.to_owned());
+        }
         match parse::file(path, &text) {
             Ok(manifests) => self.scan.manifests.extend(manifests),
             Err(error) => self.fail(path, error.into()),
@@ -124,6 +135,10 @@ impl Scanner<'_> {
     fn fail(&mut self, path: &Path, reason: ReadError) {
         self.scan.errors.push((path.to_owned(), reason));
     }
+}
+
+fn is_manifest(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known)))
 }
 
 /// Reads a text file. Fails with [`io::ErrorKind::WouldBlock`] if it is open for writing.
@@ -194,14 +209,18 @@ mod tests {
         for (file, name) in [("b.yaml", "b"), ("a/z.yml", "a"), (".git/c.yaml", "hidden"), ("b.yaml.orig", "other")] {
             fs::write(path(file), format!("\u{feff}{}", config_map(name).replace('\n', "\r\n"))).unwrap();
         }
-        fs::write(path("empty.yaml"), "").unwrap();
+        for (file, text) in [("empty.yaml", ""), ("off.yaml", "{invalid"), ("off.yaml.skip", ""), ("a/b.yaml.skip", "")]
+        {
+            fs::write(path(file), text).unwrap();
+        }
         symlink("unmounted", path("linked")).unwrap();
         nix::unistd::mkfifo(&path("pipe.yaml"), nix::sys::stat::Mode::S_IRWXU).unwrap();
 
         let scan = complete_scan(dir.path(), &files);
         assert_eq!(names(&scan), ["a", "b"]);
+        assert_eq!((scan.empty, scan.skipped), (vec![path("empty.yaml")], vec![path("off.yaml")]));
         let failed: Vec<_> = scan.errors.into_iter().map(|(path, _)| path).collect();
-        assert_eq!(failed, ["empty.yaml", "linked", "pipe.yaml"].map(path));
+        assert_eq!(failed, ["linked", "pipe.yaml"].map(path));
         assert_eq!(complete_scan(&path("missing"), &files).errors.len(), 1);
     }
 

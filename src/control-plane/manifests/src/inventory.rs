@@ -6,7 +6,7 @@
 //! An inventory is a Secret, because a digest would let readers guess a weak password in a Secret's manifest. Its name
 //! includes the cluster ID, so a restored cluster starts without one and prunes nothing that it has not applied.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, path::Path};
 
 use k8s_openapi::{
     ByteString,
@@ -18,6 +18,7 @@ use kube::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 pub const NAMESPACE: &str = "kube-system";
 const TYPE: &str = "coracle.dev/manifests";
@@ -67,6 +68,19 @@ pub struct Entry {
     pub version: String,
     /// The digest of the manifest, or `None` once the object has left the directory and awaits pruning.
     pub digest: Option<String>,
+    /// The file that had the object last. An inventory of an earlier release lacks it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file: Option<FileId>,
+}
+
+/// Identifies a file by a digest of its path, which keeps a large inventory within the size of a Secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileId(String);
+
+impl FileId {
+    pub fn of(path: &Path) -> Self {
+        Self(hex::encode(&Sha256::digest(path.as_os_str().as_encoded_bytes())[..4]))
+    }
 }
 
 /// The objects that one server has applied, or is about to apply.
@@ -182,7 +196,8 @@ mod tests {
     }
 
     fn inventory(entries: &[(&str, Option<&str>)]) -> Inventory {
-        let entry = |digest: Option<&str>| Entry { version: "v1".to_owned(), digest: digest.map(str::to_owned) };
+        let entry =
+            |digest: Option<&str>| Entry { version: "v1".to_owned(), digest: digest.map(str::to_owned), file: None };
         Inventory {
             entries: entries.iter().map(|(text, digest)| (id(text), entry(*digest))).collect(),
             is_syncing: false,

@@ -1,9 +1,9 @@
 //! Applies a directory of manifests at start and on change, and prunes the objects that leave it.
 //!
 //! ```text
-//!  directory   reads and watches the files; `parse` splits one into objects
+//!  directory   reads and watches the files; `parse` and `yaml` split one into objects
 //!  inventory   the record of the objects that each server applies, and the rules between servers
-//!  sync        one pass: apply, then prune
+//!  sync        one pass: apply, then prune what `retention` does not keep
 //! ```
 //!
 //! Every server with a directory runs this, whether or not it is the leader, because only it can read its files. The
@@ -11,9 +11,13 @@
 //! have an object, the one with the lowest member ID applies it, and it is pruned only once none has it.
 
 mod directory;
+#[cfg(test)]
+mod fuzz;
 mod inventory;
 mod parse;
+mod retention;
 mod sync;
+mod yaml;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -127,14 +131,16 @@ impl Controller {
             // A file event that left the content unchanged needs no pass, and must not cut the backoff short.
             if has_changed || trigger != Trigger::Files {
                 let prune_at = changed_at + PRUNE_DELAY;
-                let report = self.sync(scan, Instant::now() >= prune_at).await;
+                let may_prune = Instant::now() >= prune_at;
+                let report = self.sync(scan, may_prune).await;
+                // Nothing else triggers a pass once the directory has been unchanged for long enough to prune.
+                let prune_timer = (report.is_pruning_due && !may_prune).then_some(prune_at);
                 timer = if report.needs_retry {
                     retries += 1;
-                    Some(Instant::now() + BACKOFF.delay_after(retries))
+                    prune_timer.into_iter().chain([Instant::now() + BACKOFF.delay_after(retries)]).min()
                 } else {
-                    // Nothing else triggers a pass once the directory has been unchanged for long enough to prune.
                     retries = 0;
-                    report.is_pruning_due.then_some(prune_at)
+                    prune_timer
                 };
                 self.report(report.problems, retries);
             }

@@ -2,8 +2,12 @@
 
 use std::{path::Path, sync::Arc};
 
-use bytes::Bytes;
 use serde_json::Value;
+
+use crate::yaml::{self, Scalars};
+
+/// The metadata of an exported object that server-side apply would take as a precondition, or reject.
+const EXPORTED_METADATA: [&str; 3] = ["uid", "resourceVersion", "managedFields"];
 
 /// One object of a file. Its fields are safe to use in a URL path.
 #[derive(Debug)]
@@ -14,6 +18,9 @@ pub struct Manifest {
     pub namespace: Option<String>,
     pub name: String,
     pub object: Value,
+    /// The object with scalars such as `yes` and `0755` as strings, if that differs. It is applied if `object` is invalid,
+    /// as for `value: yes` in a container's environment.
+    pub fallback: Option<Value>,
 }
 
 /// The reason that a file is invalid.
@@ -23,18 +30,13 @@ pub enum ParseError {
     Json(#[from] serde_json::Error),
     #[error("document {number}: {source}")]
     Document { number: usize, source: DocumentError },
-    #[error("it has no objects; delete the file if that is intended")]
-    Empty,
 }
 
 /// The reason that one document of a file is invalid. Fields are identified by JSON pointers.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
-    /// The API server's message, which has the format of Go's YAML decoder.
-    #[error("{0}")]
-    Yaml(String),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
+    #[error("error converting YAML to JSON: {0}")]
+    Yaml(#[from] serde_yaml_ng::Error),
     #[error("{} is not set", field_path(.0))]
     Missing(&'static str),
     #[error("{} must be a string", field_path(.0))]
@@ -46,24 +48,43 @@ pub enum DocumentError {
 /// Parses YAML documents or a stream of JSON objects, and flattens lists.
 ///
 /// # Errors
-/// Fails if any object is invalid or there is none, since the file may then be incomplete.
+/// Fails if any object is invalid.
 pub fn file(path: &Path, text: &str) -> Result<Vec<Manifest>, ParseError> {
-    let documents: Vec<_> = if path.extension().is_some_and(|extension| extension == "json") {
-        let values = serde_json::Deserializer::from_str(text).into_iter().collect::<Result<Vec<Value>, _>>();
-        values?.into_iter().map(Ok).collect()
-    } else {
-        split_yaml(text).into_iter().map(parse_yaml).filter(|document| !matches!(document, Ok(Value::Null))).collect()
-    };
+    // As in kubectl, the content decides. YAML in flow style also starts with a brace.
+    if text.trim_start().starts_with('{') {
+        match serde_json::Deserializer::from_str(text).into_iter().collect::<Result<Vec<Value>, _>>() {
+            Ok(documents) => return objects(path, documents.into_iter().map(Ok)),
+            Err(error) if path.extension().is_some_and(|extension| extension == "json") => {
+                return yaml_file(path, text).map_err(|_| error.into());
+            }
+            Err(_) => {}
+        }
+    }
+    yaml_file(path, text)
+}
 
+fn yaml_file(path: &Path, text: &str) -> Result<Vec<Manifest>, ParseError> {
+    let read = |scalars| objects(path, split_yaml(text).into_iter().map(|document| yaml::to_json(document, scalars)));
+    let as_strings = read(Scalars::Strings)?;
+    // This fails for a name such as `no`.
+    let Ok(mut manifests) = read(Scalars::Yaml11) else { return Ok(as_strings) };
+
+    for (manifest, other) in manifests.iter_mut().zip(as_strings) {
+        manifest.fallback = Some(other.object).filter(|other| *other != manifest.object);
+    }
+    Ok(manifests)
+}
+
+/// Returns the objects of the documents that are not empty.
+fn objects(
+    path: &Path,
+    documents: impl Iterator<Item = Result<Value, serde_yaml_ng::Error>>,
+) -> Result<Vec<Manifest>, ParseError> {
     let file = Arc::from(path);
     let mut manifests = Vec::new();
-    for (document, number) in documents.into_iter().zip(1..) {
-        let added = document.and_then(|document| add(&mut manifests, &file, document));
+    for (document, number) in documents.filter(|document| !matches!(document, Ok(Value::Null))).zip(1..) {
+        let added = document.map_err(DocumentError::from).and_then(|document| add(&mut manifests, &file, document));
         added.map_err(|source| ParseError::Document { number, source })?;
-    }
-
-    if manifests.is_empty() {
-        return Err(ParseError::Empty);
     }
     Ok(manifests)
 }
@@ -76,47 +97,10 @@ fn split_yaml(text: &str) -> Vec<&str> {
     bounds.windows(2).map(|pair| &text[pair[0]..pair[1]]).collect()
 }
 
-fn parse_yaml(document: &str) -> Result<Value, DocumentError> {
-    // The API server's decoder limits the expansion of aliases.
-    let json = apiserver::endpoints::body::to_json(&Bytes::copy_from_slice(document.as_bytes()))
-        .map_err(DocumentError::Yaml)?;
-    let mut value = serde_json::from_slice(&json)?;
-    convert_yaml_1_1(&mut value, false);
-    Ok(value)
-}
-
-/// Resolves the YAML 1.1 syntax that kubectl accepts and manifests commonly use: merge keys, and octal file modes.
-fn convert_yaml_1_1(value: &mut Value, is_in_volume: bool) {
-    if let Value::Array(items) = value {
-        items.iter_mut().for_each(|item| convert_yaml_1_1(item, is_in_volume));
-    }
-    let Value::Object(fields) = value else { return };
-
-    for (key, field) in fields.iter_mut() {
-        let is_mode = is_in_volume && matches!(key.as_str(), "mode" | "defaultMode");
-        let digits = field.as_str().filter(|text| is_mode && text.starts_with('0'));
-        match digits.and_then(|digits| u32::from_str_radix(digits, 8).ok()) {
-            Some(mode) => *field = mode.into(),
-            // A volume's attributes and options are maps of strings.
-            None if matches!(key.as_str(), "volumeAttributes" | "options") => convert_yaml_1_1(field, false),
-            None => convert_yaml_1_1(field, is_in_volume || key == "volumes"),
-        }
-    }
-
-    let is_mergeable = |it: &Value| it.is_object() || it.as_array().is_some_and(|it| it.iter().all(Value::is_object));
-    let sources = match fields.get("<<").is_some_and(is_mergeable).then(|| fields.remove("<<")).flatten() {
-        Some(Value::Array(sources)) => sources,
-        source => Vec::from_iter(source),
-    };
-    for (key, field) in sources.iter().filter_map(Value::as_object).flatten() {
-        fields.entry(key).or_insert_with(|| field.clone());
-    }
-}
-
 fn add(manifests: &mut Vec<Manifest>, file: &Arc<Path>, mut object: Value) -> Result<(), DocumentError> {
     let kind = required_field(&object, "/kind")?;
-    if kind.ends_with("List")
-        && let Some(Value::Array(items)) = object.get_mut("items").map(Value::take)
+    if let Some(item_kind) = kind.strip_suffix("List")
+        && let Some(items) = take_items(&mut object, item_kind)
     {
         return items.into_iter().try_for_each(|item| add(manifests, file, item));
     }
@@ -128,8 +112,28 @@ fn add(manifests: &mut Vec<Manifest>, file: &Arc<Path>, mut object: Value) -> Re
         return Err(DocumentError::InvalidName(invalid.to_owned()));
     }
 
-    manifests.push(Manifest { file: file.clone(), api_version, kind, namespace, name, object });
+    if let Some(metadata) = object["metadata"].as_object_mut() {
+        metadata.retain(|field, _| !EXPORTED_METADATA.contains(&field.as_str()));
+    }
+    manifests.push(Manifest { file: file.clone(), api_version, kind, namespace, name, object, fallback: None });
     Ok(())
+}
+
+/// Returns the items of a list, or `None` for an object whose kind merely ends in `List`. The items of a typed list,
+/// such as a `PodList`, may omit their type.
+fn take_items(list: &mut Value, item_kind: &str) -> Option<Vec<Value>> {
+    let mut items = match list.get_mut("items") {
+        Some(Value::Array(items)) => std::mem::take(items),
+        Some(Value::Null) => Vec::new(),
+        None if item_kind.is_empty() => Vec::new(),
+        _ => return None,
+    };
+
+    for item in items.iter_mut().filter_map(Value::as_object_mut) {
+        item.entry("kind").or_insert_with(|| item_kind.into());
+        item.entry("apiVersion").or_insert_with(|| list["apiVersion"].clone());
+    }
+    Some(items)
 }
 
 /// Returns a string field unless it is absent or empty.
@@ -174,10 +178,43 @@ mod tests {
         let list = format!(r#"{{"apiVersion": "v1", "kind": "List", "items": [{b}, {c}]}}"#);
         let yaml = format!("# comment\n---\n{a}\n--- # empty\n---\n{list}\n---");
 
-        for (name, text) in [("f.yaml", yaml), ("f.json", format!("{a}\n{list}"))] {
-            let names: Vec<_> = parse(name, &text).unwrap().into_iter().map(|manifest| manifest.name).collect();
+        let stream = format!("{a}\n{list}");
+        let untyped = json!(["a", "b", "c"].map(|name| json!({"metadata": {"name": name}})));
+        let typed = json!({"apiVersion": "v1", "kind": "ConfigMapList", "items": untyped}).to_string();
+
+        for (name, text) in
+            [("f.yaml", &yaml), ("f.json", &yaml), ("f.json", &stream), ("f.yaml", &stream), ("f.json", &typed)]
+        {
+            let names: Vec<_> = parse(name, text).unwrap().into_iter().map(|manifest| manifest.name).collect();
             assert_eq!(names, ["a", "b", "c"]);
         }
+    }
+
+    #[test]
+    fn file_may_have_no_objects() {
+        for text in
+            ["# comment\n", "---\n# Source: a\n---\n...\n", "null", "kind: List\nitems: []", "kind: PodList\nitems:"]
+        {
+            assert!(parse("f.yaml", text).unwrap().is_empty(), "{text}");
+        }
+    }
+
+    #[test]
+    fn exported_object_loses_its_preconditions() {
+        let text =
+            "{apiVersion: v1, kind: Secret, metadata: {name: a, uid: u, resourceVersion: '1', managedFields: []}}";
+        assert_eq!(parse("f.yaml", text).unwrap()[0].object["metadata"], json!({"name": "a"}));
+    }
+
+    #[test]
+    fn ambiguous_scalars_have_strings_as_their_fallback() {
+        let text = "{apiVersion: v1, kind: Secret, metadata: {name: a}, immutable: yes}";
+        let secret = parse("f.yaml", text).unwrap().remove(0);
+        assert_eq!(
+            [&secret.object["immutable"], &secret.fallback.unwrap()["immutable"]],
+            [&json!(true), &json!("yes")]
+        );
+        assert_eq!(parse("f.yaml", &text.replace("name: a", "name: no")).unwrap()[0].name, "no");
     }
 
     #[test]
@@ -199,7 +236,6 @@ mod tests {
             (valid.replace("\"v1\"", "\"../v1\""), "\"..\" is not a valid name"),
             (valid.replace("\"a\"", "7"), "metadata.name must be a string"),
             ("text".to_owned(), "kind is not set"),
-            ("# only a comment\n".to_owned(), "it has no objects"),
         ] {
             let error = parse("f.yaml", &text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");

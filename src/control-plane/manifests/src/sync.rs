@@ -20,8 +20,9 @@ use tokio::time::timeout;
 
 use crate::{
     directory::Scan,
-    inventory::{Claims, Entry, Inventories, Inventory, MANAGER, ObjectId},
+    inventory::{Claims, Entry, FileId, Inventories, Inventory, MANAGER, ObjectId},
     parse::Manifest,
+    retention::Retention,
 };
 
 /// With the value `false`, this annotation keeps an object when it leaves the directory.
@@ -49,6 +50,8 @@ const EARLY: [&str; 12] = [
 ];
 /// The kinds that break requests until their workloads run.
 const LATE: [&str; 3] = ["APIService", "MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"];
+/// The API group of k3s's HelmChart and HelmChartConfig.
+const HELM_GROUP: &str = "helm.cattle.io";
 const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason that an object was not applied.
@@ -56,8 +59,11 @@ const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(10);
 enum ApplyError {
     #[error("no matches for kind {kind:?} in version {api_version:?}")]
     UnknownKind { kind: String, api_version: String },
-    #[error("it is already defined in {}", .0.display())]
-    Duplicate(Arc<Path>),
+    #[error(
+        "it needs the Helm controller of k3s, which is not installed; install k3s-io/helm-controller, or replace the \
+         object with the output of `helm template`"
+    )]
+    NoHelmController,
     /// Omits the API server's message, which may quote the Secret's values. Events are not secret.
     #[error("it is invalid; `kubectl apply --server-side --dry-run=server` shows why")]
     InvalidSecret,
@@ -80,7 +86,7 @@ pub struct Problem {
 #[derive(Debug, Default)]
 pub struct Report {
     pub problems: Vec<Problem>,
-    /// Whether something failed or was skipped. The pass has then pruned nothing after that point.
+    /// Whether something failed, or a file was being written.
     pub needs_retry: bool,
     /// Whether objects have left the directory, and the pass was not allowed to prune them yet.
     pub is_pruning_due: bool,
@@ -96,7 +102,8 @@ impl Report {
 }
 
 /// Applies the objects of `scan`. Prunes if `may_prune` and everything was read and applied, because a missing object
-/// may have moved into a broken file, or have a replacement that was rejected.
+/// may have moved into a broken file, or have a replacement that was rejected. A kind can remain unknown for good, so
+/// that protects only the objects of its own file.
 pub async fn run(client: &Client, inventories: &Inventories, members: &[u64], scan: Scan, may_prune: bool) -> Report {
     let mut pass = Pass {
         client,
@@ -105,14 +112,28 @@ pub async fn run(client: &Client, inventories: &Inventories, members: &[u64], sc
         own: Inventory::default(),
         claims: Claims::default(),
         files: BTreeMap::new(),
+        retention: Retention::default(),
+        is_complete: !scan.is_incomplete && scan.errors.is_empty(),
         report: Report { needs_retry: scan.is_incomplete, ..Report::default() },
     };
     for (path, reason) in &scan.errors {
         pass.report.fail("ManifestInvalid", format!("failed to read {}: {reason}", path.display()));
     }
 
+    for file in scan.skipped.iter().chain(&scan.empty) {
+        pass.retention.add_file(file);
+    }
+
     if let Err(error) = pass.run(scan.manifests, may_prune).await {
         pass.report.fail("ManifestFailed", format!("failed to update the inventory: {}", describe(&error)));
+    }
+
+    for file in &scan.empty {
+        let id = Some(FileId::of(file));
+        if pass.own.entries.values().any(|entry| entry.file == id) {
+            let message = format!("keeping the objects of {}: it is empty; delete it to prune them", file.display());
+            pass.report.problems.push(Problem { reason: "ManifestInvalid", message });
+        }
     }
     pass.report
 }
@@ -127,6 +148,9 @@ struct Pass<'a> {
     claims: Claims,
     /// The file of each object in the directory.
     files: BTreeMap<ObjectId, Arc<Path>>,
+    retention: Retention,
+    /// Whether every file was read, and every object of a known kind applied.
+    is_complete: bool,
     report: Report,
 }
 
@@ -140,8 +164,10 @@ impl Pass<'_> {
         self.apply_stage(first).await?;
         self.apply_stage(second).await?;
 
-        let removed: Vec<_> = self.own.entries.keys().filter(|id| !self.files.contains_key(id)).cloned().collect();
-        if may_prune && !self.report.needs_retry {
+        let missing = self.own.entries.iter().filter(|(id, _)| !self.files.contains_key(id));
+        let removed = missing.filter(|(id, entry)| !self.retention.retains(id, entry));
+        let removed: Vec<_> = removed.map(|(id, _)| id.clone()).collect();
+        if may_prune && self.is_complete {
             self.prune(removed).await?;
         } else {
             self.report.is_pruning_due = !removed.is_empty();
@@ -171,6 +197,14 @@ impl Pass<'_> {
         for mut manifest in manifests {
             let file = manifest.file.clone();
             match self.resolve(&mut manifest, &mut discovery).await {
+                Ok((id, entry)) if self.files.contains_key(&id) => {
+                    if entries[&id].digest != entry.digest {
+                        let first = self.files[&id].display();
+                        let message =
+                            format!("skipping {id} in {}: {first} has a different manifest of it", file.display());
+                        self.report.problems.push(Problem { reason: "ManifestConflict", message });
+                    }
+                }
                 Ok((id, entry)) => {
                     self.files.insert(id.clone(), file);
                     entries.insert(id.clone(), entry.clone());
@@ -205,7 +239,7 @@ impl Pass<'_> {
         manifest: &mut Manifest,
         discovery: &mut HashMap<String, Vec<APIResource>>,
     ) -> Result<(ObjectId, Entry), ApplyError> {
-        let Manifest { api_version, kind, namespace, name, object, .. } = manifest;
+        let Manifest { file, api_version, kind, namespace, name, object, fallback } = manifest;
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         if !discovery.contains_key(api_version) {
             let list = match group {
@@ -220,10 +254,13 @@ impl Pass<'_> {
         }
 
         let resource = discovery[api_version].iter().find(|it| it.kind == *kind && !it.name.contains('/'));
-        let resource =
-            resource.ok_or_else(|| ApplyError::UnknownKind { kind: kind.clone(), api_version: api_version.clone() })?;
+        let resource = resource.ok_or_else(|| match group {
+            HELM_GROUP if discovery[api_version].is_empty() => ApplyError::NoHelmController,
+            _ => ApplyError::UnknownKind { kind: kind.clone(), api_version: api_version.clone() },
+        })?;
         let namespace = if resource.namespaced { namespace.as_deref().unwrap_or("default") } else { "" }.to_owned();
-        if let Some(metadata) = object["metadata"].as_object_mut() {
+        let readings = [&mut *object].into_iter().chain(fallback.as_mut());
+        for metadata in readings.filter_map(|object| object["metadata"].as_object_mut()) {
             metadata.remove("namespace");
             metadata.extend(resource.namespaced.then(|| ("namespace".to_owned(), namespace.clone().into())));
 
@@ -234,17 +271,14 @@ impl Pass<'_> {
         }
 
         let id = ObjectId { group: group.to_owned(), resource: resource.name.clone(), namespace, name: name.clone() };
-        if let Some(other) = self.files.get(&id) {
-            return Err(ApplyError::Duplicate(other.clone()));
-        }
-        Ok((id, Entry { version: version.to_owned(), digest: Some(digest(object)) }))
+        Ok((id, Entry { version: version.to_owned(), digest: Some(digest(object)), file: Some(FileId::of(file)) }))
     }
 
     async fn prune(&mut self, mut removed: Vec<ObjectId>) -> kube::Result<()> {
         // Give up the claims first. Otherwise two servers that drop an object at once would both leave it to the other.
         let mut entries = self.own.entries.clone();
-        for (_, entry) in entries.iter_mut().filter(|(id, _)| !self.files.contains_key(id)) {
-            entry.digest = None;
+        for id in &removed {
+            entries.entry(id.clone()).and_modify(|entry| entry.digest = None);
         }
         self.record(entries.clone()).await?;
 
@@ -277,18 +311,30 @@ impl Pass<'_> {
         }
     }
 
-    fn fail(&mut self, Manifest { file, kind, name, .. }: &Manifest, reason: &ApplyError) {
+    fn fail(&mut self, manifest: &Manifest, reason: &ApplyError) {
+        match reason {
+            ApplyError::UnknownKind { .. } | ApplyError::NoHelmController => self.retention.add_unresolved(manifest),
+            _ => self.is_complete = false,
+        }
+
+        let Manifest { file, kind, name, .. } = manifest;
         self.report.fail("ManifestFailed", format!("failed to apply {kind} {name} in {}: {reason}", file.display()));
     }
 }
 
 async fn apply(api: Api<DynamicObject>, manifest: &Manifest) -> Result<(), ApplyError> {
     let parameters = PatchParams::apply(MANAGER).force().validation_strict();
-    let applied = match api.patch(&manifest.name, &parameters, &Patch::Apply(&manifest.object)).await {
+    let is_invalid = |error: &kube::Error| matches!(code(error), Some(400 | 422 | 500));
+    let mut result = api.patch(&manifest.name, &parameters, &Patch::Apply(&manifest.object)).await;
+    if let Some(fallback) = &manifest.fallback
+        && result.as_ref().is_err_and(is_invalid)
+    {
+        result = api.patch(&manifest.name, &parameters, &Patch::Apply(fallback)).await.or(result);
+    }
+
+    let applied = match result {
         Ok(applied) => applied,
-        Err(error) if manifest.kind == "Secret" && matches!(code(&error), Some(400 | 422 | 500)) => {
-            return Err(ApplyError::InvalidSecret);
-        }
+        Err(error) if manifest.kind == "Secret" && is_invalid(&error) => return Err(ApplyError::InvalidSecret),
         Err(error) => return Err(ApplyError::Api(error.into())),
     };
 
