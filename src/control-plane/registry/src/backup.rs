@@ -15,6 +15,7 @@ use axum::body::Body;
 use crate::{
     Registry,
     blobs::{BLOBS_DIR, BlobStore, Hold},
+    digest::Algorithm,
     repository::{Blob, Repository},
 };
 
@@ -67,15 +68,18 @@ impl Export {
 /// # Errors
 /// Fails if `content` is too short, or on an I/O error.
 pub fn import(dir: &Path, blobs: &[Blob], mut content: impl Read) -> io::Result<()> {
-    let dir = dir.join(BLOBS_DIR);
-    fs_utils::files::create_private_dir(&dir)?;
+    let dir_of = |algorithm: Algorithm| dir.join(BLOBS_DIR).join(algorithm.name());
+    for algorithm in Algorithm::ALL {
+        fs_utils::files::create_private_dir(&dir_of(algorithm))?;
+    }
 
     for blob in blobs {
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(dir.join(blob.digest.hex()))?;
+        let path = dir_of(blob.digest.algorithm()).join(blob.digest.hex());
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
         if io::copy(&mut content.by_ref().take(blob.size), &mut file)? < blob.size {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         file.sync_all()?;
     }
-    File::open(dir)?.sync_all()
+    Algorithm::ALL.into_iter().try_for_each(|algorithm| File::open(dir_of(algorithm))?.sync_all())
 }

@@ -1,8 +1,8 @@
 //! Content-addressed files within a quota.
 //!
 //! ```text
-//!   DIR/blobs/sha256/HEX   complete files
-//!   DIR/uploads/NUMBER     incomplete files, removed at start-up
+//!   DIR/blobs/ALGORITHM/HEX   complete files
+//!   DIR/uploads/NUMBER        incomplete files, removed at start-up
 //! ```
 //!
 //! A file is hashed while it is written, then fsynced and renamed into place. It is hashed again whenever it is read in
@@ -27,10 +27,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use self::writer::{BLOB_BYTES_MAX, BlobWriter};
-use crate::{error::Error, names::Digest, repository::Blob};
+use crate::{
+    digest::{Algorithm, Digest},
+    error::Error,
+    repository::Blob,
+};
 
 /// The subdirectory for complete files.
-pub const BLOBS_DIR: &str = "blobs/sha256";
+pub const BLOBS_DIR: &str = "blobs";
 /// Files are charged in whole blocks, so that tiny blobs cannot exhaust the disk or its inodes.
 const BLOCK_BYTES: u64 = 4096;
 /// How long a file is kept for a push on another server that has not committed its record yet.
@@ -82,7 +86,8 @@ impl BlobStore {
         let blobs_dir = dir.join(BLOBS_DIR);
         let uploads_dir = dir.join("uploads");
         let mut state = State::default();
-        for result in [fs::remove_dir_all(&uploads_dir), state.load(&blobs_dir)] {
+        let loaded = Algorithm::ALL.map(|algorithm| state.load(&blobs_dir, algorithm));
+        for result in loaded.into_iter().chain([fs::remove_dir_all(&uploads_dir)]) {
             if let Some(error) = result.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
                 tracing::error!(%error, dir = %dir.display(), "failed to open the registry's directory");
             }
@@ -98,7 +103,7 @@ impl BlobStore {
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
-        self.blobs_dir.join(digest.hex())
+        self.blobs_dir.join(digest.algorithm().name()).join(digest.hex())
     }
 
     /// Whether the file is on disk with the right size.
@@ -174,12 +179,12 @@ impl BlobStore {
 }
 
 impl State {
-    /// Indexes the files in `dir`. Each gets a grace period, because its holds were lost with the previous process.
-    fn load(&mut self, dir: &Path) -> io::Result<()> {
+    /// Indexes the files of an algorithm. Each gets a grace period, because its holds were lost with the previous process.
+    fn load(&mut self, blobs_dir: &Path, algorithm: Algorithm) -> io::Result<()> {
         let until = Instant::now() + REPLICA_GRACE;
-        for entry in fs::read_dir(dir)? {
+        for entry in fs::read_dir(blobs_dir.join(algorithm.name()))? {
             let entry = entry?;
-            let Some(digest) = entry.file_name().to_str().and_then(Digest::from_hex) else { continue };
+            let Some(digest) = entry.file_name().to_str().and_then(|name| algorithm.parse_hex(name)) else { continue };
             let size = entry.metadata()?.len();
             self.files.insert(digest, size);
             self.used += charged_bytes(size);

@@ -10,7 +10,7 @@ use http::{HeaderValue, StatusCode, header};
 use serde_json::json;
 use storage::StoreError;
 
-use crate::{AccessError, names::Digest};
+use crate::{AccessError, digest::Digest};
 
 /// The reason a request failed. Clients show the message to their users.
 #[derive(Debug, thiserror::Error)]
@@ -29,12 +29,12 @@ pub enum Error {
     InvalidName,
     #[error("invalid tag: expected at most 128 letters, digits, '_', '.' and '-', not starting with '.' or '-'")]
     InvalidTag,
-    #[error("invalid digest: expected sha256: followed by 64 lowercase hex digits")]
+    #[error("invalid digest: expected sha256: followed by 64 lowercase hex digits, or sha512: followed by 128")]
     InvalidDigest,
     #[error("invalid manifest: {0}")]
     InvalidManifest(String),
     #[error("the content has digest {actual}, expected {expected}")]
-    WrongDigest { expected: Digest, actual: Digest },
+    WrongDigest { expected: Digest, actual: Box<Digest> },
     #[error("the manifest gives {digest} a size of {stated} bytes, but it has {actual}")]
     WrongSize { digest: Digest, stated: u64, actual: u64 },
     #[error("repository not found")]
@@ -56,7 +56,7 @@ pub enum Error {
     #[error("too many uploads are in progress")]
     TooManyUploads,
     #[error("{digest} is used by manifest {manifest}; delete that first")]
-    InUse { digest: Digest, manifest: Digest },
+    InUse { digest: Digest, manifest: Box<Digest> },
     #[error("the registry is full: {0}")]
     Full(String),
     #[error("no server has {0}; push the image again")]
@@ -99,7 +99,8 @@ impl Error {
             Self::Body(_) => (StatusCode::BAD_REQUEST, "BLOB_UPLOAD_INVALID"),
             Self::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "SIZE_INVALID"),
             Self::TooManyUploads => (StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS"),
-            Self::InUse { .. } => (StatusCode::CONFLICT, "DENIED"),
+            // The only status that the specification has for a deletion that is not allowed.
+            Self::InUse { .. } => (StatusCode::METHOD_NOT_ALLOWED, "DENIED"),
             // Not 507, which clients would retry.
             Self::Full(_) | Self::Store(StoreError::NoSpace) => (StatusCode::PAYLOAD_TOO_LARGE, "DENIED"),
             Self::Access(AccessError::Unavailable(_)) | Self::Peers { .. } | Self::Store(_) => {

@@ -24,6 +24,7 @@ mod access;
 mod api;
 mod backup;
 mod blobs;
+mod digest;
 mod error;
 mod maintenance;
 mod manifest;
@@ -112,6 +113,10 @@ impl Registry {
     /// Fails on a connection or HTTP protocol error.
     pub fn serve_peer(&self, stream: Box<dyn PeerStream>, from: u64) -> BoxFuture<'static, std::io::Result<()>> {
         self.replicator.clone().serve(stream, from).boxed()
+    }
+
+    fn is_half_full(&self) -> bool {
+        self.blobs.is_half_full() || self.metadata.is_half_full()
     }
 
     /// Fetches missing blobs and collects garbage until the future is dropped.

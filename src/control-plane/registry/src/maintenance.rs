@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Registry,
     blobs::REPLICA_GRACE,
+    digest::Digest,
     error::Error,
-    names::Digest,
     repository::{Blob, Cutoffs, Repository},
 };
 
@@ -28,6 +28,8 @@ const SETTLE_DELAY: Duration = Duration::from_millis(500);
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), COLLECTION_INTERVAL);
 /// How long an uploaded blob waits for its manifest.
 pub const UPLOAD_RETENTION: SignedDuration = SignedDuration::from_hours(6);
+/// How long the blobs of a deleted manifest remain, so that a client can push it again.
+pub const RELEASE_RETENTION: SignedDuration = SignedDuration::from_mins(10);
 /// How long an untagged manifest is kept after its push if no workload uses it.
 pub const UNTAGGED_RETENTION: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Replaces both retention periods while the registry is more than half full.
@@ -108,7 +110,7 @@ pub async fn sync_files(registry: &Registry, now: Instant) -> Result<bool, Error
 /// Removes the records of expired uploads and of expired, unused manifests.
 pub async fn collect_garbage(registry: &Registry) -> Result<(), Error> {
     let mut repositories = registry.metadata.list().await?;
-    let under_pressure = registry.blobs.is_half_full() || registry.metadata.is_half_full();
+    let under_pressure = registry.is_half_full();
     let cutoff = |retention: SignedDuration| {
         let retention = if under_pressure { RETENTION_UNDER_PRESSURE } else { retention };
         registry.clock.now().as_second() - retention.as_secs()
@@ -145,9 +147,7 @@ async fn digests_in_workloads(registry: &Registry) -> Result<HashSet<Digest>, Er
             let request = RangeRequest { limit: WORKLOADS_PER_READ, ..RangeRequest::new(range.clone()) };
             let page = registry.metadata.store.range(request).await?;
             for object in &page.kvs {
-                let json = String::from_utf8_lossy(&object.value);
-                let candidates = json.split(Digest::PREFIX).skip(1).filter_map(|rest| rest.get(..Digest::HEX_DIGITS));
-                digests.extend(candidates.filter_map(Digest::from_hex));
+                digests.extend(Digest::find_all(&String::from_utf8_lossy(&object.value)));
             }
 
             let Some(last) = page.kvs.last().filter(|_| page.more) else { break };

@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use crate::{
+    digest::Digest,
     error::Error,
-    names::Digest,
     repository::{Blob, ManifestRecord},
 };
 
@@ -15,8 +15,11 @@ const DESCRIPTORS_MAX: usize = 2000;
 
 const IMAGE_TYPES: [&str; 2] =
     ["application/vnd.oci.image.manifest.v1+json", "application/vnd.docker.distribution.manifest.v2+json"];
-const INDEX_TYPES: [&str; 2] =
-    ["application/vnd.oci.image.index.v1+json", "application/vnd.docker.distribution.manifest.list.v2+json"];
+pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const INDEX_TYPES: [&str; 2] = [OCI_INDEX, "application/vnd.docker.distribution.manifest.list.v2+json"];
+/// Prefixes, which the compression follows.
+const NON_DISTRIBUTABLE_TYPES: [&str; 2] =
+    ["application/vnd.oci.image.layer.nondistributable.", "application/vnd.docker.image.rootfs.foreign."];
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -26,19 +29,32 @@ struct Manifest {
     config: Option<Descriptor>,
     layers: Option<Vec<Descriptor>>,
     manifests: Option<Vec<Descriptor>>,
+    subject: Option<Descriptor>,
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Descriptor {
+    media_type: Option<String>,
     digest: Digest,
     size: u64,
+    urls: Option<Vec<String>>,
 }
 
-/// Builds the record of a manifest that was pushed with `content_type` at the Unix time `pushed`.
+impl Descriptor {
+    /// Whether this is a layer that clients fetch from elsewhere, and so do not push.
+    fn is_non_distributable(&self) -> bool {
+        let has_type = |prefix: &&str| self.media_type.as_ref().is_some_and(|own| own.starts_with(prefix));
+        NON_DISTRIBUTABLE_TYPES.iter().any(has_type) || self.urls.as_ref().is_some_and(|urls| !urls.is_empty())
+    }
+}
+
+/// Builds the record of a manifest that was pushed with `content_type` at the Unix time `pushed`. Also returns its
+/// non-distributable layers, which the record omits.
 ///
 /// # Errors
 /// Fails unless it is an OCI or Docker image manifest or index. A document that could be read as both is rejected.
-pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<ManifestRecord, Error> {
+pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<(ManifestRecord, Vec<Blob>), Error> {
     let invalid = |problem: &str| Error::InvalidManifest(problem.to_owned());
     let manifest: Manifest = serde_json::from_slice(bytes).map_err(|error| invalid(&error.to_string()))?;
     if manifest.schema_version != 2 {
@@ -66,12 +82,15 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<Ma
         return Err(invalid(&format!("it has more than {DESCRIPTORS_MAX} layers or manifests")));
     }
 
-    let blob = |Descriptor { digest, size }| Blob { digest, size };
-    Ok(ManifestRecord {
+    let blob = |Descriptor { digest, size, .. }| Blob { digest, size };
+    let (non_distributable, layers): (Vec<_>, Vec<_>) = layers.into_iter().partition(Descriptor::is_non_distributable);
+    let record = ManifestRecord {
         media_type: media_type.to_owned(),
         size: bytes.len() as u64,
         blobs: manifest.config.into_iter().chain(layers).map(blob).collect(),
         manifests: manifests.into_iter().map(blob).collect(),
+        subject: manifest.subject.map(|subject| subject.digest),
         pushed,
-    })
+    };
+    Ok((record, non_distributable.into_iter().map(blob).collect()))
 }

@@ -19,11 +19,7 @@ use storage::{
     WatchRequest, WatchStream,
 };
 
-use crate::{
-    error::Error,
-    names::{Digest, Name},
-    repository::Repository,
-};
+use crate::{digest::Digest, error::Error, names::Name, repository::Repository};
 
 /// The prefix of the registry's keys in the store.
 pub const PREFIX: &str = "/coracle/registry/v1/";

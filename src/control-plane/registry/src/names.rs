@@ -1,11 +1,8 @@
-//! Validated repository names, tags and digests. They are safe to use in store keys, file names, URLs and headers.
+//! Validated repository names and references. They are safe to use in store keys, file names, URLs and headers.
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
-
-use crate::error::Error;
+use crate::{digest::Digest, error::Error};
 
 const NAME_BYTES_MAX: usize = 255;
 const TAG_BYTES_MAX: usize = 128;
@@ -37,59 +34,6 @@ fn is_component(component: &str) -> bool {
     component.starts_with(alphanumeric)
         && component.ends_with(alphanumeric)
         && component.split(alphanumeric).all(is_separator)
-}
-
-/// A SHA-256 digest, written as `sha256:HEX`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Digest([u8; 32]);
-
-impl Digest {
-    pub const PREFIX: &str = "sha256:";
-    pub const HEX_DIGITS: usize = 64;
-
-    pub fn of(content: &[u8]) -> Self {
-        Self(Sha256::digest(content).into())
-    }
-
-    pub fn from_hasher(hasher: Sha256) -> Self {
-        Self(hasher.finalize().into())
-    }
-
-    pub fn parse(text: &str) -> Result<Self, Error> {
-        text.strip_prefix(Self::PREFIX).and_then(Self::from_hex).ok_or(Error::InvalidDigest)
-    }
-
-    /// Parses 64 lowercase hex digits.
-    pub fn from_hex(digits: &str) -> Option<Self> {
-        let mut bytes = [0; 32];
-        hex::decode_to_slice(digits, &mut bytes).ok()?;
-        (!digits.bytes().any(|digit| digit.is_ascii_uppercase())).then_some(Self(bytes))
-    }
-
-    pub fn hex(&self) -> String {
-        hex::encode(self.0)
-    }
-}
-
-impl fmt::Display for Digest {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}{}", Self::PREFIX, self.hex())
-    }
-}
-
-impl TryFrom<String> for Digest {
-    type Error = Error;
-
-    fn try_from(text: String) -> Result<Self, Error> {
-        Self::parse(&text)
-    }
-}
-
-impl From<Digest> for String {
-    fn from(digest: Digest) -> Self {
-        digest.to_string()
-    }
 }
 
 /// The tag or digest that identifies a manifest within a repository.

@@ -25,8 +25,8 @@ use tokio::sync::mpsc;
 use crate::{
     Member, PeerStream, Peers,
     blobs::{BlobStore, REPLICA_GRACE},
+    digest::Digest,
     error::Error,
-    names::Digest,
     repository::Blob,
 };
 

@@ -6,10 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    error::Error,
-    names::{Digest, Reference},
-};
+use crate::{digest::Digest, error::Error, names::Reference};
 
 /// Deleting a manifest deletes its tags in the same transaction, which the store limits to 4,096 operations.
 const TAGS_MAX: usize = 4000;
@@ -35,15 +32,18 @@ pub struct ManifestRecord {
     pub blobs: Vec<Blob>,
     /// The entries of an index.
     pub manifests: Vec<Blob>,
+    /// The manifest that this one is attached to, such as the image of a signature. It need not exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<Digest>,
     /// The time of the last push, in Unix seconds.
     pub pushed: i64,
 }
 
-/// A blob that was uploaded or mounted, and that no manifest has referred to since.
+/// A blob that was uploaded, mounted or left by a deleted manifest, and that no manifest has referred to since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadRecord {
     pub size: u64,
-    /// The time of the upload, in Unix seconds.
+    /// The start of the retention period, in Unix seconds.
     pub pushed: i64,
 }
 
@@ -90,6 +90,19 @@ impl Repository {
         Ok((*digest, self.manifests.get(digest).ok_or(Error::UnknownManifest)?))
     }
 
+    /// Returns the manifests that may have `subject` as theirs, in digest order.
+    ///
+    /// They include the entries of the index that clients maintain for a registry without the referrers API, because a
+    /// record of an earlier release has no subject.
+    pub fn referrer_candidates(&self, subject: Digest) -> BTreeMap<Digest, &ManifestRecord> {
+        let tag = format!("{}-{:.64}", subject.algorithm().name(), subject.hex());
+        let listed = self.manifest(&Reference::Tag(tag)).map_or(&[][..], |(_, index)| &index.manifests);
+        let is_listed = |digest: &Digest| listed.iter().any(|entry| entry.digest == *digest);
+
+        let candidates = self.manifests.iter().filter(|(digest, it)| it.subject == Some(subject) || is_listed(digest));
+        candidates.map(|(digest, record)| (*digest, record)).collect()
+    }
+
     pub fn add_blob(&mut self, blob: Blob, pushed: i64) {
         self.uploads.insert(blob.digest, UploadRecord { size: blob.size, pushed });
     }
@@ -121,9 +134,11 @@ impl Repository {
         Ok(previous.is_some_and(|previous| previous != digest))
     }
 
-    /// Deletes a tag, or a manifest with all its tags.
-    pub fn delete_manifest(&mut self, reference: &Reference) -> Result<(), Error> {
-        let (digest, _) = self.manifest(reference)?;
+    /// Deletes a tag, or a manifest with all its tags. With `released`, the blobs that only the manifest used become
+    /// uploads of that time.
+    pub fn delete_manifest(&mut self, reference: &Reference, released: Option<i64>) -> Result<(), Error> {
+        let (digest, record) = self.manifest(reference)?;
+        let blobs = record.blobs.clone();
         if let Reference::Tag(tag) = reference {
             self.tags.remove(tag);
             return Ok(());
@@ -131,7 +146,15 @@ impl Repository {
 
         self.check_unused(digest, |record| &record.manifests)?;
         self.manifests.remove(&digest);
+        let fits_transaction = self.tags.len() + blobs.len() <= TAGS_MAX;
         self.tags.retain(|_, tagged| *tagged != digest);
+
+        if let Some(released) = released.filter(|_| fits_transaction) {
+            let remaining: HashSet<Digest> = self.blobs().map(|blob| blob.digest).collect();
+            for blob in blobs.into_iter().filter(|blob| !remaining.contains(&blob.digest)) {
+                self.add_blob(blob, released);
+            }
+        }
         Ok(())
     }
 
@@ -143,10 +166,34 @@ impl Repository {
     fn check_unused(&self, digest: Digest, references: impl Fn(&ManifestRecord) -> &[Blob]) -> Result<(), Error> {
         let user =
             self.manifests.iter().find(|(_, record)| references(record).iter().any(|blob| blob.digest == digest));
-        user.map_or(Ok(()), |(manifest, _)| Err(Error::InUse { digest, manifest: *manifest }))
+        user.map_or(Ok(()), |(manifest, _)| Err(Error::InUse { digest, manifest: Box::new(*manifest) }))
     }
 
-    /// Removes old uploads, and old manifests that are not reachable from a tag, a recent manifest or `in_use`.
+    /// Returns the manifests that are reachable from a tag, a manifest pushed after `cutoff`, or `in_use`. A manifest
+    /// leads to its entries and to its referrers.
+    fn reachable(&self, cutoff: i64, in_use: &HashSet<Digest>) -> HashSet<Digest> {
+        let mut referrers: BTreeMap<Digest, Vec<Digest>> = BTreeMap::new();
+        let mut pending: Vec<Digest> = self.tags.values().copied().collect();
+        for (digest, record) in &self.manifests {
+            if let Some(subject) = record.subject {
+                referrers.entry(subject).or_default().push(*digest);
+            }
+            if record.pushed > cutoff || in_use.contains(digest) {
+                pending.push(*digest);
+            }
+        }
+
+        let mut reachable = HashSet::new();
+        while let Some(digest) = pending.pop() {
+            if let Some(record) = self.manifests.get(&digest).filter(|_| reachable.insert(digest)) {
+                pending.extend(record.manifests.iter().map(|entry| entry.digest));
+                pending.extend(referrers.remove(&digest).unwrap_or_default());
+            }
+        }
+        reachable
+    }
+
+    /// Removes old uploads, and the manifests that are not [reachable](Self::reachable).
     pub fn collect_garbage(&mut self, cutoffs: Cutoffs, in_use: &HashSet<Digest>) {
         let expired = self.uploads.iter().filter(|(_, upload)| upload.pushed <= cutoffs.uploads);
         for digest in expired.map(|(digest, _)| *digest).take(REMOVALS_MAX).collect::<Vec<_>>() {
@@ -154,14 +201,13 @@ impl Repository {
         }
 
         // Indexes are removed before their entries, so the invariant holds wherever the limit stops this.
+        let reachable = self.reachable(cutoffs.manifests, in_use);
         let mut budget = REMOVALS_MAX;
         loop {
             let entries = self.manifests.values().flat_map(|record| &record.manifests).map(|entry| &entry.digest);
-            let referenced: BTreeSet<&Digest> = self.tags.values().chain(entries).collect();
-            let unused = self.manifests.iter().filter(|(digest, record)| {
-                record.pushed <= cutoffs.manifests && !referenced.contains(digest) && !in_use.contains(digest)
-            });
-            let unused: Vec<Digest> = unused.map(|(digest, _)| *digest).take(budget).collect();
+            let referenced: BTreeSet<&Digest> = entries.collect();
+            let unused = self.manifests.keys().filter(|it| !reachable.contains(it) && !referenced.contains(it));
+            let unused: Vec<Digest> = unused.copied().take(budget).collect();
             if unused.is_empty() {
                 return;
             }
@@ -187,21 +233,22 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-        /// Each manifest is (entries among the earlier ones, is tagged, is recent, is in use).
+        /// Each manifest is (entries among the earlier ones, subject, is tagged, is recent, is in use).
         #[test]
         fn garbage_collection_keeps_exactly_the_reachable_manifests(
-            manifests in vec((vec(0..100usize, 0..3), 0..5u8, 0..5u8, 0..5u8), 1..20),
+            manifests in vec((vec(0..100usize, 0..3), 0..40usize, 0..5u8, 0..5u8, 0..5u8), 1..20),
         ) {
             let mut repository = Repository::default();
             let mut in_use = HashSet::new();
             let mut roots = Vec::new();
-            for (number, (entries, tagged, recent, used)) in manifests.into_iter().enumerate() {
+            for (number, (entries, subject, tagged, recent, used)) in manifests.into_iter().enumerate() {
                 let entries = entries.iter().filter_map(|entry| entry.checked_rem(number));
                 let record = ManifestRecord {
                     media_type: String::new(),
                     size: 1,
                     blobs: Vec::new(),
                     manifests: entries.map(|entry| Blob { digest: digest(entry), size: 1 }).collect(),
+                    subject: Some(digest(subject)),
                     pushed: i64::from(recent == 0),
                 };
                 let tag = (tagged == 0).then(|| number.to_string());
@@ -214,6 +261,8 @@ mod tests {
             while let Some(digest) = roots.pop() {
                 if reachable.insert(digest) {
                     roots.extend(repository.manifests[&digest].manifests.iter().map(|entry| entry.digest));
+                    let referrers = repository.manifests.iter().filter(|(_, record)| record.subject == Some(digest));
+                    roots.extend(referrers.map(|(digest, _)| *digest));
                 }
             }
 

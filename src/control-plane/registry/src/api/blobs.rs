@@ -13,8 +13,9 @@ use crate::{
     PATH,
     access::Verb,
     blobs::{BLOB_BYTES_MAX, Hold},
+    digest::Digest,
     error::Error,
-    names::{Digest, Name},
+    names::Name,
     repository::{Blob, Repository},
     uploads::Upload,
 };

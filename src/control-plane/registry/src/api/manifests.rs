@@ -7,19 +7,24 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use http::{StatusCode, header};
+use http::{HeaderName, StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use storage::StoreError;
 
 use super::{CONTENT_DIGEST, Context, blobs};
 use crate::{
     PATH,
     access::Verb,
+    digest::Digest,
     error::Error,
+    maintenance::{RELEASE_RETENTION, UPLOAD_RETENTION},
     manifest::{self, MANIFEST_BYTES_MAX},
-    names::{Digest, Name, Reference},
+    names::{Name, Reference},
     repository::{Blob, Repository},
 };
 
+/// Confirms to a client that the referrers API will list its manifest.
+const SUBJECT: HeaderName = HeaderName::from_static("oci-subject");
 /// The time limit for receiving a manifest.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -34,13 +39,18 @@ pub async fn put(context: &Context<'_>, name: &Name, reference: &Reference, body
     // Manifests are buffered, so this bounds their memory.
     let _permit = registry.uploads.acquire()?;
     let bytes = read_manifest(body).await?;
-    let digest = Digest::of(&bytes);
-    let tag = match reference {
-        Reference::Tag(tag) => Some(tag.as_str()),
-        Reference::Digest(expected) if *expected == digest => None,
-        Reference::Digest(expected) => return Err(Error::WrongDigest { expected: *expected, actual: digest }),
+    let (digest, tag) = match reference {
+        Reference::Tag(tag) => (Digest::of(&bytes), Some(tag.as_str())),
+        Reference::Digest(expected) => match expected.algorithm().digest(&bytes) {
+            actual if actual == *expected => (actual, None),
+            actual => return Err(Error::WrongDigest { expected: *expected, actual: actual.into() }),
+        },
     };
-    let record = manifest::parse(&bytes, context.header(header::CONTENT_TYPE), context.now())?;
+
+    let (mut record, non_distributable) = manifest::parse(&bytes, context.header(header::CONTENT_TYPE), context.now())?;
+    let mut current = registry.metadata.get(name).await?;
+    // A client may push them anyway, for a site without internet access.
+    record.blobs.extend(non_distributable.into_iter().filter(|layer| current.blob(layer.digest).is_ok()));
 
     let may_move_tag = context.authorize(Verb::Update, Some(name)).await;
     let add = |repository: &mut Repository| {
@@ -48,7 +58,7 @@ pub async fn put(context: &Context<'_>, name: &Name, reference: &Reference, body
         if moved_tag { may_move_tag.clone().map_err(Error::from) } else { Ok(()) }
     };
     // A dry run, so that a rejected manifest writes nothing.
-    add(&mut registry.metadata.get(name).await?)?;
+    add(&mut current)?;
 
     // The layers were replicated when they were uploaded, but servers or files may have been lost since.
     let mut files: BTreeSet<Blob> = record.blobs.iter().chain(&record.manifests).copied().collect();
@@ -69,11 +79,23 @@ pub async fn put(context: &Context<'_>, name: &Name, reference: &Reference, body
 
     tracing::info!(user = context.user.name, repository = %name, tag, %digest, "pushed manifest");
     let location = format!("{PATH}/{name}/manifests/{digest}");
-    Ok((StatusCode::CREATED, [(header::LOCATION, location), (CONTENT_DIGEST, digest.to_string())]).into_response())
+    let subject = record.subject.map(|subject| [(SUBJECT, subject.to_string())]);
+    Ok((StatusCode::CREATED, subject, [(header::LOCATION, location), (CONTENT_DIGEST, digest.to_string())])
+        .into_response())
 }
 
 pub async fn delete(context: &Context<'_>, name: &Name, reference: &Reference) -> Result<Response, Error> {
-    context.registry.metadata.update(name, |repository| repository.delete_manifest(reference)).await?;
+    let registry = context.registry;
+    let delete =
+        |released| registry.metadata.update(name, move |repository| repository.delete_manifest(reference, released));
+
+    // The blobs become uploads that are about to expire, unless space is short.
+    let released = context.now() - (UPLOAD_RETENTION - RELEASE_RETENTION).as_secs();
+    match delete(Some(released).filter(|_| !registry.is_half_full())).await {
+        Err(Error::Full(_) | Error::Store(StoreError::NoSpace)) => delete(None).await?,
+        result => result?,
+    }
+
     tracing::info!(user = context.user.name, repository = %name, %reference, "deleted manifest or tag");
     Ok(StatusCode::ACCEPTED.into_response())
 }

@@ -2,6 +2,7 @@
 
 mod blobs;
 mod manifests;
+mod referrers;
 mod route;
 
 use std::{collections::HashMap, sync::Arc};
@@ -90,6 +91,9 @@ async fn handle_repository(
         }
         (Endpoint::Manifest(reference), &Method::PUT) => manifests::put(context, name, &reference, body).await,
         (Endpoint::Manifest(reference), &Method::DELETE) => manifests::delete(context, name, &reference).await,
+        (Endpoint::MalformedTag, &Method::PUT) => Err(Error::InvalidTag),
+        (Endpoint::MalformedTag, &Method::GET | &Method::HEAD | &Method::DELETE) => Err(Error::UnknownManifest),
+        (Endpoint::Referrers(subject), &Method::GET) => referrers::list(context, name, subject).await,
         (Endpoint::Blob(digest), &Method::GET | &Method::HEAD) => blobs::get(context, name, digest).await,
         (Endpoint::Blob(digest), &Method::DELETE) => blobs::delete(context, name, digest).await,
         (Endpoint::Uploads, &Method::POST) => blobs::start_upload(context, name, body).await,
@@ -138,16 +142,19 @@ async fn list_tags(context: &Context<'_>, name: &Name) -> Result<Response, Error
     paginate(context, &format!("{name}/tags/list"), tags, |tags| json!({"name": name.as_str(), "tags": tags}))
 }
 
-/// Responds with the `n` items after `last`, and links to the next page if there is one.
+/// Responds with the `n` items after `last`, and links to the next page if there is one. The order is
+/// case-insensitive.
 fn paginate(
     context: &Context<'_>,
     path: &str,
-    sorted: Vec<&str>,
+    mut items: Vec<&str>,
     body: impl FnOnce(&[&str]) -> Value,
 ) -> Result<Response, Error> {
     let limit = context.parameter("n").map_or(Ok(usize::MAX), str::parse).map_err(|_| Error::InvalidParameter("n"))?;
     let after = context.parameter("last").unwrap_or_default();
-    let rest = &sorted[sorted.partition_point(|item| *item <= after)..];
+    let sort_key = |item: &str| (item.to_ascii_lowercase(), item.to_owned());
+    items.sort_by_cached_key(|item| sort_key(item));
+    let rest = &items[items.partition_point(|item| sort_key(item) <= sort_key(after))..];
     let page = &rest[..limit.min(rest.len())];
 
     let last = page.last().filter(|_| page.len() < rest.len());

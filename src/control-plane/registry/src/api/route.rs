@@ -2,8 +2,9 @@
 
 use crate::{
     PATH,
+    digest::Digest,
     error::Error,
-    names::{Digest, Name, Reference},
+    names::{Name, Reference},
 };
 
 pub enum Route {
@@ -15,6 +16,9 @@ pub enum Route {
 pub enum Endpoint {
     Tags,
     Manifest(Reference),
+    /// A manifest whose reference is neither a digest nor a valid tag.
+    MalformedTag,
+    Referrers(Digest),
     Blob(Digest),
     Uploads,
     Upload(String),
@@ -31,7 +35,11 @@ impl Route {
         let segments: Vec<&str> = path.split('/').collect();
         let (name, endpoint) = match segments.as_slice() {
             [name @ .., "tags", "list"] => (name, Endpoint::Tags),
-            [name @ .., "manifests", reference] => (name, Endpoint::Manifest(Reference::parse(reference)?)),
+            [name @ .., "manifests", reference] => match Reference::parse(reference) {
+                Err(Error::InvalidTag) => (name, Endpoint::MalformedTag),
+                reference => (name, Endpoint::Manifest(reference?)),
+            },
+            [name @ .., "referrers", digest] => (name, Endpoint::Referrers(Digest::parse(digest)?)),
             [name @ .., "blobs", "uploads"] | [name @ .., "blobs", "uploads", ""] => (name, Endpoint::Uploads),
             [name @ .., "blobs", "uploads", id] => (name, Endpoint::Upload((*id).to_owned())),
             [name @ .., "blobs", digest] => (name, Endpoint::Blob(Digest::parse(digest)?)),

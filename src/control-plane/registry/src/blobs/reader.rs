@@ -8,14 +8,17 @@ use std::{
 
 use axum::body::Body;
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 use tokio::{
     fs::File,
     io::{AsyncReadExt, AsyncSeekExt},
 };
 
 use super::BlobStore;
-use crate::{error::Error, names::Digest, repository::Blob};
+use crate::{
+    digest::{Digest, Hasher},
+    error::Error,
+    repository::Blob,
+};
 
 const CHUNK_BYTES: u64 = 128 << 10;
 
@@ -25,7 +28,7 @@ struct Reader {
     file: File,
     remaining: u64,
     /// Present if the whole file is read.
-    hasher: Option<Sha256>,
+    hasher: Option<Hasher>,
 }
 
 impl BlobStore {
@@ -37,7 +40,7 @@ impl BlobStore {
         file.seek(SeekFrom::Start(range.start)).await.map_err(Error::io("read", &path))?;
 
         let remaining = range.end - range.start;
-        let hasher = (remaining == blob.size).then(Sha256::new);
+        let hasher = (remaining == blob.size).then(|| blob.digest.algorithm().hasher());
         let reader = Reader { store: self.clone(), digest: blob.digest, file, remaining, hasher };
         Ok(Body::from_stream(futures::stream::try_unfold(reader, |mut reader| async move {
             Ok::<_, io::Error>(reader.next_chunk().await?.map(|chunk| (chunk, reader)))
@@ -58,7 +61,7 @@ impl Reader {
             hasher.update(&chunk);
         }
 
-        let actual = self.hasher.take_if(|_| self.remaining == 0).map(Digest::from_hasher);
+        let actual = self.hasher.take_if(|_| self.remaining == 0).map(Hasher::finish);
         if actual.is_some_and(|actual| actual != self.digest) {
             tracing::error!(digest = %self.digest, "removing a blob that is corrupt on disk");
             self.store.remove(&mut self.store.state.lock(), self.digest);

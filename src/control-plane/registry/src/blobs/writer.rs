@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -10,11 +10,14 @@ use std::{
 use axum::body::{Body, BodyDataStream};
 use fs_utils::files::create_private_dir;
 use futures::StreamExt;
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncWriteExt, BufWriter};
 
 use super::{BlobStore, charged_bytes};
-use crate::{error::Error, names::Digest, repository::Blob};
+use crate::{
+    digest::{Algorithm, Digest, Hasher},
+    error::Error,
+    repository::Blob,
+};
 
 /// The maximum size of one blob.
 pub const BLOB_BYTES_MAX: u64 = 4 << 30;
@@ -28,7 +31,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// An incomplete blob. Dropping it deletes the file and releases its share of the quota.
 pub struct BlobWriter {
     file: BufWriter<tokio::fs::File>,
-    hasher: Sha256,
+    /// Has the default algorithm, because a client may name another one only at the end of its upload.
+    hasher: Hasher,
     size: u64,
     partial: PartialFile,
 }
@@ -61,7 +65,7 @@ impl BlobStore {
 
         partial.grow_to(0)?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file.into());
-        Ok(BlobWriter { file, hasher: Sha256::new(), size: 0, partial })
+        Ok(BlobWriter { file, hasher: Algorithm::Sha256.hasher(), size: 0, partial })
     }
 }
 
@@ -108,12 +112,17 @@ impl BlobWriter {
     /// Verifies the content and makes it durable under its digest. The caller must have a hold on `expected`.
     pub async fn commit(self, expected: Digest) -> Result<Blob, Error> {
         let Self { mut file, hasher, size, partial } = self;
-        let actual = Digest::from_hasher(hasher);
+        file.flush().await.map_err(Error::io("write", &partial.path))?;
+        let mut actual = hasher.finish();
+        if actual.algorithm() != expected.algorithm() {
+            let path = partial.path.clone();
+            let hash = move || hash_file(&path, expected.algorithm());
+            actual = blocking(hash).await.map_err(Error::io("read", &partial.path))?;
+        }
         if actual != expected {
-            return Err(Error::WrongDigest { expected, actual });
+            return Err(Error::WrongDigest { expected, actual: actual.into() });
         }
 
-        file.flush().await.map_err(Error::io("write", &partial.path))?;
         let file = file.into_inner().into_std().await;
         let blob = Blob { digest: actual, size };
         let path = partial.store.path(actual);
@@ -134,13 +143,23 @@ impl PartialFile {
 
     fn persist(mut self, file: &fs::File, blob: Blob) -> io::Result<()> {
         file.sync_all()?;
+        let dir = self.store.blobs_dir.join(blob.digest.algorithm().name());
+        if !dir.is_dir() {
+            create_private_dir(&dir)?;
+        }
         fs::rename(&self.path, self.store.path(blob.digest))?;
-        fs::File::open(&self.store.blobs_dir)?.sync_all()?;
+        fs::File::open(dir)?.sync_all()?;
 
         // The charge passes to the complete file, and that of a replaced file is released on drop.
         self.charged = self.store.state.lock().files.insert(blob.digest, blob.size).map_or(0, charged_bytes);
         Ok(())
     }
+}
+
+fn hash_file(path: &Path, algorithm: Algorithm) -> io::Result<Digest> {
+    let mut hasher = algorithm.hasher();
+    io::copy(&mut fs::File::open(path)?, &mut hasher)?;
+    Ok(hasher.finish())
 }
 
 /// Discards the rest of a body. Unread data resets the connection, and the client would see that instead of the response.

@@ -8,12 +8,14 @@ use tokio::time::Instant;
 use super::*;
 use crate::{
     blobs::REPLICA_GRACE,
-    maintenance::{RETENTION_UNDER_PRESSURE, UNTAGGED_RETENTION, UPLOAD_RETENTION, collect_garbage, sync_files},
+    maintenance::{
+        RELEASE_RETENTION, RETENTION_UNDER_PRESSURE, UNTAGGED_RETENTION, UPLOAD_RETENTION, collect_garbage, sync_files,
+    },
     uploads::UPLOAD_TTL,
 };
 
 /// Runs all maintenance as if the grace period of replicas had passed.
-async fn collect(server: &Server) {
+pub async fn collect(server: &Server) {
     collect_garbage(&server.registry).await.unwrap();
     sync_files(&server.registry, Instant::now() + 2 * REPLICA_GRACE).await.unwrap();
 }
@@ -65,6 +67,25 @@ async fn full_registry_rejects_pushes_until_space_is_freed() {
     cluster.advance(RETENTION_UNDER_PRESSURE);
     collect(&server).await;
     server.push("app", "dev", &new).await;
+}
+
+#[tokio::test]
+async fn deleted_manifest_can_be_pushed_again_for_a_while_unless_space_is_short() {
+    let mut cluster = Cluster::new(0).await;
+    let server = cluster.add_server(true, 100 << 10);
+    let manifest = format!("/v2/app/manifests/{}", server.push("app", "v1", b"layer").await);
+    server.call("DELETE", &manifest).await.expect(202);
+    collect(&server).await;
+    server.put_manifest("app", "v1", &image(b"layer")).await.expect(201);
+
+    server.call("DELETE", &manifest).await.expect(202);
+    cluster.advance(RELEASE_RETENTION);
+    collect(&server).await;
+    assert_eq!(server.file_count("blobs/sha256"), 0);
+
+    let large = vec![0; 60 << 10];
+    server.call("DELETE", &format!("/v2/app/manifests/{}", server.push("app", "v1", &large).await)).await.expect(202);
+    server.get_blob("app", &large).await.expect(404);
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ mod access;
 mod format;
 mod garbage;
 mod protocol;
+mod referrers;
 mod replication;
 
 use std::{
@@ -31,7 +32,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tower::ServiceExt;
 
-use crate::{AccessControl, AccessError, Config, Member, PeerStream, Peers, Registry, names::Digest};
+use crate::{AccessControl, AccessError, Config, Member, PeerStream, Peers, Registry, digest::Digest};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";

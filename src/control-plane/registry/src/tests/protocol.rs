@@ -8,7 +8,7 @@ use oci_client::{
 };
 
 use super::*;
-use crate::{blobs::BLOB_BYTES_MAX, manifest::MANIFEST_BYTES_MAX, uploads::UPLOADS_MAX};
+use crate::{blobs::BLOB_BYTES_MAX, digest::Algorithm, manifest::MANIFEST_BYTES_MAX, uploads::UPLOADS_MAX};
 
 #[tokio::test]
 async fn oci_client_pushes_mounts_lists_and_pulls() {
@@ -163,8 +163,9 @@ async fn malformed_paths_are_rejected() {
     }
     for tag in ["", "..", "-a", "a%2fb", &long] {
         server.put_manifest("app", tag, &image(b"x")).await.expect_error(400, "MANIFEST_INVALID");
+        server.call("GET", &format!("/v2/app/manifests/{tag}")).await.expect_error(404, "MANIFEST_UNKNOWN");
     }
-    for digest in ["sha256:00", "..", &format!("sha256:{}", "A".repeat(64)), &format!("sha512:{}", "a".repeat(128))] {
+    for digest in ["sha256:00", "..", &format!("sha256:{}", "A".repeat(64)), &format!("sha512:{}", "a".repeat(64))] {
         server.call("GET", &format!("/v2/app/blobs/{digest}")).await.expect_error(400, "DIGEST_INVALID");
     }
 
@@ -229,7 +230,7 @@ async fn open_uploads_are_limited() {
 async fn tags_and_catalog_are_paginated() {
     let cluster = Cluster::new(1).await;
     let server = &cluster.servers[0];
-    for (name, tag) in [("app", "c"), ("app", "a"), ("app", "b"), ("app/sub", "x"), ("app-2", "y")] {
+    for (name, tag) in [("app", "C"), ("app", "a"), ("app", "b"), ("app/sub", "x"), ("app-2", "y")] {
         server.push(name, tag, b"layer").await;
     }
 
@@ -237,7 +238,7 @@ async fn tags_and_catalog_are_paginated() {
     assert_eq!(first.json(), json!({"name": "app", "tags": ["a", "b"]}));
     assert_eq!(first.header("link"), "</v2/app/tags/list?n=2&last=b>; rel=\"next\"");
     let second = server.call("GET", "/v2/app/tags/list?n=2&last=b").await;
-    assert_eq!((&second.json()["tags"], second.header("link")), (&json!(["c"]), ""));
+    assert_eq!((&second.json()["tags"], second.header("link")), (&json!(["C"]), ""));
     assert_eq!(server.call("GET", "/v2/app/tags/list?n=0").await.json()["tags"], json!([]));
     server.call("GET", "/v2/app/tags/list?n=-1").await.expect(400);
 
@@ -255,12 +256,60 @@ async fn deletion_never_breaks_another_image() {
 
     server.call("DELETE", "/v2/app/manifests/alias").await.expect(202);
     server.call("GET", "/v2/app/manifests/alias").await.expect_error(404, "MANIFEST_UNKNOWN");
-    server.call("DELETE", &manifest).await.expect_error(409, "DENIED");
-    server.call("DELETE", &format!("/v2/app/blobs/{}", Digest::of(b"layer"))).await.expect_error(409, "DENIED");
+    server.call("DELETE", &manifest).await.expect_error(405, "DENIED");
+    server.call("DELETE", &format!("/v2/app/blobs/{}", Digest::of(b"layer"))).await.expect_error(405, "DENIED");
 
     server.call("DELETE", list.header("location")).await.expect(202);
     server.call("DELETE", &manifest).await.expect(202);
     server.call("GET", "/v2/app/manifests/v1").await.expect_error(404, "MANIFEST_UNKNOWN");
+    server.call("DELETE", &format!("/v2/app/blobs/{}", Digest::of(b"layer"))).await.expect(202);
     server.get_blob("app", b"layer").await.expect_error(404, "BLOB_UNKNOWN");
     assert_eq!(server.call("GET", "/v2/_catalog").await.json(), json!({"repositories": []}));
+}
+
+#[tokio::test]
+async fn non_distributable_layer_is_optional() {
+    let cluster = Cluster::new(1).await;
+    let server = &cluster.servers[0];
+    let mut manifest = image(b"foreign");
+    manifest["layers"][0]["mediaType"] = json!("application/vnd.oci.image.layer.nondistributable.v1.tar+gzip");
+    manifest["layers"][0]["urls"] = json!(["https://vendor.test/layer"]);
+    server.put_blob("app", b"{}").await.expect(201);
+    server.put_manifest("app", "v1", &manifest).await.expect(201);
+    server.get_blob("app", b"foreign").await.expect(404);
+
+    // Once pushed, it belongs to the image like any layer.
+    let blob = server.put_blob("app", b"foreign").await.expect(201);
+    server.put_manifest("app", "v1", &manifest).await.expect(201);
+    server.call("DELETE", blob.header("location")).await.expect_error(405, "DENIED");
+}
+
+#[tokio::test]
+async fn sha512_content_is_verified_replicated_and_reopened() {
+    let cluster = Cluster::new(2).await;
+    let [origin, replica] = &cluster.servers[..] else { unreachable!() };
+    let digest = Algorithm::Sha512.digest(b"abc");
+    assert!(digest.to_string().starts_with("sha512:ddaf35a193617aba"), "the test vector of FIPS 180");
+    for (content, status) in [("abd", 400), ("abc", 201)] {
+        let upload = format!("{}?digest={digest}", origin.start_upload("app").await);
+        origin.send("PUT", &upload, &[], content).await.expect(status);
+    }
+
+    let mut manifest = image(b"abc");
+    manifest["layers"][0]["digest"] = json!(digest);
+    let reference = Algorithm::Sha512.digest(manifest.to_string().as_bytes()).to_string();
+    origin.put_blob("app", b"{}").await.expect(201);
+    origin.put_manifest("app", &reference, &manifest).await.expect(201);
+
+    cluster.set_down(&[0]);
+    let pulled = replica.call("GET", &format!("/v2/app/manifests/{reference}")).await.expect(200);
+    assert_eq!((pulled.json(), pulled.header("docker-content-digest")), (manifest, reference.as_str()));
+    assert_eq!(replica.call("GET", &format!("/v2/app/blobs/{digest}")).await.expect(200).body.unwrap(), "abc");
+
+    let blob = crate::Blob { digest, size: 3 };
+    let restored = cluster.dir.path().join("restored");
+    crate::import(&restored, &[blob], &b"abc"[..]).unwrap();
+    for dir in [&replica.dir, &restored] {
+        assert!(crate::blobs::BlobStore::open(dir, 0, Default::default()).contains(blob));
+    }
 }
