@@ -121,6 +121,7 @@ fn jwt_issuer_authenticates_and_configured_webhook_authorizes() {
     let token = check_tokens(&cluster, &issuer, |jwks| *keys.lock().expect("lock keys") = jwks);
     check_anonymous(&cluster);
     check_guard(&cluster, &token);
+    check_distributed_groups(&cluster, &issuer, dir.path(), |jwks| *keys.lock().expect("lock keys") = jwks);
 }
 
 fn authentication_config(issuer: &HttpsServer) -> Value {
@@ -207,6 +208,42 @@ fn check_tokens(cluster: &Cluster, issuer: &HttpsServer, publish: impl Fn(Option
     let token = second.sign(&with("team", json!("b")));
     assert_eq!(whoami(cluster, &token)["extra"]["example.test/team"], json!(["b"]));
     token
+}
+
+/// Changes the configuration of the running server to a groups claim, which another issuer then supplies.
+fn check_distributed_groups(cluster: &Cluster, issuer: &HttpsServer, dir: &Path, publish: impl Fn(Option<Value>)) {
+    let source_key = SigningKey::generate("source");
+    let forged_key = SigningKey::generate("source");
+    let source = HttpsServer::start(move |request| {
+        let url = format!("https://{}", request.headers["host"]);
+        let claims = json!({"iss": url, "aud": "coracle", "exp": FAR_FUTURE, "groups": ["remote"]});
+        match (request.path.as_str(), request.headers.get("authorization").map(String::as_str)) {
+            ("/keys", None) => Response::json(&source_key.jwks()),
+            ("/groups", Some("Bearer valid")) => Response::ok(source_key.sign(&claims)),
+            ("/groups", Some("Bearer forged")) => Response::ok(forged_key.sign(&claims)),
+            ("/groups", _) => Response::error(401),
+            _ => Response::json(&json!({"issuer": url, "jwks_uri": format!("{url}/keys")})),
+        }
+    });
+
+    let key = SigningKey::generate("third");
+    publish(Some(key.jwks()));
+    let mut config = authentication_config(issuer);
+    config["jwt"][0]["issuer"]["certificateAuthority"] = format!("{}{}", issuer.certificate, source.certificate).into();
+    config["jwt"][0]["claimMappings"]["groups"] = json!({"claim": "groups", "prefix": ""});
+    write(dir, "authentication", &config);
+
+    let groups = |access_token: &str| {
+        let endpoint = json!({"endpoint": format!("{}/groups", source.url()), "access_token": access_token});
+        let claims = json!({
+            "iss": issuer.url(), "aud": "coracle", "exp": FAR_FUTURE, "sub": "jane", "hd": "example.test", "level": 2,
+            "_claim_names": {"groups": "a"}, "_claim_sources": {"a": endpoint},
+        });
+        whoami(cluster, &key.sign(&claims)).get("groups").cloned()
+    };
+    let resolved = cluster.poll(|| groups("valid").ok_or("401".to_owned()));
+    assert_eq!(resolved, json!(["remote", "system:authenticated"]));
+    assert_eq!(["forged", "unknown"].map(groups), [None, None]);
 }
 
 fn check_anonymous(cluster: &Cluster) {

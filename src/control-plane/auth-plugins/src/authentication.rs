@@ -71,16 +71,17 @@ pub struct Authentication {
 }
 
 impl Authentication {
-    pub(crate) fn load(options: &Options, api_audience: &str) -> Result<Self, ConfigError> {
+    /// `previous` is the configuration that this one replaces.
+    pub(crate) fn load(options: &Options, api_audience: &str, previous: &Self) -> Result<Self, ConfigError> {
         let mut authentication =
             Self { api_audience: api_audience.to_owned(), webhook: TokenWebhook::load(options)?, ..Self::default() };
         if let Some(path) = &options.authentication_config {
-            config::load(path, |file| authentication.configure(file))?;
+            config::load(path, |file| authentication.configure(file, previous))?;
         }
         Ok(authentication)
     }
 
-    fn configure(&mut self, file: AuthenticationConfiguration) -> Result<(), FieldError> {
+    fn configure(&mut self, file: AuthenticationConfiguration, previous: &Self) -> Result<(), FieldError> {
         config::check_type(&file.api_version, &file.kind, "AuthenticationConfiguration")?;
         let is_consistent = file.anonymous.as_ref().is_none_or(|it| it.enabled || it.conditions.is_empty());
         ensure(is_consistent, "anonymous.conditions", "enabled should be set to true when conditions are defined")?;
@@ -90,7 +91,7 @@ impl Authentication {
         let mut urls = BTreeSet::new();
         ensure(issuers.len() <= ITEMS_MAX, "jwt", "must have at most 64 items")?;
         self.issuers = each("jwt", issuers, |config| {
-            let authenticator = JwtAuthenticator::new(config)?;
+            let authenticator = JwtAuthenticator::new(config, &previous.issuers)?;
             let url = authenticator.issuer();
             ensure(url != self.api_audience, "issuer.url", "must differ from the issuer of service account tokens")?;
             ensure(urls.insert(url.to_owned()), "issuer.url", "must be unique")?;

@@ -2,6 +2,7 @@
 
 use std::{error::Error, net::IpAddr};
 
+use bytes::Bytes;
 use component_base::errors::error_chain;
 use http_body_util::{BodyExt, Limited};
 use reqwest::{ClientBuilder, RequestBuilder, StatusCode, Url};
@@ -47,12 +48,16 @@ pub fn client(url: &Url, tls: ClientConfig) -> ClientBuilder {
 
 /// Sends a request and parses the JSON response.
 pub async fn fetch<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, HttpError> {
-    let response = request.header("accept", "application/json, */*").send().await;
-    let response = response.map_err(|error| HttpError::transport(&error))?;
+    Ok(serde_json::from_slice(&fetch_bytes(request.header("accept", "application/json, */*")).await?)?)
+}
+
+/// Sends a request and returns the body of the response.
+pub async fn fetch_bytes(request: RequestBuilder) -> Result<Bytes, HttpError> {
+    let response = request.send().await.map_err(|error| HttpError::transport(&error))?;
     if !response.status().is_success() {
         return Err(HttpError::Status(response.status()));
     }
 
     let body = Limited::new(reqwest::Body::from(response), RESPONSE_BYTES_MAX).collect().await;
-    Ok(serde_json::from_slice(&body.map_err(|error| HttpError::transport(&*error))?.to_bytes())?)
+    Ok(body.map_err(|error| HttpError::transport(&*error))?.to_bytes())
 }

@@ -104,9 +104,13 @@ impl WebhookClient {
     }
 
     /// Relative paths are resolved against `dir`.
-    fn new(cluster: Cluster, user: User, dir: &Path) -> Result<Self, FieldError> {
+    fn new(cluster: Cluster, mut user: User, dir: &Path) -> Result<Self, FieldError> {
         let url: Url = cluster.server.parse().map_err(|error| FieldError::new("server", error))?;
         ensure(matches!(url.scheme(), "https" | "http"), "server", "must be an HTTP or HTTPS URL")?;
+        // As in client-go, credentials are never sent in plain text.
+        if url.scheme() == "http" && std::mem::take(&mut user).has_credentials() {
+            tracing::warn!(host = url.host_str(), "ignoring the credentials of a webhook that does not use HTTPS");
+        }
 
         let mut builder = http::client(&url, tls_config(&cluster, &user, dir)?).redirect(redirect::Policy::none());
         if let Some(proxy) = &cluster.proxy_url {
@@ -114,7 +118,6 @@ impl WebhookClient {
         }
         let http = builder.build().map_err(|error| FieldError::new("cluster", HttpError::transport(&error)))?;
 
-        let has_certificate = user.client_certificate.is_some() || user.client_certificate_data.is_some();
         let authorization = match (user.token_file, user.token, user.username, user.password) {
             (None, None, None, None) => None,
             (Some(file), _, None, None) => Some(Authorization::TokenFile(dir.join(file))),
@@ -122,8 +125,6 @@ impl WebhookClient {
             (None, None, Some(name), password) => Some(Authorization::Basic(name, password)),
             _ => return Err(FieldError::new("user", "must have either a token or a username")),
         };
-        let has_credentials = has_certificate || authorization.is_some();
-        ensure(url.scheme() == "https" || !has_credentials, "server", "must use HTTPS if the user has credentials")?;
         Ok(Self { http, url, authorization, in_flight: Semaphore::new(IN_FLIGHT_MAX) })
     }
 
@@ -154,6 +155,14 @@ impl WebhookClient {
             }
             Some(Authorization::Basic(name, password)) => request.basic_auth(name, password.as_ref()),
         })
+    }
+}
+
+impl User {
+    fn has_credentials(&self) -> bool {
+        let files = [&self.client_certificate, &self.token_file];
+        let values = [&self.client_certificate_data, &self.token, &self.username];
+        files.into_iter().any(Option::is_some) || values.into_iter().any(Option::is_some)
     }
 }
 
@@ -212,4 +221,20 @@ fn tls_config(cluster: &Cluster, user: &User, dir: &Path) -> Result<ClientConfig
     let chain = chain.map_err(|error| FieldError::new("client-certificate", error))?;
     let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| FieldError::new("client-key", error))?;
     builder.with_client_auth_cert(chain, key).map_err(|error| FieldError::new("client-certificate", error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_sent_only_over_https() {
+        for (server, is_sent) in [("https://webhook.test", true), ("http://webhook.test", false)] {
+            let cluster = Cluster { server: server.to_owned(), insecure_skip_tls_verify: true, ..Cluster::default() };
+            let user = User { token: Some("secret".to_owned()), ..User::default() };
+            let client = WebhookClient::new(cluster, user, Path::new("/")).unwrap();
+            let request = client.request(Bytes::new()).unwrap().build().unwrap();
+            assert_eq!(request.headers().contains_key("authorization"), is_sent, "{server}");
+        }
+    }
 }

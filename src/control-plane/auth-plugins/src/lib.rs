@@ -10,11 +10,15 @@ mod expression;
 mod http;
 mod jwt;
 mod kubeconfig;
+mod reload;
 mod token_webhook;
 mod ttl_cache;
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
+
+use self::reload::Sources;
 pub use self::{
     authentication::{Authentication, TokenRejection},
     authorization::{Authorizer, AuthorizerChain, Mode, WebhookAuthorizer},
@@ -49,10 +53,9 @@ pub struct Options {
 /// The configured plugins. The default has no external ones.
 #[derive(Default)]
 pub struct Plugins {
-    /// The external token authenticators and the policy for anonymous requests.
-    pub authentication: Authentication,
-    /// The authorizers in order.
-    pub authorizers: AuthorizerChain,
+    authentication: ArcSwap<Authentication>,
+    authorizers: ArcSwap<AuthorizerChain>,
+    sources: Sources,
 }
 
 impl Plugins {
@@ -61,10 +64,24 @@ impl Plugins {
     /// # Errors
     /// Fails if a file is unreadable or invalid, or has a field that is not supported.
     pub fn load(options: &Options, api_audience: &str) -> Result<Self, ConfigError> {
+        // Read first, so that a change during the load is not missed.
+        let sources = Sources::read(options, api_audience);
+        let authentication = Authentication::load(options, api_audience, &Authentication::default())?;
         Ok(Self {
-            authentication: Authentication::load(options, api_audience)?,
-            authorizers: AuthorizerChain::load(options)?,
+            authentication: ArcSwap::from_pointee(authentication),
+            authorizers: ArcSwap::from_pointee(AuthorizerChain::load(options)?),
+            sources,
         })
+    }
+
+    /// Returns the current external token authenticators and policy for anonymous requests.
+    pub fn authentication(&self) -> Arc<Authentication> {
+        self.authentication.load_full()
+    }
+
+    /// Returns the current authorizers.
+    pub fn authorizers(&self) -> Arc<AuthorizerChain> {
+        self.authorizers.load_full()
     }
 }
 

@@ -104,7 +104,7 @@ fn invalid_or_unsupported_kubeconfig_fields_are_rejected() {
     let path = dir.path().join("kubeconfig");
     let cases = [
         ("/current-context", json!("y"), "\"y\" not found"),
-        ("/clusters/0/cluster/server", json!("http://webhook.test"), "must use HTTPS"),
+        ("/clusters/0/cluster/server", json!("ftp://webhook.test"), "must be an HTTP or HTTPS URL"),
         ("/clusters/0/cluster/tls-server-name", json!("a"), "unknown field `tls-server-name`"),
         ("/users/0/user/exec", json!({"command": "c"}), "unknown field `exec`"),
         ("/users/0/user/client-key", json!("missing"), "client-key"),

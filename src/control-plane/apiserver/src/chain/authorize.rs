@@ -4,7 +4,7 @@ use std::{cell::RefCell, sync::Arc};
 
 use apimachinery::status::Status;
 use auth::{Attributes, Decision, RbacAuthorizer, node, rbac};
-use auth_plugins::{Authorizer, Plugins, WebhookAuthorizer};
+use auth_plugins::{Authorizer, AuthorizerChain, Plugins, WebhookAuthorizer};
 use cluster_network::Datapath;
 
 use super::node_graph::CachedNodeGraph;
@@ -24,18 +24,30 @@ pub struct Authorizers {
     pub rbac: Indexed<RbacAuthorizer>,
 }
 
+/// The state of one authorization check.
+pub struct Evaluation {
+    /// The chain at the start of the check, which a reload must not change under `responses`.
+    chain: Arc<AuthorizerChain>,
+    /// The decisions of the webhooks so far, so that a repeated check does not call them again.
+    responses: Vec<Decision>,
+}
+
 impl Authorizers {
     /// Creates authorizers that follow the objects in `cacher`.
     pub fn new(cacher: &Arc<Cacher>, datapath: Datapath, plugins: Arc<Plugins>) -> Self {
         Self { plugins, nodes: CachedNodeGraph::new(cacher, datapath), rbac: Indexed::new(cacher) }
     }
 
+    /// Starts a check with the current chain.
+    pub fn start(&self) -> Evaluation {
+        Evaluation { chain: self.plugins.authorizers(), responses: Vec::new() }
+    }
+
     /// Returns the first decision other than `NoOpinion`. Members of `system:masters` are always allowed.
-    ///
-    /// `responses` collects the decisions of the webhooks, so that a repeated check does not call them again.
-    pub async fn decide_async(&self, attributes: &Attributes, responses: &mut Vec<Decision>) -> Decision {
+    pub async fn decide_async(&self, attributes: &Attributes, evaluation: &mut Evaluation) -> Decision {
+        let Evaluation { chain, responses } = evaluation;
         loop {
-            match self.evaluate(attributes, responses) {
+            match self.evaluate(chain, attributes, responses) {
                 Ok(decision) => return decision,
                 // Boxed, so that it does not enlarge the future of every request.
                 Err(webhook) => responses.push(Box::pin(webhook.authorize(attributes)).await),
@@ -46,21 +58,26 @@ impl Authorizers {
     /// Like [`Self::decide_async`], for synchronous checks within an authorized request. While a webhook is called, the
     /// thread blocks and another takes over its tasks.
     pub fn decide(&self, attributes: &Attributes) -> Decision {
-        self.evaluate(attributes, &[]).unwrap_or_else(|_| {
+        self.evaluate(&self.plugins.authorizers(), attributes, &[]).unwrap_or_else(|_| {
             let runtime = tokio::runtime::Handle::current();
-            tokio::task::block_in_place(|| runtime.block_on(self.decide_async(attributes, &mut Vec::new())))
+            tokio::task::block_in_place(|| runtime.block_on(self.decide_async(attributes, &mut self.start())))
         })
     }
 
     /// Runs the chain with the webhooks' `responses` so far. The error is the webhook whose response is needed next.
-    fn evaluate(&self, attributes: &Attributes, responses: &[Decision]) -> Result<Decision, &WebhookAuthorizer> {
+    fn evaluate<'a>(
+        &self,
+        chain: &'a AuthorizerChain,
+        attributes: &Attributes,
+        responses: &[Decision],
+    ) -> Result<Decision, &'a WebhookAuthorizer> {
         if attributes.user.groups.iter().any(|group| group == "system:masters") {
             return Ok(Decision::Allow(String::new()));
         }
 
         let mut responses = responses.iter();
         let mut reasons = Vec::new();
-        for authorizer in self.plugins.authorizers.as_slice() {
+        for authorizer in chain.as_slice() {
             let decision = match authorizer {
                 Authorizer::Node => node::authorize(attributes, &self.nodes),
                 Authorizer::Rbac => self.rbac.read(|rbac| rbac.authorize(attributes)),
@@ -133,7 +150,7 @@ pub async fn without_blocking<T>(core: &Core, check: impl Fn(super::impersonate:
             attributes
         };
 
-        let decision = core.authorizers.decide_async(&attributes, &mut Vec::new()).await;
+        let decision = core.authorizers.decide_async(&attributes, &mut core.authorizers.start()).await;
         decided.push((attributes, decision));
     }
 }

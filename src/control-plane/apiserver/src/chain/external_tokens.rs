@@ -14,7 +14,7 @@ pub async fn authenticate(
     token: &str,
     audiences: &[String],
 ) -> Option<(UserInfo, Vec<String>)> {
-    let authentication = &core.config.plugins.authentication;
+    let authentication = core.config.plugins.authentication();
     if !authentication.accepts_tokens() || token.is_empty() || !matches!(error, AuthError::Token(TokenError::Signature))
     {
         return None;

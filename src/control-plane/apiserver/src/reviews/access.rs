@@ -54,11 +54,12 @@ pub async fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -
         resource_request: resource.is_some(),
     };
 
-    let (allowed, denied, reason) = match core.authorizers.decide_async(&attributes, &mut Vec::new()).await {
-        Decision::Allow(reason) => (true, false, reason),
-        Decision::Deny(reason) => (false, true, reason),
-        Decision::NoOpinion(reason) => (false, false, reason),
-    };
+    let (allowed, denied, reason) =
+        match core.authorizers.decide_async(&attributes, &mut core.authorizers.start()).await {
+            Decision::Allow(reason) => (true, false, reason),
+            Decision::Deny(reason) => (false, true, reason),
+            Decision::NoOpinion(reason) => (false, false, reason),
+        };
     let mut status = json!({"allowed": allowed});
     if denied {
         status["denied"] = true.into();

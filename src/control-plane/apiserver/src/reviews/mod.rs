@@ -143,7 +143,7 @@ fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
         }
     }
 
-    let incomplete = core.config.plugins.authorizers.has_webhooks();
+    let incomplete = core.config.plugins.authorizers().has_webhooks();
     let mut status = json!({"resourceRules": resource_rules, "nonResourceRules": path_rules, "incomplete": incomplete});
     if incomplete {
         status["evaluationError"] = "webhook authorizer does not support user rule resolution".into();

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use net_utils::tls::TrustBundle;
 use parking_lot::Mutex;
-use reqwest::{Client, Url};
+use reqwest::{Client, ClientBuilder, Url};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -55,10 +55,7 @@ pub struct RemoteKeySet {
 impl RemoteKeySet {
     /// Creates an empty set. Without `ca_pem`, the issuer is verified against the host's CAs.
     pub fn new(issuer: &str, discovery: Url, ca_pem: &[u8]) -> Result<Self, FieldError> {
-        let trust = TrustBundle::from_pem_or_system(ca_pem);
-        let trust = trust.map_err(|error| FieldError::new("certificateAuthority", error))?;
-        let builder = http::client(&discovery, trust.client_config().with_no_client_auth());
-        let http = builder.https_only(true).timeout(REQUEST_TIMEOUT).build();
+        let http = https_client(&discovery, ca_pem)?.build();
         let http = http.map_err(|error| FieldError::new("url", HttpError::transport(&error)))?;
         Ok(Self { issuer: issuer.to_owned(), discovery, http, keys: Mutex::default(), fetched_at: None.into() })
     }
@@ -111,4 +108,11 @@ impl RemoteKeySet {
         let KeySet { keys } = http::fetch(self.http.get(jwks_uri)).await.map_err(FetchError::Keys)?;
         Ok(keys.iter().filter_map(Jwk::parse).collect())
     }
+}
+
+/// Starts a client for an issuer's `url`. Without `ca_pem`, it trusts the host's CAs.
+pub fn https_client(url: &Url, ca_pem: &[u8]) -> Result<ClientBuilder, FieldError> {
+    let trust = TrustBundle::from_pem_or_system(ca_pem);
+    let trust = trust.map_err(|error| FieldError::new("certificateAuthority", error))?;
+    Ok(http::client(url, trust.client_config().with_no_client_auth()).https_only(true).timeout(REQUEST_TIMEOUT))
 }

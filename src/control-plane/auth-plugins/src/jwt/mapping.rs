@@ -22,8 +22,6 @@ pub enum MappingError {
     RuleFailed { expression: String, message: String },
     #[error("the email address is not verified")]
     UnverifiedEmail,
-    #[error("{0:?} is a distributed claim, which is not supported")]
-    DistributedClaim(String),
     #[error("the username is empty")]
     EmptyUsername,
     #[error("claim {claim:?} must be {expected}")]
@@ -154,6 +152,11 @@ impl UserMapper {
         )
     }
 
+    /// Returns the claim that has the groups, unless an expression computes them.
+    pub fn groups_claim(&self) -> Option<&str> {
+        self.groups.as_ref().and_then(Source::claim)
+    }
+
     /// Applies the rules and mappings to the claims of a verified token.
     pub fn map(&self, claims: &Value) -> Result<UserInfo, MappingError> {
         let input = Input::new(claims);
@@ -162,12 +165,6 @@ impl UserMapper {
             && claims.get("email_verified").is_some_and(|verified| verified != true)
         {
             return Err(MappingError::UnverifiedEmail);
-        }
-        if let Some(name) = self.groups.as_ref().and_then(Source::claim)
-            && claims.get(name).is_none()
-            && claims["_claim_names"].get(name).is_some()
-        {
-            return Err(MappingError::DistributedClaim(name.to_owned()));
         }
 
         let mut extra = BTreeMap::new();
@@ -334,7 +331,6 @@ mod tests {
         assert_eq!(groups(json!(["a", "", "b"])).as_deref(), Some("x:a,x:b"));
         assert_eq!(groups(Value::Null).as_deref(), Some(""));
         assert_eq!((groups(json!(1)), groups(json!([["a"]]))), (None, None));
-        assert!(map(mappings, json!({"sub": "a", "_claim_names": {"g": "source"}})).is_err());
     }
 
     #[test]

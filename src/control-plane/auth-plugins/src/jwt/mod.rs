@@ -1,5 +1,6 @@
 //! Authentication with the JWTs of an OpenID Connect issuer.
 
+mod distributed;
 mod jws;
 mod key_set;
 mod mapping;
@@ -14,6 +15,7 @@ use serde_json::Value;
 
 pub use self::jws::Token;
 use self::{
+    distributed::{ClaimError, ClaimResolver, is_distributed},
     key_set::RemoteKeySet,
     mapping::{ClaimMappings, ClaimRule, MappingError, UserMapper, UserRule},
 };
@@ -38,6 +40,8 @@ pub enum JwtError {
     Audience,
     #[error("no key of the issuer verifies the signature")]
     Signature,
+    #[error("failed to get the distributed claim {name:?}: {source}")]
+    DistributedClaim { name: String, source: ClaimError },
     #[error(transparent)]
     Mapping(#[from] MappingError),
 }
@@ -65,18 +69,22 @@ struct Issuer {
 }
 
 pub struct JwtAuthenticator {
-    audiences: Vec<String>,
+    issuer: Issuer,
     keys: Arc<RemoteKeySet>,
+    resolver: ClaimResolver,
     mapper: UserMapper,
     verified: TtlCache<UserInfo>,
 }
 
 impl JwtAuthenticator {
-    pub fn new(config: JwtConfig) -> Result<Self, FieldError> {
+    /// Takes over the cached keys of the same issuer in `previous`, so that a reload does not depend on reaching it.
+    pub fn new(config: JwtConfig, previous: &[Self]) -> Result<Self, FieldError> {
         let keys = config.issuer.key_set().map_err(|error| error.within("issuer"))?;
+        let same = previous.iter().find(|other| other.issuer.key_source() == config.issuer.key_source());
+        let keys = same.map_or_else(|| Arc::new(keys), |same| same.keys.clone());
         let mapper =
             UserMapper::new(config.claim_validation_rules, config.claim_mappings, config.user_validation_rules)?;
-        Ok(Self { audiences: config.issuer.audiences, keys: Arc::new(keys), mapper, verified: TtlCache::new() })
+        Ok(Self { issuer: config.issuer, keys, resolver: ClaimResolver::default(), mapper, verified: TtlCache::new() })
     }
 
     pub fn issuer(&self) -> &str {
@@ -85,7 +93,7 @@ impl JwtAuthenticator {
 
     /// Authenticates a token whose `iss` claim names this issuer.
     pub async fn authenticate(&self, token: &Token<'_>, now: Timestamp) -> Result<UserInfo, JwtError> {
-        check_claims(&token.claims, &self.audiences, now)?;
+        check_claims(&token.claims, &self.issuer.audiences, now)?;
         let key = Key::of(token.encoded.as_bytes());
         if let Some(user) = self.verified.get(key) {
             return Ok(user);
@@ -94,13 +102,24 @@ impl JwtAuthenticator {
         if !self.keys.verify(token).await {
             return Err(JwtError::Signature);
         }
-        let user = self.mapper.map(&token.claims)?;
+        let mut claims = token.claims.clone();
+        if let Some(name) = self.mapper.groups_claim().filter(|name| is_distributed(&token.claims, name)) {
+            let groups = Box::pin(self.resolver.resolve(&self.issuer, &self.keys, &token.claims, name, now)).await;
+            claims[name] = groups.map_err(|source| JwtError::DistributedClaim { name: name.to_owned(), source })?;
+        }
+
+        let user = self.mapper.map(&claims)?;
         self.verified.insert(key, user.clone(), CACHE_TTL);
         Ok(user)
     }
 }
 
 impl Issuer {
+    /// Returns the fields that determine the keys.
+    fn key_source(&self) -> [&str; 3] {
+        [&self.url, &self.discovery_url, &self.certificate_authority]
+    }
+
     /// Validates the fields, and creates the issuer's key set.
     fn key_set(&self) -> Result<RemoteKeySet, FieldError> {
         let has_audiences = !self.audiences.is_empty() && !self.audiences.iter().any(String::is_empty);
@@ -110,13 +129,17 @@ impl Issuer {
         ensure(is_valid_policy, "audienceMatchPolicy", "must be MatchAny, or empty for a single audience")?;
 
         let base = self.url.trim_end_matches('/');
-        let mut discovery = parse_url("url", &format!("{base}/.well-known/openid-configuration"))?;
+        let mut discovery = discovery_url(&self.url)?;
         if !self.discovery_url.is_empty() {
             ensure(self.discovery_url.trim_end_matches('/') != base, "discoveryURL", "must be different from url")?;
             discovery = parse_url("discoveryURL", &self.discovery_url)?;
         }
         RemoteKeySet::new(&self.url, discovery, self.certificate_authority.as_bytes())
     }
+}
+
+fn discovery_url(issuer: &str) -> Result<Url, FieldError> {
+    parse_url("url", &format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))
 }
 
 fn parse_url(field: &str, text: &str) -> Result<Url, FieldError> {
