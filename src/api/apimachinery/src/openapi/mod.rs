@@ -197,6 +197,12 @@ mod tests {
     }
 
     #[test]
+    fn empty_parameter_lists_are_omitted() {
+        let document = document(SpecVersion::V3, &builtin_resources("", "v1"));
+        assert!(!document.to_string().contains(r#""parameters":[]"#));
+    }
+
+    #[test]
     fn custom_resource_uses_its_crd_schema() {
         let info = ResourceInfo {
             group: "example.test".into(),

@@ -109,7 +109,13 @@ impl PathBuilder<'_> {
                 parameters.push(self.parameter(parameter, "path"));
             }
         }
-        Map::from_iter([("parameters".to_owned(), parameters.into())])
+
+        let mut item = Map::new();
+        // Go omits an empty list, so a document with one would not survive a round trip through its types.
+        if !parameters.is_empty() {
+            item.insert("parameters".to_owned(), parameters.into());
+        }
+        item
     }
 
     fn parameter(&self, name: &str, location: &str) -> Value {
@@ -177,7 +183,9 @@ impl PathBuilder<'_> {
             }
         }
 
-        operation["parameters"] = parameters.into();
+        if !parameters.is_empty() {
+            operation["parameters"] = parameters.into();
+        }
         operation
     }
 }
