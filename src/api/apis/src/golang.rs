@@ -164,6 +164,39 @@ static LABEL_SELECTOR_REQUIREMENT: Struct = Struct(&[
     ("values", "values", Shape::Omit(&Shape::Any)),
 ]);
 
+/// `ObjectMeta`, as a template has it.
+pub(crate) static METADATA: Struct = Struct(&[
+    ("name", "name", Shape::Omit(&Shape::Any)),
+    ("generateName", "generateName", Shape::Omit(&Shape::Any)),
+    ("namespace", "namespace", Shape::Omit(&Shape::Any)),
+    ("selfLink", "selfLink", Shape::Omit(&Shape::Any)),
+    ("uid", "uid", Shape::Omit(&Shape::Any)),
+    ("resourceVersion", "resourceVersion", Shape::Omit(&Shape::Any)),
+    ("generation", "generation", Shape::Omit(&Shape::Any)),
+    ("creationTimestamp", "creationTimestamp", Shape::Omit(&Shape::Any)),
+    ("deletionTimestamp", "deletionTimestamp", Shape::Omit(&Shape::Any)),
+    ("labels", "labels", Shape::Omit(&Shape::Any)),
+    ("annotations", "annotations", Shape::Omit(&Shape::Any)),
+    ("ownerReferences", "ownerReferences", Shape::Omit(&Shape::List(&OWNER))),
+    ("finalizers", "finalizers", Shape::Omit(&Shape::Any)),
+]);
+static OWNER: Struct = Struct(&[
+    ("apiVersion", "apiVersion", Shape::Str),
+    ("kind", "kind", Shape::Str),
+    ("name", "name", Shape::Str),
+    ("uid", "uid", Shape::Str),
+    ("controller", "controller", Shape::Omit(&Shape::Any)),
+    ("blockOwnerDeletion", "blockOwnerDeletion", Shape::Omit(&Shape::Any)),
+]);
+
+/// Renders a template, in which Go embeds the metadata fields. `spec` is already rendered.
+pub(crate) fn render_template(metadata: &Value, spec: &str) -> String {
+    let metadata = METADATA.render(metadata);
+    let unclosed = metadata.strip_suffix('}').unwrap_or(&metadata);
+    let comma = if unclosed.len() > 1 { "," } else { "" };
+    format!("{unclosed}{comma}\"Spec\":{spec}}}")
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -12,9 +12,9 @@ use super::request;
 use crate::{
     checks, conditions,
     core::pod::affinity::check_node_selector,
-    golang::{Shape, Struct},
+    golang::{self, Shape, Struct},
     ip,
-    json::{default, field, has, list, non_null, text, with_field},
+    json::{default, field, has, list, non_null, remove_field, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -36,29 +36,6 @@ static DEVICE: Struct = Struct(&[
     ("Device", "device", Shape::Str),
     ("ShareID", "shareID", Shape::Str),
 ]);
-static METADATA: Struct = Struct(&[
-    ("name", "name", Shape::Omit(&Shape::Any)),
-    ("generateName", "generateName", Shape::Omit(&Shape::Any)),
-    ("namespace", "namespace", Shape::Omit(&Shape::Any)),
-    ("selfLink", "selfLink", Shape::Omit(&Shape::Any)),
-    ("uid", "uid", Shape::Omit(&Shape::Any)),
-    ("resourceVersion", "resourceVersion", Shape::Omit(&Shape::Any)),
-    ("generation", "generation", Shape::Omit(&Shape::Any)),
-    ("creationTimestamp", "creationTimestamp", Shape::Omit(&Shape::Any)),
-    ("deletionTimestamp", "deletionTimestamp", Shape::Omit(&Shape::Any)),
-    ("labels", "labels", Shape::Omit(&Shape::Any)),
-    ("annotations", "annotations", Shape::Omit(&Shape::Any)),
-    ("ownerReferences", "ownerReferences", Shape::Omit(&Shape::List(&OWNER))),
-    ("finalizers", "finalizers", Shape::Omit(&Shape::Any)),
-]);
-static OWNER: Struct = Struct(&[
-    ("apiVersion", "apiVersion", Shape::Str),
-    ("kind", "kind", Shape::Str),
-    ("name", "name", Shape::Str),
-    ("uid", "uid", Shape::Str),
-    ("controller", "controller", Shape::Omit(&Shape::Any)),
-    ("blockOwnerDeletion", "blockOwnerDeletion", Shape::Omit(&Shape::Any)),
-]);
 
 pub(super) struct ResourceClaim;
 
@@ -69,6 +46,12 @@ impl Kind for ResourceClaim {
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         with_field(object, "spec", request::defaults);
+    }
+
+    fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
+        if subresource == Some("status") {
+            with_field(new, "status", |status| drop_deallocated_devices(status, field(old, "status")));
+        }
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -142,12 +125,23 @@ fn check_template_metadata(meta: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// Renders a template's spec, in which Go embeds the metadata fields.
 fn render_template_spec(spec: &Value) -> String {
-    let metadata = METADATA.render(field(spec, "metadata"));
-    let unclosed = metadata.strip_suffix('}').unwrap_or(&metadata);
-    let comma = if unclosed.len() > 1 { "," } else { "" };
-    format!("{unclosed}{comma}\"Spec\":{}}}", request::SPEC.render(field(spec, "spec")))
+    golang::render_template(field(spec, "metadata"), &request::SPEC.render(field(spec, "spec")))
+}
+
+/// Removes the `status.devices` of deallocated devices, so that a client can deallocate a claim without knowing that field.
+fn drop_deallocated_devices(status: &mut Value, old_status: &Value) {
+    let allocated = |status: &Value| -> HashSet<String> {
+        let results = list(field(field(status, "allocation"), "devices"), "results");
+        results.iter().map(|result| DEVICE.render(result)).collect()
+    };
+    let deallocated = &allocated(old_status) - &allocated(status);
+
+    let Some(devices) = status.get_mut("devices").and_then(Value::as_array_mut) else { return };
+    devices.retain(|device| !deallocated.contains(&DEVICE.render(device)));
+    if devices.is_empty() {
+        remove_field(status, "devices");
+    }
 }
 
 fn check_status(new: &Value, old: &Value, errors: &mut ErrorList) {
@@ -170,6 +164,11 @@ fn check_status(new: &Value, old: &Value, errors: &mut ErrorList) {
 
     if allocation.is_null() && !list(status, "reservedFor").is_empty() {
         let detail = "may not be specified when `allocated` is not set";
+        errors.push(FieldError::forbidden(&path.child("reservedFor"), detail));
+    } else if has(field(new, "metadata"), "deletionTimestamp")
+        && list(status, "reservedFor").iter().any(|consumer| !list(old_status, "reservedFor").contains(consumer))
+    {
+        let detail = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
         errors.push(FieldError::forbidden(&path.child("reservedFor"), detail));
     }
 }
@@ -371,5 +370,35 @@ mod tests {
             "{\"labels\":{\"a\":\"}\"},\"Spec\":{\"Devices\":{\"Requests\":null,\"Constraints\":null,\"Config\":null}}}"
         );
         assert!(render_template_spec(&json!({})).starts_with("{\"Spec\":"));
+    }
+
+    fn allocated_claim() -> Value {
+        let mut claim = claim(json!([{"name": "r", "exactly": {"deviceClassName": "a"}}]));
+        let result = json!({"request": "r", "driver": "d.example", "pool": "p", "device": "v"});
+        let device = json!({"driver": "d.example", "pool": "p", "device": "v"});
+        claim["status"] = json!({"allocation": {"devices": {"results": [result]}}, "devices": [device]});
+        claim
+    }
+
+    #[test]
+    fn deallocation_drops_device_status() {
+        let old = allocated_claim();
+        let mut new = old.clone();
+        crate::prepare_for_update("resource.k8s.io", "ResourceClaim", Some("status"), &mut new, &old);
+        assert_eq!(new, old);
+
+        remove_field(&mut new["status"], "allocation");
+        crate::prepare_for_update("resource.k8s.io", "ResourceClaim", Some("status"), &mut new, &old);
+        assert_eq!(new["status"], json!({}));
+    }
+
+    #[test]
+    fn deleted_claim_cannot_be_reserved() {
+        let mut old = allocated_claim();
+        old["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+        let mut new = old.clone();
+        new["status"]["reservedFor"] = json!([{"resource": "pods", "name": "p", "uid": "u"}]);
+        let errors = crate::validate_update("resource.k8s.io", "ResourceClaim", Some("status"), &new, &old);
+        assert_eq!(errors_for(&errors), ["status.reservedFor: Forbidden"]);
     }
 }

@@ -103,10 +103,11 @@ pub fn statuses(pod: &Pod, found: &[(String, Option<String>)]) -> Option<Vec<Pod
     (statuses != current).then_some(statuses)
 }
 
-/// Returns the claim's status with a reservation for `pod` added. Returns `None` if the claim is unallocated, already
-/// reserved for the Pod, or at its reservation limit.
+/// Returns the claim's status with a reservation for `pod` added. Returns `None` if the claim is unallocated, being
+/// deleted, already reserved for the Pod, or at its reservation limit.
 pub fn reserve(claim: &ResourceClaim, pod: &Pod) -> Option<ResourceClaimStatus> {
-    let mut status = claim.status.clone().filter(|status| status.allocation.is_some())?;
+    let is_live = claim.metadata.deletion_timestamp.is_none();
+    let mut status = claim.status.clone().filter(|status| is_live && status.allocation.is_some())?;
     let reserved = status.reserved_for.get_or_insert_default();
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     if reserved.len() >= MAX_RESERVATIONS || reserved.iter().any(|entry| entry.uid == uid) {
