@@ -1,7 +1,5 @@
 //! Defaulting and validation for Job.
 
-use std::borrow::Cow;
-
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
     meta,
@@ -14,7 +12,7 @@ use crate::{
     apps::workload,
     checks,
     core::{pod, pod_template},
-    golang::Struct,
+    golang::{self, Struct},
     json::{
         copy_field, default, default_string, field, flag, for_each_item, has, int, list, non_null, object_at,
         remove_field, set, text, with_field,
@@ -249,23 +247,37 @@ fn check_completions(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Va
     }
 }
 
-/// The Pod spec is immutable, except for the scheduling directives and resources of a suspended Job that has not
-/// started.
+/// The template is immutable, except for the metadata, scheduling directives and resources of an idle suspended Job.
 fn check_template(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Value, status: &Value) {
-    let pod_spec = |spec| field(field(spec, "template"), "spec");
-    let new_pod = pod_spec(spec);
-    let old_pod = pod_spec(old);
-    if new_pod == old_pod {
+    let template = field(spec, "template");
+    let old_template = field(old, "template");
+    if template == old_template {
         return;
     }
 
-    let never_started = flag(old, "suspend") && !has(status, "startTime");
-    let expected =
-        if never_started { Cow::Owned(with_mutable_fields(old_pod, new_pod)) } else { Cow::Borrowed(old_pod) };
-    if *new_pod != *expected {
-        let rendered = pod::golang::render(new_pod);
-        errors.push(checks::rendered_error(ErrorKind::Invalid, &path.child("spec"), &rendered, checks::IMMUTABLE));
+    let new_pod = field(template, "spec");
+    let old_pod = field(old_template, "spec");
+    if is_suspended_and_idle(old, status) {
+        if *new_pod != with_mutable_fields(old_pod, new_pod) {
+            let rendered = pod::golang::render(new_pod);
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path.child("spec"), &rendered, checks::IMMUTABLE));
+        }
+        return;
     }
+
+    let metadata = field(template, "metadata");
+    if new_pod != old_pod
+        || golang::METADATA.render(metadata) != golang::METADATA.render(field(old_template, "metadata"))
+    {
+        let rendered = golang::render_template(metadata, &pod::golang::render(new_pod));
+        errors.push(checks::rendered_error(ErrorKind::Invalid, path, &rendered, checks::IMMUTABLE));
+    }
+}
+
+/// Whether a Job is suspended and has no active Pods, because it never started or its controller has stopped them.
+fn is_suspended_and_idle(spec: &Value, status: &Value) -> bool {
+    let is_stopped = !has(status, "startTime") || job_status::condition_status(status, "Suspended") == "True";
+    flag(spec, "suspend") && is_stopped && int(status, "active").unwrap_or_default() == 0
 }
 
 /// Returns the old Pod spec with the mutable fields copied from the new one.
@@ -347,8 +359,35 @@ mod tests {
         let mut running = old.clone();
         running["spec"]["suspend"] = false.into();
         let errors = crate::validate_update("batch", "Job", None, &new, &running);
-        assert_eq!(fields(&errors), ["spec.template.spec"]);
+        assert_eq!(fields(&errors), ["spec.template"]);
         let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();
         assert!(errors[0].contains("\"NodeSelector\":{\"zone\":\"a\"}"), "{errors:?}");
+    }
+
+    #[test]
+    fn resources_of_a_started_job_are_mutable_once_its_pods_have_stopped() {
+        let check = |status: Value| {
+            let mut old = job();
+            old["status"] = status;
+            old["status"]["startTime"] = "2026-01-01T00:00:00Z".into();
+            let mut new = old.clone();
+            new["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
+            crate::validate_update("batch", "Job", None, &new, &old)
+        };
+        let suspended = json!([{"type": "Suspended", "status": "True"}]);
+        assert!(check(json!({"conditions": suspended})).is_empty());
+        assert_eq!(fields(&check(json!({"conditions": suspended, "active": 1}))), ["spec.template"]);
+        assert_eq!(fields(&check(json!({}))), ["spec.template"]);
+    }
+
+    #[test]
+    fn template_labels_are_mutable_only_while_suspended() {
+        let mut old = job();
+        let mut new = old.clone();
+        new["spec"]["template"]["metadata"]["labels"]["queue"] = "a".into();
+        assert!(crate::validate_update("batch", "Job", None, &new, &old).is_empty());
+
+        old["spec"]["suspend"] = false.into();
+        assert_eq!(fields(&crate::validate_update("batch", "Job", None, &new, &old)), ["spec.template"]);
     }
 }

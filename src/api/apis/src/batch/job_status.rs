@@ -44,7 +44,7 @@ fn check_uncounted(errors: &mut ErrorList, path: &Path, pods: &Value) {
 }
 
 /// Returns the status of the condition of type `kind`, or `""` if there is none.
-fn condition_status<'a>(status: &'a Value, kind: &str) -> &'a str {
+pub(super) fn condition_status<'a>(status: &'a Value, kind: &str) -> &'a str {
     let condition = list(status, "conditions").iter().find(|condition| text(condition, "type") == kind);
     condition.map_or("", |condition| text(condition, "status"))
 }

@@ -63,7 +63,12 @@ pub fn plan_status_update(state: &JobState<'_>, changes: PodChanges, all_succeed
         if suspended == Some(false) {
             // Restart the clock, so that time spent suspended does not count toward the deadline.
             status.start_time = Some(state.now.clone());
+        } else if is_suspended(job) {
+            status.start_time = None;
         }
+    } else if outcome.is_some() && job.spec.as_ref().and_then(|spec| spec.completions) != Some(0) {
+        // A Job can finish while it is suspended, and validation requires a start time unless it had nothing to run.
+        status.start_time.get_or_insert_with(|| state.now.clone());
     }
 
     status.active = Some(active).filter(|count| *count != 0);

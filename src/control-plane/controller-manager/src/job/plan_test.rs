@@ -233,6 +233,21 @@ fn failure_ignored_by_policy_is_not_counted() {
 }
 
 #[test]
+fn suspended_job_has_no_start_time_until_it_finishes() {
+    let start_time = |cluster: &Cluster| cluster.job.status.clone().unwrap_or_default().start_time;
+    let mut cluster = Cluster::new(json!({}));
+    cluster.settle();
+    cluster.job.spec.get_or_insert_default().suspend = Some(true);
+    cluster.settle();
+    assert_eq!(start_time(&cluster), None);
+
+    cluster.job.status.get_or_insert_default().failed = Some(7);
+    cluster.settle();
+    assert!(is_finished(&cluster.job));
+    assert_eq!(start_time(&cluster), Some(now()));
+}
+
+#[test]
 fn suspend_deletes_pods_uncounted_and_resume_recreates_them() {
     let mut cluster = Cluster::new(json!({"spec": {"parallelism": 2, "completions": 2}}));
     cluster.settle();
