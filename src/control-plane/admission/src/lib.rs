@@ -17,6 +17,7 @@ mod namespace_lifecycle;
 mod node_restriction;
 mod pod_cache;
 mod pod_defaults;
+mod pod_resize;
 mod pod_security;
 mod pod_topology_labels;
 mod priority;
@@ -38,7 +39,9 @@ use component_base::SharedEntropy;
 use serde_json::Value;
 
 use self::pod_cache::PodCache;
-pub use self::{pod_defaults::DefaultTolerationSeconds, resource_quota::Charge};
+pub use self::{
+    node_restriction::kubelet_may_set_label, pod_defaults::DefaultTolerationSeconds, resource_quota::Charge,
+};
 
 /// Authorization checks that a plugin makes in addition to that of the request itself.
 pub trait Authorizer: Send + Sync {
@@ -161,7 +164,8 @@ impl Chain {
         priority::validate(request, &*self.reader)?;
         storage::validate(request, &*self.reader)?;
         runtime_class::validate(request, &pods, &*self.reader)?;
-        certificates::validate(request, &*self.authorizer)
+        certificates::validate(request, &*self.authorizer)?;
+        pod_resize::validate(request, &*self.reader)
     }
 
     /// Returns the keys and values that the plugins add to the request's audit events.

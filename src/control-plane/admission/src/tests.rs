@@ -172,3 +172,35 @@ fn every_object_that_matches_its_schema_decodes() {
         typed_view::decode_status::<certificates::v1::CertificateSigningRequestStatus>(object).map(drop)
     });
 }
+
+/// Validates a resize of a Pod with one init container and one container, on a node with 2 CPUs.
+fn resize(node_name: &str, declared_features: &[&str], [init_cpu, cpu]: [&str; 2]) -> Result<(), Status> {
+    let pod = |init_cpu: &str, cpu: &str| {
+        let container = |cpu: &str| json!([{"name": "c", "resources": {"requests": {"cpu": cpu}}}]);
+        json!({"spec": {"nodeName": node_name, "initContainers": container(init_cpu), "containers": container(cpu)}})
+    };
+    let node = json!({"metadata": {"name": "a"}, "status": {"allocatable": {"cpu": "2"}, "declaredFeatures": declared_features}});
+
+    let user = UserInfo::default();
+    let old = pod("1", "1");
+    let mut new = pod(init_cpu, cpu);
+    let request = Request { subresource: "resize", ..pod_request(&user, &mut new, Some(&old)) };
+    pod_resize::validate(&request, &FakeCluster(vec![("nodes", node)]))
+}
+
+#[test]
+fn resize_beyond_the_nodes_allocatable_is_rejected() {
+    assert_eq!(resize("a", &[], ["1", "2"]), Ok(()));
+    assert_eq!(resize("", &[], ["1", "3"]), Ok(()), "an unscheduled Pod has no node to exceed");
+
+    let status = resize("a", &[], ["1", "3"]).unwrap_err();
+    assert!(status.message.ends_with("resources: cpu, requested: 3000, allocatable: 2000"), "{}", status.message);
+    assert_eq!(status.details.unwrap().causes[0].reason, "NodeCapacity");
+}
+
+#[test]
+fn init_container_resize_requires_a_node_that_declares_it() {
+    let feature = "InPlacePodVerticalScalingInitContainers";
+    assert_eq!(resize("a", &[feature], ["2", "1"]), Ok(()));
+    assert!(resize("a", &[], ["2", "1"]).unwrap_err().message.contains(feature));
+}

@@ -77,6 +77,10 @@ impl Kind for Pod {
             defaults::pod_defaults(spec);
             spec_defaults(spec);
             default(spec, "enableServiceLinks", true);
+            // A negative grace period becomes the minimum of one second. Templates keep theirs.
+            if int(spec, "terminationGracePeriodSeconds").is_some_and(|seconds| seconds < 0) {
+                set(spec, "terminationGracePeriodSeconds", 1);
+            }
         });
         with_field(object, "status", defaults::status_defaults);
     }
@@ -86,14 +90,7 @@ impl Kind for Pod {
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with_field(object, "spec", |spec| {
-            drop_disabled(spec, None);
-            // A negative grace period becomes the minimum of one second.
-            if int(spec, "terminationGracePeriodSeconds").is_some_and(|seconds| seconds < 0) {
-                set(spec, "terminationGracePeriodSeconds", 1);
-            }
-        });
-
+        with_field(object, "spec", |spec| drop_disabled(spec, None));
         scheduling::merge_match_label_keys(object);
         if !list(field(object, "spec"), "schedulingGates").is_empty() {
             let condition = scheduling::scheduling_gated_condition(object);
@@ -116,6 +113,8 @@ impl Kind for Pod {
         check(errors, object, &options);
         let spec = field(object, "spec");
         let path = Path::new("spec");
+        let init_containers = list(spec, "initContainers");
+        update_subresource::check_init_resize_policies(errors, &path.child("initContainers"), init_containers);
         if !list(spec, "ephemeralContainers").is_empty() {
             errors.push(FieldError::forbidden(&path.child("ephemeralContainers"), "cannot be set on create"));
         }

@@ -40,7 +40,7 @@ pub(crate) fn is_native(name: &str) -> bool {
 }
 
 /// Whether a resource is an extended resource, such as one from a device plugin.
-pub(crate) fn is_extended(name: &str) -> bool {
+pub fn is_extended(name: &str) -> bool {
     !is_native(name)
         && !name.starts_with("requests.")
         && names::is_qualified_name(&format!("requests.{name}")).is_empty()

@@ -233,6 +233,63 @@ fn pod_spec_is_immutable_except_for_allowed_fields() {
     assert_eq!(errors, ["spec: Invalid value: \"BestEffort\": Pod QOS Class may not change as a result of resizing"]);
 }
 
+/// Returns a Pod with the init container `i` and the containers `a` and `b`.
+fn resizable_pod() -> Value {
+    let container = |name| json!({"name": name, "image": "i", "resources": {"requests": {"cpu": "1"}}});
+    pod(json!({"initContainers": [container("i")], "containers": [container("a"), container("b")]}))
+}
+
+fn resize_errors(old: &Value, change: fn(&mut Value)) -> Vec<String> {
+    let mut new = old.clone();
+    change(&mut new["spec"]);
+    crate::prepare_for_update("", "Pod", Some("resize"), &mut new, old);
+    crate::validate_update("", "Pod", Some("resize"), &new, old).iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn init_container_can_be_resized_unless_it_would_restart() {
+    let grow: fn(&mut Value) = |spec| spec["initContainers"][0]["resources"]["requests"]["cpu"] = "2".into();
+    let mut old = resizable_pod();
+    assert_eq!(resize_errors(&old, grow), [""; 0]);
+    assert_eq!(
+        resize_errors(&old, |spec| spec["initContainers"][0]["resources"] = json!({})),
+        ["spec.initContainers[0].resources.requests: Forbidden: resource requests cannot be removed"]
+    );
+
+    old["spec"]["initContainers"][0]["resizePolicy"] =
+        json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
+    let errors = resize_errors(&old, grow);
+    assert!(errors[0].ends_with("with a resize policy of RestartContainer cannot be resized"), "{errors:?}");
+    let errors = messages(&crate::validate_create("", "Pod", &old));
+    assert!(errors[0].starts_with("spec.initContainers[0].resizePolicy[0].restartPolicy: Invalid"), "{errors:?}");
+}
+
+#[test]
+fn resize_rejects_changes_to_the_container_list() {
+    let old = resizable_pod();
+    let moved = |index| {
+        format!("spec.containers[{index}].name: Forbidden: containers may not be renamed or reordered on resize")
+    };
+    assert_eq!(resize_errors(&old, |spec| spec["containers"].as_array_mut().unwrap().reverse()), [moved(0), moved(1)]);
+    assert_eq!(resize_errors(&old, |spec| spec["containers"][1]["name"] = "c".into()), [moved(1)]);
+    assert_eq!(
+        resize_errors(&old, |spec| spec["initContainers"] = json!([])),
+        ["spec.initContainers: Forbidden: initContainers may not be added or removed on resize"]
+    );
+}
+
+#[test]
+fn negative_grace_period_becomes_one_second_on_update() {
+    let mut spec = with_container(json!({}));
+    spec["terminationGracePeriodSeconds"] = json!(-1);
+    let old = pod(spec);
+    let mut new = old.clone();
+    new["spec"]["terminationGracePeriodSeconds"] = json!(-5);
+    crate::set_defaults("", "v1", "Pod", &mut new);
+    assert_eq!(new["spec"]["terminationGracePeriodSeconds"], 1);
+    assert_eq!(new, old);
+}
+
 #[test]
 fn pod_level_resources_can_be_resized_but_not_removed() {
     let mut spec = with_container(json!({}));

@@ -16,6 +16,9 @@ use crate::{
 /// The resources that support in-place resize.
 const RESIZABLE: &[&str] = &["cpu", "memory"];
 
+/// The container lists that support in-place resize.
+const RESIZABLE_CONTAINERS: [&str; 2] = ["containers", "initContainers"];
+
 /// Discards everything in the request except `ephemeralContainers`.
 pub(crate) fn keep_all_but_ephemeral_containers(new: &mut Value, old: &Value) {
     let requested = new.get_mut("spec").and_then(|spec| spec.get_mut("ephemeralContainers")).map(Value::take);
@@ -28,25 +31,30 @@ pub(crate) fn keep_all_but_ephemeral_containers(new: &mut Value, old: &Value) {
     }
 }
 
-/// Discards everything in the request except resources and resize policies, matching containers by name.
+/// Discards everything in the request except resources and resize policies. A container list with other names than the
+/// stored one is kept, so that validation rejects it.
 pub(crate) fn keep_all_but_resources(new: &mut Value, old: &Value) {
     let requested = new.get_mut("spec").map(Value::take).unwrap_or_default();
     reset_to_stored(new, old);
     let Some(spec) = new.get_mut("spec") else { return };
     copy_field(spec, &requested, "resources");
 
-    for name in ["containers", "initContainers"] {
-        for container in spec.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {
-            let container_name = text(container, "name").to_owned();
-            let Some(requested_container) =
-                list(&requested, name).iter().find(|other| text(other, "name") == container_name)
-            else {
-                continue;
-            };
+    for name in RESIZABLE_CONTAINERS {
+        if !container_names(spec, name).eq(container_names(&requested, name)) {
+            copy_field(spec, &requested, name);
+            continue;
+        }
+
+        let containers = spec.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten();
+        for (container, requested_container) in containers.zip(list(&requested, name)) {
             copy_field(container, requested_container, "resources");
             copy_field(container, requested_container, "resizePolicy");
         }
     }
+}
+
+fn container_names<'a>(spec: &'a Value, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    list(spec, name).iter().map(|container| text(container, "name"))
 }
 
 /// Resets `new` to the stored Pod, but keeps the request's `resourceVersion` and `managedFields`.
@@ -97,8 +105,7 @@ pub(crate) fn resize_unsupported(old: &Value) -> Option<FieldError> {
     Some(forbidden_without_path(detail))
 }
 
-/// A resize may change only the CPU and memory of regular and sidecar containers or of the Pod, and must keep the QoS
-/// class.
+/// A resize may change only the CPU and memory of the containers or of the Pod, and must keep the QoS class.
 pub(crate) fn check_resize(errors: &mut ErrorList, new: &Value, old: &Value) {
     let path = Path::new("spec");
     let spec = field(new, "spec");
@@ -115,32 +122,82 @@ pub(crate) fn check_resize(errors: &mut ErrorList, new: &Value, old: &Value) {
     }
 
     check_pod_level(errors, &path, field(spec, "resources"), field(old_spec, "resources"));
+    if !check_container_order(errors, &path, spec, old_spec) {
+        return;
+    }
+
     let pairs = |name| list(spec, name).iter().zip(list(old_spec, name)).enumerate();
     for name in ["initContainers", "containers"] {
         for (index, (after, before)) in pairs(name) {
-            if name == "containers" || restart_rules::is_sidecar(before) {
-                let path = path.child(name).index(index).child("resources");
-                check_removed(errors, &path, "resource", field(after, "resources"), field(before, "resources"));
-            }
+            let path = path.child(name).index(index).child("resources");
+            check_removed(errors, &path, "resource", field(after, "resources"), field(before, "resources"));
         }
     }
 
-    let mut reject = |detail| errors.push(FieldError::forbidden(&path, detail));
     for (_, (after, before)) in pairs("containers") {
-        if !differs_only_in_resizable(field(after, "resources"), field(before, "resources")) {
-            reject("only cpu and memory resources are mutable");
+        if !is_only_resized(after, before) {
+            errors.push(FieldError::forbidden(&path, "only cpu and memory resources are mutable"));
         }
     }
 
-    for (_, (after, before)) in pairs("initContainers") {
-        if !restart_rules::is_sidecar(before) {
-            if after != before {
-                reject("resources for non-sidecar init containers are immutable");
-            }
-        } else if !differs_only_in_resizable(field(after, "resources"), field(before, "resources")) {
-            reject("only cpu and memory resources for sidecar containers are mutable");
+    for (index, (after, before)) in pairs("initContainers") {
+        let path = path.child("initContainers").index(index);
+        if !is_only_resized(after, before) {
+            let detail = "only cpu and memory resources for init or sidecar containers are mutable";
+            errors.push(FieldError::forbidden(&path, detail));
+        }
+
+        if after != before && restarting_policies(after).next().is_some() {
+            let detail = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+            errors.push(FieldError::forbidden(&path, detail));
         }
     }
+}
+
+/// Rejects the resize policy `RestartContainer` in the non-sidecar init containers of a new Pod. Existing Pods keep it,
+/// and [`check_resize`] rejects a resize of such a container.
+pub(crate) fn check_init_resize_policies(errors: &mut ErrorList, path: &Path, containers: &[Value]) {
+    for (index, container) in containers.iter().enumerate() {
+        for policy in restarting_policies(container) {
+            let path = path.index(index).child("resizePolicy").index(policy).child("restartPolicy");
+            let detail = "must not be set to 'RestartContainer' for non-sidecar initContainers";
+            errors.push(FieldError::invalid(&path, "RestartContainer", detail));
+        }
+    }
+}
+
+/// Returns the indexes of the `RestartContainer` resize policies of an init container, unless it is a sidecar.
+fn restarting_policies(container: &Value) -> impl Iterator<Item = usize> {
+    let policies = if restart_rules::is_sidecar(container) { &[] } else { list(container, "resizePolicy") };
+    (0..policies.len()).filter(move |index| text(&policies[*index], "restartPolicy") == "RestartContainer")
+}
+
+/// Rejects added, removed, renamed and reordered containers. Returns whether validation should continue.
+fn check_container_order(errors: &mut ErrorList, path: &Path, spec: &Value, old_spec: &Value) -> bool {
+    let mut is_unchanged = true;
+    for name in RESIZABLE_CONTAINERS {
+        let path = path.child(name);
+        if list(spec, name).len() != list(old_spec, name).len() {
+            errors.push(FieldError::forbidden(&path, format!("{name} may not be added or removed on resize")));
+            is_unchanged = false;
+            continue;
+        }
+
+        for (index, (after, before)) in container_names(spec, name).zip(container_names(old_spec, name)).enumerate() {
+            if after != before {
+                let detail = format!("{name} may not be renamed or reordered on resize");
+                errors.push(FieldError::forbidden(&path.index(index).child("name"), detail));
+                is_unchanged = false;
+            }
+        }
+    }
+    is_unchanged
+}
+
+/// Whether a container is unchanged except for its CPU and memory.
+fn is_only_resized(after: &Value, before: &Value) -> bool {
+    list(after, "resizePolicy") == list(before, "resizePolicy")
+        && differs_only_in_resizable(field(after, "resources"), field(before, "resources"))
 }
 
 /// Validates a resize of Pod-level resources.
