@@ -8,6 +8,13 @@ use crate::{
     quantity::Quantity,
 };
 
+/// The desired, current and target VolumeAttributesClass of a PVC. While it is modified, it counts towards each.
+const ATTRIBUTES_CLASSES: [&str; 3] = [
+    "/spec/volumeAttributesClassName",
+    "/status/currentVolumeAttributesClassName",
+    "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
+];
+
 /// Returns whether `object`, of the resource `plural` in `group`, matches every scope of `quota`.
 pub fn in_scope(group: &str, plural: &str, object: &Value, quota: &Value) -> bool {
     let scopes = array_at(quota, "/spec/scopes").iter().map(|scope| json!({"scopeName": scope, "operator": "Exists"}));
@@ -26,7 +33,10 @@ fn matches_scope(group: &str, plural: &str, object: &Value, scope: &Value) -> bo
 
     let name = str_at(scope, "/scopeName");
     if (group, plural) == ("", "persistentvolumeclaims") {
-        return name == "VolumeAttributesClass" && compare(str_at(object, "/spec/volumeAttributesClassName"));
+        let classes = ATTRIBUTES_CLASSES.map(|pointer| str_at(object, pointer));
+        let mut named = classes.into_iter().filter(|class| !class.is_empty()).peekable();
+        return name == "VolumeAttributesClass"
+            && if named.peek().is_some() { named.any(compare) } else { compare("") };
     }
     if (group, plural) != ("", "pods") {
         return false;
@@ -62,5 +72,34 @@ fn crosses_namespaces(affinity: &Value) -> bool {
         }),
         Value::Array(items) => items.iter().any(crosses_namespaces),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn matches(claim: &Value, operator: &str, values: &[&str]) -> bool {
+        let scope = json!({"scopeName": "VolumeAttributesClass", "operator": operator, "values": values});
+        in_scope(
+            "",
+            "persistentvolumeclaims",
+            claim,
+            &json!({"spec": {"scopeSelector": {"matchExpressions": [scope]}}}),
+        )
+    }
+
+    #[test]
+    fn pvc_is_in_the_scope_of_its_desired_current_and_target_class() {
+        let claim = json!({"spec": {"volumeAttributesClassName": "a"}, "status": {
+            "currentVolumeAttributesClassName": "b", "modifyVolumeStatus": {"targetVolumeAttributesClassName": "c"}}});
+        assert_eq!(["a", "b", "c", "d"].map(|class| matches(&claim, "In", &[class])), [true, true, true, false]);
+        assert!(!matches(&claim, "NotIn", &["a", "b", "c"]));
+    }
+
+    #[test]
+    fn pvc_without_a_class_matches_only_negative_operators() {
+        let operators = ["In", "Exists", "NotIn", "DoesNotExist"];
+        assert_eq!(operators.map(|operator| matches(&json!({}), operator, &["a"])), [false, false, true, true]);
     }
 }

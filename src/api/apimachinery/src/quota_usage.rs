@@ -5,9 +5,15 @@ use serde_json::Value;
 
 use crate::{
     json::{array_at, str_at},
-    pod_resources::{self, Resources, add, read},
+    pod_resources::{self, Resources, add, max_resources, read},
     quantity::{Format, Quantity},
 };
+
+/// The suffix of `CLASS.deviceclass.resource.k8s.io/devices`, which limits the requested devices of a DeviceClass.
+pub const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
+
+/// The maximum number of devices in a ResourceClaim's allocation.
+const MAX_ALLOCATED_DEVICES: i64 = 32;
 
 fn count(value: usize) -> Quantity {
     Quantity::from_i64(i64::try_from(value).unwrap_or(i64::MAX), Format::DecimalSi)
@@ -62,12 +68,32 @@ pub fn usage(group: &str, plural: &str, object: &Value) -> Resources {
             }
             used.extend(storage.map(|storage| ("requests.storage".to_owned(), storage)));
         }
+        ("resource.k8s.io", "resourceclaims") => {
+            for request in array_at(object, "/spec/devices/requests") {
+                // Any one of the alternatives may be allocated, so each class is charged its largest.
+                let mut worst_case = Resources::new();
+                for alternative in array_at(request, "/firstAvailable").iter().chain(request.get("exactly")) {
+                    max_resources(&mut worst_case, &device_usage(alternative));
+                }
+                add(&mut used, &worst_case);
+            }
+        }
         _ => {
             used.insert(plural.to_owned(), count(1));
         }
     }
 
     used
+}
+
+/// Returns the largest number of devices that an exact request or a subrequest can be allocated.
+fn device_usage(request: &Value) -> Resources {
+    let devices = match str_at(request, "/allocationMode") {
+        "All" => MAX_ALLOCATED_DEVICES,
+        _ => request["count"].as_i64().unwrap_or_default(),
+    };
+    let name = format!("{}{DEVICE_CLASS_SUFFIX}", str_at(request, "/deviceClassName"));
+    Resources::from([(name, Quantity::from_i64(devices, Format::DecimalSi))])
 }
 
 /// Returns whether the Pod is in a terminal phase.
@@ -109,5 +135,17 @@ mod tests {
         assert!(!used.contains_key("limits.cpu"), "overhead must not create a limit");
         pod["status"] = json!({"phase": "Failed"});
         assert_eq!(usage("", "pods", &pod).into_keys().collect::<Vec<_>>(), ["count/pods"]);
+    }
+
+    #[test]
+    fn resource_claim_is_charged_its_worst_case_per_device_class() {
+        let exact = |class, count| json!({"deviceClassName": class, "allocationMode": "ExactCount", "count": count});
+        let all = json!({"deviceClassName": "nic", "allocationMode": "All"});
+        let requests =
+            json!([{"exactly": exact("gpu", 2)}, {"firstAvailable": [exact("gpu", 4), exact("gpu", 1), all]}]);
+        let used = usage("resource.k8s.io", "resourceclaims", &json!({"spec": {"devices": {"requests": requests}}}));
+        assert_eq!(used["gpu.deviceclass.resource.k8s.io/devices"].canonical(), "6");
+        assert_eq!(used["nic.deviceclass.resource.k8s.io/devices"].canonical(), "32");
+        assert_eq!(used["count/resourceclaims.resource.k8s.io"].canonical(), "1");
     }
 }

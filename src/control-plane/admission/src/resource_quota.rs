@@ -11,8 +11,9 @@ use apimachinery::{
     meta,
     pod_resources::{self, Resources, containers},
     quantity::Quantity,
+    quota_devices::{self, limits_extended_resource},
     quota_scopes::in_scope,
-    quota_usage::usage,
+    quota_usage::{DEVICE_CLASS_SUFFIX, usage},
     status::{GroupResource, Status},
 };
 use auth::ObjectReader;
@@ -63,11 +64,14 @@ pub fn charges(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Vec<C
         return Ok(Vec::new());
     }
 
-    let mut delta = usage(request.group, request.resource, object);
-    if let Some(old) = request.old.filter(|_| request.operation == Operation::Update) {
-        for (name, before) in usage(request.group, request.resource, old) {
-            delta.entry(name).or_insert_with(Quantity::zero).sub(&before);
-        }
+    let mut total = usage(request.group, request.resource, object);
+    if (request.group, request.resource) == ("resource.k8s.io", "resourceclaims") {
+        total.extend(extended_resource_usage(request, object, reader));
+    }
+    let old = request.old.filter(|_| request.operation == Operation::Update);
+    let mut delta = total.clone();
+    for (name, before) in old.into_iter().flat_map(|old| usage(request.group, request.resource, old)) {
+        delta.entry(name).or_insert_with(Quantity::zero).sub(&before);
     }
 
     if let Some(negative) =
@@ -79,17 +83,34 @@ pub fn charges(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Vec<C
 
     let mut charges = Vec::new();
     for quota in quotas {
-        if let Some(charge) = charge(request, object, &quota, &delta)? {
+        // An update that moves the object into the quota's scope is charged like a creation.
+        let was_charged = old.is_some_and(|old| in_scope(request.group, request.resource, old, &quota));
+        if let Some(charge) = charge(request, object, &quota, if was_charged { &delta } else { &total })? {
             charges.push(charge);
         }
     }
     Ok(charges)
 }
 
+/// Returns the usage of a new ResourceClaim against the limits of extended resources.
+fn extended_resource_usage(request: &Request<'_>, claim: &Value, reader: &dyn ObjectReader) -> Resources {
+    let classes = reader.list(request.group, "deviceclasses", None);
+    let pod = quota_devices::owner(claim).and_then(|(name, _)| reader.get("", "pods", request.namespace, name));
+    let claims =
+        if pod.is_some() { reader.list(request.group, request.resource, Some(request.namespace)) } else { Vec::new() };
+    quota_devices::extended_usage(claim, &classes, pod.as_deref(), &claims)
+}
+
 /// Returns whether the operation can increase quota usage.
 fn can_increase_usage(request: &Request<'_>) -> bool {
     match (request.group, request.resource, request.subresource) {
         ("", "pods", "resize") => request.operation == Operation::Update,
+        // Setting a deadline moves a Pod into the `Terminating` scope.
+        ("", "pods", "") if request.operation == Operation::Update => {
+            let has_deadline =
+                |pod: Option<&Value>| pod.is_some_and(|pod| !pod["spec"]["activeDeadlineSeconds"].is_null());
+            has_deadline(request.object.as_deref()) != has_deadline(request.old)
+        }
         ("", "services" | "persistentvolumeclaims", "") => {
             matches!(request.operation, Operation::Create | Operation::Update)
         }
@@ -194,6 +215,7 @@ fn applies_to(request: &Request<'_>, name: &str) -> bool {
                 || name.contains(".storageclass.storage.k8s.io/")
         }
         ("", "configmaps" | "secrets" | "replicationcontrollers" | "resourcequotas") => name == request.resource,
+        ("resource.k8s.io", "resourceclaims") => name.ends_with(DEVICE_CLASS_SUFFIX) || limits_extended_resource(name),
         _ => false,
     }
 }
@@ -314,5 +336,64 @@ mod tests {
         }
 
         assert_eq!(admit("secrets", json!({}), "3").unwrap(), []);
+    }
+
+    /// Admits a write against a quota that limits `name` to 1, and returns the new usage or the error message.
+    fn admit(
+        quota_spec: Value,
+        (name, used): (&str, &str),
+        resource: &str,
+        old: Option<&Value>,
+        mut new: Value,
+    ) -> String {
+        let quota = SingleQuota(json!({"metadata": {"name": "q", "resourceVersion": "7"}, "spec": quota_spec,
+            "status": {"hard": {name: "1"}, "used": {name: used}}}));
+        let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
+        let request = Request {
+            user: &UserInfo::default(),
+            operation: if old.is_some() { Operation::Update } else { Operation::Create },
+            group,
+            version: "v1",
+            resource,
+            subresource: "",
+            kind: "X",
+            namespace: "n",
+            name: "x",
+            object: Some(&mut new),
+            old,
+            dry_run: false,
+            options: &Value::Null,
+        };
+        match charges(&request, &quota) {
+            Ok(charges) => {
+                charges.first().map_or(used, |charge| str_field(&charge.quota["status"]["used"], name)).to_owned()
+            }
+            Err(status) => status.message,
+        }
+    }
+
+    #[test]
+    fn resource_claim_is_charged_for_its_devices() {
+        let claim = json!({"spec": {"devices": {"requests": [{"exactly": {"deviceClassName": "gpu", "count": 1}}]}}});
+        let limit = "gpu.deviceclass.resource.k8s.io/devices";
+        let create = |used| admit(json!({}), (limit, used), "resourceclaims.resource.k8s.io", None, claim.clone());
+        assert_eq!(create("0"), "1");
+        assert!(create("1").contains("exceeded quota"));
+    }
+
+    #[test]
+    fn update_into_a_scope_is_charged_in_full() {
+        for (scope, resource, spec) in [
+            ("VolumeAttributesClass", "persistentvolumeclaims", json!({"volumeAttributesClassName": "gold"})),
+            ("Terminating", "pods", json!({"activeDeadlineSeconds": 5})),
+        ] {
+            let outside = json!({"spec": {}});
+            let inside = json!({"spec": spec});
+            let update =
+                |used, old| admit(json!({"scopes": [scope]}), (resource, used), resource, Some(old), inside.clone());
+            assert_eq!(update("0", &outside), "1", "{scope}");
+            assert!(update("1", &outside).contains("exceeded quota"), "{scope}");
+            assert_eq!(update("1", &inside), "1", "{scope}");
+        }
     }
 }

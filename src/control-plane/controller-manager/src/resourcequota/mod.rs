@@ -12,8 +12,9 @@ use std::{
     time::Duration,
 };
 
+use apimachinery::quota_devices::limits_extended_resource;
 use component_base::SharedClock;
-use k8s_openapi::api::core::v1::{Pod, ResourceQuota, Service};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use kube::{Client, Resource, ResourceExt, api::ListParams, core::Request};
 use serde::Deserialize;
 use serde_json::Value;
@@ -67,7 +68,10 @@ pub fn start(context: &Context, inventory: &Inventory) {
     inventory.on_change(move |event| {
         if let InventoryEvent::Deleted(resource, meta) = event {
             let affected = (resource.group.as_str(), resource.plural.as_str());
-            on_delete(&meta.namespace, &|limit| plan::resource_of(limit) == Some(affected));
+            on_delete(&meta.namespace, &|limit| {
+                plan::resource_of(limit) == Some(affected)
+                    || (affected == plan::CLAIMS && limits_extended_resource(limit))
+            });
         }
     });
 
@@ -79,6 +83,16 @@ pub fn start(context: &Context, inventory: &Inventory) {
         {
             let affected = |limit: &str| plan::resource_of(limit) == Some(("", "pods"));
             on_pod_change(&new.namespace().unwrap_or_default(), &affected);
+        }
+    });
+
+    let on_claim_change = enqueue_quotas.clone();
+    context.informers.of::<PersistentVolumeClaim>().on_change(move |change| {
+        if let (Some(old), Some(new)) = (&change.old, &change.new)
+            && is_claim_usage_changed(old, new)
+        {
+            let affected = |limit: &str| plan::resource_of(limit) == Some(("", "persistentvolumeclaims"));
+            on_claim_change(&new.namespace().unwrap_or_default(), &affected);
         }
     });
 
@@ -99,6 +113,20 @@ pub fn start(context: &Context, inventory: &Inventory) {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
     });
+}
+
+/// Returns whether an update changes a PVC's allocated storage or the VolumeAttributesClass scopes that it is in.
+fn is_claim_usage_changed(old: &PersistentVolumeClaim, new: &PersistentVolumeClaim) -> bool {
+    let [old, new] = [old, new].map(|claim| {
+        let status = claim.status.as_ref();
+        (
+            claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_ref()),
+            status.and_then(|status| status.current_volume_attributes_class_name.as_ref()),
+            status.and_then(|status| status.modify_volume_status.as_ref()),
+            status.and_then(|status| status.allocated_resources.as_ref()),
+        )
+    });
+    old != new
 }
 
 #[derive(Deserialize)]
@@ -125,7 +153,9 @@ impl Controller {
         let hard = quota.pointer("/spec/hard").and_then(Value::as_object);
         let limits: Vec<String> = hard.into_iter().flatten().map(|(limit, _)| limit.clone()).collect();
         let mut objects = BTreeMap::new();
-        for (group, plural) in limits.iter().filter_map(|limit| plan::resource_of(limit)) {
+        let has_extended = limits.iter().any(|limit| limits_extended_resource(limit));
+        let devices = [plan::CLAIMS, plan::DEVICE_CLASSES].into_iter().filter(|_| has_extended);
+        for (group, plural) in limits.iter().filter_map(|limit| plan::resource_of(limit)).chain(devices) {
             if let Entry::Vacant(entry) = objects.entry((group.to_owned(), plural.to_owned())) {
                 entry.insert(self.list(group, plural, &key.namespace).await?);
             }
@@ -150,7 +180,7 @@ impl Controller {
         let resource =
             discovery.resources.values().find(|resource| resource.group == group && resource.plural == plural);
         let Some(resource) = resource else { return Ok(Vec::new()) };
-        let full_objects = group.is_empty() && matches!(plural, "pods" | "services" | "persistentvolumeclaims");
+        let full_objects = plan::needs_full_objects(group, plural);
         let request = Request::new(resource.path(namespace));
         let mut params = ListParams::default().limit(PAGE_SIZE);
         let mut objects = Vec::new();

@@ -4,12 +4,20 @@ use std::collections::BTreeMap;
 
 use apimachinery::{
     json::str_at,
+    meta,
+    pod_resources::{Resources, add},
     quantity::{Format, Quantity},
+    quota_devices::{extended_usage, owner},
     quota_scopes::in_scope,
-    quota_usage::usage,
+    quota_usage::{DEVICE_CLASS_SUFFIX, usage},
 };
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
+
+/// The group and plural of ResourceClaims, which also count towards the limits of extended resources.
+pub const CLAIMS: (&str, &str) = ("resource.k8s.io", "resourceclaims");
+/// The group and plural of DeviceClasses, which name those extended resources.
+pub const DEVICE_CLASSES: (&str, &str) = ("resource.k8s.io", "deviceclasses");
 
 /// Returns the group and plural of the resource that a quota limit applies to, or `None` if this controller does not
 /// track it.
@@ -25,10 +33,15 @@ pub fn resource_of(limit: &str) -> Option<(&str, &str)> {
         "persistentvolumeclaims" | "requests.storage" => ("", "persistentvolumeclaims"),
         "configmaps" | "secrets" | "replicationcontrollers" | "resourcequotas" => ("", limit),
         _ if limit.contains(".storageclass.storage.k8s.io/") => ("", "persistentvolumeclaims"),
-        _ if limit.contains(".deviceclass.resource.k8s.io/") => return None,
+        _ if limit.ends_with(DEVICE_CLASS_SUFFIX) => CLAIMS,
         _ if ["requests.", "limits.", "hugepages-"].iter().any(|prefix| limit.starts_with(prefix)) => ("", "pods"),
         _ => return None,
     })
+}
+
+/// Returns whether the usage of an object depends on more than its existence.
+pub fn needs_full_objects(group: &str, plural: &str) -> bool {
+    matches!((group, plural), ("", "pods" | "services" | "persistentvolumeclaims") | CLAIMS | DEVICE_CLASSES)
 }
 
 /// Returns the quota's new status, or `None` if it is up to date. `objects` holds the namespace's objects by group and
@@ -36,10 +49,11 @@ pub fn resource_of(limit: &str) -> Option<(&str, &str)> {
 pub fn plan(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>, now: Timestamp) -> Option<Value> {
     let empty = Map::new();
     let hard = quota.pointer("/spec/hard").and_then(Value::as_object).unwrap_or(&empty);
+    let claimed = claimed_extended_resources(quota, objects);
     let mut used = Map::new();
     for limit in hard.keys() {
         let Some((group, plural)) = resource_of(limit) else { continue };
-        let mut sum = Quantity::from_i64(0, Format::DecimalSi);
+        let mut sum = claimed.get(limit).cloned().unwrap_or_else(|| Quantity::from_i64(0, Format::DecimalSi));
         for object in objects.get(&(group.to_owned(), plural.to_owned())).into_iter().flatten() {
             if is_charged(group, plural, object, quota, now)
                 && let Some(quantity) = usage(group, plural, object).get(limit)
@@ -61,6 +75,19 @@ pub fn plan(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>, now
     (!same("hard") || !same("used")).then_some(status)
 }
 
+/// Returns the usage of ResourceClaims against the limits of extended resources.
+fn claimed_extended_resources(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>) -> Resources {
+    let [claims, classes, pods] = [CLAIMS, DEVICE_CLASSES, ("", "pods")]
+        .map(|(group, plural)| objects.get(&(group.to_owned(), plural.to_owned())).map_or(&[][..], Vec::as_slice));
+
+    let mut used = Resources::new();
+    for claim in claims.iter().filter(|claim| in_scope(CLAIMS.0, CLAIMS.1, claim, quota)) {
+        let pod = owner(claim).and_then(|(name, _)| pods.iter().find(|pod| meta::name(pod) == name));
+        add(&mut used, &extended_usage(claim, classes, pod, claims));
+    }
+    used
+}
+
 /// Returns whether a terminating Pod's grace period has expired.
 fn is_overdue(pod: &Value, now: Timestamp) -> bool {
     let at = str_at(pod, "/metadata/deletionTimestamp").parse::<Timestamp>();
@@ -77,8 +104,9 @@ fn is_charged(group: &str, plural: &str, object: &Value, quota: &Value, now: Tim
 mod tests {
     use super::*;
 
-    fn used(spec: Value, plural: &str, objects: Vec<Value>) -> Value {
-        let objects = BTreeMap::from([((String::new(), plural.to_owned()), objects)]);
+    fn used(spec: Value, resource: &str, objects: Vec<Value>) -> Value {
+        let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
+        let objects = BTreeMap::from([((group.to_owned(), plural.to_owned()), objects)]);
         let now = "2026-01-01T00:00:00Z".parse().expect("a timestamp");
         let quota = json!({"spec": spec});
         let status = plan(&quota, &objects, now).expect("the status needs an update");
@@ -141,5 +169,27 @@ mod tests {
             claims,
             json!({"requests.storage": "2Gi", "fast.storageclass.storage.k8s.io/requests.storage": "2Gi"})
         );
+    }
+
+    #[test]
+    fn extended_resource_usage_includes_the_claims_of_its_device_class() {
+        let claim = json!({"spec": {"devices": {"requests": [{"exactly": {"deviceClassName": "gpu", "count": 2}}]}}});
+        let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "a.test/gpu"}});
+        let pod = json!({"spec": {"containers": [{"resources": {"requests": {"a.test/gpu": "1"}}}]}});
+        let objects = [(CLAIMS, claim), (DEVICE_CLASSES, class), (("", "pods"), pod)]
+            .map(|((group, plural), object)| ((group.to_owned(), plural.to_owned()), vec![object]));
+
+        let quota = json!({"spec": {"hard": {"requests.a.test/gpu": "9"}}});
+        let status = plan(&quota, &objects.into(), Timestamp::UNIX_EPOCH).expect("the status needs an update");
+        assert_eq!(status["used"], json!({"requests.a.test/gpu": "3"}));
+    }
+
+    #[test]
+    fn devices_are_counted_per_class() {
+        let claim = json!({"spec": {"devices": {"requests": [{"exactly": {"deviceClassName": "gpu", "count": 2}}]}}});
+        let [gpu, nic] = ["gpu", "nic"].map(|class| format!("{class}{DEVICE_CLASS_SUFFIX}"));
+        let hard = json!({"hard": {gpu.as_str(): "9", nic.as_str(): "9"}});
+        let used = used(hard, "resourceclaims.resource.k8s.io", vec![claim.clone(), claim]);
+        assert_eq!(used, json!({gpu: "4", nic: "0"}));
     }
 }
