@@ -23,48 +23,65 @@ fn violation(reason: &str, detail: impl Into<String>) -> Option<Violation> {
 
 type Check = fn(&PodView) -> Option<Violation>;
 
-const BASELINE: &[Check] = &[
-    app_armor,
-    baseline_capabilities,
-    host_namespaces,
-    host_path_volumes,
-    host_ports,
-    host_probes,
-    privileged,
-    proc_mount,
-    se_linux,
-    baseline_seccomp,
-    sysctls,
-    windows_host_process,
+/// A check, with the Pods that it applies to.
+#[derive(Clone, Copy)]
+enum Rule {
+    Always(Check),
+    /// Since v1.35, the check does not apply to a Pod in a user namespace, whose root user has no privileges on the host.
+    HostUsers(Check),
+}
+
+const BASELINE: &[Rule] = &[
+    Rule::Always(app_armor),
+    Rule::Always(baseline_capabilities),
+    Rule::Always(host_namespaces),
+    Rule::Always(host_path_volumes),
+    Rule::Always(host_ports),
+    Rule::Always(host_probes),
+    Rule::Always(privileged),
+    Rule::HostUsers(proc_mount),
+    Rule::Always(se_linux),
+    Rule::Always(baseline_seccomp),
+    Rule::Always(sysctls),
+    Rule::Always(windows_host_process),
 ];
 
 /// The baseline checks that have no stricter counterpart, followed by the stricter checks.
-const RESTRICTED: &[Check] = &[
-    app_armor,
-    host_namespaces,
-    host_ports,
-    host_probes,
-    privileged,
-    proc_mount,
-    se_linux,
-    sysctls,
-    windows_host_process,
-    privilege_escalation,
-    restricted_capabilities,
-    restricted_volumes,
-    run_as_non_root,
-    run_as_user,
-    restricted_seccomp,
+const RESTRICTED: &[Rule] = &[
+    Rule::Always(app_armor),
+    Rule::Always(host_namespaces),
+    Rule::Always(host_ports),
+    Rule::Always(host_probes),
+    Rule::Always(privileged),
+    Rule::Always(proc_mount),
+    Rule::Always(se_linux),
+    Rule::Always(sysctls),
+    Rule::Always(windows_host_process),
+    Rule::Always(privilege_escalation),
+    Rule::Always(restricted_capabilities),
+    Rule::Always(restricted_volumes),
+    Rule::HostUsers(run_as_non_root),
+    Rule::HostUsers(run_as_user),
+    Rule::Always(restricted_seccomp),
 ];
 
-/// Returns every violation of `level` in the Pod.
-pub fn violations(level: Level, pod: &PodView) -> Vec<Violation> {
-    let checks = match level {
+/// The minor version of Kubernetes that introduced [`Rule::HostUsers`].
+const USER_NAMESPACES_SINCE: u32 = 35;
+
+/// Returns every violation of `level` in the Pod. `minor` is the pinned version of the standards, or `None` for the latest.
+pub fn violations(level: Level, minor: Option<u32>, pod: &PodView) -> Vec<Violation> {
+    let rules = match level {
         Level::Privileged => return Vec::new(),
         Level::Baseline => BASELINE,
         Level::Restricted => RESTRICTED,
     };
-    checks.iter().filter_map(|check| check(pod)).collect()
+
+    let is_relaxed = pod.spec.host_users == Some(false) && minor.is_none_or(|minor| minor >= USER_NAMESPACES_SINCE);
+    let violation = |rule: &Rule| match rule {
+        Rule::HostUsers(_) if is_relaxed => None,
+        Rule::Always(check) | Rule::HostUsers(check) => check(pod),
+    };
+    rules.iter().filter_map(violation).collect()
 }
 
 /// The settings that exist in both the Pod-level and the container-level security context. Unset strings are empty.

@@ -78,7 +78,8 @@ impl Policy {
     }
 
     fn violations(&self, pod: &PodView) -> Vec<Violation> {
-        checks::violations(self.level, pod)
+        let minor = self.version.strip_prefix("v1.").and_then(|minor| minor.parse().ok());
+        checks::violations(self.level, minor, pod)
     }
 }
 
@@ -371,7 +372,7 @@ mod tests {
             ),
         ] {
             let pod = PodView::decode(&json!({"spec": spec})).unwrap();
-            assert_eq!(details(&checks::violations(level, &pod)), expected, "{level:?}");
+            assert_eq!(details(&checks::violations(level, None, &pod)), expected, "{level:?}");
         }
     }
 
@@ -389,5 +390,25 @@ mod tests {
             ]
         );
         assert!(is_valid_version("v1.36") && !is_valid_version("v1.01") && !is_valid_version("v1."));
+    }
+
+    #[test]
+    fn user_namespace_relaxes_the_standards_since_v1_35() {
+        let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}, "runAsUser": 0,
+            "procMount": "Unmasked", "seccompProfile": {"type": "RuntimeDefault"}});
+        let all = "procMount, runAsNonRoot != true, runAsUser=0";
+        for (level, version, host_users, expected) in [
+            (Level::Restricted, "latest", false, "procMount"),
+            (Level::Restricted, "v1.35", false, "procMount"),
+            (Level::Restricted, "v1.34", false, all),
+            (Level::Restricted, "latest", true, all),
+            (Level::Baseline, "latest", false, ""),
+            (Level::Baseline, "v1.34", false, "procMount"),
+        ] {
+            let spec = json!({"hostUsers": host_users, "containers": [{"name": "c", "securityContext": context}]});
+            let pod = PodView::decode(&json!({"spec": spec})).unwrap();
+            let policy = Policy { level, version: version.to_owned() };
+            assert_eq!(reasons(&policy.violations(&pod)), expected, "{policy} {host_users}");
+        }
     }
 }
