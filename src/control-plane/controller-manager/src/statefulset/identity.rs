@@ -166,26 +166,14 @@ pub fn desired_owners(
     policy: ClaimOwners,
 ) -> Option<Vec<OwnerReference>> {
     let current = claim.metadata.owner_references.clone().unwrap_or_default();
-    let set_uid = set.meta().uid.as_deref();
-    let pod_uid = pod.meta().uid.as_deref();
-    let has_uid = |owner: &OwnerReference, uid: Option<&str>| Some(owner.uid.as_str()) == uid;
+    let is_set_or_pod =
+        |owner: &OwnerReference| [set.meta(), pod.meta()].iter().any(|meta| meta.uid.as_ref() == Some(&owner.uid));
+    let mut owners: Vec<_> = current.iter().filter(|owner| !is_set_or_pod(owner)).cloned().collect();
 
-    // Leave a PVC alone if it has another controller.
-    if current
-        .iter()
-        .any(|owner| owner.controller == Some(true) && !has_uid(owner, set_uid) && !has_uid(owner, pod_uid))
-    {
-        return None;
-    }
-
-    let mut owners: Vec<_> =
-        current.iter().filter(|owner| !has_uid(owner, set_uid) && !has_uid(owner, pod_uid)).cloned().collect();
-    let reference = |uid, new: OwnerReference| current.iter().find(|owner| has_uid(owner, uid)).cloned().unwrap_or(new);
-    if policy.set {
-        owners.push(reference(set_uid, controller_ref(set)));
-    }
-    if policy.pod {
-        owners.push(reference(pod_uid, controller_ref(pod)));
+    // A PVC with another controller must not be deleted with the StatefulSet or the Pod.
+    if !owners.iter().any(|owner| owner.controller == Some(true)) {
+        owners.extend(policy.set.then(|| controller_ref(set)));
+        owners.extend(policy.pod.then(|| controller_ref(pod)));
     }
     (owners != current).then_some(owners)
 }

@@ -223,6 +223,23 @@ fn update_revision_is_found_renumbered_or_created() {
     assert!(matches!(find_update_revision(&revision("c").template, &sorted), UpdateRevision::New(3)));
 }
 
+#[test]
+fn pvc_is_controlled_by_the_set_unless_it_has_another_controller() {
+    let owner = |kind, name, uid, controller| json!({"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": uid, "controller": controller, "blockOwnerDeletion": true});
+    let desired = |owners: Value| {
+        let claim = from_value(json!({"metadata": {"ownerReferences": owners}})).expect("a PVC");
+        let policy = identity::ClaimOwners { set: true, pod: false };
+        json!(identity::desired_owners(&claim, &set(json!({})), &pod(0, "new", "ready"), policy))
+    };
+
+    let [controller, non_controller] = [true, false].map(|controller| owner("StatefulSet", "db", "s", controller));
+    let other = owner("Deployment", "other", "o", true);
+    assert_eq!(desired(json!([controller])), Value::Null);
+    assert_eq!(desired(json!([non_controller])), json!([controller]));
+    assert_eq!(desired(json!([other])), Value::Null);
+    assert_eq!(desired(json!([other, non_controller])), json!([other]));
+}
+
 proptest! {
     #[test]
     fn ordered_policy_changes_at_most_one_pod_and_never_skips_unready_one(
