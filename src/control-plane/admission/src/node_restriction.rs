@@ -128,6 +128,19 @@ fn validate_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Result<()
             if !changed_labels(&metadata(request.object.as_deref())?, &metadata(request.old)?).is_empty() {
                 return reject(format!("node {node:?} cannot update labels through pod status"));
             }
+
+            // The Node authorizer lets the node read the ResourceClaims that these fields name.
+            let is_changed = |name: &str| {
+                let [new, old] =
+                    [request.object.as_deref(), request.old].map(|pod| pod.map(|pod| &pod["status"][name]));
+                new != old
+            };
+            if is_changed("resourceClaimStatuses") {
+                return reject(format!("node {node:?} cannot update resource claim statues"));
+            }
+            if is_changed("extendedResourceClaimStatus") {
+                return reject(format!("node {node:?} cannot update extended resource claim status"));
+            }
             Ok(())
         }
         // An eviction is checked when it deletes the Pod.
@@ -259,20 +272,15 @@ fn changed_labels(new: &ObjectMeta, old: &ObjectMeta) -> BTreeSet<String> {
 
 /// Filters `labels` down to those that a kubelet may not set on its Node.
 fn forbidden_labels(labels: impl IntoIterator<Item = String>) -> Vec<String> {
-    let is_forbidden = |label: &String| {
-        let domain = label.split_once('/').map_or("", |(domain, _)| domain);
-        let is_under = |parent: &str| domain == parent || domain.ends_with(&format!(".{parent}"));
-        if is_under("node-restriction.kubernetes.io") {
-            return true;
-        }
-        if !is_under("kubernetes.io") && !is_under("k8s.io") {
-            return false;
-        }
-        !KUBELET_LABELS.contains(&label.as_str())
-            && !is_under("kubelet.kubernetes.io")
-            && !is_under("node.kubernetes.io")
-    };
-    labels.into_iter().filter(is_forbidden).collect()
+    labels.into_iter().filter(|label| !kubelet_may_set_label(label)).collect()
+}
+
+/// Whether NodeRestriction lets a kubelet set the label `key` on its Node.
+pub fn kubelet_may_set_label(key: &str) -> bool {
+    let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+    let is_under = |parent: &str| domain == parent || domain.ends_with(&format!(".{parent}"));
+    let is_reserved = is_under("kubernetes.io") || is_under("k8s.io");
+    !is_reserved || KUBELET_LABELS.contains(&key) || is_under("kubelet.kubernetes.io") || is_under("node.kubernetes.io")
 }
 
 /// A kubelet may request only tokens that are bound to one of its own Pods.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use apimachinery::pod_spec;
-use k8s_openapi::api::core::v1::{PodResourceClaimStatus, PodSpec};
+use k8s_openapi::api::core::v1::{PodExtendedResourceClaimStatus, PodResourceClaimStatus, PodSpec};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -68,6 +68,8 @@ struct Annotations {
 struct Status {
     #[serde(rename = "resourceClaimStatuses")]
     claims: Option<Vec<PodResourceClaimStatus>>,
+    #[serde(rename = "extendedResourceClaimStatus")]
+    extended_resources: Option<PodExtendedResourceClaimStatus>,
 }
 
 impl PodGraph {
@@ -82,8 +84,9 @@ impl PodGraph {
         }
 
         let key = key(namespace, name);
+        let from_templates = status.claims.into_iter().flatten().filter_map(|claim| claim.resource_claim_name);
         let claims: Vec<_> =
-            status.claims.into_iter().flatten().filter_map(|claim| claim.resource_claim_name).collect();
+            from_templates.chain(status.extended_resources.map(|claim| claim.resource_claim_name)).collect();
         let spec_hash = self.pods.hasher().hash_one((spec.get(), &claims));
         if self.pods.get(&*key).is_some_and(|pod| pod.spec_hash == spec_hash) {
             return;
@@ -204,6 +207,11 @@ mod tests {
         pod["status"] = json!({"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "p-gpu"}]});
         graph.insert("ns", "p", pod.to_string().as_bytes());
         assert!(graph.references("a", "resourceclaims", "ns", "p-gpu"));
+
+        pod["status"]["extendedResourceClaimStatus"] =
+            json!({"resourceClaimName": "p-extended", "requestMappings": []});
+        graph.insert("ns", "p", pod.to_string().as_bytes());
+        assert!(graph.references("a", "resourceclaims", "ns", "p-extended"));
 
         pod["metadata"] = json!({"annotations": {"kubernetes.io/config.mirror": ""}});
         graph.insert("ns", "p", pod.to_string().as_bytes());

@@ -17,7 +17,7 @@ use crate::{
     core::Core,
     encoding, fail, keys, managed_fields,
     registry::{
-        admin_access,
+        admin_access, claim_status,
         commit::{Mutation, Outcome},
         deletion, escalation, meta, services, strategy, times,
     },
@@ -228,6 +228,9 @@ async fn try_update(
             && new["status"].get("allocation") != internal_old["status"].get("allocation");
         let mut all_errors =
             ErrorList::from_iter(allocates.then(|| admin_access::check(core, resource, subresource, &new)).flatten());
+        if subresource == Some("status") {
+            all_errors.extend(claim_status::check(core, context, resource, &new, &internal_old));
+        }
         all_errors.extend(errors);
         admit::reject_invalid(resource, name, &all_errors)?;
     }

@@ -4,6 +4,7 @@
 //! REST behaviour, and [`services`] cluster IP and node port allocation.
 
 pub mod admin_access;
+pub mod claim_status;
 pub mod commit;
 pub mod deletion;
 pub mod escalation;
