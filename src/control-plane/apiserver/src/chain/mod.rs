@@ -12,8 +12,9 @@ pub mod external_tokens;
 pub mod impersonate;
 pub mod node_graph;
 pub mod request_info;
+mod timeout;
 
-use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
+use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc};
 
 use apimachinery::status::Status;
 use auth::{Attributes, AuthError, Decision, UserInfo};
@@ -34,9 +35,6 @@ use crate::{
     metrics::{self, RequestLabels, Terminated},
     pretty, respond,
 };
-
-/// Timeout for requests that are not long-running.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Header that correlates a request and its response across logs.
 pub(crate) const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
@@ -129,17 +127,18 @@ async fn with_timeout(
     span: &Span,
     permit: &mut Option<Permit>,
 ) -> Response<Body> {
-    let is_long_running = info.is_long_running(request.uri());
+    let limit = (!info.is_long_running(request.uri())).then(|| timeout::of_request(request.uri()));
+    let limit = match limit.transpose() {
+        Ok(limit) => limit,
+        Err(status) => return respond::status(&status),
+    };
+
     let handler = pin!(filter_and_route(core, info, request, warnings, span, permit));
-    if is_long_running {
-        return into_response(handler.await);
-    }
-    match tokio::time::timeout(TIMEOUT, handler).await {
+    let Some(limit) = limit else { return into_response(handler.await) };
+    match tokio::time::timeout(limit, handler).await {
         Ok(result) => into_response(result),
         Err(_) => {
-            let message =
-                "request did not complete within the allotted timeout of 60s; the work it began may still complete";
-            let mut response = respond::status(&fail::timeout(message));
+            let mut response = respond::status(&timeout::exceeded(limit));
             response.extensions_mut().insert(Terminated);
             response
         }
@@ -208,7 +207,7 @@ pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Part
 
     // Credentials are not needed past this point and must not leak into proxied requests.
     strip_token(&mut request.headers);
-    if core.config.plugins.authorizers.has_webhooks() {
+    if core.config.plugins.authorizers().has_webhooks() {
         let headers = &request.headers;
         let check = |require: impersonate::Require<'_>| {
             impersonate::impersonate(headers, user.clone(), &|user| attributes(info, user), require)
@@ -221,12 +220,12 @@ pub(crate) async fn identify(core: &Core, info: &RequestInfo, request: &mut Part
 
 /// Authorizes a request. A denial reflects every acknowledged write.
 pub(crate) async fn check_permission(core: &Core, requested: &Attributes) -> Result<(), Box<Status>> {
-    let mut responses = Vec::new();
-    let mut decision = core.authorizers.decide_async(requested, &mut responses).await;
+    let mut evaluation = core.authorizers.start();
+    let mut decision = core.authorizers.decide_async(requested, &mut evaluation).await;
     if !matches!(decision, Decision::Allow(_)) {
         // The permission may have been granted by an acknowledged write that the cache has not applied yet.
         core.cacher.sync().await?;
-        decision = core.authorizers.decide_async(requested, &mut responses).await;
+        decision = core.authorizers.decide_async(requested, &mut evaluation).await;
     }
 
     audit::authorized(&decision);
@@ -268,7 +267,7 @@ fn authenticate(core: &Core, request: &Parts) -> Result<UserInfo, AuthError> {
     let certificate = request.extensions.get::<PeerCertificate>().map(|certificate| &*certificate.0);
     let bearer = bearer(&request.headers);
     let user = core.authenticator.authenticate(certificate, bearer.as_deref())?;
-    if user.is_none() && !core.config.plugins.authentication.allows_anonymous(request.uri.path()) {
+    if user.is_none() && !core.config.plugins.authentication().allows_anonymous(request.uri.path()) {
         return Err(AuthError::Anonymous);
     }
     Ok(user.unwrap_or_else(|| UserInfo {

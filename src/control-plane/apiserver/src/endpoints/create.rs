@@ -57,15 +57,10 @@ pub async fn create_object(
     let namespace = resource.namespace_of(&context.info).to_owned();
     check_namespace(resource, &mut object, &namespace)?;
 
-    // An unparsable resourceVersion is treated as unset.
-    if meta::str_field(&object, "resourceVersion").parse::<u64>().is_ok_and(|version| version > 0) {
-        return Err(fail::unknown("resourceVersion should not be set on objects to be created").into());
-    }
-
     let base = meta::str_field(&object, "generateName").to_owned();
     let generate_name = !base.is_empty() && meta::str_field(&object, "name").is_empty();
     meta::omit_empty(&mut object);
-    for field in ["resourceVersion", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"] {
+    for field in ["deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"] {
         meta::remove(&mut object, field);
     }
 
@@ -137,6 +132,10 @@ async fn try_create(
     warnings.into_iter().for_each(|warning| context.warnings.add(warning));
     admission.validate(Operation::Create, Some(&mut object), None).await?;
 
+    // An unparsable resourceVersion is treated as unset.
+    let has_version = meta::str_field(&object, "resourceVersion").parse::<u64>().is_ok_and(|version| version > 0);
+    meta::remove(&mut object, "resourceVersion");
+
     let (group, stored_name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::full(group, stored_name, namespace, &name);
     let exists = || resource.get(&core.cacher, &keys::object(namespace, &name)).map(|entry| entry.is_some());
@@ -148,6 +147,11 @@ async fn try_create(
         admission.charges(Operation::Create, &mut object, None)?;
         let stored = convert::to_storage_version(core, resource, object).await?;
         return convert::to_served_version(core, resource, stored).await.map(Written::dry_run);
+    }
+
+    // In Kubernetes the storage layer makes this check, so admission and validation errors take precedence.
+    if has_version {
+        return Err(fail::unknown("resourceVersion should not be set on objects to be created").into());
     }
 
     // A retry can start from the previous attempt's result, unless that was converted or had something allocated.

@@ -43,7 +43,8 @@ pub struct ResponseFormat {
 
 /// Picks the supported format with the highest quality in `Accept`; `None` means 406.
 ///
-/// Protobuf is transcoded from JSON, so JSON is chosen instead if it is accepted with the same quality.
+/// Protobuf is transcoded from JSON, so JSON is chosen instead if it is accepted with the same quality. A metadata
+/// list is the exception, because its items decode differently: they have a `kind` only in JSON.
 pub fn accept(headers: &HeaderMap, is_supported: impl Fn(ResponseFormat) -> bool) -> Option<ResponseFormat> {
     let mut ranges = Vec::new();
     for value in headers.get_all(header::ACCEPT) {
@@ -59,8 +60,9 @@ pub fn accept(headers: &HeaderMap, is_supported: impl Fn(ResponseFormat) -> bool
         let format = range.accepted()?;
         let json = ResponseFormat { encoding: Encoding::Json, ..format };
         let is_equal_json = |other: &MediaRange<'_>| other.quality >= range.quality && other.accepted() == Some(json);
-        let format =
-            if format.encoding == Encoding::Protobuf && ranges.iter().any(is_equal_json) { json } else { format };
+        let decodes_like_json =
+            format.encoding == Encoding::Protobuf && format.representation != Representation::MetadataList;
+        let format = if decodes_like_json && ranges.iter().any(is_equal_json) { json } else { format };
         is_supported(format).then_some(format)
     })
 }
@@ -191,5 +193,12 @@ mod tests {
         ] {
             assert_eq!(accepted(&format!("{}{rest}", protobuf::MEDIA_TYPE)).unwrap().encoding, expected, "{rest}");
         }
+    }
+
+    #[test]
+    fn metadata_list_is_protobuf_if_that_comes_first() {
+        let list = "as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+        let client_go = format!("{};{list},application/json;{list},application/json", protobuf::MEDIA_TYPE);
+        assert_eq!(accepted(&client_go).unwrap().encoding, Encoding::Protobuf);
     }
 }
