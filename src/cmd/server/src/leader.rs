@@ -206,6 +206,7 @@ async fn start_controllers(
         entropy: config.entropy.clone(),
         metrics: workqueues,
         root_ca: pki.keyring().bundle(KeyName::Cluster),
+        network: network.cluster,
         pod_range: Some(PodRange {
             cidrs: network.cluster.pods,
             node_mask: network.node_mask,
@@ -216,7 +217,11 @@ async fn start_controllers(
         virtual_ip: virtual_ip.map(|ip| SocketAddr::new(ip, config.listen.port())),
     };
     controller_manager::run(controllers, tasks).await;
-    scheduler::run(scheduler::Config { client, clock: config.clock.clone(), metrics: scheduling }, tasks).await;
+    scheduler::run(
+        scheduler::Config { client, clock: config.clock.clone(), entropy: config.entropy.clone(), metrics: scheduling },
+        tasks,
+    )
+    .await;
     ingress_controller::start(ingress, tasks);
 }
 

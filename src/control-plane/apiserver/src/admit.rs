@@ -14,7 +14,7 @@ use crate::{
     encoding,
     endpoints::{Context, Failure},
     keys, policies,
-    registry::{commit::Mutation, meta},
+    registry::{commit::Mutation, meta, services},
     resources::Resource,
     webhooks,
 };
@@ -83,6 +83,11 @@ impl<'a> Admission<'a> {
         if self.writes_unenforced_network_policy(operation) {
             self.context.warnings.add(UNENFORCED_NETWORK_POLICY.to_owned());
         }
+        if self.subresource.is_empty()
+            && let Some(warning) = object.and_then(|object| services::cidr_warning(self.core, self.resource, object))
+        {
+            self.context.warnings.add(warning);
+        }
         policies::validate(&self.attributes(operation, &name), object, old).await?;
         webhooks::validate(&self.attributes(operation, &name), object, old).await
     }
@@ -121,7 +126,7 @@ impl<'a> Admission<'a> {
     }
 
     fn writes_unenforced_network_policy(&self, operation: Operation) -> bool {
-        self.core.config.datapath == Datapath::Userspace
+        self.core.config.network.datapath() == Datapath::Userspace
             && matches!(operation, Operation::Create | Operation::Update)
             && self.resource.group == "networking.k8s.io"
             && self.resource.name == "networkpolicies"

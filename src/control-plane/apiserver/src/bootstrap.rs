@@ -169,16 +169,18 @@ fn runtime_classes() -> Vec<Value> {
         let handler = if name.contains("spin") { "spin" } else { name };
         json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": handler})
     };
-    ["spin", "wamr", "wasm", "wasmedge", "wasmer", "wasmtime", "wasmtime-spin", "wasmtime-spin-v2"].map(class).to_vec()
+    ["crun", "spin", "wamr", "wasm", "wasmedge", "wasmer", "wasmtime", "wasmtime-spin", "wasmtime-spin-v2"]
+        .map(class)
+        .to_vec()
 }
 
 /// The `spec.cidrs` of the default ServiceCIDR.
 pub fn service_cidrs(core: &Core) -> Vec<String> {
-    core.config.service_cidrs.iter().map(|cidr| cidr.to_string()).collect()
+    core.config.network.services.iter().map(|cidr| cidr.to_string()).collect()
 }
 
 fn apiserver_objects(core: &Core) -> Vec<Value> {
-    let address = core.config.service_cidrs.ipv4.network().saturating_add(1).to_string();
+    let address = core.config.network.services.ipv4.network().saturating_add(1).to_string();
     vec![
         json!({
             "apiVersion": "v1", "kind": "Service",

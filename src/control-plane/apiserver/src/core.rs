@@ -11,7 +11,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use axum::Router;
-use cluster_network::{Datapath, DualStack};
+use cluster_network::ClusterNetwork;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use rustls::client::ResolvesClientCert;
 use storage::SharedStore;
@@ -26,10 +26,8 @@ use crate::{
 pub struct Config {
     /// The address that clients connect to; also the endpoint of the `kubernetes` Service.
     pub advertised: SocketAddr,
-    /// The CIDRs from which Service cluster IPs are allocated.
-    pub service_cidrs: DualStack,
-    /// The datapath of the nodes, which determines whether they enforce NetworkPolicy.
-    pub datapath: Datapath,
+    /// The cluster's CIDRs. They also select the datapath, which determines whether nodes enforce NetworkPolicy.
+    pub network: ClusterNetwork,
     /// Inclusive NodePort range.
     pub node_ports: (u16, u16),
     /// The concurrency limit that the priority levels divide among themselves.
@@ -57,7 +55,7 @@ impl fmt::Debug for Config {
         formatter
             .debug_struct("Config")
             .field("advertised", &self.advertised)
-            .field("service_cidrs", &self.service_cidrs)
+            .field("network", &self.network)
             .field("node_ports", &self.node_ports)
             .field("issuer", &self.issuer)
             .finish_non_exhaustive()

@@ -23,7 +23,8 @@ const NETWORKING: &str = "networking.k8s.io";
 /// The number of objects that one transaction rewrites.
 const BATCH_SIZE: usize = 64;
 
-/// Gives the Services cluster IPs in the configured CIDRs, and releases the Nodes' blocks outside `pod_cidrs`.
+/// Gives the Services cluster IPs in the configured CIDRs, and releases the Nodes' blocks outside `pod_cidrs`. IPs in an
+/// added ServiceCIDR that is still usable do not change.
 pub async fn renumber(core: &Core, pod_cidrs: DualStack) -> Result<(), StoreError> {
     loop {
         core.cacher.sync().await.map_err(|reason| StoreError::Unavailable(reason.to_string()))?;
@@ -50,7 +51,7 @@ pub async fn renumber(core: &Core, pod_cidrs: DualStack) -> Result<(), StoreErro
 
 /// Plans the new cluster IPs. Where possible, an IP keeps its offset in the CIDR.
 fn service_mutations(core: &Core) -> Result<Vec<Mutation>, StoreError> {
-    let cidrs = core.config.service_cidrs;
+    let cidrs = core.config.network.services;
     let default = default_service_cidr(core).map(|entry| entry.decode()).unwrap_or_default();
     let previous: Vec<ServiceRange> = array_field(&default["spec"], "cidrs")
         .iter()
@@ -62,6 +63,9 @@ fn service_mutations(core: &Core) -> Result<Vec<Mutation>, StoreError> {
     };
     let range_of = |ip: IpAddr| ServiceRange::of(cidrs, ip.is_ipv6());
     let same_offset = |ip: IpAddr| range_of(ip)?.at(previous.iter().find(|range| range.contains(ip))?.offset_of(ip));
+
+    let added = services::retained_ranges(core);
+    let is_valid = |ip: IpAddr| range_of(ip).iter().chain(&added).any(|range| range.contains(ip));
 
     let mut entries = list(core, "", "services");
     let mut taken: BTreeSet<IpAddr> = entries.iter().flat_map(|entry| ips_of(entry)).collect();
@@ -77,7 +81,7 @@ fn service_mutations(core: &Core) -> Result<Vec<Mutation>, StoreError> {
             let Some(range) = range_of(*ip) else { continue };
             let fixed = fixed_offset(&entry).filter(|_| ip.is_ipv4()).and_then(|offset| range.at(offset));
             let fixed = fixed.filter(|fixed| fixed == ip || !taken.contains(fixed));
-            if fixed.map_or(range.contains(*ip), |fixed| fixed == *ip) {
+            if fixed.map_or(is_valid(*ip), |fixed| fixed == *ip) {
                 continue;
             }
 

@@ -10,6 +10,7 @@ mod dual_stack;
 mod flow_schemas;
 mod network_policy;
 mod request_span;
+mod service_cidrs;
 mod store_faults;
 mod subresources;
 mod watch_cache;
@@ -20,7 +21,7 @@ use std::{sync::Arc, time::Duration};
 
 use auth::UserInfo;
 use axum::body::Body;
-use cluster_network::Datapath;
+use cluster_network::{Backend, ClusterNetwork};
 use component_base::{Clock, OsEntropy, SharedClock, SharedEntropy, SystemClock, Tasks, metrics::Metrics};
 use futures::StreamExt;
 use http::{Request, StatusCode, header};
@@ -80,10 +81,11 @@ impl Cluster {
         }
 
         let tasks = Tasks::new();
+        let pod_cidr = if service_cidrs.ipv4.addr().is_loopback() { "127.64.0.0/12" } else { "10.32.0.0/12" };
+        let pod_cidr: ipnet::Ipv4Net = pod_cidr.parse().unwrap();
         let config = Config {
             advertised: "127.0.0.1:6443".parse().unwrap(),
-            service_cidrs,
-            datapath: if service_cidrs.ipv4.addr().is_loopback() { Datapath::Userspace } else { Datapath::Kernel },
+            network: ClusterNetwork { pods: pod_cidr.into(), services: service_cidrs, backend: Backend::Auto },
             node_ports: (30000, 30003),
             seats: 600,
             issuer: issuer.into(),
@@ -205,6 +207,31 @@ async fn response_carries_audit_id() {
     assert_eq!(audit_id("mine").await, "mine");
     let [one, other] = [audit_id("").await, audit_id("").await];
     assert!(one.len() == 36 && one != other, "{one} {other}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn timeout_parameter_limits_a_request() {
+    let cluster = Cluster::start().await;
+    assert_eq!(cluster.call("GET", "/version?timeout=soon", None).await.0, StatusCode::BAD_REQUEST);
+
+    let stalled = Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>());
+    let request = Request::post(format!("{CONFIG_MAPS}?timeout=10ms")).body(stalled).unwrap();
+    let response = tokio::time::timeout(Duration::from_secs(30), cluster.send(&admin(), request)).await;
+    assert_eq!(response.expect("the default timeout does not apply").status(), StatusCode::GATEWAY_TIMEOUT);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resource_version_on_create_is_rejected_after_admission() {
+    let cluster = Cluster::start().await;
+    let mut object = config_map("a");
+    object["metadata"]["resourceVersion"] = "5".into();
+    let (status, _) = cluster.call("POST", "/api/v1/namespaces/missing/configmaps", Some(object.clone())).await;
+    assert_eq!(status, StatusCode::NOT_FOUND);
+
+    let (_, error) = cluster.call("POST", CONFIG_MAPS, Some(object)).await;
+    assert_eq!(error["message"], "resourceVersion should not be set on objects to be created");
     cluster.stop().await;
 }
 

@@ -16,6 +16,7 @@ mod clusterroleaggregation;
 mod cronjob;
 mod daemonset;
 mod deployment;
+mod devicetainteviction;
 mod disruption;
 mod endpoints;
 mod endpointslice;
@@ -58,6 +59,7 @@ mod vacprotection;
 
 use std::{net::SocketAddr, sync::Arc};
 
+use cluster_network::ClusterNetwork;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 
 use crate::framework::{Clients, Context};
@@ -80,6 +82,8 @@ pub struct Config {
     pub metrics: framework::WorkqueueMetrics,
     /// PEM certificate of the API server's CA, published in each namespace as `kube-root-ca.crt`.
     pub root_ca: String,
+    /// The cluster's CIDRs, which added ServiceCIDRs must be compatible with.
+    pub network: ClusterNetwork,
     /// The cluster CIDR from which node Pod CIDRs are allocated. `None` disables the node IPAM controller.
     pub pod_range: Option<PodRange>,
     /// Signs approved CSRs. `None` disables the CSR controllers.
@@ -92,7 +96,7 @@ pub struct Config {
 
 /// Starts all controllers. They run until `tasks` is stopped.
 pub async fn run(config: Config, tasks: &Tasks) {
-    let Config { pod_range, node_grace_periods, virtual_ip, .. } = config;
+    let Config { network, pod_range, node_grace_periods, virtual_ip, .. } = config;
     let signer = config.signer.clone();
     let context = Context::new(config, tasks);
     replicaset::start(&context);
@@ -130,7 +134,8 @@ pub async fn run(config: Config, tasks: &Tasks) {
     disruption::start(&context, &inventory);
     podautoscaler::start(&context, &inventory);
     resourceclaim::start(&context);
-    servicecidr::start(&context);
+    devicetainteviction::start(&context);
+    servicecidr::start(&context, network);
     servicelb::start(&context, virtual_ip);
     vacprotection::start(&context);
     if let Some(range) = pod_range {

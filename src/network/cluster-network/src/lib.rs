@@ -25,9 +25,12 @@
 
 pub mod blocks;
 mod config;
+pub mod exposed_ports;
 pub mod node;
+pub mod node_ips;
 pub mod problems;
 pub mod relays;
+pub mod service_cidrs;
 
 pub use config::{Backend, ClusterNetwork, Datapath, DualStack, InvalidBackend};
 pub use problems::{Problem, ProblemKind, Problems};

@@ -28,9 +28,9 @@ impl Kind for ServiceCidr {
         let path = Path::new("spec").child("cidrs");
         let new_cidrs = list(field(new, "spec"), "cidrs");
         let old_cidrs = list(field(old, "spec"), "cidrs");
-        // A second IP family may be added or removed. Existing entries are immutable.
-        if new_cidrs.is_empty() {
-            errors.push(FieldError::required(&path, "at least one CIDR required"));
+        // A second IP family may be added. Removing one would bypass the protection of the IPs in use.
+        if new_cidrs.len() != old_cidrs.len() && (old_cidrs.len(), new_cidrs.len()) != (1, 2) {
+            errors.push(FieldError::invalid(&path, field(field(new, "spec"), "cidrs").clone(), checks::IMMUTABLE));
             return;
         }
 
@@ -83,5 +83,15 @@ mod tests {
         assert_eq!(count(&["10.0.0.0/24", "2001:db8::/64"]), 0);
         assert_eq!(count(&["10.0.0.0/24", "10.1.0.0/24"]), 1);
         assert_eq!(count(&[]), 1);
+    }
+
+    #[test]
+    fn ip_family_can_be_added_but_not_removed() {
+        let object =
+            |cidrs: &[&str]| json!({"metadata": {"name": "s", "resourceVersion": "1"}, "spec": {"cidrs": cidrs}});
+        let single = object(&["10.0.0.0/24"]);
+        let dual = object(&["10.0.0.0/24", "2001:db8::/64"]);
+        assert!(crate::validate_update("networking.k8s.io", "ServiceCIDR", None, &dual, &single).is_empty());
+        assert_eq!(crate::validate_update("networking.k8s.io", "ServiceCIDR", None, &single, &dual).len(), 1);
     }
 }

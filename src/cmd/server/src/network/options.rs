@@ -3,7 +3,7 @@
 use std::{error::Error, io, net::IpAddr, path::Path};
 
 use apimachinery::addresses::is_cluster_address;
-use cluster_network::{Backend, ClusterNetwork, Datapath, DualStack};
+use cluster_network::{Backend, ClusterNetwork, Datapath, DualStack, service_cidrs::RESERVED};
 use ipnet::IpNet;
 
 use super::{
@@ -18,8 +18,6 @@ const SERVICE_PREFIX_MAX: u8 = 28;
 const SERVICE_PREFIX_MAX_IPV6: u8 = 124;
 /// Routes with a shorter prefix stand in for the default route, as a VPN's 0.0.0.0/1 and 128.0.0.0/1 do.
 const ROUTE_PREFIX_MIN: u8 = 8;
-/// CIDRs that hosts do not route: unspecified, link-local, multicast, reserved and IPv4-mapped addresses.
-const RESERVED: [&str; 6] = ["0.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/8", "fe80::/10", "ff00::/8"];
 
 /// The parts of the network configuration that the operator gave.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

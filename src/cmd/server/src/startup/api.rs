@@ -62,11 +62,11 @@ impl Startup {
             peers: self.peers.clone(),
         };
 
+        self.tasks.spawn("auth-reload", self.plugins.clone().run_reloader());
         let parts = Parts {
             config: apiserver::Config {
                 advertised: self.addresses.local,
-                service_cidrs: network.cluster.services,
-                datapath: network.cluster.datapath(),
+                network: network.cluster,
                 node_ports: NODE_PORTS,
                 seats: config.api_seats,
                 default_toleration_seconds: config.failover.default_toleration_seconds,

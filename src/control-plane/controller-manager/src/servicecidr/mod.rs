@@ -1,10 +1,11 @@
-//! The ServiceCIDR controller. Marks ServiceCIDRs as ready and blocks their deletion while an IPAddress depends on
-//! them.
+//! The ServiceCIDR controller. Reports whether ServiceCIDRs are ready, and blocks their deletion while an IPAddress
+//! depends on them.
 
 pub mod plan;
 
 use std::time::Duration;
 
+use cluster_network::ClusterNetwork;
 use jiff::SignedDuration;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use kube::ResourceExt;
@@ -19,7 +20,7 @@ const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
 /// Starts the ServiceCIDR controller.
-pub fn start(context: &Context) {
+pub fn start(context: &Context, network: ClusterNetwork) {
     let (client, recorder) = context.client_and_recorder_as(NAME, "service-cidr-controller");
     let service_cidrs = context.informers.of::<ServiceCIDR>();
     let addresses = context.informers.of::<IPAddress>();
@@ -56,9 +57,14 @@ pub fn start(context: &Context) {
             let now = clock.now();
             let others = service_cidrs.cache().list();
             let used = addresses.list();
-            match plan::plan(&service_cidr, &others, used.iter().filter_map(|address| address.metadata.name.as_deref()))
-            {
+            let used = used.iter().filter_map(|address| address.metadata.name.as_deref());
+            match plan::plan(&network, &service_cidr, &others, used) {
                 Step::Keep => mark_ready(&service_cidrs, &key, &service_cidr, now).await,
+                Step::Report(error) => {
+                    let message = error.to_string();
+                    recorder.warning(&*service_cidr, "KubernetesServiceCIDRNotReady", message.as_str());
+                    set_ready_condition(&service_cidrs, &key, &service_cidr, "False", "Unusable", &message, now).await
+                }
                 Step::Wait => {
                     let message = plan::STILL_USED;
                     recorder.warning(&*service_cidr, "KubernetesServiceCIDRNotReady", message);

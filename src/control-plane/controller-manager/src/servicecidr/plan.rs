@@ -1,8 +1,9 @@
-//! Decides whether a ServiceCIDR is still needed.
+//! Decides whether a ServiceCIDR is usable, and whether it is still needed.
 
 use std::{net::IpAddr, sync::Arc};
 
 use apimachinery::cidr::{self, IpNet};
+use cluster_network::{ClusterNetwork, service_cidrs::UnusableCidr};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::networking::v1::ServiceCIDR,
@@ -18,6 +19,8 @@ pub const STILL_USED: &str =
 pub enum Step {
     /// It is not being deleted.
     Keep,
+    /// It is not being deleted, but cannot work in this cluster.
+    Report(UnusableCidr),
     /// It is terminating, but an IPAddress still depends on it.
     Wait,
     /// It is terminating and unused, so its finalizer can be removed.
@@ -25,17 +28,23 @@ pub enum Step {
 }
 
 /// Returns the action for a ServiceCIDR. `used` holds all allocated Service IPs.
-pub fn plan<'a>(service_cidr: &ServiceCIDR, all: &[Arc<ServiceCIDR>], used: impl Iterator<Item = &'a str>) -> Step {
+pub fn plan<'a>(
+    network: &ClusterNetwork,
+    service_cidr: &ServiceCIDR,
+    all: &[Arc<ServiceCIDR>],
+    used: impl Iterator<Item = &'a str>,
+) -> Step {
     if service_cidr.metadata.deletion_timestamp.is_none() {
-        return Step::Keep;
+        return network.usable_service_cidrs(blocks(service_cidr)).map_or_else(Step::Report, |_| Step::Keep);
     }
 
     let own = blocks(service_cidr);
     let others = all.iter().filter(|other| {
         other.metadata.deletion_timestamp.is_none() && other.metadata.name != service_cidr.metadata.name
     });
-    let others: Vec<IpNet> = others.flat_map(|other| blocks(other)).collect();
-    // An IP that another ServiceCIDR also covers does not depend on this one.
+    let others: Vec<IpNet> =
+        others.flat_map(|other| network.usable_service_cidrs(blocks(other)).unwrap_or_default()).collect();
+    // An IP that another usable ServiceCIDR also covers does not depend on this one.
     let needs = |address: IpAddr| {
         own.iter().any(|block| block.contains(&address)) && !others.iter().any(|block| block.contains(&address))
     };
@@ -80,6 +89,15 @@ mod tests {
 
     use super::*;
 
+    fn network() -> ClusterNetwork {
+        let cidr = |text| cidr::parse_v4(text).expect("a CIDR").into();
+        ClusterNetwork {
+            pods: cidr("10.32.0.0/12"),
+            services: cidr("10.96.0.0/16"),
+            backend: cluster_network::Backend::Auto,
+        }
+    }
+
     fn service_cidr(name: &str, cidrs: &[&str], terminating: bool) -> Arc<ServiceCIDR> {
         let mut service_cidr = json!({"metadata": {"name": name}, "spec": {"cidrs": cidrs}});
         if terminating {
@@ -93,9 +111,12 @@ mod tests {
         let terminating = service_cidr("a", &["10.0.0.0/24", "fd00::/112"], true);
         let step = |others: &[Arc<ServiceCIDR>], used: &[&str]| {
             let all: Vec<_> = others.iter().cloned().chain([terminating.clone()]).collect();
-            plan(&terminating, &all, used.iter().copied())
+            plan(&network(), &terminating, &all, used.iter().copied())
         };
-        assert_eq!(plan(&service_cidr("a", &["10.0.0.0/24"], false), &[], ["10.0.0.1"].into_iter()), Step::Keep);
+        assert_eq!(
+            plan(&network(), &service_cidr("a", &["10.0.0.0/24"], false), &[], ["10.0.0.1"].into_iter()),
+            Step::Keep
+        );
         assert_eq!(step(&[], &[]), Step::Release);
         assert_eq!(step(&[], &["10.0.1.1", "fd01::1", "nonsense"]), Step::Release);
         assert_eq!(step(&[], &["10.0.0.7"]), Step::Wait);
@@ -109,7 +130,11 @@ mod tests {
         );
         assert_eq!(step(&[service_cidr("b", &["10.0.0.0/29"], false)], &["10.0.0.7"]), Step::Release);
         assert_eq!(step(&[service_cidr("b", &["10.0.0.0/29"], false)], &["10.0.0.9"]), Step::Wait);
-        assert_eq!(step(&[service_cidr("b", &["0.0.0.0/0"], false)], &["10.0.0.9"]), Step::Release);
+        assert_eq!(
+            step(&[service_cidr("b", &["0.0.0.0/0"], false)], &["10.0.0.9"]),
+            Step::Wait,
+            "the other CIDR is unusable"
+        );
     }
 
     #[test]
@@ -123,5 +148,11 @@ mod tests {
         assert_eq!(other[0].last_transition_time, Time(now(1)));
         let flipped = conditions(&service_cidr, "False", "Terminating", "n", now(2)).expect("a changed status");
         assert_eq!((flipped.len(), &flipped[0].last_transition_time), (1, &Time(now(2))));
+    }
+
+    #[test]
+    fn cidr_that_overlaps_the_pod_cidr_is_reported() {
+        let step = plan(&network(), &service_cidr("a", &["10.32.0.0/24"], false), &[], std::iter::empty());
+        assert!(matches!(step, Step::Report(UnusableCidr::PodCidr(..))), "{step:?}");
     }
 }

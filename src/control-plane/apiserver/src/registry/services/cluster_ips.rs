@@ -10,7 +10,7 @@ use apimachinery::{
 };
 use serde_json::{Value, json};
 
-use super::{Reservations, ServiceRange, cluster_ips, family_of};
+use super::{Reservations, ServiceRange, cidrs::allocatable_ranges, cluster_ips, family_of};
 use crate::{core::Core, fail, registry::meta};
 
 /// Completes `ipFamilyPolicy`, `ipFamilies`, `clusterIP` and `clusterIPs`. `old` is null for a new Service.
@@ -30,18 +30,22 @@ pub(super) fn allocate(
         ips.extend(spec["clusterIP"].as_str().filter(|ip| !ip.is_empty()).map(str::to_owned));
     }
 
-    let is_dual_stack = core.config.service_cidrs.ipv6.is_some();
+    let is_dual_stack = core.config.network.services.ipv6.is_some();
     let families = families(spec, &ips, &old["spec"], is_dual_stack);
     let families = families.map_err(|errors| invalid(service, &errors))?;
     if ips.first().is_none_or(|ip| ip != "None") {
         let current = cluster_ips(old);
         for (index, family) in families.iter().enumerate() {
-            let Some(range) = ServiceRange::of(core.config.service_cidrs, family == "IPv6") else { continue };
+            let ranges = allocatable_ranges(core, family == "IPv6");
+            if ranges.is_empty() {
+                continue;
+            }
+
             let address = match ips.get(index).map(|ip| ip.parse::<IpAddr>()) {
                 Some(Ok(address)) if current.contains(&address.to_string()) => continue,
-                Some(_) => validate_requested(core, service, range, &ips, index)?,
+                Some(_) => validate_requested(core, service, &ranges, &ips, index)?,
                 None => {
-                    let address = pick_free(core, range)?;
+                    let address = pick_free(core, service, &ranges)?;
                     ips.push(address.to_string());
                     address
                 }
@@ -111,25 +115,31 @@ fn is_allocated(core: &Core, address: IpAddr) -> bool {
     cache.is_some_and(|cache| cache.get(&address.to_string()).is_some())
 }
 
-fn pick_free(core: &Core, range: ServiceRange) -> Result<IpAddr, Box<Status>> {
+/// Picks an IP from the first range that is not full.
+fn pick_free(core: &Core, service: &Value, ranges: &[ServiceRange]) -> Result<IpAddr, Box<Status>> {
     let mut random = [0; 16];
     core.entropy.fill(&mut random);
-    let free = range.candidates(u128::from_be_bytes(random)).find(|address| !is_allocated(core, *address));
-    free.ok_or_else(|| fail::internal("failed to allocate a serviceIP: range is full").into())
+
+    let mut candidates = ranges.iter().flat_map(|range| range.candidates(u128::from_be_bytes(random)));
+    candidates.find(|address| !is_allocated(core, *address)).ok_or_else(|| {
+        let name = meta::str_field(service, "name");
+        fail::internal(format!("failed to allocate a serviceIP for Service {name:?}: range is full")).into()
+    })
 }
 
 fn validate_requested(
     core: &Core,
     service: &Value,
-    range: ServiceRange,
+    ranges: &[ServiceRange],
     ips: &[String],
     index: usize,
 ) -> Result<IpAddr, Box<Status>> {
     let requested = &ips[index];
-    let cause = match requested.parse::<IpAddr>() {
-        Ok(address) if range.contains(address) && !is_allocated(core, address) => return Ok(address),
-        Ok(address) if range.contains(address) => "provided IP is already allocated".to_owned(),
-        _ => format!("provided IP is not in the valid range. The range of valid IPs is {}", range.0),
+    let in_range = requested.parse().ok().filter(|address| ranges.iter().any(|range| range.contains(*address)));
+    let cause = match in_range {
+        Some(address) if !is_allocated(core, address) => return Ok(address),
+        Some(_) => "provided IP is already allocated",
+        None => "the provided network does not match the current range",
     };
 
     let mut errors = ErrorList::new();

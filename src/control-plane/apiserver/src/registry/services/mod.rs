@@ -4,6 +4,7 @@
 //! transaction that writes the Service also creates these keys and requires that they do not exist. Two servers can
 //! therefore never allocate the same value, and a crash leaves nothing to repair.
 
+mod cidrs;
 mod cluster_ips;
 mod range;
 
@@ -13,7 +14,10 @@ use apimachinery::status::Status;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-pub(crate) use self::range::ServiceRange;
+pub(crate) use self::{
+    cidrs::{cidr_warning, retained_ranges},
+    range::ServiceRange,
+};
 use super::{commit::Mutation, meta};
 use crate::{
     cacher::{Entry, Scope},
