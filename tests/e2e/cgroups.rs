@@ -17,6 +17,17 @@ fn containers_get_the_cgroups_of_the_upstream_kubelet_and_runc() {
     let expected = if is_v2 { "/sys/fs/cgroup\n1\n33554432\n" } else { "33554432\n" };
     assert_eq!(cluster.kubectl(&["logs", "p"]), expected);
 
+    // Upstream's e2e specs find the Pod's cgroup by its UID, and expect exactly the Pod's limit there.
+    let script = "cd $(find /host/ -maxdepth 5 -name \"*$UID*\" 2> /dev/null | grep -e /memory/ -e ^/host/coracle/); \
+                  basename $PWD; cat memory.max memory.limit_in_bytes 2> /dev/null; true";
+    let extra = "    resources: {limits: {memory: 32Mi}}\n    volumeMounts: [{name: v, mountPath: /host}]\n    \
+                 env: [{name: UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}]\n  \
+                 volumes: [{name: v, hostPath: {path: /sys/fs/cgroup}}]\n";
+    cluster.apply(&linux::pod("uid", &image, "Never", script, extra));
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/uid");
+    let uid = cluster.field("pod/uid", ".metadata.uid");
+    assert_eq!(cluster.kubectl(&["logs", "uid"]), format!("pod{uid}\n33554432\n"));
+
     let socket = cluster.data().join("agent/runtime/cri.sock");
     cri_client::run("huge_pages.py", &socket, &[&image]).unwrap_or_else(|output| panic!("{output}"));
 }

@@ -220,6 +220,7 @@ impl Serve {
             registries,
             compiler: Compiler::Child(SELF_EXE.into()),
             shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
+            cdi_dirs: ::runtime::CDI_SPEC_DIRS.map(PathBuf::from).to_vec(),
             network,
             end_containers: self.end_containers,
             resume_key: ::encryption::Keyring::decode(resume_key.as_bytes()).unwrap_or_default(),

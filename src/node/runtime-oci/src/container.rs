@@ -1,6 +1,10 @@
 //! The runtime's handle to a Linux container.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use cri::{log::rotation::Limits, v1};
 use jiff::Timestamp;
@@ -12,6 +16,7 @@ use crate::{
     error::{InvalidRequest, LinuxError, StartError, syscall_error},
     message::{ExitStatus, Request, StdioConfig},
     pod::Pod,
+    spec::user::User,
 };
 
 /// The exit code of a process killed by SIGKILL.
@@ -57,8 +62,9 @@ pub struct Container {
     log_path: Option<PathBuf>,
     log_limits: Option<Limits>,
     stop_signal: i32,
-    stdio_config: StdioConfig,
+    pub(crate) stdio_config: StdioConfig,
     pid_target: Option<String>,
+    user: Option<v1::LinuxContainerUser>,
     exit: Arc<watch::Sender<Option<Exit>>>,
 }
 
@@ -74,7 +80,7 @@ impl Container {
         let id = id.to_owned();
         let pid_target = None;
         let exit = Arc::new(watch::Sender::new(None));
-        Self { pod, id, cgroup, log_path, log_limits: None, stop_signal, stdio_config, pid_target, exit }
+        Self { pod, id, cgroup, log_path, log_limits: None, stop_signal, stdio_config, pid_target, user: None, exit }
     }
 
     /// Makes the container join the PID namespace of the target `container`, as ephemeral containers do.
@@ -85,6 +91,24 @@ impl Container {
     /// Makes the shim rotate the container's log.
     pub(crate) fn with_log_limits(self, log_limits: Option<Limits>) -> Self {
         Self { log_limits, ..self }
+    }
+
+    pub(crate) fn with_user(self, user: &User) -> Self {
+        let mut supplemental_groups: Vec<_> = user.groups.iter().copied().map(i64::from).collect();
+        // containerd reports them in this order too.
+        supplemental_groups.sort_unstable();
+        let user = v1::LinuxContainerUser { uid: user.uid.into(), gid: user.gid.into(), supplemental_groups };
+        Self { user: Some(user), ..self }
+    }
+
+    /// Returns the identity with which the container's first process starts. It is unknown for an adopted container.
+    pub fn user(&self) -> Option<&v1::LinuxContainerUser> {
+        self.user.as_ref()
+    }
+
+    /// Returns the container's cgroup, as it appears in `/proc/PID/cgroup` on the host.
+    pub fn cgroup_path(&self) -> &Path {
+        self.cgroup.name()
     }
 
     /// Starts the container. Resolves once its command has been executed.

@@ -24,6 +24,7 @@
 //!
 //! The `images` crate provides root file systems, `runtime` tracks sandboxes, and the kubelet prepares volumes.
 
+pub mod cdi;
 mod cgroup;
 mod connection;
 mod container;

@@ -31,6 +31,8 @@ pub struct Settings {
     pub dir: PathBuf,
     /// The parent cgroup of the Pod's containers.
     pub cgroup: Cgroup,
+    /// The shim's own cgroup.
+    pub shim_cgroup: Cgroup,
     /// Whether the containers share a PID namespace.
     pub shared_processes: bool,
     /// The host UID and GID range of the Pod's user namespace, which also owns its network namespace.
@@ -126,6 +128,18 @@ pub struct StdioConfig {
     pub once: bool,
     /// Whether the container has a TTY.
     pub terminal: bool,
+}
+
+impl StdioConfig {
+    /// The file in the container's directory from which the next runtime reads the settings. It is absent without `stdin`.
+    pub const FILE: &str = "stdio.json";
+
+    /// Reads the settings of an adopted container. Older versions wrote none, and for their containers `once` is assumed, with which
+    /// an attach session loses no output.
+    pub fn load(dir: &Path) -> Self {
+        let saved = fs::read(dir.join(Self::FILE)).ok().and_then(|text| decode(&text));
+        saved.unwrap_or(Self { once: true, ..Self::default() })
+    }
 }
 
 /// The serialized form of [`Limits`].
@@ -279,7 +293,7 @@ mod tests {
         }
 
         assert_round_trips::<Settings>(
-            r#"{"folder":"/p","cgroup":{"name":"/g","mounts":[]},"shared_processes":true,"users":{"start":1,"end":2},"host_ipc":true,"host_name":"h","sysctls":[]}"#,
+            r#"{"folder":"/p","cgroup":{"name":"/g","mounts":[]},"shim_cgroup":{"name":"/s","mounts":[]},"shared_processes":true,"users":{"start":1,"end":2},"host_ipc":true,"host_name":"h","sysctls":[]}"#,
         );
         assert_round_trips::<crate::mount_fixups::MountFixups>(
             r#"{"late":[{"host":"/h","place":"/p","read_only":true}],"seen":[["/a","Nowhere"],["/b","FromTheNode"],["/c","BothWays"]]}"#,

@@ -6,7 +6,7 @@
 //! Only what the container itself then mounts or unmounts in a `Bidirectional` volume reaches the host.
 //!
 //! **A host `/dev` volume** is mounted here, on top of the `/dev` that libcontainer populated, so that libcontainer never modifies the
-//! host's.
+//! host's. So is a volume at the path of a default device, such as `/dev/random`.
 
 use std::{
     fs::{self, File},

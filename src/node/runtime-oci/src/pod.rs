@@ -25,14 +25,15 @@ use net_utils::seqpacket;
 use parking_lot::Mutex;
 
 use crate::{
-    cgroup::{Cgroup, CgroupError},
+    cdi::ContainerEdits,
+    cgroup::pod::PodCgroups,
     connection::Connection,
     container::Container,
     error::{InvalidRequest, LinuxError, syscall_error},
-    message::{ExitStatus, Hello, PID_NAMESPACE_LINK, SOCKET, Settings, ShimMessage, StdioConfig, decode},
+    message::{ExitStatus, Hello, PID_NAMESPACE_LINK, SOCKET, Settings, ShimMessage, StdioConfig, decode, encode},
     mount_fixups::{self, MountFixups},
     mount_points, mounts, pod_files,
-    service::{RuntimeInner, SHIM_CGROUP},
+    service::RuntimeInner,
     spec::{self, Image, process::stop_signal},
     staged_mounts::StagedMounts,
     validation,
@@ -44,8 +45,6 @@ pub const SHARED_DIR: &str = "pod";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(20);
 /// A shim left by an earlier runtime is already running, so it responds quickly.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Memory added to the Pod's limit for the shim: twice what it needs.
-pub(crate) const SHIM_MEMORY_BYTES: i64 = 8 << 20;
 /// The OOM score of runtime processes. When the Pod runs out of memory, a container is killed, not the shim.
 const SHIM_OOM_SCORE: &str = "-998";
 /// The shim waits half this long for its containers.
@@ -62,6 +61,8 @@ pub struct ContainerSpec<'a> {
     pub image: &'a Image,
     /// The CRI container config.
     pub config: &'a v1::ContainerConfig,
+    /// The edits of the container's CDI devices. Their variables and bind mounts must be in `config` already.
+    pub edits: &'a ContainerEdits,
     /// The path of the log file. Output is discarded if there is none.
     pub log_path: Option<PathBuf>,
     /// Set if the shim rotates the log, which requires [`Pod::limits_logs`].
@@ -90,6 +91,7 @@ impl Pod {
     pub(crate) fn new(shared: Arc<RuntimeInner>, id: &str, dir: PathBuf, config: &v1::PodSandboxConfig) -> Self {
         let resources = config.linux.as_ref().and_then(|linux| linux.resources.clone());
         let config = v1::PodSandboxConfig {
+            metadata: config.metadata.clone(),
             linux: config.linux.clone(),
             dns_config: config.dns_config.clone(),
             hostname: config.hostname.clone(),
@@ -126,10 +128,10 @@ impl Pod {
     pub fn update(&self, update: &v1::LinuxContainerResources) -> Result<(), LinuxError> {
         let mut resources = self.resources.lock();
         // Until a shim exists there is no cgroup to update.
-        if let Ok(cgroup) = self.cgroup()
-            && cgroup.child(SHIM_CGROUP).exists()
+        if let Ok(cgroups) = self.cgroups()
+            && cgroups.shim().exists()
         {
-            apply_pod_limits(&cgroup, update).map_err(InvalidRequest::Limit)?;
+            cgroups.limit(update).map_err(InvalidRequest::Limit)?;
         }
 
         let all = resources.get_or_insert_default();
@@ -168,7 +170,7 @@ impl Pod {
         let users = validation::user_range(&self.config)?;
         let mut pod_files = pod_files::prepare(&self.shared_dir()?, &dns, host_name, address, self.host_ipc())
             .map_err(syscall_error("prepare the Pod's files"))?;
-        let cgroup = self.cgroup()?.child(container.id);
+        let cgroup = self.cgroups()?.pod.child(container.id);
         let dir = self.dir.join(container.id);
         let mut config = container.config.clone();
         let mut staged = StagedMounts::default();
@@ -188,8 +190,10 @@ impl Pod {
             }
         }
 
-        let oci_spec = spec::oci_spec(&spec::SpecInputs {
+        let (oci_spec, user) = spec::oci_spec(&spec::SpecInputs {
             config: &config,
+            volumes: &container.config.mounts,
+            edits: container.edits,
             image: container.image,
             root: container.root,
             cgroup: &cgroup,
@@ -226,9 +230,15 @@ impl Pod {
         let stop_signal = stop_signal(&container.image.stop_signal);
         let v1::ContainerConfig { stdin, stdin_once: once, tty: terminal, .. } = *container.config;
         let stdio_config = StdioConfig { stdin, once, terminal };
+        if stdin {
+            write(StdioConfig::FILE, &encode(&stdio_config))
+                .map_err(syscall_error("write the container's stdio settings"))?;
+        }
+
         let handle =
             Container::new(self.clone(), container.id, cgroup, container.log_path.clone(), stop_signal, stdio_config);
         Ok(handle
+            .with_user(&user)
             .with_log_limits(container.log_limits)
             .with_pid_target(pid_target(container.config).map(str::to_owned)))
     }
@@ -251,12 +261,12 @@ impl Pod {
     /// Returns the container's exit status if it has exited, or `None` if the exit was not observed. Leftover processes
     /// are killed in both cases.
     pub fn adopt(self: &Arc<Self>, id: &str) -> Result<Container, Option<crate::Exit>> {
-        let cgroup = self.cgroup().map(|cgroup| cgroup.child(id)).map_err(|_| None)?;
+        let cgroup = self.cgroups().map(|cgroups| cgroups.pod.child(id)).map_err(|_| None)?;
         if let Ok(shim) = self.shim.try_lock()
             && let Some(shim) = shim.as_ref()
             && self.adoptable.lock().iter().any(|adoptable| adoptable == id)
         {
-            let container = Container::new(self.clone(), id, cgroup, None, 0, StdioConfig::default());
+            let container = Container::new(self.clone(), id, cgroup, None, 0, StdioConfig::load(&self.dir.join(id)));
             container.adopt(shim.clone());
             return Ok(container);
         }
@@ -280,16 +290,19 @@ impl Pod {
             return Ok(connection.clone());
         }
 
-        let cgroup = self.cgroup()?;
+        let cgroups = self.cgroups()?;
         // If the Pod had a shim before, its limits are already set and may have been updated since.
-        if let Some(resources) = self.resources.lock().as_ref().filter(|_| !cgroup.child(SHIM_CGROUP).exists()) {
-            let limited = cgroup.create_with_controllers().and_then(|()| apply_pod_limits(&cgroup, resources));
-            limited.map_err(LinuxError::cgroups_unavailable)?;
+        if !cgroups.shim().exists() {
+            cgroups.pod.create_with_controllers().map_err(LinuxError::cgroups_unavailable)?;
+            if let Some(resources) = self.resources.lock().as_ref() {
+                cgroups.limit(resources).map_err(LinuxError::cgroups_unavailable)?;
+            }
         }
 
         let settings = Settings {
             dir: self.dir.clone(),
-            cgroup,
+            shim_cgroup: cgroups.shim(),
+            cgroup: cgroups.pod,
             shared_processes: self.namespaces().is_some_and(|options| options.pid() == NamespaceMode::Pod),
             users: validation::user_range(&self.config)?,
             host_ipc: self.host_ipc(),
@@ -324,9 +337,9 @@ impl Pod {
     pub(crate) async fn clean_up_dead_shim(&self, dead: &Arc<Connection>) {
         let mut shim = self.shim.lock().await;
         if let Some(_last) = shim.take_if(|shim| Arc::ptr_eq(shim, dead))
-            && let Ok(cgroup) = self.cgroup()
+            && let Ok(cgroups) = self.cgroups()
         {
-            cgroup.child(SHIM_CGROUP).kill();
+            cgroups.shim().kill();
         }
     }
 
@@ -348,7 +361,7 @@ impl Pod {
             return Ok(());
         }
 
-        let cgroup = self.cgroup()?;
+        let cgroup = self.cgroups()?.sandbox;
         let cleanup = tokio::task::spawn_blocking(move || {
             cgroup
                 .remove()
@@ -364,9 +377,10 @@ impl Pod {
         Ok(dir)
     }
 
-    fn cgroup(&self) -> Result<Cgroup, LinuxError> {
+    fn cgroups(&self) -> Result<PodCgroups, LinuxError> {
         let parent = self.config.linux.as_ref().map(|linux| linux.cgroup_parent.as_str()).unwrap_or_default();
-        self.shared.cgroup(parent, &self.id)
+        let uid = self.config.metadata.as_ref().map(|metadata| metadata.uid.as_str()).unwrap_or_default();
+        self.shared.cgroups(parent, &self.id, uid)
     }
 
     fn host_ipc(&self) -> bool {
@@ -390,17 +404,6 @@ impl Pod {
     pub(crate) fn exit_status(&self, container: &str) -> Option<ExitStatus> {
         exit_status(&self.dir.join(container))
     }
-}
-
-/// Applies limits to a Pod's cgroup, adding headroom for the shim, which is in it too.
-fn apply_pod_limits(cgroup: &Cgroup, resources: &v1::LinuxContainerResources) -> Result<(), CgroupError> {
-    let mut resources = resources.clone();
-    // The upstream kubelet repeats this setting of containers for the sandbox, where it would also kill the shim.
-    resources.unified.remove("memory.oom.group");
-    if resources.memory_limit_in_bytes > 0 {
-        resources.memory_limit_in_bytes = resources.memory_limit_in_bytes.saturating_add(SHIM_MEMORY_BYTES);
-    }
-    cgroup.limit(&resources)
 }
 
 fn exit_status(dir: &Path) -> Option<ExitStatus> {

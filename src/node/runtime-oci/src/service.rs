@@ -15,7 +15,7 @@ use component_base::SharedClock;
 use cri::v1;
 
 use crate::{
-    cgroup::Cgroup,
+    cgroup::{Cgroup, pod::PodCgroups},
     error::{HostError, LinuxError, syscall_error},
     executable::Executable,
     pod::Pod,
@@ -26,8 +26,6 @@ use crate::{
 
 /// The parent cgroup of all runtimes on this host.
 const ROOT_CGROUP: &str = "coracle";
-/// The shim's cgroup, a sibling of its containers' cgroups. Shims of older versions use the same name.
-pub(crate) const SHIM_CGROUP: &str = "helper";
 
 /// Configuration of a [`LinuxRuntime`].
 #[derive(Debug, Clone)]
@@ -93,12 +91,18 @@ impl LinuxRuntime {
         Arc::new(Pod::new(self.0.clone(), id, dir, config))
     }
 
-    /// Kills the processes and removes the cgroups of Pods that an earlier runtime left and that are not `known`.
-    pub fn remove_orphans(&self, known: &dyn Fn(&str) -> bool) {
+    /// Kills the processes and removes the cgroups that an earlier runtime left, except those of the `known` sandbox IDs.
+    pub fn remove_orphans<'a>(&self, known: impl IntoIterator<Item = &'a str>) {
         let Ok(cgroup) = runtime_cgroup(&self.0.config.root) else { return };
-        for id in cgroup.children().iter().filter(|id| !known(id)) {
-            tracing::warn!(pod = id, "killing the processes of an unknown Pod");
-            if let Err(error) = cgroup.child(id).remove() {
+        let mut orphans = cgroup.children();
+        for id in known {
+            orphans.remove(id);
+            orphans.remove(&PodCgroups::sandbox_name(id));
+        }
+
+        for name in &orphans {
+            tracing::warn!(cgroup = name, "killing the processes of an unknown Pod");
+            if let Err(error) = cgroup.child(name).remove() {
                 tracing::warn!(%error, "failed to remove cgroup");
             }
         }
@@ -132,11 +136,14 @@ impl RuntimeInner {
         host.as_ref().map_err(|reason| LinuxError::Unavailable(reason.clone()))
     }
 
-    /// Returns a Pod's cgroup: under the kubelet's cgroup `parent`, or under this runtime's cgroup if that is empty.
-    pub fn cgroup(&self, parent: &str, id: &str) -> Result<Cgroup, LinuxError> {
-        let own = || runtime_cgroup(&self.config.root).map(|cgroup| cgroup.child(id));
-        let cgroup = if parent.is_empty() { own() } else { Cgroup::root().map(|root| root.child(parent).child(id)) };
-        cgroup.map_err(LinuxError::cgroups_unavailable)
+    /// Returns a sandbox's cgroups: under the kubelet's cgroup `parent`, or under this runtime's cgroup if that is empty.
+    pub fn cgroups(&self, parent: &str, id: &str, uid: &str) -> Result<PodCgroups, LinuxError> {
+        let cgroups = if parent.is_empty() {
+            runtime_cgroup(&self.config.root).map(|runtime| PodCgroups::new(&runtime, id, uid))
+        } else {
+            Cgroup::root().map(|root| PodCgroups::flat(&root.child(parent), id))
+        };
+        cgroups.map_err(LinuxError::cgroups_unavailable)
     }
 }
 

@@ -17,7 +17,7 @@ use rustix::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
     net::unix::pipe::{Receiver, Sender},
-    sync::watch,
+    sync::{oneshot, watch},
 };
 
 use crate::{
@@ -70,7 +70,8 @@ impl Container {
         pump(stdio, streams, None, exit_status).await.map_err(|_| LinuxError::NotRunning)
     }
 
-    /// Attaches a client to the container's main process until it exits.
+    /// Attaches a client to the container's main process until it exits. As in containerd, the session also ends with the client's
+    /// input, unless that closes the container's stdin (`stdinOnce` without a TTY) and more output is to be expected.
     ///
     /// # Errors
     /// Fails if the container is not running.
@@ -93,12 +94,19 @@ impl Container {
             },
             None => ProcessStdio::default(),
         };
-        let stdin_guard = streams.stdin.is_some().then(|| StdinGuard { shim, container });
+        let closes_stdin = self.stdio_config.once && input.terminal.is_none();
+        let ends_with_input = streams.stdin.is_some() && input.stdin.is_some() && !closes_stdin;
+        let (on_drop, input_ended) = oneshot::channel();
+        let stdin_guard = streams.stdin.is_some().then(|| StdinGuard { shim, container, _on_drop: on_drop });
 
         // TTY output also arrives through the stdout pipe, because the shim reads it for the log.
         let stdio = ProcessStdio { stdout: Some(stdout), stderr: Some(stderr), ..input };
         let mut exited = self.exited();
-        pump(stdio, streams, stdin_guard, async { drop(exited.wait_for(Option::is_some).await) }).await;
+        let session = pump(stdio, streams, stdin_guard, async { drop(exited.wait_for(Option::is_some).await) });
+        tokio::select! {
+            () = session => {}
+            _ = input_ended, if ends_with_input => {}
+        }
         Ok(())
     }
 }
@@ -128,6 +136,7 @@ impl ProcessStdio {
 struct StdinGuard {
     shim: Arc<Connection>,
     container: String,
+    _on_drop: oneshot::Sender<Infallible>,
 }
 
 impl Drop for StdinGuard {

@@ -72,10 +72,6 @@ pub fn user_range(config: &v1::PodSandboxConfig) -> Result<Option<Range<u32>>, U
 /// Returns the first unsupported field.
 pub fn check_container(config: &v1::ContainerConfig, users: Option<&Range<u32>>) -> ValidationResult {
     let owners = users.map(user_namespace).unwrap_or_default();
-    if let Some(device) = config.cdi_devices.first() {
-        return reject("resources.claims", format!("CDI device {} is not supported yet", device.name));
-    }
-
     for mount in &config.mounts {
         if Path::new(&mount.container_path).components().all(|part| part == Component::RootDir) {
             return reject("volumeMounts[].mountPath: /", "a volume cannot replace the root file system");
@@ -171,10 +167,6 @@ mod tests {
             ("hostUsers", mounted(131_072, MountPropagation::PropagationPrivate)),
             ("Bidirectional", mounted(65536, MountPropagation::PropagationBidirectional)),
             ("", with(v1::LinuxContainerSecurityContext { privileged: true, ..Default::default() })),
-            (
-                "resources.claims",
-                v1::ContainerConfig { cdi_devices: vec![Default::default()], ..with(Default::default()) },
-            ),
         ];
 
         for (field, config) in cases {

@@ -19,6 +19,7 @@
 //!
 //! Restarts, probes and volumes are the kubelet's job. Services and DNS belong to `kube-proxy` and `dns`.
 
+mod cdi;
 mod cri_images;
 mod cri_runtime;
 mod deferred_files;
@@ -40,7 +41,10 @@ mod workload;
 pub use cni::plugins::Plugins;
 pub use handover::take_over;
 pub use pods::{NetworkConfig, TeardownError, mount_dirs, stored_blocks, teardown};
-pub use runtime_oci::{CgroupError, ShimError, cgroup_in_use, check_cgroups, run_zygote as run_shim_zygote};
+pub use runtime_oci::{
+    CgroupError, ShimError, cdi::SPEC_DIRS as CDI_SPEC_DIRS, cgroup_in_use, check_cgroups,
+    run_zygote as run_shim_zygote,
+};
 pub use runtime_wasm::{
     HostLimits, LoadError, MAX_MAP_COUNT_DEFAULT, PoolSize, PoolSizeError, check_exports, check_types,
     unsupported_imports,

@@ -60,6 +60,8 @@ pub struct Config {
     pub compiler: Compiler,
     /// The binary and arguments that run [`crate::run_shim_zygote`].
     pub shim_command: (PathBuf, Vec<OsString>),
+    /// The directories of CDI specs, in ascending priority. Normally [`crate::CDI_SPEC_DIRS`].
+    pub cdi_dirs: Vec<PathBuf>,
     /// How Pods are connected.
     pub network: NetworkConfig,
     /// Whether to stop Linux containers at shutdown. Otherwise they keep running and the next runtime adopts them.
@@ -152,6 +154,7 @@ impl Runtime {
             images,
             wasm,
             linux,
+            cdi_dirs: config.cdi_dirs,
             network: config.network,
             end_containers: config.end_containers,
             resume_key: config.resume_key,

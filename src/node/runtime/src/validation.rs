@@ -1,7 +1,7 @@
 //! Rejects settings that sandboxes or Wasm containers do not support. The error names the Pod field, and nothing is
 //! silently ignored. `runtime_oci` validates Linux containers.
 //!
-//! A Wasm guest has no user, processes, devices or syscalls. Settings that only restrict these (a UID, dropped
+//! A Wasm guest has no user, processes or syscalls. Settings that only restrict these (a UID, dropped
 //! capabilities, the default seccomp profile, a user namespace) hold trivially and are accepted.
 
 use cri::v1::{
@@ -11,11 +11,13 @@ use cri::v1::{
 
 use crate::records::uses_host_network;
 
-/// The RuntimeClass handlers that select this runtime. Those of SpinKube and runwasi are aliases: the image decides how a
-/// container runs.
-pub const RUNTIME_HANDLERS: [&str; 11] = [
+/// The RuntimeClass handlers that select this runtime. Those of k3s, SpinKube and runwasi are aliases: the image decides
+/// how a container runs. Handlers that promise more, such as `kata`, `runsc` or `nvidia`, are rejected.
+pub const RUNTIME_HANDLERS: [&str; 13] = [
     "",
     "coracle",
+    "crun",
+    "runc",
     "spin",
     "spin-v2",
     "wamr",
@@ -98,12 +100,6 @@ pub fn check_container(config: &v1::ContainerConfig, pod: &v1::PodSandboxConfig)
     }
     if config.tty {
         return reject("tty", "a guest has no terminal; stdin works");
-    }
-    if let Some(device) = config.devices.first() {
-        return reject("devices", &format!("a guest cannot open {}", device.host_path));
-    }
-    if let Some(device) = config.cdi_devices.first() {
-        return reject("resources.claims", &format!("a guest cannot use the device {}", device.name));
     }
 
     for mount in &config.mounts {
@@ -263,7 +259,7 @@ mod tests {
             ("SYS_ADMIN", adding("SYS_ADMIN")),
             ("p.json", seccomp(ProfileType::Localhost)),
             ("privileged", with(LinuxContainerSecurityContext { privileged: true, ..Default::default() })),
-            ("/dev/fuse", v1::ContainerConfig { devices: vec![device], ..Default::default() }),
+            ("", v1::ContainerConfig { devices: vec![device], ..Default::default() }),
             ("Bidirectional", v1::ContainerConfig { mounts: vec![bidirectional], ..Default::default() }),
             ("tty", v1::ContainerConfig { tty: true, ..Default::default() }),
             ("", namespaces(NamespaceMode::Node, NamespaceMode::Container, NamespaceMode::Pod)),

@@ -5,11 +5,12 @@
 //! stopping the runtime's systemd service would kill the Pods too.
 //!
 //! libcontainer sets a container's initial limits. [`limits`] sets Pod limits and updates both. [`devices`] restricts
-//! device access on cgroup v2.
+//! device access on cgroup v2, and [`pod`] lays out a Pod's cgroups.
 
 mod counters;
 pub mod devices;
 mod limits;
+pub mod pod;
 mod usage;
 
 use std::{

@@ -49,7 +49,7 @@ use nix::{
     unistd::{chdir, getpid, setgroups, setsid},
 };
 
-use crate::{message::Settings, service::SHIM_CGROUP};
+use crate::message::Settings;
 use event_loop::EventLoop;
 use pause::PauseProcess;
 use report::Reporter;
@@ -84,8 +84,11 @@ fn run_shim(
 ) -> Result<(), ShimError> {
     // Leave the runtime's cgroup, which a service manager kills when the service stops. The shim does this itself
     // because the runtime may die first.
-    let group = settings.cgroup.child(SHIM_CGROUP);
-    group.enter(getpid().as_raw()).map_err(io::Error::other).map_err(failed("enter the Pod's cgroup"))?;
+    settings
+        .shim_cgroup
+        .enter(getpid().as_raw())
+        .map_err(io::Error::other)
+        .map_err(failed("enter the Pod's cgroup"))?;
     if let Some(network) = network {
         setns(network, CloneFlags::CLONE_NEWNET).map_err(failed("enter the Pod's network namespace"))?;
     }

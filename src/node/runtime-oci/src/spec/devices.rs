@@ -1,35 +1,94 @@
 //! A container's device nodes and device cgroup rules.
 
 use std::{
+    collections::HashSet,
     fs, io,
+    ops::RangeInclusive,
     os::unix::fs::{FileTypeExt, MetadataExt},
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
 use cri::v1;
 use rustix::fs::{major, minor};
 use serde_json::{Value, json};
 
-use super::SpecError;
+use super::{SpecError, user::User};
+use crate::cdi::{DeviceNode, NodeType};
 
 /// Entries of `/dev` that are per-container and never taken from the host.
 const PER_CONTAINER: [&str; 7] = ["pts", "shm", "fd", "mqueue", "console", "ptmx", ".udev"];
 
 /// The devices that libcontainer creates in every container.
-const DEFAULT_DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/tty", "/dev/urandom", "/dev/random"];
+pub const DEFAULT_DEVICES: [&str; 6] =
+    ["/dev/null", "/dev/zero", "/dev/full", "/dev/tty", "/dev/urandom", "/dev/random"];
+
+/// The major numbers of the nodes in a devpts.
+const PTY_MAJORS: RangeInclusive<u32> = 136..=143;
 
 /// A host device exposed to a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
     host: PathBuf,
     destination: PathBuf,
-    kind: &'static str,
+    kind: NodeType,
     major: u32,
     minor: u32,
     mode: u32,
     uid: u32,
     gid: u32,
+    /// Letters of `rwm`. Empty if the container gets only the node.
     access: String,
+}
+
+impl Device {
+    /// Describes the node at `host`, if `data` is that of a device.
+    fn of_node(host: &Path, data: &fs::Metadata, destination: &Path, access: &str) -> Option<Self> {
+        let kind = match data.file_type() {
+            kind if kind.is_char_device() => NodeType::Character,
+            kind if kind.is_block_device() => NodeType::Block,
+            _ => return None,
+        };
+        Some(Self {
+            host: host.to_owned(),
+            destination: normalize(destination),
+            kind,
+            major: major(data.rdev()),
+            minor: minor(data.rdev()),
+            mode: data.mode() & 0o777,
+            uid: data.uid(),
+            gid: data.gid(),
+            access: access.to_owned(),
+        })
+    }
+
+    /// A pseudo-terminal can be opened only through its node in the devpts, and not through a copy.
+    fn is_pty(&self) -> bool {
+        self.kind == NodeType::Character && PTY_MAJORS.contains(&self.major)
+    }
+
+    /// Returns the host path that the container sees at the device's destination, if that is in one of `volumes`.
+    fn path_in(&self, volumes: &[v1::Mount]) -> Option<PathBuf> {
+        let below =
+            |volume: &v1::Mount| self.destination.strip_prefix(normalize(Path::new(&volume.container_path))).ok();
+        let enclosing = volumes.iter().filter_map(|volume| Some((volume, below(volume)?)));
+        let (volume, rest) = enclosing.min_by_key(|(_, rest)| rest.as_os_str().len())?;
+        Some(Path::new(&volume.host_path).iter().chain(rest).collect())
+    }
+}
+
+/// Makes a container path absolute, and resolves its `.` and `..` components.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::from("/");
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => normal.push(name),
+            Component::ParentDir => {
+                normal.pop();
+            }
+            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
+        }
+    }
+    normal
 }
 
 /// Resolves the requested devices. A directory stands for all devices in it.
@@ -44,7 +103,9 @@ pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, SpecError> {
         let destination = Path::new(&device.container_path);
         let destination = if device.container_path.is_empty() { host } else { destination };
         let before = found.len();
-        collect(host, destination, access, &mut found)
+        // The Pod's root may be unable to follow a symlink that the runtime can.
+        fs::canonicalize(host)
+            .and_then(|target| collect(&target, destination, access, &mut found))
             .map_err(|source| SpecError::Device { path: host.to_owned(), source })?;
         if found.len() == before {
             return Err(SpecError::NotADevice(host.to_owned()));
@@ -54,22 +115,63 @@ pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, SpecError> {
     Ok(found)
 }
 
-/// Adds all host devices, for a privileged container. A requested device replaces the one at its path.
+/// Resolves a node of a CDI device. The host's node supplies the type and the numbers, unless the spec has both.
+///
+/// # Errors
+/// Fails if the host's node is needed and is missing or of another type.
+pub fn from_cdi(node: &DeviceNode, user: &User) -> Result<Device, SpecError> {
+    const DEFAULT_MODE: u32 = 0o666;
+
+    let host = Path::new(node.host_path());
+    let destination = Path::new(&node.path);
+    let mut device = match node.node_type {
+        Some(kind) if node.major != 0 || kind == NodeType::Fifo => Device {
+            host: host.to_owned(),
+            destination: normalize(destination),
+            kind,
+            major: node.major,
+            minor: node.minor,
+            mode: DEFAULT_MODE,
+            uid: 0,
+            gid: 0,
+            access: node.access().to_owned(),
+        },
+        _ => {
+            let failed = |source| SpecError::Device { path: host.to_owned(), source };
+            let target = fs::canonicalize(host).map_err(failed)?;
+            let data = fs::metadata(&target).map_err(failed)?;
+            Device::of_node(&target, &data, destination, node.access())
+                .ok_or_else(|| SpecError::NotADevice(host.to_owned()))?
+        }
+    };
+    if node.node_type.is_some_and(|kind| kind != device.kind) {
+        return Err(SpecError::DeviceTypeMismatch(host.to_owned()));
+    }
+
+    if node.major != 0 {
+        device.major = node.major;
+        device.minor = node.minor;
+    }
+    device.mode = node.file_mode.unwrap_or(device.mode) & 0o777;
+    device.uid = node.uid.unwrap_or(user.uid);
+    device.gid = node.gid.unwrap_or(user.gid);
+    Ok(device)
+}
+
+/// Lists the host's devices for a privileged container, except at paths that `volumes` provide.
 ///
 /// # Errors
 /// Fails if `/dev` cannot be read.
-pub fn with_host_devices(requested: Vec<Device>) -> Result<Vec<Device>, SpecError> {
+pub fn of_host(volumes: &[v1::Mount]) -> Result<Vec<Device>, SpecError> {
     let mut found = Vec::new();
     collect(Path::new("/dev"), Path::new("/dev"), "rwm", &mut found).map_err(SpecError::HostDevices)?;
-    found.retain(|device| requested.iter().all(|other| other.destination != device.destination));
-    found.extend(requested);
+    found.retain(|device| !device.is_pty() && device.path_in(volumes).is_none());
     Ok(found)
 }
 
 fn collect(host: &Path, destination: &Path, access: &str, found: &mut Vec<Device>) -> io::Result<()> {
     let data = fs::metadata(host)?;
-    let kind = data.file_type();
-    if kind.is_dir() {
+    if data.is_dir() {
         for entry in fs::read_dir(host)? {
             let entry = entry?;
             let name = entry.file_name();
@@ -83,49 +185,60 @@ fn collect(host: &Path, destination: &Path, access: &str, found: &mut Vec<Device
                 }
             }
         }
-    } else if kind.is_char_device() || kind.is_block_device() {
-        found.push(Device {
-            host: host.to_owned(),
-            destination: destination.to_owned(),
-            kind: if kind.is_char_device() { "c" } else { "b" },
-            major: major(data.rdev()),
-            minor: minor(data.rdev()),
-            mode: data.mode() & 0o777,
-            uid: data.uid(),
-            gid: data.gid(),
-            access: access.to_owned(),
-        });
+    } else {
+        found.extend(Device::of_node(host, &data, destination, access));
     }
 
     Ok(())
 }
 
-/// Formats the devices as the OCI spec's `linux.devices`.
-pub fn nodes(devices: &[Device]) -> Value {
-    let node = |device: &Device| {
-        json!({
-            "path": node_path(&device.destination), "type": device.kind, "major": device.major, "minor": device.minor,
-            "fileMode": device.mode, "uid": device.uid, "gid": device.gid,
-        })
-    };
-    devices.iter().map(node).collect()
+/// Returns the OCI spec's `linux.devices`, and the (container path, host path) pairs of the devices that need a bind mount instead.
+/// These are pseudo-terminals, and all devices in a user namespace, where `mknod` is not permitted. Of several devices at one path, the
+/// last wins.
+///
+/// # Errors
+/// Fails if a pseudo-terminal cannot be provided as requested.
+pub fn nodes_and_bind_mounts(
+    devices: &[Device],
+    volumes: &[v1::Mount],
+    has_user_namespace: bool,
+) -> Result<(Value, Vec<(String, PathBuf)>), SpecError> {
+    let mut nodes = Vec::new();
+    let mut bind_mounts = Vec::new();
+    let mut taken = HashSet::new();
+    for device in devices.iter().rev().filter(|device| taken.insert(&device.destination)) {
+        let Device { host, destination, kind, major, minor, mode, uid, gid, access } = device;
+        let is_in_volume = || device.path_in(volumes).is_some_and(|path| path.symlink_metadata().is_ok());
+        if destination.starts_with("/dev/pts") && !is_in_volume() {
+            return Err(SpecError::InDevpts(destination.clone()));
+        }
+        if device.is_pty() && !(access.contains('r') && access.contains('w')) {
+            return Err(SpecError::RestrictedTerminal(host.clone()));
+        }
+
+        if has_user_namespace || device.is_pty() {
+            // libcontainer bind-mounts the default devices itself.
+            if device.is_pty() || !DEFAULT_DEVICES.iter().any(|default| destination == Path::new(default)) {
+                bind_mounts.push((destination.to_string_lossy().into_owned(), host.clone()));
+            }
+        } else if !is_in_volume() {
+            // runc leaves an existing file alone, whereas libcontainer would fail.
+            nodes.push(json!({
+                "path": node_path(destination), "type": kind, "major": major, "minor": minor,
+                "fileMode": mode, "uid": uid, "gid": gid,
+            }));
+        }
+    }
+    Ok((nodes.into(), bind_mounts))
 }
 
 /// Spells `destination` so that libcontainer accepts it. The OCI spec allows a device anywhere, but libcontainer requires the prefix
-/// `/dev`, and then resolves the path within the container's root. A bind mount is no substitute: through it, the container could
-/// change the owner and mode of the host's node.
+/// `/dev`, and then resolves the path within the container's root.
 fn node_path(destination: &Path) -> PathBuf {
     if destination.starts_with("/dev") {
         return destination.to_owned();
     }
     Path::new("/dev/..").join(destination.strip_prefix("/").unwrap_or(destination))
-}
-
-/// Returns (container path, host path) pairs for bind-mounting the devices, omitting the default ones.
-pub fn bind_mounts(devices: &[Device]) -> Vec<(String, PathBuf)> {
-    let requested =
-        devices.iter().filter(|device| !DEFAULT_DEVICES.iter().any(|default| device.destination == Path::new(default)));
-    requested.map(|device| (device.destination.to_string_lossy().into_owned(), device.host.clone())).collect()
 }
 
 /// Builds the device cgroup rules. A privileged container may use everything. Others may use the default devices,
@@ -149,7 +262,8 @@ pub fn rules(devices: &[Device], privileged: bool) -> Value {
         None => json!({"allow": true, "type": "c", "major": major, "access": "rwm"}),
     }));
 
-    rules.extend(devices.iter().map(|device| {
+    let accessible = devices.iter().filter(|device| device.kind != NodeType::Fifo && !device.access.is_empty());
+    rules.extend(accessible.map(|device| {
         let Device { kind, major, minor, access, .. } = device;
         json!({"allow": true, "type": kind, "major": major, "minor": minor, "access": access})
     }));
@@ -168,7 +282,7 @@ mod tests {
     #[test]
     fn requested_device_gets_node_and_cgroup_rule() {
         let found = requested(&[device("/dev/null", "/dev/nothing", "r")]).expect("a device");
-        assert_eq!(nodes(&found)[0]["path"], "/dev/nothing");
+        assert_eq!(nodes_and_bind_mounts(&found, &[], false).expect("nodes").0[0]["path"], "/dev/nothing");
         let rules = rules(&found, false);
         let last = rules.as_array().and_then(|rules| rules.last()).expect("a rule");
         assert_eq!(last, &json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "r"}));
@@ -178,7 +292,7 @@ mod tests {
 
     #[test]
     fn host_ptys_are_not_listed_as_devices() {
-        let all = with_host_devices(Vec::new()).expect("devices");
+        let all = of_host(&[]).expect("devices");
         assert!(all.iter().any(|device| device.destination == Path::new("/dev/null")));
         assert!(!all.iter().any(|device| device.destination.starts_with("/dev/pts")));
     }

@@ -39,6 +39,17 @@ pub enum SpecError {
     /// This host path neither is nor contains a device.
     #[error("device {0}: not a device")]
     NotADevice(PathBuf),
+    /// The node at this host path is not of the type that a CDI spec states.
+    #[error("device {0}: its type differs from that in the CDI spec")]
+    DeviceTypeMismatch(PathBuf),
+    /// The device cgroup cannot tell this host pseudo-terminal from the container's own, which have the same numbers.
+    #[error("device {0}: permissions other than read and write cannot be enforced for a pseudo-terminal")]
+    RestrictedTerminal(PathBuf),
+    /// A device is requested at this path in the container's own devpts.
+    #[error(
+        "failed to create device {0}: /dev/pts holds only the container's own terminals; use another path, such as /dev/ttyUSB0"
+    )]
+    InDevpts(PathBuf),
     /// The host's devices cannot be listed for a privileged container.
     #[error("/dev: {0}")]
     HostDevices(#[source] io::Error),

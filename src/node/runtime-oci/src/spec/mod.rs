@@ -11,6 +11,7 @@ mod seccomp;
 pub mod user;
 
 use std::{
+    collections::BTreeMap,
     ops::Range,
     path::{Path, PathBuf},
 };
@@ -18,9 +19,14 @@ use std::{
 use cri::v1::{self, NamespaceMode};
 use serde_json::{Value, json};
 
-use crate::{cgroup::Cgroup, terminal::TERM};
+use crate::{
+    cdi::{ContainerEdits, Hook, HookName},
+    cgroup::Cgroup,
+    terminal::TERM,
+};
 pub use error::SpecError;
 use process::{Bounds, Process};
+use user::User;
 
 /// The container defaults from an image's config.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,6 +50,10 @@ pub struct Image {
 pub struct SpecInputs<'a> {
     /// The CRI container config.
     pub config: &'a v1::ContainerConfig,
+    /// The mounts of `config` with their original sources. Staged sources do not exist yet.
+    pub volumes: &'a [v1::Mount],
+    /// The edits of the container's CDI devices.
+    pub edits: &'a ContainerEdits,
     /// The image's defaults.
     pub image: &'a Image,
     /// The mounted root file system.
@@ -64,17 +74,18 @@ pub struct SpecInputs<'a> {
     pub users: Option<&'a Range<u32>>,
 }
 
-/// Builds the OCI runtime spec.
+/// Builds the OCI runtime spec. Also returns the resolved user.
 ///
 /// # Errors
 /// Fails if the user, command, a capability, a device or a security profile cannot be resolved.
-pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, SpecError> {
-    let SpecInputs { config, image, root, cgroup, pod_files, host_name, .. } = inputs;
+pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<(Value, User), SpecError> {
+    let SpecInputs { config, edits, image, root, cgroup, pod_files, host_name, .. } = inputs;
     let linux = config.linux.clone().unwrap_or_default();
     let security = linux.security_context.unwrap_or_default();
     let requested_resources = cgroup.applicable(linux.resources.unwrap_or_default())?;
     let privileged = security.privileged;
-    let user = user::user(root, &security, &image.user)?;
+    let mut user = user::user(root, &security, &image.user)?;
+    user.add_groups(edits.additional_gids.iter().copied().filter(|gid| *gid != 0))?;
     if let Some(users) = inputs.users {
         let known = |id: &&u32| usize::try_from(**id).is_ok_and(|id| id < users.len());
         if let Some(id) = [user.uid].iter().chain(&user.groups).find(|id| !known(id)) {
@@ -98,18 +109,25 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, SpecError> {
         bounds: inputs.bounds,
     };
 
-    let devices = devices::requested(&config.devices)?;
-    let devices = if privileged { devices::with_host_devices(devices)? } else { devices };
+    let mut devices = if privileged { devices::of_host(inputs.volumes)? } else { Vec::new() };
+    devices.extend(devices::requested(&config.devices)?);
+    for node in &edits.device_nodes {
+        devices.push(devices::from_cdi(node, &user)?);
+    }
+
     let mut resources = resources::limits(&requested_resources, cgroup.swap());
     resources["devices"] = devices::rules(&devices, privileged);
     let root_read_only = security.readonly_rootfs;
 
-    // `mknod` is not permitted in a user namespace, so devices are bind-mounted there.
-    let (nodes, device_mounts) = match inputs.users {
-        None => (devices::nodes(&devices), Vec::new()),
-        Some(_) => (json!([]), devices::bind_mounts(&devices)),
+    let (nodes, device_mounts) = devices::nodes_and_bind_mounts(&devices, inputs.volumes, inputs.users.is_some())?;
+    let context = mounts::MountContext {
+        pod_files,
+        devices: &device_mounts,
+        cdi_mounts: &edits.mounts,
+        cgroup,
+        privileged,
+        root_read_only,
     };
-    let context = mounts::MountContext { pod_files, devices: &device_mounts, cgroup, privileged, root_read_only };
     let unless_privileged = |paths: &[String]| if privileged { Vec::new() } else { paths.to_vec() };
     let mut linux = json!({
         "cgroupsPath": cgroup.name(),
@@ -129,13 +147,26 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, SpecError> {
         process["apparmorProfile"] = profile.into();
     }
 
-    Ok(json!({
+    let mut spec = json!({
         "ociVersion": "1.0.2",
         "root": {"path": root, "readonly": root_read_only},
         "process": process,
         "mounts": mounts::mounts(&config.mounts, &context),
         "linux": linux,
-    }))
+    });
+    if !edits.hooks.is_empty() {
+        spec["hooks"] = hooks(&edits.hooks);
+    }
+    Ok((spec, user))
+}
+
+/// Groups hooks by their name, as the OCI spec does.
+fn hooks(hooks: &[Hook]) -> Value {
+    let mut by_name: BTreeMap<HookName, Vec<&Hook>> = BTreeMap::new();
+    for hook in hooks {
+        by_name.entry(hook.hook_name).or_default().push(hook);
+    }
+    json!(by_name)
 }
 
 /// Lists the namespaces that the container creates or joins. It inherits the Pod's other namespaces from the shim.
@@ -170,8 +201,10 @@ mod tests {
         let root = tempfile::tempdir().expect("a temporary directory");
         let cgroup = serde_json::from_value(json!({"name": "/p/c", "mounts": ["/sys/fs/cgroup"]})).expect("a group");
         let pod_files = [("/etc/hosts", PathBuf::from("/run/hosts"))];
-        oci_spec(&SpecInputs {
+        let built = oci_spec(&SpecInputs {
             config,
+            volumes: &config.mounts,
+            edits: &ContainerEdits::default(),
             image,
             root: root.path(),
             cgroup: &cgroup,
@@ -181,7 +214,8 @@ mod tests {
             capabilities: u64::MAX,
             bounds: Bounds { open_files: 1 << 20, oom_score_adj: -1000 },
             users: None,
-        })
+        });
+        built.map(|(spec, _user)| spec)
     }
 
     fn with(security: v1::LinuxContainerSecurityContext) -> v1::ContainerConfig {

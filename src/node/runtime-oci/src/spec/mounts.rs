@@ -5,7 +5,11 @@ use std::path::Path;
 use cri::v1::{self, MountPropagation};
 use serde_json::{Value, json};
 
-use crate::cgroup::Cgroup;
+use super::devices::DEFAULT_DEVICES;
+use crate::{cdi, cgroup::Cgroup};
+
+/// The symlinks that libcontainer creates in every container.
+const DEFAULT_LINKS: [&str; 6] = ["/dev/fd", "/dev/kcore", "/dev/ptmx", "/dev/stdin", "/dev/stdout", "/dev/stderr"];
 
 /// The inputs for the mount list, besides the volumes.
 #[derive(Debug)]
@@ -14,6 +18,8 @@ pub struct MountContext<'a> {
     pub pod_files: &'a [(&'static str, std::path::PathBuf)],
     /// Bind-mounted devices, as (container path, host path) pairs.
     pub devices: &'a [(String, std::path::PathBuf)],
+    /// The mounts of CDI devices. Those that are bind mounts are among the volumes too.
+    pub cdi_mounts: &'a [cdi::Mount],
     /// The container's cgroup.
     pub cgroup: &'a Cgroup,
     /// Whether `/sys` and the cgroups are mounted writable.
@@ -30,27 +36,46 @@ pub fn mounts(requested: &[v1::Mount], context: &MountContext<'_>) -> Value {
         let read_only = context.root_read_only && destination.starts_with("/etc/");
         (destination.to_string(), bind(destination, file, &[if read_only { "ro" } else { "rw" }]))
     }));
+    // A device can be written through a read-only mount, but the owner and mode of the host's node cannot be changed.
     all.extend(
-        context.devices.iter().map(|(destination, device)| (destination.clone(), bind(destination, device, &["rw"]))),
+        context.devices.iter().map(|(destination, device)| (destination.clone(), bind(destination, device, &["ro"]))),
     );
 
-    // A volume replaces a default mount at the same path.
-    all.retain(|(destination, _)| !requested.iter().any(|mount| same_path(&mount.container_path, destination)));
+    // A volume or CDI mount replaces a default mount at the same path.
+    let cdi_mount_at = |destination: &str| context.cdi_mounts.iter().find(|mount| mount.is_at(destination));
+    all.retain(|(destination, _)| {
+        cdi_mount_at(destination).is_none()
+            && !requested.iter().any(|mount| same_path(&mount.container_path, destination))
+    });
     let late = late(requested);
     let volumes = requested.iter().filter(|mount| !late.contains(mount));
-    all.extend(volumes.map(|mount| (mount.container_path.clone(), volume(mount))));
+    for mount in volumes {
+        let mut json = volume(mount);
+        if let Some(cdi_mount) = cdi_mount_at(&mount.container_path) {
+            json["options"] = json!(cdi_mount.options);
+        }
+        all.push((mount.container_path.clone(), json));
+    }
+
+    for mount in context.cdi_mounts.iter().filter(|mount| !mount.is_bind()) {
+        let cdi::Mount { container_path, fs_type, host_path, options } = mount;
+        let json = json!({"destination": container_path, "type": fs_type, "source": host_path, "options": options});
+        all.push((container_path.clone(), json));
+    }
     all.sort_by_key(|(destination, _)| depth(destination));
     all.into_iter().map(|(_, mount)| mount).collect()
 }
 
 /// Returns the volumes to mount after libcontainer has finished, parents first. If a volume replaces `/dev`,
-/// libcontainer would otherwise create its devices in the host's directory.
+/// libcontainer would otherwise create its devices in the host's directory. It also fails if the path of one of them is taken.
 pub fn late(requested: &[v1::Mount]) -> Vec<&v1::Mount> {
-    if !requested.iter().any(|mount| same_path(&mount.container_path, "/dev")) {
-        return Vec::new();
-    }
-    let mut late: Vec<&v1::Mount> =
-        requested.iter().filter(|mount| Path::new(&mount.container_path).starts_with("/dev")).collect();
+    let replaces_dev = requested.iter().any(|mount| same_path(&mount.container_path, "/dev"));
+    let is_late = |mount: &&v1::Mount| {
+        let is_default =
+            DEFAULT_DEVICES.iter().chain(&DEFAULT_LINKS).any(|path| same_path(&mount.container_path, path));
+        is_default || (replaces_dev && Path::new(&mount.container_path).starts_with("/dev"))
+    };
+    let mut late: Vec<&v1::Mount> = requested.iter().filter(is_late).collect();
     late.sort_by_key(|mount| depth(&mount.container_path));
     late
 }
@@ -137,8 +162,14 @@ mod tests {
 
     fn destinations(requested: &[v1::Mount], cgroup: &Cgroup) -> Vec<String> {
         let pod_files = [("/etc/hosts", "/run/hosts".into())];
-        let context =
-            MountContext { pod_files: &pod_files, devices: &[], cgroup, privileged: false, root_read_only: false };
+        let context = MountContext {
+            pod_files: &pod_files,
+            devices: &[],
+            cdi_mounts: &[],
+            cgroup,
+            privileged: false,
+            root_read_only: false,
+        };
         let all = mounts(requested, &context);
         all.as_array()
             .expect("a list")

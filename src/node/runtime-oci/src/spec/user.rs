@@ -30,6 +30,21 @@ pub struct User {
     pub home: String,
 }
 
+impl User {
+    /// Adds the supplementary groups that the user does not have yet.
+    ///
+    /// # Errors
+    /// Fails if an ID is out of range.
+    pub fn add_groups(&mut self, groups: impl IntoIterator<Item = u32>) -> Result<(), UserError> {
+        for group in groups {
+            if !self.groups.contains(&group) {
+                self.groups.push(id("group", group.into())?);
+            }
+        }
+        Ok(())
+    }
+}
+
 /// A user or group that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UserError {
@@ -78,7 +93,6 @@ pub fn user(root: &Path, requested: &LinuxContainerSecurityContext, image: &str)
         }
         None => entry.gid,
     };
-    let mut groups = vec![gid];
 
     let own = if requested.supplemental_groups_policy() == SupplementalGroupsPolicy::Strict {
         Vec::new()
@@ -88,12 +102,9 @@ pub fn user(root: &Path, requested: &LinuxContainerSecurityContext, image: &str)
 
     let given =
         requested.supplemental_groups.iter().map(|number| id("group", *number)).collect::<Result<Vec<_>, _>>()?;
-    for group in given.into_iter().chain(own) {
-        if !groups.contains(&group) {
-            groups.push(group);
-        }
-    }
-    Ok(User { uid: entry.uid, gid, groups, home: entry.home })
+    let mut user = User { uid: entry.uid, gid, groups: vec![gid], home: entry.home };
+    user.add_groups(given.into_iter().chain(own))?;
+    Ok(user)
 }
 
 struct Entry {

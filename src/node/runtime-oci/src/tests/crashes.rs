@@ -35,7 +35,7 @@ fn containers_survive_runtime_restart_and_are_adopted() {
     let second = process();
     second.block_on(async {
         let node = Node::open(dir, sandbox);
-        node.linux.remove_orphans(&|id| id == "pod");
+        node.linux.remove_orphans(["pod"]);
         node.pod.reconnect();
         let lives = node.pod.adopt("lives").expect("it runs");
         let exit = node.pod.adopt("ends").expect_err("it has exited").expect("the shim recorded the exit");
@@ -123,7 +123,7 @@ async fn orphaned_pods_are_killed() {
     node.start("forgotten", &shell("sleep 1000")).await;
     until("only the shim and the container are running", || (node.leftovers().0 == 2).then_some(())).await;
     let next = Node::open(node.dir.clone(), node.sandbox.clone());
-    next.linux.remove_orphans(&|_| false);
+    next.linux.remove_orphans([]);
     assert_eq!(next.leftovers().0, 0);
     crate::mounts::unmount_under(node.dir.path()).expect("detached");
     assert_eq!(next.leftovers(), (0, Vec::new()));

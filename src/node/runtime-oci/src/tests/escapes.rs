@@ -169,6 +169,7 @@ async fn image_symlinks_cannot_redirect_writes_to_host() {
             root: &root,
             image: &Image::default(),
             config: &config,
+            edits: &Default::default(),
             log_path,
             log_limits: None,
         };

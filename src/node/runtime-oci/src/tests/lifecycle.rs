@@ -178,10 +178,6 @@ async fn failed_start_reports_cause_and_leaves_nothing() {
     let output = start_error("no-source", v1::ContainerConfig { mounts: vec![missing], ..command(&["true"]) }).await;
     assert!(output.contains("No such file"), "{output}");
 
-    let claimed = vec![v1::CdiDevice { name: "gpu".into() }];
-    let error = node.create("claims", &v1::ContainerConfig { cdi_devices: claimed, ..command(&["true"]) });
-    assert!(error.expect_err("must be rejected").to_string().starts_with("resources.claims is not available"));
-
     until("only the shim's cgroup is left", || {
         Some(node.cgroup().child("pod").children()).filter(|groups| groups.len() <= 1)
     })

@@ -1,7 +1,9 @@
 //! Integration tests that run busybox containers under real shims. They require root.
 
+mod cgroups;
 mod confinement;
 mod crashes;
+mod devices;
 mod escapes;
 mod full_disk;
 mod lifecycle;
@@ -97,7 +99,8 @@ impl Node {
         let root = self.path("pod").join(name).join("rootfs");
         busybox(&root);
         let log_path = Some(self.path("logs").join(name));
-        self.pod.create(&ContainerSpec { id: name, root: &root, image, config, log_path, log_limits: None })
+        let edits = &Default::default();
+        self.pod.create(&ContainerSpec { id: name, root: &root, image, config, edits, log_path, log_limits: None })
     }
 
     async fn start(&self, name: &str, config: &v1::ContainerConfig) -> Container {

@@ -3,7 +3,7 @@
 use cri::v1::NamespaceMode;
 
 use super::*;
-use crate::pod::SHIM_MEMORY_BYTES;
+use crate::cgroup::pod::SHIM_MEMORY_BYTES;
 
 fn pod(options: v1::NamespaceOption, resources: Option<v1::LinuxContainerResources>) -> v1::PodSandboxConfig {
     let security = v1::LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() };

@@ -166,7 +166,9 @@ async fn attach_streams_stdio_and_honours_stdin_once() {
                 break;
             }
 
-            attached.abort();
+            client.stdin.shutdown().await.expect("stdin closed");
+            let ended = tokio::time::timeout(DEADLINE, attached).await.expect("the session ends with its input");
+            ended.expect("no panic").expect("attached");
         }
 
         if once {

@@ -45,8 +45,16 @@ async fn start(node: &Node, users: &Range<u32>, name: &str, config: &v1::Contain
     chown_tree(&root, users.start);
     let log_path = Some(node.path("logs").join(name));
     let image = Image::default();
-    let container =
-        node.pod.create(&ContainerSpec { id: name, root: &root, image: &image, config, log_path, log_limits: None });
+    let edits = &Default::default();
+    let container = node.pod.create(&ContainerSpec {
+        id: name,
+        root: &root,
+        image: &image,
+        config,
+        edits,
+        log_path,
+        log_limits: None,
+    });
     let container = container.expect("creation succeeds");
     container.start().await.expect("start succeeds");
     container
@@ -194,5 +202,23 @@ async fn id_mapped_volume_receives_host_mounts_and_propagates_none() {
     assert_eq!(exec(&container, "ls /data/later; ls /data/nested/later").await, "from-host\n");
 
     crate::mounts::unmount_under(&data).expect("unmount tmpfs");
+    node.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pseudo_terminal_that_others_may_open_works_in_user_namespace() {
+    test_support::require_root!();
+    let node = node(&USERS, v1::NamespaceMode::Container);
+    let pty = test_support::Pty::open();
+    fs::set_permissions(pty.path(), std::os::unix::fs::PermissionsExt::from_mode(0o666)).expect("chmod");
+    // The Pod's root cannot enter the link's directory.
+    symlink(pty.path(), node.path("adapter")).expect("a link");
+
+    pty.write_line("ping");
+    let devices = vec![super::devices::device(node.path("adapter"), "/dev/ttyUSB0", "rw")];
+    let config = v1::ContainerConfig { devices, ..shell("read word < /dev/ttyUSB0; echo got $word > /dev/ttyUSB0") };
+    let container = start(&node, &USERS, "c", &config).await;
+    assert_eq!(wait_for_exit(&container).await.code, 0, "{}", node.log("c"));
+    assert_eq!(pty.read_line(), "got ping");
     node.shut_down().await;
 }

@@ -84,6 +84,7 @@ impl CompactContainer {
             annotations: record.annotations,
             mounts: record.mounts,
             log_path: record.log_path,
+            user: record.user.map(|user| v1::ContainerUser { linux: Some(user) }),
             ..Default::default()
         });
         Self { id: record.id.into(), metadata: record.metadata, images, status }

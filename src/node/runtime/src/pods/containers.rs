@@ -195,7 +195,8 @@ impl Pods {
                 return false;
             }
             let (started_at, workload) = match &*state {
-                Lifecycle::Created(workload) => (0, workload.clone()),
+                // Clients expect a start time wherever there is a finish time.
+                Lifecycle::Created(workload) => (exit.at, workload.clone()),
                 Lifecycle::Running { workload, started_at } => (*started_at, workload.clone()),
                 Lifecycle::Exited { .. } => return false,
             };

@@ -17,7 +17,7 @@ use runtime_ipc::{
     deferred_files::{DeferredFiles, MANAGED_LOG},
     service_env::ServiceEnv,
 };
-use runtime_oci::ContainerSpec;
+use runtime_oci::{ContainerSpec, cdi::ContainerEdits};
 use tonic::Status;
 
 use super::{
@@ -27,7 +27,7 @@ use super::{
     reserved,
 };
 use crate::{
-    deferred_files,
+    cdi, deferred_files,
     records::ContainerRecord,
     spec::{SandboxContext, linux_image, wasm_spec, with_service_env},
     validation::check_container,
@@ -64,8 +64,9 @@ impl Pods {
             return Err(reserved("container", &name, existing.id()));
         }
 
+        let edits = cdi::inject(&self.cdi_dirs, &mut config).await?;
         // The mounts of image volumes cannot be set up a second time.
-        let resumable_config = config.mounts.iter().all(|mount| mount.image.is_none()).then(|| config.clone());
+        let mut resumable_config = config.mounts.iter().all(|mount| mount.image.is_none()).then(|| config.clone());
         let service_env = self.service_envs.resolve(&mut config.annotations);
         let service_env = service_env
             .map_err(|error| Reason::UnknownServiceEnv.attach(Status::failed_precondition(error.to_string())))?;
@@ -73,6 +74,14 @@ impl Pods {
         let id = self.generate_id();
         let image_guard = self.protect_images(&id, &config);
         let image = self.images.resolve(&requested.image).await.map_err(image_status_error)?;
+        if matches!(image, ResolvedImage::Wasm(_)) {
+            let devices = cdi::wasm_devices(&edits)?;
+            // A resumed container keeps its devices, even if their specs have been deleted.
+            for config in resumable_config.iter_mut().chain([&mut config]) {
+                config.devices.extend_from_slice(&devices);
+            }
+        }
+
         let deferred = deferred_files::take(&mut config, sandbox.uid(), matches!(image, ResolvedImage::Linux(_)))?;
         if matches!(image, ResolvedImage::Linux(_)) && !self.linux_pod(&sandbox).limits_logs() {
             // Without the annotation, the kubelet rotates the log.
@@ -98,6 +107,7 @@ impl Pods {
             resources: config.linux.as_ref().and_then(|linux| linux.resources.clone()),
             created_at: self.now(),
             sealed_config: Vec::new(),
+            user: None,
         };
 
         let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
@@ -114,7 +124,7 @@ impl Pods {
             let workload = images.and_then(|()| match image {
                 ResolvedImage::Linux(image) => {
                     config.envs = with_service_env(std::mem::take(&mut config.envs), &service_env);
-                    pods.create_linux(&sandbox, &id, &config, &image, network, log_path)
+                    pods.create_linux(&sandbox, &id, (&config, &edits), &image, network, log_path)
                 }
                 ResolvedImage::Wasm(image) => {
                     pods.create_wasm(&sandbox, &id, (config, service_env.clone(), deferred), image, network, log_path)
@@ -125,6 +135,9 @@ impl Pods {
                     let namespace = &sandbox.record.metadata.namespace;
                     record.sealed_config =
                         pods.sealed_configs.seal(&record, config, namespace, &service_env).unwrap_or_default();
+                }
+                if let Workload::Linux(container) = &workload {
+                    record.user = container.user().cloned();
                 }
                 pods.records.create_container(sandbox.id(), &record).map_err(failed)?;
                 Ok(Container::new(record, sandbox.clone(), Lifecycle::Created(Arc::new(workload))))
@@ -158,6 +171,7 @@ impl Pods {
         };
         // Even inspecting any other mount can block, because it may be on a file server.
         self.wasm.is_linked(program)
+            && config.devices.is_empty()
             && config.mounts.iter().all(|mount| deferred.is_deferred(Path::new(&mount.container_path)))
     }
 
@@ -192,7 +206,7 @@ impl Pods {
         &self,
         sandbox: &Sandbox,
         id: &str,
-        config: &v1::ContainerConfig,
+        (config, edits): (&v1::ContainerConfig, &ContainerEdits),
         image: &LinuxImage,
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
@@ -211,7 +225,8 @@ impl Pods {
         let user_namespace = open_user_namespace(&sandbox.record.config(), network.as_deref())?;
         let owners = user_namespace.as_ref().map(PodUserNamespace::id_mapping);
         let root = self.images.mount_root(image, &dir, owners).map_err(image_status_error)?;
-        let spec = ContainerSpec { id, root: &root, image: &linux_image(&image.config), config, log_path, log_limits };
+        let spec =
+            ContainerSpec { id, root: &root, image: &linux_image(&image.config), config, edits, log_path, log_limits };
         pod.create(&spec).map(Workload::Linux).map_err(linux_status)
     }
 

@@ -75,6 +75,8 @@ pub struct PodsConfig {
     pub wasm: WasmRuntime,
     /// The Linux container runtime.
     pub linux: LinuxRuntime,
+    /// See [`crate::Config::cdi_dirs`].
+    pub cdi_dirs: Vec<PathBuf>,
     /// How Pods are connected.
     pub network: NetworkConfig,
     /// Whether to stop Linux containers when the runtime shuts down.
@@ -93,6 +95,7 @@ pub struct Pods {
     pub(crate) images: Arc<images::Store>,
     wasm: WasmRuntime,
     linux: LinuxRuntime,
+    cdi_dirs: Vec<PathBuf>,
     datapath: Datapath,
     end_containers: bool,
     clock: SharedClock,
@@ -146,7 +149,7 @@ enum Lifecycle {
         workload: Arc<Workload>,
         started_at: i64,
     },
-    /// `started_at` is 0 when it never ran.
+    /// `started_at` is the time of the exit if it never ran.
     Exited {
         started_at: i64,
         exit: ExitRecord,
@@ -222,13 +225,25 @@ impl Pods {
     /// # Errors
     /// Fails if the root directory cannot be read or written, or the datapath cannot be set up.
     pub fn open(parts: PodsConfig) -> Result<Arc<Self>, PodsError> {
-        let PodsConfig { root, pod_cidr, images, wasm, linux, network, end_containers, resume_key, clock, entropy } =
-            parts;
+        let PodsConfig {
+            root,
+            pod_cidr,
+            images,
+            wasm,
+            linux,
+            cdi_dirs,
+            network,
+            end_containers,
+            resume_key,
+            clock,
+            entropy,
+        } = parts;
         let (records, recovered) = Records::open(&root)?;
         let pods = Self {
             images,
             wasm,
             linux,
+            cdi_dirs,
             datapath: Datapath::open(network, &root)?,
             end_containers,
             sealed_configs: SealedConfigs::new(&root, resume_key, entropy.clone()),
@@ -249,7 +264,7 @@ impl Pods {
         };
         let lost_ips = pods.recover_ips(pod_cidr.as_deref(), &recovered)?;
 
-        pods.linux.remove_orphans(&|id| recovered.iter().any(|recovered| recovered.sandbox.id == id));
+        pods.linux.remove_orphans(recovered.iter().map(|recovered| recovered.sandbox.id.as_str()));
         let pods = Arc::new(pods);
         for recovered in recovered {
             let has_lost_ip = lost_ips.contains(&recovered.sandbox.id);

@@ -92,6 +92,10 @@ pub struct ContainerRecord {
     #[prost(bytes = "vec", tag = "12")]
     #[serde(skip)]
     pub sealed_config: Vec<u8>,
+    /// The resolved user of a Linux container.
+    #[prost(message, optional, tag = "13")]
+    #[serde(skip)]
+    pub user: Option<v1::LinuxContainerUser>,
 }
 
 /// The exit status of a container.

@@ -133,3 +133,16 @@ async fn log_is_reopened_after_rotation() {
     let error = node.cri.runtime.clone().reopen_container_log(request).await.expect_err("it has exited");
     assert_eq!(error.code(), Code::FailedPrecondition);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn container_stopped_before_its_start_has_a_start_time() {
+    let node = Node::start().await;
+    let image = node.image("probe").await;
+    let (sandbox, _) = node.sandbox("p").await;
+    let id = node.create(&sandbox, container("c", &image, &[])).await.expect("creation succeeds");
+    node.stop(&id, 0).await;
+
+    let status = node.status(&id).await.expect("a status");
+    assert_eq!((status.state(), status.exit_code), (ContainerState::ContainerExited, 137));
+    assert!(status.started_at >= status.created_at && status.started_at == status.finished_at, "{status:?}");
+}

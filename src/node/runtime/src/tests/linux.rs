@@ -55,7 +55,7 @@ fn host_network() -> v1::NamespaceOption {
     v1::NamespaceOption { network, pid, ..Default::default() }
 }
 
-async fn sandbox(node: &Node, name: &str) -> String {
+pub async fn sandbox(node: &Node, name: &str) -> String {
     let security = v1::LinuxSandboxSecurityContext { namespace_options: Some(host_network()), ..Default::default() };
     let linux = v1::LinuxPodSandboxConfig { security_context: Some(security), ..Default::default() };
     let config = v1::PodSandboxConfig { linux: Some(linux), ..node.sandbox_config(name) };

@@ -6,9 +6,11 @@ mod archives;
 mod bad_input;
 mod capabilities;
 mod capacity;
+mod cdi;
 mod commands;
 mod databases;
 mod density;
+mod devices;
 mod extensions;
 mod fairness;
 mod http;
@@ -314,6 +316,7 @@ fn default_config(root: &Path, cidr: &str) -> Config {
         registries: Registries::default(),
         compiler: Compiler::InProcess,
         shim_command: linux::shim_command(),
+        cdi_dirs: vec![root.with_file_name("cdi")],
         network: NetworkConfig::Userspace,
         end_containers: false,
         resume_key: Default::default(),

@@ -78,7 +78,8 @@ impl Console {
         }
     }
 
-    /// Serves an attach session until `exited` resolves and all earlier output is delivered.
+    /// Serves an attach session until `exited` resolves and all earlier output is delivered. Without `stdinOnce`, the session
+    /// also ends with the client's input, as in containerd.
     pub async fn attach(&self, streams: Streams, exited: impl Future<Output = ()>) -> Result<(), AttachError> {
         let Streams { stdin, stdout, stderr, .. } = streams;
         let mut chunks = self.subscribe();
@@ -89,6 +90,9 @@ impl Console {
                 if let Some(writer) = guard.writer.as_mut() {
                     // A broken connection ends the input like EOF does.
                     let _ = copy(&mut client, writer).await;
+                    if !self.stdin_once {
+                        return Ok(());
+                    }
                 }
             }
             pending().await
@@ -204,6 +208,20 @@ mod tests {
         assert_eq!(backlog(), None);
         drop(unread);
         assert_eq!(session.await, Err(AttachError::ClientTooSlow));
+    }
+
+    #[tokio::test]
+    async fn attach_ends_with_its_input_without_stdin_once() {
+        let console = Console { stdin_once: false, ..console(true) };
+        for input in [b"a", b"b"] {
+            let streams = Streams { stdin: Some(Box::new(&input[..])), stdout: None, stderr: None, sizes: None };
+            assert!(poll!(pin!(console.attach(streams, pending()))).is_ready());
+        }
+
+        let mut stdin = console.stdin.clone().expect("stdin").p2_stream();
+        stdin.ready().await;
+        assert_eq!(stdin.read(10).expect("input"), "ab");
+        assert_eq!(stdin.read(10).expect("stdin stays open"), "");
     }
 
     #[tokio::test]
