@@ -28,6 +28,19 @@ fn wait_for_positive(cluster: &Cluster, path: &str, queries: &[&str]) -> String 
     })
 }
 
+/// Expects the running Pod `p`, whose only limit is a CPU quota.
+fn assert_cgroup_labels_and_limits(cluster: &Cluster, quota: f64) {
+    cluster.wait_for("condition=Ready", "pod/p");
+    let id = cluster.field("pod/p", ".status.containerStatuses[0].containerID");
+    let (_, id) = id.split_once("://").expect("a container ID");
+    let labels = format!("/pod{}/{id}\" name=\"{id}\"", cluster.field("pod/p", ".metadata.uid"));
+    let queries = ["container_memory_working_set_bytes", "container_last_seen"].map(|name| format!("{name} {labels}"));
+    let text = wait_for_positive(cluster, "metrics/cadvisor", &queries.each_ref().map(String::as_str));
+
+    let spec = |name: &str| sum(&text, &format!("container_spec_{name} {labels}"));
+    assert_eq!(["cpu_quota", "cpu_period", "memory_limit_bytes"].map(spec), [quota, 100_000.0, 0.0].map(Some));
+}
+
 /// Expects the idle Pod `p`, all of whose requests took at least 200 ms.
 fn assert_details_of_selected_pod(cluster: &Cluster) {
     let path = format!("metrics/cadvisor?pods={}", cluster.field("pod/p", ".metadata.uid"));
@@ -100,6 +113,7 @@ fn wasm_pod_appears_in_all_endpoints() {
     let idle = [r#"container_memory_working_set_bytes pod="p""#, "container_memory_cache", "machine_cpu_cores"];
     let text = wait_for_positive(&cluster, "metrics/cadvisor", &idle);
     assert_eq!(sum(&text, "container_memory_rss"), Some(0.0));
+    assert_cgroup_labels_and_limits(&cluster, 20_000.0);
 
     let address: SocketAddr = format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("an IP");
     cluster.poll(|| {
@@ -144,4 +158,5 @@ fn linux_pod_has_network_disk_and_throttling_metrics() {
     for name in ["container_memory_cache", "container_memory_swap", "container_network_receive_packets_dropped_total"] {
         assert!(sum(&text, name).is_some(), "no {name} in\n{text}");
     }
+    assert_cgroup_labels_and_limits(&cluster, 10_000.0);
 }

@@ -26,8 +26,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    access, health_metrics, local_volumes, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats, streams,
-    tls::Caller, traffic,
+    access, health_metrics, local_volumes, node_logs, pod_filter::PodFilter, resource_metrics, runtime_metrics, stats,
+    streams, tls::Caller, traffic,
 };
 use crate::{
     context::Context,
@@ -75,6 +75,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/portForward/{namespace}/{pod}", get(streams::port_forward).post(streams::port_forward))
         .route("/run/{*rest}", any(run_not_implemented))
         .merge(local_volumes::routes())
+        .merge(node_logs::routes())
         .layer(middleware::from_fn_with_state(api.clone(), access::check))
         // Health checks need no authentication, so they are added after the layer.
         .route("/healthz", get(healthz))
@@ -150,7 +151,8 @@ async fn metrics_cadvisor(State(api): ApiState, Query(filter): Query<PodFilter>)
         tokio::join!(stats::summary(&api, &filter), runtime_metrics::scrape(&api.context, &filter));
     let now = api.context.config.clock.now();
     prometheus_text(summary.map(|summary| {
-        resource_metrics::cadvisor(&summary, now) + &resource_metrics::machine(&api.context) + &of_runtime
+        let usage = resource_metrics::cadvisor(&summary, &of_runtime.cgroups, now);
+        usage + &resource_metrics::machine(&api.context) + &of_runtime.text
     }))
 }
 

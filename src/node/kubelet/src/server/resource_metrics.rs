@@ -1,7 +1,7 @@
 //! `/metrics/resource` and `/metrics/cadvisor`: resource usage for Prometheus and metrics-server, under the upstream
 //! metric names.
 
-use std::fmt::Display;
+use std::{collections::HashMap, fmt::Display};
 
 use component_base::metrics::text::{
     FamilyWriter,
@@ -44,11 +44,18 @@ pub(super) fn render(summary: &Summary, now: Timestamp) -> String {
     text.finish()
 }
 
-/// Renders container usage under cAdvisor's metric names, which dashboards expect.
-pub(super) fn cadvisor(summary: &Summary, now: Timestamp) -> String {
-    let totals =
-        container_series(summary, |name, stats| vec![("container", name), ("cpu", "total"), ("image", &stats.image)]);
-    let all = container_series(summary, |name, stats| vec![("container", name), ("image", &stats.image)]);
+/// Renders container usage under cAdvisor's metric names, which dashboards expect. `cgroups` has the `id` label by container ID.
+pub(super) fn cadvisor(summary: &Summary, cgroups: &HashMap<String, String>, now: Timestamp) -> String {
+    let all = container_series(summary, |name, stats| {
+        let mut labels = vec![("container", name)];
+        labels.extend(cgroups.get(&stats.id).map(|cgroup| ("id", cgroup.as_str())));
+        labels.extend([("image", stats.image.as_str()), ("name", stats.id.as_str())]);
+        labels
+    });
+    let mut totals = all.clone();
+    for (labels, _) in &mut totals {
+        labels.insert(1, ("cpu", "total"));
+    }
 
     let mut text = TextWriter::with_timestamp(now);
     let family = text.family("container_cpu_usage_seconds_total", Counter, "Cumulative cpu time consumed in seconds.");
@@ -131,6 +138,7 @@ mod tests {
         let container = |name: Option<&str>, usage| ContainerStats {
             name: name.map(str::to_owned),
             image: "\"c\\".to_owned(),
+            id: "1f".to_owned(),
             start_time: Timestamp::from_second(60).ok().map(Time),
             usage,
         };
@@ -164,9 +172,8 @@ mod tests {
 
         assert!(text.starts_with("# HELP container_cpu_usage_seconds_total [STABLE] Cumulative cpu time"), "{text}");
 
-        let text = cadvisor(&summary, Timestamp::UNIX_EPOCH);
-        let expected =
-            r#"container_cpu_usage_seconds_total{container="c",cpu="total",image="\"c\\",namespace="n",pod="p"} 0.02"#;
+        let text = cadvisor(&summary, &[("1f".to_owned(), "/podu/1f".to_owned())].into(), Timestamp::UNIX_EPOCH);
+        let expected = r#"container_cpu_usage_seconds_total{container="c",cpu="total",id="/podu/1f",image="\"c\\",name="1f",namespace="n",pod="p"} 0.02"#;
         assert!(text.contains(expected), "{text}");
     }
 }

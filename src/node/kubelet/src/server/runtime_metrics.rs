@@ -1,15 +1,26 @@
 //! The metrics of Coracle's runtime, appended to `/metrics/cadvisor`.
 
+use std::collections::HashMap;
+
 use component_base::metrics::text::{MetricType, TextWriter};
 use cri::v1;
 
 use super::pod_filter::PodFilter;
 use crate::context::Context;
 
-/// Returns the metrics in Prometheus' text format. Those of other runtimes would repeat the ones from container stats.
-pub(super) async fn scrape(context: &Context, filter: &PodFilter) -> String {
+/// The runtime's part of a scrape.
+#[derive(Default)]
+pub(super) struct RuntimeMetrics {
+    /// The metrics in Prometheus' text format.
+    pub text: String,
+    /// cAdvisor's `id` label by container ID, for the series that the kubelet derives from container stats.
+    pub cgroups: HashMap<String, String>,
+}
+
+/// Returns nothing for other runtimes, whose metrics would repeat the ones from container stats.
+pub(super) async fn scrape(context: &Context, filter: &PodFilter) -> RuntimeMetrics {
     if **context.runtime_name.load() != cri::RUNTIME_NAME {
-        return String::new();
+        return RuntimeMetrics::default();
     }
 
     let cri = &context.cri;
@@ -20,13 +31,24 @@ pub(super) async fn scrape(context: &Context, filter: &PodFilter) -> String {
             first.list_metric_descriptors(v1::ListMetricDescriptorsRequest {}),
             second.list_pod_sandbox_metrics(filter.metrics_request()),
         )?;
-        Ok(render(&descriptors.get_ref().descriptors, &metrics.get_ref().pod_metrics))
+        let descriptors = &descriptors.get_ref().descriptors;
+        let pods = &metrics.get_ref().pod_metrics;
+        Ok(RuntimeMetrics { text: render(descriptors, pods), cgroups: cgroups(descriptors, pods) })
     };
 
     metrics.await.unwrap_or_else(|status: tonic::Status| {
         tracing::debug!(%status, "failed to list runtime metrics");
-        String::new()
+        RuntimeMetrics::default()
     })
+}
+
+fn cgroups(descriptors: &[v1::MetricDescriptor], pods: &[v1::PodSandboxMetrics]) -> HashMap<String, String> {
+    let id_label = |metric: &v1::Metric| {
+        let descriptor = descriptors.iter().find(|descriptor| descriptor.name == metric.name)?;
+        metric.label_values.get(descriptor.label_keys.iter().position(|key| key == "id")?).cloned()
+    };
+    let containers = pods.iter().flat_map(|pod| &pod.container_metrics);
+    containers.filter_map(|it| Some((it.container_id.clone(), it.metrics.iter().find_map(id_label)?))).collect()
 }
 
 fn render(descriptors: &[v1::MetricDescriptor], pods: &[v1::PodSandboxMetrics]) -> String {

@@ -139,6 +139,7 @@ fn pod_stats(snapshot: &Snapshot, containers: &[v1::ContainerStats], time: &Time
         ContainerStats {
             name: record.map(|record| record.name.clone()),
             image: image.unwrap_or_default(),
+            id: id(stats).to_owned(),
             start_time: record.and_then(|record| seconds(record.started_at)),
             usage: container_usage(stats, time),
         }

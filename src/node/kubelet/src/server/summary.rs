@@ -63,6 +63,9 @@ pub struct ContainerStats {
     /// For `/metrics/cadvisor`.
     #[serde(skip)]
     pub image: String,
+    /// The container ID, for `/metrics/cadvisor`.
+    #[serde(skip)]
+    pub id: String,
     pub start_time: Option<Time>,
     #[serde(flatten)]
     pub usage: ResourceUsage,

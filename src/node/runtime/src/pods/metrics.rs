@@ -69,7 +69,11 @@ impl Pods {
             let sandbox = &container.sandbox;
             let of_sandbox = by_sandbox.entry(sandbox.id()).or_insert_with(|| v1::PodSandboxMetrics {
                 pod_sandbox_id: sandbox.id().to_owned(),
-                metrics: if only_http { Vec::new() } else { cadvisor::network_metrics(sandbox, now) },
+                metrics: if only_http {
+                    Vec::new()
+                } else {
+                    cadvisor::network_metrics(sandbox, &cadvisor::cgroup_path(container, &workload), now)
+                },
                 container_metrics: Vec::new(),
             });
             of_sandbox
