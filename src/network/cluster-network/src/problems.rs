@@ -15,6 +15,8 @@ pub enum ProblemKind {
     NetworkDegraded,
     /// A process on the host uses a port that the cluster needs.
     HostPortConflict,
+    /// A Service opens a port that the host's firewall denies.
+    FirewallBypassed,
 }
 
 /// One current problem.

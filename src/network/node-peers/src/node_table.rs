@@ -7,7 +7,7 @@ use std::{
 };
 
 use api_client::failure_detection::Challenge;
-use cluster_network::{blocks, relays};
+use cluster_network::{blocks, node_ips, relays};
 use ipnet::IpNet;
 use k8s_openapi::{api::core::v1::Node, apimachinery::pkg::apis::meta::v1::Time};
 use kube::ResourceExt;
@@ -41,9 +41,7 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// Extracts the fields of `node`.
     pub fn new(node: &Node) -> Self {
-        let addresses = node.status.iter().flat_map(|status| &status.addresses).flatten();
-        let internal = addresses.filter(|address| address.type_ == "InternalIP");
-        let node_ips: Vec<IpAddr> = internal.filter_map(|address| address.address.parse().ok()).collect();
+        let node_ips = node_ips::internal(node);
         let ip = node_ips.first().copied();
 
         Self {

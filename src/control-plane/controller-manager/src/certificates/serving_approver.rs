@@ -1,12 +1,13 @@
 //! Auto-approval of kubelet serving CSRs. A node may request a certificate only for its own names and addresses.
 //!
 //! Kubernetes leaves these CSRs to an administrator, because it cannot verify a node's addresses. Coracle trusts the
-//! addresses in the Node's status, which only that node may write, but never approves a name or IP of the API server.
+//! addresses in the Node object, which no other node may write, but never approves a name or IP of the API server.
 //! The same CA signs both kinds of certificate, so a node could otherwise impersonate the API server and steal a
 //! joining server's token.
 
 use std::net::IpAddr;
 
+use cluster_network::node_ips;
 use k8s_openapi::api::{certificates::v1::CertificateSigningRequest, core::v1::Node};
 
 use super::plan::{self, KUBELET_SERVING, Subject};
@@ -33,9 +34,8 @@ pub fn permission(
 
 /// Returns the node's name and addresses.
 pub fn hosts(node: &Node) -> Vec<&str> {
-    let addresses = node.status.as_ref().and_then(|status| status.addresses.as_deref()).unwrap_or_default();
     let name = node.metadata.name.as_deref();
-    name.into_iter().chain(addresses.iter().map(|address| address.address.as_str())).collect()
+    name.into_iter().chain(node_ips::serving_hosts(node)).collect()
 }
 
 /// Returns whether this is a serving CSR that is neither approved nor denied.

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use cluster_network::node_ips;
 use component_base::{Backoff, SharedClock};
 use futures::{StreamExt, TryFutureExt};
 use jiff::Timestamp;
@@ -161,10 +162,9 @@ fn persist(identity: &Identity, key_pair: &CertifiedKeyPair, path: &std::path::P
     identity.renewed.notify_one();
 }
 
-/// The names and IPs in the Node's status that it can get a certificate for.
+/// The Node's names and IPs that it can get a certificate for.
 fn node_hosts(node: &Node) -> BTreeSet<String> {
-    let addresses = node.status.as_ref().and_then(|status| status.addresses.as_deref()).unwrap_or_default();
-    let hosts = addresses.iter().map(|address| address.address.clone());
+    let hosts = node_ips::serving_hosts(node).map(str::to_owned);
     hosts.filter(|host| !API_SERVER_LABELS.contains(&host.split('.').next().unwrap_or(host))).collect()
 }
 

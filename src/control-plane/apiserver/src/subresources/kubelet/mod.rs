@@ -12,7 +12,7 @@ use std::{
 
 use apimachinery::{addresses::is_cluster_address, status::Status};
 use axum::body::Body;
-use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION};
+use cluster_network::{blocks, node::KUBELET_IP_ANNOTATION, node_ips};
 use http::{Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
@@ -69,7 +69,9 @@ impl Location {
     fn of(node: &str, object: &Value) -> Option<Self> {
         let addresses = object.pointer("/status/addresses")?.as_array()?;
         let address = |kind: &str| addresses.iter().find(|address| address["type"] == kind)?["address"].as_str();
-        let host = ["InternalIP", "Hostname", "ExternalIP"].into_iter().find_map(address)?;
+        let annotated = object["metadata"]["annotations"][node_ips::ANNOTATION].as_str();
+        let annotated = annotated.and_then(|ips| node_ips::split(ips).next());
+        let host = annotated.or_else(|| ["InternalIP", "Hostname", "ExternalIP"].into_iter().find_map(address))?;
 
         let port = object.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
         let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0).unwrap_or(DEFAULT_PORT);
