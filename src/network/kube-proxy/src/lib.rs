@@ -34,7 +34,7 @@ mod watches;
 use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use apimachinery::load_balancer::Offer;
-use cluster_network::{ClusterNetwork, Problems};
+use cluster_network::{ClusterNetwork, Problems, exposed_ports::ExposedPorts};
 use component_base::{Tasks, metrics::Metrics};
 use futures::StreamExt;
 use kube::Client;
@@ -53,12 +53,16 @@ pub struct Config {
     pub node_name: String,
     /// The address of the built-in load balancer and, in the userspace datapath, of node ports.
     pub node_ip: IpAddr,
+    /// The ExternalIPs under which the built-in load balancer lists this node. The Node's replace them once it is known.
+    pub external_ips: Vec<IpAddr>,
     /// Selects the backend, and identifies Pod clients.
     pub network: ClusterNetwork,
     /// The cluster IP addresses that listeners on this node serve.
     pub node_local: Vec<NodeLocalEndpoint>,
     /// The ports on which the node can be a load balancer. The proxy excludes those that it fails to bind.
     pub offer: watch::Sender<Offer>,
+    /// Receives the ports that the kernel datapath opens to all clients.
+    pub exposed_ports: watch::Sender<ExposedPorts>,
     /// Receives port conflicts and failed commits.
     pub problems: Problems,
     /// Whether the cluster has any NetworkPolicy. The activator would bypass it, and is disabled then.

@@ -6,16 +6,26 @@ use std::{
 };
 
 use api_client::{Delta, ObjectKey};
+use apimachinery::load_balancer::OFFER;
+use cluster_network::node_ips;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// A node whose agent runs on this host.
 #[derive(Debug, PartialEq, Eq)]
 pub enum HostNode {
-    Own { zone: Option<String> },
+    Own(OwnNode),
     Other,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OwnNode {
+    pub zone: Option<String>,
+    /// Empty unless the node serves LoadBalancer Services, because nodes behind one NAT share an ExternalIP.
+    pub external_ips: Vec<IpAddr>,
 }
 
 impl HostNode {
@@ -24,7 +34,12 @@ impl HostNode {
         if node.name_any() != own_name {
             return is_on_this_host(node).then_some(Self::Other);
         }
-        Some(Self::Own { zone: node.labels().get(ZONE_LABEL).filter(|zone| !zone.is_empty()).cloned() })
+
+        let is_load_balancer = node.annotations().contains_key(OFFER) && !node.labels().contains_key(EXCLUDED_LABEL);
+        Some(Self::Own(OwnNode {
+            zone: node.labels().get(ZONE_LABEL).filter(|zone| !zone.is_empty()).cloned(),
+            external_ips: if is_load_balancer { node_ips::external(node) } else { Vec::new() },
+        }))
     }
 }
 
@@ -33,7 +48,7 @@ pub struct Nodes {
     /// `None` until the first list.
     on_host: Option<BTreeMap<ObjectKey, HostNode>>,
     /// Outlasts the deletion of this node's Node.
-    zone: Option<String>,
+    own: Option<OwnNode>,
 }
 
 impl Nodes {
@@ -42,15 +57,15 @@ impl Nodes {
         delta.apply_to(on_host);
 
         for node in on_host.values() {
-            if let HostNode::Own { zone } = node {
-                self.zone.clone_from(zone);
+            if let HostNode::Own(own) = node {
+                self.own = Some(own.clone());
             }
         }
     }
 
-    /// This node's zone.
-    pub fn zone(&self) -> Option<String> {
-        self.zone.clone()
+    /// `None` until this node's Node has been seen.
+    pub fn own(&self) -> Option<&OwnNode> {
+        self.own.as_ref()
     }
 
     /// Whether another node runs on this host. True until that is known.
@@ -60,9 +75,7 @@ impl Nodes {
 }
 
 fn is_on_this_host(node: &Node) -> bool {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let mut internal = addresses.filter(|address| address.type_ == "InternalIP");
-    internal.any(|address| address.address.parse().is_ok_and(|ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok()))
+    node_ips::internal(node).into_iter().any(|ip| UdpSocket::bind((ip, 0)).is_ok())
 }
 
 #[cfg(test)]
@@ -85,10 +98,11 @@ mod tests {
     fn zone_outlasts_the_node() {
         let key = ObjectKey::new("", "own");
         let mut nodes = Nodes::default();
-        nodes.apply(Delta::Replace([(key.clone(), HostNode::Own { zone: Some("east".to_owned()) })].into()));
+        let own = OwnNode { zone: Some("east".to_owned()), ..OwnNode::default() };
+        nodes.apply(Delta::Replace([(key.clone(), HostNode::Own(own.clone()))].into()));
 
         nodes.apply(Delta::Delete(key, None));
 
-        assert_eq!(nodes.zone().as_deref(), Some("east"));
+        assert_eq!(nodes.own(), Some(&own));
     }
 }

@@ -55,6 +55,7 @@ impl Proxy {
         let node = LocalNode {
             name: config.node_name.clone(),
             ip: config.node_ip,
+            external_ips: config.external_ips.clone(),
             zone: None,
             datapath,
             outages: Outages::default(),
@@ -110,7 +111,10 @@ impl Proxy {
             WatchEvent::Slice(delta) => self.model.apply_slice(delta),
             WatchEvent::Node(delta) => {
                 self.nodes.apply(delta);
-                self.model.set_zone(self.nodes.zone());
+                if let Some(own) = self.nodes.own() {
+                    self.model.set_zone(own.zone.clone());
+                    self.model.set_external_ips(&own.external_ips);
+                }
             }
             WatchEvent::Outages(outages) => {
                 if let Some(kernel) = &mut self.kernel {

@@ -2,12 +2,14 @@
 //!
 //! Instead of creating a cloud load balancer, it writes node IPs to the Service's status, and the service proxies on
 //! those nodes then listen on the Service's ports. Only nodes that advertise support ([`apimachinery::load_balancer`])
-//! are used. If there are none, Services are left for another controller. The virtual IP precedes the node IPs.
+//! are used. If there are none, Services are left for another controller, as is a Service whose status another controller
+//! writes. The virtual IP precedes the node IPs.
 //!
 //! Services compete for node ports, so any change reconciles all of them together. No
 //! `service.kubernetes.io/load-balancer-cleanup` finalizer is added: there are no external resources to clean up, so
 //! deleting a Service never waits for this controller.
 
+mod contention;
 pub mod plan;
 mod restrictions;
 
@@ -17,8 +19,9 @@ use k8s_openapi::api::{
     core::v1::{Node, Service},
     discovery::v1::EndpointSlice,
 };
+use parking_lot::Mutex;
 
-use self::plan::CandidateNode;
+use self::{contention::Contention, plan::CandidateNode};
 use crate::{
     endpointslice::{BY_SERVICE, index_by_service, service_of},
     framework::{
@@ -39,6 +42,7 @@ struct Controller {
     recorder: Recorder,
     context: Context,
     virtual_ip: Option<SocketAddr>,
+    contention: Mutex<Contention>,
 }
 
 /// Starts the load balancer controller.
@@ -54,7 +58,15 @@ pub fn start(context: &Context, virtual_ip: Option<SocketAddr>) {
     let queue = Queue::new(context.clock.clone());
     register_handlers(&services, &nodes, &slices, &queue);
     let services = CachedApi::new(client, services, context.clock.clone());
-    let controller = Arc::new(Controller { services, nodes, slices, recorder, context: context.clone(), virtual_ip });
+    let controller = Arc::new(Controller {
+        services,
+        nodes,
+        slices,
+        recorder,
+        context: context.clone(),
+        virtual_ip,
+        contention: Mutex::default(),
+    });
     spawn_workers(context, NAME, 1, &queue, move |()| {
         let controller = controller.clone();
         async move { controller.sync().await }
@@ -98,9 +110,17 @@ impl Controller {
         let services = self.services.cache();
         let has_node_port =
             |port: &str| services.by_index(BY_NODE_PORT, port).first().map(|service| Key::of(&**service));
-        let planned = plan::plan(services.by_index(RELEVANT, ""), &hosts, self.virtual_ip, has_node_port, |key| {
-            self.nodes_with_endpoints(key)
-        });
+
+        let relevant = services.by_index(RELEVANT, "");
+        let (contested, uncontested): (Vec<_>, Vec<_>) = {
+            let mut contention = self.contention.lock();
+            contention.observe(&relevant);
+            relevant.into_iter().partition(|service| contention.is_contested(service))
+        };
+        let mut planned =
+            plan::plan(uncontested, &hosts, self.virtual_ip, has_node_port, |key| self.nodes_with_endpoints(key));
+        planned.extend(contested.into_iter().map(|service| (service, None)));
+
         let mut failure = None;
         for (service, assignment) in planned {
             let Some(patch) = plan::patch(&service, assignment.as_ref(), self.virtual_ip, self.context.now()) else {
@@ -121,12 +141,13 @@ impl Controller {
         failure.map_or(Ok(Outcome::Done), |error| Err(error.into()))
     }
 
-    /// Returns the nodes on which a Service has a ready endpoint.
+    /// Returns the nodes on which a Service has a serving endpoint.
     fn nodes_with_endpoints(&self, service: &Key) -> BTreeSet<String> {
         let slices = self.slices.by_index(BY_SERVICE, &service.to_string());
         let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-        let is_ready = |conditions: &k8s_openapi::api::discovery::v1::EndpointConditions| conditions.ready;
-        let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(is_ready).unwrap_or(true));
-        ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
+        endpoints
+            .filter(|endpoint| plan::is_serving(endpoint))
+            .filter_map(|endpoint| endpoint.node_name.clone())
+            .collect()
     }
 }

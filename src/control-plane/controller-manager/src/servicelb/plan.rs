@@ -2,13 +2,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
 use apimachinery::load_balancer::{CLASS, CONDITION, OFFER, Offer, port_name};
+use cluster_network::node_ips;
 use k8s_openapi::{
-    api::core::v1::{LoadBalancerIngress, Node, PortStatus, Service, ServicePort},
+    api::{
+        core::v1::{LoadBalancerIngress, Node, PortStatus, Service, ServicePort},
+        discovery::v1::Endpoint,
+    },
     apimachinery::pkg::apis::meta::v1::{Condition, Time},
 };
 use kube::ResourceExt;
@@ -32,6 +36,9 @@ const MAX_NAMED_NODES: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CandidateNode {
     name: String,
+    /// The primary IP, on which the node listens.
+    internal_ip: String,
+    /// The IP that Services list: an ExternalIP of the same family, or else the internal one.
     address: String,
     /// Whether the node is ready, not excluded and not being deleted.
     is_usable: bool,
@@ -42,12 +49,19 @@ impl CandidateNode {
     /// Returns `None` if the node does not advertise support or has no internal IP.
     pub fn of(node: &Node) -> Option<Self> {
         let offer = Offer::parse(node.annotations().get(OFFER)?)?;
-        let status = node.status.as_ref()?;
-        let address = status.addresses.iter().flatten().find(|address| address.type_ == "InternalIP")?;
+        let internal_ip = *node_ips::internal(node).first()?;
+        let has_same_family = |ip: &IpAddr| ip.is_ipv4() == internal_ip.is_ipv4();
+        let address = node_ips::external(node).into_iter().find(has_same_family).unwrap_or(internal_ip);
         let is_usable = readiness(node) == "True"
             && !node.labels().contains_key(EXCLUDED)
             && node.metadata.deletion_timestamp.is_none();
-        Some(Self { name: node.name_any(), address: address.address.clone(), is_usable, offer })
+        Some(Self {
+            name: node.name_any(),
+            internal_ip: internal_ip.to_string(),
+            address: address.to_string(),
+            is_usable,
+            offer,
+        })
     }
 }
 
@@ -70,7 +84,32 @@ fn is_handled(service: &Service) -> bool {
         return false;
     };
     spec.type_.as_deref() == Some("LoadBalancer")
-        && spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS)
+        && spec.load_balancer_class.as_deref().map_or_else(|| !has_foreign_ingress(service), |class| class == CLASS)
+}
+
+/// Returns whether another controller has assigned the Service's addresses. This one always lists a node.
+fn has_foreign_ingress(service: &Service) -> bool {
+    let is_own = condition(service).is_some() && ingress(service).iter().any(is_node_entry);
+    !ingress(service).is_empty() && !is_own
+}
+
+fn is_node_entry(entry: &LoadBalancerIngress) -> bool {
+    entry.ip_mode.as_deref() == Some("Proxy") && entry.ports.is_some()
+}
+
+/// Returns whether something has removed the IPs that this controller assigned to a Service without a class.
+pub fn has_lost_ingress(service: &Service) -> bool {
+    let has_class = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
+    let is_assigned = condition(service).is_some_and(|condition| condition.status == "True");
+    is_handled(service) && !has_class && is_assigned && ingress(service).is_empty()
+}
+
+/// Returns whether a node's proxy can send connections to the endpoint. It falls back to a terminating one that still serves, so
+/// the node must stay listed during a rollout.
+pub fn is_serving(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().is_none_or(|conditions| {
+        conditions.ready.unwrap_or(true) || (conditions.serving == Some(true) && conditions.terminating == Some(true))
+    })
 }
 
 /// Returns whether this is a handled Service with `externalTrafficPolicy: Local`.
@@ -130,7 +169,7 @@ fn held_ports(service: &Service) -> impl Iterator<Item = String> {
 /// waiting Service.
 ///
 /// `has_node_port` returns the Service that uses a port as a node port, and `nodes_with_endpoints` the nodes on which a Service has
-/// ready endpoints.
+/// serving endpoints.
 pub fn plan(
     mut services: Vec<Arc<Service>>,
     hosts: &[CandidateNode],
@@ -214,7 +253,12 @@ fn choose(
     }
 
     let requested_ip = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()).unwrap_or_default();
-    hosts.retain(|host| requested_ip.is_empty() || virtual_ip.is_some() || host.address == requested_ip);
+    hosts.retain(|host| {
+        requested_ip.is_empty()
+            || virtual_ip.is_some()
+            || host.address == requested_ip
+            || host.internal_ip == requested_ip
+    });
     if hosts.is_empty() {
         return none(format!("no eligible node has the address {requested_ip} (spec.loadBalancerIP)"));
     }
@@ -236,7 +280,8 @@ fn choose(
         });
         match refusal {
             None => {
-                addresses.insert(host.address.clone());
+                addresses
+                    .insert(if host.internal_ip == requested_ip { &host.internal_ip } else { &host.address }.clone());
             }
             Some(refusal) => {
                 rejections.insert(refusal);
@@ -263,9 +308,7 @@ pub fn patch(
     now: Time,
 ) -> Option<Value> {
     let is_virtual = |ip: &str| virtual_ip.is_some_and(|address| address.ip().to_string() == ip);
-    let is_own = |entry: &LoadBalancerIngress| {
-        entry.ip_mode.as_deref() == Some("Proxy") || entry.ip.as_deref().is_some_and(is_virtual)
-    };
+    let is_own = |entry: &LoadBalancerIngress| is_node_entry(entry) || entry.ip.as_deref().is_some_and(is_virtual);
 
     let current = service.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let before = condition(service);
@@ -545,5 +588,38 @@ mod tests {
         assert_eq!(reasons(&working, None), ["DeletedLoadBalancer"]);
         let released = patched(&working, None, 4);
         assert!(ingress(&released).is_empty() && condition(&released).is_none());
+    }
+
+    #[test]
+    fn external_ip_is_listed_unless_the_service_requests_the_internal_one() {
+        let mut public = node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "True");
+        let external =
+            json!([{"type": "ExternalIP", "address": "2001:db8::1"}, {"type": "ExternalIP", "address": "192.0.2.1"}]);
+        let addresses = public.status.as_mut().and_then(|status| status.addresses.as_mut()).expect("addresses");
+        addresses.extend(from_value::<Vec<_>>(external).expect("addresses"));
+        let hosts = hosts(&[public, node("b", "10.0.0.2", Some(r#"{"firstPort":1}"#), "True")]);
+
+        for (requested, expected) in [("", "10.0.0.2 192.0.2.1"), ("192.0.2.1", "192.0.2.1"), ("10.0.0.1", "10.0.0.1")]
+        {
+            let assignment = assign(service("web", 1, 80, json!({"loadBalancerIP": requested})), &hosts);
+            assert_eq!(assignment.addresses.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn addresses_of_another_controller_are_never_replaced() {
+        let pending = service("web", 1, 80, json!({}));
+        let assigned = patched(&pending, Some(&assign(pending.clone(), &two_usable_hosts())), 2);
+
+        for entry in [json!({"ip": "192.0.2.1", "ipMode": "VIP"}), json!({"ip": "192.0.2.1", "ipMode": "Proxy"})] {
+            let mut taken = (*assigned).clone();
+            taken.status.get_or_insert_default().load_balancer =
+                from_value(json!({"ingress": [entry]})).expect("a status");
+            assert_eq!(planned(&[Arc::new(taken.clone())], &two_usable_hosts())["web"], None);
+
+            let released = patched(&taken, None, 3);
+            assert_eq!(ingress(&released), ingress(&taken));
+            assert!(!is_relevant(&released));
+        }
     }
 }

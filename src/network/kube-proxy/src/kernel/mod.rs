@@ -16,7 +16,10 @@ use std::{
     sync::Arc,
 };
 
-use cluster_network::{Problem, ProblemKind, Problems};
+use cluster_network::{
+    Problem, ProblemKind, Problems,
+    exposed_ports::{ExposedPort, ExposedPorts},
+};
 use node_peers::Outages;
 use service_traffic::Registry;
 use tokio::sync::watch;
@@ -49,6 +52,7 @@ pub struct KernelBackend {
     frontends: BTreeMap<FrontendKey, Arc<Frontend>>,
     /// The frontends that have no rules, because a host process uses their port.
     blocked: BTreeSet<FrontendKey>,
+    exposed_ports: watch::Sender<ExposedPorts>,
     ruleset: Ruleset,
     activator: Activator,
     dropped_syns: DroppedSyns,
@@ -69,6 +73,7 @@ impl KernelBackend {
         Self {
             frontends: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            exposed_ports: config.exposed_ports.clone(),
             ruleset: Ruleset::new(config.network),
             activator: Activator::new(relay, config.has_policies.clone()),
             dropped_syns: DroppedSyns::default(),
@@ -99,6 +104,7 @@ impl KernelBackend {
         for key in keys {
             let frontend = self.frontends.get(&key).filter(|_| !self.blocked.contains(&key));
             self.activator.update(key, frontend);
+            self.publish_exposure(key, frontend);
             let previous = self.ruleset.set_frontend(key, frontend.cloned());
 
             let serving = frontend.map(|frontend| &frontend.serving);
@@ -109,6 +115,15 @@ impl KernelBackend {
             }
         }
         changes.cluster_ips.into_iter().for_each(|(ip, owner)| self.ruleset.set_cluster_ip(ip, owner));
+    }
+
+    fn publish_exposure(&self, key: FrontendKey, frontend: Option<&Arc<Frontend>>) {
+        let port = ExposedPort { protocol: key.protocol.as_str(), address: key.address };
+        let service = frontend.filter(|frontend| frontend.is_exposed()).map(|frontend| frontend.service_reference());
+        self.exposed_ports.send_if_modified(|ports| match service {
+            Some(service) => ports.insert(port, service.clone()) != Some(service),
+            None => ports.remove(&port).is_some(),
+        });
     }
 
     /// Must precede the changes that `outages` cause.

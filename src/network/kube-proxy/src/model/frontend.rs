@@ -117,6 +117,14 @@ impl Frontend {
         !matches!(self.kind, FrontendKind::NodeLocal | FrontendKind::ClusterIp) && self.external.is_none()
     }
 
+    /// Whether any client outside the cluster may connect.
+    pub fn is_exposed(&self) -> bool {
+        use FrontendKind::{BuiltInLoadBalancer, ExternalIp, LoadBalancerIp, NodePort};
+
+        matches!(self.kind, NodePort | BuiltInLoadBalancer | LoadBalancerIp | ExternalIp)
+            && self.source_ranges.cidrs().is_none()
+    }
+
     pub fn service_reference(&self) -> ObjectReference {
         ObjectReference {
             api_version: Some("v1".to_owned()),

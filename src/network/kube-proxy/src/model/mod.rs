@@ -34,6 +34,8 @@ use slice::Slice;
 pub use source_ranges::SourceRanges;
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+/// Marks the slices of a headless Service, which only DNS uses.
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// A Service, with its name as the index key.
 pub type ServiceEntry = (ServiceName, Arc<Service>);
@@ -45,9 +47,9 @@ pub fn service_entry(service: Arc<Service>) -> Option<ServiceEntry> {
     Some((name, service))
 }
 
-/// Returns `None` for a slice that belongs to no Service. Endpoints on `node_name` are local.
+/// Returns `None` for a slice that belongs to no Service or is labelled as headless. Endpoints on `node_name` are local.
 pub fn slice_entry(slice: &EndpointSlice, node_name: &str) -> Option<SliceEntry> {
-    let name = slice.labels().get(SERVICE_NAME_LABEL)?.clone();
+    let name = slice.labels().get(SERVICE_NAME_LABEL).filter(|_| !slice.labels().contains_key(HEADLESS_LABEL))?.clone();
     let service = ServiceName { namespace: slice.namespace().unwrap_or_default(), name };
     Some((service, Slice::new(slice, node_name)))
 }
@@ -68,6 +70,8 @@ pub struct NodeLocalEndpoint {
 pub struct LocalNode {
     pub name: String,
     pub ip: IpAddr,
+    /// The other IPs under which the built-in load balancer may list this node.
+    pub external_ips: Vec<IpAddr>,
     pub zone: Option<String>,
     pub datapath: Datapath,
     pub outages: Outages,
@@ -149,6 +153,13 @@ impl Model {
     pub fn set_zone(&mut self, zone: Option<String>) {
         if self.node.zone != zone {
             self.node.zone = zone;
+            self.dirty.extend(self.services.index_keys().cloned());
+        }
+    }
+
+    pub fn set_external_ips(&mut self, ips: &[IpAddr]) {
+        if self.node.external_ips != ips {
+            self.node.external_ips = ips.to_vec();
             self.dirty.extend(self.services.index_keys().cloned());
         }
     }

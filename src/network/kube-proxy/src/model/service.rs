@@ -91,8 +91,16 @@ impl ServiceFamily<'_> {
 
         for ingress in self.load_balancer_ingress() {
             let Some(ip) = ingress.ip.as_ref().and_then(|ip| ip.parse().ok()) else { continue };
-            let kind = self.load_balancer_kind(ingress, at(ip)).filter(|_| self.can_translate(ip));
-            addresses.extend(kind.map(|kind| (kind, at(ip))));
+            let Some(kind) = self.load_balancer_kind(ingress, at(ip)).filter(|_| self.can_translate(ip)) else {
+                continue;
+            };
+            if kind == FrontendKind::BuiltInLoadBalancer && ip != self.node.ip {
+                // Behind NAT, connections to an ExternalIP arrive at the node IP. Otherwise they keep their destination.
+                addresses.push((kind, at(self.node.ip)));
+                addresses.extend(is_routable(ip).then(|| (FrontendKind::LoadBalancerIp, at(ip))));
+            } else {
+                addresses.push((kind, at(ip)));
+            }
         }
 
         let external_ips = self.spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok());
@@ -129,7 +137,8 @@ impl ServiceFamily<'_> {
             if is_virtual && ip != self.node.ip {
                 return (is_assigned && is_routable(ip)).then_some(FrontendKind::LoadBalancerIp);
             }
-            return (ip == self.node.ip && is_assigned).then_some(FrontendKind::BuiltInLoadBalancer);
+            let is_this_node = ip == self.node.ip || self.node.external_ips.contains(&ip);
+            return (is_this_node && is_assigned).then_some(FrontendKind::BuiltInLoadBalancer);
         }
 
         let is_virtual = ingress.ip_mode.as_deref().is_none_or(|mode| mode == "VIP");

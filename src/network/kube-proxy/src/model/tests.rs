@@ -17,6 +17,7 @@ fn node(datapath: Datapath) -> LocalNode {
     LocalNode {
         name: NODE.to_owned(),
         ip: NODE_IP.parse().expect("an IP"),
+        external_ips: vec![[203, 0, 113, 1].into()],
         zone: Some(ZONE.to_owned()),
         datapath,
         outages: Default::default(),
@@ -163,6 +164,21 @@ fn built_in_load_balancer_needs_this_node_and_the_port_in_its_status() {
     assert_eq!(addresses(&service(NODE_IP, 80)), [NODE_PORT, CLUSTER_IP, "192.168.10.1:80"]);
     assert_eq!(addresses(&service("192.168.10.2", 80)), [NODE_PORT, CLUSTER_IP]);
     assert_eq!(addresses(&service(NODE_IP, 81)), [NODE_PORT, CLUSTER_IP]);
+}
+
+#[test]
+fn node_that_is_listed_by_its_external_ip_also_serves_its_node_ip() {
+    let service = with_built_in_ingress(web(json!({})), &["203.0.113.1", "203.0.113.2"], 80);
+    assert_eq!(addresses(&service), [NODE_PORT, CLUSTER_IP, "192.168.10.1:80", "203.0.113.1:80"]);
+}
+
+#[test]
+fn slice_that_is_labelled_as_headless_is_ignored() {
+    let mut slice = slice("web", 8080, &[local("10.32.0.5")]);
+    assert!(slice_entry(&slice, NODE).is_some());
+
+    slice.labels_mut().insert(HEADLESS_LABEL.to_owned(), String::new());
+    assert!(slice_entry(&slice, NODE).is_none());
 }
 
 #[test]

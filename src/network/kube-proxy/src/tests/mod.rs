@@ -33,6 +33,8 @@ fn config(node_ip: &str, pods: DualStack, services: DualStack) -> Config {
         node_name: objects::NODE.to_owned(),
         node_ip: node_ip.parse().expect("an IP"),
         network: ClusterNetwork { pods, services, backend: Backend::Auto },
+        external_ips: Vec::new(),
+        exposed_ports: watch::Sender::default(),
         node_local: Vec::new(),
         offer: watch::Sender::new(Offer { first_port: 1, refused: BTreeMap::new() }),
         problems: Problems::default(),
