@@ -47,6 +47,24 @@ fn host_stays_closed_and_reports_conflicts() {
     node.sh("nft delete table inet admin");
     wait_for_degradation(&lab, "False", "");
     doctor().assert("firewall", "ok", "");
+
+    denied_port_of_a_service_is_reported(&lab);
+}
+
+fn denied_port_of_a_service_is_reported(lab: &Lab) {
+    lab.node(0).sh("iptables-nft -A INPUT -p tcp --dport 8025 -j DROP");
+    lab.kubectl(&["create", "service", "loadbalancer", "mail", "--tcp=8025"]);
+
+    let message = "Service default/mail opens 8025/TCP on node n1";
+    lab.poll(|| {
+        let events = lab.kubectl(&["get", "events", "--field-selector=involvedObject.name=mail,type=Warning"]);
+        if events.contains(message) { Ok(()) } else { Err(events) }
+    });
+    lab.wait_for("condition=FirewallBypassed", "node/n1");
+    doctor::Report::of(lab.coracle_command(0), &lab.data_dir_flag(0)).assert("nodes", "warn", message);
+
+    lab.node(0).sh("iptables-nft -F INPUT");
+    lab.wait_for("condition=FirewallBypassed=False", "node/n1");
 }
 
 fn wait_for_degradation(lab: &Lab, status: &str, message: &str) {

@@ -20,7 +20,9 @@ fn services_follow_their_specs_on_two_nodes() {
     let web = |name, kind, node| PodSpec::new(name, kind, node).label("tier", "web");
     let _pods = lab.start_pods(&[web("first", Kind::Wasm, 0), web("second", Kind::Linux, 1)]);
 
-    let checks: [fn(&Lab); 5] = [
+    let checks: [fn(&Lab); 7] = [
+        added_service_cidr_is_routed_and_proxied,
+        node_with_a_terminating_endpoint_stays_a_load_balancer,
         traffic_stays_in_the_zone,
         virtual_ip_has_a_health_check,
         host_processes_keep_their_ports,
@@ -50,6 +52,35 @@ fn wait_for_event(lab: &Lab, service: &str, reason: &str) {
         let events = lab.get(&["events", "--field-selector", &selector]);
         items(&events).first().map(drop).ok_or(format!("{service} has no {reason} event"))
     });
+}
+
+fn added_service_cidr_is_routed_and_proxied(lab: &Lab) {
+    lab.apply("{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {name: more}, spec: {cidrs: [203.0.113.0/24]}}");
+    lab.wait_for("condition=Ready", "servicecidr/more");
+    let address = create_service(lab, "added", json!({"clusterIP": "203.0.113.10", "selector": {"app": "second"}}));
+
+    for node in [lab.node(0), lab.node(1)] {
+        lab.poll(|| node.try_sh("ip route get 203.0.113.10 | grep coracle-host"));
+        assert_eq!(lab.reach(node, Protocol::Tcp, address).name, "second");
+    }
+}
+
+fn node_with_a_terminating_endpoint_stays_a_load_balancer(lab: &Lab) {
+    let spec = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 8081}]});
+    create_service(lab, "rolling", spec);
+    let endpoint = json!({
+        "addresses": [lab.field("pod/second", ".status.podIP")],
+        "nodeName": "n2",
+        "conditions": {"ready": false, "serving": true, "terminating": true},
+    });
+    let slice = json!({
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+        "metadata": {"name": "rolling", "labels": {"kubernetes.io/service-name": "rolling"}},
+        "addressType": "IPv4", "ports": [{"name": "", "port": PORTS[0]}], "endpoints": [endpoint],
+    });
+    lab.apply(&slice.to_string());
+
+    assert_eq!(lab.reach(&lab.client, Protocol::Tcp, (lab.node(1).ipv4, 8081).into()).name, "second");
 }
 
 fn traffic_stays_in_the_zone(lab: &Lab) {

@@ -105,7 +105,9 @@ impl NodeRequest<'_> {
             }
             ("storage.k8s.io", "csinodes") => self.own_object("CSINode"),
             ("resource.k8s.io", "resourceslices") => self.resource_slices(),
-            ("discovery.k8s.io", "endpointslices") => require(matches!(verb, "get" | "list" | "watch"), ""),
+            ("discovery.k8s.io", "endpointslices") | ("networking.k8s.io", "servicecidrs") => {
+                require(matches!(verb, "get" | "list" | "watch"), "")
+            }
             _ => require(RULES.iter().any(|rule| rule_allows(rule, self.attributes)), ""),
         }
     }

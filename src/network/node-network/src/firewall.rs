@@ -3,7 +3,10 @@
 //! A packet must be accepted by every base chain, so Coracle's own tables cannot override a drop policy of Docker, ufw or
 //! firewalld. In [`iptables`], where programs customarily add their own chains, Coracle adds one too. A [`native`] nftables ruleset
 //! is loaded as a whole from its owner's configuration, so Coracle reports it with the fix instead.
+//!
+//! Conversely, Services bypass the firewall's [`input`] rules, which is reported too.
 
+mod input;
 mod iptables;
 mod native;
 
@@ -31,22 +34,33 @@ pub struct Firewall {
     config: Config,
     events: RulesetEvents,
     reporter: Reporter,
+    bypass_reporter: Reporter,
     needs_retry: bool,
 }
 
 impl Firewall {
     pub fn new(config: Config, problems: Problems) -> Result<Self, Error> {
         let events = RulesetEvents::open().map_err(Error::host("monitor nftables"))?;
-        Ok(Self { config, events, reporter: Reporter::new(problems), needs_retry: false })
+        Ok(Self {
+            config,
+            events,
+            reporter: Reporter::new(problems.clone()),
+            bypass_reporter: Reporter::new(problems),
+            needs_retry: false,
+        })
     }
 
-    /// Reconciles after every change of the host's firewall, until `stop` completes.
+    /// Reconciles after every change of the host's firewall or the exposed ports, until `stop` completes.
     pub async fn run(mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
         loop {
             tokio::select! {
                 () = &mut stop => return,
                 () = self.events.changed() => sleep(SETTLE_DELAY).await,
+                Ok(()) = self.config.exposed_ports.changed() => {
+                    self.check_exposed_ports().await;
+                    continue;
+                }
                 () = sleep(LEGACY_POLL_INTERVAL) => {
                     if !self.needs_retry && Iptables::legacy_in_use().next().is_none() {
                         continue;
@@ -67,6 +81,21 @@ impl Firewall {
             degraded("FirewallUpdateFailed", format!("the host's firewall may drop Pod traffic: {error}"))
         });
         self.reporter.replace(problems.into_iter().chain(failures));
+        self.check_exposed_ports().await;
+    }
+
+    /// Reports the Services whose ports the firewall denies. If it cannot be read, the previous reports stay.
+    pub async fn check_exposed_ports(&mut self) {
+        let ports = self.config.exposed_ports.borrow_and_update().clone();
+        if ports.is_empty() {
+            return self.bypass_reporter.replace([]);
+        }
+
+        let config = self.config.clone();
+        match blocking(move || input::bypassed_ports(&config, &ports)).await {
+            Ok(problems) => self.bypass_reporter.replace(problems),
+            Err(error) => tracing::warn!(%error, "failed to compare the ports of Services with the host's firewall"),
+        }
     }
 }
 

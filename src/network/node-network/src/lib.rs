@@ -2,12 +2,13 @@
 //!
 //! [`start`] runs one level-triggered reconciler. It compares a snapshot of the host with the state that the cluster's Nodes
 //! require, and applies the difference whenever a Node, a link, an address, a route, a sysctl or its nftables table changes. A second
-//! task keeps Pod traffic flowing through the host's firewall.
+//! task keeps Pod traffic flowing through the host's firewall, and reports the Services that bypass it.
 //!
 //! All state is in the kernel and recognizable as Coracle's. A restarted agent therefore adopts it without interrupting traffic, and
 //! [`teardown`] needs no records.
 
 mod addresses;
+mod conntrack;
 mod discovery;
 mod error;
 mod events;
@@ -27,10 +28,11 @@ mod teardown;
 mod tests;
 mod virtual_ip;
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
-use cluster_network::{ClusterNetwork, Problems};
+use cluster_network::{ClusterNetwork, Problems, exposed_ports::ExposedPorts};
 use component_base::Tasks;
+use ipnet::IpNet;
 use tokio::sync::watch;
 
 pub use addresses::{AddressEvents, HostAddress, HostAddresses};
@@ -50,6 +52,12 @@ pub struct Config {
     pub network: ClusterNetwork,
     /// Whether CNI plugins or an external runtime connect the Pods. Their routes then take the place of Coracle's.
     pub has_external_cni: bool,
+    /// Whether a cloud provider routes the other nodes' blocks, and owns the `NetworkUnavailable` condition.
+    pub has_cloud_routes: bool,
+    /// The CIDRs of the ServiceCIDRs that were added to the cluster's own. `None` until they have been listed.
+    pub added_service_cidrs: watch::Receiver<Option<BTreeSet<IpNet>>>,
+    /// The ports that the Service proxy has opened.
+    pub exposed_ports: watch::Receiver<ExposedPorts>,
 }
 
 /// Sets up the host, and keeps it in line with the cluster until `tasks` stop. The host's state then stays in place.
@@ -65,6 +73,7 @@ pub async fn start(config: Config, client: kube::Client, problems: Problems, tas
     let (sender, topology) = watch::channel(None);
     let mut reconciler = reconciler::Reconciler::new(config.clone(), topology, problems.clone())?;
     reconciler.reconcile().await?;
+    blocking(conntrack::configure).await;
     let mut firewall = firewall::Firewall::new(config.clone(), problems)?;
     firewall.reconcile().await;
 

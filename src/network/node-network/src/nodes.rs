@@ -7,7 +7,7 @@ use std::{
 };
 
 use api_client::{ObjectKey, Reflector};
-use cluster_network::{Backend, DualStack, Problem, blocks};
+use cluster_network::{Backend, DualStack, Problem, blocks, node_ips};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt, runtime::watcher};
@@ -20,7 +20,7 @@ use crate::{Config, report::degraded};
 pub struct Topology {
     /// This node's first block of each IP family.
     pub primary_blocks: Vec<IpNet>,
-    /// Empty with the TLS backend, whose tunnel routes the Pod CIDRs as a whole.
+    /// Empty with the TLS backend, whose tunnel routes the Pod CIDRs as a whole, and with cloud routes.
     pub peers: Vec<Peer>,
     /// The nodes and blocks that were left out.
     pub problems: Vec<Problem>,
@@ -56,11 +56,9 @@ pub async fn watch(client: Client, config: Config, topology: watch::Sender<Optio
 
 impl Summary {
     fn new(node: &Node) -> Self {
-        let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let internal = addresses.filter(|address| address.type_ == "InternalIP");
         Self {
             created_second: node.creation_timestamp().map(|time| time.0.as_second()),
-            internal_ips: internal.filter_map(|address| address.address.parse().ok()).collect(),
+            internal_ips: node_ips::internal(node),
             primary_blocks: blocks::primary(node),
             blocks: blocks::all(node),
         }
@@ -73,6 +71,7 @@ impl Topology {
         let mut nodes: Vec<_> = nodes.iter().map(|(key, node)| (&key.name, node)).collect();
         nodes.sort_by_key(|(name, node)| (**name != config.node_name, node.created_second));
 
+        let routes_peers = config.network.backend != Backend::Tls && !config.has_cloud_routes;
         let mut topology = Self::default();
         let mut owners = BlockOwners::default();
         for (name, node) in nodes {
@@ -89,7 +88,7 @@ impl Topology {
             if *name == config.node_name {
                 topology.primary_blocks =
                     blocks.into_iter().filter(|block| node.primary_blocks.contains(block)).collect();
-            } else if config.network.backend != Backend::Tls && !blocks.is_empty() && !node.internal_ips.is_empty() {
+            } else if routes_peers && !blocks.is_empty() && !node.internal_ips.is_empty() {
                 topology.add_peer(config, name, &node.internal_ips, blocks);
             }
         }

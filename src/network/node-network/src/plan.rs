@@ -78,8 +78,14 @@ pub fn changes(config: &Config, topology: Option<&Topology>, host: &Snapshot) ->
     let outdated =
         desired.routes.iter().filter(|(key, route)| actual.get(key).is_none_or(|old| is_complete && old != route));
     changes.extend(outdated.map(|(_, route)| Change::Add(Entry::Route(*route))));
-    let stale =
-        actual.iter().filter(|(key, _)| is_complete && !desired.routes.contains_key(key)).map(|(_, route)| *route);
+    // Until the ServiceCIDRs have been listed, any route to the host link may belong to one.
+    let host_link = host.link_named(HOST_LINK).map(|link| link.index);
+    let has_service_cidrs = config.added_service_cidrs.borrow().is_some();
+    let is_decided = |route: &Route| is_complete && (has_service_cidrs || route.link != host_link);
+    let stale = actual
+        .iter()
+        .filter(|(key, route)| is_decided(route) && !desired.routes.contains_key(key))
+        .map(|(_, route)| *route);
     let legacy =
         host.routes.iter().filter(|route| is_legacy(route) && route.destination == config.network.services.ipv4.into());
     changes.extend(stale.chain(legacy).map(|route| Change::Delete(Entry::Route(*route))));
@@ -103,13 +109,15 @@ pub fn requires_vxlan(config: &Config, topology: &Topology, host: &Snapshot) -> 
 
 /// Reports the cluster's CIDRs that overlap a route of the host.
 pub fn overlaps(config: &Config, host: &Snapshot) -> Vec<Problem> {
-    // CNI plugins add routes inside the Pod CIDRs.
-    let pods =
-        config.network.pods.iter().filter(|_| !config.has_external_cni).map(|cidr| ("Pod", "--cluster-cidr", cidr));
-    let services = config.network.services.iter().map(|cidr| ("Service", "--service-cidr", cidr));
+    // CNI plugins add routes inside the Pod CIDRs, and a cloud's network contains them.
+    let pods = config.network.pods.iter().filter(|_| !config.has_external_cni && !config.has_cloud_routes);
+    let pods = pods.map(|cidr| ("Pod", "create the cluster with another --cluster-cidr", cidr));
+    let services =
+        config.network.services.iter().map(|cidr| ("Service", "create the cluster with another --service-cidr", cidr));
+    let added = added_service_cidrs(config).into_iter().map(|cidr| ("Service", "replace its ServiceCIDR", cidr));
 
     let foreign = foreign_routes(host);
-    let problem = |(kind, flag, cidr)| {
+    let problem = |(kind, fix, cidr)| {
         let route = foreign
             .iter()
             .filter(|route| overlap(route.destination, cidr))
@@ -118,12 +126,12 @@ pub fn overlaps(config: &Config, host: &Snapshot) -> Vec<Problem> {
             route.link.and_then(|link| host.link(link)).map_or_else(String::new, |link| format!(" on {}", link.name));
         let message = format!(
             "the {kind} CIDR {cidr} overlaps the host's route to {}{link}, so some addresses in both are unreachable; remove the \
-             route, or create the cluster with another {flag}",
+             route, or {fix}",
             route.destination
         );
         Some(degraded("CIDROverlap", message))
     };
-    pods.chain(services).filter_map(problem).collect()
+    pods.chain(services).chain(added).filter_map(problem).collect()
 }
 
 #[derive(Default)]
@@ -148,10 +156,20 @@ impl Desired {
         // A more specific route would cut the host off from a part of its own network.
         let is_covered = |cidr: &IpNet| foreign.iter().any(|route| route.destination.contains(cidr));
 
-        for cidr in config.network.services.iter().filter(|cidr| !is_covered(cidr)) {
+        // An added CIDR was not checked against the hosts when it was chosen, so it must not capture any of their networks.
+        let mut added = added_service_cidrs(config);
+        added.retain(|cidr| !foreign.iter().any(|route| overlap(route.destination, *cidr)));
+        for cidr in config.network.services.iter().filter(|cidr| !is_covered(cidr)).chain(added) {
             desired.add_route(Route { link: Some(host_link), source: gateway_for(cidr), ..route(cidr) });
         }
-        for cidr in config.network.pods.iter().filter(|cidr| !config.has_external_cni && !is_covered(cidr)) {
+
+        let unassigned: Vec<_> = match (config.has_external_cni, config.has_cloud_routes) {
+            (true, _) => Vec::new(),
+            // The rest of the Pod CIDRs follows the host's routes to the cloud's network.
+            (false, true) => topology.primary_blocks.clone(),
+            (false, false) => config.network.pods.iter().filter(|cidr| !is_covered(cidr)).collect(),
+        };
+        for cidr in unassigned {
             desired.add_route(Route { kind: RouteType::Unreachable, metric: METRIC + 1, ..route(cidr) });
         }
 
@@ -252,6 +270,10 @@ fn route(destination: IpNet) -> Route {
     let kind = RouteType::Unicast;
     let table = RouteHeader::RT_TABLE_MAIN;
     Route { destination, kind, table, protocol: PROTOCOL, metric: METRIC, link: None, gateway: None, source: None }
+}
+
+fn added_service_cidrs(config: &Config) -> Vec<IpNet> {
+    config.added_service_cidrs.borrow().iter().flatten().copied().collect()
 }
 
 fn foreign_routes(host: &Snapshot) -> Vec<&Route> {

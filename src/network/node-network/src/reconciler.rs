@@ -71,6 +71,7 @@ impl Reconciler {
     /// Reconciles after every change, until `stop` completes.
     pub async fn run(mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
+        let mut added_service_cidrs = self.config.added_service_cidrs.clone();
         let mut paused_until = Instant::now();
 
         loop {
@@ -82,6 +83,7 @@ impl Reconciler {
                 biased;
                 () = &mut stop => return,
                 Ok(()) = self.topology.changed() => {}
+                Ok(()) = added_service_cidrs.changed() => {}
                 () = self.table.drifted() => {}
                 () = host_changed => {}
                 () = sleep(RETRY_DELAY), if self.needs_retry => {}
@@ -90,7 +92,12 @@ impl Reconciler {
             let started = Instant::now();
             if let Err(error) = self.reconcile().await {
                 self.needs_retry = true;
-                self.reporter.replace([Problem { kind: ProblemKind::NetworkUnavailable, ..setup_failed(&error) }]);
+                let kind = if self.config.has_cloud_routes {
+                    ProblemKind::NetworkDegraded
+                } else {
+                    ProblemKind::NetworkUnavailable
+                };
+                self.reporter.replace([Problem { kind, ..setup_failed(&error) }]);
             }
             paused_until = Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
         }

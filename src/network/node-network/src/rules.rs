@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use cluster_network::{
     DualStack,
-    node::{LINK_LOCAL_IPV4, LINK_PREFIX, MASQUERADE_MARK, POD_LINK_PREFIX, TUNNEL_LINK},
+    node::{HOST_LINK, LINK_LOCAL_IPV4, LINK_PREFIX, MASQUERADE_MARK, POD_LINK_PREFIX, TUNNEL_LINK},
 };
 use ipnet::{IpNet, Ipv6Net};
 use nftables::{
@@ -110,6 +110,8 @@ fn only_pod_traffic(pods: DualStack) -> Vec<Rule> {
 fn postrouting(pods: DualStack) -> Vec<Rule> {
     let mut rules = vec![
         Rule::new().equal(Field::Oifname, Value::link_name("lo")).verdict(Accept),
+        // No Service has this cluster IP yet. A dropped packet leaves no conntrack entry, so its retransmission can get DNAT.
+        Rule::new().equal(Field::Oifname, Value::link_name(HOST_LINK)).verdict(Drop),
         // A VXLAN packet inherits the mark of its content, and must not be masqueraded as well.
         Rule::new().has_any_bit(Field::Mark, MASQUERADE_MARK).clear_mark_bits(MASQUERADE_MARK).masquerade(),
     ];

@@ -124,9 +124,13 @@ impl Snapshot {
     }
 
     /// The routes that Coracle did not create.
+    ///
+    /// Routes are read after links, so those of a starting Pod can be on an unknown link. They are left out; the link's
+    /// notification leads to another snapshot.
     pub fn foreign_routes(&self) -> impl Iterator<Item = &Route> {
-        let is_own =
-            |route: &Route| route.protocol == PROTOCOL || route.link.is_some_and(|link| self.is_own_link(link));
+        let is_own = |route: &Route| {
+            route.protocol == PROTOCOL || route.link.is_some_and(|link| self.link(link).is_none_or(Link::is_own))
+        };
         self.routes.iter().filter(move |route| !is_own(route))
     }
 }

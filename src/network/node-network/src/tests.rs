@@ -1,11 +1,13 @@
 //! Tests against the kernel, each in a network namespace of its own. The e2e tests send traffic through the result.
 
-use std::{net::UdpSocket, process::Command, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::UdpSocket, process::Command, sync::Arc, time::Duration};
 
 use cluster_network::{
     Backend, ClusterNetwork, DualStack, Problems,
+    exposed_ports::{ExposedPort, ExposedPorts},
     node::{FALLBACK_NODE_IP, LINK_LOCAL_IPV4},
 };
+use k8s_openapi::api::core::v1::ObjectReference;
 use nix::sched::{CloneFlags, unshare};
 use test_support::require_root;
 use tokio::{
@@ -14,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    Config, Error, HostAddresses, NodeIps,
+    Config, Error, HostAddresses, NodeIps, conntrack,
     firewall::Firewall,
     host_routes,
     lock::Lock,
@@ -35,7 +37,15 @@ const OWN_ROUTES: &str = "ip route show proto 67; ip -6 route show proto 67; ip 
 pub fn config() -> Config {
     let cidr = |text: &str| DualStack { ipv4: text.parse().expect("a CIDR"), ipv6: None };
     let network = ClusterNetwork { pods: cidr("10.32.0.0/12"), services: cidr("10.96.0.0/16"), backend: Backend::Auto };
-    Config { node_name: "own".to_owned(), node_ip: [192, 0, 2, 1].into(), network, has_external_cni: false }
+    Config {
+        node_name: "own".to_owned(),
+        node_ip: [192, 0, 2, 1].into(),
+        network,
+        has_external_cni: false,
+        has_cloud_routes: false,
+        added_service_cidrs: watch::channel(Some(BTreeSet::new())).1,
+        exposed_ports: watch::channel(ExposedPorts::new()).1,
+    }
 }
 
 fn dual_stack() -> Config {
@@ -286,4 +296,73 @@ async fn dropping_nftables_chain_is_reported_until_the_suggested_rules_exist() {
     sh("nft 'table inet firewalld { chain filter_FORWARD { type filter hook forward priority 10
         reject with icmpx admin-prohibited; }; }'");
     eventually("firewalld is named", || messages(&problems).concat().contains("firewall-cmd")).await;
+}
+
+#[test]
+fn conntrack_timeouts_are_kube_proxys_unless_the_host_has_its_own() {
+    require_root!();
+    enter_new_host();
+    let directory = "cd /proc/sys/net/netfilter";
+    sh(&format!(
+        "nft 'table inet t {{ chain c {{ ct state new; }}; }}'; {directory}; echo 7200 > nf_conntrack_tcp_timeout_established"
+    ));
+
+    conntrack::configure();
+
+    let timeouts =
+        sh(&format!("{directory}; cat nf_conntrack_tcp_timeout_close_wait nf_conntrack_tcp_timeout_established"));
+    assert_eq!(timeouts, "3600\n7200\n");
+}
+
+/// The TCP ports 1 to 12 on the node IP.
+fn exposed_ports() -> ExposedPorts {
+    let port = |number| ExposedPort { protocol: "TCP", address: (config().node_ip, number).into() };
+    (1..=12).map(|number| (port(number), ObjectReference::default())).collect()
+}
+
+/// The numbers in the report of bypassed ports.
+fn bypassed_ports(problems: &Problems) -> String {
+    let messages = messages(problems).concat();
+    messages.split_whitespace().filter_map(|word| Some(word.split_once("/TCP")?.0)).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test]
+async fn ports_that_input_rules_deny_are_reported() {
+    require_root!();
+    enter_new_host();
+    let config = Config { exposed_ports: watch::channel(exposed_ports()).1, ..config() };
+    let problems = Problems::default();
+    let mut firewall = Firewall::new(config, problems.clone()).expect("open sockets");
+
+    let table = |rules: &str| {
+        format!("nft 'table inet admin {{ chain input {{ type filter hook input priority 0; {rules}; }}; }}'")
+    };
+    // firewalld's layout, abridged.
+    let zones = "nft 'table inet firewalld {
+        chain allow { tcp dport 1-10 ct state { new, untracked } accept; }
+        chain public { jump allow; meta l4proto { icmp, ipv6-icmp } accept; reject; }
+        chain zones { ip saddr 10.0.0.0/8 accept; iifname vmap { \"eth0\" : goto public }; accept; }
+        chain input { type filter hook input priority 10; ct state { established, related } accept; ct status dnat accept;
+            iifname \"lo\" accept; ct state invalid drop; jump zones; reject; }
+    }'";
+    for (script, expected) in [
+        (table("tcp dport 3 counter drop; udp dport 4 drop; ip saddr 198.51.100.0/24 drop"), "3"),
+        (table("policy drop; iif lo accept; tcp dport { 1-4, 6, 7-11 } limit rate 5/second accept"), "5 12"),
+        (table("tcp dport != 2-11 reject; tcp flags != syn drop; fib daddr type != local drop"), "1 12"),
+        (
+            table("ip daddr 192.0.2.0/24 tcp dport { 2, 4 } drop; ip saddr != { 10.0.0.1, 10.0.0.3 } tcp dport 6 drop"),
+            "2 4 6",
+        ),
+        (
+            table("meta l4proto . th dport { tcp . 7, udp . 8 } drop; iifname . tcp dport { \"eth0\" . 9-10 } drop"),
+            "7 9 10",
+        ),
+        (zones.to_owned(), "11 12"),
+        ("iptables-nft -A INPUT -i eth0 -p tcp -m multiport --dports 2,5:6 -j DROP".to_owned(), "2 5 6"),
+        ("iptables-legacy -P INPUT DROP; iptables-legacy -A INPUT -p tcp --dport 1:11 -j ACCEPT".to_owned(), "12"),
+    ] {
+        sh(&format!("nft flush ruleset; {script}"));
+        firewall.check_exposed_ports().await;
+        assert_eq!(bypassed_ports(&problems), expected, "{script}");
+    }
 }

@@ -20,10 +20,11 @@ use tokio::sync::watch;
 use super::Context;
 
 /// The type of each condition, and its reason once the last problem is resolved.
-const CONDITIONS: [(ProblemKind, &str, &str); 3] = [
+const CONDITIONS: [(ProblemKind, &str, &str); 4] = [
     (ProblemKind::NetworkUnavailable, "NetworkUnavailable", "NetworkAvailable"),
     (ProblemKind::NetworkDegraded, "NetworkDegraded", "NetworkHealthy"),
     (ProblemKind::HostPortConflict, "HostPortConflict", "NoHostPortConflict"),
+    (ProblemKind::FirewallBypassed, "FirewallBypassed", "FirewallNotBypassed"),
 ];
 /// A condition's message lists at most this many problems. Each still has its Event.
 const LISTED_PROBLEMS: usize = 5;
@@ -54,13 +55,14 @@ pub async fn record_events(context: Context, recorder: Recorder) {
 
 /// Keeps the Node's conditions in line with the problems.
 pub async fn publish(context: Context, mut node: watch::Receiver<Option<Arc<Node>>>, clock: SharedClock) {
+    let has_external_routes = context.has_external_cni || context.has_cloud_routes;
     let api = Api::<Node>::all(context.client);
     let mut problems = context.problems.subscribe();
 
     loop {
         let current = node.borrow_and_update().clone();
         let changed = current.map_or_else(Vec::new, |node| {
-            changed_conditions(&node, &problems.borrow_and_update(), context.has_external_cni, clock.now())
+            changed_conditions(&node, &problems.borrow_and_update(), has_external_routes, clock.now())
         });
 
         let mut has_failed = false;
@@ -85,7 +87,7 @@ pub async fn publish(context: Context, mut node: watch::Receiver<Option<Arc<Node
 fn changed_conditions(
     node: &Node,
     problems: &BTreeMap<String, Problem>,
-    has_external_cni: bool,
+    has_external_routes: bool,
     now: Timestamp,
 ) -> Vec<NodeCondition> {
     let existing = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
@@ -95,8 +97,8 @@ fn changed_conditions(
         let problems: Vec<_> = problems.values().filter(|problem| problem.kind == kind).collect();
         let (status, reason) = match (problems.first(), old) {
             (Some(problem), _) => ("True", problem.reason),
-            // CNI plugins maintain this condition themselves.
-            (None, _) if kind == ProblemKind::NetworkUnavailable && has_external_cni => return None,
+            // CNI plugins and cloud providers maintain this condition themselves.
+            (None, _) if kind == ProblemKind::NetworkUnavailable && has_external_routes => return None,
             (None, Some(old)) if old.status == "True" => ("False", resolved),
             (None, _) => return None,
         };

@@ -2,8 +2,9 @@
 
 use cluster_network::Datapath;
 use component_base::Tasks;
+use tokio::sync::watch;
 
-use super::Context;
+use super::{Context, service_cidrs};
 
 /// Once this returns, cluster DNS and the service proxy can bind their addresses.
 pub async fn start(context: &Context, tasks: &Tasks) -> Result<(), node_network::Error> {
@@ -12,11 +13,17 @@ pub async fn start(context: &Context, tasks: &Tasks) -> Result<(), node_network:
         return Ok(());
     }
 
+    let (sender, added_service_cidrs) = watch::channel(None);
+    tasks.spawn("service-cidrs", service_cidrs::watch(context.client.clone(), context.network, sender));
+
     let config = node_network::Config {
         node_name: context.node_name.clone(),
         node_ip: context.node_ip,
         network: context.network,
         has_external_cni: context.has_external_cni,
+        has_cloud_routes: context.has_cloud_routes,
+        added_service_cidrs,
+        exposed_ports: context.exposed_ports.subscribe(),
     };
     node_network::start(config, context.client.clone(), context.problems.clone(), tasks).await
 }

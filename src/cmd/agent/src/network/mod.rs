@@ -8,6 +8,7 @@ pub mod host;
 pub mod ingress;
 mod pod_links;
 pub mod policy;
+mod service_cidrs;
 pub mod services;
 pub mod teardown;
 pub mod tunnel;
@@ -15,7 +16,7 @@ pub mod tunnel;
 use std::{net::IpAddr, sync::Arc};
 
 use api_client::Reflector;
-use cluster_network::{ClusterNetwork, Problems, blocks};
+use cluster_network::{ClusterNetwork, Problems, blocks, exposed_ports::ExposedPorts};
 use component_base::Tasks;
 use event_recorder::{Broadcaster, Source};
 use futures::StreamExt;
@@ -35,9 +36,15 @@ pub struct Context {
     pub client: Client,
     pub node_name: String,
     pub node_ip: IpAddr,
+    /// The configured ExternalIPs, if the node serves LoadBalancer Services.
+    pub load_balancer_ips: Vec<IpAddr>,
     pub network: ClusterNetwork,
     /// Whether CNI plugins or an external runtime connect the Pods.
     pub has_external_cni: bool,
+    /// Whether a cloud provider routes Pod traffic between nodes.
+    pub has_cloud_routes: bool,
+    /// Written by the Service proxy, and read by the check of the host's firewall.
+    pub exposed_ports: watch::Sender<ExposedPorts>,
     pub problems: Problems,
     /// The node's primary blocks, IPv4 first. Empty until they are assigned.
     pub primary_blocks: watch::Receiver<Vec<IpNet>>,
@@ -65,8 +72,11 @@ impl Context {
             client,
             node_name: config.identity.node_name().to_owned(),
             node_ip: config.node_ip,
+            load_balancer_ips: if config.load_balancer { config.registration.external_ips.clone() } else { Vec::new() },
             network: config.network,
             has_external_cni: config.runtime_endpoint.is_some() || config.runtime.network_plugins.is_some(),
+            has_cloud_routes: config.registration.has_cloud_routes(),
+            exposed_ports: watch::Sender::default(),
             problems,
             primary_blocks: primary_blocks.subscribe(),
             has_policies: watch::Sender::new(true),

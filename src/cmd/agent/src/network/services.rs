@@ -30,9 +30,11 @@ pub fn start(
     let config = kube_proxy::Config {
         node_name: context.node_name.clone(),
         node_ip: context.node_ip,
+        external_ips: context.load_balancer_ips.clone(),
         network: context.network,
         node_local: node_local.into(),
         offer,
+        exposed_ports: context.exposed_ports.clone(),
         problems: context.problems.clone(),
         has_policies: context.has_policies.subscribe(),
         handoff_socket,

@@ -16,7 +16,7 @@ const STUCK_AFTER: SignedDuration = SignedDuration::from_mins(5);
 /// The reasons of a waiting container that is not in trouble.
 const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 /// The conditions that report a problem when they are true, with their fixes.
-const PROBLEMS: [(&str, &str); 7] = [
+const PROBLEMS: [(&str, &str); 8] = [
     ("MemoryPressure", "remove Pods or add memory"),
     ("DiskPressure", "free space on the node's disk"),
     ("PIDPressure", "set --pod-max-pids, or raise kernel.pid_max"),
@@ -24,6 +24,10 @@ const PROBLEMS: [(&str, &str); 7] = [
     ("NetworkUnavailable", "run `coracle doctor` on the node"),
     ("NetworkDegraded", "run `coracle doctor` on the node"),
     ("HostPortConflict", "stop the process that holds the port"),
+    (
+        "FirewallBypassed",
+        "set loadBalancerSourceRanges and allocateLoadBalancerNodePorts: false, or use a ClusterIP Service",
+    ),
 ];
 
 pub fn check_nodes(nodes: &[Node], report: &mut Report) {

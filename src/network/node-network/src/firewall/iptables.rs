@@ -1,7 +1,8 @@
 //! Accept rules in the `filter` table of iptables.
 //!
 //! They are written by the host's own `iptables`, because iptables-nft refuses to list a table with rules that it would have encoded
-//! differently. The jump to them comes after the host's own rules, so an administrator's explicit drop rules still apply to Pods.
+//! differently. The jump to them comes after the host's own rules, so an administrator's explicit drop rules in the same built-in
+//! chain still apply.
 
 use std::{
     fs,
@@ -55,9 +56,14 @@ impl Iptables {
         self.update(Default::default())
     }
 
+    /// Returns the output of `iptables -S`, or `None` if the command is not installed.
+    pub fn list(self) -> Result<Option<String>, Error> {
+        self.program().as_deref().map(list).transpose()
+    }
+
     fn update(self, rules: [Vec<String>; 2]) -> Result<bool, Error> {
         let Some(program) = self.program() else { return Ok(false) };
-        let listing = run(&program, &[&WAIT[..], &["-S"]].concat(), "")?;
+        let listing = list(&program)?;
 
         let commands: Vec<_> = CHAINS
             .iter()
@@ -156,6 +162,10 @@ fn has_same_addresses(listed: &str, wanted: &str) -> bool {
 /// Whether a rule drops all remaining packets, or starts ufw's logging and rejecting of them.
 fn is_final(rule: &str) -> bool {
     ["-j DROP", "-j REJECT", "-j ufw-after-", "-j ufw6-after-"].iter().any(|target| rule.starts_with(target))
+}
+
+fn list(program: &str) -> Result<String, Error> {
+    run(program, &[&WAIT[..], &["-S"]].concat(), "")
 }
 
 fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, Error> {

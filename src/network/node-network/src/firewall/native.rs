@@ -11,7 +11,7 @@ use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
     nftables::{
         ChainAttribute, ChainMessage, Cmp, DataAttribute, ExpressionAttribute, Expressions, Hook, HookNumber,
-        Immediate, InetHookNumber, ListAttribute, NfTablesMessage, RuleAttribute, RuleMessage, Verdict,
+        Immediate, InetHookNumber, ListAttribute, NfTablesMessage, RuleAttribute, RuleMessage, SetElementList, Verdict,
         VerdictAttribute,
     },
 };
@@ -20,7 +20,7 @@ use nftables::Family;
 use crate::{Error, links::VXLAN_PORT, report::degraded};
 
 const NFNLGRP_NFTABLES: u32 = 7;
-const NF_DROP: u32 = 0;
+pub const NF_DROP: u32 = 0;
 const FIREWALLD_TABLE: &str = "firewalld";
 
 macro_rules! find {
@@ -28,15 +28,16 @@ macro_rules! find {
         $attributes.iter().find_map(|attribute| if let $variant(value) = attribute { Some(value) } else { None })
     };
 }
+pub(super) use find;
 
 /// A base chain on the forward or input hook, in a table that is not Coracle's.
 #[derive(Debug)]
 pub struct ForeignChain {
-    family: NetfilterProtoFamily,
-    table: String,
-    name: String,
-    is_forward: bool,
-    has_drop_policy: bool,
+    pub family: NetfilterProtoFamily,
+    pub table: String,
+    pub name: String,
+    pub is_forward: bool,
+    pub has_drop_policy: bool,
 }
 
 pub fn foreign_chains() -> Result<Vec<ForeignChain>, Error> {
@@ -67,9 +68,15 @@ impl ForeignChain {
 
     /// Whether the chain sees packets of the Pods' IP families.
     pub fn filters(&self, pods: DualStack) -> bool {
+        pods.iter().any(|cidr| self.sees(Family::of(cidr.addr())))
+    }
+
+    /// Whether the chain sees packets of `family`.
+    pub fn sees(&self, family: Family) -> bool {
         match self.family {
-            NetfilterProtoFamily::Inet | NetfilterProtoFamily::IPv4 => true,
-            NetfilterProtoFamily::IPv6 => pods.ipv6.is_some(),
+            NetfilterProtoFamily::Inet => true,
+            NetfilterProtoFamily::IPv4 => family == Family::Ipv4,
+            NetfilterProtoFamily::IPv6 => family == Family::Ipv6,
             _ => false,
         }
     }
@@ -137,23 +144,28 @@ impl ForeignChain {
 
     /// If the rules cannot be read, the chain is judged by its policy.
     fn table_rules(&self) -> Vec<RuleMessage> {
-        let request =
-            NfTablesMessage::GetRule(RuleMessage { attributes: vec![RuleAttribute::Table(self.table.clone())] });
-        let messages = dump(self.family, request).unwrap_or_else(|error| {
+        self.read_table_rules().unwrap_or_else(|error| {
             tracing::debug!(%error, table = self.table, "failed to list nftables rules");
             Vec::new()
-        });
+        })
+    }
+
+    /// Returns the rules of all chains in this chain's table.
+    pub fn read_table_rules(&self) -> io::Result<Vec<RuleMessage>> {
+        let request =
+            NfTablesMessage::GetRule(RuleMessage { attributes: vec![RuleAttribute::Table(self.table.clone())] });
+        let messages = dump(self.family, request)?;
 
         let rule = |message: NetfilterMessage| match message.inner {
             NetfilterMessageInner::NfTables(NfTablesMessage::NewRule(rule)) => Some(rule),
             _ => None,
         };
-        messages.into_iter().filter_map(rule).collect()
+        Ok(messages.into_iter().filter_map(rule).collect())
     }
 }
 
 /// The name and the attributes of each expression.
-fn expressions(rule: &RuleMessage) -> impl Iterator<Item = (&str, Option<&Expressions>)> {
+pub fn expressions(rule: &RuleMessage) -> impl Iterator<Item = (&str, Option<&Expressions>)> {
     find!(rule.attributes, RuleAttribute::Expressions).into_iter().flatten().filter_map(|element| {
         let ListAttribute::Element(attributes) = element else { return None };
         Some((find!(attributes, ExpressionAttribute::Name)?.as_str(), find!(attributes, ExpressionAttribute::Data)))
@@ -183,11 +195,11 @@ fn mentions_coracle(rule: &RuleMessage) -> bool {
     compares || find!(rule.attributes, RuleAttribute::UserData).is_some_and(|comment| mentions(comment))
 }
 
-fn dump(family: NetfilterProtoFamily, request: NfTablesMessage) -> io::Result<Vec<NetfilterMessage>> {
+pub fn dump(family: NetfilterProtoFamily, request: NfTablesMessage) -> io::Result<Vec<NetfilterMessage>> {
     Ok(Connection::open(NETLINK_NETFILTER)?.dump(NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), request))?)
 }
 
-/// Notifications of changes to the chains and rules of other programs.
+/// Notifications of changes to the chains, rules and sets of other programs.
 #[derive(Debug)]
 pub struct RulesetEvents(Monitor);
 
@@ -217,7 +229,7 @@ impl RulesetEvents {
 }
 
 fn is_foreign_change(message: &NetfilterMessage) -> bool {
-    use NfTablesMessage::{DeleteChain, DeleteRule, NewChain, NewRule};
+    use NfTablesMessage::{DeleteChain, DeleteRule, DeleteSetElement, NewChain, NewRule, NewSetElement};
 
     let table = match &message.inner {
         NetfilterMessageInner::NfTables(NewChain(chain) | DeleteChain(chain)) => {
@@ -225,6 +237,9 @@ fn is_foreign_change(message: &NetfilterMessage) -> bool {
         }
         NetfilterMessageInner::NfTables(NewRule(rule) | DeleteRule(rule)) => {
             find!(rule.attributes, RuleAttribute::Table)
+        }
+        NetfilterMessageInner::NfTables(NewSetElement(set) | DeleteSetElement(set)) => {
+            find!(set.attributes, SetElementList::Table)
         }
         _ => None,
     };

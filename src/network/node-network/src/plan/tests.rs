@@ -175,3 +175,36 @@ fn overlapped_host_network_is_reported_and_stays_reachable() {
     );
     assert!(problems[1].message.ends_with("--service-cidr"));
 }
+
+#[test]
+fn route_of_a_pod_that_starts_during_the_snapshot_is_no_overlap() {
+    let mut host = host();
+    host.routes.push(Route { link: Some(99), ..foreign_route("10.32.1.7/32") });
+
+    assert_eq!(overlaps(&config(), &host), []);
+}
+
+fn with_added_service_cidrs(cidrs: Option<&[&str]>) -> Config {
+    let cidrs = cidrs.map(|cidrs| cidrs.iter().copied().map(cidr).collect());
+    Config { added_service_cidrs: tokio::sync::watch::channel(cidrs).1, ..config() }
+}
+
+#[test]
+fn added_service_cidr_is_routed_until_a_list_lacks_it() {
+    let is_routed = |host: &Snapshot| host.routes.iter().any(|route| route.destination == cidr("203.0.113.0/24"));
+
+    let host = converged(&with_added_service_cidrs(Some(&["203.0.113.0/24"])), host());
+    assert!(is_routed(&host));
+
+    let host = converged(&with_added_service_cidrs(None), host);
+    assert!(is_routed(&host));
+    assert!(!is_routed(&converged(&with_added_service_cidrs(Some(&[])), host)));
+}
+
+#[test]
+fn added_service_cidr_that_overlaps_a_host_route_is_reported_and_not_routed() {
+    let added = with_added_service_cidrs(Some(&["192.0.0.0/16"]));
+
+    assert_eq!(own_routes(&converged(&added, host())), own_routes(&converged(&config(), host())));
+    assert!(overlaps(&added, &host())[0].message.ends_with("replace its ServiceCIDR"));
+}

@@ -75,6 +75,7 @@ impl CacheableRequest {
             _ if find("labelSelector").is_some() => return None,
             ("services" | "endpointslices" | "nodes", None) if namespace.is_empty() && fields.is_empty() => "",
             ("networkpolicies" | "namespaces", None) if namespace.is_empty() && fields.is_empty() => "",
+            ("servicecidrs", None) if fields.is_empty() => "",
             ("pods", None) if namespace.is_empty() && fields.is_empty() => "",
             ("pods", Some(("spec.nodeName", node))) if namespace.is_empty() => node,
             ("nodes" | "configmaps" | "secrets", Some(("metadata.name", name))) => name,

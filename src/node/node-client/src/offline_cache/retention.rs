@@ -114,7 +114,10 @@ pub fn dependencies(key: &str, object: &str) -> Box<[String]> {
 /// Whether the key is cached only while a Pod or a NetworkPolicy depends on it.
 pub fn is_pod_dependency(key: &str) -> bool {
     key != VIRTUAL_HOSTS
-        && !matches!(resource(key), "pods" | "nodes" | "services" | "endpointslices" | "networkpolicies")
+        && !matches!(
+            resource(key),
+            "pods" | "nodes" | "services" | "servicecidrs" | "endpointslices" | "networkpolicies"
+        )
 }
 
 /// Whether old values must be erased from the disk.
