@@ -8,8 +8,8 @@ use std::{
 use crate::{cluster::Cluster, http, ports::free_port};
 
 /// Starts a cluster with the given node IP and a Deployment that responds with `probe`.
-fn cluster(node: IpAddr) -> Cluster {
-    let cluster = Cluster::up_with(&["--node-ip", &node.to_string()]);
+fn cluster(node: IpAddr, arguments: &[&str]) -> Cluster {
+    let cluster = Cluster::up_with(&[&["--node-ip", &node.to_string()], arguments].concat());
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.apply(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\nspec:\n  selector: {matchLabels: {app: web}}\n  \
@@ -45,7 +45,7 @@ fn host_ip() -> io::Result<IpAddr> {
 #[test]
 fn service_is_reachable_on_node_ip_from_host_and_pods() {
     let node = host_ip().unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let cluster = cluster(node);
+    let cluster = cluster(node, &[]);
     let address = SocketAddr::new(node, free_port());
     expose(&cluster, "web", address.port());
     assert_serves(&cluster, "web", address);
@@ -66,7 +66,7 @@ fn service_is_reachable_on_node_ip_from_host_and_pods() {
 
 #[test]
 fn service_stays_pending_until_its_port_is_free() {
-    let cluster = cluster(Ipv4Addr::LOCALHOST.into());
+    let cluster = cluster(Ipv4Addr::LOCALHOST.into(), &[]);
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
     expose(&cluster, "first", address.port());
     assert_serves(&cluster, "first", address);
@@ -88,4 +88,22 @@ fn service_stays_pending_until_its_port_is_free() {
 
     drop(other);
     assert_serves(&cluster, "third", address);
+}
+
+#[test]
+fn external_ip_is_listed_until_another_controller_takes_the_service() {
+    let cluster = cluster(Ipv4Addr::LOCALHOST.into(), &["--node-external-ip", "203.0.113.7"]);
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+    expose(&cluster, "web", address.port());
+    cluster.wait_for("jsonpath={.status.loadBalancer.ingress[0].ip}=203.0.113.7", "service/web");
+    assert_eq!(http::get_until_ok(address, "/").0.body, "probe\n");
+    assert_eq!(cluster.field("node/node", ".status.addresses[*].type"), "InternalIP ExternalIP Hostname");
+
+    // MetalLB replaces the IPs, and keeps the conditions.
+    let status = r#"{"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.80"}]}}}"#;
+    cluster.kubectl(&["patch", "service", "web", "--subresource=status", "-p", status]);
+    cluster.wait_for_events(&["web DeletedLoadBalancer: "]);
+    let expected = r#"{"loadBalancer":{"ingress":[{"ip":"192.0.2.80","ipMode":"VIP"}]}}"#;
+    assert_eq!(cluster.field("service/web", ".status"), expected);
+    cluster.poll(|| TcpListener::bind(address).map_err(|error| format!("failed to bind {address}: {error}")));
 }

@@ -2,6 +2,7 @@
 
 mod autoscaling;
 mod blocks;
+mod cloud_provider;
 mod dead_streams;
 mod defaults;
 mod dns;

@@ -70,6 +70,8 @@ pub struct Config {
     pub node_ip: IpAddr,
     /// The second IP of a dual-stack node.
     pub node_ipv6: Option<Ipv6Addr>,
+    /// The Node's labels, taints, external IPs and cloud provider.
+    pub registration: kubelet::Registration,
     /// The cluster's CIDRs and network backend.
     pub network: ClusterNetwork,
     /// The IP of the cluster DNS.
@@ -102,6 +104,8 @@ pub struct Config {
     pub local_volumes: bool,
     /// The absolute path of the directory for the sockets and mount points of CSI drivers.
     pub kubelet_dir: PathBuf,
+    /// The directory for container logs.
+    pub pod_logs_dir: kubelet::PodLogsDir,
     /// Whether the node's Pods are exempt from eviction while it is not ready.
     pub autonomous: bool,
     /// Whether the node probes silent peers and avoids their endpoints.
@@ -330,6 +334,7 @@ impl Agent {
             node_ipv6: config.node_ipv6,
             root_dir: config.data_dir.path().join(KUBELET_DIR),
             kubelet_dir: config.kubelet_dir,
+            pod_logs_dir: config.pod_logs_dir,
             volumes_dir: config.data_dir.path().join("volumes"),
             local_volumes: config.local_volumes,
             autonomous: config.autonomous,
@@ -354,9 +359,8 @@ impl Agent {
             image_gc: config.image_gc,
             image_archive_dir,
             credential_providers: config.credential_providers,
-            labels: BTreeMap::new(),
+            registration: config.registration,
             initial_annotations,
-            taints: Vec::new(),
             listen_port: cni::listen_port,
             tunnel: network::tunnel::kubelet_handler(tunnel),
             network_policy,

@@ -34,6 +34,7 @@ use crate::{
         host::{self, Host},
     },
     node_name::{self, host_name},
+    registration::RegistrationOptions,
     reload, restart, shutdown, systemd, values,
 };
 
@@ -80,6 +81,8 @@ pub struct AgentOptions {
     /// to the servers or, if that is a loopback IP in the kernel datapath, of the default route
     #[arg(long, env = "CORACLE_NODE_IP", value_name = "IP", value_delimiter = ',', help_heading = heading::NODE)]
     pub node_ip: Vec<IpAddr>,
+    #[command(flatten)]
+    pub registration: RegistrationOptions,
     /// Address of the kubelet API (logs, exec, metrics). Defaults to port 10250 on the node IP, and in the kernel datapath
     /// also on 127.0.0.1; port 0 picks a free port
     #[arg(long, env = "CORACLE_KUBELET_LISTEN", value_name = "IP:PORT", value_parser = values::address, help_heading = heading::NODE)]
@@ -98,9 +101,9 @@ pub struct AgentOptions {
     /// Directory or file of static Pod manifests. Static Pods run even when no server is reachable
     #[arg(long, env = "CORACLE_POD_MANIFEST_PATH", value_name = "PATH", help_heading = heading::NODE)]
     pub pod_manifest_path: Option<PathBuf>,
-    /// Serve Services of type LoadBalancer on the node IP, at the Service's ports
-    #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
-    pub load_balancer: bool,
+    /// Serve Services of type LoadBalancer on the node IP, at the Service's ports. Defaults to true, unless --cloud-provider is set
+    #[arg(long, env = "CORACLE_LOAD_BALANCER", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
+    pub load_balancer: Option<bool>,
     /// Serve Ingresses and Gateways on this node. Their ports are bound only while they are needed
     #[arg(long, env = "CORACLE_INGRESS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::INGRESS)]
     pub ingress: bool,
@@ -113,9 +116,12 @@ pub struct AgentOptions {
     /// Provision PersistentVolumes for unbound PVCs as directories under --data-dir
     #[arg(long, env = "CORACLE_LOCAL_VOLUMES", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", value_name = "BOOL", help_heading = heading::STORAGE)]
     pub local_volumes: bool,
-    /// Directory in which CSI drivers register and mount volumes. It is created when a Pod first needs it
+    /// Directory in which device plugins, CSI drivers and DRA drivers register, and CSI drivers mount volumes
     #[arg(long, env = "CORACLE_KUBELET_DIR", default_value = "/var/lib/kubelet", value_name = "DIR", help_heading = heading::STORAGE)]
     pub kubelet_dir: PathBuf,
+    /// Directory for container logs: an absolute path, `data-dir`, or `auto`, which is /var/log/pods for root and otherwise `data-dir`
+    #[arg(long, env = "CORACLE_POD_LOGS_DIR", default_value = "auto", value_name = "DIR", help_heading = heading::STORAGE)]
+    pub pod_logs_dir: kubelet::PodLogsDir,
     /// Keep this node's Pods bound to it while it is offline or not ready, instead of evicting them after five minutes
     #[arg(long, env = "CORACLE_AUTONOMOUS", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL", help_heading = heading::NODE)]
     pub autonomous: bool,
@@ -177,6 +183,14 @@ impl AgentOptions {
             )),
             Some(_) => Ok(None),
         }
+    }
+
+    /// Returns the settings for the Node object.
+    ///
+    /// # Errors
+    /// Fails if the options contradict each other.
+    pub fn registration(&self) -> Result<kubelet::Registration, CliError> {
+        self.registration.read(!self.node_ip.is_empty())
     }
 
     /// Describes this node to the server that runs beside it.
@@ -335,6 +349,7 @@ async fn config(
     let (eviction, image_gc) = options.eviction.read()?;
     let mut runtime = RuntimeConfig { disk_budget: eviction.disk_budget(), ..options.images.runtime_config()? };
     let credential_providers = options.images.credential_providers()?;
+    let registration = options.registration()?;
     let host_limits = capacity::host_limits();
     let pool = options.wasm_pool(&host_limits)?;
     let issuers = join.credentials.as_ref().map(|issued| issued.servers.clone()).filter(|_| network.is_some());
@@ -343,6 +358,7 @@ async fn config(
     let cluster_info = identity.cluster_info().clone();
 
     let network = network.map_or_else(|| cluster_info.network(), Ok).map_err(NodeConfigError::ClusterNetwork)?;
+    options.registration.check_network(&network)?;
     let is_kernel_datapath = network.datapath() == Datapath::Kernel;
     if is_kernel_datapath {
         host::check_kernel_datapath().map_err(NodeConfigError::KernelDatapath)?;
@@ -398,13 +414,15 @@ async fn config(
             .map_err(|source| CliError::OptionPath { flag: "--pod-manifest-path", source })?,
         remember_cluster: options.remember_cluster,
         lan_discovery: false,
-        load_balancer: options.load_balancer,
+        load_balancer: options.load_balancer.unwrap_or(registration.cloud_provider.is_none()),
+        registration,
         ingress: options
             .ingress
             .then_some(::agent::IngressPorts { http: options.ingress_http_port, https: options.ingress_https_port }),
         local_volumes: options.local_volumes,
         kubelet_dir: std::path::absolute(&options.kubelet_dir)
             .map_err(|source| CliError::System { action: "resolve --kubelet-dir", source })?,
+        pod_logs_dir: options.pod_logs_dir.clone(),
         autonomous: options.autonomous,
         peer_health: options.peer_health,
         shutdown_grace_period: options.shutdown_grace_period,

@@ -37,6 +37,7 @@ mod open_files;
 mod process;
 mod prompt;
 mod push;
+mod registration;
 mod reload;
 mod restart;
 mod retry;

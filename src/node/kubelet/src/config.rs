@@ -11,12 +11,11 @@ use apimachinery::load_balancer::Offer;
 use axum::http::{Request, Response};
 use component_base::{SharedClock, SharedEntropy, metrics::Metrics};
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::Taint;
 use tokio::sync::watch;
 
 use crate::{
-    CredentialProviders, HostDnsSource, NetworkPolicyHook, eviction::EvictionSettings, image_gc::ImageGcPolicy,
-    server::ServingCertificate,
+    CredentialProviders, HostDnsSource, NetworkPolicyHook, PodLogsDir, Registration, eviction::EvictionSettings,
+    image_gc::ImageGcPolicy, server::ServingCertificate,
 };
 
 /// Kubelet configuration. The caller resolves flags and environment variables beforehand.
@@ -28,8 +27,10 @@ pub struct Config {
     pub node_ip: IpAddr,
     /// The second IP of a dual-stack node.
     pub node_ipv6: Option<Ipv6Addr>,
-    /// The directory for Pod volumes, logs and termination messages.
+    /// The directory for Pod volumes and termination messages.
     pub root_dir: PathBuf,
+    /// The directory for container logs.
+    pub pod_logs_dir: PodLogsDir,
     /// The absolute path of the directory for the sockets and mount points of CSI drivers.
     pub kubelet_dir: PathBuf,
     /// The directory for provisioned local volumes, which outlive their Pods.
@@ -81,12 +82,10 @@ pub struct Config {
     pub load_balancer: Option<watch::Receiver<Offer>>,
     /// The listeners of the node's ingress proxy, if it runs. Published as a Node annotation.
     pub ingress: Option<watch::Receiver<ingress_config::ProxyStatus>>,
-    /// Node labels in addition to the well-known ones.
-    pub labels: BTreeMap<String, String>,
+    /// The operator's settings for the Node object.
+    pub registration: Registration,
     /// Annotations that the Node is created with. Those of an existing Node are not changed.
     pub initial_annotations: BTreeMap<String, String>,
-    /// Taints that the node is registered with.
-    pub taints: Vec<Taint>,
     /// Maps a container port to the port that is actually bound, which can differ below 1024.
     pub listen_port: fn(u16) -> u16,
     /// Serves the requests of the tunnel between nodes.
@@ -132,7 +131,7 @@ pub const MAX_PODS: u32 = 10_000;
 /// The default port of the kubelet API.
 pub const PORT: u16 = 10_250;
 
-/// An invalid eviction threshold, duration, image garbage collection policy or credential provider.
+/// An invalid eviction threshold, duration, image garbage collection policy, log directory or credential provider.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(pub(crate) String);

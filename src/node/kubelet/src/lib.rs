@@ -19,6 +19,7 @@ mod backoff;
 pub mod config;
 mod context;
 mod credentials;
+mod devices;
 mod events;
 mod eviction;
 mod expansion;
@@ -69,8 +70,9 @@ pub use config::{Config, ConfigError, TlsFiles, TunnelHandler};
 pub use credentials::CredentialProviders;
 pub use eviction::{EvictionSettings, FileSystem, Signal, parse_duration};
 pub use image_gc::ImageGcPolicy;
+pub use logs::{PodLogsDir, external_log_dirs, remove_external_logs};
 pub use network_policy::NetworkPolicyHook;
-pub use node::{memory_capacity, stop_all_pods};
+pub use node::{CloudProvider, Registration, memory_capacity, stop_all_pods};
 pub use pod::{
     admission::NotNamespacedError,
     dns::{HostDns, HostDnsSource},
@@ -82,11 +84,12 @@ pub use volumes::MARKER_FILES as VOLUME_MARKER_FILES;
 use crate::{
     allocations::Allocations,
     context::Context,
+    devices::Devices,
     events::Recorder,
     eviction::SignalObserver,
     image_gc::ImageGc,
     images::Images,
-    logs::rotation::Rotation,
+    logs::{PodLogs, rotation::Rotation},
     metrics::KubeletMetrics,
     node::{Capacity, NodeLimits, NodeManager, RuntimeLink, node_labels},
     object_cache::ObjectCache,
@@ -113,6 +116,9 @@ pub enum KubeletError {
         /// The underlying I/O error.
         source: std::io::Error,
     },
+    /// The directory for container logs could not be set up.
+    #[error("failed to set up the directory for pod logs (--pod-logs-dir): {0}")]
+    PodLogs(#[source] std::io::Error),
     /// The kubelet API port could not be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
@@ -179,9 +185,10 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let capacity = Capacity { extended, ..Capacity::read(&root, config.max_pods, &config.eviction) };
     let (recorder, writing) = Recorder::new(config.client.clone(), config.clock.clone(), &config.node_name);
     let context = build_context(config, &capacity, recorder, admission, local_volumes, tasks, &files);
-    let context = Arc::new(context.map_err(KubeletError::Files)?);
+    let context = Arc::new(context?);
     context.volume_manager.reconstruct(&context).await;
     plugins::resume(&context).await;
+    devices::plugin::expire_missing_plugins(&context);
 
     let (stale_statuses, stale_status) = watch::channel(());
     let pods = Pods::new(context.clone(), tasks.clone(), stale_status);
@@ -218,6 +225,8 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     let shared = context.clone();
     tasks.spawn("probe-client", async move { shared.prober.run().await });
     volumes::serve_requests(&context, &pods);
+    tasks.spawn("plugin-sockets", plugins::serve_sockets(context.clone(), pods.clone()));
+    tasks.spawn("device-health", devices::wake_pods_on_change(context.clone(), pods.clone()));
     for listener in listeners {
         tasks.spawn("kubelet-server", server::serve(listener, acceptor.clone(), api.clone()));
     }
@@ -243,40 +252,45 @@ pub fn mount_dirs(root: &Path) -> Vec<PathBuf> {
 }
 
 fn build_context(
-    config: Config,
+    mut config: Config,
     capacity: &Capacity,
     recorder: Recorder,
     admission: Admission,
     local_volumes: LocalVolumes,
     tasks: &Tasks,
     files: &FsWatch,
-) -> std::io::Result<Context> {
+) -> Result<Context, KubeletError> {
     let metrics = Arc::new(KubeletMetrics::new(&config.metrics));
     let cri = cri::client::connect_observed(&config.cri_socket, Some(metrics.clone()));
     let clock = config.clock.clone();
-    let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)?;
+    let pod_logs = PodLogs::open(&config.root_dir, &config.pod_logs_dir).map_err(KubeletError::PodLogs)?;
+    config.log_bytes_max = pod_logs.file_bytes_max(config.log_bytes_max);
+    let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)
+        .map_err(KubeletError::Files)?;
     let node = NodeInfo { name: config.node_name.clone(), ips: config.node_ips(), allocatable: capacity.allocatable() };
 
     let as_registered = NodeView {
         name: config.node_name.clone(),
         labels: node_labels(&config),
-        taints: config.taints.clone(),
+        taints: config.registration.taints.clone(),
         ..NodeView::default()
     };
 
     let mut epoch = [0; 8];
     config.entropy.fill(&mut epoch);
 
+    let tokens = Tokens::new(&config);
     Ok(Context {
         extensions: Mutex::default(),
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
-        images: Images::new(cri.clone(), recorder.clone(), &config),
-        tokens: Tokens::new(&config),
+        images: Images::new(cri.clone(), recorder.clone(), tokens.clone(), &config),
+        tokens,
         deferrals: Deferrals::default(),
         local_volumes,
         directory_users: Default::default(),
         volume_manager: VolumeManager::new(tasks.clone()),
         plugins: Plugins::new(tasks.clone(), files.clone()),
+        devices: Devices::load(&config.root_dir),
         claims: ObjectCache::new(config.client.clone()),
         config_maps: ObjectCache::new(config.client.clone()),
         secrets: ObjectCache::new(config.client.clone()),
@@ -300,6 +314,7 @@ fn build_context(
         oom_group: pod::config::supports_oom_group(),
         has_selinux: pod::security_modules::has_selinux(),
         admission,
+        pod_logs: Arc::new(pod_logs),
         rotation,
         recorder,
         metrics,

@@ -48,6 +48,7 @@ impl Installation {
         let Some(node) = &self.node else { return Ok(()) };
         node.eviction.read()?;
         node.host()?;
+        node.registration()?;
         node.images.runtime_config()?;
         node.images.credential_providers().map(drop)
     }

@@ -7,6 +7,7 @@ pub const API_SERVER: &str = "API server";
 pub const AUDIT: &str = "Audit logging";
 pub const AUTH: &str = "Authentication and authorization";
 pub const CAPACITY: &str = "Capacity";
+pub const CLOUD_PROVIDER: &str = "Cloud provider";
 pub const CLUSTER_SELECTION: &str = "Cluster selection";
 pub const EVICTION: &str = "Eviction";
 pub const FAILOVER: &str = "Failover";

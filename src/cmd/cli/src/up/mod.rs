@@ -77,9 +77,11 @@ impl Up {
         // Validate before anything is started.
         let (eviction, _) = self.agent.eviction.read()?;
         self.agent.wasm_pool(&capacity::host_limits())?;
+        let external_ips = self.agent.registration()?.external_ips;
         let addresses = AddressTracker::open(&self.server.data_dir);
         let host = Host { addresses: addresses.clone(), ..self.agent.host()? };
         let mut config = ::server::Config { disk_budget: eviction.disk_budget(), ..self.server.config(host)? };
+        config.tls_sans.extend(external_ips.iter().map(ToString::to_string));
         if let Some(join) = &mut config.join {
             join.node_name = Some(self.known_node_name()?.unwrap_or_else(node_name::host_name));
         }

@@ -10,7 +10,7 @@ use component_helpers::{local_volumes, taints};
 use cri::v1;
 use ingress_config::ProxyStatus;
 use k8s_openapi::{
-    api::core::v1::{ContainerImage, Node, NodeSpec, NodeStatus, NodeSystemInfo},
+    api::core::v1::{ContainerImage, Node, NodeStatus, NodeSystemInfo},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::{
@@ -23,7 +23,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     capacity::{self, Capacity},
-    images, lease, limits, status,
+    images, lease, limits, registration, status,
 };
 use crate::{
     Config,
@@ -122,6 +122,7 @@ impl NodeManager {
         let mut shortages = self.context.limits.subscribe();
         let mut shutting_down = self.context.shutting_down.subscribe();
         let mut volumes_in_use = self.context.volume_manager.subscribe_in_use();
+        let mut devices = self.context.devices.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
         let mut ingress = self.context.config.ingress.clone();
         let mut report_at = Instant::now() + REPORT_INTERVAL;
@@ -167,6 +168,7 @@ impl NodeManager {
                 Ok(()) = shortages.changed() => {}
                 Ok(()) = shutting_down.changed() => {}
                 Ok(()) = volumes_in_use.changed() => {}
+                Ok(()) = devices.changed() => {}
                 Some(()) = changed(load_balancer.as_mut()) => {}
                 Some(()) = changed(ingress.as_mut()) => {}
                 () = self.context.images.pulled(), if images_at.is_none() => {
@@ -240,9 +242,9 @@ impl NodeManager {
             self.node.as_ref(),
             &status::StatusInputs {
                 capacity: &self.capacity,
+                devices: self.context.devices.counts(),
                 info: &self.info,
-                ips: config.node_ips(),
-                hostname: &config.node_name,
+                addresses: config.registration.addresses(self.node.as_ref(), &config.node_ips(), &config.node_name),
                 port: self.port,
                 images: self.images.as_deref(),
                 pressures: self.context.pressures.borrow().clone(),
@@ -261,6 +263,10 @@ impl NodeManager {
             let node = register(self.context.clone(), self.current_status()).await?;
             self.set_node(node);
         }
+        if let Some(node) = &self.node {
+            self.context.devices.observe_node(node).await;
+        }
+
         let annotated = self.annotate().await;
         self.report(heartbeat).await.and(annotated)
     }
@@ -343,10 +349,12 @@ impl NodeManager {
         };
     }
 
-    /// Sends the node's blocks to the runtime if they have changed. Other runtimes expect one block per IP family.
+    /// Sends the node's blocks to the runtime if they have changed. Other runtimes expect one block per IP family, and a
+    /// cloud provider routes only those.
     async fn update_pod_cidr(&mut self) {
         let is_built_in = self.context.runtime_name.load().as_str() == cri::RUNTIME_NAME;
-        let blocks = self.node.iter().flat_map(if is_built_in { blocks::all } else { blocks::primary });
+        let uses_additional = is_built_in && !self.context.config.registration.has_cloud_routes();
+        let blocks = self.node.iter().flat_map(if uses_additional { blocks::all } else { blocks::primary });
         let blocks: Vec<String> = blocks.map(|block| block.to_string()).collect();
         let cidr = Some(blocks.join(",")).filter(|cidr| !cidr.is_empty());
         if cidr.is_none() || cidr == self.pod_cidr || !self.link.borrow().up {
@@ -384,7 +392,6 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
     let annotations = node_annotations(&context);
     let present = annotations.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?)));
     let present = present.chain(config.initial_annotations.clone()).collect();
-    let taints = Some(config.taints.clone()).filter(|taints| !taints.is_empty());
     let desired = Node {
         metadata: ObjectMeta {
             name: Some(config.node_name.clone()),
@@ -392,7 +399,7 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
             annotations: Some(present).filter(|present: &BTreeMap<_, _>| !present.is_empty()),
             ..Default::default()
         },
-        spec: Some(NodeSpec { taints, ..Default::default() }),
+        spec: Some(config.registration.spec()),
         status: Some(status),
     };
 
@@ -403,9 +410,26 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
         }
         Err(kube::Error::Api(status)) if status.code == 409 => {
             let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
-            api.patch(&config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await
+            let node = api.patch(&config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
+            reconcile_spec(&api, config, node).await
         }
         Err(error) => Err(error),
+    }
+}
+
+/// Sets the provider ID of an existing Node that has none, and logs the settings that come too late for it.
+async fn reconcile_spec(api: &Api<Node>, config: &Config, node: Node) -> Result<Node, kube::Error> {
+    let spec = node.spec.clone().unwrap_or_default();
+    for message in config.registration.unapplied(&spec) {
+        tracing::warn!("{message}");
+    }
+
+    match &config.registration.provider_id {
+        Some(id) if registration::provider_id(&spec).is_none() => {
+            let patch = json!({"spec": {"providerID": id}});
+            api.patch(&config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await
+        }
+        _ => Ok(node),
     }
 }
 
@@ -420,10 +444,10 @@ pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
         ("kubernetes.io/os", "linux"),
     ];
     let own = own.map(|(key, value)| (key.to_owned(), value.to_owned()));
-    own.into_iter().chain(config.labels.clone()).collect()
+    own.into_iter().chain(config.registration.labels.clone()).collect()
 }
 
-/// Returns the annotations that advertise Coracle-specific capabilities. `None` removes an annotation.
+/// Returns the annotations that advertise the node's capabilities and IPs. `None` removes an annotation.
 fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
     let load_balancer_ports = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
     let volumes = context.local_volumes.provisioning_dir().map(str::to_owned);
@@ -439,7 +463,9 @@ fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>>
         (PARTICIPANT_ANNOTATION, context.config.peer_report.as_ref().map(|_| "true".to_owned())),
         (runtime_ipc::sqlite::NODE_ANNOTATION, Some("true".to_owned())),
     ]
-    .into()
+    .into_iter()
+    .chain(context.config.registration.annotations(&context.config.node_ips()))
+    .collect()
 }
 
 /// Waits for a change. Returns `None` if there is no receiver or the channel is closed.

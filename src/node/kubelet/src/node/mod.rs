@@ -6,9 +6,12 @@ mod images;
 mod lease;
 mod limits;
 mod manager;
+mod registration;
+mod resources;
 mod status;
 
 pub use capacity::{Capacity, meminfo, memory_capacity};
 pub use fence::stop_all_pods;
 pub use limits::NodeLimits;
 pub use manager::{NodeManager, RuntimeLink, node_labels};
+pub use registration::{CloudProvider, Registration};

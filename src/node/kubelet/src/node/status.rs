@@ -1,5 +1,7 @@
 //! Computes the node's status and the patch that applies it.
 
+use std::collections::BTreeMap;
+
 use cri::v1::StatusResponse;
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -11,22 +13,29 @@ use k8s_openapi::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{capacity::Capacity, limits};
+use super::{capacity::Capacity, limits, resources};
 use crate::{
+    devices::plugin::DeviceCount,
     eviction::{Pressure, Pressures},
     pod::admission::AdmissionRejection,
 };
 
 /// The node's declared features, in sorted order.
-const DECLARED_FEATURES: [&str; 3] =
-    ["ExtendWebSocketsToKubelet", "InPlacePodLevelResourcesVerticalScaling", "RestartAllContainersOnContainerExits"];
+const DECLARED_FEATURES: [&str; 4] = [
+    "ExtendWebSocketsToKubelet",
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
 
 /// The inputs to [`generate`].
 pub(super) struct StatusInputs<'a> {
     pub capacity: &'a Capacity,
+    /// The resources of device plugins, by name.
+    pub devices: BTreeMap<String, DeviceCount>,
     pub info: &'a NodeSystemInfo,
-    pub ips: Vec<String>,
-    pub hostname: &'a str,
+    /// `None` if a cloud provider maintains them.
+    pub addresses: Option<Vec<NodeAddress>>,
     pub port: u16,
     /// The node's images, or `None` if they have not been listed yet.
     pub images: Option<&'a [ContainerImage]>,
@@ -45,7 +54,6 @@ pub(super) struct StatusInputs<'a> {
 /// Computes the node status. Unchanged conditions keep their transition times from `old`.
 pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeStatus {
     let old = old.and_then(|node| node.status.as_ref());
-    let address = |kind: &str, address: &str| NodeAddress { type_: kind.to_owned(), address: address.to_owned() };
     let ready = match &inputs.not_ready {
         None => condition("Ready", true, "KubeletReady", "kubelet is posting ready status"),
         Some(cause) => condition("Ready", false, "KubeletNotReady", cause),
@@ -77,13 +85,12 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
         }),
     });
 
-    let internal_ips = inputs.ips.iter().map(|ip| address("InternalIP", ip));
     let features = inputs.runtime.features.as_ref();
     let images = inputs.images.map(<[_]>::to_vec).or_else(|| old?.images.clone());
     NodeStatus {
-        addresses: Some(internal_ips.chain([address("Hostname", inputs.hostname)]).collect()),
-        capacity: Some(inputs.capacity.capacity()),
-        allocatable: Some(inputs.capacity.allocatable()),
+        addresses: inputs.addresses.clone(),
+        capacity: Some(resources::capacity(inputs.capacity, &inputs.devices)),
+        allocatable: Some(resources::allocatable(inputs.capacity, &inputs.devices, old)),
         conditions: Some(timestamped.collect()),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(inputs.port) }),
@@ -148,10 +155,11 @@ pub(super) fn patch(old: &Node, desired: &NodeStatus, heartbeat: bool) -> Option
             if heartbeat || !all_known {
                 fields.insert(name, value);
             }
-        } else if known != Some(&value) {
+        } else if known != Some(&value) && name != "capacity" && name != "allocatable" {
             fields.insert(name, value);
         }
     }
+    fields.extend(resources::patch(old.status.as_ref(), desired));
 
     for (name, is_empty) in [("images", desired.images.is_none()), ("volumesInUse", desired.volumes_in_use.is_none())] {
         if is_empty && before.contains_key(name) {
@@ -185,9 +193,9 @@ mod tests {
         let runtime = StatusResponse::default();
         let at = |second: i64, not_ready: Option<&str>| StatusInputs {
             capacity: &capacity,
+            devices: BTreeMap::new(),
             info: &info,
-            ips: vec!["127.0.0.1".to_owned()],
-            hostname: "node-1",
+            addresses: None,
             port: 10250,
             images: None,
             pressures: Pressures::new(),
