@@ -22,6 +22,7 @@ pub mod openapi;
 pub mod pod_resources;
 pub mod pod_spec;
 pub mod quantity;
+pub mod quota_devices;
 pub mod quota_scopes;
 pub mod quota_usage;
 pub mod re2;
