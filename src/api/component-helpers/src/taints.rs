@@ -1,6 +1,9 @@
 //! Matching of tolerations against taints.
 
-use k8s_openapi::api::core::v1::{Taint, Toleration};
+use k8s_openapi::api::{
+    core::v1::{Taint, Toleration},
+    resource::v1::{DeviceTaint, DeviceToleration},
+};
 
 /// The annotation, with the value `true`, of a Node that gets no `NoExecute` taint while it is not ready.
 pub const AUTONOMOUS: &str = "coracle.dev/autonomous";
@@ -32,6 +35,17 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
 pub fn tolerates_all(tolerations: &[Toleration], taints: &[Taint], effects: &[&str]) -> bool {
     let mut relevant = taints.iter().filter(|taint| effects.contains(&taint.effect.as_str()));
     relevant.all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)))
+}
+
+/// Like [`tolerates`], for the taint of a device.
+pub fn tolerates_device(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
+    let matches = |expected: &Option<String>, actual: &str| {
+        expected.as_deref().is_none_or(|expected| expected.is_empty() || expected == actual)
+    };
+    matches(&toleration.effect, &taint.effect)
+        && matches(&toleration.key, &taint.key)
+        && (toleration.operator.as_deref() == Some("Exists")
+            || toleration.value.as_deref().unwrap_or_default() == taint.value.as_deref().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Defaults the status timestamps of PersistentVolumes (`lastPhaseTransitionTime`) and of CSR conditions.
+//! Defaults the timestamps of PersistentVolumes (`lastPhaseTransitionTime`), CSR conditions and device taints.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
@@ -9,8 +9,9 @@ use crate::resources::Resource;
 const PHASE_TIME: &str = "lastPhaseTransitionTime";
 const CSRS: (&str, &str) = ("certificates.k8s.io", "certificatesigningrequests");
 
-/// Sets `lastPhaseTransitionTime` on a new PersistentVolume.
+/// Sets `lastPhaseTransitionTime` on a new PersistentVolume, and `timeAdded` on the taints of a new ResourceSlice.
 pub fn on_create(resource: &Resource, object: &mut Value, now: Timestamp) {
+    default_taint_times(resource, object, now);
     if is_volume(resource)
         && let Some(status) = object.get_mut("status").and_then(Value::as_object_mut)
     {
@@ -18,8 +19,9 @@ pub fn on_create(resource: &Resource, object: &mut Value, now: Timestamp) {
     }
 }
 
-/// Fills in the timestamps that a `status` or `approval` update omits.
+/// Fills in the timestamps that an update omits.
 pub fn on_update(resource: &Resource, subresource: Option<&str>, new: &mut Value, old: &Value, now: Timestamp) {
+    default_taint_times(resource, new, now);
     let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) else { return };
     let old_status = &old["status"];
     if subresource == Some("status") && is_volume(resource) {
@@ -34,6 +36,21 @@ pub fn on_update(resource: &Resource, subresource: Option<&str>, new: &mut Value
 
 fn is_volume(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.name == "persistentvolumes"
+}
+
+/// Sets `timeAdded`, from which `tolerationSeconds` count.
+fn default_taint_times(resource: &Resource, slice: &mut Value, now: Timestamp) {
+    if resource.group != "resource.k8s.io" || resource.name != "resourceslices" {
+        return;
+    }
+
+    let devices = slice.pointer_mut("/spec/devices").and_then(Value::as_array_mut).into_iter().flatten();
+    let taints = devices.filter_map(|device| device.get_mut("taints")?.as_array_mut()).flatten();
+    for taint in taints.filter_map(Value::as_object_mut) {
+        if taint.get("timeAdded").is_none_or(Value::is_null) {
+            taint.insert("timeAdded".to_owned(), meta::time(now).into());
+        }
+    }
 }
 
 fn default_phase_time(status: &mut Map<String, Value>, old_status: &Value, now: Timestamp) {

@@ -62,7 +62,7 @@ pub fn start(context: &Context) {
     let pod_changed = pod_queue.clone();
     let claim_used = claim_queue.clone();
     pods.on_change(move |Change { old, new }| {
-        let Some(pod) = new.as_ref().or(old.as_ref()).filter(|pod| !plan::claims(pod).is_empty()) else { return };
+        let Some(pod) = new.as_ref().or(old.as_ref()).filter(|pod| uses_claims(pod)) else { return };
         if new.is_some() {
             pod_changed.add(Key::of(&**pod));
         }
@@ -111,11 +111,22 @@ pub fn start(context: &Context) {
 }
 
 /// Returns the names of a Pod's ResourceClaims that its spec or status records.
-fn claim_names(pod: &Pod) -> impl Iterator<Item = String> {
-    plan::claims(pod).iter().filter_map(|claim| match plan::find(pod, claim, [])? {
+pub fn claim_names(pod: &Pod) -> impl Iterator<Item = String> {
+    let requested = plan::claims(pod).iter().filter_map(|claim| match plan::find(pod, claim, [])? {
         ResolvedClaim::Named(name) => name,
         ResolvedClaim::FromTemplate(_) => None,
-    })
+    });
+    requested.chain(extended_resource_claim(pod).cloned())
+}
+
+/// Returns whether a Pod requests ResourceClaims, or has one for its extended resources.
+pub fn uses_claims(pod: &Pod) -> bool {
+    !plan::claims(pod).is_empty() || extended_resource_claim(pod).is_some()
+}
+
+/// Returns the name of the claim that the scheduler generated for a Pod's extended resources.
+fn extended_resource_claim(pod: &Pod) -> Option<&String> {
+    Some(&pod.status.as_ref()?.extended_resource_claim_status.as_ref()?.resource_claim_name)
 }
 
 impl Controller {
