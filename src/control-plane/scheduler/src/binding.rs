@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use component_base::SharedClock;
 use event_recorder::{Recorder, Severity, object_reference};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::{
@@ -14,11 +15,11 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::{
     plugins::{
-        dynamic_resources::Reservation,
+        dynamic_resources::{Release, Reservation},
         volumes::{Step, Volumes},
     },
     pod::PodInfo,
-    resource_claims,
+    resource_claims::ClaimBinder,
 };
 
 /// Maximum concurrent requests; more would only queue in the API server.
@@ -56,12 +57,21 @@ pub struct Binder {
     recorder: Recorder,
     failures: mpsc::UnboundedSender<BindFailure>,
     permits: Arc<Semaphore>,
+    claims: Arc<ClaimBinder>,
 }
 
 impl Binder {
     /// Creates a binder that reports failures to `failures`.
-    pub fn new(client: Client, recorder: Recorder, failures: mpsc::UnboundedSender<BindFailure>) -> Self {
-        Self { client, recorder, failures, permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) }
+    pub fn new(
+        client: Client,
+        recorder: Recorder,
+        clock: SharedClock,
+        failures: mpsc::UnboundedSender<BindFailure>,
+    ) -> Self {
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+        let claims =
+            ClaimBinder { client: client.clone(), recorder: recorder.clone(), clock, permits: permits.clone() };
+        Self { client, recorder, failures, permits, claims: Arc::new(claims) }
     }
 
     fn pods(&self, pod: &PodInfo) -> Api<Pod> {
@@ -74,19 +84,17 @@ impl Binder {
         let recorder = self.recorder.clone();
         let failures = self.failures.clone();
         let permits = self.permits.clone();
+        let claims = self.claims.clone();
         // Thousands of these tasks may wait for a permit, so their requests are boxed.
         tokio::spawn(async move {
-            // The semaphore is never closed.
-            let _permit = permits.acquire().await;
-            for reservation in &devices {
-                if let Err(error) = Box::pin(resource_claims::reserve(&client, &pod, reservation)).await {
-                    tracing::warn!(pod = %pod.key(), node, %error, "failed to reserve devices; retrying the Pod");
-                    // The receiver is dropped only when the scheduler stops.
-                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
-                    return;
-                }
+            if !devices.is_empty() && !Box::pin(prepare_devices(&claims, &pod, &node, &devices, &failures)).await {
+                // The receiver is dropped only when the scheduler stops.
+                let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
+                return;
             }
 
+            // The semaphore is never closed.
+            let _permit = permits.acquire().await;
             match Box::pin(create_binding(&client, &pod, &node)).await {
                 Ok(()) => {
                     let note = format!("Successfully assigned {} to {node}", pod.key());
@@ -94,6 +102,7 @@ impl Binder {
                 }
                 Err(error) => {
                     tracing::warn!(pod = %pod.key(), node, %error, "failed to bind the Pod; retrying");
+                    Box::pin(claims.delete_generated(&pod, &devices)).await;
                     let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
                 }
             }
@@ -144,14 +153,10 @@ impl Binder {
         }
     }
 
-    /// Deallocates a claim that only `pod` has reserved, and whose devices it cannot use.
-    pub fn release(&self, pod: Arc<PodInfo>, claim: String) {
-        let client = self.client.clone();
-        tokio::spawn(async move {
-            if let Err(error) = resource_claims::release(&client, &pod, &claim).await {
-                tracing::warn!(pod = %pod.key(), claim, %error, "failed to deallocate the claim");
-            }
-        });
+    /// Releases a claim that keeps `pod` from being scheduled.
+    pub fn release(&self, pod: Arc<PodInfo>, release: Release) {
+        let claims = self.claims.clone();
+        tokio::spawn(async move { claims.release(&pod, &release).await });
     }
 
     /// Records why the Pod is unschedulable, in its `PodScheduled` condition and in an event.
@@ -159,31 +164,13 @@ impl Binder {
         let api = self.pods(&pod);
         let recorder = self.recorder.clone();
         let permits = self.permits.clone();
-        let UnschedulableStatus { reason, message, nominated } = unschedulable;
-        if has_message(&pod, &message) && nominated.as_deref() == pod.nominated_node() {
+        if has_message(&pod, &unschedulable.message) && unschedulable.nominated.as_deref() == pod.nominated_node() {
             return;
         }
 
         tokio::spawn(async move {
             let _permit = permits.acquire().await;
-            let status = json!({"nominatedNodeName": nominated, "conditions": [{
-                "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
-                "lastProbeTime": null, "lastTransitionTime": transition_time(&pod),
-                "observedGeneration": pod.pod.metadata.generation,
-            }]});
-            let patch = json!({"metadata": {"uid": pod.uid}, "status": status});
-            let result = api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(patch)).await;
-            if let Err(error) = result {
-                tracing::debug!(pod = %pod.key(), %error, "failed to update the Pod condition");
-            }
-
-            recorder.record_action(
-                object_reference(&*pod.pod),
-                Severity::Warning,
-                "FailedScheduling",
-                "Scheduling",
-                message,
-            );
+            write_unschedulable(&api, &recorder, &pod, unschedulable).await;
         });
     }
 
@@ -229,6 +216,44 @@ impl Binder {
             });
         }
     }
+}
+
+/// Prepares the Pod's ResourceClaims, and returns whether it can be bound. A failure is reported in the Pod's status.
+async fn prepare_devices(
+    claims: &ClaimBinder,
+    pod: &PodInfo,
+    node: &str,
+    devices: &[Reservation],
+    failures: &mpsc::UnboundedSender<BindFailure>,
+) -> bool {
+    let result = tokio::select! {
+        result = claims.pre_bind(pod, node, devices) => result,
+        // The wait for binding conditions can outlast the scheduler. The next leader resumes it.
+        () = failures.closed() => return false,
+    };
+    let Err(error) = result else { return true };
+
+    tracing::warn!(pod = %pod.key(), node, %error, "failed to reserve devices; retrying the Pod");
+    let message = format!("running PreBind plugin \"DynamicResources\": {error}");
+    let status = UnschedulableStatus { reason: "SchedulerError", message, nominated: None };
+    write_unschedulable(&Api::namespaced(claims.client.clone(), &pod.namespace), &claims.recorder, pod, status).await;
+    false
+}
+
+async fn write_unschedulable(api: &Api<Pod>, recorder: &Recorder, pod: &PodInfo, status: UnschedulableStatus) {
+    let UnschedulableStatus { reason, message, nominated } = status;
+    let status = json!({"nominatedNodeName": nominated, "conditions": [{
+        "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
+        "lastProbeTime": null, "lastTransitionTime": transition_time(pod),
+        "observedGeneration": pod.pod.metadata.generation,
+    }]});
+    let patch = json!({"metadata": {"uid": pod.uid}, "status": status});
+    let result = api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(patch)).await;
+    if let Err(error) = result {
+        tracing::debug!(pod = %pod.key(), %error, "failed to update the Pod condition");
+    }
+
+    recorder.record_action(object_reference(&*pod.pod), Severity::Warning, "FailedScheduling", "Scheduling", message);
 }
 
 async fn create_binding(client: &Client, pod: &PodInfo, node: &str) -> kube::Result<()> {

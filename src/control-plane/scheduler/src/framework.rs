@@ -24,7 +24,7 @@ pub struct Cycle<'a> {
     pub hard_spread: Vec<pod_topology_spread::ConstraintCounts>,
     /// The topology domains in which inter-Pod affinity terms match.
     pub pod_affinity: inter_pod_affinity::PreFilterState,
-    /// The Pod's ResourceClaims and the available devices, if it has any claims.
+    /// The Pod's ResourceClaims and the available devices, if it needs any.
     pub devices: Option<Arc<dynamic_resources::Demand<'a>>>,
     filters: Vec<Filter>,
 }
@@ -91,8 +91,8 @@ pub enum Decision {
         message: String,
         /// Whether the Pod keeps its nominated node, as it does while its victims are still terminating.
         keep_nomination: bool,
-        /// A ResourceClaim to deallocate so that other devices can be tried.
-        release: Option<String>,
+        /// A ResourceClaim to release so that other devices can be tried.
+        release: Option<dynamic_resources::Release>,
     },
     /// The Pod fits a node once some Pods are preempted.
     Preempt {
@@ -201,8 +201,12 @@ fn highest_scored<'a>(cycle: &Cycle<'_>, feasible: &[&'a NodeInfo]) -> Vec<&'a N
 /// The PostFilter phase for a Pod that fits no node: tries ResourceClaim deallocation and preemption.
 fn post_filter(cycle: &Cycle<'_>, rejections: &[(&NodeInfo, Rejection)], reason: &str, claims: &str) -> Decision {
     let total = rejections.len();
-    let release = dynamic_resources::claim_to_deallocate(cycle);
-    let claims = if release.is_some() { "deallocation of ResourceClaim completed" } else { claims };
+    let release = dynamic_resources::claim_to_release(cycle);
+    let claims = match release {
+        Some(dynamic_resources::Release::Deallocate(_)) => "deallocation of ResourceClaim completed",
+        Some(dynamic_resources::Release::Delete(_)) => "deletion of ResourceClaim completed",
+        None => claims,
+    };
     let message =
         |preemption: &str| format!("0/{total} nodes are available: {reason}. {claims}, preemption: {preemption}");
     if let Some(ineligible_reason) = preemption::ineligible_reason(cycle, rejections) {

@@ -26,7 +26,7 @@ use std::{
 };
 
 use api_client::{Delta, ObjectKey};
-use component_base::{SharedClock, Tasks};
+use component_base::{SharedClock, SharedEntropy, Tasks};
 use event_recorder::{Broadcaster, Recorder, Source};
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::{
@@ -62,18 +62,20 @@ const SCHEDULER_NAME: &str = "default-scheduler";
 pub struct Config {
     /// An API client authenticated as `system:kube-scheduler`.
     pub client: kube::Client,
-    /// The wall clock, for the timestamps of events.
+    /// The wall clock, for the timestamps of events and device allocations.
     pub clock: SharedClock,
+    /// The source of generated ResourceClaim names and device share IDs.
+    pub entropy: SharedEntropy,
     /// Receives the scheduler's metrics.
     pub metrics: SchedulerMetrics,
 }
 
 /// Runs the scheduler until `tasks` stops.
 pub async fn run(config: Config, tasks: &Tasks) {
-    let (broadcaster, event_writer) = Broadcaster::new(config.clock);
+    let (broadcaster, event_writer) = Broadcaster::new(config.clock.clone());
     let recorder = broadcaster.recorder(config.client.clone(), Source { component: SCHEDULER_NAME, host: None });
     tasks.spawn("scheduler-events", event_writer);
-    tasks.spawn("scheduler", Scheduler::new(config.client, recorder, config.metrics).run());
+    tasks.spawn("scheduler", Scheduler::new(config, recorder).run());
 }
 
 /// An assumed Pod that is waiting for its PVCs to be bound.
@@ -98,6 +100,7 @@ struct Scheduler {
     waiting: HashMap<String, WaitingPod>,
     /// Pods kept out of the queue until their ResourceClaims exist, by UID.
     gated: HashMap<String, Arc<PodInfo>>,
+    entropy: SharedEntropy,
     metrics: SchedulerMetrics,
 }
 
@@ -108,10 +111,10 @@ impl Drop for Scheduler {
 }
 
 impl Scheduler {
-    fn new(client: kube::Client, recorder: Recorder, metrics: SchedulerMetrics) -> Self {
+    fn new(Config { client, clock, entropy, metrics }: Config, recorder: Recorder) -> Self {
         let (sender, failures) = mpsc::unbounded_channel();
         Self {
-            binder: Binder::new(client.clone(), recorder, sender),
+            binder: Binder::new(client.clone(), recorder, clock, sender),
             client,
             failures,
             cache: Cache::default(),
@@ -120,6 +123,7 @@ impl Scheduler {
             known_pods: HashSet::new(),
             waiting: HashMap::new(),
             gated: HashMap::new(),
+            entropy,
             metrics,
         }
     }
@@ -175,9 +179,9 @@ impl Scheduler {
         self.metrics.record_decision(&decision, started.elapsed());
 
         match decision {
-            Decision::Node { node, volumes, devices } => {
+            Decision::Node { node, volumes, mut devices } => {
                 self.cache.add_pod(&node, pod.clone());
-                self.cache.devices.assume(&pod.uid, &devices);
+                self.cache.devices.assume(pod, &mut devices, &*self.entropy);
                 if volumes.is_empty() {
                     self.binder.bind(pod.clone(), node, devices);
                 } else {

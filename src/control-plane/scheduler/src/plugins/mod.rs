@@ -43,7 +43,7 @@ impl Rejection {
 
 /// A filter plugin.
 pub type Filter = fn(&Cycle<'_>, &NodeInfo) -> Result<(), Rejection>;
-/// A score plugin. Returns one score per feasible node, normalized to 0..=[`MAX_SCORE`].
+/// A score plugin. Returns one score per feasible node, normalized to 0..=[`MAX_SCORE`], or none if it does not apply.
 pub type Score = fn(&Cycle<'_>, &[&NodeInfo]) -> Vec<i64>;
 
 /// Returns the filter plugins that can reject a node for `pod`, in kube-scheduler's order. The first rejection is the one reported.
@@ -72,6 +72,7 @@ pub const SCORES: &[(Score, i64)] = &[
     (node_affinity::score, 2),
     (pod_topology_spread::score, 2),
     (inter_pod_affinity::score, 2),
+    (dynamic_resources::score, 2),
     (node_resources::least_allocated, 1),
     (node_resources::balanced_allocation, 1),
     (image_locality::score, 1),

@@ -8,10 +8,13 @@ use crate::{cache::NodeInfo, framework::Cycle};
 /// The resources that scoring considers.
 const SCORED: [&str; 2] = ["cpu", "memory"];
 
-/// Rejects nodes with insufficient resources for the Pod.
+/// Rejects nodes with insufficient resources for the Pod. DynamicResources checks those that DRA provides.
 pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
-    let insufficient =
+    let mut insufficient =
         insufficient_resources(&cycle.pod.requests.real, &node.requested, &node.allocatable, node.pods.len());
+    if let Some(devices) = &cycle.devices {
+        insufficient.retain(|resource| !devices.provides(&resource.name, node));
+    }
     if insufficient.is_empty() {
         return Ok(());
     }

@@ -1,16 +1,25 @@
 //! The PreFilter state of DynamicResources: a Pod's device requests and the cluster's device pools.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
 
 use apimachinery::quantity::Quantity;
 use cel::Program;
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, Device, DeviceClass, DeviceConstraint, DeviceSelector, DeviceSubRequest, DeviceToleration,
-    ExactDeviceRequest, ResourceClaim, ResourceSlice,
+    CapacityRequirements, Device, DeviceClaimConfiguration, DeviceClass, DeviceConstraint, DeviceRequest,
+    DeviceSelector, DeviceSubRequest, DeviceToleration, ExactDeviceRequest, ResourceClaim, ResourceSlice,
 };
+use kube::ResourceExt;
 
-use super::{Devices, allocation, names};
-use crate::pod::PodInfo;
+use super::{
+    Devices, allocation,
+    capacity::{Usage, parse},
+    extended::{self, ExtendedResource},
+    names,
+};
+use crate::{cache::NodeInfo, pod::PodInfo};
 
 /// A device ID: driver, pool and device name.
 pub type DeviceId<'a> = (&'a str, &'a str, &'a str);
@@ -18,41 +27,69 @@ pub type DeviceId<'a> = (&'a str, &'a str, &'a str);
 /// A Pod's ResourceClaims and the devices available to them, computed once for all nodes.
 pub struct Demand<'a> {
     /// Claims that need an allocation.
-    pub claims: Vec<PendingClaim<'a>>,
+    pub claims: Vec<(&'a ResourceClaim, PendingClaim<'a>)>,
     /// Claims that are already allocated.
     pub allocated: Vec<&'a ResourceClaim>,
+    /// The Pod's extended resources that a DeviceClass provides.
+    pub extended: Vec<ExtendedResource<'a>>,
+    /// The claim that an earlier scheduling attempt generated for `extended`.
+    pub stale: Option<&'a ResourceClaim>,
     /// Device pools in search order.
     pub pools: Vec<Pool<'a>>,
     /// Devices that are allocated, or assumed to be.
-    pub used: HashSet<DeviceId<'a>>,
+    pub used: Usage<'a>,
 }
 
 /// An unallocated ResourceClaim.
 pub struct PendingClaim<'a> {
-    /// The API object.
-    pub claim: &'a ResourceClaim,
+    /// `namespace/name`, for error messages.
+    pub key: String,
     /// For each request, its alternatives in order of preference.
     pub requests: Vec<Vec<Alternative<'a>>>,
     /// Constraints across the claim's devices.
     pub constraints: &'a [DeviceConstraint],
+    /// The claim's own driver configuration.
+    pub config: &'a [DeviceClaimConfiguration],
 }
 
 /// One way to satisfy a request: its `exactly` field or one `firstAvailable` subrequest.
+#[derive(Clone)]
 pub struct Alternative<'a> {
     /// `request`, or `request/subrequest`.
     pub name: String,
-    /// The name of the parent request.
-    pub request: &'a str,
     /// The requested DeviceClass.
     pub class: &'a DeviceClass,
     /// The selectors of the class and of the request. A device must match all of them.
-    pub selectors: Vec<Selector>,
+    pub selectors: Arc<[Selector]>,
     /// The number of devices, or `None` for allocation mode `All`.
     pub count: Option<usize>,
     /// Whether this is an admin access request, which may use allocated devices.
     pub admin: bool,
     /// The device taints that the request tolerates.
     pub tolerations: &'a [DeviceToleration],
+    /// The capacity that each device must provide.
+    pub capacity: Option<&'a CapacityRequirements>,
+}
+
+impl<'a> Alternative<'a> {
+    /// Prepares a request of a generated claim, which has only a class and a count.
+    pub fn generated(request: &DeviceRequest, class: &'a DeviceClass) -> Self {
+        Self {
+            name: request.name.clone(),
+            class,
+            selectors: class_selectors(class).into(),
+            count: Some(device_count(request.exactly.as_ref().and_then(|exactly| exactly.count))),
+            admin: false,
+            tolerations: &[],
+            capacity: None,
+        }
+    }
+
+    /// Returns whether one of `names` refers to this alternative or to its parent request.
+    pub fn is_among(&self, names: &[String]) -> bool {
+        let parent = self.name.split_once('/').map(|(parent, _)| parent);
+        names.iter().any(|name| *name == self.name || Some(name.as_str()) == parent)
+    }
 }
 
 /// A CEL device selector.
@@ -80,32 +117,34 @@ pub struct Pool<'a> {
 }
 
 impl<'a> Demand<'a> {
-    /// Computes the state for `pod`. Returns `None` if it has no claims.
+    /// Computes the state for `pod`. Returns `None` if it needs no devices.
     pub fn of(pod: &PodInfo, devices: &'a Devices) -> Option<Self> {
         let claims: Vec<_> =
             names(pod).unwrap_or_default().into_iter().filter_map(|name| devices.claim(pod, name)).collect();
-        if claims.is_empty() {
+        let extended = ExtendedResource::all_of(pod, devices);
+        if claims.is_empty() && extended.is_empty() {
             return None;
         }
 
         let (allocated, pending): (Vec<_>, Vec<_>) = claims.into_iter().partition(|claim| allocation(claim).is_some());
-        if pending.is_empty() {
-            return Some(Self { claims: Vec::new(), allocated, pools: Vec::new(), used: HashSet::new() });
+        let claims = pending.into_iter().map(|claim| (claim, PendingClaim::new(claim, devices))).collect();
+        let mut demand = Self { claims, allocated, extended, stale: None, pools: Vec::new(), used: Usage::default() };
+        if !demand.extended.is_empty() {
+            demand.stale = devices.claims.values().find(|claim| extended::is_generated_for(claim, pod));
         }
 
-        let persisted = devices.claims.values().filter_map(allocation);
-        let assumed = devices.assumed.values().map(|(_, allocation)| allocation);
-        let used: HashSet<_> = persisted.chain(assumed).flat_map(exclusive_devices).collect();
-        let claims = pending.into_iter().map(|claim| PendingClaim::new(claim, devices)).collect();
-        Some(Self { claims, allocated, pools: pools(devices, &used), used })
+        if !demand.claims.is_empty() || !demand.extended.is_empty() {
+            let persisted = devices.claims.values().filter_map(allocation);
+            demand.used = Usage::of(persisted.chain(devices.assumed.values().map(|(_, allocation)| allocation)));
+            demand.pools = pools(devices, &demand.used);
+        }
+        Some(demand)
     }
-}
 
-/// Returns the devices that an allocation holds exclusively.
-fn exclusive_devices(allocation: &AllocationResult) -> impl Iterator<Item = DeviceId<'_>> {
-    let results = allocation.devices.as_ref().and_then(|devices| devices.results.as_deref()).unwrap_or_default();
-    let exclusive = results.iter().filter(|result| result.admin_access != Some(true));
-    exclusive.map(|result| (result.driver.as_str(), result.pool.as_str(), result.device.as_str()))
+    /// Returns whether the Pod gets the extended resource `name` from DRA on `node`.
+    pub fn provides(&self, name: &str, node: &NodeInfo) -> bool {
+        self.extended.iter().any(|resource| resource.name == name && resource.uses_dra(node))
+    }
 }
 
 /// Returns the name and DeviceClass of each request and subrequest in a claim.
@@ -128,14 +167,12 @@ impl<'a> PendingClaim<'a> {
             let first = request.first_available.iter().flatten();
             let first =
                 first.map(|spec| (format!("{}/{}", request.name, spec.name), RequestFields::from_subrequest(spec)));
-            exactly
-                .chain(first)
-                .filter_map(|(name, fields)| fields.resolve(name, &request.name, claim, devices))
-                .collect()
+            exactly.chain(first).filter_map(|(name, fields)| fields.resolve(name, claim, devices)).collect()
         });
 
         let constraints = spec.and_then(|spec| spec.constraints.as_deref()).unwrap_or_default();
-        Self { claim, requests: choices.collect(), constraints }
+        let config = spec.and_then(|spec| spec.config.as_deref()).unwrap_or_default();
+        Self { key: key_of(claim), requests: choices.collect(), constraints, config }
     }
 }
 
@@ -146,6 +183,7 @@ struct RequestFields<'a> {
     count: Option<i64>,
     selectors: Option<&'a [DeviceSelector]>,
     tolerations: Option<&'a [DeviceToleration]>,
+    capacity: Option<&'a CapacityRequirements>,
     admin: bool,
 }
 
@@ -157,6 +195,7 @@ impl<'a> RequestFields<'a> {
             count: spec.count,
             selectors: spec.selectors.as_deref(),
             tolerations: spec.tolerations.as_deref(),
+            capacity: spec.capacity.as_ref(),
             admin: spec.admin_access == Some(true),
         }
     }
@@ -168,38 +207,39 @@ impl<'a> RequestFields<'a> {
             count: spec.count,
             selectors: spec.selectors.as_deref(),
             tolerations: spec.tolerations.as_deref(),
+            capacity: spec.capacity.as_ref(),
             admin: false,
         }
     }
 
     /// Resolves the class and compiles the selectors. Returns `None` if the class does not exist.
-    fn resolve(
-        self,
-        name: String,
-        request: &'a str,
-        claim: &ResourceClaim,
-        devices: &'a Devices,
-    ) -> Option<Alternative<'a>> {
+    fn resolve(self, name: String, claim: &ResourceClaim, devices: &'a Devices) -> Option<Alternative<'a>> {
         let class = devices.classes.get(self.class)?;
-        let mut selectors =
-            compile(&format!("class {}", self.class), class.spec.selectors.as_deref().unwrap_or_default());
+        let mut selectors = class_selectors(class);
         selectors.extend(compile(&format!("claim {}", key_of(claim)), self.selectors.unwrap_or_default()));
 
-        let count = usize::try_from(self.count.unwrap_or(1)).unwrap_or(usize::MAX);
         Some(Alternative {
             name,
-            request,
             class,
-            selectors,
-            count: (self.mode != Some("All")).then_some(count),
+            selectors: selectors.into(),
+            count: (self.mode != Some("All")).then(|| device_count(self.count)),
             admin: self.admin,
             tolerations: self.tolerations.unwrap_or_default(),
+            capacity: self.capacity,
         })
     }
 }
 
+fn device_count(count: Option<i64>) -> usize {
+    usize::try_from(count.unwrap_or(1)).unwrap_or(usize::MAX)
+}
+
+fn class_selectors(class: &DeviceClass) -> Vec<Selector> {
+    compile(&format!("class {}", class.name_any()), class.spec.selectors.as_deref().unwrap_or_default())
+}
+
 /// Returns `namespace/name`.
-pub fn key_of(claim: &ResourceClaim) -> String {
+fn key_of(claim: &ResourceClaim) -> String {
     let part = |part: &Option<String>| part.clone().unwrap_or_default();
     format!("{}/{}", part(&claim.metadata.namespace), part(&claim.metadata.name))
 }
@@ -214,8 +254,9 @@ fn compile(owner: &str, selectors: &[DeviceSelector]) -> Vec<Selector> {
     compiled.collect()
 }
 
-/// Groups the ResourceSlices into pools, sorted by driver and name.
-fn pools<'a>(devices: &'a Devices, used: &HashSet<DeviceId<'a>>) -> Vec<Pool<'a>> {
+/// Groups the ResourceSlices into pools, sorted by driver and name. Those with binding conditions come last, because
+/// their devices delay the Pod.
+fn pools<'a>(devices: &'a Devices, used: &Usage<'a>) -> Vec<Pool<'a>> {
     let mut pools: BTreeMap<(&str, &str), Vec<&ResourceSlice>> = BTreeMap::new();
     for slice in devices.slices.values() {
         let slices = pools.entry((&slice.spec.driver, &slice.spec.pool.name)).or_default();
@@ -227,11 +268,18 @@ fn pools<'a>(devices: &'a Devices, used: &HashSet<DeviceId<'a>>) -> Vec<Pool<'a>
             slices.push(slice);
         }
     }
-    pools.into_iter().map(|((driver, name), slices)| Pool::new(driver, name, slices, used)).collect()
+
+    let mut pools: Vec<_> =
+        pools.into_iter().map(|((driver, name), slices)| Pool::new(driver, name, slices, used)).collect();
+    pools.sort_by_cached_key(|pool| {
+        let mut devices = pool.slices.iter().flat_map(|slice| slice.spec.devices.iter().flatten());
+        devices.any(|device| device.binding_conditions.as_ref().is_some_and(|conditions| !conditions.is_empty()))
+    });
+    pools
 }
 
 impl<'a> Pool<'a> {
-    fn new(driver: &'a str, name: &'a str, mut slices: Vec<&'a ResourceSlice>, used: &HashSet<DeviceId<'a>>) -> Self {
+    fn new(driver: &'a str, name: &'a str, mut slices: Vec<&'a ResourceSlice>, used: &Usage<'a>) -> Self {
         slices.sort_by_key(|slice| &slice.metadata.name);
         let expected = slices.first().map_or(0, |slice| slice.spec.pool.resource_slice_count);
         let is_complete = i64::try_from(slices.len()).is_ok_and(|count| count == expected);
@@ -239,7 +287,7 @@ impl<'a> Pool<'a> {
         let counters = sets.flat_map(|set| {
             set.counters
                 .iter()
-                .map(move |(counter, value)| ((set.name.as_str(), counter.as_str()), parse_quantity(&value.value.0)))
+                .map(move |(counter, value)| ((set.name.as_str(), counter.as_str()), parse(&value.value)))
         });
         let counters = counters.collect();
         let mut pool = Self { driver, name, slices, is_complete, is_valid: true, counters };
@@ -248,7 +296,7 @@ impl<'a> Pool<'a> {
             pool.is_valid &= seen.insert(&device.name);
             for (counter, value) in consumed(device) {
                 match pool.counters.get_mut(&counter) {
-                    Some(left) if used.contains(&(driver, name, device.name.as_str())) => left.sub(&value),
+                    Some(left) if used.contains((driver, name, device.name.as_str())) => left.sub(&value),
                     Some(_) => {}
                     None => pool.is_valid = false,
                 }
@@ -263,11 +311,6 @@ impl<'a> Pool<'a> {
 pub fn consumed(device: &Device) -> impl Iterator<Item = ((&str, &str), Quantity)> {
     device.consumes_counters.iter().flatten().flat_map(|set| {
         let counters = set.counters.iter();
-        counters
-            .map(move |(counter, value)| ((set.counter_set.as_str(), counter.as_str()), parse_quantity(&value.value.0)))
+        counters.map(move |(counter, value)| ((set.counter_set.as_str(), counter.as_str()), parse(&value.value)))
     })
-}
-
-fn parse_quantity(text: &str) -> Quantity {
-    text.parse().unwrap_or_else(|_| Quantity::zero())
 }

@@ -1,22 +1,39 @@
 //! The DynamicResources plugin (DRA): a Pod waits for its ResourceClaims and runs where their devices are available.
 //!
-//! `demand` parses the claims once per scheduling cycle. For each node, `search` looks for accessible devices that
-//! satisfy all of them. The allocation is written to the claims before the Pod is bound.
+//! `demand` parses the claims once per scheduling cycle. For each node, `extended` adds a claim for the Pod's extended
+//! resources, and `search` looks for accessible devices that satisfy all of them.
+//! The allocation is written to the claims before the Pod is bound.
 
+mod allocation_result;
+pub mod binding_conditions;
+mod capacity;
 mod demand;
+mod extended;
 mod search;
+#[cfg(test)]
+mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
+use component_base::Entropy;
 use component_helpers::labels::node_matches;
-use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceClass, DeviceRequestAllocationResult, ResourceClaim, ResourceSlice,
+};
+use kube::ResourceExt;
 
-pub use self::demand::Demand;
-use super::Rejection;
+use self::binding_conditions::{Readiness, readiness};
+pub use self::{
+    demand::Demand,
+    extended::{ExtendedClaim, is_generated_for},
+};
+use super::{Rejection, normalize};
 use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 /// Maximum number of consumers in a claim's `status.reservedFor`.
 const RESERVED_MAX: usize = 256;
+/// Maximum number of subrequests in `firstAvailable`.
+const SUBREQUESTS_MAX: i64 = 8;
 
 /// The cached DRA objects.
 #[derive(Debug, Default)]
@@ -27,19 +44,39 @@ pub struct Devices {
     pub classes: HashMap<String, DeviceClass>,
     /// ResourceSlices by name.
     pub slices: HashMap<String, ResourceSlice>,
-    /// In-flight allocations not yet observed in their claims, by claim UID, with the UID of the Pod.
-    pub assumed: HashMap<String, (String, AllocationResult)>,
+    /// In-flight allocations not yet observed in their claims, by namespace and name, with the UID of the Pod.
+    pub assumed: HashMap<(String, String), (String, AllocationResult)>,
 }
 
 /// An update to a ResourceClaim that must be written before its Pod is bound.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Reservation {
-    /// The claim name.
+    /// The claim name. That of a generated claim is empty until [`Devices::assume`].
     pub claim: String,
-    /// The claim UID, to detect a re-created claim.
-    pub uid: String,
-    /// The new allocation, or `None` if the claim is already allocated.
-    pub allocation: Option<AllocationResult>,
+    /// The state in which the scheduler found the claim.
+    pub source: ClaimSource,
+    /// The allocation that the decision is based on.
+    pub allocation: AllocationResult,
+}
+
+/// The state of a claim before its [`Reservation`]. The UIDs detect a re-created claim.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ClaimSource {
+    /// The claim with this UID already has the allocation.
+    Allocated(String),
+    /// The claim with this UID is unallocated.
+    Pending(String),
+    /// The claim must be created, for the Pod's extended resources.
+    Generated(ExtendedClaim),
+}
+
+/// A claim that keeps its Pod from being scheduled.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Release {
+    /// Deallocate the claim with this name, so that other devices can be tried.
+    Deallocate(String),
+    /// Delete the claim with this name, which an earlier attempt generated.
+    Delete(String),
 }
 
 impl Devices {
@@ -50,17 +87,26 @@ impl Devices {
     /// Adds or updates a claim, and drops its in-flight allocation once the claim is allocated.
     pub fn set_claim(&mut self, key: (String, String), claim: ResourceClaim) {
         if allocation(&claim).is_some() {
-            self.assumed.remove(uid(&claim));
+            self.assumed.remove(&key);
         }
         self.claims.insert(key, claim);
     }
 
-    /// Records a Pod's allocations as in flight until the claims reflect them.
-    pub fn assume(&mut self, pod: &str, reservations: &[Reservation]) {
-        for reservation in reservations {
-            if let Some(allocation) = &reservation.allocation {
-                self.assumed.insert(reservation.uid.clone(), (pod.to_owned(), allocation.clone()));
+    /// Generates the claim names and share IDs that a Pod's new allocations lack, and records the allocations as in
+    /// flight until the claims reflect them.
+    pub fn assume(&mut self, pod: &PodInfo, reservations: &mut [Reservation], entropy: &dyn Entropy) {
+        for Reservation { claim, source, allocation } in reservations {
+            match source {
+                ClaimSource::Allocated(_) => continue,
+                ClaimSource::Pending(_) => {}
+                ClaimSource::Generated(_) => *claim = extended::generate_name(pod, entropy),
             }
+
+            let results = allocation.devices.iter_mut().flat_map(|devices| devices.results.iter_mut().flatten());
+            for share_id in results.filter_map(|result| result.share_id.as_mut()) {
+                *share_id = entropy.uuid();
+            }
+            self.assumed.insert((pod.namespace.clone(), claim.clone()), (pod.uid.clone(), allocation.clone()));
         }
     }
 
@@ -70,15 +116,17 @@ impl Devices {
     }
 }
 
-fn uid(claim: &ResourceClaim) -> &str {
-    claim.metadata.uid.as_deref().unwrap_or_default()
-}
-
-fn allocation(claim: &ResourceClaim) -> Option<&AllocationResult> {
+/// Returns the claim's `status.allocation`.
+pub fn allocation(claim: &ResourceClaim) -> Option<&AllocationResult> {
     claim.status.as_ref()?.allocation.as_ref()
 }
 
-fn is_reserved(claim: &ResourceClaim, pod: &PodInfo) -> bool {
+fn results(allocation: &AllocationResult) -> &[DeviceRequestAllocationResult] {
+    allocation.devices.as_ref().and_then(|devices| devices.results.as_deref()).unwrap_or_default()
+}
+
+/// Returns whether the claim's `status.reservedFor` lists the Pod.
+pub fn is_reserved(claim: &ResourceClaim, pod: &PodInfo) -> bool {
     consumers(claim).any(|uid| uid == pod.uid)
 }
 
@@ -90,6 +138,10 @@ fn consumers(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
 /// Returns the names of a Pod's claims, or `None` if one has yet to be created from its template.
 fn names(pod: &PodInfo) -> Option<Vec<&str>> {
     let requested = pod.pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
+    if requested.is_empty() {
+        return Some(Vec::new());
+    }
+
     let statuses =
         pod.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
     let mut names = Vec::new();
@@ -102,6 +154,9 @@ fn names(pod: &PodInfo) -> Option<Vec<&str>> {
         }
     }
 
+    // Several entries may refer to one claim.
+    let mut seen = HashSet::new();
+    names.retain(|name| seen.insert(*name));
     Some(names)
 }
 
@@ -128,7 +183,7 @@ pub fn pre_filter(pod: &PodInfo, devices: &Devices) -> Option<String> {
             continue;
         }
 
-        if devices.assumed.contains_key(uid(claim)) {
+        if devices.assumed.contains_key(&(pod.namespace.clone(), name.to_owned())) {
             return Some(format!("resource claim {}/{name} is in the process of being allocated", pod.namespace));
         }
         if let Some((request, class)) = demand::classes(claim).find(|(_, class)| !devices.classes.contains_key(*class))
@@ -150,202 +205,80 @@ pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
 /// # Errors
 /// Returns the rejection if the claims cannot be satisfied there.
 pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Reservation>, Rejection> {
-    let Some(demand) = &cycle.devices else { return Ok(Vec::new()) };
-    let mut allocations = search::allocate(demand, node)?.into_iter();
-    if demand.allocated.iter().any(|claim| !is_accessible(claim, node)) {
+    let Some(demand) = &cycle.devices else {
+        return Ok(Vec::new());
+    };
+    let generated = extended::claim_on(&demand.extended, node);
+    // The API server never clears this status, and the kubelet would wait for the claim that it names.
+    let needs_claim =
+        cycle.pod.pod.status.as_ref().is_some_and(|status| status.extended_resource_claim_status.is_some());
+    if demand.stale.is_some() || (needs_claim && generated.is_none()) {
+        return Err(Rejection::unresolvable("cannot schedule extended resource claim"));
+    }
+
+    let pending = demand.claims.iter().map(|(_, pending)| pending);
+    let pending: Vec<_> = pending.chain(generated.as_ref().map(|(_, pending)| pending)).collect();
+    let selections = search::allocate(demand, &pending, node)?;
+    if demand.allocated.iter().any(|claim| !is_available(claim, node)) {
         return Err(Rejection::unresolvable("resourceclaim not available on the node"));
     }
 
-    let reservation = |claim: &ResourceClaim, allocation| Reservation {
-        claim: claim.metadata.name.clone().unwrap_or_default(),
-        uid: uid(claim).to_owned(),
-        allocation,
-    };
-    let shared = demand.allocated.iter().filter(|claim| !is_reserved(claim, cycle.pod));
-    let mut reservations: Vec<_> = shared.map(|claim| reservation(claim, None)).collect();
-    reservations.extend(demand.claims.iter().map(|requested| reservation(requested.claim, allocations.next())));
-    Ok(reservations)
+    // A claim that is already reserved is included: the cache may be stale, and its devices may not be ready.
+    let uid = |claim: &ResourceClaim| claim.uid().unwrap_or_default();
+    let allocated = demand.allocated.iter().filter_map(|&claim| {
+        let allocation = allocation(claim)?.clone();
+        Some(Reservation { claim: claim.name_any(), source: ClaimSource::Allocated(uid(claim)), allocation })
+    });
+
+    let sources = demand.claims.iter().map(|&(claim, _)| (claim.name_any(), ClaimSource::Pending(uid(claim))));
+    let sources =
+        sources.chain(generated.as_ref().map(|(claim, _)| (String::new(), ClaimSource::Generated(claim.clone()))));
+    let allocations =
+        pending.iter().zip(&selections).map(|(claim, selected)| allocation_result::build(claim, selected, &node.name));
+    let new = sources.zip(allocations).map(|((claim, source), allocation)| Reservation { claim, source, allocation });
+    Ok(allocated.chain(new).collect())
 }
 
-fn is_accessible(claim: &ResourceClaim, node: &NodeInfo) -> bool {
+/// Returns whether `node` can access the devices of an allocated claim, and no driver has failed to prepare one.
+fn is_available(claim: &ResourceClaim, node: &NodeInfo) -> bool {
     let selector = allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
     selector.is_none_or(|selector| node_matches(selector, &node.name, &node.labels))
+        && !matches!(readiness(claim), Readiness::Failed(_))
 }
 
-/// Returns a claim worth deallocating: no other Pod uses it, and some node cannot access its devices.
-pub fn claim_to_deallocate(cycle: &Cycle<'_>) -> Option<String> {
+/// Prefers the nodes that satisfy earlier entries of `firstAvailable`. Returns no scores if no request has a choice.
+pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
+    let Some(demand) = &cycle.devices else {
+        return Vec::new();
+    };
+    if demand.claims.iter().flat_map(|(_, pending)| &pending.requests).all(|choices| choices.len() < 2) {
+        return Vec::new();
+    }
+
+    let score_node = |node: &&NodeInfo| {
+        let generated = extended::claim_on(&demand.extended, node);
+        let pending = demand.claims.iter().map(|(_, pending)| pending);
+        let pending: Vec<_> = pending.chain(generated.as_ref().map(|(_, pending)| pending)).collect();
+        let mut score = 0;
+        for mut selected in search::allocate(demand, &pending, node).unwrap_or_default() {
+            selected.dedup_by(|a, b| a.choice.name == b.choice.name);
+            for subrequest in selected.iter().filter(|device| device.choice.name.contains('/')) {
+                score += SUBREQUESTS_MAX - i64::try_from(subrequest.rank).unwrap_or(SUBREQUESTS_MAX);
+            }
+        }
+        score
+    };
+    normalize(nodes.iter().map(score_node).collect(), false)
+}
+
+/// Returns a claim worth releasing: one that no other Pod uses and that is unavailable on some node, or else a stale
+/// generated one.
+pub fn claim_to_release(cycle: &Cycle<'_>) -> Option<Release> {
     let demand = cycle.devices.as_ref()?;
     let unused = |claim: &&&ResourceClaim| consumers(claim).all(|uid| uid == cycle.pod.uid);
-    let inaccessible = |claim: &&&ResourceClaim| cycle.nodes.iter().any(|node| !is_accessible(claim, node));
-    demand.allocated.iter().filter(unused).find(inaccessible)?.metadata.name.clone()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use serde_json::{Value, from_value, json};
-
-    use super::*;
-    use crate::cache::Cache;
-
-    fn pod(claims: &[&str]) -> PodInfo {
-        let claims: Vec<_> = claims.iter().map(|name| json!({"name": name, "resourceClaimName": name})).collect();
-        let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"},
-            "spec": {"containers": [], "resourceClaims": claims}});
-        PodInfo::new(Arc::new(from_value(pod).unwrap()))
-    }
-
-    /// Builds nodes `a` and `b` with one ResourceSlice each.
-    fn cluster(a: &Value, b: &Value) -> Cache {
-        let mut cache = Cache::default();
-        for (name, devices) in [("a", a), ("b", b)] {
-            cache.set_node(&from_value(json!({"metadata": {"name": name}})).unwrap());
-            let pool = json!({"name": name, "generation": 1, "resourceSliceCount": 1});
-            let spec = json!({"driver": "d.test", "nodeName": name, "pool": pool, "devices": devices});
-            let slice = json!({"metadata": {"name": name}, "spec": spec});
-            cache.devices.slices.insert(name.into(), from_value(slice).unwrap());
-        }
-
-        let selector = json!({"cel": {"expression": "device.driver == 'd.test'"}});
-        let class = json!({"metadata": {"name": "k"}, "spec": {"selectors": [selector]}});
-        cache.devices.classes.insert("k".into(), from_value(class).unwrap());
-        cache
-    }
-
-    fn claim(cache: &mut Cache, name: &str, devices: Value) {
-        let claim = json!({"metadata": {"name": name, "namespace": "n", "uid": name}, "spec": {"devices": devices}});
-        cache.devices.set_claim(("n".into(), name.into()), from_value(claim).unwrap());
-    }
-
-    /// Returns the devices allocated to each claim on `node`, or the rejection reasons.
-    fn allocate_on(cache: &Cache, pod: &PodInfo, node: &str) -> Result<Vec<Vec<String>>, Vec<String>> {
-        let cycle = Cycle::new(pod, cache, cache.nodes().collect());
-        let devices = |reservation: Reservation| {
-            let devices = reservation.allocation.and_then(|allocation| allocation.devices?.results).unwrap_or_default();
-            devices.into_iter().map(|result| format!("{}={}", result.request, result.device)).collect()
-        };
-        let plan = plan(&cycle, cache.node(node).unwrap()).map_err(|rejection| rejection.reasons)?;
-        Ok(plan.into_iter().map(devices).collect())
-    }
-
-    fn exactly(overrides: &Value) -> Value {
-        let mut exactly = json!({"deviceClassName": "k", "allocationMode": "ExactCount", "count": 1});
-        exactly.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
-        exactly
-    }
-
-    #[test]
-    fn devices_are_selected_by_cel_and_count() {
-        let model = |name: &str, model: &str| json!({"name": name, "attributes": {"model": {"string": model}}});
-        let mut cache = cluster(&json!([model("d0", "small")]), &json!([model("d0", "small"), model("d1", "big")]));
-        let big = json!([{"cel": {"expression": "device.attributes['d.test'].model == 'big'"}}]);
-        claim(&mut cache, "one", json!({"requests": [{"name": "r", "exactly": exactly(&json!({"selectors": big}))}]}));
-        claim(&mut cache, "two", json!({"requests": [{"name": "r", "exactly": exactly(&json!({"count": 2}))}]}));
-        let none = Err(vec!["cannot allocate all claims".to_owned()]);
-        assert_eq!(allocate_on(&cache, &pod(&["one"]), "a"), none);
-        assert_eq!(allocate_on(&cache, &pod(&["one"]), "b"), Ok(vec![vec!["r=d1".to_owned()]]));
-        assert_eq!(allocate_on(&cache, &pod(&["two"]), "b"), Ok(vec![vec!["r=d0".to_owned(), "r=d1".to_owned()]]));
-        assert_eq!(allocate_on(&cache, &pod(&["one", "two"]), "b"), none, "a device is allocated only once");
-    }
-
-    #[test]
-    fn constraints_subrequests_and_all_mode_are_honored() {
-        let on = |name: &str, socket: i64| json!({"name": name, "attributes": {"socket": {"int": socket}}});
-        let mut cache = cluster(&json!([on("d0", 0), on("d1", 1), on("d2", 1)]), &json!([]));
-        let request = |name: &str, overrides: Value| json!({"name": name, "exactly": exactly(&overrides)});
-        let pair = [request("r", json!({})), request("s", json!({}))];
-        let same = json!([{"matchAttribute": "d.test/socket"}]);
-        claim(&mut cache, "same", json!({"requests": pair, "constraints": same}));
-        let together = Ok(vec![vec!["r=d1".to_owned(), "s=d2".to_owned()]]);
-        assert_eq!(allocate_on(&cache, &pod(&["same"]), "a"), together);
-
-        let sub = |name: &str, count: i64| {
-            let mut sub = exactly(&json!({"count": count}));
-            sub["name"] = name.into();
-            sub
-        };
-        let either = json!([{"name": "r", "firstAvailable": [sub("many", 9), sub("few", 1)]}]);
-        claim(&mut cache, "either", json!({"requests": either}));
-        assert_eq!(allocate_on(&cache, &pod(&["either"]), "a"), Ok(vec![vec!["r/few=d0".to_owned()]]));
-
-        let all = json!({"deviceClassName": "k", "allocationMode": "All"});
-        claim(&mut cache, "all", json!({"requests": [{"name": "r", "exactly": all}]}));
-        assert_eq!(allocate_on(&cache, &pod(&["all"]), "a").map(|all| all[0].len()), Ok(3));
-        assert!(allocate_on(&cache, &pod(&["all"]), "b").is_err(), "mode All needs at least one device");
-    }
-
-    #[test]
-    fn device_taints_and_shared_counters_limit_allocation() {
-        let taint = json!([{"key": "broken", "effect": "NoSchedule"}]);
-        let half = |name: &str| {
-            let uses = json!([{"counterSet": "card", "counters": {"memory": {"value": "20Gi"}}}]);
-            json!({"name": name, "consumesCounters": uses})
-        };
-        let mut cache =
-            cluster(&json!([{"name": "d0", "taints": taint}]), &json!([half("d0"), half("d1"), half("d2")]));
-        let counters = json!([{"name": "card", "counters": {"memory": {"value": "40Gi"}}}]);
-        let pool = json!({"name": "b", "generation": 1, "resourceSliceCount": 2});
-        let spec = json!({"driver": "d.test", "nodeName": "b", "pool": pool, "sharedCounters": counters});
-        let slice = json!({"metadata": {"name": "c"}, "spec": spec});
-        cache.devices.slices.insert("c".into(), from_value(slice).unwrap());
-        cache.devices.slices.get_mut("b").unwrap().spec.pool.resource_slice_count = 2;
-
-        let request = |overrides: Value| json!({"requests": [{"name": "r", "exactly": exactly(&overrides)}]});
-        claim(&mut cache, "plain", request(json!({})));
-        claim(&mut cache, "brave", request(json!({"tolerations": [{"key": "broken", "operator": "Exists"}]})));
-        assert!(allocate_on(&cache, &pod(&["plain"]), "a").is_err());
-        assert!(allocate_on(&cache, &pod(&["brave"]), "a").is_ok());
-
-        claim(&mut cache, "two", request(json!({"count": 2})));
-        claim(&mut cache, "three", request(json!({"count": 3})));
-        assert!(allocate_on(&cache, &pod(&["two"]), "b").is_ok());
-        assert!(allocate_on(&cache, &pod(&["three"]), "b").is_err(), "the card has memory for two");
-    }
-
-    #[test]
-    fn in_flight_and_persisted_allocations_are_respected() {
-        let mut cache = cluster(&json!([{"name": "d0"}]), &json!([{"name": "d0"}]));
-        let one = json!({"requests": [{"name": "r", "exactly": exactly(&json!({}))}]});
-        claim(&mut cache, "c", one.clone());
-        claim(&mut cache, "other", one);
-        let pod = pod(&["c"]);
-        assert_eq!(pre_filter(&pod, &cache.devices), None);
-
-        let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
-        let reservations = plan(&cycle, cache.node("b").unwrap()).unwrap();
-        cache.devices.assume("another", &reservations);
-        let reason = pre_filter(&pod, &cache.devices);
-        assert_eq!(reason.as_deref(), Some("resource claim n/c is in the process of being allocated"));
-        let other = self::pod(&["other"]);
-        assert!(allocate_on(&cache, &other, "a").is_ok() && allocate_on(&cache, &other, "b").is_err());
-
-        let mut claim = cache.devices.claims[&("n".to_owned(), "c".to_owned())].clone();
-        claim.status.get_or_insert_default().allocation.clone_from(&reservations[0].allocation);
-        cache.devices.set_claim(("n".into(), "c".into()), claim);
-        assert!(cache.devices.assumed.is_empty());
-        assert_eq!(allocate_on(&cache, &pod, "b"), Ok(vec![Vec::new()]), "an allocated claim only needs a reservation");
-        assert_eq!(allocate_on(&cache, &pod, "a"), Err(vec!["resourceclaim not available on the node".to_owned()]));
-    }
-
-    #[test]
-    fn cel_error_and_missing_class_are_reported() {
-        let mut cache = cluster(&json!([{"name": "d0"}]), &json!([]));
-        let wrong = json!([{"cel": {"expression": "device.attributes['d.test'].model == 'big'"}}]);
-        claim(&mut cache, "c", json!({"requests": [{"name": "r", "exactly": exactly(&json!({"selectors": wrong}))}]}));
-        let pod = pod(&["c"]);
-        let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
-        let rejection = plan(&cycle, cache.node("a").unwrap()).unwrap_err();
-        assert!(rejection.is_failure);
-
-        assert_eq!(
-            rejection.reasons,
-            ["running \"DynamicResources\" filter plugin: claim n/c: selector #0 on device d.test/a/d0: \
-              CEL runtime error: no such key: model"]
-        );
-
-        drop(cycle);
-        cache.devices.classes.clear();
-        assert_eq!(pre_filter(&pod, &cache.devices).as_deref(), Some("request r: device class k does not exist"));
+    let unavailable = |claim: &&&ResourceClaim| cycle.nodes.iter().any(|node| !is_available(claim, node));
+    match demand.allocated.iter().filter(unused).find(unavailable) {
+        Some(claim) => Some(Release::Deallocate(claim.name_any())),
+        None => demand.stale.map(|claim| Release::Delete(claim.name_any())),
     }
 }

@@ -3,23 +3,21 @@
 //! The first complete solution wins. Devices are tried in the order that drivers publish them, and each combination is
 //! tried only once per request.
 
-use std::{
-    cell::OnceCell,
-    collections::{BTreeMap, HashMap},
-};
+use std::{cell::OnceCell, collections::HashMap};
 
 use cel::{PER_CALL_LIMIT, Value};
-use component_helpers::labels::node_matches;
+use component_helpers::{labels::node_matches, taints::tolerates_device};
 use k8s_openapi::api::{
-    core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm},
-    resource::v1::{
-        AllocationResult, Device, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceAttribute,
-        DeviceRequestAllocationResult, DeviceTaint, DeviceToleration, ResourceSlice,
-    },
+    core::v1::NodeSelector,
+    resource::v1::{Device, DeviceAttribute, DeviceTaint, ResourceSlice},
 };
 use serde_json::json;
 
-use super::demand::{Alternative, Demand, DeviceId, PendingClaim, Pool, consumed, key_of};
+use super::{
+    allocation_result::Selected,
+    capacity::{self, Capacities, is_shareable},
+    demand::{Alternative, Demand, DeviceId, PendingClaim, Pool, consumed},
+};
 use crate::{cache::NodeInfo, plugins::Rejection};
 
 /// Maximum number of devices allocated to one claim.
@@ -27,17 +25,21 @@ const DEVICES_MAX: usize = 32;
 /// Maximum search steps per node. Many similar devices would otherwise cause a combinatorial explosion.
 const STEPS_MAX: usize = 100_000;
 
-/// Returns an allocation for each unallocated claim.
+/// Selects the devices for each of `claims`.
 ///
 /// # Errors
 /// Returns a rejection if the node cannot satisfy the claims, marked as a failure if a claim or class is invalid.
-pub fn allocate(demand: &Demand<'_>, node: &NodeInfo) -> Result<Vec<AllocationResult>, Rejection> {
-    if demand.claims.is_empty() {
+pub fn allocate<'d>(
+    demand: &'d Demand<'d>,
+    claims: &[&'d PendingClaim<'d>],
+    node: &NodeInfo,
+) -> Result<Vec<Vec<Selected<'d>>>, Rejection> {
+    if claims.is_empty() {
         return Ok(Vec::new());
     }
-    let mut search = Search::new(demand, node);
+    let mut search = Search::new(demand, claims, node);
     if search.request(0, 0)? {
-        return Ok((0..demand.claims.len()).map(|claim| search.result(claim)).collect());
+        return Ok((0..claims.len()).map(|claim| search.selection(claim)).collect());
     }
 
     let invalid = search.pools.iter().any(|pool| !pool.is_valid);
@@ -63,18 +65,18 @@ type RequestIndex = (usize, usize, usize);
 
 struct Search<'d> {
     demand: &'d Demand<'d>,
-    node: &'d NodeInfo,
+    claims: Vec<&'d PendingClaim<'d>>,
     pools: Vec<&'d Pool<'d>>,
     candidates: Vec<Candidate<'d>>,
     /// The partial solution: each request with an index into `candidates`.
     allocated: Vec<(RequestIndex, usize)>,
-    /// Caches whether a candidate matches the selectors of a request.
-    matching: HashMap<(RequestIndex, usize), bool>,
+    /// Caches the capacity that a request would consume of a candidate, or `None` if the candidate does not match it.
+    matching: HashMap<(RequestIndex, usize), Option<Capacities<'d>>>,
     steps: usize,
 }
 
 impl<'d> Search<'d> {
-    fn new(demand: &'d Demand<'_>, node: &'d NodeInfo) -> Self {
+    fn new(demand: &'d Demand<'d>, claims: &[&'d PendingClaim<'d>], node: &NodeInfo) -> Self {
         let mut pools = Vec::new();
         let mut candidates = Vec::new();
         for pool in &demand.pools {
@@ -100,23 +102,22 @@ impl<'d> Search<'d> {
             }
         }
 
-        // Consumable capacity and binding conditions are not supported yet.
-        candidates.retain(|candidate| {
-            candidate.device.allow_multiple_allocations != Some(true)
-                && candidate.device.binding_conditions.as_ref().is_none_or(Vec::is_empty)
-        });
-        Self { demand, node, pools, candidates, allocated: Vec::new(), matching: HashMap::new(), steps: 0 }
+        let claims = claims.to_vec();
+        Self { demand, claims, pools, candidates, allocated: Vec::new(), matching: HashMap::new(), steps: 0 }
     }
 
     fn choice(&self, (claim, request, alternative): RequestIndex) -> &'d Alternative<'d> {
-        &self.demand.claims[claim].requests[request][alternative]
+        &self.claims[claim].requests[request][alternative]
     }
 
     /// Tries to satisfy this request and all following ones.
     fn request(&mut self, claim: usize, request: usize) -> Result<bool, Rejection> {
-        let demand = self.demand;
-        let Some(pending) = demand.claims.get(claim) else { return Ok(true) };
-        let Some(choices) = pending.requests.get(request) else { return self.request(claim + 1, 0) };
+        let Some(&pending) = self.claims.get(claim) else {
+            return Ok(true);
+        };
+        let Some(choices) = pending.requests.get(request) else {
+            return self.request(claim + 1, 0);
+        };
         for (alternative, choice) in choices.iter().enumerate() {
             let index = (claim, request, alternative);
             let done = match choice.count {
@@ -164,9 +165,9 @@ impl<'d> Search<'d> {
         Ok(false)
     }
 
-    /// Allocates every matching device (allocation mode `All`). At least one must match.
+    /// Allocates every matching device that has capacity left (allocation mode `All`). There must be at least one.
     fn allocate_all(&mut self, index: RequestIndex) -> Result<bool, Rejection> {
-        let claim = key_of(self.demand.claims[index.0].claim);
+        let claim = self.claims[index.0].key.clone();
         let choice = self.choice(index);
         let request = &choice.name;
         if let Some(pool) = self.pools.iter().find(|pool| !pool.is_complete || !pool.is_valid) {
@@ -179,7 +180,7 @@ impl<'d> Search<'d> {
 
         let mut matching = Vec::new();
         for position in 0..self.candidates.len() {
-            if self.matches(index, position)? {
+            if self.matches(index, position)? && self.has_capacity(index, position, &[]) {
                 matching.push(position);
             }
         }
@@ -218,25 +219,56 @@ impl<'d> Search<'d> {
         own.map(|(index, position)| (self.choice(*index), &self.candidates[*position]))
     }
 
-    /// Returns whether a device is unallocated. An admin access request conflicts only with its own claim.
+    /// Returns whether no allocation holds the device exclusively. Admin access conflicts only with its own claim.
     fn is_free(&self, index: RequestIndex, position: usize) -> bool {
         let admin = self.choice(index).admin;
+        let Candidate { id, device, .. } = self.candidates[position];
+        if is_shareable(device) {
+            // The driver may have allowed sharing after the device was allocated.
+            return admin || !self.demand.used.is_exclusive(id);
+        }
+
         let allocated =
             self.allocated.iter().any(|(by, candidate)| *candidate == position && (!admin || by.0 == index.0));
-        !allocated && (admin || !self.demand.used.contains(&self.candidates[position].id))
+        !allocated && (admin || !self.demand.used.contains(id))
     }
 
-    /// Evaluates the selectors of the request and its class against a device. Results are cached.
+    fn consumption(&self, index: RequestIndex, position: usize) -> Option<&Capacities<'d>> {
+        self.matching.get(&(index, position))?.as_ref()
+    }
+
+    /// Returns whether a matching device has room for the request's share, besides the shares of other claims and those
+    /// in the partial solution `allocated`.
+    fn has_capacity(&self, index: RequestIndex, position: usize, allocated: &[(RequestIndex, usize)]) -> bool {
+        let Candidate { id, device, .. } = self.candidates[position];
+        if !is_shareable(device) || self.choice(index).admin {
+            return true;
+        }
+
+        let others = allocated.iter().filter(|(by, other)| *other == position && !self.choice(*by).admin);
+        let requests = others.map(|(by, _)| *by).chain([index]);
+        device.capacity.iter().flatten().all(|(name, available)| {
+            let mut total = self.demand.used.consumed(id, name);
+            for request in requests.clone() {
+                if let Some(share) = self.consumption(request, position).and_then(|share| share.get(name.as_str())) {
+                    total.add(share);
+                }
+            }
+            total <= capacity::parse(&available.value)
+        })
+    }
+
+    /// Checks a device against the request's capacity requirements and all selectors. Results are cached.
     fn matches(&mut self, index: RequestIndex, position: usize) -> Result<bool, Rejection> {
         if let Some(known) = self.matching.get(&(index, position)) {
-            return Ok(*known);
+            return Ok(known.is_some());
         }
 
         let candidate = &self.candidates[position];
         let (driver, pool, device) = candidate.id;
         let value = candidate.value.get_or_init(|| cel::device::value(driver, &json!(candidate.device)));
         let mut matches = true;
-        for selector in &self.choice(index).selectors {
+        for selector in &*self.choice(index).selectors {
             let program = selector.program.as_ref();
             let program =
                 program.map_err(|reason| failure(format!("{}: CEL compile error: {reason}", selector.origin)))?;
@@ -251,40 +283,55 @@ impl<'d> Search<'d> {
             }
         }
 
-        self.matching.insert((index, position), matches);
+        let consumption =
+            matches.then(|| capacity::consumption(candidate.device, self.choice(index).capacity)).flatten();
+        let matches = consumption.is_some();
+        self.matching.insert((index, position), consumption);
         Ok(matches)
     }
 
-    /// Returns whether the device's taints are tolerated and its pool has enough of the shared counters left.
+    /// Returns whether the device's taints are tolerated, and enough of its capacity and shared counters is left.
     fn is_usable(&self, index: RequestIndex, position: usize) -> bool {
         let candidate = &self.candidates[position];
         let tolerations = self.choice(index).tolerations;
         let is_untolerated = |taint: &DeviceTaint| {
             matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute")
-                && !tolerations.iter().any(|toleration| tolerates(toleration, taint))
+                && !tolerations.iter().any(|toleration| tolerates_device(toleration, taint))
         };
-        if candidate.device.taints.iter().flatten().any(is_untolerated) {
-            return false;
+        !candidate.device.taints.iter().flatten().any(is_untolerated)
+            && self.has_capacity(index, position, &self.allocated)
+            && self.has_counters(position)
+    }
+
+    /// Returns whether the pool has the counters for a device, which consumes them once however often it is allocated.
+    fn has_counters(&self, position: usize) -> bool {
+        let candidate = &self.candidates[position];
+        if candidate.device.consumes_counters.is_none() || self.demand.used.contains(candidate.id) {
+            return true;
         }
 
+        let mut positions: Vec<usize> = self.allocated.iter().map(|(_, other)| *other).collect();
+        positions.sort_unstable();
+        positions.dedup();
+        let others = positions.iter().filter(|other| **other != position).map(|other| &self.candidates[*other]);
+        // The pool's counters already reflect the devices in `used`.
+        let others =
+            others.filter(|other| std::ptr::eq(other.pool, candidate.pool) && !self.demand.used.contains(other.id));
+
         consumed(candidate.device).all(|(counter, mut needed)| {
-            let others = self.allocated.iter().map(|(_, position)| &self.candidates[*position]);
-            let same_pool = others.filter(|other| (other.id.0, other.id.1) == (candidate.id.0, candidate.id.1));
-            let allocated = same_pool.flat_map(|other| consumed(other.device)).filter(|(other, _)| *other == counter);
-            allocated.for_each(|(_, value)| needed.add(&value));
+            let allocated = others.clone().flat_map(|other| consumed(other.device));
+            allocated.filter(|(other, _)| *other == counter).for_each(|(_, value)| needed.add(&value));
             candidate.pool.counters.get(&counter).is_some_and(|left| *left >= needed)
         })
     }
 
     /// Returns whether the claim's constraints still hold with this device added.
     fn satisfies_constraints(&self, index: RequestIndex, position: usize) -> bool {
-        let pending = &self.demand.claims[index.0];
+        let pending = self.claims[index.0];
         let choice = self.choice(index);
         pending.constraints.iter().all(|constraint| {
             let requests = constraint.requests.as_deref().unwrap_or_default();
-            let applies_to = |choice: &Alternative<'_>| {
-                requests.is_empty() || requests.iter().any(|name| *name == choice.name || name == choice.request)
-            };
+            let applies_to = |choice: &Alternative<'_>| requests.is_empty() || choice.is_among(requests);
 
             let (name, same) = match (&constraint.match_attribute, &constraint.distinct_attribute) {
                 (Some(name), _) => (name, true),
@@ -295,108 +342,23 @@ impl<'d> Search<'d> {
                 return true;
             }
 
-            let Some(own) = attribute(&self.candidates[position], name) else { return false };
+            let Some(own) = attribute(&self.candidates[position], name) else {
+                return false;
+            };
             let mut others = self.allocated_to(index.0).filter(|(choice, _)| applies_to(choice));
             others.all(|(_, candidate)| (attribute(candidate, name) == Some(own)) == same)
         })
     }
 
-    /// Builds the `status.allocation` of a satisfied claim.
-    fn result(&self, claim: usize) -> AllocationResult {
-        let results = self.allocated_to(claim).map(|(choice, candidate)| DeviceRequestAllocationResult {
-            request: choice.name.clone(),
-            driver: candidate.id.0.to_owned(),
-            pool: candidate.id.1.to_owned(),
-            device: candidate.id.2.to_owned(),
-            admin_access: choice.admin.then_some(true),
-            tolerations: (!choice.tolerations.is_empty()).then(|| choice.tolerations.to_vec()),
-            ..DeviceRequestAllocationResult::default()
+    /// Returns the devices of a satisfied claim.
+    fn selection(&self, claim: usize) -> Vec<Selected<'d>> {
+        let own = self.allocated.iter().filter(|(index, _)| index.0 == claim);
+        let selected = own.map(|&(index, position)| {
+            let Candidate { device, slice, .. } = self.candidates[position];
+            let share = self.consumption(index, position).filter(|_| is_shareable(device)).cloned();
+            Selected { choice: self.choice(index), rank: index.2, device, slice, share }
         });
-        let results: Vec<_> = results.collect();
-        let config = self.config(claim);
-        AllocationResult {
-            devices: Some(DeviceAllocationResult {
-                config: (!config.is_empty()).then_some(config),
-                results: (!results.is_empty()).then_some(results),
-            }),
-            node_selector: self.node_selector(claim),
-            allocation_timestamp: None,
-        }
-    }
-
-    /// Collects the driver configuration: that of each class once, followed by that of the claim.
-    fn config(&self, claim: usize) -> Vec<DeviceAllocationConfiguration> {
-        let pending: &PendingClaim<'_> = &self.demand.claims[claim];
-        let mut chosen: BTreeMap<usize, &Alternative<'_>> = BTreeMap::new();
-        for (index, _) in self.allocated.iter().filter(|(index, _)| index.0 == claim) {
-            chosen.insert(index.1, self.choice(*index));
-        }
-
-        let mut classes: Vec<(&Alternative<'_>, Vec<String>)> = Vec::new();
-        for choice in chosen.values().copied() {
-            match classes.iter_mut().find(|(known, _)| known.class.metadata.name == choice.class.metadata.name) {
-                Some((_, requests)) => requests.push(choice.name.clone()),
-                None => classes.push((choice, vec![choice.name.clone()])),
-            }
-        }
-
-        let from_classes = classes.iter().flat_map(|(choice, requests)| {
-            choice.class.spec.config.iter().flatten().map(move |config| ("FromClass", requests.clone(), &config.opaque))
-        });
-        let own = pending.claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten());
-        let own = own.map(|config| ("FromClaim", config.requests.clone().unwrap_or_default(), &config.opaque));
-
-        let applies_to = |requests: &[String]| {
-            let names =
-                |choice: &Alternative<'_>| requests.iter().any(|name| *name == choice.name || name == choice.request);
-            requests.is_empty() || chosen.values().any(|choice| names(choice))
-        };
-        let all = from_classes.chain(own).filter(|(_, requests, _)| applies_to(requests));
-        all.map(|(source, requests, opaque)| DeviceAllocationConfiguration {
-            source: source.to_owned(),
-            // `None` applies the configuration to all requests.
-            requests: (!requests.is_empty() && requests.len() != pending.requests.len()).then_some(requests),
-            opaque: opaque.clone(),
-        })
-        .collect()
-    }
-
-    /// Returns the selector for the nodes that can access a claim's devices, or `None` for all nodes.
-    fn node_selector(&self, claim: usize) -> Option<NodeSelector> {
-        let mut term = NodeSelectorTerm::default();
-        let add = |merged: &mut Option<Vec<NodeSelectorRequirement>>, extra: &Option<Vec<NodeSelectorRequirement>>| {
-            for requirement in extra.iter().flatten() {
-                if !merged.iter().flatten().any(|known| known == requirement) {
-                    merged.get_or_insert_default().push(requirement.clone());
-                }
-            }
-        };
-
-        for (_, Candidate { device, slice, .. }) in self.allocated_to(claim) {
-            let (name, selector) = if slice.spec.per_device_node_selection == Some(true) {
-                (&device.node_name, &device.node_selector)
-            } else {
-                (&slice.spec.node_name, &slice.spec.node_selector)
-            };
-
-            if name.is_some() || device.binds_to_node == Some(true) {
-                let only = NodeSelectorRequirement {
-                    key: "metadata.name".to_owned(),
-                    operator: "In".to_owned(),
-                    values: Some(vec![self.node.name.clone()]),
-                };
-                let term = NodeSelectorTerm { match_fields: Some(vec![only]), match_expressions: None };
-                return Some(NodeSelector { node_selector_terms: vec![term] });
-            }
-
-            // Validation allows at most one term.
-            if let Some(extra) = selector.as_ref().and_then(|selector| selector.node_selector_terms.first()) {
-                add(&mut term.match_fields, &extra.match_fields);
-                add(&mut term.match_expressions, &extra.match_expressions);
-            }
-        }
-
-        (term != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![term] })
+        selected.collect()
     }
 }
 
@@ -429,14 +391,4 @@ fn attribute<'o>(candidate: &'o Candidate<'_>, name: &str) -> Option<&'o DeviceA
     let attributes = candidate.device.attributes.as_ref()?;
     let own = || name.strip_prefix(candidate.id.0)?.strip_prefix('/');
     attributes.get(name).or_else(|| attributes.get(own()?))
-}
-
-fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let matches = |expected: &Option<String>, actual: &str| {
-        expected.as_deref().is_none_or(|expected| expected.is_empty() || expected == actual)
-    };
-    matches(&toleration.effect, &taint.effect)
-        && matches(&toleration.key, &taint.key)
-        && (toleration.operator.as_deref() == Some("Exists")
-            || toleration.value.as_deref().unwrap_or_default() == taint.value.as_deref().unwrap_or_default())
 }
