@@ -1,6 +1,6 @@
 //! A Pod may run a cached private image only with credentials that can pull it.
 
-use std::fs;
+use std::{fs, os::unix::fs::PermissionsExt};
 
 use serde_json::json;
 use test_support::FakeRegistry;
@@ -91,4 +91,56 @@ fn cached_private_image_needs_credentials_that_have_pulled_it() {
     registry.require_authorization("Basic dXNlcjp3cm9uZw==");
     assert_runs(&cluster, "verified", &private, "IfNotPresent", Some("wrong"));
     assert_runs(&cluster, "recorded", &private, "Never", Some("wrong"));
+}
+
+#[test]
+fn image_that_a_provider_pulled_for_a_service_account_is_restricted_to_it() {
+    let registry = FakeRegistry::start();
+    registry.require_authorization(AUTHORIZATION);
+    publish(&registry, "private");
+    let image = format!("{}/app:private", registry.host());
+
+    let dir = tempfile::tempdir().expect("create directory");
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let api_version = "credentialprovider.kubelet.k8s.io/v1";
+    let response = json!({
+        "apiVersion": api_version, "kind": "CredentialProviderResponse", "cacheKeyType": "Global",
+        "auth": {registry.host(): {"username": "user", "password": "right"}},
+    });
+    fs::write(path("provider"), format!("#!/bin/sh\ncat >>{}\necho '{response}'\n", path("requests"))).expect("write");
+    fs::set_permissions(path("provider"), fs::Permissions::from_mode(0o755)).expect("set permissions");
+    let provider = json!({
+        "name": "provider", "apiVersion": api_version, "matchImages": [registry.host()], "defaultCacheDuration": "1h",
+        "tokenAttributes": {
+            "serviceAccountTokenAudience": "registry", "cacheType": "ServiceAccount", "requireServiceAccount": true,
+            "requiredServiceAccountAnnotationKeys": ["example.test/role"],
+        },
+    });
+    let config =
+        json!({"apiVersion": "kubelet.config.k8s.io/v1", "kind": "CredentialProviderConfig", "providers": [provider]});
+    fs::write(path("config.json"), config.to_string()).expect("write file");
+    let cluster = Cluster::split_with(&[
+        &format!("--image-credential-provider-config={}", path("config.json")),
+        &format!("--image-credential-provider-bin-dir={}", path("")),
+    ]);
+
+    cluster.kubectl(&["create", "serviceaccount", "puller"]);
+    cluster.kubectl(&["annotate", "serviceaccount", "puller", "example.test/role=reader", "example.test/other=x"]);
+    for (name, policy) in [("pulls", "Always"), ("cached", "Never")] {
+        let container = json!({"name": "c", "image": image, "imagePullPolicy": policy, "args": ["spin", "0"]});
+        let spec = json!({"restartPolicy": "Never", "serviceAccountName": "puller", "containers": [container]});
+        cluster
+            .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+        cluster.wait_for("jsonpath={.status.phase}=Succeeded", &format!("pod/{name}"));
+    }
+    assert_denied(&cluster, "other", &image, "IfNotPresent", None);
+
+    // The file parses only if the provider ran once.
+    let request: serde_json::Value = serde_json::from_slice(&fs::read(path("requests")).expect("read")).expect("JSON");
+    assert_eq!(request["serviceAccountAnnotations"], json!({"example.test/role": "reader"}));
+    let spec = json!({"token": request["serviceAccountToken"], "audiences": ["registry"]});
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "metadata": {}, "spec": spec})
+        .to_string();
+    let user = cluster.kubectl_with(&["create", "-f", "-", "-o=jsonpath={.status.user.username}"], &review);
+    assert_eq!(user, "system:serviceaccount:default:puller");
 }

@@ -18,13 +18,13 @@ use tokio::sync::watch;
 use crate::{
     Config, RpcError,
     backoff::KeyedBackoff,
-    credentials::{Credential, CredentialProviders, PullSecrets},
+    credentials::{Credential, CredentialProviders, PodAccount, PullSecrets},
     events::{Recorder, Severity},
     pod::{objects::PodObjects, traits::PodExt},
     pull_records::PullRecords,
     pulls::Pulls,
     single_flight::SingleFlight,
-    volumes::{image_sources, image_volumes},
+    volumes::{Tokens, image_sources, image_volumes},
     wasm_image,
 };
 
@@ -78,6 +78,8 @@ pub struct Images {
     pulls: Pulls,
     records: Arc<PullRecords>,
     providers: CredentialProviders,
+    api: kube::Client,
+    tokens: Tokens,
     /// Whether image archives are being imported.
     importing: watch::Sender<bool>,
     /// `ImageStatus` calls, by image. Replicas that start together share them.
@@ -93,7 +95,7 @@ struct Failures {
 
 impl Images {
     /// Creates a manager that uses the CRI image service, and keeps its pull records in the kubelet's directory.
-    pub fn new(client: cri::Clients, recorder: Recorder, config: &Config) -> Self {
+    pub fn new(client: cri::Clients, recorder: Recorder, tokens: Tokens, config: &Config) -> Self {
         let records = Arc::new(PullRecords::open(client.clone(), &config.root_dir));
         Self {
             pulls: Pulls::new(client.clone(), records.clone()),
@@ -102,6 +104,8 @@ impl Images {
             recorder,
             clock: config.clock.clone(),
             providers: config.credential_providers.clone(),
+            api: config.client.clone(),
+            tokens,
             importing: watch::Sender::default(),
             lookups: Arc::default(),
             backoff: Arc::default(),
@@ -153,7 +157,8 @@ impl Images {
             let own_credentials =
                 || PullSecrets::of(pod, objects).lookup(&reference).iter().filter_map(Credential::id).collect();
             if let Some(present) = present
-                && self.records.allows(&present, own_credentials).await
+                && (self.records.allows(&present, own_credentials).await
+                    || Box::pin(self.account_has_pulled(pod, &reference, &present)).await)
             {
                 let message = format!(
                     "Container image \"{requested}\" already present on machine and can be accessed by the pod"
@@ -201,6 +206,13 @@ impl Images {
     pub async fn id_of(&self, requested: &str) -> Result<String, ImageIdError> {
         let found = self.present(&parse(requested)?.0).await.map_err(RpcError)?;
         found.map(|image| image.id.clone()).ok_or_else(|| ImageIdError::Absent(requested.to_owned()))
+    }
+
+    /// Returns whether a credential provider has pulled a restricted image for the Pod's ServiceAccount.
+    async fn account_has_pulled(&self, pod: &Pod, reference: &Reference, image: &v1::Image) -> bool {
+        let Some(account) = PodAccount::of(pod, &self.api, &self.tokens) else { return false };
+        let Some(id) = self.providers.account_id(reference, &account).await else { return false };
+        self.records.allows(image, || vec![id]).await
     }
 
     /// Waits until no archive is being imported, unless the image can be used already.
@@ -301,7 +313,8 @@ impl Images {
             self.recorder.pod(pod, Severity::Warning, "FailedToRetrieveImagePullSecret", message);
         }
 
-        let (provided, failures) = self.providers.lookup(image, &*self.clock).await;
+        let account = PodAccount::of(pod, &self.api, &self.tokens);
+        let (provided, failures) = self.providers.lookup(image, account.as_ref(), &*self.clock).await;
         for message in failures {
             self.recorder.pod(pod, Severity::Warning, "CredentialProviderFailed", message);
         }

@@ -83,7 +83,7 @@ impl Pulls {
         let mut errors = Vec::new();
         for credential in attempts {
             // Each Secret needs a record of its own.
-            let key = format!("{image}\0{:?}", credential.as_ref().map(|own| (&own.secret_uid, own.hash())));
+            let key = format!("{image}\0{:?}", credential.as_ref().map(|own| (&own.owner_uid, own.hash())));
             let start = |key: &String| self.start(key.clone(), image, requested, credential, &sandbox);
             let pull = self.in_flight.lock().entry(key).or_insert_with_key(start).clone();
             match pull.await {

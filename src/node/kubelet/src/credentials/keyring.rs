@@ -81,9 +81,9 @@ mod tests {
     fn lookup(keys: &[&str], image: &str) -> Vec<String> {
         let mut keyring = Keyring::default();
         for key in keys {
-            keyring.add(key, Credential { auth: Default::default(), secret_uid: Some((*key).to_owned()) });
+            keyring.add(key, Credential { auth: Default::default(), owner_uid: Some((*key).to_owned()) });
         }
-        keyring.lookup(&image.parse().unwrap()).into_iter().filter_map(|found| found.secret_uid).collect()
+        keyring.lookup(&image.parse().unwrap()).into_iter().filter_map(|found| found.owner_uid).collect()
     }
 
     #[test]

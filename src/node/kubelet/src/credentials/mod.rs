@@ -10,23 +10,27 @@ use cri::v1;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-pub use self::{providers::CredentialProviders, secrets::PullSecrets};
+pub use self::{
+    providers::{CredentialProviders, PodAccount},
+    secrets::PullSecrets,
+};
 
 /// Credentials for a pull.
 #[derive(Clone)]
 pub struct Credential {
     /// The form that CRI takes.
     pub auth: v1::AuthConfig,
-    /// The UID of the Secret, or `None` for the node's credentials, which every Pod may use.
-    pub secret_uid: Option<String>,
+    /// The UID of the Secret or ServiceAccount, or `None` for the node's credentials, which every Pod may use.
+    pub owner_uid: Option<String>,
 }
 
-/// Identifies the credentials of a pull secret without revealing them.
+/// Identifies the credentials of a pull secret or ServiceAccount without revealing them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CredentialId {
-    /// The UID of the Secret.
-    pub secret_uid: String,
+    /// The UID of the Secret or ServiceAccount.
+    #[serde(rename = "secretUid")]
+    pub owner_uid: String,
     /// See [`Credential::hash`].
     pub hash: String,
 }
@@ -39,15 +43,15 @@ impl Credential {
         hex::encode(parts.iter().fold(Sha256::new(), |hash, part| hash.chain_update(Sha256::digest(part))).finalize())
     }
 
-    /// Returns the form that is recorded on disk, if the credentials are from a Secret.
+    /// Returns the form that is recorded on disk, unless the credentials are the node's.
     pub fn id(&self) -> Option<CredentialId> {
-        Some(CredentialId { secret_uid: self.secret_uid.clone()?, hash: self.hash() })
+        Some(CredentialId { owner_uid: self.owner_uid.clone()?, hash: self.hash() })
     }
 }
 
 impl CredentialId {
-    /// Returns whether both are the same credentials in any Secret, or come from one Secret, which may have been rotated.
+    /// Returns whether both are the same credentials in any Secret, or have one owner, which may have rotated them.
     pub fn matches(&self, other: &Self) -> bool {
-        self.hash == other.hash || self.secret_uid == other.secret_uid
+        self.hash == other.hash || self.owner_uid == other.owner_uid
     }
 }

@@ -67,10 +67,10 @@ impl PullSecrets {
             Err(problem) => return self.unusable.push(format!("{name}: {problem}")),
         };
 
-        let secret_uid = Some(secret.metadata.uid.clone().unwrap_or_default());
+        let owner_uid = Some(secret.metadata.uid.clone().unwrap_or_default());
         for (key, entry) in entries {
             match auth_config(&entry) {
-                Ok(auth) => self.keyring.add(&key, Credential { auth, secret_uid: secret_uid.clone() }),
+                Ok(auth) => self.keyring.add(&key, Credential { auth, owner_uid: owner_uid.clone() }),
                 Err(problem) => self.unusable.push(format!("{name}: {problem}")),
             }
         }

@@ -1,9 +1,9 @@
 //! Image pull credential verification, like upstream's `KubeletEnsureSecretPulledImages` with its default policy.
 //!
-//! An image that arrived through a pull secret is *restricted*. A Pod may use it only with credentials that have pulled it
-//! before, and must otherwise pull it again, which makes the registry verify them. All other images are *public*: every
-//! Pod may use them, and they have no record. They were pulled anonymously or with the node's credentials, imported, or present
-//! before.
+//! An image that arrived through a pull secret or a ServiceAccount's token is *restricted*. A Pod may use it only with
+//! credentials that have pulled it before, and must otherwise pull it again, which makes the registry verify them. All
+//! other images are *public*: every Pod may use them, and they have no record. They were pulled anonymously or with the
+//! node's credentials, imported, or present before.
 //!
 //! A pull with credentials is preceded by a durable *intent*, which restricts the image until the outcome is recorded. A
 //! crash in between therefore cannot leave a private image unrestricted.
@@ -68,7 +68,7 @@ impl PullRecords {
         };
 
         // Another Secret with the same credentials must keep its access when they are rotated.
-        if !self.state.lock().has_secret(&image.id, &credential.secret_uid) {
+        if !self.state.lock().has_owner(&image.id, &credential.owner_uid) {
             self.update_if_needed(|state, _| state.grant_if_restricted(&image.id, credential)).await;
         }
         true

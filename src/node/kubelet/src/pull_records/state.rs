@@ -73,13 +73,13 @@ impl State {
         self.restricted.get(id).into_iter().flatten().any(|granted| credential.matches(granted))
     }
 
-    pub fn has_secret(&self, id: &str, secret_uid: &str) -> bool {
-        self.restricted.get(id).into_iter().flatten().any(|granted| granted.secret_uid == secret_uid)
+    pub fn has_owner(&self, id: &str, owner_uid: &str) -> bool {
+        self.restricted.get(id).into_iter().flatten().any(|granted| granted.owner_uid == owner_uid)
     }
 
     pub fn grant_if_restricted(&mut self, id: &str, credential: CredentialId) {
         let Some(granted) = self.restricted.get_mut(id) else { return };
-        granted.retain(|older| older.secret_uid != credential.secret_uid);
+        granted.retain(|older| older.owner_uid != credential.owner_uid);
         granted.push(credential);
         granted.drain(..granted.len().saturating_sub(CREDENTIALS_MAX));
     }
@@ -153,8 +153,8 @@ mod tests {
         v1::Image { id: id.to_owned(), repo_tags: vec![tag.to_owned()], ..Default::default() }
     }
 
-    fn credential(secret_uid: &str, hash: &str) -> CredentialId {
-        CredentialId { secret_uid: secret_uid.to_owned(), hash: hash.to_owned() }
+    fn credential(owner_uid: &str, hash: &str) -> CredentialId {
+        CredentialId { owner_uid: owner_uid.to_owned(), hash: hash.to_owned() }
     }
 
     fn restarted(state: &State) -> State {

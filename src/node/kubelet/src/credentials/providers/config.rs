@@ -10,7 +10,10 @@ use std::{
 
 use serde::Deserialize;
 
-use super::plugin::Plugin;
+use super::{
+    plugin::Plugin,
+    service_account::{AttributesError, TokenAttributes},
+};
 use crate::{ConfigError, credentials::keyring::is_valid_pattern, parse_duration};
 
 /// The versions of the configuration and of the plugin protocol, which all have the same fields.
@@ -35,8 +38,10 @@ enum LoadError {
     Provider { name: String, source: Box<LoadError> },
     #[error("name must be a file name without spaces")]
     Name,
-    #[error("tokenAttributes is not supported")]
-    TokenAttributes,
+    #[error("tokenAttributes is only supported for credentialprovider.kubelet.k8s.io/v1 API version")]
+    TokenAttributesVersion,
+    #[error("tokenAttributes: {0}")]
+    TokenAttributes(#[from] AttributesError),
     #[error("matchImages is empty")]
     NoPattern,
     #[error("matchImages has {0:?}, expected HOST[:PORT][/PATH]")]
@@ -53,6 +58,7 @@ pub struct ProviderConfig {
     pub name: String,
     pub match_images: Vec<String>,
     pub default_cache_duration: Duration,
+    pub token_attributes: Option<TokenAttributes>,
     pub plugin: Plugin,
 }
 
@@ -73,7 +79,7 @@ struct RawProvider {
     default_cache_duration: String,
     args: Option<Vec<String>>,
     env: Option<Vec<EnvVar>>,
-    token_attributes: Option<serde::de::IgnoredAny>,
+    token_attributes: Option<TokenAttributes>,
 }
 
 #[derive(Deserialize)]
@@ -139,8 +145,11 @@ impl RawProvider {
             return Err(LoadError::Name);
         }
         check_version(&self.api_version, "credentialprovider.kubelet.k8s.io")?;
-        if self.token_attributes.is_some() {
-            return Err(LoadError::TokenAttributes);
+        if let Some(attributes) = &self.token_attributes {
+            if !self.api_version.ends_with("/v1") {
+                return Err(LoadError::TokenAttributesVersion);
+            }
+            attributes.validate()?;
         }
         if self.match_images.is_empty() {
             return Err(LoadError::NoPattern);
@@ -161,7 +170,13 @@ impl RawProvider {
             env: self.env.into_iter().flatten().map(|variable| (variable.name, variable.value)).collect(),
             api_version: self.api_version,
         };
-        Ok(ProviderConfig { name: self.name, match_images: self.match_images, default_cache_duration, plugin })
+        Ok(ProviderConfig {
+            name: self.name,
+            match_images: self.match_images,
+            default_cache_duration,
+            token_attributes: self.token_attributes,
+            plugin,
+        })
     }
 }
 
@@ -177,6 +192,12 @@ providers:
   apiVersion: credentialprovider.kubelet.k8s.io/v1
   matchImages: ['*.test:5000/team']
   defaultCacheDuration: 12h
+  tokenAttributes:
+    serviceAccountTokenAudience: registry
+    cacheType: Token
+    requireServiceAccount: true
+    requiredServiceAccountAnnotationKeys: [example.test/role]
+    optionalServiceAccountAnnotationKeys: [example.test/region]
 ";
 
     #[test]
@@ -192,7 +213,12 @@ providers:
             ("*.test:5000", "https://a.test", "expected HOST[:PORT][/PATH]"),
             ("12h", "-1h", "defaultCacheDuration"),
             ("12h", "12h\n  arg: []", "unknown field `arg`"),
-            ("12h", "12h\n  tokenAttributes: {cacheType: Token}", "tokenAttributes is not supported"),
+            ("provider.kubelet.k8s.io/v1", "provider.kubelet.k8s.io/v1beta1", "tokenAttributes is only supported"),
+            ("Audience: registry", "Audience: ''", "serviceAccountTokenAudience is empty"),
+            ("cacheType: Token", "cacheType: Pod", "unknown variant `Pod`"),
+            ("Account: true", "Account: false", "requireServiceAccount cannot be false"),
+            ("/region", "/role", "listed twice"),
+            ("/region", "/a/b", "not a valid annotation key"),
         ] {
             let error = parse(&CONFIG.replace(from, to), Path::new("/bin")).expect_err(to).to_string();
             assert!(error.contains(expected), "{error}");

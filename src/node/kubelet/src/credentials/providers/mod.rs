@@ -1,7 +1,9 @@
-//! Kubelet credential providers: executables that return short-lived registry credentials for the whole node.
+//! Kubelet credential providers: executables that return short-lived registry credentials, for the whole node or for
+//! a ServiceAccount.
 
 mod config;
 mod plugin;
+mod service_account;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,12 +18,14 @@ use image_reference::Reference;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
+pub use self::service_account::PodAccount;
 use self::{
     config::ProviderConfig,
     plugin::{CacheKeyType, Login, PluginError},
+    service_account::{CacheType, Identity},
 };
 use super::{
-    Credential,
+    Credential, CredentialId,
     keyring::{Keyring, matches},
 };
 use crate::{ConfigError, parse_duration, single_flight::SingleFlight};
@@ -39,7 +43,7 @@ struct Provider {
     config: ProviderConfig,
     /// Responses by [`cache_key`].
     cache: Mutex<HashMap<String, CacheEntry>>,
-    /// By repository. Replicas that start together share a process.
+    /// By repository and cache scope. Replicas that start together share a process.
     runs: SingleFlight<Result<Logins, Arc<PluginError>>>,
 }
 
@@ -60,24 +64,31 @@ impl CredentialProviders {
     }
 
     /// Returns the credentials that the matching providers have for `image`, and a message for each one that failed.
-    pub(crate) async fn lookup(&self, image: &Reference, clock: &dyn Clock) -> (Vec<Credential>, Vec<String>) {
+    pub(crate) async fn lookup(
+        &self,
+        image: &Reference,
+        account: Option<&PodAccount<'_>>,
+        clock: &dyn Clock,
+    ) -> (Vec<Credential>, Vec<String>) {
         let mut keyring = Keyring::default();
         let mut failures = Vec::new();
         for provider in self.0.iter() {
-            if !provider.config.match_images.iter().any(|pattern| matches(pattern, image)) {
+            if !provider.matches(image) {
                 continue;
             }
-            match provider.logins(image, clock).await {
-                Ok(logins) => {
-                    for (key, Login { username, password }) in logins {
-                        let auth = v1::AuthConfig { username, password, ..Default::default() };
-                        keyring.add(&key, Credential { auth, secret_uid: None });
-                    }
-                }
+            match provider.credentials(image, account, clock).await {
+                Ok(found) => found.into_iter().for_each(|(key, credential)| keyring.add(&key, credential)),
                 Err(cause) => failures.push(format!("Credential provider {} failed: {cause}", provider.config.name)),
             }
         }
         (keyring.lookup(image), failures)
+    }
+
+    /// Returns the ID under which the pulls of `image` with the Pod's ServiceAccount are recorded, if a provider makes any.
+    pub(crate) async fn account_id(&self, image: &Reference, account: &PodAccount<'_>) -> Option<CredentialId> {
+        let attributes =
+            self.0.iter().find_map(|it| it.config.token_attributes.as_ref().filter(|_| it.matches(image)))?;
+        Some(CredentialId { owner_uid: account.uid(attributes).await?, hash: String::new() })
     }
 }
 
@@ -86,17 +97,61 @@ impl Provider {
         Self { config, cache: Mutex::default(), runs: SingleFlight::default() }
     }
 
-    async fn logins(&self, image: &Reference, clock: &dyn Clock) -> Result<Logins, Arc<PluginError>> {
-        let fetch = async {
-            match self.cached(image, clock.now()) {
-                Some(logins) => Ok(logins),
-                None => self.run(image, clock).await.map_err(Arc::new),
-            }
-        };
-        self.runs.run(&image.name(), fetch).await
+    fn matches(&self, image: &Reference) -> bool {
+        self.config.match_images.iter().any(|pattern| matches(pattern, image))
     }
 
-    fn cached(&self, image: &Reference, now: Timestamp) -> Option<Logins> {
+    /// Returns the credentials with their keys, which are those of a Docker config.
+    async fn credentials(
+        &self,
+        image: &Reference,
+        account: Option<&PodAccount<'_>>,
+        clock: &dyn Clock,
+    ) -> Result<Vec<(String, Credential)>, Arc<PluginError>> {
+        let identity = match (&self.config.token_attributes, account) {
+            (Some(attributes), Some(account)) => match account.identity(attributes).await.map_err(PluginError::from)? {
+                None => return Ok(Vec::new()),
+                identity => identity,
+            },
+            (Some(attributes), None) if attributes.require_service_account => return Ok(Vec::new()),
+            _ => None,
+        };
+
+        let logins = self.logins(image, identity.as_ref(), clock).await?;
+        let owner_uid = identity.map(|identity| identity.account_uid);
+        let credential = |(key, Login { username, password })| {
+            let auth = v1::AuthConfig { username, password, ..Default::default() };
+            (key, Credential { auth, owner_uid: owner_uid.clone() })
+        };
+        Ok(logins.into_iter().map(credential).collect())
+    }
+
+    async fn logins(
+        &self,
+        image: &Reference,
+        identity: Option<&Identity>,
+        clock: &dyn Clock,
+    ) -> Result<Logins, Arc<PluginError>> {
+        let scope = self.cache_scope(identity);
+        let fetch = async {
+            match self.cached(image, &scope, clock.now()) {
+                Some(logins) => Ok(logins),
+                None => self.run(image, identity, clock).await.map_err(Arc::new),
+            }
+        };
+        self.runs.run(&cache_key(CacheKeyType::Image, image, &scope), fetch).await
+    }
+
+    fn cache_type(&self) -> Option<CacheType> {
+        self.config.token_attributes.as_ref().map(|attributes| attributes.cache_type)
+    }
+
+    /// Returns a string that is equal for the Pods that may share a response.
+    fn cache_scope(&self, identity: Option<&Identity>) -> String {
+        identity.zip(self.cache_type()).map(|(identity, kind)| identity.cache_scope(kind)).unwrap_or_default()
+    }
+
+    fn cached(&self, image: &Reference, scope: &str, now: Timestamp) -> Option<Logins> {
         let mut cache = self.cache.lock();
         // An entry from the future has an unknown age, because the clock was set back.
         cache.retain(|_, entry| {
@@ -104,11 +159,16 @@ impl Provider {
         });
 
         let types = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
-        types.into_iter().find_map(|kind| Some(cache.get(&cache_key(kind, image))?.logins.clone()))
+        types.into_iter().find_map(|kind| Some(cache.get(&cache_key(kind, image, scope))?.logins.clone()))
     }
 
-    async fn run(&self, image: &Reference, clock: &dyn Clock) -> Result<Logins, PluginError> {
-        let response = self.config.plugin.run(&image.name(), TIMEOUT).await?;
+    async fn run(
+        &self,
+        image: &Reference,
+        identity: Option<&Identity>,
+        clock: &dyn Clock,
+    ) -> Result<Logins, PluginError> {
+        let response = self.config.plugin.run(&image.name(), identity, TIMEOUT).await?;
         let duration = match response.cache_duration.as_deref() {
             None => self.config.default_cache_duration,
             // Providers subtract a margin from the lifetime of their token.
@@ -117,19 +177,25 @@ impl Provider {
         };
 
         let logins = response.auth.unwrap_or_default();
+        // Other Pods would get this Pod's token from the cache.
+        let is_token = |login: &Login| identity.is_some_and(|identity| identity.token == login.password);
+        if self.cache_type() == Some(CacheType::ServiceAccount) && logins.values().any(is_token) {
+            return Err(PluginError::TokenAsPassword);
+        }
+
         if !duration.is_zero() {
             let entry = CacheEntry { logins: logins.clone(), received: clock.now(), duration };
-            self.cache.lock().insert(cache_key(response.cache_key_type, image), entry);
+            self.cache.lock().insert(cache_key(response.cache_key_type, image, &self.cache_scope(identity)), entry);
         }
         Ok(logins)
     }
 }
 
-fn cache_key(kind: CacheKeyType, image: &Reference) -> String {
+fn cache_key(kind: CacheKeyType, image: &Reference, scope: &str) -> String {
     match kind {
-        CacheKeyType::Image => image.name(),
-        CacheKeyType::Registry => image.registry().to_owned(),
-        CacheKeyType::Global => String::new(),
+        CacheKeyType::Image => format!("{} {scope}", image.name()),
+        CacheKeyType::Registry => format!("{} {scope}", image.registry()),
+        CacheKeyType::Global => format!(" {scope}"),
     }
 }
 
@@ -156,6 +222,16 @@ mod tests {
 
     impl Fixture {
         fn new(cache_key_type: &str, cache_duration: Option<&str>) -> Self {
+            Self::with_attributes(cache_key_type, cache_duration, Value::Null)
+        }
+
+        fn with_tokens(cache_type: &str) -> Self {
+            let attributes =
+                json!({"serviceAccountTokenAudience": "a", "cacheType": cache_type, "requireServiceAccount": true});
+            Self::with_attributes("Global", None, attributes)
+        }
+
+        fn with_attributes(cache_key_type: &str, cache_duration: Option<&str>, token_attributes: Value) -> Self {
             let requests = tempfile::NamedTempFile::new().unwrap();
             let response = json!({
                 "apiVersion": API_VERSION, "kind": "CredentialProviderResponse",
@@ -167,6 +243,7 @@ mod tests {
                 name: "test".to_owned(),
                 match_images: vec!["*.test".to_owned()],
                 default_cache_duration: Duration::from_secs(60),
+                token_attributes: serde_json::from_value(token_attributes).unwrap(),
                 plugin: shell(r#"cat >>"$LOG"; echo "$OUT""#, env),
             });
             let clock = ManualClock::new(Timestamp::UNIX_EPOCH);
@@ -174,9 +251,15 @@ mod tests {
         }
 
         async fn users(&self, image: &str) -> Vec<String> {
-            let (found, failures) = self.providers.lookup(&image.parse().unwrap(), &self.clock).await;
+            let (found, failures) = self.providers.lookup(&image.parse().unwrap(), None, &self.clock).await;
             assert_eq!(failures, [""; 0]);
             found.into_iter().map(|credential| credential.auth.username).collect()
+        }
+
+        async fn logins(&self, account_uid: &str, token: &str, role: &str) -> Result<Logins, Arc<PluginError>> {
+            let annotations = BTreeMap::from([("role".to_owned(), role.to_owned())]);
+            let identity = Identity { account_uid: account_uid.to_owned(), token: token.to_owned(), annotations };
+            self.providers.0[0].logins(&"a.test/app".parse().unwrap(), Some(&identity), &self.clock).await
         }
 
         fn requests(&self) -> Vec<Value> {
@@ -209,6 +292,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn response_for_a_service_account_is_shared_as_its_cache_type_allows() {
+        for (cache_type, tokens) in [("Token", &["1", "2", "3", "4"][..]), ("ServiceAccount", &["1", "3", "4"])] {
+            let fixture = Fixture::with_tokens(cache_type);
+            for (uid, token, role) in
+                [("a", "1", "x"), ("a", "1", "x"), ("a", "2", "x"), ("a", "3", "y"), ("b", "4", "x")]
+            {
+                assert!(fixture.logins(uid, token, role).await.is_ok());
+            }
+            assert!(fixture.users("a.test/app").await.is_empty(), "a Pod without a ServiceAccount gets nothing");
+
+            let requests = fixture.requests();
+            assert_eq!(Vec::from_iter(requests.iter().flat_map(|it| it["serviceAccountToken"].as_str())), tokens);
+            assert_eq!(requests[0]["serviceAccountAnnotations"], json!({"role": "x"}));
+        }
+    }
+
+    #[tokio::test]
+    async fn token_is_a_valid_password_only_if_it_is_cached_by_token() {
+        assert!(Fixture::with_tokens("Token").logins("a", "p", "x").await.is_ok());
+        let shared = Fixture::with_tokens("ServiceAccount").logins("a", "p", "x").await;
+        assert!(matches!(shared.err().as_deref(), Some(PluginError::TokenAsPassword)));
+    }
+
+    #[tokio::test]
     async fn cached_response_expires_also_when_the_clock_is_set_back() {
         for (duration, seconds) in [(None, 60), (Some("1h0m0s"), 3_600)] {
             let fixture = Fixture::new("Global", duration);
@@ -230,7 +337,8 @@ mod tests {
             ("exec yes secret", TIMEOUT, "larger than 1048576 bytes"),
             ("exec sleep 600", Duration::from_millis(50), "did not exit within 50ms"),
         ] {
-            let error = shell(script, Vec::new()).run("a.test/app", timeout).await.err().expect(script).to_string();
+            let error =
+                shell(script, Vec::new()).run("a.test/app", None, timeout).await.err().expect(script).to_string();
             assert!(error.contains(expected) && !error.contains("secret"), "{error}");
         }
     }

@@ -14,6 +14,8 @@ use tokio::{
     process::Command,
 };
 
+use super::service_account::{Identity, IdentityError};
+
 /// Maximum size of stdout and of stderr.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 
@@ -63,13 +65,27 @@ pub enum PluginError {
     Exit(ExitStatus),
     #[error("its output is not a CredentialProviderResponse of {0}")]
     InvalidResponse(String),
+    #[error("it returned the service account token as the password, which requires the cacheType Token")]
+    TokenAsPassword,
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
 }
 
 impl Plugin {
     /// Requests the credentials for `image`, which has no tag or digest. The process is killed after `timeout`.
-    pub async fn run(&self, image: &str, timeout: Duration) -> Result<Response, PluginError> {
-        let request =
+    pub async fn run(
+        &self,
+        image: &str,
+        identity: Option<&Identity>,
+        timeout: Duration,
+    ) -> Result<Response, PluginError> {
+        let mut request =
             serde_json::json!({"apiVersion": self.api_version, "kind": "CredentialProviderRequest", "image": image});
+        if let Some(Identity { token, annotations, .. }) = identity {
+            request["serviceAccountToken"] = token.as_str().into();
+            request["serviceAccountAnnotations"] = serde_json::json!(annotations);
+        }
+
         let exchange = tokio::time::timeout(timeout, self.exchange(format!("{request}\n")));
         let stdout = exchange.await.map_err(|_| PluginError::Timeout(timeout))??;
 
@@ -88,13 +104,18 @@ impl Plugin {
         command.args(&self.args).envs(self.env.iter().cloned()).kill_on_drop(true);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
 
-        // The request fits in the pipe's buffer. A provider may exit without reading it.
-        if let Some(mut stdin) = child.stdin.take() {
-            let _ = stdin.write_all(request.as_bytes()).await;
-        }
+        let stdin = child.stdin.take();
+        let write = async move {
+            // A provider may exit without reading the request.
+            if let Some(mut stdin) = stdin {
+                let _ = stdin.write_all(request.as_bytes()).await;
+            }
+            io::Result::Ok(())
+        };
         let stdout = child.stdout.take();
         let stderr = child.stderr.take();
-        let (stdout, stderr, status) = tokio::try_join!(read_output(stdout), read_output(stderr), child.wait())?;
+        let ((), stdout, stderr, status) =
+            tokio::try_join!(write, read_output(stdout), read_output(stderr), child.wait())?;
 
         if !status.success() {
             let stderr = String::from_utf8_lossy(&stderr[..stderr.len().min(4_096)]);
