@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::Path};
 
-use csi::v1::{NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
+use plugin_api::csi::{NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
 use mount_utils::mounts::unmount_under;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -329,7 +329,7 @@ fn mounts_of_a_driver_pod_reach_a_host_with_private_mounts() {
     let flag = format!("--kubelet-dir={}", dir.display());
     let (cluster, image) =
         linux::cluster_with(|flags| Cluster::up_after_script("mount --make-rprivate /", &[flags, &[&flag]].concat()));
-    assert!(!dir.exists(), "a node without drivers needs no kubelet directory");
+    assert!(!dir.join("pods").exists(), "a node without drivers does not claim the kubelet directory");
 
     let extra = format!(
         "    securityContext: {{privileged: true}}\n    volumeMounts: [{{name: d, mountPath: /pods, mountPropagation: Bidirectional}}]\n  \

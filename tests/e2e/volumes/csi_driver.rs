@@ -1,65 +1,48 @@
 //! A CSI node plugin and its registrar, served over gRPC. Each volume is an ext4 image on a loop device.
 
 use std::{
-    any::Any,
-    convert::Infallible,
-    fs,
     path::{Path, PathBuf},
     process::Command,
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
-use csi::{Request, registration::*, v1::*};
 use mount_utils::mounts::is_mount_point;
-use tokio::{net::UnixListener, runtime::Runtime, sync::watch};
-use tokio_stream::wrappers::UnixListenerStream;
-use tonic::{Status, body::Body, codegen::http, server::Grpc, transport::Server};
-use tonic_prost::ProstCodec;
+use plugin_api::{Request, csi::*, registration::*};
+use tokio::sync::watch;
+use tonic::Status;
+
+use crate::plugin_server::{Call, PluginServer, Reply, Requests};
 
 pub const NAME: &str = "loop.example.com";
 
 /// A running driver. Dropping it leaves its mounts, as a crash would.
 pub struct Driver {
     state: Arc<State>,
-    socket: PathBuf,
-    _runtime: Runtime,
+    _server: PluginServer,
 }
 
 struct State {
     images: PathBuf,
-    requests: Mutex<Vec<Box<dyn Any + Send>>>,
+    requests: Requests,
     is_hung: watch::Sender<bool>,
 }
 
 impl Driver {
     /// Starts the driver in a kubelet directory.
     pub fn start(kubelet_dir: &Path) -> Self {
-        let registry = kubelet_dir.join("plugins_registry");
-        fs::create_dir_all(&registry).expect("create directory");
-        let socket = registry.join("loop.sock");
         let state = Arc::new(State {
             images: kubelet_dir.to_owned(),
-            requests: Mutex::default(),
+            requests: Requests::default(),
             is_hung: watch::Sender::default(),
         });
-
-        let runtime = Runtime::new().expect("start runtime");
-        let listener = runtime.block_on(async { UnixListener::bind(&socket) }).expect("bind socket");
         let shared = state.clone();
-        let service = tower::service_fn(move |request| shared.clone().route(request));
-        runtime.spawn(Server::builder().serve_with_incoming(service, UnixListenerStream::new(listener)));
-        Self { state, socket, _runtime: runtime }
+        let socket = kubelet_dir.join("plugins_registry/loop.sock");
+        Self { state, _server: PluginServer::start(&socket, move |call| shared.clone().route(call)) }
     }
 
     /// Returns the received requests of one method.
     pub fn requests<R: Request + Clone>(&self) -> Vec<R> {
-        self.state
-            .requests
-            .lock()
-            .expect("no panic")
-            .iter()
-            .filter_map(|request| request.downcast_ref().cloned())
-            .collect()
+        self.state.requests.of()
     }
 
     /// Holds back all responses, or releases them.
@@ -68,18 +51,11 @@ impl Driver {
     }
 }
 
-impl Drop for Driver {
-    fn drop(&mut self) {
-        // The directory may have been removed already.
-        let _ = fs::remove_file(&self.socket);
-    }
-}
-
 impl State {
-    async fn route(self: Arc<Self>, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+    async fn route(self: Arc<Self>, request: Call) -> Reply {
         self.is_hung.subscribe().wait_for(|is_hung| !is_hung).await.expect("the sender exists");
 
-        Ok(match request.uri().path() {
+        match request.uri().path() {
             InfoRequest::PATH => self.serve(request, Self::plugin_info).await,
             RegistrationStatus::PATH => self.serve(request, |_, _: RegistrationStatus| Ok(())).await,
             NodeGetInfoRequest::PATH => self.serve(request, Self::node_info).await,
@@ -91,19 +67,15 @@ impl State {
             NodeExpandVolumeRequest::PATH => self.serve(request, Self::expand).await,
             NodeGetVolumeStatsRequest::PATH => self.serve(request, Self::stats).await,
             other => Status::unimplemented(other).into_http(),
-        })
+        }
     }
 
     async fn serve<R: Request + Clone>(
-        self: Arc<Self>,
-        request: http::Request<Body>,
+        &self,
+        call: Call,
         method: fn(&Self, R) -> Result<R::Response, Status>,
-    ) -> http::Response<Body> {
-        let service = tower::service_fn(move |request: tonic::Request<R>| {
-            self.requests.lock().expect("no panic").push(Box::new(request.get_ref().clone()));
-            std::future::ready(method(&self, request.into_inner()).map(tonic::Response::new))
-        });
-        Grpc::new(ProstCodec::default()).unary(service, request).await
+    ) -> Reply {
+        self.requests.serve(call, |request| method(self, request)).await
     }
 
     fn plugin_info(&self, _: InfoRequest) -> Result<PluginInfo, Status> {

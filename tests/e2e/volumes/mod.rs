@@ -18,7 +18,7 @@ const PVC_MOUNT: &str = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
                        volumes: [{name: d, persistentVolumeClaim: {claimName: data}}]\n";
 
 /// Unmounts everything under a temporary directory before that is removed.
-struct Unmounter(PathBuf);
+pub struct Unmounter(pub PathBuf);
 
 impl Drop for Unmounter {
     fn drop(&mut self) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use csi::v1::{AccessMode, Capability, Mode, MountVolume, VolumeCapability};
+use plugin_api::csi::{AccessMode, Capability, Mode, MountVolume, VolumeCapability};
 use k8s_openapi::api::{core::v1::CSIPersistentVolumeSource, storage::v1::CSIDriverSpec};
 
 use super::VolumeSpec;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use component_helpers::attachments::{attachment_name, unique_volume_name};
-use csi::v1::{self, Capability};
+use plugin_api::csi::{self, Capability};
 use k8s_openapi::{
     api::{
         core::v1::{CSIPersistentVolumeSource, Secret, SecretReference},
@@ -86,7 +86,7 @@ impl<'a> CsiVolume<'a> {
         let Some(staging) = self.staging() else { return Ok(()) };
         host::create_dir(staging).await?;
 
-        let request = v1::NodeStageVolumeRequest {
+        let request = csi::NodeStageVolumeRequest {
             volume_id: self.handle.to_owned(),
             publish_context: settings.publish_context.clone().unwrap_or_default(),
             staging_target_path: text(staging),
@@ -107,7 +107,7 @@ impl<'a> CsiVolume<'a> {
         let target = &self.location.target;
         host::create_dir(target.parent().unwrap_or(target)).await?;
 
-        let mut request = v1::NodePublishVolumeRequest {
+        let mut request = csi::NodePublishVolumeRequest {
             volume_id: self.handle.to_owned(),
             publish_context: settings.publish_context.clone().unwrap_or_default(),
             staging_target_path: self.staging().map(text).unwrap_or_default(),
@@ -126,7 +126,7 @@ impl<'a> CsiVolume<'a> {
     }
 
     pub async fn unpublish(&self) -> Result<(), Error> {
-        let request = v1::NodeUnpublishVolumeRequest {
+        let request = csi::NodeUnpublishVolumeRequest {
             volume_id: self.handle.to_owned(),
             target_path: text(&self.location.target),
         };
@@ -136,7 +136,7 @@ impl<'a> CsiVolume<'a> {
     pub async fn unstage(&self) -> Result<(), Error> {
         let Some(staging) = self.staging() else { return Ok(()) };
         let request =
-            v1::NodeUnstageVolumeRequest { volume_id: self.handle.to_owned(), staging_target_path: text(staging) };
+            csi::NodeUnstageVolumeRequest { volume_id: self.handle.to_owned(), staging_target_path: text(staging) };
         ignore_unknown_volume(self.call(request).await)
     }
 
@@ -145,10 +145,10 @@ impl<'a> CsiVolume<'a> {
             return Err(Error::NotExpandable(self.driver.name.clone()));
         }
 
-        let request = v1::NodeExpandVolumeRequest {
+        let request = csi::NodeExpandVolumeRequest {
             volume_id: self.handle.to_owned(),
             volume_path: text(&self.location.target),
-            capacity_range: Some(v1::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
+            capacity_range: Some(csi::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
             staging_target_path: self.staging().map(text).unwrap_or_default(),
             volume_capability: Some(self.capability(spec, source)),
             secrets: self.secrets(source.node_expand_secret_ref.as_ref()).await?,
@@ -157,12 +157,12 @@ impl<'a> CsiVolume<'a> {
     }
 
     /// Returns nothing if the driver has no statistics.
-    pub async fn usage(&self) -> Result<Vec<v1::VolumeUsage>, Error> {
+    pub async fn usage(&self) -> Result<Vec<csi::VolumeUsage>, Error> {
         if !self.supports(Capability::GetVolumeStats) {
             return Ok(Vec::new());
         }
 
-        let request = v1::NodeGetVolumeStatsRequest {
+        let request = csi::NodeGetVolumeStatsRequest {
             volume_id: self.handle.to_owned(),
             volume_path: text(&self.location.target),
             staging_target_path: self.staging().map(text).unwrap_or_default(),
@@ -170,7 +170,7 @@ impl<'a> CsiVolume<'a> {
         Ok(self.call(request).await?.usage)
     }
 
-    async fn call<R: csi::Request>(&self, request: R) -> Result<R::Response, Error> {
+    async fn call<R: plugin_api::Request>(&self, request: R) -> Result<R::Response, Error> {
         Ok(self.driver.client.call(request, host::OPERATION_TIMEOUT).await.map_err(RpcError)?)
     }
 
@@ -178,7 +178,7 @@ impl<'a> CsiVolume<'a> {
         self.location.staging.as_deref().filter(|_| self.supports(Capability::StageUnstageVolume))
     }
 
-    fn capability(&self, spec: &VolumeSpec, source: &CSIPersistentVolumeSource) -> v1::VolumeCapability {
+    fn capability(&self, spec: &VolumeSpec, source: &CSIPersistentVolumeSource) -> csi::VolumeCapability {
         csi_requests::capability(spec, source, |capability| self.supports(capability))
     }
 

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use csi::v1::Capability;
+use plugin_api::csi::Capability;
 use tokio::time::Instant;
 
 use super::{

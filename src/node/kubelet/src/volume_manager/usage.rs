@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, sync::Arc, time::Duration};
 
-use csi::v1::{Unit, VolumeUsage};
+use plugin_api::csi::{Unit, VolumeUsage};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;

@@ -7,6 +7,10 @@ use crate::Request;
 
 /// The [`PluginInfo::kind`] of a CSI driver.
 pub const CSI_PLUGIN: &str = "CSIPlugin";
+/// The [`PluginInfo::kind`] of a device plugin. Most register on the kubelet's socket instead.
+pub const DEVICE_PLUGIN: &str = "DevicePlugin";
+/// The [`PluginInfo::kind`] of a DRA driver.
+pub const DRA_PLUGIN: &str = "DRAPlugin";
 
 #[derive(Clone, PartialEq, Message)]
 pub struct InfoRequest {}

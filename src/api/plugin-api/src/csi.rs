@@ -1,4 +1,6 @@
 //! The messages of `csi.v1.Node`. Never log a request: its `Debug` output includes secrets.
+//!
+//! The Controller service is omitted, because only a driver's sidecars call it.
 #![expect(missing_docs, reason = "the CSI specification defines these names")]
 
 use std::collections::BTreeMap;
