@@ -55,7 +55,7 @@ pub use apiextensions::{
     paths::field_path,
 };
 
-pub use core::pod::references::object_reference;
+pub use core::pod::{references::object_reference, resources::is_extended as is_extended_resource};
 pub use flowcontrol::mandatory::{MANDATORY_FLOW_CONTROL, mandatory_flow_control_spec};
 
 use crate::kind::Kind;

@@ -1,4 +1,4 @@
-//! The kubelet directory, `/var/lib/kubelet` by default, whose layout the manifests of CSI drivers depend on.
+//! The kubelet directory, `/var/lib/kubelet` by default, whose layout plugins and their manifests depend on.
 //!
 //! It holds only sockets and mount points, and is separate from the kubelet's own root directory. So the recursive deletion of a
 //! Pod's files can never reach a mounted volume. A symlink in each of the two directories points to the other.
@@ -14,18 +14,21 @@ use mount_utils::mounts;
 
 /// The subdirectory for registration sockets.
 pub(super) const REGISTRY: &str = "plugins_registry";
+/// The subdirectory for the sockets of device plugins, and the one on which they register.
+pub(super) const DEVICE_PLUGINS: &str = "device-plugins";
+pub(super) const POD_RESOURCES: &str = "pod-resources";
 /// The symlink from the kubelet directory to its owner's root directory.
 const OWNER_LINK: &str = "coracle-owner";
 /// The symlink from the root directory to the kubelet directory.
 const CLAIM_LINK: &str = "kubelet-dir";
 /// Entries that Kubernetes' kubelet creates.
 const FOREIGN_ENTRIES: [&str; 5] =
-    ["config.yaml", "cpu_manager_state", "memory_manager_state", "pki", "device-plugins/kubelet.sock"];
+    ["config.yaml", "cpu_manager_state", "memory_manager_state", "pki", "device-plugins/kubelet_internal_checkpoint"];
 
 /// The reason that the node cannot serve the kubelet directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    #[error("CSI drivers require a node that runs as root")]
+    #[error("kubelet plugins require a node that runs as root")]
     NotRoot,
     #[error("{} belongs to another kubelet: uninstall that, or choose another directory with --kubelet-dir", .0.display())]
     Foreign(PathBuf),
@@ -61,6 +64,11 @@ pub(super) fn prepare(dir: &Path, root: &Path) -> Result<(), DirectoryError> {
     mounts::ensure_shared(dir).map_err(DirectoryError::io(dir))
 }
 
+/// Returns whether this node could claim `dir`.
+pub(super) fn is_available(dir: &Path, root: &Path) -> bool {
+    rustix::process::geteuid().is_root() && root.canonicalize().is_ok_and(|root| !is_taken(dir, &root))
+}
+
 fn claim(dir: &Path, root: &Path) -> Result<(), DirectoryError> {
     let dir = create_private_dir(dir).and_then(|()| dir.canonicalize()).map_err(DirectoryError::io(dir))?;
     let root = root.canonicalize().map_err(DirectoryError::io(root))?;
@@ -68,17 +76,22 @@ fn claim(dir: &Path, root: &Path) -> Result<(), DirectoryError> {
         return Err(DirectoryError::Overlap(dir));
     }
 
-    let is_taken = match fs::read_link(dir.join(OWNER_LINK)) {
-        // An owner that no longer exists was uninstalled or moved.
-        Ok(owner) => owner.canonicalize().is_ok_and(|owner| owner != root),
-        Err(_unclaimed) => fs::read_dir(dir.join("pods")).is_ok_and(|mut pods| pods.next().is_some()),
-    };
-    if is_taken || has_foreign_entries(&dir) {
+    if is_taken(&dir, &root) {
         return Err(DirectoryError::Foreign(dir));
     }
 
     link(&root, &dir.join(OWNER_LINK)).map_err(DirectoryError::io(&dir))?;
     link(&dir, &root.join(CLAIM_LINK)).map_err(DirectoryError::io(&root))
+}
+
+/// `root` must be canonical.
+fn is_taken(dir: &Path, root: &Path) -> bool {
+    let has_other_owner = match fs::read_link(dir.join(OWNER_LINK)) {
+        // An owner that no longer exists was uninstalled or moved.
+        Ok(owner) => owner.canonicalize().is_ok_and(|owner| owner != root),
+        Err(_unclaimed) => fs::read_dir(dir.join("pods")).is_ok_and(|mut pods| pods.next().is_some()),
+    };
+    has_other_owner || has_foreign_entries(dir)
 }
 
 fn has_foreign_entries(dir: &Path) -> bool {

@@ -1,10 +1,11 @@
-//! Kubelet plugins: the [directory] that they expect, their [registration], and the [CSINode](csi_node) that lists them.
+//! Kubelet plugins: the [directory] that they expect, their [registration], and the [CSINode](csi_node) that lists the CSI drivers.
 //!
-//! Nothing here touches the host until a Pod or a driver needs the directory.
+//! Until a Pod or a plugin needs the directory, the node only listens on two [sockets] there.
 
 mod csi_node;
 mod directory;
 mod registration;
+mod sockets;
 
 use std::{
     collections::BTreeMap,
@@ -13,20 +14,22 @@ use std::{
 };
 
 use component_base::Tasks;
-use csi::v1::{Capability, NodeGetInfoResponse};
 use fs_utils::watch::FsWatch;
 use k8s_openapi::api::core::v1::Pod;
+use plugin_api::csi::{Capability, NodeGetInfoResponse};
 use tokio::sync::{OnceCell, watch};
 
 pub use directory::{DirectoryError, claimed_kubelet_dir};
+pub use sockets::serve as serve_sockets;
 
-use crate::{context::Context, events::Severity, volumes};
+use self::sockets::Sockets;
+use crate::{context::Context, devices, events::Severity, volumes};
 
 /// A registered CSI driver.
 #[derive(Clone)]
 pub struct Driver {
     pub name: String,
-    pub client: csi::Client,
+    pub client: plugin_api::Client,
     capabilities: Vec<Capability>,
     node_info: NodeGetInfoResponse,
 }
@@ -41,7 +44,8 @@ impl Driver {
 pub enum Registration {
     /// The first attempt has not finished.
     Pending,
-    Failed,
+    /// It has failed, or the plugin is no CSI driver.
+    NoDriver,
     Registered(Arc<Driver>),
 }
 
@@ -54,11 +58,23 @@ pub struct Plugins {
     files: FsWatch,
     active: OnceCell<()>,
     registrations: watch::Sender<Registrations>,
+    sockets: watch::Sender<Option<Arc<Sockets>>>,
 }
 
 impl Plugins {
     pub fn new(tasks: Tasks, files: FsWatch) -> Self {
-        Self { tasks, files, active: OnceCell::new(), registrations: watch::Sender::default() }
+        Self {
+            tasks,
+            files,
+            active: OnceCell::new(),
+            registrations: watch::Sender::default(),
+            sockets: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the tasks that stop with the kubelet.
+    pub fn tasks(&self) -> &Tasks {
+        &self.tasks
     }
 
     pub fn driver(&self, name: &str) -> Option<Arc<Driver>> {
@@ -74,9 +90,14 @@ impl Plugins {
 fn drivers(registrations: &Registrations) -> BTreeMap<String, Arc<Driver>> {
     let registered = registrations.values().filter_map(|registration| match registration {
         Registration::Registered(driver) => Some((driver.name.clone(), driver.clone())),
-        Registration::Pending | Registration::Failed => None,
+        Registration::Pending | Registration::NoDriver => None,
     });
     registered.collect()
+}
+
+/// Returns the directory in which device plugins create their sockets.
+pub fn device_plugin_dir(context: &Context) -> PathBuf {
+    context.config.kubelet_dir.join(directory::DEVICE_PLUGINS)
 }
 
 /// Claims the kubelet directory and starts to register plugins, unless that has been done.
@@ -85,23 +106,43 @@ pub async fn activate(context: &Arc<Context>) -> Result<(), DirectoryError> {
     let start = async || {
         let dir = &context.config.kubelet_dir;
         directory::prepare(dir, &context.config.root_dir)?;
+        // CSI and DRA drivers work without these sockets.
+        if let Err(error) = listen(context) {
+            tracing::warn!(%error, "failed to listen for device plugins");
+        }
 
         let registry = dir.join(directory::REGISTRY);
         let changes = files.watch_entries(&registry).map_err(DirectoryError::io(&registry))?;
         let watcher = registration::Watcher::new(context.clone(), registry);
         tasks.spawn("plugin-registration", watcher.run(changes));
         tasks.spawn("csi-node", csi_node::publish(context.clone()));
+        tasks.spawn("resource-slices", devices::dra::delete_slices_of_missing_drivers(context.clone()));
         Ok(())
     };
     active.get_or_try_init(start).await.copied()
 }
 
-/// Activates plugins at start-up if some may be running already.
+fn listen(context: &Context) -> std::io::Result<()> {
+    let sockets = &context.plugins.sockets;
+    if !sockets.borrow().as_ref().is_some_and(|sockets| sockets.are_current()) {
+        sockets.send_replace(Some(Arc::new(Sockets::bind(&context.config.kubelet_dir)?)));
+    }
+    Ok(())
+}
+
+/// Activates plugins at start-up if some may be running already, and otherwise waits for a device plugin.
 pub async fn resume(context: &Arc<Context>) {
-    if context.config.kubelet_dir.join(directory::REGISTRY).exists()
-        && let Err(error) = activate(context).await
+    let dir = &context.config.kubelet_dir;
+    if dir.join(directory::REGISTRY).exists() {
+        if let Err(error) = activate(context).await {
+            tracing::info!(%error, "plugins cannot register with this node");
+        }
+    } else if directory::is_available(dir, &context.config.root_dir)
+        && !Sockets::are_served(dir)
+        && let Err(error) = listen(context)
     {
-        tracing::info!(%error, "CSI drivers cannot register with this node");
+        // It is reported once a Pod needs the directory.
+        tracing::debug!(%error, "failed to listen for device plugins");
     }
 }
 

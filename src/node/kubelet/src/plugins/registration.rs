@@ -10,18 +10,25 @@ use std::{
 };
 
 use component_base::Backoff;
-use csi::{
-    Client,
-    registration::{CSI_PLUGIN, InfoRequest, PluginInfo, RegistrationStatus},
-    v1::{NodeGetCapabilitiesRequest, NodeGetInfoRequest},
-};
 use fs_utils::watch::Watch;
 use k8s_openapi::api::storage::v1::CSIDriver;
 use kube::Api;
+use plugin_api::{
+    Client,
+    csi::{NodeGetCapabilitiesRequest, NodeGetInfoRequest},
+    device_plugin,
+    registration::{CSI_PLUGIN, DEVICE_PLUGIN, DRA_PLUGIN, InfoRequest, PluginInfo, RegistrationStatus},
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Driver, Registration};
-use crate::{RpcError, context::Context, events::Severity, retry::OPERATION_BACKOFF};
+use crate::{
+    RpcError,
+    context::Context,
+    devices::{dra, plugin},
+    events::Severity,
+    retry::OPERATION_BACKOFF,
+};
 
 /// A socket appears just before its plugin listens on it, and outlives a plugin that crashes.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(120));
@@ -38,7 +45,17 @@ enum RegistrationError {
     #[error("the driver's name or node ID is empty")]
     Anonymous,
     #[error(transparent)]
+    Dra(#[from] dra::UnsupportedVersions),
+    #[error(transparent)]
+    Device(#[from] plugin::RegistrationError),
+    #[error(transparent)]
     Rpc(#[from] RpcError),
+}
+
+enum Plugin {
+    Csi(Driver),
+    Dra(dra::Driver),
+    Device(plugin::Plugin),
 }
 
 /// The inode and change time of a socket, which reveal that it was replaced.
@@ -96,20 +113,35 @@ async fn follow(context: Arc<Context>, socket: PathBuf) {
     };
 
     let mut backoff = BACKOFF;
-    let mut driver = loop {
+    let plugin = loop {
         match register(&context, &socket).await {
-            Ok(driver) => break driver,
+            Ok(plugin) => break plugin,
             Err(error) => tracing::debug!(%error, socket = %socket.display(), "failed to register plugin"),
         }
         if backoff.failures() == 0 {
-            set(Registration::Failed);
+            set(Registration::NoDriver);
         }
         backoff.wait().await;
     };
+
+    match plugin {
+        Plugin::Csi(driver) => follow_csi_driver(&context, driver, set).await,
+        Plugin::Dra(driver) => {
+            set(Registration::NoDriver);
+            driver.follow(&context.devices).await;
+        }
+        Plugin::Device(plugin) => {
+            set(Registration::NoDriver);
+            plugin.follow(context.clone()).await;
+        }
+    }
+}
+
+async fn follow_csi_driver(context: &Context, mut driver: Driver, set: impl Fn(Registration)) {
     tracing::info!(driver = driver.name, "registered CSI driver");
     set(Registration::Registered(Arc::new(driver.clone())));
 
-    while let Some(period) = allocatable_update_period(&context, &driver.name).await {
+    while let Some(period) = allocatable_update_period(context, &driver.name).await {
         tokio::time::sleep(period).await;
         match driver.client.call(NodeGetInfoRequest {}, DRIVER_TIMEOUT).await {
             Ok(info) if info == driver.node_info => {}
@@ -122,29 +154,42 @@ async fn follow(context: Arc<Context>, socket: PathBuf) {
     }
 }
 
-async fn register(context: &Context, socket: &Path) -> Result<Driver, RegistrationError> {
+async fn register(context: &Context, socket: &Path) -> Result<Plugin, RegistrationError> {
     let registrar = Client::new(socket.to_owned());
     let info = registrar.call(InfoRequest {}, REGISTRAR_TIMEOUT).await.map_err(RpcError)?;
-    let driver = query_driver(&info, socket).await;
+    let plugin = connect(context, &info, socket).await;
 
-    let mut status = RegistrationStatus { plugin_registered: driver.is_ok(), error: String::new() };
-    if let Err(error) = &driver {
+    let mut status = RegistrationStatus { plugin_registered: plugin.is_ok(), error: String::new() };
+    if let Err(error) = &plugin {
         status.error = format!("failed to register plugin {:?}: {error}", info.name);
         context.recorder.node(None, Severity::Warning, "FailedPluginRegistration", &status.error);
     }
     registrar.call(status, REGISTRAR_TIMEOUT).await.map_err(RpcError)?;
-    driver
+    plugin
 }
 
-async fn query_driver(info: &PluginInfo, socket: &Path) -> Result<Driver, RegistrationError> {
-    if info.kind != CSI_PLUGIN {
-        return Err(RegistrationError::Kind(info.kind.clone()));
+async fn connect(context: &Context, info: &PluginInfo, socket: &Path) -> Result<Plugin, RegistrationError> {
+    let endpoint = if info.endpoint.is_empty() { socket.to_owned() } else { PathBuf::from(&info.endpoint) };
+    let versions = &info.supported_versions;
+    match info.kind.as_str() {
+        CSI_PLUGIN => Ok(Plugin::Csi(query_csi_driver(info, endpoint).await?)),
+        DRA_PLUGIN => Ok(Plugin::Dra(dra::Driver::new(info.name.clone(), endpoint, versions)?)),
+        DEVICE_PLUGIN if versions.iter().any(|version| version == device_plugin::VERSION) => {
+            let plugin = plugin::Plugin::connect(info.name.clone(), endpoint).await?;
+            plugin.record(&context.devices).await?;
+            Ok(Plugin::Device(plugin))
+        }
+        DEVICE_PLUGIN => Err(plugin::RegistrationError::Version(versions.join(",")).into()),
+        other => Err(RegistrationError::Kind(other.to_owned())),
     }
+}
+
+async fn query_csi_driver(info: &PluginInfo, endpoint: PathBuf) -> Result<Driver, RegistrationError> {
     if !info.supported_versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
         return Err(RegistrationError::Version(info.supported_versions.clone()));
     }
 
-    let client = Client::new(if info.endpoint.is_empty() { socket.to_owned() } else { PathBuf::from(&info.endpoint) });
+    let client = Client::new(endpoint);
     let node_info = client.call(NodeGetInfoRequest {}, DRIVER_TIMEOUT).await.map_err(RpcError)?;
     if info.name.is_empty() || node_info.node_id.is_empty() {
         return Err(RegistrationError::Anonymous);

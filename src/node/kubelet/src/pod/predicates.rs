@@ -14,7 +14,7 @@ use component_helpers::{
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
 use super::{admission::AdmissionRejection, traits::PodExt};
-use crate::allocations::PodAllocation;
+use crate::{allocations::PodAllocation, devices::dra::backs_extended_resource};
 
 /// The Node fields that admission depends on.
 #[derive(Debug, Clone, Default)]
@@ -76,9 +76,16 @@ pub fn check_predicates(
     node: &NodeView,
     others: &OtherPods<'_>,
 ) -> Vec<PredicateFailure> {
-    // Ignore extended resources that the node does not advertise. They may be managed at cluster level.
+    // After a reboot, a Pod that has run here waits for its device plugin instead of failing.
+    let may_wait = pod.is_static() || pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+    let is_claimed = |name: &str| {
+        let mut containers = pod.init_containers().iter().chain(pod.containers());
+        containers.any(|container| backs_extended_resource(pod, &container.name, name))
+    };
+    // An extended resource that the node does not advertise may be managed at cluster level.
+    let is_advertised = |name: &str| node.allocatable.iter().any(|(known, _)| known == name);
+    let is_known = |name: &str| !name.contains('/') || is_advertised(name) && !may_wait && !is_claimed(name);
     let mut requests = Resources::default();
-    let is_known = |name: &str| !name.contains('/') || node.allocatable.iter().any(|(known, _)| known == name);
     allocation.requests.iter().filter(|(name, _)| is_known(name)).for_each(|(name, amount)| requests.set(name, amount));
 
     let insufficient = insufficient_resources(&requests, others.used, &node.allocatable, others.count);

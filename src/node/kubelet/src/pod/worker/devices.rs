@@ -1,0 +1,59 @@
+//! Connects a worker to the node's [`devices`]. A Pod that requests none pays for no future and no lock.
+
+use futures::{
+    FutureExt,
+    future::{BoxFuture, OptionFuture},
+};
+use k8s_openapi::api::core::v1::PodStatus;
+
+use super::Worker;
+use crate::{devices, events::Severity, pod::traits::PodExt};
+
+type Wait = OptionFuture<BoxFuture<'static, ()>>;
+
+impl Worker {
+    pub(super) fn adopt_devices(&self) {
+        if !self.adopted.is_empty() && devices::is_requested(&self.pod) {
+            self.context.devices.adopt(self.pod.uid());
+        }
+    }
+
+    /// Returns the future to await before creating the sandbox or a container.
+    pub(super) fn devices_prepared(&self) -> Wait {
+        let prepare = || {
+            let context = self.context.clone();
+            let pod = self.pod.clone();
+            let snapshots = self.snapshot();
+            async move { devices::prepare(&context, pod, snapshots).await }.boxed()
+        };
+        devices::is_requested(&self.pod).then(prepare).into()
+    }
+
+    /// Returns the future to await once all containers have stopped.
+    pub(super) fn devices_released(&self) -> Wait {
+        let release = || {
+            let context = self.context.clone();
+            let pod = self.pod.clone();
+            async move {
+                let report = |message| context.recorder.pod(&pod, Severity::Warning, "FailedKillPod", message);
+                devices::release(&context.devices, pod.uid(), report).await;
+            }
+            .boxed()
+        };
+        devices::is_requested(&self.pod).then(release).into()
+    }
+
+    pub(super) fn with_device_status(&self, mut status: PodStatus) -> PodStatus {
+        if !devices::is_requested(&self.pod) {
+            return status;
+        }
+
+        self.context.devices.add_health(&self.pod, &mut status);
+        // A terminal phase lets the control plane give the devices of a claim to another Pod.
+        let is_terminal = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+        if is_terminal && self.context.devices.has_claims(self.pod.uid()) {
+            status.phase = self.pod.status.as_ref().and_then(|old| old.phase.clone());
+        }
+        status
+    }
+}
