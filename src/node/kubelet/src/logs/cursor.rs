@@ -152,12 +152,9 @@ async fn list_rotated(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     tokio::task::spawn_blocking(list).await?
 }
 
-/// Returns the offset of the last `lines` lines of the first `length` bytes, and how many were found.
+/// Returns the offset of the last `lines` whole entries of the first `length` bytes, and how many were found. The size of a file can
+/// end inside an entry that is being written.
 async fn tail_start(file: &mut File, length: u64, lines: usize) -> io::Result<(u64, usize)> {
-    if lines == 0 || length == 0 {
-        return Ok((length, 0));
-    }
-
     let mut block = vec![0; CHUNK_BYTES];
     let mut end = length;
     let mut seen = 0;
@@ -168,19 +165,15 @@ async fn tail_start(file: &mut File, length: u64, lines: usize) -> io::Result<(u
         file.seek(SeekFrom::Start(start)).await?;
         file.read_exact(&mut block[..size]).await?;
 
-        for offset in (0..size).rev() {
-            // A newline at the very end terminates the last line and does not start another.
-            if block[offset] == b'\n' && start + offset as u64 + 1 != length {
-                seen += 1;
-                if seen == lines {
-                    return Ok((start + offset as u64 + 1, lines));
-                }
+        for offset in (0..size).rev().filter(|offset| block[*offset] == b'\n') {
+            if seen == lines {
+                return Ok((start + offset as u64 + 1, lines));
             }
+            seen += 1;
         }
 
         end = start;
     }
 
-    // The first line has no newline before it.
-    Ok((0, seen + 1))
+    Ok((0, seen))
 }

@@ -163,6 +163,12 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn tail_does_not_count_an_entry_that_is_being_written() {
+        let log = raw(0..3) + "2026-11-24T02:30:03Z stdout F li";
+        assert_eq!(read(&log, Options { tail: Some(1), ..Default::default() }).await, "line 2\n");
+    }
+
+    #[tokio::test]
     async fn latest_rotated_file_is_included() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("0.log");
