@@ -136,6 +136,9 @@ pub struct ProbeResponse {
     /// The `Location` header.
     #[prost(string, optional, tag = "3")]
     pub location: Option<String>,
+    /// The start of the body, for a redirect only.
+    #[prost(bytes = "vec", tag = "4")]
+    pub body: Vec<u8>,
 }
 
 /// How a [`Probe`] ended.

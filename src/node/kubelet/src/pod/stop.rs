@@ -75,7 +75,7 @@ pub async fn run_hook(
         let seconds = Duration::from_secs(u64::try_from(action.seconds).unwrap_or(0));
         // Reaching the timeout is not a failure of a sleep hook.
         let _ = timeout(limit, sleep(seconds)).await;
-        Ok(Ok(()))
+        Ok(Ok(None))
     } else if let Some(action) = &hook.http_get {
         context.prober.http_get(action, container, &mut target, limit).await
     } else if let Some(action) = &hook.exec {
@@ -83,7 +83,9 @@ pub async fn run_hook(
     } else {
         return Err(HookError::TcpSocket);
     };
-    Ok(outcome??)
+    // As upstream, a redirect that is not followed causes no event for a hook.
+    let _warning = outcome??;
+    Ok(())
 }
 
 /// Stops a Pod's regular containers in parallel, and then its sidecars in reverse order.

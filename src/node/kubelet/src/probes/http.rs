@@ -4,9 +4,9 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, Uri};
-use http_body_util::Empty;
+use http_body_util::{BodyExt, Empty};
 use k8s_openapi::api::core::v1::HTTPHeader;
-use net_utils::http1::{self, FetchError};
+use net_utils::http1;
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -53,6 +53,21 @@ impl TransportError {
     fn dial(get: &Get<'_>, cause: io::Error) -> Self {
         Self::Dial(DialError::Connect { address: join(&get.host, get.port), cause })
     }
+}
+
+/// A redirect that was not followed. As upstream, the probe succeeds with this warning.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("Probe terminated redirects, Response body: {body}")]
+pub struct ProbeWarning {
+    body: String,
+}
+
+/// The parts of a response that decide a probe.
+struct Response {
+    status: u16,
+    location: Option<String>,
+    /// At most [`BODY_BYTES_MAX`] bytes.
+    body: Vec<u8>,
 }
 
 /// The probe HTTP client. As upstream, it does not verify certificates.
@@ -104,38 +119,45 @@ impl Client {
         mut get: Get<'_>,
         mut in_runtime: Option<InRuntime<'_>>,
         limit: Duration,
-    ) -> Result<(), HttpError> {
+    ) -> Result<Option<ProbeWarning>, HttpError> {
         let url = get.url();
         let following = async {
-            for _ in 0..REDIRECTS_MAX {
+            let mut requests = 0;
+            loop {
+                requests += 1;
                 let response = self.send_once(&get, in_runtime.as_mut()).await;
-                let (status, location) =
+                let Response { status, location, body } =
                     response.map_err(|source| HttpError::Transport { url: url.clone(), source })?;
-                let redirect = location.filter(|_| (300..400).contains(&status)).and_then(|to| same_host(&get, &to));
-                match redirect {
-                    Some(path) => get.path = path,
-                    None if (200..400).contains(&status) => return Ok(()),
-                    None => return Err(HttpError::Status(status)),
+                let next_path = location.filter(|_| requests < REDIRECTS_MAX).and_then(|to| same_host(&get, &to));
+                match (status, next_path) {
+                    (200..300, _) => return Ok(None),
+                    (300..400, Some(path)) => get.path = path,
+                    (300..400, None) => {
+                        return Ok(Some(ProbeWarning { body: String::from_utf8_lossy(&body).into_owned() }));
+                    }
+                    _ => return Err(HttpError::Status(status)),
                 }
             }
-            Ok(())
         };
 
         let outcome = timeout(limit, following).await;
         outcome.unwrap_or(Err(HttpError::Timeout { url }))
     }
 
-    /// Returns the status and the `Location` header of one response.
     async fn send_once(
         &self,
         get: &Get<'_>,
         in_runtime: Option<&mut InRuntime<'_>>,
-    ) -> Result<(u16, Option<String>), TransportError> {
+    ) -> Result<Response, TransportError> {
         if let Some(in_runtime) = in_runtime
             && let Some(result) = in_runtime.send(get.port, Some(get)).await
         {
             return match result {
-                Ok(response) => Ok((u16::try_from(response.status).unwrap_or(u16::MAX), response.location)),
+                Ok(response) => Ok(Response {
+                    status: u16::try_from(response.status).unwrap_or(u16::MAX),
+                    location: response.location,
+                    body: response.body,
+                }),
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(TransportError::Eof),
                 Err(error) => Err(TransportError::dial(get, error)),
             };
@@ -143,7 +165,7 @@ impl Client {
         Box::pin(self.send_over_tcp(get)).await
     }
 
-    async fn send_over_tcp(&self, get: &Get<'_>) -> Result<(u16, Option<String>), TransportError> {
+    async fn send_over_tcp(&self, get: &Get<'_>) -> Result<Response, TransportError> {
         let stream = TcpStream::connect((get.host.as_str(), get.real_port)).await;
         let stream = stream.map_err(|error| TransportError::dial(get, error))?;
         // A probe is one small request, so Nagle's algorithm only adds latency.
@@ -158,7 +180,7 @@ impl Client {
     }
 }
 
-async fn exchange<S>(get: &Get<'_>, stream: S) -> Result<(u16, Option<String>), TransportError>
+async fn exchange<S>(get: &Get<'_>, stream: S) -> Result<Response, TransportError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -174,13 +196,19 @@ where
     let location = response.headers().get("Location").and_then(|value| value.to_str().ok()).map(str::to_owned);
 
     // A truncated body fails the probe, but a long one does not.
-    match http1::read_body(response.into_body(), BODY_BYTES_MAX).await {
-        Ok(_) | Err(FetchError::TooLarge(_)) => Ok((status, location)),
-        Err(_) => Err(TransportError::Eof),
+    let mut frames = response.into_body();
+    let mut body = Vec::new();
+    while body.len() < BODY_BYTES_MAX
+        && let Some(frame) = frames.frame().await
+    {
+        if let Ok(data) = frame.map_err(|_| TransportError::Eof)?.into_data() {
+            body.extend_from_slice(&data[..data.len().min(BODY_BYTES_MAX - body.len())]);
+        }
     }
+    Ok(Response { status, location, body })
 }
 
-/// Returns the path of a same-host redirect. As upstream, other redirects are not followed and count as success.
+/// Returns the path of a same-host redirect. Other redirects are not followed.
 fn same_host(get: &Get<'_>, location: &str) -> Option<String> {
     let uri: Uri = location.parse().ok()?;
     let is_same_host = match uri.authority() {
@@ -218,7 +246,7 @@ mod tests {
         port
     }
 
-    async fn check(port: u16) -> Result<(), String> {
+    async fn check(port: u16) -> Result<Option<ProbeWarning>, String> {
         let get = Get {
             host: "127.0.0.1".to_owned(),
             port: 80,
@@ -233,11 +261,11 @@ mod tests {
     #[tokio::test]
     async fn http_probe_results_use_upstream_messages() {
         let ok = serve("HTTP/1.1 204 No Content\r\n\r\n").await;
-        assert_eq!(check(ok).await, Ok(()));
+        assert_eq!(check(ok).await, Ok(None));
         let broken = serve("HTTP/1.1 500 Oh\r\nContent-Length: 0\r\n\r\n").await;
         assert_eq!(check(broken).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
-        let elsewhere = serve("HTTP/1.1 302 Found\r\nLocation: http://other/x\r\nContent-Length: 0\r\n\r\n").await;
-        assert_eq!(check(elsewhere).await, Ok(()));
+        let elsewhere = serve("HTTP/1.1 302 Found\r\nLocation: http://other/x\r\nContent-Length: 2\r\n\r\ngo").await;
+        assert_eq!(check(elsewhere).await, Ok(Some(ProbeWarning { body: "go".to_owned() })));
         let cut_short = serve("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok").await;
         assert_eq!(check(cut_short).await, Err("Get \"http://127.0.0.1:80/healthz\": EOF".to_owned()));
 

@@ -118,7 +118,7 @@ impl Results {
         });
 
         let count = match result {
-            Ok(Ok(())) => &mut all[index].successful,
+            Ok(Ok(_)) => &mut all[index].successful,
             Ok(Err(_)) => &mut all[index].failed,
             Err(_) => &mut all[index].unknown,
         };

@@ -16,7 +16,12 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{ProbeError, ProbeFailure, error::DialError, grpc, http};
+use super::{
+    ProbeError, ProbeFailure,
+    error::DialError,
+    grpc,
+    http::{self, ProbeWarning},
+};
 use crate::RpcError;
 
 /// The granularity of probe periods.
@@ -41,7 +46,7 @@ impl Target {
 }
 
 /// `Ok(Err(_))` is a failed probe. `Err(_)` means that the probe could not be run.
-pub(super) type ProbeResult = Result<Result<(), ProbeFailure>, ProbeError>;
+pub(super) type ProbeResult = Result<Result<Option<ProbeWarning>, ProbeFailure>, ProbeError>;
 
 /// Executes probe and lifecycle hook handlers.
 pub struct Prober {
@@ -117,14 +122,14 @@ impl Prober {
             self.http_get(action, container, target, limit).await
         } else if let Some(action) = &probe.tcp_socket {
             let port = resolve_port(&action.port, container)?;
-            Ok(self.connect(action.host.as_deref(), port, target, limit).await.map_err(Into::into))
+            Ok(self.connect(action.host.as_deref(), port, target, limit).await.map(|()| None).map_err(Into::into))
         } else if let Some(action) = &probe.exec {
             Box::pin(self.exec(&target.container_id, action.command.clone().unwrap_or_default(), limit)).await
         } else if let Some(action) = &probe.grpc {
             let port = resolve_port(&IntOrString::Int(action.port), container)?;
             let service = action.service.clone().unwrap_or_default();
             let check = grpc::check((target.ip.as_str(), port), (self.listen_port)(port), service, limit);
-            Ok(Box::pin(check).await.map_err(Into::into))
+            Ok(Box::pin(check).await.map(|()| None).map_err(Into::into))
         } else {
             Err(ProbeError::NoHandler)
         }
@@ -194,7 +199,7 @@ impl Prober {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
                 if response.exit_code == 0 {
-                    return Ok(Ok(()));
+                    return Ok(Ok(None));
                 }
                 let output = [response.stdout, response.stderr].concat();
                 let output = String::from_utf8_lossy(&output).trim().to_owned();
@@ -240,6 +245,7 @@ mod tests {
         };
         match (request.port, request.path.as_deref()) {
             (80, Some("/moved")) => completed(302, Some("/broken")),
+            (80, Some("/away")) => ProbeResponse { body: b"go".to_vec(), ..completed(302, Some("http://other/")) },
             (80, Some("/broken")) => completed(500, None),
             (80, Some("/aborted")) => ProbeOutcome::Aborted.into(),
             (80, _) => completed(200, None),
@@ -271,8 +277,7 @@ mod tests {
                 .probe(&from_value(probe).unwrap(), &Container::default(), &mut target)
                 .await
                 .unwrap()
-                .err()
-                .map(|failure| failure.to_string())
+                .map_or_else(|failure| Some(failure.to_string()), |warning| warning.map(|warning| warning.to_string()))
         };
 
         let headers = json!([{"name": "user-agent", "value": "own"}]);
@@ -283,6 +288,7 @@ mod tests {
         for (probe, message) in [
             (json!({"httpGet": {"port": 80, "path": "moved"}}), "HTTP probe failed with statuscode: 500"),
             (json!({"httpGet": {"port": 80, "path": "/aborted"}}), "Get \"http://127.0.0.1:80/aborted\": EOF"),
+            (json!({"httpGet": {"port": 80, "path": "/away"}}), "Probe terminated redirects, Response body: go"),
             (json!({"tcpSocket": {"port": 81}}), "dial tcp 127.0.0.1:81: connect: connection refused"),
         ] {
             assert_eq!(check(probe).await.as_deref(), Some(message));

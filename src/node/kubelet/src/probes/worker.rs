@@ -134,7 +134,7 @@ impl ProbeWorker {
         loop {
             // Boxed, so that its memory is free between the retries.
             let result = Box::pin(self.attempt()).await;
-            let outcome = if matches!(result, Ok(Ok(()))) { Outcome::Success } else { Outcome::Failure };
+            let outcome = if matches!(result, Ok(Ok(_))) { Outcome::Success } else { Outcome::Failure };
 
             let retry_at = Instant::now() + backoff.next_delay();
             if outcome == Outcome::Success || retry_until.is_none_or(|until| retry_at >= until) {
@@ -164,12 +164,13 @@ impl ProbeWorker {
 
     fn record_event(&self, result: ProbeResult) {
         let kind = self.kind.as_str();
-        let message = match result {
-            Ok(Ok(())) => return,
-            Ok(Err(cause)) => format!("{kind} probe failed: {cause}"),
-            Err(cause) => format!("{kind} probe errored and resulted in unknown state: {cause}"),
+        let (reason, message) = match result {
+            Ok(Ok(None)) => return,
+            Ok(Ok(Some(warning))) => ("ProbeWarning", format!("{kind} probe warning: {warning}")),
+            Ok(Err(cause)) => ("Unhealthy", format!("{kind} probe failed: {cause}")),
+            Err(cause) => ("Unhealthy", format!("{kind} probe errored and resulted in unknown state: {cause}")),
         };
-        self.context.recorder.container(&self.pod(), &self.container, Severity::Warning, "Unhealthy", message);
+        self.context.recorder.container(&self.pod(), &self.container, Severity::Warning, reason, message);
     }
 
     fn has_startup_probe(&self) -> bool {

@@ -30,7 +30,8 @@ impl Pods {
                 let location = response.headers().get(http::header::LOCATION).and_then(|value| value.to_str().ok());
                 let status = response.status().as_u16().into();
                 let location = location.map(str::to_owned);
-                ProbeResponse { status, location, ..ProbeOutcome::Completed.into() }
+                let body = if response.status().is_redirection() { response.into_body() } else { Vec::new() };
+                ProbeResponse { status, location, body, ..ProbeOutcome::Completed.into() }
             }
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => ProbeOutcome::Refused.into(),
             Err(_) => ProbeOutcome::Aborted.into(),

@@ -43,12 +43,12 @@ impl Container {
         Ok(())
     }
 
-    /// Sends a probe to the HTTP server without a connection, and returns the head of the response. The request's target may be
-    /// only a path. The caller sets the timeout.
+    /// Sends a probe to the HTTP server without a connection, and returns the response with the start of its body. The request's
+    /// target may be only a path. The caller sets the timeout.
     ///
     /// # Errors
     /// Fails with `ConnectionRefused` if the container is not serving HTTP, and with `UnexpectedEof` if the body is aborted.
-    pub async fn probe_http(&self, request: http::Request<()>) -> io::Result<http::Response<()>> {
+    pub async fn probe_http(&self, request: http::Request<()>) -> io::Result<http::Response<Vec<u8>>> {
         self.accepting_server()?.probe(request).await
     }
 

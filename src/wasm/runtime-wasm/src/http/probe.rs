@@ -25,7 +25,7 @@ pub(super) fn is_probe(request: &Request) -> bool {
 
 impl HttpServer {
     /// Runs a probe on the guests' threads, as if it had arrived from the Pod's own IP. Dropping the future cancels it.
-    pub(super) async fn probe(self: Arc<Self>, request: http::Request<()>) -> io::Result<http::Response<()>> {
+    pub(super) async fn probe(self: Arc<Self>, request: http::Request<()>) -> io::Result<http::Response<Vec<u8>>> {
         let mut request = request.map(|()| WasiBody::default());
         request.extensions_mut().insert(Probe);
 
@@ -35,13 +35,15 @@ impl HttpServer {
             let (head, mut body) =
                 connection::respond(&self, request, local, SocketAddr::new(local.ip(), 0)).await.into_parts();
 
-            let mut length = 0;
-            while length < BODY_BYTES_MAX
+            let mut start = Vec::new();
+            while start.len() < BODY_BYTES_MAX
                 && let Some(frame) = body.frame().await
             {
-                length += frame.map_err(|_| io::ErrorKind::UnexpectedEof)?.data_ref().map_or(0, |data| data.len());
+                if let Ok(data) = frame.map_err(|_| io::ErrorKind::UnexpectedEof)?.into_data() {
+                    start.extend_from_slice(&data[..data.len().min(BODY_BYTES_MAX - start.len())]);
+                }
             }
-            Ok(http::Response::from_parts(head, ()))
+            Ok(http::Response::from_parts(head, start))
         });
         AbortOnDropHandle::new(exchange).await?
     }
