@@ -8,9 +8,10 @@
 
 use std::{
     collections::BTreeSet,
+    ffi::OsString,
     io,
     os::unix::fs::{PermissionsExt, chown, symlink},
-    path::{Component, Path},
+    path::{Component, Path, PathBuf},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -19,8 +20,8 @@ use super::payload::Payload;
 const DATA: &str = "..data";
 const DATA_NEW: &str = "..data_tmp";
 
-/// Replaces the contents of `dir` with `files`.
-pub(super) fn write(dir: &Path, files: &Payload) -> io::Result<()> {
+/// Replaces the contents of `dir` with `files`. The relative `mount_points` hide files, and are neither created nor removed.
+pub(super) fn write(dir: &Path, files: &Payload, mount_points: &[PathBuf]) -> io::Result<()> {
     for path in files.keys() {
         validate_path(path)?;
     }
@@ -28,7 +29,7 @@ pub(super) fn write(dir: &Path, files: &Payload) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     let old = std::fs::read_link(dir.join(DATA)).ok();
     if old.as_ref().is_some_and(|old| matches_payload(&dir.join(old), files)) {
-        return sync_links(dir, files);
+        return sync_links(dir, Path::new(""), files, mount_points);
     }
 
     let new = new_name(dir);
@@ -53,28 +54,38 @@ pub(super) fn write(dir: &Path, files: &Payload) -> io::Result<()> {
     let _ = std::fs::remove_file(&link);
     symlink(&new, &link)?;
     std::fs::rename(&link, dir.join(DATA))?;
-    sync_links(dir, files)?;
+    sync_links(dir, Path::new(""), files, mount_points)?;
     if let Some(old) = old {
         std::fs::remove_dir_all(dir.join(old))?;
     }
     Ok(())
 }
 
-/// Creates the user-visible symlinks for `files` and removes stale ones.
-fn sync_links(dir: &Path, files: &Payload) -> io::Result<()> {
-    let desired: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).collect();
-    for name in &desired {
-        let link = dir.join(name);
+/// Creates the user-visible symlinks for the `files` in the subdirectory `prefix`, and removes stale ones.
+fn sync_links(dir: &Path, prefix: &Path, files: &Payload, mount_points: &[PathBuf]) -> io::Result<()> {
+    let child = |path: &Path| Some(path.strip_prefix(prefix).ok()?.iter().next()?.to_owned());
+    let reserved: BTreeSet<OsString> = mount_points.iter().filter_map(|path| child(path)).collect();
+    let desired: BTreeSet<OsString> = files.keys().filter_map(|path| child(Path::new(path))).collect();
+
+    // The parents of a mount point are real directories, because the data directory is replaced.
+    for parent in reserved.iter().map(|name| prefix.join(name)).filter(|path| !mount_points.contains(path)) {
+        std::fs::create_dir_all(dir.join(&parent))?;
+        sync_links(dir, &parent, files, mount_points)?;
+    }
+
+    let data: PathBuf = prefix.iter().map(|_| "..").chain([DATA]).collect();
+    for path in desired.difference(&reserved).map(|name| prefix.join(name)) {
+        let link = dir.join(&path);
         if std::fs::symlink_metadata(&link).is_err() {
-            symlink(Path::new(DATA).join(name), &link)?;
+            symlink(data.join(path), &link)?;
         }
     }
 
-    for entry in std::fs::read_dir(dir)? {
+    for entry in std::fs::read_dir(dir.join(prefix))? {
         let name = entry?.file_name();
-        let name = name.to_string_lossy();
-        if !name.starts_with("..") && !desired.contains(name.as_ref()) {
-            std::fs::remove_file(dir.join(name.as_ref()))?;
+        let is_internal = prefix.as_os_str().is_empty() && name.as_encoded_bytes().starts_with(b"..");
+        if !is_internal && !desired.contains(&name) && !reserved.contains(&name) {
+            std::fs::remove_file(dir.join(prefix).join(name))?;
         }
     }
     Ok(())
@@ -142,13 +153,13 @@ mod tests {
     fn write_replaces_files_and_removes_stale_ones() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let dir = dir.path().join("volume");
-        write(&dir, &files(&[("a", "1"), ("deep/b", "2")])).expect("the first write");
+        write(&dir, &files(&[("a", "1"), ("deep/b", "2")]), &[]).expect("the first write");
         assert_eq!(std::fs::read_to_string(dir.join("deep/b")).expect("b"), "2");
 
         let first = std::fs::read_link(dir.join(DATA)).expect("a link");
-        write(&dir, &files(&[("a", "1"), ("deep/b", "2")])).expect("the same again");
+        write(&dir, &files(&[("a", "1"), ("deep/b", "2")]), &[]).expect("the same again");
         assert_eq!(std::fs::read_link(dir.join(DATA)).expect("a link"), first, "nothing changed");
-        write(&dir, &files(&[("a", "3"), ("c", "4")])).expect("the second write");
+        write(&dir, &files(&[("a", "3"), ("c", "4")]), &[]).expect("the second write");
         assert_eq!(std::fs::read_to_string(dir.join("a")).expect("a"), "3");
         assert_eq!(visible(&dir), ["a", "c"]);
 
@@ -157,10 +168,27 @@ mod tests {
     }
 
     #[test]
+    fn mount_points_survive_updates_and_hide_files() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = dir.path();
+        let mount_points = ["a", "deep/inner"].map(PathBuf::from);
+        let read = |path: &str| std::fs::read_to_string(dir.join(path)).ok();
+        write(dir, &files(&[("a", "1"), ("deep/b", "2")]), &mount_points).expect("the first write");
+        assert_eq!((read("a"), read("deep/b").as_deref()), (None, Some("2")));
+
+        std::fs::write(dir.join("a"), "mounted").expect("a mount point");
+        std::fs::create_dir(dir.join("deep/inner")).expect("a mount point");
+        write(dir, &files(&[("deep/c/d", "3"), ("deep/inner/e", "4")]), &mount_points).expect("the second write");
+        assert_eq!([read("a"), read("deep/c/d")], ["mounted", "3"].map(|text| Some(text.to_owned())));
+        assert_eq!(visible(&dir.join("deep")), ["c", "inner"]);
+        assert!(visible(&dir.join("deep/inner")).is_empty());
+    }
+
+    #[test]
     fn path_outside_volume_is_rejected() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         for path in ["../x", "/x", "a/../../x", "", "..data"] {
-            assert!(write(dir.path(), &files(&[(path, "x")])).is_err(), "{path}");
+            assert!(write(dir.path(), &files(&[(path, "x")]), &[]).is_err(), "{path}");
         }
     }
 
@@ -179,7 +207,7 @@ mod tests {
                     .filter(|(path, _)| !path.contains('/') || !flat.contains(&&path[..1]))
                     .map(|(path, data)| (path.as_str(), data.as_str()))
                     .collect();
-                write(dir.path(), &files(&desired)).expect("a write");
+                write(dir.path(), &files(&desired), &[]).expect("a write");
 
                 for (path, data) in &desired {
                     let found = std::fs::read_to_string(dir.path().join(path));

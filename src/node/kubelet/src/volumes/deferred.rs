@@ -17,7 +17,11 @@ use parking_lot::Mutex;
 use runtime_ipc::deferred_files::{self, DeferredVolumes, SERVICE_ACCOUNT_DIR};
 
 use super::{
-    PodVolumes, Scope, SetupError, VolumeError, VolumeSource, mounts::container_path, set_up, source::Plan, specified,
+    PodVolumes, Scope, SetupError, VolumeError, VolumeSource,
+    mounts::{container_path, has_sub_path},
+    nested, set_up,
+    source::Plan,
+    specified,
     uses::containers,
 };
 use crate::{
@@ -172,12 +176,13 @@ async fn write_on_request(context: Arc<Context>, pods: Pods, uid: String) -> Res
     Ok(())
 }
 
-/// Returns whether the kubelet alone provides the contents of `volume`, and no container needs it to resolve a `subPath`.
+/// Returns whether the kubelet alone provides the contents of `volume`, and no container needs it to resolve a `subPath` or for a
+/// mount point.
 pub(super) fn is_deferrable(pod: &Pod, volume: &Volume) -> bool {
-    let is_set = |path: &Option<String>| path.as_ref().is_some_and(|path| !path.is_empty());
     let mut mounts = containers(pod).flat_map(|container| container.volume_mounts.iter().flatten());
     VolumeSource::of(volume).is_deferrable()
-        && !mounts.any(|mount| mount.name == volume.name && (is_set(&mount.sub_path) || is_set(&mount.sub_path_expr)))
+        && !mounts.any(|mount| mount.name == volume.name && has_sub_path(mount))
+        && nested::outer_mounts_of(pod, &volume.name).next().is_none()
 }
 
 /// Exec probes and hooks must work while the API server, which issues the tokens, is unreachable.

@@ -23,6 +23,7 @@ mod images;
 mod local;
 mod local_restore;
 mod mounts;
+mod nested;
 mod ownership;
 mod payload;
 mod projected;
@@ -64,7 +65,7 @@ use crate::{
 use claims::ClaimError;
 use ownership::Owners;
 use payload::PayloadError;
-use source::Plan;
+use source::{Plan, Setup};
 
 /// The host location of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,6 +85,8 @@ pub struct PodVolumes {
     pub external: ExternalVolumes,
     /// Image references by volume name. Image volumes have no host path.
     pub images: BTreeMap<String, String>,
+    /// The directories that replace volumes with other mounts inside them, by container name and index of the mount.
+    pub views: BTreeMap<(String, usize), PathBuf>,
     /// The earliest time at which a projected token must be refreshed.
     pub renew_at: Option<Timestamp>,
     /// Set if some volumes were validated but not written.
@@ -190,9 +193,19 @@ async fn set_up(context: &Context, pod: &Pod, objects: &PodObjects, scope: Scope
             None => dir.join(format!("kubernetes.io~{plugin}")).join(name),
         };
         prepared.volumes.insert(name.clone(), HostVolume { path: path.clone(), read_only: setup.files().is_some() });
-        if is_written {
-            writes.push((name.clone(), plugin, path, setup));
+        if !is_written {
+            continue;
         }
+
+        if let Some(files) = setup.files() {
+            for (container, outer) in nested::outer_mounts_of(pod, name) {
+                let path = dir.join("nested").join(container).join(outer.index.to_string());
+                prepared.views.insert((container.to_owned(), outer.index), path.clone());
+                let view: Box<dyn Setup> = Box::new(outer.view(files));
+                writes.push((name.clone(), plugin, path, view));
+            }
+        }
+        writes.push((name.clone(), plugin, path, setup));
     }
 
     if writes.is_empty() {

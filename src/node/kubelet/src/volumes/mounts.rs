@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Container, VolumeMount};
 use mount_utils::subpath::{escape_error, subpath_host_path, volume_host_path};
 use rustix::{fs::OFlags, io::Errno};
 
-use super::PodVolumes;
+use super::{PodVolumes, nested};
 use crate::expansion::expand;
 
 /// An invalid or unusable volume mount.
@@ -37,6 +37,14 @@ pub enum MountError {
     /// Recursive read-only mounts are supported only with Coracle's runtime.
     #[error("volume \"{0}\" requested recursive read-only mode, but it is not supported by the runtime")]
     NotRecursive(String),
+    /// The mount point inside another volume could not be created.
+    #[error("failed to create mount point {path}: {cause}")]
+    MountPoint {
+        /// The path in the container.
+        path: String,
+        /// The underlying error.
+        cause: String,
+    },
     /// The subPath could not be resolved or created.
     #[error("failed to prepare subPath for volumeMount \"{mount}\" of container \"{container}\": {cause}")]
     SubPath {
@@ -97,6 +105,7 @@ pub fn mounts(
         });
     }
 
+    nested::use_views(container, volumes, &mut result)?;
     Ok(result)
 }
 
@@ -117,6 +126,11 @@ pub fn devices(container: &Container, volumes: &PodVolumes) -> Result<Vec<v1::De
 /// Returns whether the mount's submounts are read-only too (`recursiveReadOnly`).
 pub fn is_recursive_read_only(mount: &VolumeMount, runtime_name: &str) -> bool {
     matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible")) && runtime_name == cri::RUNTIME_NAME
+}
+
+/// Returns whether only a part of the volume is mounted.
+pub(super) fn has_sub_path(mount: &VolumeMount) -> bool {
+    [&mount.sub_path, &mount.sub_path_expr].into_iter().flatten().any(|path| !path.is_empty())
 }
 
 /// Returns the mount's expanded subPath, or an empty string for the whole volume.

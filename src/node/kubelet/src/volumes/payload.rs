@@ -1,6 +1,9 @@
 //! Computes and writes the files of ConfigMap, Secret and downward API volumes.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod};
 
@@ -36,18 +39,28 @@ pub enum PayloadError {
 }
 
 impl Setup for Payload {
-    fn apply(mut self: Box<Self>, path: &Path, group: Option<u32>) -> Result<(), SetupError> {
-        if group.is_some() {
-            self.values_mut().for_each(|file| file.mode |= 0o440);
-        }
-
-        ownership::create_dir_atomically(path, group).map_err(SetupError::io(path))?;
-        atomic_writer::write(path, &self).map_err(SetupError::io(path))
+    fn apply(self: Box<Self>, path: &Path, group: Option<u32>) -> Result<(), SetupError> {
+        write(*self, path, group, &[])
     }
 
     fn files(&self) -> Option<&Payload> {
         Some(self)
     }
+}
+
+/// Creates or updates the directory at `path` for the `fsGroup` `group`, leaving its `mount_points` alone.
+pub(super) fn write(
+    mut files: Payload,
+    path: &Path,
+    group: Option<u32>,
+    mount_points: &[PathBuf],
+) -> Result<(), SetupError> {
+    if group.is_some() {
+        files.values_mut().for_each(|file| file.mode |= 0o440);
+    }
+
+    ownership::create_dir_atomically(path, group).map_err(SetupError::io(path))?;
+    atomic_writer::write(path, &files, mount_points).map_err(SetupError::io(path))
 }
 
 /// Returns the volume's `defaultMode`, or 0644.

@@ -11,13 +11,18 @@ use crate::pod::traits::PodExt;
 impl PodVolumes {
     /// Returns whether every volume that the Pod uses is prepared.
     pub fn covers_pod(&self, pod: &Pod) -> bool {
+        let mut added = pod.ephemeral_containers().iter();
         used_volumes(pod).all(|volume| self.contains(&volume.name))
+            && added.all(|container| {
+                self.has_views(&container.name, container.volume_mounts.as_deref().unwrap_or_default())
+            })
     }
 
     /// Returns whether every volume of the Pod that `container` uses is prepared.
     pub fn covers_container(&self, pod: &Pod, container: &Container) -> bool {
         let mut own = specified(pod).iter().filter(|volume| is_used_by(container, &volume.name));
         own.all(|volume| self.contains(&volume.name))
+            && self.has_views(&container.name, container.volume_mounts.as_deref().unwrap_or_default())
     }
 
     fn contains(&self, name: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Populates a container's private directories with the image's files, mount points and mounted files.
+//! Populates a container's private directories with the image's files, mount points, mounted files and devices.
 //!
 //! This happens before any guest has access to them, so the only untrusted symlinks are those of the image.
 
@@ -9,14 +9,16 @@ use std::{
 };
 
 use disk_quota::{DiskQuota, Position, Purpose};
-use fs_utils::confined_dir::Symlinks;
+use fs_utils::confined_dir::{Symlinks, proc_fd_path, read_regular_file};
 use runtime_ipc::deferred_files::create_file;
-use rustix::fs::{AtFlags, CWD};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags};
 
-use super::{Filesystem, HOSTS, Mount, MountError, TMP, with_source};
+use super::{Device, Filesystem, HOSTS, Mount, MountError, Preopen, TMP, with_source};
 
 /// The file beside the private directories that marks them as complete.
 const POPULATED: &str = "populated";
+/// More than a ConfigMap or a Secret can hold.
+const COPY_BYTES_MAX: u64 = 2 << 20;
 
 /// Leaves the files of a container that an earlier runtime has run.
 pub(super) fn populate_once(filesystem: &Filesystem) -> Result<(), MountError> {
@@ -46,7 +48,7 @@ fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
     }
 
     // A mount point makes the mount appear in a listing of its parent.
-    for mount_point in filesystem.preopens.iter().map(super::Preopen::name) {
+    for mount_point in filesystem.preopens.iter().map(Preopen::name) {
         let Some((parent, name)) = mount_point.parent().zip(mount_point.file_name()) else { continue };
         if let (preopen, relative) = filesystem.preopen_of(parent)
             && preopen.private
@@ -68,6 +70,9 @@ fn populate(filesystem: &Filesystem) -> Result<(), MountError> {
         }
         mount_file(filesystem, mount)?;
     }
+    for device in &filesystem.devices {
+        create_placeholder(filesystem, device)?;
+    }
 
     let (preopen, relative) = filesystem.preopen_of(&filesystem.working_dir);
     if preopen.private || !preopen.mount.read_only {
@@ -82,7 +87,7 @@ fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> 
     let (preopen, relative) = filesystem.preopen_of(Path::new(&mount.container));
     if !preopen.private {
         // The resolver reads this file from its source, so the guest does not need it.
-        if mount.container == HOSTS {
+        if mount.container == HOSTS || has_copy(preopen, relative, mount).unwrap_or(false) {
             return Ok(());
         }
         let container = mount.container.clone();
@@ -101,6 +106,37 @@ fn mount_file(filesystem: &Filesystem, mount: &Mount) -> Result<(), MountError> 
             with_source(&mount.host, |source| link_or_copy(source, &target, mount.read_only, &filesystem.quota))
         })
         .map_err(prepare_error("mount a file at", &target))
+}
+
+/// Returns whether a read-only volume has the content of a read-only file mount at its mount point. The kubelet puts it there if it
+/// writes both volumes.
+fn has_copy(volume: &Preopen, relative: &Path, mount: &Mount) -> io::Result<bool> {
+    if !volume.mount.read_only || !mount.read_only {
+        return Ok(false);
+    }
+
+    let source = with_source(&mount.host, |source| read_regular_file(source, COPY_BYTES_MAX))?;
+    let mount_point = volume.open(Symlinks::Beneath)?.open_at(relative, OFlags::PATH)?;
+    let copy = read_regular_file(&proc_fd_path(&mount_point), COPY_BYTES_MAX)?;
+    Ok((source.len() as u64) < COPY_BYTES_MAX && source == copy)
+}
+
+fn create_placeholder(filesystem: &Filesystem, device: &Device) -> Result<(), MountError> {
+    let (preopen, relative) = filesystem.preopen_of(Path::new(&device.container));
+    if !preopen.private {
+        if filesystem.volume_has_node(device) {
+            return Ok(());
+        }
+        let container = device.container.clone();
+        let parent = preopen.mount.container.clone();
+        return Err(MountError::FileInMount { container, parent });
+    }
+
+    let parent = create_dirs(&preopen.mount.host, relative.parent().unwrap_or(relative))?;
+    let target = parent.join(relative.file_name().unwrap_or_default());
+    ignore_not_found(fs::remove_file(&target))
+        .and_then(|()| Ok(rustix::fs::mknodat(CWD, &target, FileType::Socket, Mode::RUSR | Mode::WUSR, 0)?))
+        .map_err(prepare_error("add a device at", &target))
 }
 
 /// A hard link lets the host see the guest's writes. WASI has no per-file permissions, so a read-only file is copied,

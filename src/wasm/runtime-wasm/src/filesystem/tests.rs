@@ -45,6 +45,7 @@ impl Host {
             image_files,
             read_only_root,
             mounts,
+            devices: &[],
             deferred,
             working_dir,
             eager,
@@ -104,6 +105,16 @@ fn invalid_mounts_are_rejected() {
     assert!(matches!(new(&[read_only(file.clone(), "/")]), Err(MountError::Source { .. })));
     let nested = [read_only(volume, "/data"), read_only(file, "/data/sub/file")];
     assert!(matches!(new(&nested), Err(MountError::FileInMount { .. })));
+}
+
+#[test]
+fn file_in_a_volume_is_accepted_only_if_the_volume_has_its_content() {
+    for (copy, is_accepted) in [("inner", true), ("", false)] {
+        let host = Host::new();
+        host.file("volume/file", copy);
+        let mounts = [read_only(host.path("volume"), "/data"), read_only(host.file("source", "inner"), "/data/file")];
+        assert_eq!(host.filesystem(&mounts, false, true).is_ok(), is_accepted, "{copy:?}");
+    }
 }
 
 #[test]
@@ -207,6 +218,7 @@ fn host_reads_of_deferred_files_create_nothing_and_need_no_kubelet() {
         image_files: None,
         read_only_root: false,
         mounts,
+        devices: &[],
         deferred,
         working_dir: "",
         eager: true,
