@@ -8,16 +8,19 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use runtime_ipc::service_env::ServiceEnv;
 
 use super::{
+    env_file::{self, FileKeyError},
     fields::{self, FieldError, NodeInfo},
     objects::{ObjectError, PodObjects},
     traits::PodExt,
 };
-use crate::expansion::expand;
+use crate::{expansion::expand, volumes::PodVolumes};
 
 /// The inputs, besides the Pod, from which the environment is resolved.
 pub struct EnvSources<'a> {
     /// The Pod's ConfigMaps and Secrets.
     pub objects: &'a PodObjects,
+    /// The Pod's volumes, for `fileKeyRef`.
+    pub volumes: &'a PodVolumes,
     /// The Service variables that the Pod gets.
     pub services: &'a ServiceEnv,
     /// Node information for the downward API.
@@ -35,6 +38,9 @@ pub enum EnvironmentError {
     /// A downward API reference is invalid.
     #[error(transparent)]
     Field(#[from] FieldError),
+    /// A `fileKeyRef` cannot be resolved.
+    #[error(transparent)]
+    FileKey(#[from] FileKeyError),
     /// The `valueFrom` source is not supported.
     #[error("environment variable {0} has a source that is not supported")]
     UnsupportedSource(String),
@@ -135,6 +141,9 @@ fn value_from(
     }
     if let Some(selector) = &source.resource_field_ref {
         return Ok(Some(fields::resource_text(pod, selector, Some(container), sources.node)?));
+    }
+    if let Some(selector) = &source.file_key_ref {
+        return Ok(env_file::value(selector, sources.volumes)?);
     }
 
     let missing = |kind, name: &str, key: &str| {

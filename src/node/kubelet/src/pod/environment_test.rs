@@ -26,7 +26,8 @@ fn resolve(pod: Value, all_services: Vec<Value>) -> Result<(ServiceEnv, Variable
     let node =
         NodeInfo { name: "node-1".to_owned(), ips: vec!["127.0.0.1".to_owned()], allocatable: Default::default() };
     let ips = ["127.64.0.9".to_owned()];
-    let sources = EnvSources { objects: &objects, services: &services, node: &node, pod_ips: &ips };
+    let volumes = PodVolumes::default();
+    let sources = EnvSources { objects: &objects, volumes: &volumes, services: &services, node: &node, pod_ips: &ips };
     environment(&pod, &pod.containers()[0], &sources).map(|own| (services, own))
 }
 

@@ -4,6 +4,7 @@ pub mod actions;
 pub mod admission;
 pub mod config;
 pub mod dns;
+mod env_file;
 pub mod environment;
 pub mod fields;
 mod files;

@@ -21,6 +21,10 @@ use super::{
 };
 use crate::{
     context::Context,
+    devices::{
+        is_requested as requests_devices,
+        plugin::{AllocationError, pre_start},
+    },
     events::{Recorder, Severity},
     probes::Target,
     volumes::{ImageMountError, MountError, PodVolumes, SubPathError, bind_subpaths, devices, image_mounts, mounts},
@@ -67,6 +71,8 @@ enum ContainerConfigError {
     SubPath(#[from] SubPathError),
     #[error(transparent)]
     ImageMount(#[from] ImageMountError),
+    #[error(transparent)]
+    Device(#[from] AllocationError),
     #[error(transparent)]
     Target(#[from] TargetNotFound),
     #[error(transparent)]
@@ -182,7 +188,7 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
     let mut deferral = start.volumes.deferral.as_ref();
     let created = loop {
         let mut config = configure(context, start, container, &services.env).await.map_err(config_error)?;
-        let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, &context.dns);
+        let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, context.pod_logs.dir(), &context.dns);
         user_namespace::apply_to_container(root, pod, &mut config, &mut sandbox_config)
             .map_err(|error| config_error(ContainerConfigError::UserNamespace(error)))?;
 
@@ -276,7 +282,7 @@ async fn configure(
 
     let node = context.node.load_full();
     let ips = if pod.is_host_network() { node.ips.clone() } else { start.sandbox.ips.clone() };
-    let sources = EnvSources { objects: &start.objects, services, node: &node, pod_ips: &ips };
+    let sources = EnvSources { objects: &start.objects, volumes: &start.volumes, services, node: &node, pod_ips: &ips };
     let environment = environment(pod, container, &sources)?;
     let runtime_name = context.runtime_name.load_full();
     let mut mounts = if start.volumes.external.is_empty() {
@@ -311,6 +317,10 @@ async fn configure(
         config.annotations.insert(restart_rounds::ANNOTATION.to_owned(), start.round.to_string());
     }
     super::files::add(context, pod, container, &start.volumes, &ips, &mut config).await?;
+    if requests_devices(pod) {
+        Box::pin(pre_start(&context.devices, pod, container)).await?;
+        context.devices.configure(pod, container, &mut config);
+    }
     Ok(config)
 }
 
