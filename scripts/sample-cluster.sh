@@ -8,7 +8,7 @@ set -euo pipefail
 coracle=$(realpath "$1") sample=$(realpath "$2")
 cd "$(dirname "$0")/.."
 data=$(mktemp -d)
-export CORACLE_CONFIG=/dev/null KUBECONFIG=$data/admin.kubeconfig PATH=$PWD/.tools/bin:$PATH
+export CORACLE_CONFIG=/dev/null CORACLE_POD_LOGS_DIR=data-dir KUBECONFIG=$data/admin.kubeconfig PATH=$PWD/.tools/bin:$PATH
 ip link set lo up
 
 . scripts/cluster.sh

@@ -33,6 +33,7 @@ pub async fn spawn_server(mut command: Command, stderr: Stdio) -> Result<Child, 
     let binary = PathBuf::from(command.as_std().get_program());
     // A server runs in the host's network namespace, unless the caller has created one and passes `--datapath`.
     command.env("CORACLE_DATAPATH", "userspace").env("CORACLE_CONFIG", "/dev/null");
+    command.env("CORACLE_POD_LOGS_DIR", "data-dir");
     command.stdout(Stdio::piped()).stderr(stderr).kill_on_drop(true);
     let mut child = command.spawn().map_err(BenchError::spawn(&binary))?;
 

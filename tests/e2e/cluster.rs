@@ -59,10 +59,12 @@ fn in_shared_namespace(mut command: Command) -> Command {
     isolate_from_host(command)
 }
 
-/// Ignores the host's config file, and disables disk-based eviction and image GC so that a full host disk has no
-/// effect.
+/// Ignores the host's config file, keeps logs out of its `/var/log`, and disables disk-based eviction and image GC so that a full
+/// host disk has no effect.
 pub fn isolate_from_host(mut command: Command) -> Command {
-    command.env("CORACLE_CONFIG", "/dev/null");
+    command.env("CORACLE_CONFIG", "/dev/null").env("CORACLE_POD_LOGS_DIR", "data-dir");
+    // This cannot be created, so only the tests that pass a kubelet directory have one.
+    command.env("CORACLE_KUBELET_DIR", "/dev/null/kubelet");
     command.env("CORACLE_EVICTION_HARD", "memory.available<100Mi").env("CORACLE_IMAGE_GC_HIGH_THRESHOLD", "100");
     command
 }

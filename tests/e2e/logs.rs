@@ -1,15 +1,16 @@
-//! Container logs stay within their limits, however fast they are written.
+//! Container logs are where collectors expect them, and stay within their limits however fast they are written.
 
 use std::{
     fs,
     io::{BufRead, BufReader},
+    net::SocketAddr,
     path::PathBuf,
     process::Stdio,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{cluster::Cluster, linux};
+use crate::{cluster::Cluster, http, linux};
 
 const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 5;
@@ -26,6 +27,64 @@ fn log_files(cluster: &Cluster) -> Vec<PathBuf> {
 fn assert_full_and_within_limits(cluster: &Cluster) {
     let sizes = Vec::from_iter(log_files(cluster).iter().map(|file| file.metadata().expect("stat log").len()));
     assert!(sizes.len() == FILES_MAX && sizes.iter().all(|size| *size <= FILE_BYTES_MAX), "{sizes:?}");
+}
+
+#[test]
+fn logs_are_in_var_log_from_their_first_line_until_the_pod_is_removed() {
+    test_support::require_root!();
+    let var_log = tempfile::tempdir().expect("create directory");
+    let script = format!("mount --bind {} /var/log", var_log.path().display());
+    let (mut cluster, image) = linux::cluster_with(|arguments| Cluster::up_after_script(&script, arguments));
+    let list = |dir: &str| {
+        let entries = fs::read_dir(var_log.path().join(dir)).expect("list directory").flatten();
+        Vec::from_iter(entries.map(|entry| entry.file_name().to_string_lossy().into_owned()))
+    };
+    // Reading through this process's path shows that the symlink resolves wherever `/var/log` is mounted.
+    let wait_for_line = |cluster: &Cluster, pod: &str, line: &str| {
+        let id = cluster.field(&format!("pod/{pod}"), ".status.containerStatuses[0].containerID");
+        let name = cluster.field(&format!("pod/{pod}"), ".spec.containers[0].name");
+        let link = format!("containers/{pod}_default_{name}-{}.log", id.split_once("://").expect("container ID").1);
+        cluster.poll(|| match fs::read_to_string(var_log.path().join(&link)) {
+            Ok(log) if log.ends_with(&format!(" stdout F {line}\n")) => Ok(()),
+            other => Err(format!("{link}: {other:?}")),
+        });
+        link
+    };
+
+    // This Pod logs to the data directory, as under an earlier release. It keeps doing so, because `/var/log` is another mount.
+    cluster.apply(&linux::pod("old", &image, "Never", "echo before; sleep 1000", ""));
+    cluster.wait_for("condition=Ready", "pod/old");
+    cluster.kill();
+    fs::create_dir_all(var_log.path().join("pods/default_foreign_uid/c")).expect("create directory");
+    cluster.add_arguments(&["--pod-logs-dir=auto"]);
+    cluster.start();
+    cluster.wait_until_ready();
+    wait_for_line(&cluster, "old", "before");
+    cluster.kubectl(&["exec", "old", "--", "sh", "-c", "echo after > /proc/1/fd/1"]);
+    wait_for_line(&cluster, "old", "after");
+    assert_eq!(cluster.kubectl(&["logs", "old"]), "before\nafter\n");
+
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    cluster.kubectl(&["run", "wasm", "--image=coracle.local/probe-http:v1"]);
+    cluster.apply(&linux::pod("new", &image, "Never", "echo linux", ""));
+    cluster.wait_for("condition=Ready", "pod/wasm");
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/new");
+    let link = wait_for_line(&cluster, "new", "linux");
+    assert!(!list("pods").iter().chain(&list("containers")).any(|name| name.contains("wasm")));
+
+    let ip = cluster.field("pod/wasm", ".status.podIP").parse().expect("valid address");
+    http::get_until_ok(SocketAddr::new(ip, 8080), "/log/logged");
+    wait_for_line(&cluster, "wasm", "logged");
+
+    let node_logs = |path: &str| cluster.kubectl(&["get", "--raw", &format!("/api/v1/nodes/node/proxy/logs/{path}")]);
+    assert!(node_logs("").contains(">containers/</a>"));
+    assert!(node_logs(&link).ends_with(" stdout F linux\n"));
+
+    cluster.kubectl(&["delete", "pods", "--all"]);
+    cluster.poll(|| match [list("pods"), list("containers")].concat() {
+        left if left == ["default_foreign_uid"] => Ok(()),
+        left => Err(format!("{left:?}")),
+    });
 }
 
 #[test]

@@ -27,7 +27,7 @@ magic=$(head -c 20 "$coracle" | od -An -v -tx1 -w20 | sed 's/ /\\x/g')
 echo ":coracle:M::$magic::$work/emulator:" >/proc/sys/fs/binfmt_misc/register
 
 ip link set lo up
-export CORACLE_CONFIG=/dev/null CORACLE_DATA_DIR=$work/data CORACLE_EVICTION_HARD='memory.available<100Mi'
+export CORACLE_CONFIG=/dev/null CORACLE_POD_LOGS_DIR=data-dir CORACLE_DATA_DIR=$work/data CORACLE_EVICTION_HARD='memory.available<100Mi'
 . scripts/cluster.sh
 # qemu-user does not translate the netlink messages of nftables.
 start_cluster "$coracle" "$CORACLE_DATA_DIR" --datapath userspace

@@ -230,6 +230,7 @@ impl Site {
     fn coracle(&self, node: usize, arguments: &[&str]) -> Command {
         let mut command = Command::from(self.network(node).command(self.binary(node)));
         command.args(arguments).arg("--data-dir").arg(self.data_dir(node));
+        command.env("CORACLE_POD_LOGS_DIR", "data-dir");
         command
     }
 

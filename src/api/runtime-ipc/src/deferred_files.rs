@@ -31,6 +31,8 @@ use crate::{
 
 /// The annotation with the log's limits, as `BYTES,FILES`. It stays in the container's status if the runtime manages the log.
 pub const MANAGED_LOG: &str = "coracle.dev/managed-log";
+/// The annotation with the directory in which the runtime creates a symlink to the log when it creates the log.
+pub const LOG_LINK_DIR: &str = "coracle.dev/log-link-dir";
 /// The mount point of the service account volume.
 pub const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 

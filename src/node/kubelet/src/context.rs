@@ -11,10 +11,11 @@ use tokio::sync::watch;
 use crate::{
     Config,
     allocations::Allocations,
+    devices::Devices,
     events::Recorder,
     eviction::{Pressures, VolumeBaselines},
     images::Images,
-    logs::rotation::Rotation,
+    logs::{PodLogs, rotation::Rotation},
     metrics::KubeletMetrics,
     node::NodeLimits,
     object_cache::ObjectCache,
@@ -54,8 +55,10 @@ pub struct Context {
     pub directory_users: DirectoryUsers,
     /// The mounts of CSI, NFS and image-backed volumes.
     pub volume_manager: VolumeManager,
-    /// The registered CSI drivers.
+    /// The kubelet directory and the registered CSI drivers.
     pub plugins: Plugins,
+    /// The devices of device plugins and DRA drivers.
+    pub devices: Devices,
     /// The PVCs of mounted volumes that can be expanded.
     pub claims: ObjectCache<PersistentVolumeClaim>,
     /// The ConfigMaps that Pods reference.
@@ -92,6 +95,8 @@ pub struct Context {
     pub has_selinux: bool,
     /// Admission checks for sysctls and AppArmor.
     pub admission: Admission,
+    /// The directories of container logs.
+    pub pod_logs: Arc<PodLogs>,
     /// Container log rotation.
     pub rotation: Rotation,
     /// Becomes true when the node starts to [shut down](crate::shutdown).

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use crate::{
     context::Context,
+    devices,
     eviction::check_pressures,
     pod::{
         observed_pod::ObservedPod,
@@ -355,14 +356,21 @@ impl Pods {
         state.stale_status = None;
         let pods = self.clone();
         let mut orphans: HashSet<String> = std::mem::take(&mut state.unclaimed).into_keys().collect();
-        orphans.extend(self.context.volume_manager.pods().into_iter().filter(|uid| !state.workers.contains_key(uid)));
+        let holders = self.context.volume_manager.pods().into_iter().chain(self.context.devices.pods());
+        orphans.extend(holders.filter(|uid| !state.workers.contains_key(uid)));
         self.tasks.spawn("orphans", async move {
-            let context = &pods.context;
+            let Pods { context, tasks, .. } = &pods;
             let remove = |uid: String| async move {
                 tracing::info!(uid, "removing orphaned pod");
                 if let Err(status) = remove_pod(context, &uid, None).await {
-                    tracing::warn!(%status, uid, "failed to remove orphaned pod");
+                    return tracing::warn!(%status, uid, "failed to remove orphaned pod");
                 }
+
+                // A driver that is down must not delay the other orphans.
+                let context = context.clone();
+                tasks.spawn("orphan-devices", async move {
+                    devices::release(&context.devices, &uid, |message| tracing::warn!(uid, "{message}")).await;
+                });
             };
             stream::iter(orphans).for_each_concurrent(MAX_CONCURRENT_REMOVALS, remove).await;
 
@@ -376,27 +384,26 @@ impl Pods {
     /// Removes the `<uid>` and `<namespace>_<name>_<uid>` directories of Pods that have no worker.
     async fn remove_orphaned_dirs(&self) -> std::io::Result<()> {
         let root = &self.context.config.root_dir;
+        // Check after listing a directory: a worker always exists before its directories do.
+        let is_orphaned = |name: &String| {
+            let uid = name.rsplit('_').next().unwrap_or(name);
+            !self.state.lock().workers.contains_key(uid)
+        };
+
+        let mut logs = self.context.pod_logs.claimed()?;
         let mut entries = tokio::fs::read_dir(root.join("pods")).await?;
         while let Some(entry) = entries.next_entry().await? {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let uid = name.rsplit('_').next().unwrap_or(&name);
-            // Check after reading the entry: a worker always exists before its directory does.
-            if self.state.lock().workers.contains_key(uid) {
-                continue;
-            }
-
-            if uid == name {
+            if name.contains('_') {
+                logs.push(name);
+            } else if is_orphaned(&name) {
                 // The directory may contain mounts.
-                volumes::remove(root, uid).await;
-                continue;
-            }
-
-            match tokio::fs::remove_dir_all(entry.path()).await {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-                _removed => {}
+                volumes::remove(root, &name).await;
             }
         }
 
+        logs.retain(is_orphaned);
+        self.context.pod_logs.remove(logs).await;
         Ok(())
     }
 

@@ -2,8 +2,12 @@
 
 use std::{collections::HashMap, path::Path};
 
-use cri::{log::rotation::Limits, reason::Reason, v1};
-use runtime_ipc::deferred_files::{DeferredFiles, MANAGED_LOG, VolumesRequired, create_file};
+use cri::{
+    log::{Link, rotation::Limits},
+    reason::Reason,
+    v1,
+};
+use runtime_ipc::deferred_files::{DeferredFiles, LOG_LINK_DIR, MANAGED_LOG, VolumesRequired, create_file};
 use tonic::{Status, metadata::MetadataMap};
 
 /// Takes the deferred files out of a new container's config. Those of a Linux container are created at once.
@@ -37,6 +41,11 @@ pub fn log_limits(annotations: &HashMap<String, String>) -> Result<Option<Limits
         .split_once(',')
         .and_then(|(bytes, files)| Some(Limits { bytes_max: bytes.parse().ok()?, files_max: files.parse().ok()? }));
     limits.map(Some).ok_or_else(|| InvalidLogLimits(value.clone()))
+}
+
+/// Returns the symlink for the log of a Wasm container. The kubelet creates that of a Linux container, whose log exists from the start.
+pub fn log_link(annotations: &HashMap<String, String>, container_id: &str) -> Option<Link> {
+    annotations.get(LOG_LINK_DIR).map(|dir| Link { dir: dir.into(), container_id: container_id.to_owned() })
 }
 
 /// Creates a managed log before its path is returned to a client such as crictl, which expects the file to exist.

@@ -15,10 +15,12 @@ use runtime_ipc::{
     service_env::ServiceEnv,
     storage_limits::{InvalidLimit, StorageLimits},
 };
-use runtime_wasm::{ContainerSpec, DnsConfig, Entrypoint, Limits, Mount, NetworkNamespace, PodInfo};
+use runtime_wasm::{
+    ContainerSpec, Device, DeviceError, DnsConfig, Entrypoint, Limits, Mount, NetworkNamespace, PodInfo,
+};
 
 use crate::{
-    deferred_files::{InvalidLogLimits, log_limits},
+    deferred_files::{InvalidLogLimits, log_limits, log_link},
     http_options::{HttpOptionsError, http_options},
 };
 
@@ -34,6 +36,8 @@ pub enum SpecError {
     LogLimits(#[from] InvalidLogLimits),
     #[error(transparent)]
     StorageLimit(#[from] InvalidLimit),
+    #[error(transparent)]
+    Device(#[from] DeviceError),
     #[error("exec: {command:?}: executable file not found; the image has {}", binaries.join(", "))]
     CommandNotFound { command: String, binaries: Vec<String> },
     #[error("no command specified; set command to one of {}", binaries.join(", "))]
@@ -66,7 +70,7 @@ pub struct SandboxContext<'a> {
 /// Builds the Wasm runtime's spec for the container `id`.
 ///
 /// # Errors
-/// Fails if an annotation of the container or Pod is invalid, or the command is not in the image.
+/// Fails if an annotation of the container or Pod or a device is invalid, or the command is not in the image.
 pub fn wasm_spec(
     id: &str,
     config: v1::ContainerConfig,
@@ -78,6 +82,7 @@ pub fn wasm_spec(
     let is_spin = matches!(entry, Entry::Spin(_)) || context.runtime_handler.contains("spin");
     let http = http_options(&config, &context.sandbox.annotations, is_spin)?;
     let log_limits = log_limits(&config.annotations)?;
+    let log_link = log_link(&config.annotations, id);
     let storage = StorageLimits::parse(&config.annotations)?;
     let size_limits = size_limits(storage, &context.dir, context.log_path.as_deref());
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
@@ -99,6 +104,7 @@ pub fn wasm_spec(
         container: mount.container_path,
         read_only: mount.readonly,
     };
+    let device = |device: &v1::Device| Device::new(&device.host_path, &device.container_path, &device.permissions);
     Ok(ContainerSpec {
         id: id.to_owned(),
         name: config.metadata.map(|metadata| metadata.name).unwrap_or_default(),
@@ -121,6 +127,7 @@ pub fn wasm_spec(
         service_env: context.service_env,
         working_dir,
         mounts: config.mounts.into_iter().map(mount).collect(),
+        devices: config.devices.iter().map(device).collect::<Result<_, _>>()?,
         termination_message_path: config
             .annotations
             .get(cri::labels::CONTAINER_TERMINATION_MESSAGE_PATH)
@@ -132,6 +139,7 @@ pub fn wasm_spec(
         http,
         log_path: context.log_path,
         log_limits,
+        log_link,
         deferred: context.deferred.into(),
         stdin: config.stdin,
         stdin_once: config.stdin_once,

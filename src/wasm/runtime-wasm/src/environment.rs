@@ -63,7 +63,7 @@ impl ContainerResources {
     ) -> Result<Self, RuntimeError> {
         let log = CriLog::on_demand(spec.log_path.as_deref(), spec.log_limits, runtime.config.clock.clone())
             .map_err(|source| RuntimeError::Log { path: spec.log_path.clone().unwrap_or_default(), source })?;
-        let log = Arc::new(log);
+        let log = Arc::new(log.with_link(spec.log_link.clone()));
 
         let memory = MemoryBudget::new(spec.limits.memory_bytes);
         let pod = runtime.pods.get_or_create(&spec.pod.namespace, &spec.pod.name);
@@ -185,6 +185,7 @@ impl Environment {
             image_files: spec.image_files.as_deref(),
             read_only_root: spec.read_only_root,
             mounts: &spec.mounts,
+            devices: &spec.devices,
             deferred: &spec.deferred,
             working_dir: &spec.working_dir,
             eager: program.is_some_and(|program| program.uses_files() || spec.image_files.is_some()),
@@ -254,6 +255,7 @@ impl Environment {
             image_files: files,
             read_only_root: true,
             mounts: &mounts,
+            devices: &spec.devices,
             deferred: &spec.deferred,
             working_dir: "",
             eager: program.uses_files(),

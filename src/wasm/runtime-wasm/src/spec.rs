@@ -15,7 +15,7 @@ use runtime_ipc::deferred_files::DeferredFiles;
 use runtime_ipc::service_env::ServiceEnv;
 
 use crate::{
-    filesystem::Mount,
+    filesystem::{Mount, devices::Device},
     network::{DnsConfig, NetworkNamespace},
 };
 
@@ -46,6 +46,8 @@ pub struct ContainerSpec {
     pub working_dir: String,
     /// Host directories and files that the guest can access.
     pub mounts: Vec<Mount>,
+    /// The devices that the guest can open, apart from those in `mounts`.
+    pub devices: Vec<Device>,
     /// The container path of the mount that receives the termination message.
     pub termination_message_path: String,
     /// Whether only mounts are writable.
@@ -60,6 +62,8 @@ pub struct ContainerSpec {
     pub log_path: Option<PathBuf>,
     /// Set if the log is created by its first line and rotated by the runtime.
     pub log_limits: Option<cri::log::rotation::Limits>,
+    /// The symlink that the log's first line creates.
+    pub log_link: Option<cri::log::Link>,
     /// The mounts whose host paths do not exist yet.
     pub deferred: Arc<DeferredFiles>,
     /// Whether attached clients can write to the guest's stdin.

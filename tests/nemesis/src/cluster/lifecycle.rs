@@ -220,7 +220,7 @@ impl Cluster {
         command.args(["--listen", &self.api_address(server).to_string()]);
         command.args(["--etcd-listen", &self.etcd_address(server).to_string()]);
         // Older versions do not have the flag.
-        command.env("CORACLE_DATAPATH", "userspace");
+        command.env("CORACLE_DATAPATH", "userspace").env("CORACLE_POD_LOGS_DIR", "data-dir");
         (command, ready_line)
     }
 

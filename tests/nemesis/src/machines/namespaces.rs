@@ -57,6 +57,7 @@ fn enter<A: AsRef<OsStr>>(user_flags: &[&str], arguments: impl IntoIterator<Item
         .args(arguments)
         .env(INSIDE, "yes")
         .env("CORACLE_CONFIG", "/dev/null")
+        .env("CORACLE_POD_LOGS_DIR", "data-dir")
         .status()
         .map_err(|error| io::Error::new(error.kind(), format!("failed to run setpriv (util-linux): {error}")))
 }

@@ -1,8 +1,9 @@
 //! Stores log entries within the log's size limits and the node's disk budget.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, DirBuilder, File, OpenOptions},
     io::{self, ErrorKind, Write},
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -12,8 +13,14 @@ use fs_utils::{
     filesystem::Space,
 };
 
-use super::rotation::{self, Limits};
+use super::{
+    Link,
+    rotation::{self, Limits},
+};
 
+/// As with containerd, other users cannot read a log even if its directory is public.
+const FILE_MODE: u32 = 0o640;
+const DIRECTORY_MODE: u32 = 0o755;
 /// The bytes that a log may write before it measures the free space again. Each log can take at most this much of the reserve.
 const ALLOWANCE_BYTES: u64 = 64 << 10;
 /// After a failure, entries are dropped for this long without a syscall.
@@ -30,6 +37,8 @@ pub(super) struct LogFile {
     allowance: u64,
     /// The time of the last failure, in Unix milliseconds.
     failed_at: Option<i64>,
+    /// The symlink to create once the file exists.
+    pub pending_link: Option<Box<Link>>,
 }
 
 #[derive(Debug)]
@@ -43,7 +52,7 @@ struct CurrentFile {
 
 impl LogFile {
     pub fn new(path: &Path, limits: Option<Limits>) -> Self {
-        Self { path: path.to_owned(), limits, current: None, allowance: 0, failed_at: None }
+        Self { path: path.to_owned(), limits, current: None, allowance: 0, failed_at: None, pending_link: None }
     }
 
     pub fn path(&self) -> &Path {
@@ -90,7 +99,12 @@ impl LogFile {
     fn append_to_one_file(&mut self, entries: &mut &[u8], clock: &SharedClock) -> io::Result<()> {
         let current = match &mut self.current {
             Some(current) => current,
-            closed => closed.insert(CurrentFile::open_within_budget(&self.path)?),
+            closed => {
+                let opened = CurrentFile::open_within_budget(&self.path)?;
+                // A failure is retried when the file is next opened.
+                self.pending_link.take_if(|link| link.create(&self.path).is_ok());
+                closed.insert(opened)
+            }
         };
         current.repair()?;
 
@@ -143,10 +157,10 @@ impl LogFile {
 
 impl CurrentFile {
     fn open(path: &Path) -> io::Result<Self> {
-        let open = || OpenOptions::new().create(true).append(true).open(path);
+        let open = || OpenOptions::new().create(true).append(true).mode(FILE_MODE).open(path);
         let file = match (open(), path.parent()) {
             (Err(error), Some(dir)) if error.kind() == ErrorKind::NotFound => {
-                fs::create_dir_all(dir)?;
+                DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(dir)?;
                 open()?
             }
             (opened, _) => opened?,

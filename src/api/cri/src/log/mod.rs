@@ -13,6 +13,7 @@
 //! its oldest files and then drops lines. It resumes at the start of a line.
 
 mod file;
+mod link;
 pub mod rotation;
 #[cfg(test)]
 mod tests;
@@ -29,6 +30,7 @@ use std::{
 use component_base::SharedClock;
 use file::LogFile;
 pub use file::create;
+pub use link::Link;
 use parking_lot::Mutex;
 
 /// Longer lines are split into partial (`P`) entries, as in containerd.
@@ -167,6 +169,15 @@ impl CriLog {
         path.filter(|_| limits.is_none()).map_or(Ok(()), create)?;
         let file = path.map(|path| LogFile::new(path, limits));
         Ok(Self::new(clock, Inner { file, ..Inner::default() }))
+    }
+
+    /// Makes the first line create `link` along with the file.
+    #[must_use]
+    pub fn with_link(mut self, link: Option<Link>) -> Self {
+        if let Some(file) = &mut self.inner.get_mut().file {
+            file.pending_link = link.map(Box::new);
+        }
+        self
     }
 
     fn new(clock: SharedClock, inner: Inner) -> Self {

@@ -116,6 +116,11 @@ impl DataDir {
         Ok(steps)
     }
 
+    /// Plans the deletion of logs outside the directory, which must precede that of the kubelet's record of them.
+    pub fn log_steps(&self) -> impl Iterator<Item = Step> {
+        self.nodes.iter().map(|node| Step::DeleteLogs(node.join("kubelet")))
+    }
+
     /// Predicts what [`Self::delete`] does once the Pods' mounts have been removed.
     pub fn deletion(&self, delete_volumes: bool) -> Result<Vec<Action>, UninstallError> {
         let pod_mount_dirs: Vec<_> = self.nodes.iter().flat_map(|node| pod_mount_dirs(node)).collect();

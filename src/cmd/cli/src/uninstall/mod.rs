@@ -135,6 +135,7 @@ impl Uninstall {
             return Ok(steps);
         }
 
+        steps.extend(dirs.iter().flat_map(DataDir::log_steps));
         steps.extend(dirs.into_iter().map(|dir| Step::Delete { dir, volumes: self.delete_volumes }));
         if self.data_dir.is_none() {
             steps.extend(installation::removal_steps()?);

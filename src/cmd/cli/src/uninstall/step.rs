@@ -36,6 +36,8 @@ pub enum Step {
     Unmount(PathBuf),
     /// Removes a node's links, routes and rules.
     RestoreNetwork(Box<HostNetwork>),
+    /// Deletes the logs that the kubelet with this root directory has outside the data directory.
+    DeleteLogs(PathBuf),
     /// Deletes Coracle's files in a data directory.
     Delete { dir: DataDir, volumes: bool },
     /// Purges the Debian package.
@@ -68,6 +70,13 @@ impl Step {
             },
             Self::RestoreNetwork(_) => {
                 "Remove the node's links, routes and firewall rules, unless another node uses them".to_owned()
+            }
+            Self::DeleteLogs(root) => {
+                let dirs = kubelet::external_log_dirs(root).map_err(io_error("list the Pod logs of", root))?;
+                return Ok(dirs
+                    .iter()
+                    .map(|dir| format!("Delete the logs of the node's Pods in {}", dir.display()))
+                    .collect());
             }
             Self::Delete { dir, volumes } => {
                 return Ok(dir.deletion(*volumes)?.iter().map(Action::to_string).collect());
@@ -110,6 +119,9 @@ impl Step {
                     print_line("Kept the links, routes and firewall rules, because another node uses them");
                 }
                 Ok(())
+            }
+            Self::DeleteLogs(root) => {
+                kubelet::remove_external_logs(root).map_err(io_error("delete the Pod logs of", root))
             }
             Self::Delete { dir, volumes } => dir.delete(*volumes),
             Self::PurgePackage => run_command("dpkg", &["--purge", "coracle"]),

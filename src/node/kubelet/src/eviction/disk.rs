@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::{
     context::Context,
     pod::{
-        config::{log_directory, pod_directory},
+        config::pod_directory,
         observed_pod::{ObservedPod, Phase},
         traits::PodExt,
     },
@@ -22,7 +22,7 @@ pub struct PodDisk {
     pub containers: Vec<(String, DiskUsage)>,
     /// The writable layers of all containers, including exited ones.
     pub layers: DiskUsage,
-    /// The logs of all containers.
+    /// The logs of all containers, as far as they are on the node's filesystem.
     pub logs: DiskUsage,
     /// The volumes in the Pod directory.
     pub volumes: DiskUsage,
@@ -47,15 +47,21 @@ impl PodDisk {
         }
 
         let root = &context.config.root_dir;
-        let logs = log_directory(root, pod);
+        let log_dirs = context.pod_logs.existing(pod).into_iter();
+        let log_dirs: Vec<_> = log_dirs.map(|dir| (context.pod_logs.is_on_node_fs(&dir), dir)).collect();
         let volumes = pod_directory(root, pod.uid()).join("volumes");
         let names = pod.init_containers().iter().chain(pod.containers()).map(|container| container.name.clone());
         let names: Vec<String> = names.collect();
         let count = move || {
             for name in names {
-                let mut usage = DiskUsage::measure(&logs.join(&name));
-                disk.logs += usage;
-                usage += running.remove(&name).unwrap_or_default();
+                let mut usage = running.remove(&name).unwrap_or_default();
+                for (is_on_node_fs, dir) in &log_dirs {
+                    let logs = DiskUsage::measure(&dir.join(&name));
+                    usage += logs;
+                    if *is_on_node_fs {
+                        disk.logs += logs;
+                    }
+                }
                 disk.containers.push((name, usage));
             }
             disk.volumes = DiskUsage::measure(&volumes);

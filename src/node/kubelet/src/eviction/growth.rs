@@ -162,8 +162,8 @@ impl GrowthTracker {
 
 async fn measure_pod(context: Arc<Context>, snapshot: Snapshot) -> PodUsage {
     let ephemeral = PodDisk::of(&context, &snapshot.pod, &snapshot.observed).await;
-    let root = &context.config.root_dir;
-    let volumes = snapshot.volumes.as_ref().map(|volumes| writable_volumes(root, &snapshot.pod, volumes));
+    let node_dirs = [context.config.root_dir.as_path(), context.pod_logs.dir()];
+    let volumes = snapshot.volumes.as_ref().map(|volumes| writable_volumes(node_dirs, &snapshot.pod, volumes));
     PodUsage { snapshot, ephemeral, volumes: volumes.unwrap_or_default() }
 }
 

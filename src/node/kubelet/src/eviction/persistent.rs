@@ -18,8 +18,8 @@ use crate::{pod::traits::PodExt, volumes::PodVolumes};
 
 /// How long a Pod's start waits for the first measurement of its volumes. A large volume is measured in the background.
 const FIRST_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(100);
-/// Log collectors mount this directory, and other processes fill it.
-const HOST_LOGS: &str = "/var/log";
+/// Log collectors mount these directories, and other processes fill them.
+const HOST_LOGS: [&str; 2] = ["/var/log", "/var/log/containers"];
 
 /// The usage of persistent volumes by path.
 pub type VolumeUsage = HashMap<PathBuf, DiskUsage>;
@@ -64,8 +64,8 @@ pub(super) fn measure(paths: impl IntoIterator<Item = PathBuf>) -> VolumeUsage {
 }
 
 /// Returns the persistent volumes through which `pod` can fill the filesystem of the kubelet's `root` directory.
-/// Directories that contain the node's own files are omitted, because their growth says nothing about the Pod.
-pub fn writable_volumes(root: &Path, pod: &Pod, volumes: &PodVolumes) -> Vec<PathBuf> {
+/// Directories that contain the node's own files or `logs` are omitted, because their growth says nothing about the Pod.
+pub fn writable_volumes([root, logs]: [&Path; 2], pod: &Pod, volumes: &PodVolumes) -> Vec<PathBuf> {
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let is_mounted_writable = |name: &str| {
         let containers = pod.init_containers().iter().chain(pod.containers());
@@ -76,7 +76,8 @@ pub fn writable_volumes(root: &Path, pod: &Pod, volumes: &PodVolumes) -> Vec<Pat
     let mut paths = Vec::new();
     for (name, volume) in volumes.volumes.iter().filter(|(name, _)| volumes.mount(name).is_none()) {
         let path = &volume.path;
-        let is_shared_with_host = path.starts_with(root) || root.starts_with(path) || path == Path::new(HOST_LOGS);
+        let is_shared_with_host = [root, logs].iter().any(|dir| path.starts_with(dir) || dir.starts_with(path))
+            || HOST_LOGS.iter().any(|dir| path == Path::new(dir));
         if !volume.read_only && !is_shared_with_host && is_mounted_writable(name) && device(path) == device(root) {
             paths.push(path.clone());
         }
@@ -95,7 +96,9 @@ mod tests {
     fn only_writable_volumes_outside_the_nodes_directories_count() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let root = dir.path().join("kubelet");
+        let logs = dir.path().join("logs");
         let paths = [
+            ("logs", logs.clone()),
             ("claim", dir.path().join("claim")),
             ("read-only", dir.path().join("read-only")),
             ("empty-dir", root.join("empty-dir")),
@@ -113,6 +116,6 @@ mod tests {
         let pod = json!({"spec": {"containers": [{"name": "c", "volumeMounts": mounts}]}});
         let pod = serde_json::from_value(pod).expect("a pod");
 
-        assert_eq!(writable_volumes(&root, &pod, &volumes), [dir.path().join("claim")]);
+        assert_eq!(writable_volumes([&root, &logs], &pod, &volumes), [dir.path().join("claim")]);
     }
 }

@@ -1,11 +1,13 @@
 //! Container logs, stored in CRI format under the Pod's log directory.
 //!
 //! ```text
-//!   <root>/pods/<namespace>_<name>_<uid>/<container>/<restart count>.log
+//!   /var/log/pods/<namespace>_<name>_<uid>/<container>/<restart count>.log
 //!   2026-11-24T02:30:00.123456789Z stdout F a line
 //! ```
 
 mod cursor;
+mod directories;
+mod journal;
 mod line;
 mod reader;
 pub mod rotation;
@@ -15,10 +17,11 @@ use std::{
     path::Path,
 };
 
+pub use directories::{PodLogs, PodLogsDir, directory_name, external_log_dirs, remove_external_logs};
 use k8s_openapi::api::core::v1::{ContainerState, Pod};
 pub use reader::{Options, follow};
 
-use crate::pod::{config::log_directory, observed_pod::ObservedContainer};
+use crate::pod::observed_pod::ObservedContainer;
 
 /// Maximum size of a termination message.
 const MESSAGE_BYTES_MAX: u64 = 4_096;
@@ -57,8 +60,9 @@ pub fn termination_message(container: &ObservedContainer) -> Option<String> {
 
 /// Returns the restart count for a container of which the runtime has no instance. Earlier instances show in the names of their logs
 /// or, if they logged nothing, in the Pod's status.
-pub fn next_restart_count(root: &Path, pod: &Pod, container: &str) -> u32 {
-    let logs = std::fs::read_dir(log_directory(root, pod).join(container)).into_iter().flatten().flatten();
+pub fn next_restart_count(pod_logs: &PodLogs, pod: &Pod, container: &str) -> u32 {
+    let dirs = pod_logs.existing(pod).into_iter().filter_map(|dir| std::fs::read_dir(dir.join(container)).ok());
+    let logs = dirs.flatten().flatten();
     let logged = logs.filter_map(|log| log.file_name().to_str()?.split('.').next()?.parse::<u32>().ok());
 
     let statuses = pod.status.iter().flat_map(|status| [&status.container_statuses, &status.init_container_statuses]);
@@ -103,9 +107,10 @@ mod tests {
         let statuses = json!([{"name": "ran", "restartCount": 2, "state": {"running": {}}}, {"name": "new"}]);
         let pod = json!({"metadata": {"uid": "u"}, "status": {"containerStatuses": statuses}});
         let pod: Pod = serde_json::from_value(pod).expect("a pod");
-        assert_eq!(["ran", "new"].map(|name| next_restart_count(root.path(), &pod, name)), [3, 0]);
+        let logs = PodLogs::open(root.path(), &PodLogsDir::DataDir).expect("open succeeds");
+        assert_eq!(["ran", "new"].map(|name| next_restart_count(&logs, &pod, name)), [3, 0]);
 
-        cri::log::create(&log_directory(root.path(), &pod).join("ran/7.log")).expect("a log");
-        assert_eq!(next_restart_count(root.path(), &pod, "ran"), 8);
+        cri::log::create(&logs.claim(&pod).join("ran/7.log")).expect("a log");
+        assert_eq!(next_restart_count(&logs, &pod, "ran"), 8);
     }
 }

@@ -12,7 +12,7 @@ use super::{
     traits::{API_SOURCE, PodExt},
     workload,
 };
-use crate::expansion::expand;
+use crate::{expansion::expand, logs};
 
 /// Hashes the container's name and image. A change to the hash restarts the container.
 pub fn container_hash(container: &Container) -> String {
@@ -23,18 +23,19 @@ pub fn container_hash(container: &Container) -> String {
     hex::encode(&digest.finalize()[..8])
 }
 
-/// Returns the directory of a Pod's logs.
-pub fn log_directory(root: &Path, pod: &Pod) -> PathBuf {
-    root.join("pods").join(format!("{}_{}_{}", pod.namespace(), pod.name(), pod.uid()))
-}
-
 /// Returns the directory of a Pod's volumes and termination messages.
 pub fn pod_directory(root: &Path, uid: &str) -> PathBuf {
     root.join("pods").join(uid)
 }
 
 /// Builds the CRI configuration of a Pod's sandbox.
-pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -> v1::PodSandboxConfig {
+pub fn sandbox_config(
+    pod: &Pod,
+    attempt: u32,
+    root: &Path,
+    logs_dir: &Path,
+    dns: &DnsSettings,
+) -> v1::PodSandboxConfig {
     let spec = pod.pod_spec();
     let security = spec.and_then(|spec| spec.security_context.clone()).unwrap_or_default();
     let privileged = pod.containers().iter().chain(pod.init_containers()).any(is_privileged);
@@ -65,7 +66,7 @@ pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -
         }),
         // A host-network Pod uses the node's hostname, and runtimes reject any other.
         hostname: if pod.is_host_network() { String::new() } else { kernel_hostname(pod, &dns.domain) },
-        log_directory: log_directory(root, pod).to_string_lossy().into_owned(),
+        log_directory: logs_dir.join(logs::directory_name(pod)).to_string_lossy().into_owned(),
         dns_config: Some(dns_config(pod, dns)),
         port_mappings: port_mappings.collect(),
         labels: pod_labels(pod),
@@ -379,7 +380,7 @@ mod tests {
         let named = |is_host: bool| {
             let pod = json!({"metadata": {"name": "p"}, "spec": {"hostNetwork": is_host, "containers": []}});
             let pod: Pod = serde_json::from_value(pod).expect("a pod");
-            sandbox_config(&pod, 0, Path::new("/"), &DnsSettings::default()).hostname
+            sandbox_config(&pod, 0, Path::new("/"), Path::new("/"), &DnsSettings::default()).hostname
         };
         assert_eq!((named(false), named(true)), ("p".to_owned(), String::new()));
     }
@@ -390,7 +391,8 @@ mod tests {
         let named = |subdomain: Option<&str>, is_full: bool| {
             let spec = json!({"subdomain": subdomain, "setHostnameAsFQDN": is_full, "containers": []});
             let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": spec});
-            sandbox_config(&serde_json::from_value(pod).expect("a pod"), 0, Path::new("/"), &dns).hostname
+            sandbox_config(&serde_json::from_value(pod).expect("a pod"), 0, Path::new("/"), Path::new("/"), &dns)
+                .hostname
         };
         assert_eq!(named(Some("db"), true), "p.db.n.svc.cluster.local");
         assert_eq!([named(Some("db"), false), named(None, true)], ["p", "p"]);

@@ -9,10 +9,10 @@ use std::{
 
 use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
-use runtime_ipc::deferred_files::{DeferredFiles, MANAGED_LOG, create_file};
+use runtime_ipc::deferred_files::{DeferredFiles, LOG_LINK_DIR, MANAGED_LOG, create_file};
 
 use super::{
-    config::{TERMINATION_MESSAGE_PATH, log_directory, pod_directory},
+    config::{TERMINATION_MESSAGE_PATH, pod_directory},
     hosts::{self, HOSTS_PATH},
     traits::PodExt,
 };
@@ -72,7 +72,7 @@ pub(super) async fn add(
     }
 
     if !is_offered {
-        let logs = log_directory(root, pod).join(&container.name);
+        let logs = context.pod_logs.claim(pod).join(&container.name);
         return std::fs::create_dir_all(&logs).map_err(failed(&logs));
     }
 
@@ -85,6 +85,9 @@ pub(super) async fn add(
     }
     let limits = format!("{},{}", context.config.log_bytes_max, context.config.log_files_max);
     config.annotations.insert(MANAGED_LOG.to_owned(), limits);
+    if let Some(dir) = context.pod_logs.link_dir() {
+        config.annotations.insert(LOG_LINK_DIR.to_owned(), dir.to_string_lossy().into_owned());
+    }
     Ok(())
 }
 

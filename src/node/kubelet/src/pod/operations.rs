@@ -14,7 +14,7 @@ use kube::{
 use serde_json::Value;
 
 use super::{
-    config::{log_directory, sandbox_config},
+    config::sandbox_config,
     objects::{PodObjects, References},
     observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox},
     resources::PodResources,
@@ -115,7 +115,7 @@ pub async fn create_sandbox(
     attempt: u32,
     observer: Observer,
 ) -> Result<ObservedSandbox, tonic::Status> {
-    let mut config = sandbox_config(pod, attempt, &context.config.root_dir, &context.dns);
+    let mut config = sandbox_config(pod, attempt, &context.config.root_dir, context.pod_logs.dir(), &context.dns);
     let name = &config.hostname;
     if name.len() > HOSTNAME_BYTES_MAX {
         return Err(tonic::Status::invalid_argument(format!(
@@ -138,8 +138,8 @@ pub async fn create_sandbox(
         linux.resources = Some(v1::LinuxContainerResources { unified, ..PodResources::of(pod).limits });
     }
 
+    let logs = context.pod_logs.claim(pod);
     if !context.extensions.lock().deferred_files {
-        let logs = log_directory(&context.config.root_dir, pod);
         std::fs::create_dir_all(&logs)
             .map_err(|error| tonic::Status::internal(format!("failed to create {}: {error}", logs.display())))?;
     }
@@ -198,7 +198,8 @@ pub async fn prepare_volumes(
         let external = external?;
         let mut prepared = volumes::prepare(context, pod, &objects).await?;
         prepared.add_external(external);
-        context.volume_baselines.add(crate::eviction::writable_volumes(&context.config.root_dir, pod, &prepared)).await;
+        let node_dirs = [context.config.root_dir.as_path(), context.pod_logs.dir()];
+        context.volume_baselines.add(crate::eviction::writable_volumes(node_dirs, pod, &prepared)).await;
         Ok(Arc::new(prepared))
     };
     let prepared = preparing.await;
@@ -367,6 +368,7 @@ pub async fn delete(context: &Context, pod: &Pod) -> Result<(), kube::Error> {
 pub async fn remove_container(context: &Context, container: &ObservedContainer) -> Result<(), tonic::Status> {
     let request = v1::RemoveContainerRequest { container_id: container.id.clone() };
     ignore_not_found(context.cri.runtime.clone().remove_container(request).await)?;
+    context.pod_logs.unlink(container);
     context.rotation.remove(&container.log_path).await;
     Ok(())
 }
@@ -379,16 +381,13 @@ pub async fn remove_sandbox(context: &Context, id: String) {
     }
 }
 
-/// Removes a Pod's containers, sandboxes, volumes and logs from the node.
-pub async fn remove_pod(context: &Context, uid: &str, logs: Option<std::path::PathBuf>) -> Result<(), tonic::Status> {
+/// Removes a Pod's containers, sandboxes, volumes and logs from the node. `logs` is the name of its log directory.
+pub async fn remove_pod(context: &Context, uid: &str, logs: Option<String>) -> Result<(), tonic::Status> {
     Box::pin(remove_from_runtime(context, uid)).await?;
     context.deferrals.remove(uid).await;
     volumes::remove(&context.config.root_dir, uid).await;
     volumes::release(context, uid);
-    // The directory does not exist if nothing was logged.
-    if let Some(logs) = logs.filter(|logs| logs.exists()) {
-        let _ = tokio::fs::remove_dir_all(logs).await;
-    }
+    context.pod_logs.remove(Vec::from_iter(logs)).await;
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Administrators and the API server are trusted by their client certificates. Other callers, such as Prometheus with a
 //! service account token, are checked through TokenReview and SubjectAccessReview. As upstream, they need access to
-//! `nodes/metrics`, `nodes/stats`, `nodes/pods` or `nodes/proxy`.
+//! `nodes/metrics`, `nodes/stats`, `nodes/log`, `nodes/pods` or `nodes/proxy`.
 
 use std::sync::Arc;
 
@@ -125,6 +125,7 @@ fn subresources(path: &str) -> &'static [&'static str] {
     match path.split('/').nth(1).unwrap_or_default() {
         "stats" => &["stats"],
         "metrics" => &["metrics"],
+        "logs" => &["log"],
         "pods" | "runningpods" => &["pods", "proxy"],
         _ => &["proxy"],
     }
@@ -141,6 +142,7 @@ mod tests {
             ("/metrics/resource", "metrics"),
             ("/metricsx", "proxy"),
             ("/stats/summary", "stats"),
+            ("/logs/pods/x", "log"),
             ("/pods/", "pods proxy"),
             ("/exec/n/p/c", "proxy"),
             ("/", "proxy"),

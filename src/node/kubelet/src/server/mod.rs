@@ -8,6 +8,7 @@ mod connect;
 mod handlers;
 mod health_metrics;
 mod local_volumes;
+mod node_logs;
 mod pod_filter;
 mod resource_metrics;
 mod runtime_metrics;

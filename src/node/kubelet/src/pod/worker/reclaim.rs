@@ -3,8 +3,9 @@
 use super::Worker;
 use crate::{
     eviction::EVICTED,
+    logs,
     pod::{
-        config::{log_directory, pod_directory},
+        config::pod_directory,
         operations::{self, OperationResult},
         traits::PodExt,
     },
@@ -65,7 +66,7 @@ impl Worker {
         self.spawn(async move {
             // The runtime may need some of this space to record the removal.
             volumes::tear_down(&pod_directory(&context.config.root_dir, pod.uid())).await;
-            let logs = log_directory(&context.config.root_dir, &pod);
+            let logs = logs::directory_name(&pod);
             OperationResult::DiskReclaimed(operations::remove_pod(&context, pod.uid(), Some(logs)).await)
         });
     }

@@ -8,8 +8,8 @@ use super::{NextSync, Worker};
 use crate::{
     events::Severity,
     eviction::EVICTED,
+    logs,
     pod::{
-        config::log_directory,
         observed_pod::ObservedPod,
         operations::{self, OperationResult},
         stop,
@@ -83,8 +83,13 @@ impl Worker {
         let observed = self.observed.clone();
         let already_stopping = self.killing.clone();
         self.killing.extend(observed.alive().map(|container| container.id.clone()));
+        let devices_released = self.devices_released();
         self.spawn(async move {
-            OperationResult::Killed(stop::kill_pod(&context, &pod, &observed, grace, &already_stopping).await)
+            let outcome = stop::kill_pod(&context, &pod, &observed, grace, &already_stopping).await;
+            if outcome.is_ok() {
+                devices_released.await;
+            }
+            OperationResult::Killed(outcome)
         });
     }
 
@@ -165,7 +170,7 @@ impl Worker {
                 *busy = true;
                 let context = self.context.clone();
                 let pod = self.pod.clone();
-                let logs = log_directory(&self.context.config.root_dir, &self.pod);
+                let logs = logs::directory_name(&self.pod);
                 self.spawn(async move {
                     OperationResult::Removed(operations::remove_pod(&context, pod.uid(), Some(logs)).await)
                 });
