@@ -41,7 +41,7 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
 
     let expected = [
         "/data 2777 2000",
-        "/cache 2777 2000",
+        "/cache 3777 2000",
         "/config/word 440 2000",
         "token 640 1000 2000",
         "own 1000 2000",
@@ -71,6 +71,17 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
     cluster.apply(&pod("users", &image, "Never", script, own));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/users");
     assert_eq!(cluster.kubectl(&["logs", "users"]), "0 65536\n0 0\n0 0\n0 0\n");
+
+    cluster.apply(&pod("unstartable", &image, "Never", "", own).replace(r#"["sh","#, r#"["missing","#));
+    cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/unstartable");
+    let metrics = cluster.kubectl(&["get", "--raw", "/api/v1/nodes/node/proxy/metrics"]);
+    for series in [
+        "kubelet_started_user_namespaced_pods_total 2",
+        "kubelet_started_user_namespaced_pods_errors_total 1",
+        r#"kubelet_terminated_containers_total{container_type="container",exit_code="0",reason="Completed"} 3"#,
+    ] {
+        assert!(metrics.lines().any(|line| line == series), "{series} is not in\n{metrics}");
+    }
 
     let feature_path = "jsonpath={.items[0].status.runtimeHandlers[0].features.userNamespaces}";
     assert_eq!(cluster.kubectl(&["get", "nodes", "-o", feature_path]), "true");

@@ -24,6 +24,9 @@ pub struct KubeletMetrics {
     runtime_durations: Histograms<Label<String>>,
     pod_starts: Histogram,
     pod_workers: Histograms<Label>,
+    user_namespaced_pods: Counter,
+    user_namespaced_errors: Counter,
+    terminated_containers: Family<[(&'static str, String); 3], Counter>,
     relist_durations: Histogram,
     relist_intervals: Histogram,
     /// Gauges that only grow, because the name of a counter would end in `_total`.
@@ -45,6 +48,9 @@ impl KubeletMetrics {
             runtime_durations: Family::new_with_constructor(seconds),
             pod_starts: seconds(),
             pod_workers: Family::new_with_constructor(seconds),
+            user_namespaced_pods: Counter::default(),
+            user_namespaced_errors: Counter::default(),
+            terminated_containers: Family::default(),
             relist_durations: seconds(),
             relist_intervals: seconds(),
             evictions: Family::default(),
@@ -79,6 +85,21 @@ impl KubeletMetrics {
                 "Time between periodic lists",
                 this.relist_intervals.clone(),
             );
+            registry.register(
+                "started_user_namespaced_pods",
+                "Attempts to start a Pod with a user namespace",
+                this.user_namespaced_pods.clone(),
+            );
+            registry.register(
+                "started_user_namespaced_pods_errors",
+                "Failed attempts to start a Pod with a user namespace",
+                this.user_namespaced_errors.clone(),
+            );
+            registry.register(
+                "terminated_containers",
+                "Containers that have exited",
+                this.terminated_containers.clone(),
+            );
             registry.register("evictions", "Pods evicted under node pressure", this.evictions.clone());
         });
         metrics.register("storage_operation", |registry| {
@@ -90,6 +111,25 @@ impl KubeletMetrics {
     /// Records that a Pod is running, `elapsed` after the kubelet first saw it.
     pub fn pod_started(&self, elapsed: Duration) {
         self.pod_starts.observe(elapsed.as_secs_f64());
+    }
+
+    /// Records an attempt to start a Pod with `hostUsers: false`.
+    pub fn user_namespaced_pod_started(&self) {
+        self.user_namespaced_pods.inc();
+    }
+
+    /// Records that such an attempt has failed.
+    pub fn user_namespaced_pod_failed(&self) {
+        self.user_namespaced_errors.inc();
+    }
+
+    /// Records the exit of a container. `container_type` is `container`, `init_container` or `ephemeral_container`.
+    pub fn container_terminated(&self, container_type: &str, exit_code: i32, reason: &str) {
+        // The encoder does not escape label values, and the reason comes from the runtime.
+        let reason = reason.chars().filter(char::is_ascii_alphanumeric).collect();
+        let labels =
+            [("container_type", container_type.to_owned()), ("exit_code", exit_code.to_string()), ("reason", reason)];
+        self.terminated_containers.get_or_create(&labels).inc();
     }
 
     /// Records a period in which a worker had operations in flight. `operation` is `create`, `sync` or `kill`.

@@ -1,7 +1,7 @@
 //! Creates per-Pod volume directories with the right ownership and permissions.
 //!
 //! As upstream, they are world-writable. With `fsGroup` they belong to that group, and the setgid bit passes it on to
-//! new files. `medium: Memory` volumes are tmpfs mounts.
+//! new files. `medium: Memory` volumes are tmpfs mounts, which also have the sticky bit.
 
 use std::{
     ffi::CString,
@@ -24,6 +24,8 @@ use crate::{
 
 /// The extension of a directory or an image that is still being set up. Volume names contain no dot, so it cannot collide.
 pub const STAGING_EXTENSION: &str = "new";
+
+const STICKY: u32 = 0o1000;
 
 /// The ownership to apply to a Pod's volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -80,7 +82,7 @@ pub(super) fn mount_memory(path: &Path, bytes: u64, group: Option<u32>) -> io::R
     }
 
     let owner = group.map(|group| format!(",gid={group}")).unwrap_or_default();
-    let options = format!("size={bytes},mode={:o}{owner}", mode(group));
+    let options = format!("size={bytes},mode={:o}{owner}", mode(group) | STICKY);
     let mount = |options: String| -> io::Result<()> {
         Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), CString::new(options)?.as_c_str())?)
     };
@@ -164,7 +166,7 @@ mod tests {
         assert_eq!(fs::read_to_string(volume.join("file")).expect("the file"), "kept");
 
         let data = fs::metadata(&volume).expect("exists");
-        assert_eq!((data.mode() & 0o7777, data.gid()), (0o2777, 1234));
+        assert_eq!((data.mode() & 0o7777, data.gid()), (0o3777, 1234));
         let full = fs::write(volume.join("large"), vec![0; 2 << 20]).expect_err("it is too large");
         assert_eq!(full.kind(), io::ErrorKind::StorageFull);
         unmount_memory(dir.path());

@@ -14,9 +14,11 @@
 //! An idle worker holds no timer and no copy of its Pod. [`transition`] paces the workers when many are busy.
 
 mod admission;
+mod devices;
 mod disk;
 mod hooks;
 mod mailbox;
+mod metrics;
 mod network_policy;
 mod probes;
 mod reclaim;
@@ -124,6 +126,8 @@ pub struct Worker {
 #[derive(Default)]
 struct Sandbox {
     busy: bool,
+    /// Set while a Pod with a user namespace starts its first containers.
+    counts_start_error: bool,
     not_before: Option<Instant>,
     failures: u32,
 }
@@ -219,8 +223,10 @@ impl Worker {
         });
         worker.begin_transition(transition::Kind::Start);
         worker.apply_admission(admission);
+        worker.adopt_devices();
         worker.watch_references();
         worker.restore_probe_results();
+        worker.context.pod_logs.adopt(&worker.pod, &worker.observed.containers);
         for container in worker.observed.alive() {
             worker.context.rotation.watch(container);
         }
@@ -277,7 +283,7 @@ impl Worker {
     fn sync(&mut self) -> NextSync {
         let mut next_sync = NextSync::default();
         self.take_mail();
-        self.read_termination_messages();
+        self.handle_exits();
         self.sync_network_policy(&mut next_sync);
         if self.acquire_slot() {
             match self.stage {
@@ -440,6 +446,7 @@ impl Worker {
                     }
                     Err(status) => {
                         operations::sandbox_failed(&self.context, &self.pod, &status);
+                        self.count_start_error();
                         self.sandbox.failures += 1;
                         let delay = OPERATION_BACKOFF.delay_after(self.sandbox.failures);
                         self.sandbox.not_before = Some(Instant::now() + delay);
@@ -483,12 +490,20 @@ impl Worker {
         matches!(self.stage, Stage::Running)
     }
 
-    /// Reads the termination messages of newly exited containers.
-    fn read_termination_messages(&mut self) {
+    /// Counts newly exited containers, links their logs and reads their termination messages. An exit can end the Pod before the result
+    /// of the container's start is handled.
+    fn handle_exits(&mut self) {
         let is_unread = |container: &ObservedContainer| container.phase == Phase::Exited && !container.message_read;
         if !self.observed.containers.iter().any(is_unread) {
             return;
         }
+
+        let observed = self.observed.clone();
+        for container in observed.containers.iter().filter(|container| is_unread(container)) {
+            self.count_exit(container);
+            self.context.pod_logs.link(container);
+        }
+        drop(observed);
 
         for container in self.observed_mut().containers.iter_mut().filter(|container| is_unread(container)) {
             container.message_read = true;

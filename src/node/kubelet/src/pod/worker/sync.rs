@@ -129,6 +129,7 @@ impl Worker {
         }
 
         self.sandbox.busy = true;
+        self.count_sandbox_start();
         self.resize.pod_resources = PodResources::of(&self.pod);
         let context = self.context.clone();
         let pod = self.pod.clone();
@@ -141,6 +142,7 @@ impl Worker {
         }
 
         let observer = self.observer();
+        let devices_prepared = self.devices_prepared();
         self.spawn(async move {
             if has_running_sandbox {
                 let grace = pod.termination_grace_seconds();
@@ -150,6 +152,7 @@ impl Worker {
                     return OperationResult::Sandbox(Err(status));
                 }
             }
+            devices_prepared.await;
             OperationResult::Sandbox(operations::create_sandbox(&context, &pod, attempt, observer).await)
         });
     }
@@ -296,7 +299,7 @@ impl Worker {
         self.resize.applied.insert(name.clone(), resources);
         let restart_count = match &latest {
             Some(latest) => latest.restart_count + 1,
-            None => crate::logs::next_restart_count(&self.context.config.root_dir, &self.pod, name),
+            None => crate::logs::next_restart_count(&self.context.pod_logs, &self.pod, name),
         };
 
         let target_id = self.pod.ephemeral_containers().iter().find(|ephemeral| ephemeral.name == *name);
@@ -321,7 +324,11 @@ impl Worker {
         let context = self.context.clone();
         let name = name.clone();
         let observer = self.observer();
-        self.spawn(async move { OperationResult::Started(name, start::start(&context, start, observer).await) });
+        let devices_prepared = self.devices_prepared();
+        self.spawn(async move {
+            devices_prepared.await;
+            OperationResult::Started(name, start::start(&context, start, observer).await)
+        });
     }
 
     /// Sets the `CrashLoopBackOff` waiting reason and records one event per crash.
@@ -364,7 +371,7 @@ impl Worker {
         let watched = self.watched.clone();
         self.spawn(async move {
             let objects = if pulls_with_secrets { watched.read().await } else { PodObjects::default() };
-            let sandbox = || sandbox_config(&pod, 0, &context.config.root_dir, &context.dns);
+            let sandbox = || sandbox_config(&pod, 0, &context.config.root_dir, context.pod_logs.dir(), &context.dns);
             let outcome = match context.images.ensure_volumes(&pod, &container, &objects, &sandbox).await {
                 Ok(()) => context.images.ensure(&pod, &container, &objects, &sandbox).await,
                 Err(error) => Err(error),
@@ -386,6 +393,7 @@ impl Worker {
             }
             Err(error) => {
                 self.images.remove(&name);
+                self.count_start_error();
                 let message = format!("Error: {}", error.reason);
                 self.context.recorder.container(&self.pod, &name, Severity::Warning, "Failed", message);
                 let delay = error.retry_in.unwrap_or(crate::backoff::MAX_DELAY);
@@ -397,8 +405,15 @@ impl Worker {
 
     pub(super) fn on_container_started(&mut self, name: String, outcome: Result<ObservedContainer, StartError>) {
         self.starting.remove(&name);
+        if outcome.is_err() {
+            self.count_start_error();
+        } else if self.starting.is_empty() {
+            self.sandbox.counts_start_error = false;
+        }
+
         match outcome {
             Ok(container) => {
+                self.context.pod_logs.link(&container);
                 self.retries.remove(&name);
                 self.waiting.remove(&name);
                 self.restarting.remove(&name);
