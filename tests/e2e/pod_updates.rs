@@ -14,10 +14,10 @@ pub fn ephemeral_state(name: &str) -> String {
     format!(r#".status.ephemeralContainerStatuses[?(@.name=="{name}")].state"#)
 }
 
-/// Returns the cgroup memory limit, in bytes, of Pod `p`'s container.
-fn memory_limit(cluster: &Cluster) -> String {
+/// Returns the cgroup memory limit, in bytes, of a container of the Pod `p`.
+fn memory_limit(cluster: &Cluster, container: &str) -> String {
     let limit = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || true";
-    cluster.kubectl(&["exec", "p", "--", "sh", "-c", limit]).trim().to_owned()
+    cluster.kubectl(&["exec", "p", "-c", container, "--", "sh", "-c", limit]).trim().to_owned()
 }
 
 #[test]
@@ -41,20 +41,19 @@ fn running_pod_supports_debug_resize_and_image_update() {
     let resize = |cpu: &str, memory: &str| {
         let resources = format!(r#"{{"requests":{{"cpu":"{cpu}"}},"limits":{{"cpu":"{cpu}","memory":"{memory}"}}}}"#);
         let patch = format!(r#"{{"spec":{{"containers":[{{"name":"c","resources":{resources}}}]}}}}"#);
-        cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", &patch]);
+        let output = cluster.try_kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", &patch]);
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
     };
-    resize("200m", "96Mi");
+    assert_eq!(resize("200m", "96Mi"), Ok(()));
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.memory}}=96Mi"), "pod/p");
-    assert_eq!(memory_limit(&cluster), (96 << 20).to_string());
+    assert_eq!(memory_limit(&cluster, "c"), (96 << 20).to_string());
 
-    resize("1000", "96Mi");
-    cluster.wait_for("condition=PodResizePending", "pod/p");
-    assert_eq!(cluster.field("pod/p", &format!("{STATUS}.allocatedResources.cpu")), "200m", "allocation is unchanged");
+    let error = resize("1000", "96Mi").expect_err("no node has 1000 CPUs");
+    assert!(error.contains("node didn't have enough allocatable resources: cpu"), "{error}");
 
-    resize("100m", "96Mi");
+    assert_eq!(resize("100m", "96Mi"), Ok(()));
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.cpu}}=100m"), "pod/p");
-    cluster
-        .wait_for_events(&["ResizeCompleted: Pod resize completed: {", "ResizeInfeasible: Pod resize Infeasible: {"]);
+    cluster.wait_for_events(&["ResizeCompleted: Pod resize completed: {"]);
     assert_eq!(cluster.field("pod/p", &format!("{STATUS}.restartCount")), "0");
 
     // An image change restarts the container despite `restartPolicy: Never`.
@@ -64,6 +63,26 @@ fn running_pod_supports_debug_resize_and_image_update() {
     cluster.wait_for("condition=Ready", "pod/p");
     cluster.kubectl(&["delete", "pod", "p", "--timeout=60s"]);
     wait_for_cleanup(&cluster);
+}
+
+#[test]
+fn running_init_container_is_resized() {
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
+    let init = format!(
+        "  initContainers: [{{name: i, image: '{image}', command: [sleep, '100000'], \
+         securityContext: {{runAsUser: 7, runAsGroup: 8}}, resources: {{limits: {{memory: 64Mi}}}}}}]\n"
+    );
+    cluster.apply(&pod("p", &image, "Never", "true", &init));
+    let status = ".status.initContainerStatuses[0]";
+    cluster.wait_for(&format!("jsonpath={{{status}.started}}=true"), "pod/p");
+    assert_eq!(["uid", "gid"].map(|id| cluster.field("pod/p", &format!("{status}.user.linux.{id}"))), ["7", "8"]);
+
+    let patch = r#"{"spec":{"initContainers":[{"name":"i","resources":{"limits":{"memory":"96Mi"}}}]}}"#;
+    cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
+    cluster.wait_for(&format!("jsonpath={{{status}.resources.limits.memory}}=96Mi"), "pod/p");
+    assert_eq!(memory_limit(&cluster, "i"), (96 << 20).to_string());
+    cluster.wait_for_events(&["ResizeCompleted: Pod resize completed: {\"initContainers\""]);
 }
 
 #[test]
@@ -79,7 +98,7 @@ fn pod_level_resources_are_enforced_and_resized() {
     cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
     cluster.wait_for("jsonpath={.status.resources.limits.memory}=96Mi", "pod/p");
     // The container has no limit of its own and inherits the Pod's.
-    assert_eq!(memory_limit(&cluster), (96 << 20).to_string());
+    assert_eq!(memory_limit(&cluster, "c"), (96 << 20).to_string());
     cluster.wait_for_events(&["ResizeCompleted: Pod resize completed: {"]);
     assert_eq!(cluster.field("pod/p", &format!("{STATUS}.restartCount")), "0");
 }
@@ -94,6 +113,7 @@ fn wasm_pod_supports_wasm_ephemeral_containers_and_resize() {
         "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  containers:\n  - name: c\n    \
          image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n    \
          resources: {limits: {memory: 64Mi}}\n    \
+         livenessProbe: {httpGet: {port: 8080, path: /status/302}, periodSeconds: 1}\n    \
          readinessProbe: {grpc: {port: 8081}, periodSeconds: 1, failureThreshold: 1}\n",
     );
 
@@ -109,6 +129,7 @@ fn wasm_pod_supports_wasm_ephemeral_containers_and_resize() {
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.memory}}=80Mi"), "pod/p");
     cluster.wait_for_events(&[
         "Failed: Error: cannot add a Linux container to the Pod",
+        "ProbeWarning: Liveness probe warning: Probe terminated redirects, Response body: as told",
         "Unhealthy: Readiness probe failed: timeout: failed to connect service",
     ]);
 }

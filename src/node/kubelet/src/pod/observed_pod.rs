@@ -54,6 +54,8 @@ pub struct ObservedContainer {
     pub image: String,
     /// The image reference that the runtime resolved.
     pub image_id: String,
+    /// The identity of the first process, if the runtime reports it.
+    pub user: Option<Box<v1::LinuxContainerUser>>,
     /// The absolute path of the log file.
     pub log_path: PathBuf,
     /// Whether the runtime creates the log on the first line and rotates it.
@@ -147,6 +149,7 @@ impl ObservedContainer {
                 .cloned()
                 .unwrap_or_default(),
             image_id: if status.image_ref.is_empty() { status.image_id.clone() } else { status.image_ref.clone() },
+            user: status.user.as_ref().and_then(|user| user.linux.clone()).map(Box::new),
             log_path: PathBuf::from(&status.log_path),
             is_log_managed: status.annotations.contains_key(runtime_ipc::deferred_files::MANAGED_LOG),
             termination_file,
@@ -335,6 +338,7 @@ pub(crate) mod tests {
             message: String::new(),
             image: "image:1".to_owned(),
             image_id: "image@sha256:00".to_owned(),
+            user: None,
             log_path: PathBuf::new(),
             is_log_managed: false,
             termination_file: None,

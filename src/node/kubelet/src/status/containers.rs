@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{
         Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
-        ContainerStatus, Pod, ResourceRequirements, VolumeMountStatus,
+        ContainerStatus, ContainerUser, LinuxContainerUser, Pod, ResourceRequirements, VolumeMountStatus,
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
@@ -71,6 +71,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
     if let Some(newest) = instances.next() {
         status.image = newest.image.clone();
         status.image_id = newest.image_id.clone();
+        status.user = newest.user.as_deref().map(user);
         status.container_id = Some(format!("{}://{}", inputs.runtime_name, newest.id));
         status.restart_count = i32::try_from(newest.restart_count).unwrap_or(i32::MAX);
         let state = state(pod, newest, inputs);
@@ -125,6 +126,11 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
     }
 
     status
+}
+
+fn user(user: &cri::v1::LinuxContainerUser) -> ContainerUser {
+    let supplemental_groups = Some(user.supplemental_groups.clone()).filter(|groups| !groups.is_empty());
+    ContainerUser { linux: Some(LinuxContainerUser { uid: user.uid, gid: user.gid, supplemental_groups }) }
 }
 
 /// Returns a container's applied resources without the limits that it inherits from the Pod.

@@ -25,7 +25,7 @@ use crate::{
         operations::{self, OperationResult, PodResize, ResizeResult, max_limits},
         resize::{ResizeAction, event_message, resize_action, with_resources},
         resources::{self, PodResources, inherited},
-        traits::{PodExt, is_sidecar},
+        traits::PodExt,
     },
     quantity,
     retry::OPERATION_BACKOFF,
@@ -108,10 +108,9 @@ impl Worker {
     pub(super) fn sync_resize(&mut self, next_sync: &mut NextSync) {
         self.request_allocation();
         let pod = self.pod.clone();
-        let sidecars = pod.init_containers().iter().filter(|container| is_sidecar(container));
         let mut changes = Vec::new();
         let mut is_waiting = self.resize.busy;
-        for container in pod.containers().iter().chain(sidecars) {
+        for container in pod.containers().iter().chain(pod.init_containers()) {
             let name = &container.name;
             is_waiting |= self.restarting.contains(name);
             let running = self.observed.current(name).filter(|current| current.phase == Phase::Running);
