@@ -32,7 +32,7 @@ fn provider_owns_nodes_load_balancers_and_routes() {
     lab.start_node(1);
     let annotation = r"jsonpath={.metadata.annotations.alpha\.kubernetes\.io/provided-node-ip}";
     lab.wait_for(&format!("{annotation}={node_ip}"), "node/n2");
-    create_route(&lab, &pods);
+    create_routes(&lab, &pods);
 
     assert_eq!(lab.field("node/n2", ".status.addresses[*].address"), "203.0.113.2 n2.cloud.invalid");
     assert_eq!(lab.field("service/web", ".status.loadBalancer.ingress[*].ip"), "203.0.113.80");
@@ -100,14 +100,17 @@ fn set_network_unavailable(lab: &Lab, status: &str, reason: &str) {
     patch_as(lab, "route-controller", &["node", "n2", "--subresource=status"], &patch);
 }
 
-fn create_route(lab: &Lab, pods: &[Pod]) {
+fn create_routes(lab: &Lab, pods: &[Pod]) {
     lab.poll(|| {
         let route = lab.node(1).try_sh(&format!("ip route get {}", pods[0].ip))?;
         if route.contains(&format!("via {} ", lab.router.ipv4)) { Ok(()) } else { Err(route) }
     });
     assert!(has_condition(&lab.get(&["node", "n2"]), "NetworkUnavailable"));
 
-    lab.router.sh(&format!("ip route add {} via {}", lab.field("node/n1", ".spec.podCIDR"), lab.node(0).ipv4));
+    for node in [lab.node(0), lab.node(1)] {
+        let block = lab.field(&format!("node/{}", node.name), ".spec.podCIDR");
+        lab.router.sh(&format!("ip route add {block} via {}", node.ipv4));
+    }
     set_network_unavailable(lab, "False", "RouteCreated");
     assert_eq!(lab.reach(&pods[1], Protocol::Tcp, pods[0].address()).source, pods[1].ip);
 }
