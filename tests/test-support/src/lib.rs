@@ -5,6 +5,7 @@
 //! - [`RedisServer`], [`PostgresServer`], [`MariaDbServer`], [`MqttBroker`], [`NatsServer`], [`S3Server`] and [`VaultServer`] run
 //!   real servers.
 //! - [`RecordingServer`] serves fixed responses and records the requests.
+//! - [`Pty`] is a pseudo-terminal that stands in for a serial port.
 //! - [`enter_shared_mount_namespace`] gives a test binary shared mounts, as under systemd.
 //! - [`Slot`] keeps the ports and CIDRs of concurrent test processes apart.
 //! - [`network_policy`] generates NetworkPolicies and evaluates them with a reference model.
@@ -13,6 +14,7 @@ mod brokers;
 mod databases;
 mod mount_namespace;
 pub mod network_policy;
+mod pty;
 mod recording_server;
 mod registry;
 mod s3;
@@ -24,6 +26,7 @@ mod vault;
 pub use brokers::{MqttBroker, NatsServer};
 pub use databases::{MariaDbServer, PostgresServer, RedisServer};
 pub use mount_namespace::enter_shared_mount_namespace;
+pub use pty::Pty;
 pub use recording_server::RecordingServer;
 pub use registry::FakeRegistry;
 pub use s3::S3Server;

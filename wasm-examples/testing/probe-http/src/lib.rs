@@ -3,7 +3,7 @@
 use std::{
     env, fs,
     hint::black_box,
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::ToSocketAddrs,
     process, thread,
     time::{Duration, Instant},
@@ -37,6 +37,12 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
             "env" => (200, env::var(rest).unwrap_or_default().into_bytes()),
             "cat" => match fs::read(format!("/{rest}")) {
                 Ok(bytes) => (200, bytes),
+                Err(error) => (404, error.to_string().into_bytes()),
+            },
+            "line" => match fs::File::open(format!("/{rest}"))
+                .and_then(|file| BufReader::new(file).lines().next().transpose())
+            {
+                Ok(line) => (200, line.unwrap_or_default().into_bytes()),
                 Err(error) => (404, error.to_string().into_bytes()),
             },
             "log" => {

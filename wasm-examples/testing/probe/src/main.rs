@@ -1,5 +1,6 @@
 //! A command for tests of the runtime. The arguments select a behaviour; see `main` for the subcommands.
 
+mod device;
 mod disk;
 mod sockets;
 
@@ -38,6 +39,12 @@ fn main() {
         ["fill", method, dir] => disk::fill(method, dir.as_ref()).unwrap_or_else(|error| fail(dir, &error)),
         ["free", dir] => disk::free(dir.as_ref()).unwrap_or_else(|error| fail(dir, &error)),
         ["resume", dir] => disk::resume(dir.as_ref()).unwrap_or_else(|error| fail(dir, &error)),
+        ["echo-device", path] => device::echo(path).unwrap_or_else(|error| device::fail(&error)),
+        ["watch-device", path] => device::watch(path).unwrap_or_else(|error| device::fail(&error)),
+        ["flood-device", path, lines] => {
+            device::flood(path, number(lines)).unwrap_or_else(|error| device::fail(&error))
+        }
+        ["try-devices", paths @ ..] => device::try_each(paths),
         ["stdin"] => {
             let mut text = String::new();
             let _ = io::stdin().read_to_string(&mut text);
