@@ -270,6 +270,7 @@ pub fn wasm_status(error: RuntimeError) -> Status {
             Status::failed_precondition(message)
         }
         RuntimeError::Mount(_)
+        | RuntimeError::Device(_)
         | RuntimeError::Capability(_)
         | RuntimeError::SpinComponent { .. }
         | RuntimeError::SpinRuntimeConfig(_)

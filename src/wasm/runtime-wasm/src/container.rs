@@ -20,7 +20,7 @@ use crate::{
     error::RuntimeError,
     exec::ExecState,
     exit::{self, Exit, ExitStatus},
-    filesystem::TerminationLog,
+    filesystem::{TerminationLog, devices},
     guest::Guests,
     interfaces::{is_provided, unsupported_imports},
     loader::LinkedProgram,
@@ -64,6 +64,7 @@ pub struct Container {
 
 impl Container {
     pub(crate) fn new(runtime: Arc<RuntimeState>, mut spec: ContainerSpec) -> Result<Self, RuntimeError> {
+        devices::resolve(&mut spec)?;
         let termination_log = TerminationLog::take(&mut spec.mounts, &spec.termination_message_path);
         let kill = CancellationToken::new();
         let guests = Guests::load(runtime, &spec)?;

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use crate::filesystem::MountError;
+use crate::filesystem::{MountError, devices::DeviceError};
 
 /// A failure to start the runtime, or to create or start a container.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +19,9 @@ pub enum RuntimeError {
     /// The container's file system could not be prepared.
     #[error(transparent)]
     Mount(#[from] MountError),
+    /// A device cannot be given to the container.
+    #[error(transparent)]
+    Device(#[from] DeviceError),
     /// A capability's configuration is invalid.
     #[error(transparent)]
     Capability(#[from] wasm_capabilities::ConfigError),

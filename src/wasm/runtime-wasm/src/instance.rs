@@ -1,6 +1,6 @@
 //! The stores of instances, and the host state in them.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use runtime_ipc::service_env::ServiceEnv;
 use wasm_capabilities::{CapabilitiesCtxView, CapabilitiesState, CapabilitiesView};
@@ -11,7 +11,7 @@ use wasmtime_wasi_tls::WasiTlsCtx;
 
 use crate::{
     environment::Environment,
-    filesystem::{FilePermits, Filesystem, quota::p1::OpenFiles},
+    filesystem::{FilePermits, Filesystem, devices::DeviceFile, quota::p1::OpenFiles},
     host_resources::HostResources,
     http::{Chain, HttpHooks},
     memory::Limiter,
@@ -65,6 +65,8 @@ pub(crate) struct InstanceState {
     /// Created on first use.
     pub tls: Option<WasiTlsCtx>,
     pub file_permits: FilePermits,
+    /// The open devices, by the index of their descriptor in `table`.
+    pub devices: BTreeMap<u32, Arc<DeviceFile>>,
     http: WasiHttpCtx,
     capabilities: CapabilitiesState,
     host_resources: HostResources,
@@ -90,6 +92,7 @@ impl InstanceState {
             http: WasiHttpCtx::new(),
             capabilities: environment.capabilities.instance_state(),
             file_permits,
+            devices: BTreeMap::new(),
             host_resources: HostResources::new(container.memory.clone()),
             limiter: options.limiter,
         };

@@ -16,6 +16,7 @@
 //! - **Fairness.** CPU time, instance slots and file descriptors are divided by Pod (`fairness`).
 //! - **Memory.** All instances of a container, and the host resources that they hold, share `limits.memory` (`memory`).
 //! - **Disk.** Space is reserved from the container's quota before each write (`filesystem::quota`).
+//! - **Devices.** A guest can open only the character devices that its container was given (`filesystem::devices`).
 //! - **Network.** A guest is confined to its Pod IP and uses the Pod's DNS configuration (`network`).
 //!
 //! The `images` crate compiles programs, `wasm-capabilities` implements the host interfaces beyond WASI, and `runtime`
@@ -70,7 +71,10 @@ pub use self::{
     error::{LoadError, RuntimeError, SpinComponentError},
     exec::{ExecError, ExecOutput},
     exit::{Exit, ExitStatus},
-    filesystem::{Mount, MountError},
+    filesystem::{
+        Mount, MountError,
+        devices::{Device, DeviceError, SerialError},
+    },
     interfaces::{check_exports, unsupported_imports},
     invocation::{FailureReason, HttpStats, LatencyBucket},
     linker::check_types,

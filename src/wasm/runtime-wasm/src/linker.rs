@@ -39,6 +39,7 @@ impl Linkers {
             })?;
             quota::p1::add_to_linker(&mut modules, module)?;
         }
+        quota::p1::add_snapshot_1_to_linker(&mut modules)?;
 
         let mut components = component::Linker::new(engine);
         wasmtime_wasi::p2::add_to_linker_async(&mut components)?;

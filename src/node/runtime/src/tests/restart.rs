@@ -111,6 +111,7 @@ async fn second_runtime_on_same_root_is_rejected() {
         shim_command: linux::shim_command(),
         end_containers: false,
         resume_key: Default::default(),
+        cdi_dirs: Vec::new(),
         registry_idle_timeout: None,
         pool: PoolSize::with_slots(10),
         disk_budget: Default::default(),

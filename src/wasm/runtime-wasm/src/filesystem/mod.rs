@@ -2,12 +2,13 @@
 //!
 //! WASI has no mount table. A guest gets a list of open directories with their names, and its libc resolves a path in
 //! the preopen with the longest matching name. So the root and each mounted directory are preopens, and a mounted
-//! *file* is linked or copied into the container's private root (see [`rootfs`]).
+//! *file* is linked or copied into the container's private root (see [`rootfs`]). So is a placeholder for each of its
+//! [`devices`].
 //!
 //! Paths that the host resolves for a guest follow the same rule, and a symlink never leaves its preopen.
 
 mod deferred;
-mod devices;
+pub(crate) mod devices;
 mod file_permits;
 pub(crate) mod quota;
 mod rootfs;
@@ -32,6 +33,7 @@ use wasm_shell::ResolvedPath;
 use wasmtime::error::Context as _;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 
+use self::devices::Device;
 pub(crate) use self::{deferred::check_host_access, file_permits::FilePermits, termination_log::TerminationLog};
 
 /// The kubelet mounts this file into every container.
@@ -102,6 +104,7 @@ pub(crate) struct FilesystemSpec<'a> {
     pub image_files: Option<&'a Path>,
     pub read_only_root: bool,
     pub mounts: &'a [Mount],
+    pub devices: &'a [Device],
     pub deferred: &'a Arc<DeferredFiles>,
     /// Empty for `/`.
     pub working_dir: &'a str,
@@ -117,6 +120,7 @@ pub(crate) struct Filesystem {
     /// Sorted by name, so `/` is first and parents precede their children.
     preopens: Vec<Preopen>,
     file_mounts: Vec<Mount>,
+    devices: Box<[Device]>,
     deferred: Arc<DeferredFiles>,
     working_dir: PathBuf,
     eager: bool,
@@ -147,6 +151,7 @@ impl Filesystem {
             image_files: spec.image_files.map(Path::to_owned),
             preopens: vec![private("root", "/", spec.read_only_root)],
             file_mounts: Vec::with_capacity(spec.deferred.files.len()),
+            devices: spec.devices.into(),
             deferred: spec.deferred.clone(),
             working_dir: normalize(Path::new("/"), Path::new(spec.working_dir)),
             eager: spec.eager,
@@ -169,13 +174,14 @@ impl Filesystem {
 
         let (above_dev, _) = filesystem.preopen_of(Path::new(DEV));
         let is_usable = above_dev.mount.container == DEV || (above_dev.private && !above_dev.mount.read_only);
-        if !is_usable && filesystem.file_mounts.iter().any(|mount| Path::new(&mount.container).starts_with(DEV)) {
+        if !is_usable && filesystem.mounted_files().any(|path| path.starts_with(DEV)) {
             filesystem.add_preopen(private("dev", DEV, false));
         }
 
         filesystem.preopens.shrink_to_fit();
         let is_deferred = |mount: &Mount| spec.deferred.file(Path::new(&mount.container)).is_some();
-        if spec.eager && (spec.image_files.is_some() || !filesystem.file_mounts.iter().all(is_deferred)) {
+        let has_files = spec.image_files.is_some() || !spec.devices.is_empty();
+        if spec.eager && (has_files || !filesystem.file_mounts.iter().all(is_deferred)) {
             filesystem.prepare()?;
         }
         Ok(filesystem)
@@ -194,6 +200,7 @@ impl Filesystem {
             image_files: None,
             preopens: self.preopens.clone(),
             file_mounts: self.file_mounts.clone(),
+            devices: self.devices.clone(),
             deferred: self.deferred.clone(),
             working_dir: working_dir.to_owned(),
             eager: true,
@@ -349,8 +356,13 @@ impl Filesystem {
 
     /// The paths that exist in the container even if the image lacks them.
     fn created_paths(&self) -> impl Iterator<Item = &Path> {
+        self.preopens.iter().map(Preopen::name).chain(self.mounted_files()).chain([Path::new(TMP), &self.working_dir])
+    }
+
+    /// The paths of the mounted files and devices.
+    fn mounted_files(&self) -> impl Iterator<Item = &Path> {
         let files = self.file_mounts.iter().map(|mount| Path::new(&mount.container));
-        self.preopens.iter().map(Preopen::name).chain(files).chain([Path::new(TMP), &self.working_dir])
+        files.chain(self.devices.iter().map(|device| Path::new(&device.container)))
     }
 
     fn open_in_image(&self, path: &Path) -> io::Result<OwnedFd> {

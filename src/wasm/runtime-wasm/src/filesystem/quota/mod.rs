@@ -3,6 +3,7 @@
 //! wasmtime has no hook for writes, so every function that can allocate disk space is shadowed. Most of them take a reservation and
 //! call wasmtime's implementation. Output streams are implemented here, because they write after the call has returned.
 //! The functions that open a file also take a permit from the instance's [`FilePermits`](super::FilePermits).
+//! A function can be shadowed only once, so these also dispatch to the container's [`devices`](super::devices).
 
 pub(crate) mod p1;
 mod p2;
@@ -19,10 +20,14 @@ use std::{
 use disk_quota::{DiskQuota, Position, Purpose, Reservation};
 use fs_utils::confined_dir::{ConfinedDir, Symlinks};
 use rustix::{fs::OFlags, io::ReadWriteFlags};
-use wasmtime::component::{Linker, Resource};
+use wasmtime::{
+    StoreContextMut,
+    component::{Linker, Resource},
+};
 use wasmtime_wasi::{FsPerms, OpenMode, filesystem::Descriptor, runtime::spawn_blocking};
 
 pub(crate) use self::p2::open_at;
+use super::devices::{DeviceFile, lookup};
 use crate::{fairness::Permit, instance::InstanceState};
 
 /// Shadows the functions of `wasi:filesystem`, which must be in `linker` already.
@@ -110,7 +115,41 @@ fn attach_permit(state: &mut InstanceState, fd: &Resource<Descriptor>, permit: P
     }
 }
 
-/// If `path` names a device, adds the directory to open it in to the table. The caller deletes it.
+/// Like [`attach_permit`], for a file that wasmtime has opened. Closes it if it is a device that the guest must not have.
+fn admit(state: &mut InstanceState, fd: Resource<Descriptor>, permit: Permit) -> io::Result<Resource<Descriptor>> {
+    if let Err(error) = lookup::check_opened(host_file(state.table.get(&fd).map_err(io::Error::other)?)) {
+        state.table.delete(fd).map_err(io::Error::other)?;
+        return Err(error);
+    }
+    attach_permit(state, &fd, permit);
+    Ok(fd)
+}
+
+/// Gives the guest a descriptor for an open device.
+fn add_device(
+    state: &mut InstanceState,
+    (descriptor, device): (Descriptor, Arc<DeviceFile>),
+    permit: Permit,
+) -> io::Result<Resource<Descriptor>> {
+    let fd = state.table.push(descriptor).map_err(io::Error::other)?;
+    attach_permit(state, &fd, permit);
+    state.devices.insert(fd.rep(), device);
+    Ok(fd)
+}
+
+fn device(state: &InstanceState, fd: &Resource<Descriptor>) -> Option<Arc<DeviceFile>> {
+    state.devices.get(&fd.rep()).cloned()
+}
+
+/// The destructor of `descriptor`. A device stays open for as long as one of its streams does.
+fn drop_descriptor(mut store: StoreContextMut<'_, InstanceState>, fd: u32) -> wasmtime::Result<()> {
+    let state = store.data_mut();
+    state.devices.remove(&fd);
+    state.table.delete(Resource::<Descriptor>::new_own(fd))?;
+    Ok(())
+}
+
+/// If `path` names a standard device, adds the directory to open it in to the table. The caller deletes it.
 fn device_dir(state: &mut InstanceState, dir: &Resource<Descriptor>, path: &str) -> Option<u32> {
     let devices = state.files.device_dir(host_file(state.table.get(dir).ok()?), path)?;
     // A cancelled call leaves the directory in the table.

@@ -16,7 +16,7 @@ use wasmtime_wasi::{
     filesystem::Descriptor,
     p1::{
         WasiP1Ctx,
-        types::{Ciovec, Errno, Fd, Fdflags, Oflags},
+        types::{Ciovec, Errno, Error, Fd, Fdflags, Filetype, Lookupflags, Oflags, Rights},
         wasi_snapshot_preview1::{self as abi, WasiSnapshotPreview1},
     },
     p2::bindings::filesystem::types::ErrorCode,
@@ -25,7 +25,16 @@ use wiggle::{GuestMemory, GuestPtr};
 
 use super::{Operation, Target, host_file, is_writable, reserve};
 use crate::{
-    filesystem::{FilePermits, Filesystem},
+    fairness::Permit,
+    filesystem::{
+        DEV, FilePermits, Filesystem,
+        devices::{
+            self, Device, OpenRequest,
+            lookup::{self, GuestPath},
+            p1::{OpenDevice, OpenDevices, to_errno},
+            standard,
+        },
+    },
     instance::ModuleState,
 };
 
@@ -34,11 +43,14 @@ const SUCCESS: i32 = Errno::Success as i32;
 const FIRST_PREOPEN: i32 = 3;
 /// Linux's `PATH_MAX`.
 const PATH_BYTES_MAX: u32 = 4096;
+/// The offset of `filetype` in a `filestat`.
+const FILETYPE_OFFSET: u32 = 16;
 
 /// The files and directories of an instance, by file descriptor.
 pub(crate) struct OpenFiles {
     filesystem: Arc<Filesystem>,
     files: HashMap<i32, OpenFile>,
+    devices: OpenDevices,
 }
 
 struct OpenFile {
@@ -53,7 +65,13 @@ impl OpenFiles {
     pub fn new(filesystem: Arc<Filesystem>, wasi: &mut WasiP1Ctx) -> Self {
         // The first call on any file descriptor adds the preopens to the resource table. Stdin is not seekable, so this one fails.
         let _ = wasi.fd_tell(&mut GuestMemory::Unshared(&mut []), Fd::from(0));
-        Self { filesystem, files: (FIRST_PREOPEN..).zip(unknown_files(wasi, false)).collect() }
+        let files = (FIRST_PREOPEN..).zip(unknown_files(wasi, false)).collect();
+        Self { filesystem, files, devices: OpenDevices::new() }
+    }
+
+    fn guest_path<'a>(&self, dir: i32, lookup: i32, path: &'a str) -> Option<GuestPath<'a>> {
+        let follows_symlink = lookup.cast_unsigned() & Lookupflags::SYMLINK_FOLLOW.bits() != 0;
+        Some(GuestPath { dir: self.files.get(&dir)?.file.upgrade()?, path, follows_symlink })
     }
 
     fn target(&self, fd: i32) -> Option<Target> {
@@ -101,8 +119,24 @@ macro_rules! metered {
 
 /// Shadows the functions of `module`, which must be in `linker` already.
 pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> wasmtime::Result<()> {
-    metered!(linker, module, fd_write, |call, fd: i32, iovs: i32, count: i32, out: i32| {
-        call.reserve_write(fd, iovs, count, None)
+    shadow!(linker, module, fd_read, |call, fd: i32, iovs: i32, count: i32, out: i32| {
+        match call.open.devices.get(&fd) {
+            Some(device) => {
+                let read = device.read(&mut call.memory, array(iovs, count)).await;
+                call.finish(read, out)?
+            }
+            None => abi::fd_read(call.wasi, &mut call.memory, fd, iovs, count, out).await?,
+        }
+    });
+    shadow!(linker, module, fd_write, |call, fd: i32, iovs: i32, count: i32, out: i32| {
+        if let Some(device) = call.open.devices.get(&fd) {
+            let written = device.write(&mut call.memory, array(iovs, count)).await;
+            return call.finish(written, out);
+        }
+        match call.reserve_write(fd, iovs, count, None).await {
+            Ok(_reservation) => abi::fd_write(call.wasi, &mut call.memory, fd, iovs, count, out).await?,
+            Err(errno) => errno as i32,
+        }
     });
     metered!(linker, module, fd_pwrite, |call, fd: i32, iovs: i32, count: i32, offset: i64, out: i32| {
         call.reserve_write(fd, iovs, count, Some(offset.cast_unsigned()))
@@ -146,17 +180,30 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
                                         inherited: i64,
                                         fdflags: i32,
                                         out: i32| {
-        let guest_dir = call.open.files.get(&dir).and_then(|open| open.file.upgrade());
-        let devices = guest_dir.as_ref().and_then(|dir| call.open.filesystem.device_dir(dir, &call.path(path, length)));
+        let Ok(permit) = call.permits.acquire() else { return Ok(Errno::Mfile as i32) };
+        let name = call.path(path, length);
+        let guest_path = call.open.guest_path(dir, lookup, &name);
+        let guest_dir = guest_path.as_ref().map(|path| path.dir.clone());
+        if let Some(guest_path) = guest_path {
+            match call.open.filesystem.find_device(guest_path).await {
+                Ok(None) => {}
+                Ok(Some(device)) => {
+                    let opened = call.open_device(dir, device, open_request(oflags, rights), fdflags, permit).await;
+                    return call.finish(opened, out);
+                }
+                Err(error) => return Ok(to_errno(error) as i32),
+            }
+        }
+
+        let devices = guest_dir.as_ref().and_then(|dir| call.open.filesystem.device_dir(dir, &name));
         let mut _reservation = Reservation::default();
         if devices.is_none() && oflags & i32::from(Oflags::CREAT.bits()) != 0 {
-            match call.reserve(dir, Operation::Create(call.path(path, length))).await {
+            match call.reserve(dir, Operation::Create(name)).await {
                 Ok(reservation) => _reservation = reservation,
                 Err(errno) => return Ok(errno as i32),
             }
         }
 
-        let Ok(permit) = call.permits.acquire() else { return Ok(Errno::Mfile as i32) };
         // Preview 1 cannot open a file in a directory that has no descriptor. The guest does not run until the swap is undone.
         let swapped = guest_dir.zip(devices).and_then(|(dir, devices)| swap(call.wasi, &dir, devices));
         let memory = &mut call.memory;
@@ -170,6 +217,10 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
         if errno == SUCCESS {
             let fd = memory.read(GuestPtr::<i32>::new(out.cast_unsigned()))?;
             let file = unknown_files(call.wasi, appends(fdflags)).next().context("the opened file has no resource")?;
+            if let Some(Err(error)) = file.file.upgrade().map(|file| lookup::check_opened(&file)) {
+                abi::fd_close(call.wasi, memory, fd).await?;
+                return Ok(to_errno(error) as i32);
+            }
             call.permits.attach(file.file.clone(), permit);
             call.open.files.insert(fd, file);
         }
@@ -180,19 +231,76 @@ pub(crate) fn add_to_linker(linker: &mut Linker<ModuleState>, module: &str) -> w
         if let Some(file) = call.open.files.get_mut(&fd).filter(|_| errno == SUCCESS) {
             file.appends = appends(fdflags);
         }
+        if let Some(device) = call.open.devices.get_mut(&fd).filter(|_| errno == SUCCESS) {
+            device.is_nonblocking = is_nonblocking(fdflags);
+        }
         errno
+    });
+    shadow!(linker, module, fd_close, |call, fd: i32| {
+        call.open.devices.remove(&fd);
+        abi::fd_close(call.wasi, &mut call.memory, fd).await?
     });
     shadow!(linker, module, fd_renumber, |call, from: i32, to: i32| {
         let errno = abi::fd_renumber(call.wasi, &mut call.memory, from, to).await?;
         if errno == SUCCESS {
-            match call.open.files.remove(&from) {
-                Some(file) => call.open.files.insert(to, file),
-                None => call.open.files.remove(&to),
-            };
+            renumber(&mut call.open.files, from, to);
+            renumber(&mut call.open.devices, from, to);
         }
         errno
     });
     Ok(())
+}
+
+/// Shadows the functions whose ABI differs in `wasi_unstable`, where a device therefore cannot be polled.
+pub(crate) fn add_snapshot_1_to_linker(linker: &mut Linker<ModuleState>) -> wasmtime::Result<()> {
+    let module = "wasi_snapshot_preview1";
+    shadow!(linker, module, poll_oneoff, |call, subscriptions: i32, events: i32, count: i32, out: i32| {
+        let list = array(subscriptions, count);
+        if devices::p1::polls_device(&call.open.devices, &call.memory, list) {
+            let events = GuestPtr::new(events.cast_unsigned());
+            let ready = devices::p1::poll(&call.open.devices, call.wasi, &mut call.memory, list, events).await;
+            return call.finish(ready, out);
+        }
+        abi::poll_oneoff(call.wasi, &mut call.memory, subscriptions, events, count, out).await?
+    });
+    shadow!(linker, module, path_filestat_get, |call, dir: i32, lookup: i32, path: i32, length: i32, out: i32| {
+        let name = call.path(path, length);
+        let errno = abi::path_filestat_get(call.wasi, &mut call.memory, dir, lookup, path, length, out).await?;
+        if errno == SUCCESS
+            && let Some(guest_path) = call.open.guest_path(dir, lookup, &name)
+            && call.open.filesystem.is_device(guest_path).await
+        {
+            call.memory.write(GuestPtr::new(out.cast_unsigned() + FILETYPE_OFFSET), Filetype::CharacterDevice)?;
+        }
+        errno
+    });
+    Ok(())
+}
+
+fn renumber<T>(open: &mut HashMap<i32, T>, from: i32, to: i32) {
+    match open.remove(&from) {
+        Some(file) => open.insert(to, file),
+        None => open.remove(&to),
+    };
+}
+
+fn array<T>(pointer: i32, count: i32) -> GuestPtr<[T]> {
+    GuestPtr::new((pointer.cast_unsigned(), count.cast_unsigned()))
+}
+
+fn open_request(oflags: i32, rights: i64) -> OpenRequest {
+    let has_flags = |flags: Oflags| oflags & i32::from(flags.bits()) == i32::from(flags.bits());
+    let rights = Rights::from_bits_truncate(rights.cast_unsigned());
+    OpenRequest {
+        read: rights.contains(Rights::FD_READ),
+        write: rights.contains(Rights::FD_WRITE),
+        directory: has_flags(Oflags::DIRECTORY),
+        create_new: has_flags(Oflags::CREAT | Oflags::EXCL),
+    }
+}
+
+fn is_nonblocking(fdflags: i32) -> bool {
+    fdflags & i32::from(Fdflags::NONBLOCK.bits()) != 0
 }
 
 /// Replaces the table's entry for `file`. Returns the arguments that undo that.
@@ -235,6 +343,55 @@ impl<'a> Call<'a> {
         self.memory.as_cow_str(path).map(String::from).unwrap_or_default()
     }
 
+    /// Stores the result of a function at `out`, and returns its errno.
+    fn finish(&mut self, result: Result<u32, Error>, out: i32) -> wasmtime::Result<i32> {
+        match result {
+            Ok(value) => {
+                self.memory.write(GuestPtr::new(out.cast_unsigned()), value)?;
+                Ok(SUCCESS)
+            }
+            Err(error) => Ok(error.downcast()? as i32),
+        }
+    }
+
+    /// Returns the device's file descriptor. Only wasmtime's `path_open` allocates one, so it opens `/dev/null`, which the device then
+    /// replaces in the resource table.
+    async fn open_device(
+        &mut self,
+        dir: i32,
+        device: Device,
+        request: OpenRequest,
+        fdflags: i32,
+        permit: Permit,
+    ) -> Result<u32, Error> {
+        let device_permit = self.permits.acquire().map_err(|_| Errno::Mfile)?;
+        let (descriptor, file) = device.open(request, device_permit).await.map_err(to_errno)?;
+        let is_nonblocking = is_nonblocking(fdflags);
+
+        let guest_dir = self.open.files.get(&dir).and_then(|open| open.file.upgrade()).ok_or(Errno::Badf)?;
+        let host_dir = standard::host_dir(DEV).map_err(to_errno)?;
+        let (host_dir, guest_dir) = swap(self.wasi, &guest_dir, host_dir).ok_or(Errno::Badf)?;
+        let mut name = *b"null";
+        let path = GuestPtr::<str>::new((0, name.len() as u32));
+        let memory = &mut GuestMemory::Unshared(&mut name);
+        let flags = if is_nonblocking { Fdflags::NONBLOCK } else { Fdflags::empty() };
+        let lookup = Lookupflags::empty();
+        let opened = self
+            .wasi
+            .path_open(memory, dir.into(), lookup, path, Oflags::empty(), Rights::FD_READ, Rights::empty(), flags)
+            .await;
+        swap(self.wasi, &host_dir, guest_dir);
+        let fd = opened?;
+
+        let null = unknown_files(self.wasi, false).next().and_then(|null| null.file.upgrade()).ok_or(Errno::Badf)?;
+        let handle = Arc::downgrade(host_file(&descriptor));
+        swap(self.wasi, &null, descriptor);
+        self.permits.attach(handle.clone(), permit);
+        self.open.files.insert(fd.into(), OpenFile { file: handle, is_writable: false, appends: false });
+        self.open.devices.insert(fd.into(), OpenDevice { file, is_nonblocking });
+        Ok(fd.into())
+    }
+
     fn reserve(&self, fd: i32, operation: Operation) -> impl Future<Output = Result<Reservation, Errno>> + use<> {
         let reserved = reserve(self.open.target(fd), operation);
         async { reserved.await.map_err(|error| ErrorCode::from(error).into()) }
@@ -255,7 +412,7 @@ impl<'a> Call<'a> {
         };
 
         // wasmtime writes only the first buffer that is not empty, and traps on an invalid pointer.
-        let buffers = GuestPtr::<[Ciovec]>::new((iovs.cast_unsigned(), count.cast_unsigned()));
+        let buffers = array::<Ciovec>(iovs, count);
         let length = buffers
             .iter()
             .map_while(|buffer| self.memory.read(buffer.ok()?).ok())

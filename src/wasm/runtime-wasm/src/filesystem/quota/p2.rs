@@ -7,19 +7,28 @@ use bytes::Bytes;
 use disk_quota::Position;
 use wasmtime::{
     StoreContextMut,
-    component::{ComponentNamedList, Lift, Linker, LinkerInstance, Lower, Resource},
+    component::{ComponentNamedList, Lift, Linker, LinkerInstance, Lower, Resource, ResourceType},
 };
 use wasmtime_wasi::{
     filesystem::{Descriptor, WasiFilesystemView},
     p2::{
-        DynOutputStream, FsResult, OutputStream, Pollable, StreamError, StreamResult,
-        bindings::filesystem::types::{DescriptorFlags, ErrorCode, HostDescriptor, OpenFlags, PathFlags},
+        DynInputStream, DynOutputStream, FsResult, OutputStream, Pollable, StreamError, StreamResult,
+        bindings::filesystem::types::{
+            DescriptorFlags, DescriptorType, ErrorCode, HostDescriptor, OpenFlags, PathFlags,
+        },
     },
     runtime::{AbortOnDropJoinHandle, spawn_blocking},
 };
 
-use super::{Operation, Target, attach_permit, device_dir, reserve};
-use crate::instance::InstanceState;
+use super::{Operation, Target, add_device, admit, device, device_dir, drop_descriptor, host_file, reserve};
+use crate::{
+    filesystem::devices::{
+        self, OpenRequest,
+        lookup::GuestPath,
+        p2::{DeviceInput, DeviceOutput},
+    },
+    instance::InstanceState,
+};
 
 /// The write size that a stream permits, as in wasmtime.
 const WRITE_BYTES_MAX: usize = 64 << 10;
@@ -29,6 +38,10 @@ type Fd = Resource<Descriptor>;
 
 pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
     let types = &mut linker.instance("wasi:filesystem/types@0.2.12")?;
+    types.resource("descriptor", ResourceType::host::<Descriptor>(), drop_descriptor)?;
+    types.func_wrap("[method]descriptor.read-via-stream", |mut store: Store<'_>, (fd, offset): (Fd, u64)| {
+        to_wit(read_stream(store.data_mut(), fd, offset))
+    })?;
     types.func_wrap("[method]descriptor.write-via-stream", |mut store: Store<'_>, (fd, offset): (Fd, u64)| {
         to_wit(open_stream(store.data_mut(), fd, Position::At(offset)))
     })?;
@@ -36,8 +49,19 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         to_wit(open_stream(store.data_mut(), fd, Position::End))
     })?;
 
+    define(types, "read", |state, (fd, length, offset): (Fd, u64, u64)| {
+        Box::pin(async move {
+            match device(state, &fd) {
+                Some(device) => Ok(devices::p2::read(device, length).await?),
+                None => state.filesystem().read(fd, length, offset).await,
+            }
+        })
+    })?;
     define(types, "write", |state, (fd, bytes, offset): (Fd, Vec<u8>, u64)| {
         Box::pin(async move {
+            if let Some(device) = device(state, &fd) {
+                return Ok(devices::p2::write(device, bytes).await?);
+            }
             let _reservation =
                 reserve(target(state, &fd)?, Operation::Write(Position::At(offset), bytes.len())).await?;
             state.filesystem().write(fd, bytes, offset).await
@@ -50,6 +74,17 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         })
     })?;
 
+    define(types, "stat-at", |state, (dir, flags, path): (Fd, PathFlags, String)| {
+        Box::pin(async move {
+            let guest_path = guest_path(state, &dir, flags, &path)?;
+            let is_device = state.files.is_device(guest_path).await;
+            let mut stat = state.filesystem().stat_at(dir, flags, path).await?;
+            if is_device {
+                stat.type_ = DescriptorType::CharacterDevice;
+            }
+            Ok(stat)
+        })
+    })?;
     define(types, "open-at", |state, params| Box::pin(open_at(state, params)))?;
     define(types, "create-directory-at", |state, (dir, path): (Fd, String)| {
         Box::pin(async move {
@@ -82,6 +117,18 @@ pub(crate) async fn open_at(
     (dir, path_flags, path, open_flags, flags): (Fd, PathFlags, String, OpenFlags, DescriptorFlags),
 ) -> FsResult<Fd> {
     let permit = state.file_permits.acquire()?;
+    let guest_path = guest_path(state, &dir, path_flags, &path)?;
+    if let Some(device) = state.files.find_device(guest_path).await? {
+        let request = OpenRequest {
+            read: flags.contains(DescriptorFlags::READ),
+            write: flags.contains(DescriptorFlags::WRITE),
+            directory: open_flags.contains(OpenFlags::DIRECTORY),
+            create_new: open_flags.contains(OpenFlags::CREATE | OpenFlags::EXCLUSIVE),
+        };
+        let opened = device.open(request, state.file_permits.acquire()?).await?;
+        return Ok(add_device(state, opened, permit)?);
+    }
+
     let fd = if let Some(devices) = device_dir(state, &dir, &path) {
         let opened = state.filesystem().open_at(Fd::new_borrow(devices), path_flags, path, open_flags, flags).await;
         state.table.delete(Fd::new_own(devices))?;
@@ -91,8 +138,12 @@ pub(crate) async fn open_at(
         let _reservation = reserve(target, Operation::Create(path.clone())).await?;
         state.filesystem().open_at(dir, path_flags, path, open_flags, flags).await?
     };
-    attach_permit(state, &fd, permit);
-    Ok(fd)
+    Ok(admit(state, fd, permit)?)
+}
+
+fn guest_path<'a>(state: &InstanceState, dir: &Fd, flags: PathFlags, path: &'a str) -> FsResult<GuestPath<'a>> {
+    let dir = host_file(state.table.get(dir)?).clone();
+    Ok(GuestPath { dir, path, follows_symlink: flags.contains(PathFlags::SYMLINK_FOLLOW) })
 }
 
 /// Defines a blocking method of `descriptor`.
@@ -123,7 +174,18 @@ fn to_wit<T>(result: FsResult<T>) -> wasmtime::Result<(Result<T, ErrorCode>,)> {
     }
 }
 
+fn read_stream(state: &mut InstanceState, fd: Fd, offset: u64) -> FsResult<Resource<DynInputStream>> {
+    let Some(device) = device(state, &fd) else { return state.filesystem().read_via_stream(fd, offset) };
+    let stream: DynInputStream = Box::new(DeviceInput::new(device));
+    Ok(state.table.push(stream)?)
+}
+
 fn open_stream(state: &mut InstanceState, fd: Fd, position: Position) -> FsResult<Resource<DynOutputStream>> {
+    if let Some(device) = device(state, &fd) {
+        let stream: DynOutputStream = Box::new(DeviceOutput::new(device));
+        return Ok(state.table.push(stream)?);
+    }
+
     let is_file = matches!(state.table.get(&fd)?, Descriptor::File(_));
     let Some(target) = target(state, &fd)?.filter(|_| is_file) else {
         // wasmtime reports why the descriptor cannot be written.

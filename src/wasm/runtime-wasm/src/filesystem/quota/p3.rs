@@ -3,6 +3,7 @@
 use std::{
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -12,20 +13,28 @@ use tokio::{sync::oneshot, task::JoinHandle};
 use wasmtime::{
     AsContextMut, StoreContextMut,
     component::{
-        Access, Accessor, ComponentNamedList, FutureReader, Lift, Linker, LinkerInstance, Lower, Resource, Source,
-        StreamConsumer, StreamReader, StreamResult,
+        Access, Accessor, ComponentNamedList, FutureReader, Lift, Linker, LinkerInstance, Lower, Resource,
+        ResourceType, Source, StreamConsumer, StreamReader, StreamResult,
     },
 };
 use wasmtime_wasi::{
     filesystem::{Descriptor, WasiFilesystem, WasiFilesystemView},
     p3::{
-        bindings::filesystem::types::{DescriptorFlags, ErrorCode, HostDescriptorWithStore, OpenFlags, PathFlags},
+        bindings::filesystem::types::{
+            DescriptorFlags, DescriptorType, ErrorCode, HostDescriptorWithStore, OpenFlags, PathFlags,
+        },
         filesystem::{FilesystemError, FilesystemResult},
     },
 };
 
-use super::{Operation, Target, attach_permit, device_dir, reserve};
-use crate::instance::InstanceState;
+use super::{Operation, Target, add_device, admit, device, device_dir, drop_descriptor, host_file, reserve};
+use crate::{
+    filesystem::{
+        Filesystem,
+        devices::{self, OpenRequest, lookup::GuestPath},
+    },
+    instance::InstanceState,
+};
 
 /// The most that a stream copies out of the guest's memory for one write, as in wasmtime.
 const WRITE_BYTES_MAX: usize = 8 << 10;
@@ -36,6 +45,17 @@ type Files = Accessor<InstanceState, WasiFilesystem>;
 
 pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
     let types = &mut linker.instance("wasi:filesystem/types@0.3.0")?;
+    types.resource("descriptor", ResourceType::host::<Descriptor>(), drop_descriptor)?;
+    types.func_wrap("[method]descriptor.read-via-stream", |store: Store<'_>, (fd, offset): (Fd, u64)| {
+        let streams = match device(store.data(), &fd) {
+            Some(device) => devices::p3::read_stream(store, device),
+            None => {
+                let access = Access::<InstanceState, WasiFilesystem>::new(store, InstanceState::filesystem);
+                WasiFilesystem::read_via_stream(access, fd, offset)
+            }
+        };
+        Ok((streams?,))
+    })?;
     types.func_wrap(
         "[method]descriptor.write-via-stream",
         |store: Store<'_>, (fd, data, offset): (Fd, StreamReader<u8>, u64)| {
@@ -54,26 +74,18 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         })
     })?;
 
-    type OpenParams = (Fd, PathFlags, String, OpenFlags, DescriptorFlags);
-    define(types, "open-at", |files, (dir, path_flags, path, open_flags, flags): OpenParams| {
+    define(types, "stat-at", |files, (dir, flags, path): (Fd, PathFlags, String)| {
         Box::pin(async move {
-            let permit = files.with(|mut access| access.data_mut().file_permits.acquire())?;
-            let fd = if let Some(devices) = files.with(|mut access| device_dir(access.data_mut(), &dir, &path)) {
-                let dir = Fd::new_borrow(devices);
-                let opened = WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await;
-                files
-                    .with(|mut access| access.get().table.delete(Fd::new_own(devices)))
-                    .map_err(FilesystemError::trap)?;
-                opened?
-            } else {
-                let target = target(files, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
-                let _reservation = reserve(target, Operation::Create(path.clone())).await?;
-                WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await?
-            };
-            files.with(|mut access| attach_permit(access.data_mut(), &fd, permit));
-            Ok(fd)
+            let (filesystem, guest_path) = guest_path(files, &dir, flags, &path)?;
+            let is_device = filesystem.is_device(guest_path).await;
+            let mut stat = WasiFilesystem::stat_at(files, dir, flags, path).await?;
+            if is_device {
+                stat.type_ = DescriptorType::CharacterDevice;
+            }
+            Ok(stat)
         })
     })?;
+    define(types, "open-at", |files, params| Box::pin(open_at(files, params)))?;
     define(types, "create-directory-at", |files, (dir, path): (Fd, String)| {
         Box::pin(async move {
             let _reservation = reserve(target(files, &dir)?, Operation::Create(path.clone())).await?;
@@ -97,6 +109,49 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
             let _reservation = reserve(target(files, &dir)?, Operation::Rename(path.clone())).await?;
             WasiFilesystem::rename_at(files, old_dir, old_path, dir, path).await
         })
+    })
+}
+
+async fn open_at(
+    files: &Files,
+    (dir, path_flags, path, open_flags, flags): (Fd, PathFlags, String, OpenFlags, DescriptorFlags),
+) -> FilesystemResult<Fd> {
+    let acquire = || files.with(|mut access| access.data_mut().file_permits.acquire());
+    let permit = acquire()?;
+    let (filesystem, guest_path) = guest_path(files, &dir, path_flags, &path)?;
+    if let Some(device) = filesystem.find_device(guest_path).await? {
+        let request = OpenRequest {
+            read: flags.contains(DescriptorFlags::READ),
+            write: flags.contains(DescriptorFlags::WRITE),
+            directory: open_flags.contains(OpenFlags::DIRECTORY),
+            create_new: open_flags.contains(OpenFlags::CREATE | OpenFlags::EXCLUSIVE),
+        };
+        let opened = device.open(request, acquire()?).await?;
+        return Ok(files.with(|mut access| add_device(access.data_mut(), opened, permit))?);
+    }
+
+    let fd = if let Some(devices) = files.with(|mut access| device_dir(access.data_mut(), &dir, &path)) {
+        let opened = WasiFilesystem::open_at(files, Fd::new_borrow(devices), path_flags, path, open_flags, flags).await;
+        files.with(|mut access| access.get().table.delete(Fd::new_own(devices))).map_err(FilesystemError::trap)?;
+        opened?
+    } else {
+        let target = target(files, &dir)?.filter(|_| open_flags.contains(OpenFlags::CREATE));
+        let _reservation = reserve(target, Operation::Create(path.clone())).await?;
+        WasiFilesystem::open_at(files, dir, path_flags, path, open_flags, flags).await?
+    };
+    Ok(files.with(|mut access| admit(access.data_mut(), fd, permit))?)
+}
+
+fn guest_path<'a>(
+    files: &Files,
+    dir: &Fd,
+    flags: PathFlags,
+    path: &'a str,
+) -> FilesystemResult<(Arc<Filesystem>, GuestPath<'a>)> {
+    files.with(|mut access| {
+        let state = access.data_mut();
+        let dir = host_file(state.table.get(dir).map_err(FilesystemError::trap)?).clone();
+        Ok((state.files.clone(), GuestPath { dir, path, follows_symlink: flags.contains(PathFlags::SYMLINK_FOLLOW) }))
     })
 }
 
@@ -135,6 +190,10 @@ fn write_stream(
     data: StreamReader<u8>,
     position: Position,
 ) -> wasmtime::Result<FutureReader<Result<(), ErrorCode>>> {
+    if let Some(device) = device(store.data(), &fd) {
+        return devices::p3::write_stream(store, device, data);
+    }
+
     let state = store.data();
     let descriptor = state.table.get(&fd)?;
     let is_file = matches!(descriptor, Descriptor::File(_));
