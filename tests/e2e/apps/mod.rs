@@ -3,6 +3,7 @@
 mod commands;
 mod manifests;
 mod old_abis;
+mod serial_sensor;
 mod services;
 mod spin_app;
 mod sqlite;
