@@ -48,6 +48,11 @@ fn open_via_overlay(program: &Path, empty: &Path) -> io::Result<OwnedFd> {
     let (Some(dir), Some(name)) = (program.parent(), program.file_name()) else {
         return Err(io::ErrorKind::InvalidFilename.into());
     };
+    // The overlay would show the file under a bind mount.
+    if mount_utils::mounts::is_mount_point(&program)? {
+        return Err(io::Error::other("the binary is a mount point"));
+    }
+
     let escaped = |path: &Path| path.to_string_lossy().replace('\\', "\\\\").replace(':', "\\:");
     let filesystem = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
 
@@ -99,5 +104,19 @@ mod tests {
         }
         std::fs::remove_file(&program).expect("removal succeeds");
         assert!(open_via_overlay(&program, empty.path()).is_err());
+    }
+
+    #[test]
+    fn bind_mounted_executable_runs_instead_of_the_file_under_it() {
+        test_support::require_root!();
+        let [dir, empty] = [0; 2].map(|_| tempfile::tempdir().expect("a temporary directory"));
+        let program = dir.path().join("program");
+        std::fs::copy("/bin/false", &program).expect("a program");
+        rustix::mount::mount_bind("/bin/true", &program).expect("a bind mount");
+
+        let executable = Executable::new(&program, empty.path());
+        mount_utils::mounts::unmount_under(dir.path()).expect("unmounting succeeds");
+        let executable = executable.expect("it opens");
+        assert!(Command::new(executable.path()).status().expect("it runs").success());
     }
 }
