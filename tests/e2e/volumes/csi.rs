@@ -2,8 +2,10 @@
 
 use std::{net::SocketAddr, path::Path};
 
-use plugin_api::csi::{NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
 use mount_utils::mounts::unmount_under;
+use plugin_api::csi::{
+    NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest,
+};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use plugin_api::csi::{AccessMode, Capability, Mode, MountVolume, VolumeCapability};
 use k8s_openapi::api::{core::v1::CSIPersistentVolumeSource, storage::v1::CSIDriverSpec};
+use plugin_api::csi::{AccessMode, Capability, Mode, MountVolume, VolumeCapability};
 
 use super::VolumeSpec;
 use crate::pod::traits::PodExt;

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use component_helpers::attachments::{attachment_name, unique_volume_name};
-use plugin_api::csi::{self, Capability};
 use k8s_openapi::{
     api::{
         core::v1::{CSIPersistentVolumeSource, Secret, SecretReference},
@@ -12,6 +11,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use kube::{Api, api::ListParams};
+use plugin_api::csi::{self, Capability};
 use serde_json::{Map, Value, json};
 
 use super::{Error, VolumeSpec, csi_requests, host, record::CsiSettings, spec::Location};

@@ -2,8 +2,8 @@
 
 use std::{io, path::Path, sync::Arc, time::Duration};
 
-use plugin_api::csi::{Unit, VolumeUsage};
 use parking_lot::Mutex;
+use plugin_api::csi::{Unit, VolumeUsage};
 use serde::Serialize;
 use tokio::time::Instant;
 

@@ -51,7 +51,7 @@ pub async fn route(context: Arc<Context>, call: Call) -> Reply {
         })
     };
     match call.uri().path() {
-        RegisterRequest::PATH => server::unary(call, |request| register(request)).await,
+        RegisterRequest::PATH => server::unary(call, &register).await,
         _ => server::unimplemented(&call),
     }
 }

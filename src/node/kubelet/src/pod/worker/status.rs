@@ -60,7 +60,7 @@ impl Worker {
         let node = self.context.node.load();
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
         let allocated = to_resource_list(&requests(&self.pod));
-        generate(
+        let status = generate(
             &self.pod,
             &StatusInputs {
                 observed: &observed,
@@ -82,7 +82,8 @@ impl Worker {
                 first_seen: self.first_seen,
                 now: self.context.config.clock.now(),
             },
-        )
+        );
+        self.with_device_status(status)
     }
 
     /// Returns whether the current status differs from the API server's.
