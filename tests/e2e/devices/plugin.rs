@@ -1,6 +1,9 @@
 //! A device plugin for serial ports. A device's ID is its path on the host.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use futures::StreamExt;
 use plugin_api::{Client, Request, device_plugin::*};
@@ -22,13 +25,19 @@ pub struct Plugin {
 struct State {
     devices: watch::Sender<Vec<Device>>,
     requests: Requests,
+    /// A directory that containers get with a device. The plugin does not create it.
+    cache: PathBuf,
 }
 
 impl Plugin {
     /// Starts the plugin with healthy devices, and registers it.
     pub fn start(kubelet_dir: &Path, ids: &[&str]) -> Self {
         let devices = ids.iter().map(|id| Device { id: (*id).to_owned(), health: HEALTHY.to_owned(), topology: None });
-        let state = Arc::new(State { devices: watch::Sender::new(devices.collect()), requests: Requests::default() });
+        let state = Arc::new(State {
+            devices: watch::Sender::new(devices.collect()),
+            requests: Requests::default(),
+            cache: kubelet_dir.join("cache"),
+        });
         let dir = kubelet_dir.join("device-plugins");
         let shared = state.clone();
         let server = PluginServer::start(&dir.join("serial.sock"), move |call| shared.clone().route(call));
@@ -65,7 +74,7 @@ impl State {
             OptionsRequest::PATH => self.requests.serve(call, |_: OptionsRequest| Ok(options.clone())).await,
             ListAndWatchRequest::PATH => plugin_server::stream(call, |_: ListAndWatchRequest| self.lists()).await,
             PreferredAllocationRequest::PATH => self.requests.serve(call, |request| Ok(self.prefer(&request))).await,
-            AllocateRequest::PATH => self.requests.serve(call, |request| Ok(allocate(&request))).await,
+            AllocateRequest::PATH => self.requests.serve(call, |request| Ok(allocate(&request, &self.cache))).await,
             other => Status::unimplemented(other).into_http(),
         }
     }
@@ -89,11 +98,16 @@ impl State {
     }
 }
 
-fn allocate(request: &AllocateRequest) -> AllocateResponse {
+fn allocate(request: &AllocateRequest, cache: &Path) -> AllocateResponse {
     let id = &request.container_requests[0].ids[0];
     let response = ContainerAllocateResponse {
         envs: [("SERIAL".to_owned(), id.clone())].into(),
         devices: vec![DeviceSpec { container_path: PORT.into(), host_path: id.clone(), permissions: "rw".into() }],
+        mounts: vec![Mount {
+            container_path: "/cache".into(),
+            host_path: cache.display().to_string(),
+            read_only: false,
+        }],
         ..Default::default()
     };
     AllocateResponse { container_responses: vec![response] }

@@ -66,7 +66,8 @@ fn linux_and_wasm_pods_keep_their_devices_when_the_plugin_the_agent_and_the_runt
 
     site.cluster.apply(&linux_echo("linux", &site.image, REQUEST));
     assert_echoes(&site.cluster, "linux", &for_linux);
-    assert_eq!(site.cluster.kubectl(&["exec", "linux", "--", "sh", "-c", "echo $SERIAL"]).trim(), ids[0]);
+    site.cluster.kubectl(&["exec", "linux", "--", "sh", "-c", "printf $SERIAL >/cache/id"]);
+    assert_eq!(std::fs::read_to_string(site.dir.path().join("cache/id")).expect("read file"), ids[0]);
     site.cluster.apply(&wasm_echo("wasm", "Always", REQUEST));
     assert_echoes(&site.cluster, "wasm", &for_wasm);
     wait_for_health(&site.cluster, "wasm", "Healthy");

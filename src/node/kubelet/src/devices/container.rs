@@ -1,5 +1,10 @@
 //! Adds a container's prepared devices to its CRI configuration.
 
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
 use cri::v1;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use plugin_api::device_plugin::ContainerAllocateResponse;
@@ -7,11 +12,26 @@ use plugin_api::device_plugin::ContainerAllocateResponse;
 use super::{Devices, dra};
 use crate::pod::traits::PodExt;
 
+#[derive(Debug, thiserror::Error)]
+#[error("failed to create {}, which a device plugin mounts: {source}", path.display())]
+pub struct MountSourceError {
+    path: PathBuf,
+    source: io::Error,
+}
+
 impl Devices {
     /// The container's own variables, mounts and annotations take precedence over those of plugins.
-    pub fn configure(&self, pod: &Pod, container: &Container, config: &mut v1::ContainerConfig) {
+    pub fn configure(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        config: &mut v1::ContainerConfig,
+    ) -> Result<(), MountSourceError> {
         let checkpoint = &self.state.borrow().checkpoint;
         for (_, allocation) in checkpoint.of_container(pod.uid(), &container.name) {
+            for mount in &allocation.response.mounts {
+                create_if_missing(Path::new(&mount.host_path))?;
+            }
             apply(allocation.response.clone(), config);
         }
 
@@ -20,7 +40,16 @@ impl Devices {
                 add_cdi_device(name.clone(), config);
             }
         }
+        Ok(())
     }
+}
+
+/// Creates a directory, as containerd does. One in `/dev` would be in the way of a device that is plugged in later.
+fn create_if_missing(path: &Path) -> Result<(), MountSourceError> {
+    if !path.is_absolute() || path.starts_with("/dev") || path.symlink_metadata().is_ok() {
+        return Ok(());
+    }
+    fs::create_dir_all(path).map_err(|source| MountSourceError { path: path.to_owned(), source })
 }
 
 fn apply(response: ContainerAllocateResponse, config: &mut v1::ContainerConfig) {

@@ -17,6 +17,7 @@ use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::watch;
 
+pub use container::MountSourceError;
 pub use health::wake_pods_on_change;
 
 use self::{

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     context::Context,
     devices::{
-        is_requested as requests_devices,
+        MountSourceError, is_requested as requests_devices,
         plugin::{AllocationError, pre_start},
     },
     events::{Recorder, Severity},
@@ -73,6 +73,8 @@ enum ContainerConfigError {
     ImageMount(#[from] ImageMountError),
     #[error(transparent)]
     Device(#[from] AllocationError),
+    #[error(transparent)]
+    DeviceMount(#[from] MountSourceError),
     #[error(transparent)]
     Target(#[from] TargetNotFound),
     #[error(transparent)]
@@ -319,7 +321,7 @@ async fn configure(
     super::files::add(context, pod, container, &start.volumes, &ips, &mut config).await?;
     if requests_devices(pod) {
         Box::pin(pre_start(&context.devices, pod, container)).await?;
-        context.devices.configure(pod, container, &mut config);
+        context.devices.configure(pod, container, &mut config)?;
     }
     Ok(config)
 }
